@@ -1,4 +1,4 @@
-//! Only a node that can serve keeps the leader lock, and a node that can serve does not lose it.
+//! A leader keeps the leader lock if, and only if, it can serve clients.
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
@@ -9,11 +9,11 @@ use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind, postgres, process, skip};
 use tokio_postgres::config::TargetSessionAttrs;
 
-use crate::pause::eventually_known;
+use crate::pause::eventually_pause_is;
 
-/// Causes `incident`, expects the next commit on `writer`, and checks the cluster after the cause is gone.
+/// Causes `incident` and expects the next commit on `writer` (if `None`, on any node but `pg1`). Then heals and checks the cluster.
 async fn survives(store: StoreKind, incident: Incident, writer: Option<&str>, loss: Loss) -> Result<()> {
-    // PostgreSQL must not be the one that notices a silent standby.
+    // Disables `wal_sender_timeout`, so that the agent, not PostgreSQL, has to detect an unresponsive standby.
     let dynamic = json!({"postgresql": {"parameters": {"wal_sender_timeout": 0}}});
     let mut cluster = incident.prepare(Cluster::builder().store(store).times(Times::steady()).dynamic(&dynamic)).await?;
     cluster.begin_checking().await?;
@@ -32,12 +32,12 @@ async fn survives(store: StoreKind, incident: Incident, writer: Option<&str>, lo
 
 /// Must hold: LIV11
 #[scenario(ci(raft), safety)]
-async fn a_hung_primary_is_replaced(store: StoreKind) -> Result<()> {
+async fn hung_primary_is_replaced(store: StoreKind) -> Result<()> {
     survives(store, Incident::ServerHangs, None, Loss::SUDDEN_DEATH).await
 }
 
 #[scenario(ci(etcd), safety)]
-async fn a_hung_postmaster_without_sessions_is_replaced(store: StoreKind) -> Result<()> {
+async fn hung_postmaster_without_sessions_is_replaced(store: StoreKind) -> Result<()> {
     let mut cluster = Incident::PostmasterHangs.prepare(Cluster::builder().store(store).times(Times::steady())).await?;
 
     Incident::PostmasterHangs.strike(&cluster).await?;
@@ -50,7 +50,7 @@ async fn a_hung_postmaster_without_sessions_is_replaced(store: StoreKind) -> Res
 /// Covered in CI by `a_winner_that_cannot_be_promoted_hands_over`.
 /// Must hold: LIV11
 #[scenario(extended(raft), safety)]
-async fn a_winner_that_cannot_be_promoted_hands_over(store: StoreKind) -> Result<()> {
+async fn unpromotable_election_winner_hands_over(store: StoreKind) -> Result<()> {
     survives(store, Incident::WinnerCannotPromote, Some("pg3"), Loss::None).await
 }
 
@@ -79,19 +79,19 @@ async fn restarted_leader_that_rejects_sessions_is_replaced(store: StoreKind) ->
 }
 
 #[scenario(ci(etcd), safety)]
-async fn a_stuck_checkpointer_does_not_block_a_failover(store: StoreKind) -> Result<()> {
+async fn stuck_checkpointer_does_not_block_failover(store: StoreKind) -> Result<()> {
     survives(store, Incident::CheckpointerStuck, None, Loss::None).await
 }
 
 /// Must hold: LIV5
 #[scenario(ci(etcd), safety)]
-async fn a_frozen_synchronous_standby_is_replaced(store: StoreKind) -> Result<()> {
+async fn frozen_synchronous_standby_is_replaced(store: StoreKind) -> Result<()> {
     survives(store, Incident::StandbyFrozen, Some("pg1"), Loss::None).await
 }
 
 /// Covered in CI by `a_frozen_synchronous_standby_is_replaced`.
 #[scenario(extended(etcd), safety)]
-async fn a_synchronous_standby_whose_link_drops_packets_is_replaced(store: StoreKind) -> Result<()> {
+async fn synchronous_standby_with_packet_loss_is_replaced(store: StoreKind) -> Result<()> {
     survives(store, Incident::StandbyLinkDrops, Some("pg1"), Loss::None).await
 }
 
@@ -123,8 +123,8 @@ async fn session_defaults_do_not_block_a_failover(store: StoreKind) -> Result<()
     cluster.finish(Loss::None).await
 }
 
-/// Waits for this verdict, with evidence that contains `finding`.
-pub(crate) async fn eventually_judged(node: &Node, status: &str, finding: &str) -> Result<()> {
+/// Waits until the health status of `node` is `status`, with evidence that contains `finding`.
+pub(crate) async fn eventually_has_health(node: &Node, status: &str, finding: &str) -> Result<()> {
     poll::until(&format!("{} is {status}", node.name), PATIENCE, async || {
         let health: Value = node.status().await?["quorate"]["health"].clone();
         ensure!(health["status"] == status && health["evidence"].to_string().contains(finding), "{health}");
@@ -133,20 +133,21 @@ pub(crate) async fn eventually_judged(node: &Node, status: &str, finding: &str) 
     .await
 }
 
+/// In maintenance mode the agent reports the hang, but keeps the leader lock until the operator requests a failover.
 /// Covered in CI by `overload_pause_a_short_hang_and_a_missing_successor_cause_no_failover`.
 /// Must hold: quorate_health, quorate_lease_margin_seconds, quorate_lease_margin_min_seconds
 #[scenario(extended(etcd), safety)]
-async fn in_pause_a_hung_primary_is_reported_and_only_an_operator_replaces_it(store: StoreKind) -> Result<()> {
+async fn hung_primary_in_pause_requires_manual_failover(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&json!({"quorate": {"hang_timeout": 4}})).start().await?;
     let old = cluster.leader().await?;
     let new = cluster.another(old)?;
-    eventually_judged(old, "healthy", "[]").await?;
+    eventually_has_health(old, "healthy", "[]").await?;
     cluster.patch_config(&json!({"pause": true})).await?;
-    eventually_known(&cluster, true).await?;
+    eventually_pause_is(&cluster, true).await?;
 
     incidents::signal_server(old, Signal::SIGSTOP);
 
-    eventually_judged(old, "failed", "the postmaster does not accept connections").await?;
+    eventually_has_health(old, "failed", "the postmaster does not accept connections").await?;
     for (path, status) in [("/primary", 503), ("/read-write", 503), ("/health", 503), ("/readiness", 503), ("/leader", 200)] {
         ensure!(old.get(path).await?.status == status, "{path}");
     }
@@ -155,28 +156,29 @@ async fn in_pause_a_hung_primary_is_reported_and_only_an_operator_replaces_it(st
     let why = cluster.ctl(&["why"]).await?.success()?;
     ensure!(why.contains(&format!("Health of {} now: failed", old.name)) && !why.contains("handing over"), "{why}");
 
-    let answer = new.send("POST", "/failover", &json!({"candidate": new.name})).await?;
-    cluster.eventually_leads(new).await.with_context(|| format!("{answer:?}"))?;
+    let response = new.send("POST", "/failover", &json!({"candidate": new.name})).await?;
+    cluster.eventually_leads(new).await.with_context(|| format!("{response:?}"))?;
     cluster.patch_config(&json!({"pause": null})).await?;
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+/// All connection slots are taken and the agent's login is refused, for longer than `hang_timeout`.
 #[scenario(ci(etcd), safety)]
-async fn exhausted_connections_and_a_refused_login_only_degrade_a_primary(store: StoreKind) -> Result<()> {
+async fn connection_exhaustion_only_degrades_the_primary(store: StoreKind) -> Result<()> {
     let builder = Cluster::builder().store(store).members(2).unhurried().dynamic(&json!({"quorate": {"hang_timeout": 4}}));
     let mut cluster = builder.start_led_by_the_first().await?;
     let (leader, standby) = (cluster.node("pg1")?, cluster.node("pg2")?);
     let (postmaster, connect) = (leader.postmaster(), || postgres::connect(&leader.postgres, TargetSessionAttrs::Any, PATIENCE));
     let session = connect().await?;
-    let mut crowd = Vec::new();
+    let mut idle_clients = Vec::new();
     while let Ok(client) = connect().await {
-        crowd.push(client);
+        idle_clients.push(client);
     }
     let end_agent_sessions = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'Patroni%'";
     session.batch_execute("ALTER ROLE CURRENT_USER NOLOGIN").await?;
     session.batch_execute(end_agent_sessions).await?;
 
-    eventually_judged(leader, "degraded", "the agent's query failed").await?;
+    eventually_has_health(leader, "degraded", "the agent's query failed").await?;
     let refusals = || leader.read_log().matches("falling back to cached role").count();
     poll::until("the agent has been locked out for more than hang_timeout", PATIENCE, async || {
         ensure!(refusals() > 10);
@@ -186,8 +188,8 @@ async fn exhausted_connections_and_a_refused_login_only_degrade_a_primary(store:
 
     ensure!(leader.get("/primary").await?.status == 200 && leader.postmaster() == postmaster);
     session.batch_execute("ALTER ROLE CURRENT_USER LOGIN").await?;
-    drop(crowd);
-    eventually_judged(leader, "healthy", "[]").await?;
+    drop(idle_clients);
+    eventually_has_health(leader, "healthy", "[]").await?;
     cluster.eventually_follows(standby, leader).await?;
     cluster.begin_checking().await?;
     cluster.finish(Loss::None).await
@@ -195,7 +197,7 @@ async fn exhausted_connections_and_a_refused_login_only_degrade_a_primary(store:
 
 /// Covered in CI by `a_restart_whose_shutdown_hangs_keeps_the_primary`.
 #[scenario(extended(etcd), safety)]
-async fn an_agent_that_is_stopped_does_not_wait_for_a_hung_primary(store: StoreKind) -> Result<()> {
+async fn agent_shutdown_does_not_wait_for_hung_primary(store: StoreKind) -> Result<()> {
     let dynamic = json!({"quorate": {"hang_timeout": 4}});
     let cluster = Cluster::builder().store(store).members(2).unhurried().dynamic(&dynamic).start().await?;
     let old = cluster.leader().await?;
@@ -209,14 +211,14 @@ async fn an_agent_that_is_stopped_does_not_wait_for_a_hung_primary(store: StoreK
 
 /// Covered in CI by `a_full_disk_and_a_crash_loop_fail_a_primary_if_configured`.
 #[scenario(extended(etcd), safety)]
-async fn a_crash_loop_hands_over_if_configured(store: StoreKind) -> Result<()> {
+async fn crash_loop_triggers_handover_if_configured(store: StoreKind) -> Result<()> {
     let dynamic = json!({"quorate": {"max_crashes": 2}});
     let cluster = Cluster::builder().store(store).members(2).times(Times::steady()).dynamic(&dynamic).start().await?;
     let old = cluster.leader().await?;
 
-    eventually_judged(old, "healthy", "[]").await?;
+    eventually_has_health(old, "healthy", "[]").await?;
     process::signal_all(&old.server_processes("walwriter"), Signal::SIGKILL);
-    eventually_judged(old, "degraded", "crashes of the primary in the last 10 minutes: 1").await?;
+    eventually_has_health(old, "degraded", "crashes of the primary in the last 10 minutes: 1").await?;
     old.signal_postmaster(Signal::SIGKILL)?;
 
     poll::until("the primary hands over", PATIENCE, async || {
@@ -228,7 +230,7 @@ async fn a_crash_loop_hands_over_if_configured(store: StoreKind) -> Result<()> {
 }
 
 #[scenario(ci(etcd), safety)]
-async fn a_full_disk_hands_over_if_configured(store: StoreKind) -> Result<()> {
+async fn full_disk_triggers_handover_if_configured(store: StoreKind) -> Result<()> {
     if !nix::unistd::Uid::effective().is_root() {
         skip::report("a small file system, which only root can mount");
         return Ok(());
@@ -239,7 +241,7 @@ async fn a_full_disk_hands_over_if_configured(store: StoreKind) -> Result<()> {
 
     let ballast = first.fill_volume()?;
 
-    eventually_judged(first, "degraded", "the storage probe failed").await?;
+    eventually_has_health(first, "degraded", "the storage probe failed").await?;
     second.send("PATCH", "/config", &json!({"quorate": {"failover_on_full_disk": true}})).await?;
     cluster.eventually_leads(second).await?;
     std::fs::remove_file(ballast)?;
@@ -250,22 +252,22 @@ async fn a_full_disk_hands_over_if_configured(store: StoreKind) -> Result<()> {
 
 /// Covered in CI by `a_running_leader_stops_only_after_the_candidate_has_replayed`.
 #[scenario(extended(etcd), safety)]
-async fn a_switchover_is_refused_while_replay_is_stalled(store: StoreKind) -> Result<()> {
+async fn switchover_is_refused_while_replay_is_stalled(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(2).times(Times::steady()).start().await?;
     let leader = cluster.leader().await?;
     let (candidate, postmaster) = (cluster.another(leader)?, leader.postmaster());
     process::signal_all(&candidate.server_processes("startup"), Signal::SIGSTOP);
 
-    let answer = cluster.switchover(leader, &leader.name, Some(&candidate.name)).await?;
+    let response = cluster.switchover(leader, &leader.name, Some(&candidate.name)).await?;
 
-    ensure!(answer.status != 200 && leader.read_log().contains("WAL replay on the candidate is stalled"), "{answer:?}");
+    ensure!(response.status != 200 && leader.read_log().contains("WAL replay on the candidate is stalled"), "{response:?}");
     ensure!(leader.postmaster() == postmaster);
     process::signal_all(&candidate.server_processes("startup"), Signal::SIGCONT);
     cluster.finish(Loss::None).await
 }
 
 #[scenario(ci(raft), safety)]
-async fn why_names_a_lost_majority(store: StoreKind) -> Result<()> {
+async fn why_reports_lost_raft_majority(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start_led_by_the_first().await?;
     let first = cluster.node("pg1")?;
 
@@ -284,9 +286,9 @@ async fn why_names_a_lost_majority(store: StoreKind) -> Result<()> {
     Ok(())
 }
 
-/// ZooKeeper grants 40 s at most.
+/// ZooKeeper caps the session timeout at 40 s.
 #[scenario(extended(zookeeper))]
-async fn a_session_shorter_than_the_ttl_keeps_the_primary(store: StoreKind) -> Result<()> {
+async fn session_shorter_than_ttl_keeps_the_primary(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(1).unhurried().start().await?;
     let leader = cluster.leader().await?;
     let postmaster = leader.postmaster();

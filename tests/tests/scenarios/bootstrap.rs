@@ -1,4 +1,4 @@
-//! From three empty directories to a cluster.
+//! Bootstrapping a cluster from empty data directories.
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
@@ -11,7 +11,7 @@ use tests::{Cluster, Loss, StoreKind};
 
 /// Must hold: P9-1
 #[scenario(ci(etcd), extended(raft, other_stores), versions(raft))]
-async fn three_empty_nodes_become_one_leader_and_two_streaming_replicas(store: StoreKind) -> Result<()> {
+async fn empty_nodes_bootstrap_a_leader_and_two_replicas(store: StoreKind) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).unhurried().assemble().await?;
     cluster.start_all()?;
     let leader = cluster.eventually_settled().await?;
@@ -31,7 +31,7 @@ async fn three_empty_nodes_become_one_leader_and_two_streaming_replicas(store: S
 }
 
 #[scenario(extended(etcd, raft))]
-async fn the_cluster_begins_with_the_options_and_settings_of_its_file(store: StoreKind) -> Result<()> {
+async fn bootstrap_applies_configured_initdb_options_and_parameters(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder()
         .store(store)
         .members(1)
@@ -57,8 +57,9 @@ async fn the_cluster_begins_with_the_options_and_settings_of_its_file(store: Sto
     cluster.finish(Loss::None).await
 }
 
+/// Callbacks run with umask 0077. The log file gets its mode from the umask that the agent inherited.
 #[scenario(extended(etcd, raft))]
-async fn scripts_make_files_for_postgresql_alone_and_the_log_is_as_open_as_the_umask_says(store: StoreKind) -> Result<()> {
+async fn scripts_get_private_umask_but_log_does_not(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder()
         .store(store)
         .members(1)
@@ -68,8 +69,8 @@ async fn scripts_make_files_for_postgresql_alone_and_the_log_is_as_open_as_the_u
         .await?;
     let node = cluster.leader().await?;
 
-    let told = poll::until("the callback has run", PATIENCE, async || Ok(fs::read_to_string(node.directory.join("umask"))?)).await?;
-    ensure!(told.trim() == "0077", "scripts run with umask {told}");
+    let umask = poll::until("the callback has run", PATIENCE, async || Ok(fs::read_to_string(node.directory.join("umask"))?)).await?;
+    ensure!(umask.trim() == "0077", "scripts run with umask {umask}");
     let ours = node.directory.join("ours");
     File::create(&ours)?;
     let mode = |path: &Path| Ok::<_, std::io::Error>(fs::metadata(path)?.permissions().mode() & 0o777);

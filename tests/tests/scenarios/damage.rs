@@ -1,4 +1,4 @@
-//! Content that is not what it should be: in the store, and in a data directory.
+//! Corrupt or unexpected content in the store and in a data directory.
 
 use anyhow::{Context, Result, ensure};
 use tests::poll::{self, PATIENCE};
@@ -9,23 +9,23 @@ use crate::store::eventually_has_read_the_store_for;
 
 /// Must hold: case 49, P11-3, H5, H7
 #[scenario(ci(etcd), extended(raft), safety)]
-async fn a_data_directory_of_another_cluster_is_refused_and_left_as_it_is(store: StoreKind) -> Result<()> {
+async fn foreign_data_directory_is_refused_and_left_untouched(store: StoreKind) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).unhurried().assemble().await?;
-    let [first, second, stranger] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
+    let [first, second, foreign] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
     first.start()?;
     second.start()?;
     cluster.eventually_settled().await?;
-    let initdb = stranger.program(&postgres::bin_dir()?.join("initdb")).arguments(["-D".as_ref(), stranger.data_dir.as_os_str()]);
+    let initdb = foreign.program(&postgres::bin_dir()?.join("initdb")).arguments(["-D".as_ref(), foreign.data_dir.as_os_str()]);
     initdb.run().await?.success()?;
-    let control = stranger.data_dir.join("global/pg_control");
+    let control = foreign.data_dir.join("global/pg_control");
     let before = std::fs::read(&control)?;
 
-    stranger.start()?;
-    let status = stranger.eventually_ended(PATIENCE).await?;
+    foreign.start()?;
+    let status = foreign.eventually_ended(PATIENCE).await?;
 
     ensure!(status == Some(1), "the agent ended with status {status:?}");
-    let said = stranger.read_log();
-    ensure!(said.contains("system ID mismatch, node pg3 belongs to a different cluster"), "{said}");
+    let log = foreign.read_log();
+    ensure!(log.contains("system ID mismatch, node pg3 belongs to a different cluster"), "{log}");
     ensure!(std::fs::read(&control)? == before, "its control file was changed");
     let identifier = cluster.leader().await?.ask("SELECT system_identifier FROM pg_control_system()").await?;
     ensure!(cluster.store.get(&cluster.key("initialize")).await? == Some(identifier), "the cluster's identifier was changed");
@@ -34,7 +34,7 @@ async fn a_data_directory_of_another_cluster_is_refused_and_left_as_it_is(store:
 }
 
 #[scenario(ci(etcd), extended(raft), safety)]
-async fn hard_case_13_damaged_keys_demote_nobody(store: StoreKind) -> Result<()> {
+async fn hard_case_13_damaged_keys_cause_no_demotion(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).start().await?;
     let leader = cluster.leader().await?;
     let postmaster = leader.postmaster().context("a postmaster")?;
@@ -62,7 +62,7 @@ async fn hard_case_13_damaged_keys_demote_nobody(store: StoreKind) -> Result<()>
 /// Covered in CI by `a_failover_request_that_cannot_be_used_is_absent_and_reported`.
 /// Must hold: case 13
 #[scenario(extended(etcd, raft), safety)]
-async fn a_switchover_request_with_a_time_that_cannot_be_read_is_ignored(store: StoreKind) -> Result<()> {
+async fn switchover_request_with_unparsable_time_is_ignored(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni cannot read a view with such a key, and steps down")? {
         return Ok(());
     }
@@ -83,7 +83,7 @@ async fn a_switchover_request_with_a_time_that_cannot_be_read_is_ignored(store: 
 
 /// Covered in CI by `a_leader_writes_the_configuration_that_the_store_has_lost`.
 #[scenario(extended(etcd, raft), safety)]
-async fn hard_case_11_a_store_that_lost_everything_is_filled_again_by_the_leader(store: StoreKind) -> Result<()> {
+async fn hard_case_11_leader_repopulates_a_wiped_store(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
     let identifier = leader.ask("SELECT system_identifier FROM pg_control_system()").await?;

@@ -1,4 +1,4 @@
-//! A file system without room.
+//! Nodes whose file system is full.
 
 use std::fs;
 
@@ -17,22 +17,23 @@ fn with_small_volume(store: StoreKind) -> Option<Builder> {
     Some(Cluster::builder().store(store).volume_of(0, "300m"))
 }
 
+/// The former primary rejoins as a standby once space has been freed.
 /// Must hold: case 39
 #[scenario(ci(etcd), extended(raft), safety)]
-async fn a_primary_whose_disk_is_full_is_replaced_and_returns_when_there_is_room(store: StoreKind) -> Result<()> {
+async fn primary_with_full_disk_is_replaced_and_rejoins(store: StoreKind) -> Result<()> {
     let Some(builder) = with_small_volume(store) else { return Ok(()) };
     let cluster = builder.start().await?;
     let first = cluster.node("pg1")?;
     let leader = cluster.leader().await?;
     if leader.name != first.name {
-        let answer = cluster.switchover(leader, &leader.name, Some(&first.name)).await?;
-        ensure!(answer.status == 200, "{answer:?}");
+        let response = cluster.switchover(leader, &leader.name, Some(&first.name)).await?;
+        ensure!(response.status == 200, "{response:?}");
         cluster.eventually_leads(first).await?;
         cluster.eventually_settled().await?;
     }
 
     let ballast = first.fill_volume()?;
-    // Only WAL is written: a table that cannot grow would merely refuse rows. What is preallocated is used up first.
+    // Writes only WAL, because a table that cannot grow merely rejects rows. The preallocated segments have to be used up first.
     poll::until("another node leads", PATIENCE, async || {
         let _ = first.execute("SELECT pg_logical_emit_message(false, 'filler', repeat('x', 1000000)) FROM generate_series(1, 64)").await;
         let owner = cluster.store.get(&cluster.key("leader")).await?;
@@ -60,7 +61,7 @@ async fn leader_restarted_on_a_full_disk_is_replaced(store: StoreKind) -> Result
     cluster.begin_checking().await?;
     let first = cluster.node("pg1")?;
     first.kill().await?;
-    // The start would free the space of these files.
+    // Starting PostgreSQL would delete these files and so free their space.
     for database in fs::read_dir(first.data_dir.join("base"))? {
         let cache = database?.path().join("pg_internal.init");
         if cache.exists() {
@@ -79,7 +80,7 @@ async fn leader_restarted_on_a_full_disk_is_replaced(store: StoreKind) -> Result
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
-/// The old primary's WAL ends with the first part of a record, and the new timeline begins where that record does.
+/// The old primary's WAL ends with the first part of a record, and the new timeline begins at the start of that record.
 /// Covered in CI by `segment_is_switched_for_an_incomplete_record`.
 #[scenario(extended(etcd), safety)]
 async fn standby_with_an_incomplete_record_rejoins_an_idle_primary(store: StoreKind) -> Result<()> {
@@ -94,7 +95,7 @@ async fn standby_with_an_incomplete_record_rejoins_an_idle_primary(store: StoreK
     ensure!(first.execute("SELECT pg_logical_emit_message(false, 'filler', repeat('x', 100000000))").await.is_err());
 
     cluster.eventually_leads(second).await?;
-    // With room, the crash recovery would end that record, and a rewind would follow.
+    // With free space, crash recovery would end the incomplete record, and a rewind would follow.
     poll::until("the crash recovery has failed", PATIENCE, async || {
         ensure!(first.read_log().contains("Crash recovery finished with code=1"), "it has not ended");
         Ok(())

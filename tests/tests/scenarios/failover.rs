@@ -1,4 +1,4 @@
-//! Sudden deaths, stalls, and the orderly end of a primary.
+//! Failover after a crash, a hang or a clean shutdown of the primary.
 
 use std::time::Duration;
 
@@ -9,9 +9,10 @@ use tests::settings::Times;
 use tests::{Agent, Cluster, Loss, StoreKind};
 use tokio::time::Instant;
 
+/// The primary's whole node is killed. Writes resume within twice the `ttl`.
 /// Must hold: LIV1, P12-3
 #[scenario(ci(raft), extended(etcd, other_stores), safety)]
-async fn when_the_primary_node_dies_a_replica_takes_over_soon_after_the_lock_expires(store: StoreKind) -> Result<()> {
+async fn replica_takes_over_soon_after_lock_expiry(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).start().await?;
     let old = cluster.leader().await?;
 
@@ -21,7 +22,7 @@ async fn when_the_primary_node_dies_a_replica_takes_over_soon_after_the_lock_exp
     let new = cluster.eventually_leader_other_than(old).await?;
     cluster.eventually_writes().await?;
     let gap = cluster.history()?.longest_gap_since(died);
-    // Detection, poll and promotion take seconds. Whoever had to wait for the end of another lock would take longer than this.
+    // Detection, election and promotion take seconds. Waiting for a second lock to expire would exceed this limit.
     let allowed = cluster.times.ttl * 2;
     ensure!(gap < allowed, "no writes for {gap:?}, {allowed:?} were allowed");
     ensure!(new.timeline().await? == 2);
@@ -34,7 +35,7 @@ async fn when_the_primary_node_dies_a_replica_takes_over_soon_after_the_lock_exp
 /// Covered in CI by `an_orphaned_backend_is_killed_by_the_agent_or_else_by_the_guard`.
 /// Must hold: case 37, P12-1
 #[scenario(extended(etcd, raft, other_stores), safety)]
-async fn when_only_the_postmaster_dies_the_primary_recovers_in_place(store: StoreKind) -> Result<()> {
+async fn primary_recovers_in_place_after_postmaster_crash(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
     let before = leader.postmaster().context("a postmaster")?;
@@ -55,7 +56,7 @@ async fn when_only_the_postmaster_dies_the_primary_recovers_in_place(store: Stor
 /// Covered in CI by `an_agent_that_dies_and_returns_within_the_ttl_takes_lock_and_guard_over`.
 /// Must hold: case 47, P6-2
 #[scenario(extended(etcd, raft), safety)]
-async fn an_agent_that_dies_and_returns_within_the_ttl_leaves_its_primary_alone(store: StoreKind) -> Result<()> {
+async fn agent_restart_within_ttl_keeps_primary_running(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
     let postmaster = leader.postmaster();
@@ -70,10 +71,9 @@ async fn an_agent_that_dies_and_returns_within_the_ttl_leaves_its_primary_alone(
     cluster.finish(Loss::None).await
 }
 
+/// The primary's agent stays down until another node leads. The former primary follows once its agent is restarted.
 #[scenario(ci(etcd), extended(raft), safety)]
-async fn when_the_agent_of_the_primary_dies_for_good_another_takes_over_and_the_old_primary_follows_once_its_agent_is_back(
-    store: StoreKind,
-) -> Result<()> {
+async fn agent_crash_causes_failover_and_former_primary_rejoins(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start().await?;
     let old = cluster.leader().await?;
     let timeline = old.timeline().await?;
@@ -89,7 +89,7 @@ async fn when_the_agent_of_the_primary_dies_for_good_another_takes_over_and_the_
 /// Covered in CI by `the_postgresql_of_a_frozen_agent_is_stopped_before_another_is_promoted`.
 /// Must hold: case 20, B2
 #[scenario(extended(etcd, raft, other_stores), safety)]
-async fn when_the_agent_of_the_primary_is_frozen_another_takes_over_and_it_follows_when_it_wakes(store: StoreKind) -> Result<()> {
+async fn frozen_agent_causes_failover_and_rejoins_on_resume(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start().await?;
     let old = cluster.leader().await?;
     let timeline = old.timeline().await?;
@@ -102,7 +102,7 @@ async fn when_the_agent_of_the_primary_is_frozen_another_takes_over_and_it_follo
     finish(cluster, timeline).await
 }
 
-/// The end of a scenario in which an agent was away for longer than its lock lives. Quorate's has a guard; Patroni's has none.
+/// Ends a scenario in which an agent was down for longer than the `ttl`. Quorate has a lease guard, and Patroni does not.
 async fn finish(cluster: Cluster, timeline: u32) -> Result<()> {
     match cluster.agent {
         Agent::Quorate => cluster.finish(Loss::SUDDEN_DEATH).await,
@@ -112,13 +112,13 @@ async fn finish(cluster: Cluster, timeline: u32) -> Result<()> {
 
 /// Covered in CI by `a_hung_postmaster_without_sessions_is_replaced`.
 #[scenario(extended(etcd, raft), safety)]
-async fn a_frozen_postmaster_never_leads_to_two_primaries(store: StoreKind) -> Result<()> {
+async fn frozen_postmaster_never_causes_two_primaries(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start().await?;
     let leader = cluster.leader().await?;
     let started = Instant::now();
 
     leader.signal_postmaster(Signal::SIGSTOP)?;
-    // Sessions that exist go on, new ones hang. Whatever the agent makes of that, it must be harmless for longer than a lock lives.
+    // Existing sessions continue, and new ones hang. Whatever the agent does, the cluster must stay safe for longer than the `ttl`.
     let span = cluster.times.ttl + Duration::from_secs(4);
     poll::until("a lock's life has passed", span * 2, async || {
         ensure!(started.elapsed() >= span, "{:?} of {span:?}", started.elapsed());
@@ -126,7 +126,7 @@ async fn a_frozen_postmaster_never_leads_to_two_primaries(store: StoreKind) -> R
     })
     .await?;
     if leader.postmaster().is_some() {
-        // It may have been killed meanwhile, which is one way to deal with it.
+        // The agent may have killed the postmaster in the meantime, which is a valid reaction.
         let _ = leader.signal_postmaster(Signal::SIGCONT);
     }
 
@@ -136,31 +136,31 @@ async fn a_frozen_postmaster_never_leads_to_two_primaries(store: StoreKind) -> R
 
 /// Must hold: P22-1, P7-4
 #[scenario(ci(raft), extended(etcd), safety)]
-async fn an_agent_told_to_end_hands_over_at_once_and_loses_nothing(store: StoreKind) -> Result<()> {
+async fn agent_shutdown_hands_over_immediately_without_loss(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let old = cluster.leader().await?;
-    let born = old.data_born()?;
+    let created = old.data_born()?;
 
-    let told = Instant::now();
+    let stopped = Instant::now();
     let status = old.stop().await?;
 
     ensure!(status == Some(0), "the agent ended with status {status:?}");
     ensure!(old.postmaster().is_none(), "the agent left PostgreSQL running");
     let new = cluster.eventually_leader_other_than(old).await?;
     cluster.eventually_writes().await?;
-    let gap = cluster.history()?.longest_gap_since(told);
+    let gap = cluster.history()?.longest_gap_since(stopped);
     ensure!(gap < cluster.times.ttl, "no writes for {gap:?}: nobody noticed that the lock was given up");
 
     old.start()?;
     cluster.eventually_follows(old, new).await?;
-    ensure!(old.data_born()? == born, "{} was copied anew after a clean end", old.name);
+    ensure!(old.data_born()? == created, "{} was copied anew after a clean end", old.name);
     cluster.finish(Loss::None).await
 }
 
-/// The embedded store would have lost its majority with them.
+/// Needs an external store: the embedded store would lose its majority with the replicas.
 /// Covered in CI by `alone_a_strict_primary_waits_and_another_goes_on`.
 #[scenario(extended, safety)]
-async fn a_primary_that_loses_all_its_replicas_goes_on_with_a_store_of_its_own() -> Result<()> {
+async fn primary_keeps_serving_after_losing_all_replicas() -> Result<()> {
     let cluster = Cluster::builder().store(StoreKind::Etcd).unhurried().start().await?;
     let leader = cluster.leader().await?;
 
@@ -177,7 +177,7 @@ async fn a_primary_that_loses_all_its_replicas_goes_on_with_a_store_of_its_own()
 }
 
 #[scenario(ci(raft), extended(etcd, other_stores), safety)]
-async fn a_cluster_killed_as_a_whole_comes_back(store: StoreKind) -> Result<()> {
+async fn cluster_recovers_after_all_nodes_are_killed(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start().await?;
 
     cluster.kill_all().await?;
@@ -189,9 +189,9 @@ async fn a_cluster_killed_as_a_whole_comes_back(store: StoreKind) -> Result<()> 
 
 /// Covered in CI by `no_commit_is_lost_when_one_primary_after_the_other_dies_in_synchronous_mode`.
 #[scenario(extended(etcd, raft), safety)]
-async fn the_cluster_survives_one_death_after_the_other(store: StoreKind) -> Result<()> {
+async fn cluster_survives_successive_primary_crashes(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start().await?;
-    // Patroni's lock cannot be made as short; two rounds show what three do.
+    // Patroni's minimum `ttl` is longer, so it gets two rounds, which cover the same behaviour as three.
     let rounds = if cluster.agent == Agent::Quorate { 3 } else { 2 };
     for _ in 0..rounds {
         let old = cluster.eventually_settled().await?;

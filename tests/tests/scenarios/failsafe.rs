@@ -1,4 +1,4 @@
-//! Failsafe mode: the store is gone, the cluster is not.
+//! Failsafe mode: the primary keeps running while the store is unavailable.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ pub(crate) fn failsafe() -> Value {
     json!({"failsafe_mode": true})
 }
 
-/// Waits until the leader would ask all members.
-pub(crate) async fn eventually_mapped(cluster: &Cluster) -> Result<()> {
+/// Waits until every node's failsafe topology lists all members.
+pub(crate) async fn eventually_failsafe_lists_all(cluster: &Cluster) -> Result<()> {
     poll::until("every member is in the map", PATIENCE, async || {
         for node in cluster.nodes() {
             let map = node.get("/failsafe").await?.json()?;
@@ -41,20 +41,20 @@ async fn eventually_active(nodes: impl IntoIterator<Item = &Node>, expected: boo
     Ok(())
 }
 
-/// Waits until a write was acknowledged so long after `since`.
-async fn eventually_writes_for(cluster: &Cluster, since: Instant, long: Duration) -> Result<()> {
-    poll::until(&format!("writes go on for {long:?}"), long + PATIENCE, async || {
+/// Waits until a write is acknowledged more than `duration` after `since`.
+async fn eventually_writes_for(cluster: &Cluster, since: Instant, duration: Duration) -> Result<()> {
+    poll::until(&format!("writes go on for {duration:?}"), duration + PATIENCE, async || {
         let last = cluster.history()?.rows().last().map(|row| row.write.acknowledged).context("no write")?;
-        ensure!(last > since + long, "the last one is {:?} after it", last.duration_since(since));
+        ensure!(last > since + duration, "the last one is {:?} after it", last.duration_since(since));
         Ok(())
     })
     .await
 }
 
-pub(crate) async fn eventually_nobody_takes_writes(cluster: &Cluster) -> Result<()> {
+pub(crate) async fn eventually_no_primary(cluster: &Cluster) -> Result<()> {
     poll::until("nobody takes writes", PATIENCE, async || {
         for node in cluster.nodes() {
-            // One that does not answer takes none either.
+            // A server that does not respond accepts no writes either.
             let recovering = node.ask("SELECT pg_is_in_recovery()").await.unwrap_or_else(|_| "t".to_owned());
             ensure!(recovering == "t", "{} does", node.name);
         }
@@ -67,21 +67,21 @@ fn postmasters(cluster: &Cluster) -> Vec<Option<nix::unistd::Pid>> {
     cluster.nodes().iter().map(Node::postmaster).collect()
 }
 
-/// The store of `cluster` is silent for several lives of the lock, and nobody who writes notices.
-pub(crate) async fn outlives_the_store(cluster: &Cluster) -> Result<()> {
+/// Freezes the store of `cluster` for three times the `ttl`, and checks that writes continue and that no role changes.
+pub(crate) async fn survive_store_outage(cluster: &Cluster) -> Result<()> {
     let leader = cluster.leader().await?;
     let (before, timeline) = (postmasters(cluster), leader.timeline().await?);
 
-    let silent = Instant::now();
+    let frozen_at = Instant::now();
     cluster.store.signal_all(Signal::SIGSTOP)?;
 
     eventually_active(cluster.nodes(), true).await?;
-    eventually_writes_for(cluster, silent, cluster.times.ttl * 3).await?;
+    eventually_writes_for(cluster, frozen_at, cluster.times.ttl * 3).await?;
     eventually_active(cluster.nodes(), true).await?;
     for path in ["/primary", "/leader", "/"] {
         ensure!(leader.get(path).await?.status == 200, "{path} of the primary");
     }
-    ensure!(cluster.history()?.longest_gap_since(silent) < cluster.times.ttl, "writes stopped");
+    ensure!(cluster.history()?.longest_gap_since(frozen_at) < cluster.times.ttl, "writes stopped");
 
     cluster.store.signal_all(Signal::SIGCONT)?;
 
@@ -92,27 +92,28 @@ pub(crate) async fn outlives_the_store(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// When the store returns, the leader, the timeline and every postmaster are unchanged.
 /// Must hold: R2-5
 #[scenario(ci, safety)]
-async fn hard_case_93_in_failsafe_mode_writes_go_on_without_the_store_and_nothing_changes_when_it_is_back() -> Result<()> {
+async fn hard_case_93_failsafe_mode_keeps_writes_through_store_outage() -> Result<()> {
     let cluster = Cluster::builder().times(Times::steady()).dynamic(&failsafe()).start().await?;
-    eventually_mapped(&cluster).await?;
-    outlives_the_store(&cluster).await?;
+    eventually_failsafe_lists_all(&cluster).await?;
+    survive_store_outage(&cluster).await?;
     cluster.finish(Loss::None).await
 }
 
 /// Covered in CI by `a_primary_stops_when_somebody_does_not`.
 #[scenario(extended, safety)]
-async fn hard_case_93_one_replica_that_is_gone_as_well_ends_failsafe_mode() -> Result<()> {
+async fn hard_case_93_unreachable_replica_ends_failsafe_mode() -> Result<()> {
     let cluster = Cluster::builder().times(Times::steady()).dynamic(&failsafe()).start().await?;
-    eventually_mapped(&cluster).await?;
+    eventually_failsafe_lists_all(&cluster).await?;
     let leader = cluster.leader().await?;
     let replica = cluster.another(leader)?;
     cluster.store.signal_all(Signal::SIGSTOP)?;
     eventually_active([leader], true).await?;
 
     replica.kill().await?;
-    eventually_nobody_takes_writes(&cluster).await?;
+    eventually_no_primary(&cluster).await?;
     eventually_active([leader], false).await?;
 
     cluster.store.signal_all(Signal::SIGCONT)?;
@@ -121,11 +122,12 @@ async fn hard_case_93_one_replica_that_is_gone_as_well_ends_failsafe_mode() -> R
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+/// Only the leader loses the store. Its lock expires, but no replica acquires it.
 /// Covered in CI by `hard_case_94_a_view_without_a_leader_is_completed_with_the_one_that_was_promised`.
 #[scenario(extended, safety)]
-async fn hard_case_94_a_leader_cut_off_from_the_store_alone_stays_and_nobody_races() -> Result<()> {
+async fn hard_case_94_leader_partitioned_from_store_is_not_replaced() -> Result<()> {
     let cluster = Cluster::builder().times(Times::steady()).dynamic(&failsafe()).with_links().start().await?;
-    eventually_mapped(&cluster).await?;
+    eventually_failsafe_lists_all(&cluster).await?;
     let leader = cluster.leader().await?;
     let before = postmasters(&cluster);
 

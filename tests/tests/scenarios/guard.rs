@@ -1,4 +1,4 @@
-//! What stops PostgreSQL when the agent cannot: the lease guard, and the watchdog.
+//! Fencing: the lease guard and the watchdog stop PostgreSQL when the agent cannot.
 
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::Read;
@@ -18,11 +18,11 @@ use tests::settings::Times;
 use tests::{Agent, Cluster, Loss, Node, StoreKind, agents, postgres, process, skip};
 use tokio::time::Instant;
 
-use crate::pause::eventually_known;
+use crate::pause::eventually_pause_is;
 
 /// Must hold: B2
 #[scenario(ci(etcd), extended(raft), safety)]
-async fn the_postgresql_of_a_frozen_agent_is_stopped_before_another_is_promoted(store: StoreKind) -> Result<()> {
+async fn guard_fences_frozen_agents_primary_before_promotion(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start().await?;
     let old = cluster.leader().await?;
 
@@ -36,8 +36,9 @@ async fn the_postgresql_of_a_frozen_agent_is_stopped_before_another_is_promoted(
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+/// The agent is killed, and restarts within the `ttl`.
 #[scenario(ci(raft), extended(etcd), safety)]
-async fn an_agent_that_dies_and_returns_within_the_ttl_takes_lock_and_guard_over(store: StoreKind) -> Result<()> {
+async fn restarted_agent_takes_over_lock_and_guard(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).start().await?;
     let leader = cluster.leader().await?;
     let postmaster = leader.postmaster();
@@ -55,7 +56,7 @@ async fn an_agent_that_dies_and_returns_within_the_ttl_takes_lock_and_guard_over
         Ok(())
     })
     .await?;
-    // The deadline that the former guard held passes.
+    // Waits until the former guard's deadline has passed.
     tokio::time::sleep(cluster.times.ttl + Duration::from_secs(2)).await;
     ensure!(leader.postmaster() == postmaster, "PostgreSQL was stopped");
     ensure!(leader.timeline().await? == 1);
@@ -65,7 +66,7 @@ async fn an_agent_that_dies_and_returns_within_the_ttl_takes_lock_and_guard_over
 /// A store whose clock runs 1% faster expires the lock that much earlier. At this `ttl` a fixed margin of one second is too small.
 /// Must hold: X1
 #[scenario(extended, safety)]
-async fn the_last_commit_precedes_the_expiry_of_a_long_lock_by_the_allowed_clock_drift() -> Result<()> {
+async fn fencing_margin_covers_clock_drift_at_long_ttl() -> Result<()> {
     let times = Times { ttl: Duration::from_secs(200), ..Times::steady() };
     let guarded = json!({"quorate": {"lease_guard": "on"}});
     let cluster = Cluster::builder().members(1).store(StoreKind::Etcd).times(times).dynamic(&guarded).start().await?;
@@ -95,7 +96,7 @@ async fn the_last_commit_precedes_the_expiry_of_a_long_lock_by_the_allowed_clock
 /// Covered in CI by `hard_case_20_a_leader_whose_agent_is_stopped_is_replaced_and_steps_down_when_it_goes_on`.
 /// Must hold: B1, B2
 #[scenario(extended, safety)]
-async fn without_its_guard_the_postgresql_of_a_frozen_agent_goes_on() -> Result<()> {
+async fn frozen_agents_primary_keeps_running_without_guard() -> Result<()> {
     let cluster = Cluster::builder().store(StoreKind::Etcd).dynamic(&json!({"quorate": {"lease_guard": "off"}})).start().await?;
     let old = cluster.leader().await?;
     let (timeline, postmaster) = (old.timeline().await?, old.postmaster());
@@ -113,7 +114,7 @@ async fn without_its_guard_the_postgresql_of_a_frozen_agent_goes_on() -> Result<
 
 /// Covered in CI by `a_primary_that_outlived_its_agent_is_stopped_while_the_store_is_away`.
 #[scenario(extended, safety)]
-async fn an_agent_that_is_started_while_the_store_is_away_stops_the_primary_that_it_finds() -> Result<()> {
+async fn agent_started_during_store_outage_demotes_running_primary() -> Result<()> {
     // Without the guard PostgreSQL outlives its agent.
     let unguarded = json!({"quorate": {"lease_guard": "off"}});
     let cluster = Cluster::builder().members(1).store(StoreKind::Etcd).dynamic(&unguarded).start().await?;
@@ -135,13 +136,14 @@ async fn an_agent_that_is_started_while_the_store_is_away_stops_the_primary_that
     cluster.finish(Loss::None).await
 }
 
+/// The agent is killed in maintenance mode. Its guard exits, and leaves PostgreSQL running.
 #[scenario(ci, safety)]
-async fn in_pause_the_guard_leaves_the_postgresql_of_a_dead_agent_alone() -> Result<()> {
+async fn guard_does_not_fence_in_pause() -> Result<()> {
     let cluster = Cluster::builder().store(StoreKind::Etcd).unhurried().start().await?;
     let leader = cluster.leader().await?;
     let postmaster = leader.postmaster();
     cluster.patch_config(&json!({"pause": true})).await?;
-    eventually_known(&cluster, true).await?;
+    eventually_pause_is(&cluster, true).await?;
 
     leader.kill_agent().await?;
     poll::until("its guard has ended", PATIENCE, async || {
@@ -161,7 +163,7 @@ async fn in_pause_the_guard_leaves_the_postgresql_of_a_dead_agent_alone() -> Res
 
 /// Must hold: X29
 #[scenario(ci, safety)]
-async fn a_restarted_agent_recognizes_its_primary_after_a_step_of_the_wall_clock() -> Result<()> {
+async fn restarted_agent_recognizes_primary_after_clock_step() -> Result<()> {
     let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).unhurried().start().await?;
     let leader = cluster.leader().await?;
     let postmaster = leader.postmaster();
@@ -171,7 +173,7 @@ async fn a_restarted_agent_recognizes_its_primary_after_a_step_of_the_wall_clock
     let logged = leader.read_log().len();
     leader.start()?;
 
-    // The lock outlives the old agent, so only a cycle of the new one shows anything.
+    // The lock outlives the old agent, so holding it proves nothing until the new agent has completed a cycle.
     poll::until("the new agent leads without acting", PATIENCE, async || {
         let idle = format!("no action. I am ({}), the leader with the lock", leader.name);
         ensure!(leader.read_log().get(logged..).is_some_and(|log| log.contains(&idle)), "its log does not say so");
@@ -183,9 +185,10 @@ async fn a_restarted_agent_recognizes_its_primary_after_a_step_of_the_wall_clock
     cluster.finish(Loss::None).await
 }
 
+/// The postmaster is killed while a backend is busy. If the agent is dead too, the guard has to kill the backend.
 /// Must hold: X29
 #[scenario(ci, safety)]
-async fn an_orphaned_backend_is_killed_by_the_agent_or_else_by_the_guard() -> Result<()> {
+async fn agent_or_guard_kills_orphaned_backend() -> Result<()> {
     orphaned_backends_commit_nothing(Cluster::builder().members(2).store(StoreKind::Etcd).start().await?).await
 }
 
@@ -193,7 +196,7 @@ async fn an_orphaned_backend_is_killed_by_the_agent_or_else_by_the_guard() -> Re
 ///
 /// Must hold: X29
 #[scenario(ci, safety)]
-async fn an_orphaned_backend_is_killed_although_the_kernel_hides_its_directory() -> Result<()> {
+async fn orphaned_backend_with_hidden_directory_is_killed() -> Result<()> {
     if !nix::unistd::Uid::effective().is_root() {
         skip::report("hidden processes, which only root can find");
         return Ok(());
@@ -231,7 +234,7 @@ async fn orphaned_backends_commit_nothing(cluster: Cluster) -> Result<()> {
 }
 
 #[scenario(ci, safety)]
-async fn a_guard_that_is_killed_is_replaced() -> Result<()> {
+async fn killed_guard_is_replaced() -> Result<()> {
     let cluster = Cluster::builder().store(StoreKind::Etcd).start().await?;
     let leader = cluster.leader().await?;
     let former = leader.guards();
@@ -256,7 +259,7 @@ async fn a_guard_that_is_killed_is_replaced() -> Result<()> {
 ///
 /// Must hold: SAF1
 #[scenario(ci, safety)]
-async fn in_a_container_postgresql_does_not_outlive_its_agent_and_guard() -> Result<()> {
+async fn containerized_postgresql_exits_with_agent_and_guard() -> Result<()> {
     let cluster = Cluster::builder().members(1).store(StoreKind::Etcd).unhurried().assemble().await?;
     let node = cluster.nodes().first().context("a node")?;
     let container = || node.program(Path::new("unshare")).arguments(["--map-current-user", "--pid", "--fork", "--mount-proc"]);
@@ -287,50 +290,51 @@ async fn in_a_container_postgresql_does_not_outlive_its_agent_and_guard() -> Res
     Ok(())
 }
 
-/// A named pipe in the place of a watchdog device, and what was written to it.
+/// A named pipe that stands in for a watchdog device, and the text written to it.
 struct Device {
     pipe: File,
-    said: String,
+    written: String,
 }
 
 impl Device {
-    /// Puts one beside `node`, and tells the node to require it.
-    fn beside(node: &Node) -> Result<Self> {
+    /// Creates the pipe in the directory of `node`, and configures the node to require it.
+    fn create_for(node: &Node) -> Result<Self> {
         let path = node.directory.join("watchdog");
         nix::unistd::mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR)?;
         node.program(&path).account.own(&path)?;
         node.change_file(|settings| settings["watchdog"] = json!({"mode": "required", "driver": "testing", "device": path}))?;
-        // Open for writing as well, so that it never ends.
+        // Also opened for writing, so that reads never return end of file.
         let pipe = OpenOptions::new().read(true).write(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(&path)?;
-        Ok(Self { pipe, said: String::new() })
+        Ok(Self { pipe, written: String::new() })
     }
 
-    /// Everything that was said so far.
-    fn heard(&mut self) -> &str {
+    /// Drains the pipe, and returns everything written to it so far.
+    fn read_all(&mut self) -> &str {
         let mut bytes = [0; 4096];
         while let Ok(count @ 1..) = self.pipe.read(&mut bytes) {
-            self.said.push_str(&String::from_utf8_lossy(&bytes[..count]));
+            self.written.push_str(&String::from_utf8_lossy(&bytes[..count]));
         }
-        &self.said
+        &self.written
     }
 
     async fn eventually(&mut self, what: &str, holds: impl Fn(&str) -> bool) -> Result<()> {
         poll::until(what, PATIENCE, async || {
-            let said = self.heard();
-            ensure!(holds(said), "{said:?}");
+            let written = self.read_all();
+            ensure!(holds(written), "{written:?}");
             Ok(())
         })
         .await
     }
 }
 
+/// The leader disarms the watchdog in maintenance mode, after a demotion and at shutdown. A hung agent leaves it armed.
 /// Must hold: P20-2, P20-3, P20-4, P20-6, SAF20
 #[scenario(ci, safety)]
-async fn the_watchdog_is_armed_on_the_leader_alone_let_go_in_order_and_left_to_fire_when_the_agent_hangs() -> Result<()> {
-    // Without the guard, to see what the watchdog does.
+async fn watchdog_is_armed_only_on_the_leader() -> Result<()> {
+    // Disables the lease guard, to observe the watchdog alone.
     let builder = Cluster::builder().store(StoreKind::Etcd).times(Times::steady());
     let mut cluster = builder.dynamic(&json!({"quorate": {"lease_guard": "off"}})).assemble().await?;
-    let mut devices = cluster.nodes().iter().map(|node| Ok((node.name.clone(), Device::beside(node)?))).collect::<Result<Vec<_>>>()?;
+    let mut devices = cluster.nodes().iter().map(|node| Ok((node.name.clone(), Device::create_for(node)?))).collect::<Result<Vec<_>>>()?;
     cluster.start_all()?;
     cluster.eventually_settled().await?;
     cluster.begin_checking().await?;
@@ -340,32 +344,32 @@ async fn the_watchdog_is_armed_on_the_leader_alone_let_go_in_order_and_left_to_f
     let margin = 5;
 
     let timeout = format!("Ctimeout={}\n", cluster.times.ttl.as_secs() - margin);
-    device.eventually("the device is armed and fed", |said| said.starts_with(&timeout) && said.ends_with("11")).await?;
+    device.eventually("the device is armed and fed", |written| written.starts_with(&timeout) && written.ends_with("11")).await?;
     for (name, other) in &mut devices {
-        ensure!(other.heard().is_empty(), "{name} is a replica: {:?}", other.heard());
+        ensure!(other.read_all().is_empty(), "{name} is a replica: {:?}", other.read_all());
     }
 
     cluster.patch_config(&json!({"ttl": cluster.times.ttl.as_secs() + 2})).await?;
     let longer = format!("Ctimeout={}\n", cluster.times.ttl.as_secs() + 2 - margin);
-    device.eventually("the device has the new timeout", |said| said.contains(&longer)).await?;
+    device.eventually("the device has the new timeout", |written| written.contains(&longer)).await?;
 
     cluster.patch_config(&json!({"pause": true})).await?;
-    device.eventually("the device is let go", |said| said.ends_with('V')).await?;
+    device.eventually("the device is let go", |written| written.ends_with('V')).await?;
     cluster.patch_config(&json!({"pause": null})).await?;
-    device.eventually("the device is armed again", |said| said.ends_with("11")).await?;
+    device.eventually("the device is armed again", |written| written.ends_with("11")).await?;
 
     leader.signal_agent(Signal::SIGSTOP)?;
     let new = cluster.eventually_leader_other_than(leader).await?;
-    let silent = device.heard().to_owned();
-    // With a device the machine would have been reset by now.
-    ensure!(silent.ends_with('1'), "the device would not fire: {silent:?}");
+    let while_frozen = device.read_all().to_owned();
+    // A real device would have reset the machine by now.
+    ensure!(while_frozen.ends_with('1'), "the device would not fire: {while_frozen:?}");
     leader.signal_agent(Signal::SIGCONT)?;
-    device.eventually("the former leader has stopped its server, and let its device go", |said| said.ends_with('V')).await?;
+    device.eventually("the former leader has stopped its server, and let its device go", |written| written.ends_with('V')).await?;
 
     let (_, device) = devices.iter_mut().find(|(name, _)| *name == new.name).context("its device")?;
-    device.eventually("the new leader has armed its own", |said| said.ends_with("11")).await?;
+    device.eventually("the new leader has armed its own", |written| written.ends_with("11")).await?;
     new.stop().await?;
-    device.eventually("it was let go at the orderly end", |said| said.ends_with('V')).await?;
+    device.eventually("it was let go at the orderly end", |written| written.ends_with('V')).await?;
     cluster.finish_unchecked();
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! Real clusters under real faults, each with clients that write and watch; see the crate `tests`.
+//! Real clusters under real faults, with clients that write and check the results. The `tests` crate has the harness.
 //!
-//! Every test here declares its stores and its tier with `#[scenario]`. What an agent does with a store runs on every store, and what it
-//! does with PostgreSQL runs on etcd and on embedded Raft.
+//! Every test here declares its stores and its tier with `#[scenario]`. Tests of how an agent uses the store run on every store. Tests of
+//! how it manages PostgreSQL run on etcd and on embedded Raft.
 
 #[macro_use]
 extern crate scenario;

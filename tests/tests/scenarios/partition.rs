@@ -1,4 +1,4 @@
-//! A node that is cut off while everybody else is not.
+//! Network partitions that isolate a single node.
 
 use anyhow::{Result, ensure};
 use tests::poll::{self, PATIENCE};
@@ -7,7 +7,7 @@ use tests::{Cluster, Link, Loss, Node, StoreKind};
 
 async fn eventually_takes_no_writes(node: &Node) -> Result<()> {
     poll::until(&format!("{} takes no writes", node.name), PATIENCE, async || {
-        // It may be read-only, or stopped for the moment.
+        // The server may be read-only, or temporarily stopped.
         let recovering = node.ask("SELECT pg_is_in_recovery()").await.unwrap_or_else(|_| "t".to_owned());
         ensure!(recovering == "t", "it is a primary");
         Ok(())
@@ -17,7 +17,7 @@ async fn eventually_takes_no_writes(node: &Node) -> Result<()> {
 
 /// Must hold: SAF1, SAF2
 #[scenario(ci(etcd, other_stores), extended(raft), safety)]
-async fn a_leader_cut_off_from_everybody_steps_down_before_another_is_promoted(store: StoreKind) -> Result<()> {
+async fn isolated_leader_steps_down_before_another_is_promoted(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).with_links().start().await?;
     let old = cluster.leader().await?;
 
@@ -27,14 +27,15 @@ async fn a_leader_cut_off_from_everybody_steps_down_before_another_is_promoted(s
     eventually_takes_no_writes(old).await?;
     cluster.heal(old)?;
     cluster.eventually_returns(old).await?;
-    // What it acknowledged between the cut and stepping down went nowhere else.
+    // Commits acknowledged between the partition and the demotion were not replicated.
     let unreplicated = Loss::UnreplicatedTail(cluster.times.ttl);
     cluster.finish(unreplicated).await
 }
 
+/// The leader loses only its link to the store, and still reaches the other members.
 /// Covered in CI by `a_leader_cut_off_from_everybody_steps_down_before_another_is_promoted`.
 #[scenario(extended(etcd, raft), safety)]
-async fn a_leader_cut_off_from_the_store_alone_steps_down_before_its_lock_expires(store: StoreKind) -> Result<()> {
+async fn leader_without_store_steps_down_before_lock_expiry(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).with_links().start().await?;
     let old = cluster.leader().await?;
 
@@ -48,7 +49,7 @@ async fn a_leader_cut_off_from_the_store_alone_steps_down_before_its_lock_expire
 
 /// Covered in CI by `a_standby_goes_on`.
 #[scenario(extended(etcd, raft), safety)]
-async fn a_replica_cut_off_from_the_store_disturbs_nobody(store: StoreKind) -> Result<()> {
+async fn isolated_replica_does_not_affect_the_leader(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).with_links().start().await?;
     let leader = cluster.leader().await?;
     let replica = cluster.another(leader)?;

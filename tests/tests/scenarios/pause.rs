@@ -1,4 +1,4 @@
-//! Maintenance mode: the agent keeps its hands off.
+//! Maintenance mode (pause), in which the agent does not manage PostgreSQL.
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
@@ -17,15 +17,15 @@ async fn resume(cluster: &Cluster) -> Result<()> {
     change_mode(cluster, "resume", "resumed").await
 }
 
-/// Gives the command, and waits until every agent knows.
+/// Runs `command`, and waits until every agent reports the new mode.
 async fn change_mode(cluster: &Cluster, command: &str, done: &str) -> Result<()> {
     let output = cluster.ctl(&[command, &cluster.scope]).await?.success()?;
     ensure!(output.contains(&format!("Success: cluster management is {done}")), "{output}");
-    eventually_known(cluster, command == "pause").await
+    eventually_pause_is(cluster, command == "pause").await
 }
 
-/// Waits until every agent knows whether the cluster is paused. (The `--wait` of the control tools gives them one period.)
-pub(crate) async fn eventually_known(cluster: &Cluster, paused: bool) -> Result<()> {
+/// Waits until every agent reports the pause state `paused`. The control tools' `--wait` allows only one `loop_wait` for that.
+pub(crate) async fn eventually_pause_is(cluster: &Cluster, paused: bool) -> Result<()> {
     for node in cluster.nodes() {
         poll::until(&format!("{} knows whether the cluster is paused: {paused}", node.name), PATIENCE, async || {
             let status: Value = node.status().await?;
@@ -37,10 +37,11 @@ pub(crate) async fn eventually_known(cluster: &Cluster, paused: bool) -> Result<
     Ok(())
 }
 
+/// PostgreSQL is not restarted, and no replica is promoted, until the cluster is resumed.
 /// Covered in CI by `a_stopped_server_is_not_started`.
 /// Must hold: SAF18, E4
 #[scenario(extended(etcd, raft), safety)]
-async fn in_pause_a_dead_postgresql_stays_dead_and_nobody_is_promoted_until_it_is_resumed(store: StoreKind) -> Result<()> {
+async fn crashed_primary_in_pause_causes_no_failover(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
     pause(&cluster).await?;
@@ -48,7 +49,7 @@ async fn in_pause_a_dead_postgresql_stays_dead_and_nobody_is_promoted_until_it_i
     ensure!(listed.contains("Maintenance mode: on"), "{listed}");
 
     leader.signal_postmaster(Signal::SIGKILL)?;
-    // The holder gives its lock up, and then everybody has a free lock before them and may not take it.
+    // The leader releases its lock. Every member then sees a free lock, and must not acquire it.
     poll::until("the lock is free", PATIENCE, async || {
         let owner = cluster.store.get(&cluster.key("leader")).await?;
         ensure!(owner.is_none(), "{owner:?} has it");
@@ -70,7 +71,7 @@ async fn in_pause_a_dead_postgresql_stays_dead_and_nobody_is_promoted_until_it_i
 
 /// Must hold: P22-2, E4
 #[scenario(ci(etcd), extended(raft), safety)]
-async fn in_pause_an_agent_comes_and_goes_without_touching_postgresql(store: StoreKind) -> Result<()> {
+async fn agent_restart_in_pause_leaves_postgresql_running(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
     let postmaster = leader.postmaster();
@@ -91,7 +92,7 @@ async fn in_pause_an_agent_comes_and_goes_without_touching_postgresql(store: Sto
 
 /// Covered in CI by `in_pause_a_leader_refuses_a_switchover_without_candidate`.
 #[scenario(extended(etcd, raft), safety)]
-async fn in_pause_a_switchover_needs_a_candidate(store: StoreKind) -> Result<()> {
+async fn switchover_in_pause_requires_a_candidate(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
     let candidate = cluster.another(leader)?;
@@ -101,18 +102,19 @@ async fn in_pause_a_switchover_needs_a_candidate(store: StoreKind) -> Result<()>
     let reason = "Switchover is possible only to a specific candidate in a paused state";
     ensure!((refused.status, refused.body.as_str()) == (400, reason), "{refused:?}");
 
-    let answer = cluster.switchover(leader, &leader.name, Some(&candidate.name)).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    let response = cluster.switchover(leader, &leader.name, Some(&candidate.name)).await?;
+    ensure!(response.status == 200, "{response:?}");
     cluster.eventually_leads(candidate).await?;
     resume(&cluster).await?;
     cluster.eventually_settled().await?;
     cluster.finish(Loss::None).await
 }
 
+/// Before the promotion, the paused primary survives a store outage that is longer than the `ttl`.
 /// Covered in CI by `hard_case_87_who_was_promoted_by_hand_leads_and_the_former_primary_is_rewound`.
 /// Must hold: E4
 #[scenario(extended(etcd), safety)]
-async fn in_pause_the_store_may_be_away_and_whoever_was_promoted_by_hand_is_rewound_when_it_ends(store: StoreKind) -> Result<()> {
+async fn manually_promoted_replica_is_rewound_after_resume(store: StoreKind) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).members(2).times(Times::steady()).start_led_by_the_first().await?;
     let [leader, replica] = cluster.nodes() else { anyhow::bail!("two nodes were asked for") };
     let postmaster = leader.postmaster();
@@ -128,8 +130,8 @@ async fn in_pause_the_store_may_be_away_and_whoever_was_promoted_by_hand_is_rewo
     })
     .await?;
     cluster.store.signal_all(Signal::SIGCONT)?;
-    // Neither a key that is about to expire nor `/primary`, which in pause needs no store, tells that the lock is held again.
-    eventually_routine(&cluster, leader).await?;
+    // Waits for the lock to be held again. The key may be about to expire, and `/primary` ignores the store in pause, so neither proves it.
+    eventually_idle(&cluster, leader).await?;
     ensure!(
         leader.postmaster() == postmaster && leader.ask("SELECT pg_is_in_recovery()").await? == "f",
         "the primary was demoted in pause"
@@ -146,13 +148,13 @@ async fn in_pause_the_store_may_be_away_and_whoever_was_promoted_by_hand_is_rewo
     cluster.finish(Loss::None).await
 }
 
-/// Waits until the leader, and then everybody else, has gone through a whole cycle with nothing to do.
-pub(crate) async fn eventually_routine(cluster: &Cluster, leader: &Node) -> Result<()> {
+/// Waits until the leader, and then every other member, has completed a full cycle without any action.
+pub(crate) async fn eventually_idle(cluster: &Cluster, leader: &Node) -> Result<()> {
     let cycles = |node: &Node| node.read_log().matches("no action. I am").count();
     for nodes in [vec![leader], cluster.others(leader).collect()] {
         let before: Vec<usize> = nodes.iter().copied().map(cycles).collect();
         poll::until("cycles go by without any action", PATIENCE, async || {
-            // The first may have begun earlier.
+            // Requires two cycles, because the first may have begun before this wait.
             for (node, before) in nodes.iter().zip(&before) {
                 ensure!(cycles(node) > before + 1, "not on {}", node.name);
             }

@@ -1,5 +1,5 @@
-//! What only clusters live through whose agents are the store: who leads the store and who leads PostgreSQL are two questions, and whoever
-//! stops an agent stops a voter with it.
+//! Scenarios specific to the embedded Raft store. The Raft leader and the PostgreSQL primary may be different nodes, and stopping an
+//! agent also stops a Raft voter.
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
@@ -14,7 +14,7 @@ fn on_raft() -> cluster::Builder {
     Cluster::builder().store(StoreKind::Raft).times(Times::steady())
 }
 
-async fn eventually_raft_is_led_by_another_than(cluster: &Cluster, former: &Node) -> Result<()> {
+async fn eventually_raft_leader_other_than(cluster: &Cluster, former: &Node) -> Result<()> {
     poll::until(&format!("a node other than {} leads the Raft cluster", former.name), PATIENCE, async || {
         let leader = cluster.raft_leader().await?;
         ensure!(leader.name != former.name);
@@ -23,12 +23,12 @@ async fn eventually_raft_is_led_by_another_than(cluster: &Cluster, former: &Node
     .await
 }
 
-/// Waits until the agent has led for longer than its lock lives, with what the store has now.
-async fn eventually_has_led_on(cluster: &Cluster, leader: &Node) -> Result<()> {
+/// Waits until `leader` has kept the lock for longer than the `ttl`, with the voters that are currently up.
+async fn eventually_has_led_past_ttl(cluster: &Cluster, leader: &Node) -> Result<()> {
     eventually_has_led_for(cluster, leader, (cluster.times.ttl + cluster.times.loop_wait * 2).as_secs()).await
 }
 
-/// Waits until the agent has led for so many seconds, with what the store has now.
+/// Waits until `leader` has kept the lock for `seconds`, with the voters that are currently up.
 async fn eventually_has_led_for(cluster: &Cluster, leader: &Node, seconds: u64) -> Result<()> {
     eventually_has_read_the_store_for(leader, seconds).await?;
     let now = cluster.leader().await?;
@@ -36,7 +36,7 @@ async fn eventually_has_led_for(cluster: &Cluster, leader: &Node, seconds: u64) 
     Ok(())
 }
 
-/// Kills the primary's node, waits for its successor, and returns the old one to it.
+/// Kills the primary's node, waits for a successor, and restarts the node as its replica.
 async fn replace_the_primary(cluster: &Cluster) -> Result<()> {
     let old = cluster.leader().await?;
     let died = Instant::now();
@@ -45,7 +45,7 @@ async fn replace_the_primary(cluster: &Cluster) -> Result<()> {
     let new = cluster.eventually_leader_other_than(old).await?;
     cluster.eventually_writes().await?;
     let gap = cluster.history()?.longest_gap_since(died);
-    // Detection, poll and promotion take seconds. Whoever had to wait for the end of another lock would take longer than this.
+    // Detection, election and promotion take seconds. Waiting for a second lock to expire would exceed this limit.
     let allowed = cluster.times.ttl * 2;
     ensure!(gap < allowed, "no writes for {gap:?}, {allowed:?} were allowed");
 
@@ -53,22 +53,24 @@ async fn replace_the_primary(cluster: &Cluster) -> Result<()> {
     cluster.eventually_follows(old, new).await
 }
 
+/// One node has both roles, and loses both.
 /// Covered in CI by `a_node_that_leads_both_and_is_cut_off_steps_down_before_another_is_promoted`.
 #[scenario(extended, safety)]
-async fn a_node_that_leads_both_the_store_and_postgresql_is_replaced_in_both_when_it_dies() -> Result<()> {
+async fn killed_primary_and_raft_leader_is_replaced() -> Result<()> {
     let cluster = on_raft().start().await?;
     let both = cluster.leader().await?;
     cluster.let_lead_raft(both).await?;
 
     replace_the_primary(&cluster).await?;
 
-    eventually_raft_is_led_by_another_than(&cluster, both).await?;
+    eventually_raft_leader_other_than(&cluster, both).await?;
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+/// A replica leads the Raft cluster when the primary dies.
 /// Covered in CI by `when_the_primary_node_dies_a_replica_takes_over_soon_after_the_lock_expires`.
 #[scenario(extended, safety)]
-async fn a_primary_that_only_follows_in_the_store_is_replaced_when_it_dies() -> Result<()> {
+async fn killed_primary_and_raft_follower_is_replaced() -> Result<()> {
     let cluster = on_raft().start().await?;
     let primary = cluster.leader().await?;
     cluster.let_lead_raft(cluster.another(primary)?).await?;
@@ -79,7 +81,7 @@ async fn a_primary_that_only_follows_in_the_store_is_replaced_when_it_dies() -> 
 }
 
 #[scenario(ci, safety)]
-async fn a_primary_goes_on_when_the_replica_that_leads_the_store_dies() -> Result<()> {
+async fn primary_survives_death_of_the_raft_leader() -> Result<()> {
     let cluster = on_raft().start().await?;
     let primary = cluster.leader().await?;
     let postmaster = primary.postmaster();
@@ -88,22 +90,23 @@ async fn a_primary_goes_on_when_the_replica_that_leads_the_store_dies() -> Resul
 
     replica.kill().await?;
 
-    eventually_raft_is_led_by_another_than(&cluster, replica).await?;
-    eventually_has_led_on(&cluster, primary).await?;
+    eventually_raft_leader_other_than(&cluster, replica).await?;
+    eventually_has_led_past_ttl(&cluster, primary).await?;
     replica.start()?;
     cluster.eventually_follows(replica, primary).await?;
     ensure!(primary.postmaster() == postmaster, "PostgreSQL was restarted");
     cluster.finish(Loss::None).await
 }
 
+/// Writes resume when the majority returns.
 #[scenario(ci, safety)]
-async fn a_primary_without_a_majority_steps_down_before_its_lock_can_expire_and_leads_again_with_it() -> Result<()> {
+async fn primary_without_majority_steps_down_before_lock_expiry() -> Result<()> {
     let cluster = on_raft().start().await?;
     let primary = cluster.leader().await?;
     let [first, second] = cluster.others(primary).collect::<Vec<_>>()[..] else { anyhow::bail!("three nodes were asked for") };
 
     first.kill().await?;
-    eventually_has_led_on(&cluster, primary).await?;
+    eventually_has_led_past_ttl(&cluster, primary).await?;
     second.kill().await?;
     let lost = Instant::now();
     poll::until("the primary takes no writes", PATIENCE, async || {
@@ -112,10 +115,10 @@ async fn a_primary_without_a_majority_steps_down_before_its_lock_can_expire_and_
         Ok(())
     })
     .await?;
-    // When it was sent: a busy client may learn of its acknowledgement late.
+    // Uses the send time, because a busy client may process the acknowledgement late.
     let last = cluster.history()?.rows().last().map(|row| row.write.sent);
     let lasted = last.map(|last| last.duration_since(lost)).unwrap_or_default();
-    // The last renewal came before the loss, so the lock's life had begun before it.
+    // The last renewal preceded the loss of the majority, so the lock expires less than one `ttl` after the loss.
     ensure!(lasted < cluster.times.ttl, "a write was accepted {lasted:?} after the majority was lost");
 
     first.start()?;
@@ -126,8 +129,9 @@ async fn a_primary_without_a_majority_steps_down_before_its_lock_can_expire_and_
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+/// The isolated node is both the Raft leader and the primary.
 #[scenario(ci, safety)]
-async fn a_node_that_leads_both_and_is_cut_off_steps_down_before_another_is_promoted() -> Result<()> {
+async fn isolated_raft_leader_demotes_before_another_is_promoted() -> Result<()> {
     let cluster = on_raft().with_links().start().await?;
     let both = cluster.leader().await?;
     cluster.let_lead_raft(both).await?;
@@ -135,17 +139,17 @@ async fn a_node_that_leads_both_and_is_cut_off_steps_down_before_another_is_prom
     cluster.cut(both, Link::All)?;
 
     cluster.eventually_leader_other_than(both).await?;
-    eventually_raft_is_led_by_another_than(&cluster, both).await?;
+    eventually_raft_leader_other_than(&cluster, both).await?;
     cluster.heal(both)?;
     cluster.eventually_returns(both).await?;
-    // What it acknowledged between the cut and stepping down went nowhere else.
+    // Commits acknowledged between the partition and the demotion were not replicated.
     let unreplicated = Loss::UnreplicatedTail(cluster.times.ttl);
     cluster.finish(unreplicated).await
 }
 
 /// Covered in CI by `a_primary_goes_on_when_the_replica_that_leads_the_store_dies`.
 #[scenario(extended, safety)]
-async fn a_primary_goes_on_when_the_replica_that_leads_the_store_is_cut_off() -> Result<()> {
+async fn primary_survives_isolation_of_the_raft_leader() -> Result<()> {
     let cluster = on_raft().with_links().start().await?;
     let primary = cluster.leader().await?;
     let postmaster = primary.postmaster();
@@ -154,8 +158,8 @@ async fn a_primary_goes_on_when_the_replica_that_leads_the_store_is_cut_off() ->
 
     cluster.cut(replica, Link::All)?;
 
-    eventually_raft_is_led_by_another_than(&cluster, replica).await?;
-    eventually_has_led_on(&cluster, primary).await?;
+    eventually_raft_leader_other_than(&cluster, replica).await?;
+    eventually_has_led_past_ttl(&cluster, primary).await?;
     cluster.heal(replica)?;
     cluster.eventually_follows(replica, primary).await?;
     ensure!(primary.postmaster() == postmaster, "PostgreSQL was restarted");
@@ -163,7 +167,7 @@ async fn a_primary_goes_on_when_the_replica_that_leads_the_store_is_cut_off() ->
 }
 
 #[scenario(ci, safety)]
-async fn agents_that_are_all_told_to_end_at_once_come_back() -> Result<()> {
+async fn cluster_recovers_after_simultaneous_agent_shutdown() -> Result<()> {
     let cluster = on_raft().start().await?;
 
     cluster.nodes().iter().try_for_each(|node| node.signal_agent(Signal::SIGTERM))?;
@@ -178,8 +182,9 @@ async fn agents_that_are_all_told_to_end_at_once_come_back() -> Result<()> {
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+/// All agents are killed at once, and restart within the `ttl`.
 #[scenario(ci, safety)]
-async fn agents_that_are_all_killed_at_once_and_return_within_the_ttl_leave_their_primary_alone() -> Result<()> {
+async fn killing_all_agents_briefly_keeps_the_primary() -> Result<()> {
     let cluster = on_raft().unhurried().start().await?;
     let primary = cluster.leader().await?;
     let postmaster = primary.postmaster();
@@ -197,9 +202,10 @@ async fn agents_that_are_all_killed_at_once_and_return_within_the_ttl_leave_thei
     cluster.finish(Loss::None).await
 }
 
+/// The cluster has two nodes and a witness.
 /// Must hold: I1
 #[scenario(ci, safety)]
-async fn two_nodes_and_a_witness_survive_the_loss_of_each() -> Result<()> {
+async fn witness_cluster_survives_loss_of_any_member() -> Result<()> {
     let cluster = on_raft().members(2).with_witness().start().await?;
     let primary = cluster.leader().await?;
     let replica = cluster.another(primary)?;
@@ -209,12 +215,12 @@ async fn two_nodes_and_a_witness_survive_the_loss_of_each() -> Result<()> {
     ensure!((rows("leader"), rows("follower")) == (1, 2), "{shown}");
 
     witness.signal(Signal::SIGKILL)?;
-    eventually_has_led_on(&cluster, primary).await?;
+    eventually_has_led_past_ttl(&cluster, primary).await?;
     witness.start()?;
     cluster.eventually_all_vote().await?;
 
     replica.kill().await?;
-    eventually_has_led_on(&cluster, primary).await?;
+    eventually_has_led_past_ttl(&cluster, primary).await?;
     replica.start()?;
     cluster.eventually_follows(replica, primary).await?;
     cluster.eventually_all_vote().await?;
@@ -224,28 +230,29 @@ async fn two_nodes_and_a_witness_survive_the_loss_of_each() -> Result<()> {
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+/// Each replica's agent in turn is killed, restarted and frozen while it leads the Raft cluster.
 /// Covered in CI by `a_primary_goes_on_when_the_replica_that_leads_the_store_dies`.
 #[scenario(extended, safety)]
-async fn the_agent_of_each_replica_dies_hangs_and_restarts_in_turn_and_every_role_stays() -> Result<()> {
+async fn replica_agent_faults_change_no_role() -> Result<()> {
     let cluster = on_raft().start().await?;
     let primary = cluster.leader().await?;
     let postmasters: Vec<_> = cluster.nodes().iter().map(Node::postmaster).collect();
-    // Who could not renew the lock for as long as this has given up.
-    let patience = (cluster.times.retry_timeout + cluster.times.loop_wait * 2).as_secs();
+    // A leader that cannot renew its lock for this long has stepped down.
+    let demotion_seconds = (cluster.times.retry_timeout + cluster.times.loop_wait * 2).as_secs();
 
     for replica in cluster.others(primary) {
         cluster.let_lead_raft(replica).await?;
         replica.kill_agent().await?;
-        eventually_has_led_for(&cluster, primary, patience).await?;
+        eventually_has_led_for(&cluster, primary, demotion_seconds).await?;
         replica.start()?;
         cluster.eventually_all_vote().await?;
         cluster.let_lead_raft(replica).await?;
         replica.signal_agent(Signal::SIGSTOP)?;
-        eventually_has_led_for(&cluster, primary, patience).await?;
+        eventually_has_led_for(&cluster, primary, demotion_seconds).await?;
         replica.signal_agent(Signal::SIGCONT)?;
         cluster.eventually_all_vote().await?;
     }
-    // Its lock outlives the restart of its agent.
+    // The primary's lock outlives the restart of its agent.
     primary.kill_agent().await?;
     primary.start()?;
     cluster.eventually_all_vote().await?;
@@ -257,8 +264,9 @@ async fn the_agent_of_each_replica_dies_hangs_and_restarts_in_turn_and_every_rol
     cluster.finish(Loss::None).await
 }
 
+/// All nodes share one `raft.data_dir`.
 #[scenario(ci, safety)]
-async fn the_first_node_is_alive_before_a_majority_exists_and_all_share_a_directory() -> Result<()> {
+async fn first_node_passes_liveness_without_a_majority() -> Result<()> {
     if tests::skip::unless_there(StoreKind::Raft)? {
         return Ok(());
     }
@@ -277,7 +285,7 @@ async fn the_first_node_is_alive_before_a_majority_exists_and_all_share_a_direct
     ensure!(first.get("/readiness").await?.status == 503 && first.get("/primary").await?.status == 503);
     cluster.others(first).try_for_each(Node::start)?;
     cluster.eventually_settled().await?;
-    // Its member key is still there, and it must not take its own early answers for another agent's.
+    // The node's member key still exists after the restart. The agent must not mistake its own early responses for another agent's.
     cluster.kill_all().await?;
     first.start()?;
     poll::until("the first node is alive again", PATIENCE, async || Ok(first.get("/liveness").await.map(drop)?)).await?;

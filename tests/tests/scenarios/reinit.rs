@@ -7,17 +7,17 @@ use tests::{Cluster, Loss, StoreKind};
 
 /// Must hold: E3
 #[scenario(extended(etcd, raft))]
-async fn a_reinitialized_replica_gets_a_new_copy_and_follows_again(store: StoreKind) -> Result<()> {
+async fn reinit_reclones_the_replica(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
     let replica = cluster.another(leader)?;
-    let born = replica.data_born()?;
+    let created = replica.data_born()?;
 
     let output = cluster.ctl(&["reinit", &cluster.scope, &replica.name, "--force", "--wait"]).await?.success()?;
 
     ensure!(output.contains(&format!("Success: reinitialize for member {}", replica.name)), "{output}");
     poll::until("the copy is new", PATIENCE, async || {
-        ensure!(replica.data_born()? != born, "the old data is still there");
+        ensure!(replica.data_born()? != created, "the old data is still there");
         Ok(())
     })
     .await?;
@@ -27,7 +27,7 @@ async fn a_reinitialized_replica_gets_a_new_copy_and_follows_again(store: StoreK
 
 /// Must hold: H6
 #[scenario(extended(etcd, raft))]
-async fn a_replica_whose_files_are_ruined_is_repaired_by_reinitializing_it(store: StoreKind) -> Result<()> {
+async fn reinit_repairs_a_corrupt_replica(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
     let replica = cluster.another(leader)?;
@@ -38,8 +38,8 @@ async fn a_replica_whose_files_are_ruined_is_repaired_by_reinitializing_it(store
     replica.start()?;
     poll::until("the agent is there", PATIENCE, async || replica.get("/patroni").await.map(drop)).await?;
     poll::until("the agent accepts the request", PATIENCE, async || {
-        let answer = replica.send("POST", "/reinitialize", &json!({"force": true})).await?;
-        ensure!(answer.status == 200, "{answer:?}");
+        let response = replica.send("POST", "/reinitialize", &json!({"force": true})).await?;
+        ensure!(response.status == 200, "{response:?}");
         Ok(())
     })
     .await?;
@@ -50,14 +50,14 @@ async fn a_replica_whose_files_are_ruined_is_repaired_by_reinitializing_it(store
 
 /// Must hold: E3
 #[scenario(extended(etcd, raft))]
-async fn the_leader_refuses_to_be_reinitialized(store: StoreKind) -> Result<()> {
+async fn leader_refuses_reinit(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(2).unhurried().start().await?;
     let leader = cluster.leader().await?;
-    let born = leader.data_born()?;
+    let created = leader.data_born()?;
 
-    let answer = leader.send("POST", "/reinitialize", &json!({"force": true})).await?;
+    let response = leader.send("POST", "/reinitialize", &json!({"force": true})).await?;
 
-    ensure!((answer.status, answer.body.as_str()) == (503, "I am the leader, can not reinitialize"), "{answer:?}");
-    ensure!(leader.data_born()? == born);
+    ensure!((response.status, response.body.as_str()) == (503, "I am the leader, can not reinitialize"), "{response:?}");
+    ensure!(leader.data_born()? == created);
     cluster.finish(Loss::None).await
 }

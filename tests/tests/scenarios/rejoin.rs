@@ -1,4 +1,4 @@
-//! The return of a primary whose history went another way.
+//! Rejoining of a former primary whose timeline has diverged.
 
 use std::os::unix::fs::{MetadataExt, chown};
 use std::time::Duration;
@@ -10,10 +10,10 @@ use tests::{Cluster, Link, Loss, Node, StoreKind};
 
 use crate::store::eventually_has_read_the_store_for;
 
-/// Rows of the time in which nothing was replicated may be lost, and no others.
+/// Only the rows written while replication was cut may be lost.
 pub(crate) const UNREPLICATED: Loss = Loss::UnreplicatedTail(Duration::from_secs(20));
 
-/// Lets the leader acknowledge rows that nobody else gets, kills it, and returns it when it has a successor.
+/// Makes the leader acknowledge rows that no replica receives, kills it, and waits for a successor. Returns the former leader.
 pub(crate) async fn diverge(cluster: &Cluster) -> Result<&Node> {
     let old = cluster.leader().await?;
     cluster.cut(old, Link::Peers)?;
@@ -28,13 +28,13 @@ pub(crate) async fn diverge(cluster: &Cluster) -> Result<&Node> {
     old.kill().await?;
     cluster.eventually_leader_other_than(old).await?;
     cluster.eventually_writes().await?;
-    // WAL that hangs in the link would still reach a replica that has not turned to the new leader, and make it diverge too.
+    // WAL buffered in the link could still reach a replica that does not follow the new leader yet, and make that replica diverge too.
     cluster.eventually_settled().await?;
     cluster.heal(old)?;
     Ok(old)
 }
 
-async fn has_forgotten(node: &Node) -> Result<()> {
+async fn ensure_divergent_table_is_gone(node: &Node) -> Result<()> {
     let found = node.ask("SELECT to_regclass('only_here') IS NULL").await?;
     ensure!(found == "t", "{} still has what only it had", node.name);
     Ok(())
@@ -42,28 +42,28 @@ async fn has_forgotten(node: &Node) -> Result<()> {
 
 /// Must hold: P13-1, SAF12
 #[scenario(ci(raft), extended(etcd), safety, versions(raft))]
-async fn a_diverged_primary_is_rewound_and_keeps_its_data_directory(store: StoreKind) -> Result<()> {
+async fn diverged_primary_is_rewound_in_place(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).with_links().start().await?;
     let old = diverge(&cluster).await?;
-    let born = old.data_born()?;
+    let created = old.data_born()?;
 
     old.start()?;
 
     cluster.eventually_returns(old).await?;
-    has_forgotten(old).await?;
-    ensure!(old.data_born()? == born, "{} was copied anew instead of rewound", old.name);
+    ensure_divergent_table_is_gone(old).await?;
+    ensure!(old.data_born()? == created, "{} was copied anew instead of rewound", old.name);
     cluster.finish(UNREPLICATED).await
 }
 
-/// The first source has pages that its successor never gets.
+/// The first rewind source has pages that its successor never receives.
 #[scenario(extended(etcd))]
-async fn an_interrupted_rewind_is_completed_from_the_next_leader(store: StoreKind) -> Result<()> {
+async fn interrupted_rewind_completes_from_the_next_leader(store: StoreKind) -> Result<()> {
     if tests::skip::unless_quorate("Patroni cannot repeat a rewind")? {
         return Ok(());
     }
     let cluster = Cluster::builder().store(store).with_links().dynamic(&json!({"maximum_lag_on_failover": 1 << 30})).start().await?;
     let old = diverge(&cluster).await?;
-    let (born, source) = (old.data_born()?, cluster.leader().await?);
+    let (created, source) = (old.data_born()?, cluster.leader().await?);
     let last = cluster.others(old).find(|node| node.name != source.name).context("a third node")?;
     source.execute("CREATE TABLE later AS SELECT generate_series(1, 1000) AS i; CHECKPOINT").await?;
     poll::until("the table is replicated", PATIENCE, async || last.ask("SELECT count(*) FROM later").await).await?;
@@ -85,8 +85,8 @@ async fn an_interrupted_rewind_is_completed_from_the_next_leader(store: StoreKin
     last.start()?;
 
     cluster.eventually_follows(old, last).await?;
-    has_forgotten(old).await?;
-    ensure!(old.ask("SELECT sum(i) FROM later").await? == "500500" && old.data_born()? == born);
+    ensure_divergent_table_is_gone(old).await?;
+    ensure!(old.ask("SELECT sum(i) FROM later").await? == "500500" && old.data_born()? == created);
     ensure!(!old.data_dir.with_extension("rewind-undo").exists());
     source.start()?;
     cluster.eventually_returns(source).await?;
@@ -94,33 +94,35 @@ async fn an_interrupted_rewind_is_completed_from_the_next_leader(store: StoreKin
     cluster.finish(Loss::UnreplicatedTail(PATIENCE)).await
 }
 
+/// `remove_data_directory_on_diverged_timelines` allows the new clone.
 /// Must hold: P13-4
 #[scenario(ci(etcd), extended(raft), safety)]
-async fn a_diverged_primary_that_may_not_be_rewound_is_copied_anew_where_that_is_allowed(store: StoreKind) -> Result<()> {
+async fn diverged_primary_is_recloned_if_rewind_is_disabled(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder()
         .store(store)
         .with_links()
         .dynamic(&json!({"postgresql": {"use_pg_rewind": false}}))
         .local(&json!({"postgresql": {"remove_data_directory_on_diverged_timelines": true}}))
-        // Without checksums and hint bits logged, pg_rewind is impossible as well as forbidden.
+        // Without checksums or logged hint bits, `pg_rewind` is impossible as well as disabled.
         .local(&json!({"bootstrap": {"initdb": [{"encoding": "UTF8"}, {"locale": "C.UTF-8"}]}}))
         .start()
         .await?;
     let old = diverge(&cluster).await?;
-    let born = old.data_born()?;
+    let created = old.data_born()?;
 
     old.start()?;
 
     cluster.eventually_returns(old).await?;
-    has_forgotten(old).await?;
-    ensure!(old.data_born()? != born, "{} follows without a new copy: how?", old.name);
+    ensure_divergent_table_is_gone(old).await?;
+    ensure!(old.data_born()? != created, "{} follows without a new copy: how?", old.name);
     cluster.finish(UNREPLICATED).await
 }
 
+/// The configuration allows neither a rewind nor the removal of the data directory, so the node cannot rejoin by itself.
 /// Covered in CI by `what_cannot_be_rewound_is_rebuilt_if_a_setting_says_so`.
 /// Must hold: SAF14
 #[scenario(extended(etcd, raft), safety)]
-async fn a_diverged_primary_that_may_be_neither_rewound_nor_removed_stays_out_and_keeps_its_data(store: StoreKind) -> Result<()> {
+async fn diverged_primary_keeps_data_without_rewind_or_removal(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder()
         .store(store)
         .with_links()
@@ -129,7 +131,7 @@ async fn a_diverged_primary_that_may_be_neither_rewound_nor_removed_stays_out_an
         .start()
         .await?;
     let old = diverge(&cluster).await?;
-    let born = old.data_born()?;
+    let created = old.data_born()?;
 
     old.start()?;
     poll::until("the old primary has published a state", PATIENCE, async || {
@@ -140,18 +142,18 @@ async fn a_diverged_primary_that_may_be_neither_rewound_nor_removed_stays_out_an
     .await?;
     eventually_has_read_the_store_for(old, 5 * cluster.times.loop_wait.as_secs()).await?;
 
-    // It may run and be refused by the new primary, but it must not have thrown anything away.
-    ensure!(old.data_born()? == born, "the only copy of acknowledged rows was removed");
+    // The server may run and be rejected by the new primary, but its data must be intact.
+    ensure!(old.data_born()? == created, "the only copy of acknowledged rows was removed");
     cluster.eventually_leader_other_than(old).await?;
-    // For the general checks it has to be a member again. This is what an operator would do, whatever the agent is about to try.
-    let answer = old.send("POST", "/reinitialize", &json!({"force": true})).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    // The final checks need the node to rejoin. An operator would force a reinit, regardless of what the agent is about to try.
+    let response = old.send("POST", "/reinitialize", &json!({"force": true})).await?;
+    ensure!(response.status == 200, "{response:?}");
     cluster.eventually_returns(old).await?;
     cluster.finish(UNREPLICATED).await
 }
 
 #[scenario(ci(etcd), extended(raft), safety)]
-async fn what_a_rewind_gives_up_is_told_and_kept_where_the_operator_wants_it(store: StoreKind) -> Result<()> {
+async fn rewind_reports_and_saves_discarded_wal(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).with_links().start().await?;
     let kept = cluster.leader().await?.directory.join("kept");
     cluster.patch_config(&json!({"quorate": {"keep_divergent_wal": kept}})).await?;
@@ -160,7 +162,7 @@ async fn what_a_rewind_gives_up_is_told_and_kept_where_the_operator_wants_it(sto
     old.start()?;
 
     cluster.eventually_returns(old).await?;
-    has_forgotten(old).await?;
+    ensure_divergent_table_is_gone(old).await?;
     let copies: Vec<_> = std::fs::read_dir(&kept)?.collect::<Result<_, _>>()?;
     ensure!(copies.len() == 1, "one copy and nothing unfinished: {copies:?}");
     let copy = copies[0].path();
@@ -169,19 +171,22 @@ async fn what_a_rewind_gives_up_is_told_and_kept_where_the_operator_wants_it(sto
     let segments =
         std::fs::read_dir(&copy)?.flatten().filter(|file| file.file_name().to_string_lossy().starts_with("00000001000000")).count();
     ensure!(segments > 0, "no segment in {copy:?}");
-    let told: Value = serde_json::from_str(&cluster.ctl(&["why", &cluster.scope, "--since", "1h", "-f", "json"]).await?.success()?)?;
-    let given_up = told.as_array().into_iter().flatten().find(|entry| entry["rule"] == "rewind.wal_given_up");
-    let given_up = given_up.with_context(|| format!("nothing of it in {told:#}"))?;
-    ensure!(given_up["reported_by"] == old.name.as_str() && given_up["facts"]["kept"] == copy.to_string_lossy().as_ref(), "{given_up:#}");
-    let bytes: u64 = given_up["facts"]["bytes"].as_str().context("how much")?.parse()?;
-    ensure!(bytes > 10_000, "{given_up:#}");
+    let journal: Value = serde_json::from_str(&cluster.ctl(&["why", &cluster.scope, "--since", "1h", "-f", "json"]).await?.success()?)?;
+    let discarded = journal.as_array().into_iter().flatten().find(|entry| entry["rule"] == "rewind.wal_given_up");
+    let discarded = discarded.with_context(|| format!("nothing of it in {journal:#}"))?;
+    ensure!(
+        discarded["reported_by"] == old.name.as_str() && discarded["facts"]["kept"] == copy.to_string_lossy().as_ref(),
+        "{discarded:#}"
+    );
+    let bytes: u64 = discarded["facts"]["bytes"].as_str().context("how much")?.parse()?;
+    ensure!(bytes > 10_000, "{discarded:#}");
     cluster.finish(UNREPLICATED).await
 }
 
 /// Embedded Raft would lose its majority with two nodes down.
 /// Must hold: SAF12
 #[scenario(ci, safety)]
-async fn a_crashed_standby_is_rewound_without_writing_wal_of_its_own() -> Result<()> {
+async fn crashed_standby_is_rewound_without_writing_wal() -> Result<()> {
     let cluster = Cluster::builder().store(StoreKind::Etcd).dynamic(&json!({"maximum_lag_on_failover": 1 << 30})).start().await?;
     let old = cluster.leader().await?;
     let (behind, ahead) = (cluster.another(old)?, cluster.others(old).last().context("a third node")?);
@@ -200,7 +205,7 @@ async fn a_crashed_standby_is_rewound_without_writing_wal_of_its_own() -> Result
     behind.start()?;
     cluster.eventually_leads(behind).await?;
     cluster.eventually_writes().await?;
-    let born = ahead.data_born()?;
+    let created = ahead.data_born()?;
     // An archive would provide this file. PostgreSQL refuses to start if it targets a timeline that has forked before its position.
     let history = format!("pg_wal/{:08X}.history", behind.timeline().await?);
     std::fs::write(ahead.data_dir.join(&history), std::fs::read(behind.data_dir.join(&history))?)?;
@@ -210,8 +215,8 @@ async fn a_crashed_standby_is_rewound_without_writing_wal_of_its_own() -> Result
     ahead.start()?;
 
     cluster.eventually_returns(ahead).await?;
-    has_forgotten(ahead).await?;
-    ensure!(ahead.data_born()? == born, "{} was reinitialized instead of rewound", ahead.name);
+    ensure_divergent_table_is_gone(ahead).await?;
+    ensure!(ahead.data_born()? == created, "{} was reinitialized instead of rewound", ahead.name);
     ensure!(!ahead.read_log().contains("single user mode"), "single-user recovery has written a checkpoint to the primary's timeline");
     old.start()?;
     cluster.eventually_returns(old).await?;

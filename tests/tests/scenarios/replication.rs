@@ -1,4 +1,4 @@
-//! What replicas are like while nothing happens.
+//! Streaming replication in a healthy cluster.
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -7,7 +7,7 @@ use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind};
 
 #[scenario(extended(etcd, raft))]
-async fn every_replica_streams_through_a_slot_of_its_own_and_refuses_writes(store: StoreKind) -> Result<()> {
+async fn replicas_use_own_slots_and_reject_writes(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
 
@@ -28,7 +28,7 @@ async fn every_replica_streams_through_a_slot_of_its_own_and_refuses_writes(stor
 }
 
 #[scenario(extended(etcd, raft))]
-async fn a_node_that_comes_later_copies_the_leader_and_follows_it(store: StoreKind) -> Result<()> {
+async fn late_node_clones_and_follows_the_leader(store: StoreKind) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).unhurried().assemble().await?;
     let [first, second, last] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
     first.start()?;
@@ -45,11 +45,11 @@ async fn a_node_that_comes_later_copies_the_leader_and_follows_it(store: StoreKi
 }
 
 #[scenario(extended(etcd, raft))]
-async fn a_replica_that_was_away_catches_up_without_a_new_copy(store: StoreKind) -> Result<()> {
+async fn restarted_replica_catches_up_without_a_clone(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
     let replica = cluster.another(leader)?;
-    let born = replica.data_born()?;
+    let created = replica.data_born()?;
 
     ensure!(replica.stop().await? == Some(0), "the agent did not end well");
     ensure!(replica.postmaster().is_none(), "the agent left PostgreSQL running");
@@ -57,13 +57,14 @@ async fn a_replica_that_was_away_catches_up_without_a_new_copy(store: StoreKind)
     replica.start()?;
 
     cluster.eventually_follows(replica, leader).await?;
-    ensure!(replica.data_born()? == born, "{} was copied anew", replica.name);
+    ensure!(replica.data_born()? == created, "{} was copied anew", replica.name);
     cluster.finish(Loss::None).await
 }
 
+/// The replica streams from the leader only while its `replicatefrom` upstream is down.
 /// Must hold: P14-8, P14-9, G4
 #[scenario(extended(etcd))]
-async fn a_replica_of_a_replica_streams_from_it_and_from_the_leader_while_it_is_away(store: StoreKind) -> Result<()> {
+async fn cascading_replica_falls_back_to_the_leader(store: StoreKind) -> Result<()> {
     let tag = |name: &str| json!({"tags": {"replicatefrom": name}});
     let cluster = Cluster::builder().store(store).times(Times::steady()).local_of(2, tag("pg2")).assemble().await?;
     let [leader, middle, last] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
@@ -89,7 +90,7 @@ async fn a_replica_of_a_replica_streams_from_it_and_from_the_leader_while_it_is_
     middle.start()?;
     cluster.eventually_follows(last, middle).await?;
 
-    // A node that streams from nobody is there all the same.
+    // A `nostream` node has no upstream, but still passes the `/replica` health check.
     last.change_file(|file| file["tags"] = json!({"nostream": true}))?;
     last.signal_agent(nix::sys::signal::Signal::SIGHUP)?;
     poll::until("pg3 streams from nobody", PATIENCE, async || {

@@ -1,4 +1,4 @@
-//! Restarting PostgreSQL on request, and settings that need it.
+//! Restarting PostgreSQL on request, and settings that require a restart.
 
 use std::path::Path;
 
@@ -17,13 +17,13 @@ async fn eventually_pending(node: &Node, pending: bool) -> Result<()> {
 }
 
 async fn restart(node: &Node) -> Result<()> {
-    let answer = node.send("POST", "/restart", &json!({"restart_pending": true})).await?;
-    ensure!((answer.status, answer.body.as_str()) == (200, "restarted successfully"), "{}: {answer:?}", node.name);
+    let response = node.send("POST", "/restart", &json!({"restart_pending": true})).await?;
+    ensure!((response.status, response.body.as_str()) == (200, "restarted successfully"), "{}: {response:?}", node.name);
     Ok(())
 }
 
 #[scenario(extended(etcd, raft))]
-async fn a_setting_that_needs_a_restart_is_pending_until_each_member_was_restarted(store: StoreKind) -> Result<()> {
+async fn restart_stays_pending_until_each_member_restarts(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
 
@@ -36,12 +36,12 @@ async fn a_setting_that_needs_a_restart_is_pending_until_each_member_was_restart
     ensure!(reason["old_value"] == "50" && reason["new_value"] == "60", "{reason}");
     ensure!(leader.ask("SHOW max_connections").await? == "50");
 
-    // A standby may not have fewer connections than its primary: the primary goes first.
+    // A standby must not have a lower `max_connections` than its primary. The primary is restarted first.
     restart(leader).await?;
     eventually_pending(leader, false).await?;
     for replica in cluster.others(leader) {
         poll::until(&format!("{} was restarted", replica.name), PATIENCE, async || {
-            // It may refuse while the new value has not reached its control file.
+            // The replica may refuse the restart until the new value has reached its control file.
             if replica.ask("SHOW max_connections").await? != "60" {
                 restart(replica).await?;
             }
@@ -57,24 +57,24 @@ async fn a_setting_that_needs_a_restart_is_pending_until_each_member_was_restart
 }
 
 #[scenario(extended)]
-async fn a_restart_that_is_shown_as_pending_can_be_had_at_once() -> Result<()> {
-    // No cycle comes between what is shown and what is asked.
+async fn reported_pending_restart_is_accepted_immediately() -> Result<()> {
+    // With this `loop_wait`, no cycle runs between the status report and the restart request.
     let slow = json!({"ttl": 60, "loop_wait": 20, "retry_timeout": 10});
     let cluster = Cluster::builder().members(1).dynamic(&slow).start().await?;
     let leader = cluster.leader().await?;
     cluster.patch_config(&json!({"postgresql": {"parameters": {"max_connections": 60}}})).await?;
     eventually_pending(leader, true).await?;
 
-    let answer = leader.send("POST", "/restart", &json!({"restart_pending": true})).await?;
+    let response = leader.send("POST", "/restart", &json!({"restart_pending": true})).await?;
 
-    ensure!(answer.status == 200, "{answer:?}");
+    ensure!(response.status == 200, "{response:?}");
     ensure!(leader.ask("SHOW max_connections").await? == "60");
     cluster.finish(Loss::None).await
 }
 
 /// Must hold: R5-3
 #[scenario(extended(etcd, raft))]
-async fn a_setting_that_needs_no_restart_applies_everywhere_by_itself(store: StoreKind) -> Result<()> {
+async fn reloadable_setting_applies_everywhere_without_restart(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let postmasters: Vec<_> = cluster.nodes().iter().map(Node::postmaster).collect();
 
@@ -95,21 +95,21 @@ async fn a_setting_that_needs_no_restart_applies_everywhere_by_itself(store: Sto
 
 /// Must hold: R6-5
 #[scenario(extended(etcd, raft))]
-async fn a_restart_whose_conditions_do_not_hold_is_refused_and_leaves_postgresql_alone(store: StoreKind) -> Result<()> {
+async fn restart_with_unmet_conditions_is_refused(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(2).unhurried().start().await?;
     let leader = cluster.leader().await?;
     let postmaster = leader.postmaster();
 
     for body in [json!({"role": "replica"}), json!({"restart_pending": true}), json!({"postgres_version": "10.0"})] {
-        let answer = leader.send("POST", "/restart", &body).await?;
-        ensure!((answer.status, answer.body.as_str()) == (503, "restart conditions are not satisfied"), "{body}: {answer:?}");
+        let response = leader.send("POST", "/restart", &body).await?;
+        ensure!((response.status, response.body.as_str()) == (503, "restart conditions are not satisfied"), "{body}: {response:?}");
     }
     ensure!(leader.postmaster() == postmaster, "PostgreSQL was restarted");
     cluster.finish(Loss::None).await
 }
 
 #[scenario(extended(etcd, raft))]
-async fn the_control_tool_restarts_every_member_and_the_leader_stays(store: StoreKind) -> Result<()> {
+async fn restarting_all_members_keeps_the_leader(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
     let postmasters: Vec<_> = cluster.nodes().iter().map(Node::postmaster).collect();
@@ -125,12 +125,12 @@ async fn the_control_tool_restarts_every_member_and_the_leader_stays(store: Stor
 }
 
 #[scenario(extended)]
-async fn restarts_under_nohup_go_on_when_the_terminal_is_lost() -> Result<()> {
+async fn restart_under_nohup_survives_sighup() -> Result<()> {
     let cluster = Cluster::builder().members(2).unhurried().start().await?;
     let node = cluster.leader().await?;
     let (tool, file) = (cluster.tool_of(Agent::Quorate)?, node.file());
     let restart = format!("{} -c {} restart {} --force", tool.display(), file.display(), cluster.scope);
-    // As `nohup` does it, but before the first hangup can come.
+    // Ignores `SIGHUP` as `nohup` does, but before the first signal can arrive.
     let script = format!("trap '' HUP; {restart} & while kill -HUP $!; do sleep 0.05; done; wait $!");
 
     let output = node.program(Path::new("/bin/sh")).arguments(["-c", &script]).run().await?.success()?;

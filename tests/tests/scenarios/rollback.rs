@@ -10,7 +10,7 @@ use crate::sync::eventually_synchronous;
 
 /// Must hold: X30
 #[scenario(ci(raft), extended(etcd), safety)]
-async fn a_restored_lock_does_not_promote_the_former_leader(store: StoreKind) -> Result<()> {
+async fn restored_lock_does_not_promote_former_leader(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&json!({"synchronous_mode": true})).start().await?;
     let old = cluster.leader().await?;
     eventually_synchronous(&cluster, old, 1).await?;
@@ -19,7 +19,7 @@ async fn a_restored_lock_does_not_promote_the_former_leader(store: StoreKind) ->
     let new = cluster.eventually_leader_other_than(old).await?;
     eventually_synchronous(&cluster, new, 1).await?;
     new.execute("CREATE TABLE kept AS SELECT generate_series(1, 1000)").await?;
-    // Restoring the embedded store restarts the agents, which then know only what they have recorded.
+    // Restoring the embedded store restarts the agents, which then know only the state that they saved to disk.
     if store == StoreKind::Raft {
         poll::until("the new leader has recorded its timeline", PATIENCE, async || {
             let marker: Value = serde_json::from_str(&std::fs::read_to_string(new.data_dir.join("quorate.store"))?)?;
@@ -67,7 +67,7 @@ async fn failover_works_after_the_store_was_wiped(store: StoreKind) -> Result<()
 
 /// Wipes the embedded store, and restarts only the agents of the standbys. Returns the former primary, which its guard has stopped.
 async fn wipe_and_start_the_standbys(cluster: &Cluster) -> Result<&Node> {
-    // The node with the lowest address founds the new store.
+    // The node with the lowest address bootstraps the new store.
     let (first, primary) = (cluster.node("pg1")?, cluster.node("pg3")?);
     ensure!(cluster.switchover(first, &first.name, Some(&primary.name)).await?.status == 200);
     cluster.eventually_leads(primary).await?;
@@ -91,9 +91,10 @@ async fn wipe_and_start_the_standbys(cluster: &Cluster) -> Result<&Node> {
     Ok(primary)
 }
 
+/// The standbys alone form the majority of the wiped store, and must not take the leader lock.
 /// Must hold: X30
 #[scenario(ci(raft), safety)]
-async fn standbys_keep_the_majority_of_a_wiped_store_until_the_primary_returns(store: StoreKind) -> Result<()> {
+async fn standbys_wait_for_primary_after_store_wipe(store: StoreKind) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).times(Times::steady()).start_led_by_the_first().await?;
     cluster.begin_checking().await?;
 
@@ -106,7 +107,7 @@ async fn standbys_keep_the_majority_of_a_wiped_store_until_the_primary_returns(s
 
 /// Covered in CI by `a_restarted_standby_waits_in_a_wiped_store_until_an_operator_names_it`.
 #[scenario(extended(raft), safety)]
-async fn a_manual_failover_recovers_a_wiped_store_without_the_primary(store: StoreKind) -> Result<()> {
+async fn manual_failover_recovers_wiped_store_without_primary(store: StoreKind) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).times(Times::steady()).start_led_by_the_first().await?;
     cluster.begin_checking().await?;
     let former = wipe_and_start_the_standbys(&cluster).await?;

@@ -1,4 +1,4 @@
-//! What must not get out, and what must not get in the way.
+//! Secrets must not leak, TLS peers are verified, and REST API overload must not affect the leader.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
@@ -22,15 +22,15 @@ use tokio::task::JoinHandle;
 
 use crate::rejoin::{UNREPLICATED, diverge};
 
-/// Passwords that stand nowhere else. That of the superuser is the harness's own.
+/// Unique passwords that a search can find. The superuser's password comes from the harness.
 const REPLICATION: &str = "pass-of-replication-7d1f";
 const REWIND: &str = "pass-of-rewind-7d1f";
 const API: &str = "pass-of-the-api-7d1f";
 const STORE: &str = "pass-of-the-store-7d1f";
 const KEY: &str = "pass-of-the-key-7d1f";
-/// `operator:` and the password of the API, as it is sent.
+/// `operator:` and the API password in Base64, as sent in the `Authorization` header.
 const API_ENCODED: &str = "b3BlcmF0b3I6cGFzcy1vZi10aGUtYXBpLTdkMWY=";
-/// What the harness lets all nodes of the embedded store know.
+/// The shared secret that the harness configures on all nodes of the embedded store.
 const RAFT: &str = "raft-secret";
 
 const SECRETS: [&str; 7] = [SUPERUSER.1, REPLICATION, REWIND, API, API_ENCODED, STORE, RAFT];
@@ -39,16 +39,16 @@ fn secret_in(text: &str) -> Option<&'static str> {
     SECRETS.into_iter().find(|secret| text.contains(secret))
 }
 
-/// Every command line that is seen while a cluster lives.
+/// Collects the command lines of the cluster's processes in the background.
 struct CommandLines {
-    enough: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     seen: JoinHandle<BTreeSet<String>>,
 }
 
 impl CommandLines {
     fn watch(directory: PathBuf) -> Self {
-        let enough = Arc::new(AtomicBool::new(false));
-        let end = Arc::clone(&enough);
+        let stop = Arc::new(AtomicBool::new(false));
+        let end = Arc::clone(&stop);
         let seen = tokio::spawn(async move {
             let mut seen = BTreeSet::new();
             while !end.load(Ordering::Relaxed) {
@@ -57,16 +57,16 @@ impl CommandLines {
             }
             seen
         });
-        Self { enough, seen }
+        Self { stop, seen }
     }
 
     async fn end(self) -> Result<BTreeSet<String>> {
-        self.enough.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
         Ok(self.seen.await?)
     }
 }
 
-/// The files below a directory in which a secret stands.
+/// Returns the files below `directory` that contain a secret.
 fn files_with_secrets(directory: &Path) -> Result<Vec<PathBuf>> {
     let words = SECRETS.iter().flat_map(|secret| ["-e", secret]);
     let output = Command::new("grep")
@@ -74,12 +74,13 @@ fn files_with_secrets(directory: &Path) -> Result<Vec<PathBuf>> {
         .args(words)
         .arg(directory)
         .output()?;
-    // A file that vanishes meanwhile is an error to it, and none to us.
+    // Ignores the exit status, because `grep` fails if a file vanishes during the search.
     Ok(String::from_utf8_lossy(&output.stdout).lines().map(PathBuf::from).collect())
 }
 
+/// Searches API responses, the control tool's output, command lines, logs and files.
 #[scenario(extended(etcd, raft))]
-async fn no_password_is_seen_by_anybody_who_may_not_know_it(store: StoreKind) -> Result<()> {
+async fn passwords_never_leak(store: StoreKind) -> Result<()> {
     let mut local = json!({
         "log": {"level": "DEBUG", "loggers": {"tokio_postgres": "DEBUG", "urllib3": "DEBUG", "h2": "DEBUG", "rustls": "DEBUG"}},
         "restapi": {"authentication": {"username": "operator", "password": API}},
@@ -88,7 +89,7 @@ async fn no_password_is_seen_by_anybody_who_may_not_know_it(store: StoreKind) ->
     if store == StoreKind::Etcd {
         local["etcd3"] = json!({"username": "quorate", "password": STORE});
     }
-    // A server that tells everything it is asked to do.
+    // Makes PostgreSQL log every statement and connection.
     let dynamic = json!({"postgresql": {"parameters": {"log_statement": "all", "log_min_duration_statement": 0, "log_connections": "on"}}});
     let mut cluster = Cluster::builder().store(store).times(Times::steady()).local(&local).dynamic(&dynamic).assemble().await?;
     if let Ok(etcd) = cluster.store.etcd() {
@@ -99,12 +100,12 @@ async fn no_password_is_seen_by_anybody_who_may_not_know_it(store: StoreKind) ->
     cluster.eventually_settled().await?;
     cluster.begin_checking().await?;
 
-    // Everything that needs a password: a copy, a switchover, a failover. The next test makes sure of a rewind.
+    // Runs the operations that need a password: a clone, a switchover and a failover. The next test covers a rewind.
     let old = cluster.leader().await?;
     let new = cluster.another(old)?;
     let third = cluster.others(old).find(|node| node.name != new.name).context("three nodes")?;
     cluster.ctl(&["reinit", &cluster.scope, &third.name, "--force", "--wait"]).await?.success()?;
-    let mut told = cluster.ctl(&["switchover", "--leader", &old.name, "--candidate", &new.name, "--force"]).await?.success()?;
+    let mut output = cluster.ctl(&["switchover", "--leader", &old.name, "--candidate", &new.name, "--force"]).await?.success()?;
     cluster.eventually_leads(new).await?;
     cluster.eventually_settled().await?;
     new.kill().await?;
@@ -113,20 +114,20 @@ async fn no_password_is_seen_by_anybody_who_may_not_know_it(store: StoreKind) ->
     new.start()?;
     cluster.eventually_follows(new, last).await?;
 
-    // What can be read without a password, and what is told to those who try to change something.
+    // Collects the unauthenticated responses, including the rejection of a write request.
     for node in cluster.nodes() {
         for path in ["patroni", "cluster", "config", "history", "failsafe", "journal?limit=500", "metrics", "raft", "replica", "readiness"]
         {
-            told += &node.get(&format!("/{path}")).await?.body;
+            output += &node.get(&format!("/{path}")).await?.body;
         }
         let refused = node.send("PATCH", "/config", &json!({"ttl": 5})).await?;
         ensure!(refused.status == 401, "{refused:?}");
-        told += &refused.body;
+        output += &refused.body;
     }
     for command in ["list", "show-config", "history", "why"] {
-        told += &cluster.ctl(&[command, &cluster.scope]).await?.success()?;
+        output += &cluster.ctl(&[command, &cluster.scope]).await?.success()?;
     }
-    ensure!(secret_in(&told).is_none(), "{:?} in an answer", secret_in(&told));
+    ensure!(secret_in(&output).is_none(), "{:?} in an answer", secret_in(&output));
 
     let lines = lines.end().await?;
     for program in ["pg_basebackup", "postgres", "lease-guard"] {
@@ -140,7 +141,7 @@ async fn no_password_is_seen_by_anybody_who_may_not_know_it(store: StoreKind) ->
         ensure!(log.contains(" DEBUG: ") && log.contains("statement: "), "the log of {} is not talkative", node.name);
         let line = log.lines().find(|line| secret_in(line).is_some());
         ensure!(line.is_none(), "in the log of {}: {line:?}", node.name);
-        // Its configuration is the harness's own. What the agent writes is for libpq, and for nobody else.
+        // The harness wrote the configuration file. The agent may write secrets only to private `pgpass` files for libpq.
         let files = files_with_secrets(&node.directory)?;
         let files: Vec<&PathBuf> = files.iter().filter(|file| **file != node.file()).collect();
         for file in &files {
@@ -152,8 +153,9 @@ async fn no_password_is_seen_by_anybody_who_may_not_know_it(store: StoreKind) ->
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+/// Nodes are cloned and rewound with an encrypted client key.
 #[scenario(extended)]
-async fn nodes_are_copied_and_rewound_with_an_encrypted_key_whose_password_is_no_argument() -> Result<()> {
+async fn ssl_key_password_stays_off_command_lines() -> Result<()> {
     let workshop = Workshop::open().context("there is no `openssl`")?;
     let server = workshop.self_signed("server", "DNS:localhost");
     let client = workshop.signed_by(&server, "client", "DNS:client", "1").encrypted(KEY);
@@ -179,12 +181,12 @@ async fn nodes_are_copied_and_rewound_with_an_encrypted_key_whose_password_is_no
     cluster.eventually_settled().await?;
     cluster.begin_checking().await?;
     let old = diverge(&cluster).await?;
-    let born = old.data_born()?;
+    let created = old.data_born()?;
 
     old.start()?;
 
     cluster.eventually_returns(old).await?;
-    ensure!(old.data_born()? == born, "{} was copied anew instead of rewound", old.name);
+    ensure!(old.data_born()? == created, "{} was copied anew instead of rewound", old.name);
     let lines = lines.end().await?;
     ensure!(lines.iter().any(|line| line.contains("sslkey=")), "no program with the key was seen among {lines:#?}");
     ensure!(!lines.iter().any(|line| line.contains(KEY) || secret_in(line).is_some()), "{lines:#?}");
@@ -194,7 +196,7 @@ async fn nodes_are_copied_and_rewound_with_an_encrypted_key_whose_password_is_no
     cluster.finish(UNREPLICATED).await
 }
 
-/// The example of `docs/security.md`, with this node's addresses and files.
+/// Returns the example configuration of `docs/security.md`, with this node's addresses and files.
 fn documented_example(node: &Node, own: &Files, ca: &Files, etcd: &Servers) -> Result<Value> {
     let page = include_str!("../../../docs/security.md");
     let block = page.split_once("```yaml\n").and_then(|(_, rest)| rest.split_once("```")).context("an example")?.0;
@@ -239,7 +241,7 @@ async fn eventually_listed(cluster: &Cluster) -> Result<(&Node, &Node)> {
 
 /// Must hold: C9-1, C9-2
 #[scenario(extended)]
-async fn the_documented_configuration_works_and_rejects_a_peer_with_the_certificate_of_another_host() -> Result<()> {
+async fn documented_tls_setup_rejects_another_hosts_certificate() -> Result<()> {
     let workshop = Workshop::open().context("there is no `openssl`")?;
     let ca = workshop.self_signed("ca", "DNS:ca");
     // The example names its own store, so the harness's embedded one never starts.
@@ -284,7 +286,7 @@ async fn the_documented_configuration_works_and_rejects_a_peer_with_the_certific
 
 /// Must hold: R1-5, R6-6
 #[scenario(extended)]
-async fn a_rest_api_that_is_overrun_costs_the_leader_nothing() -> Result<()> {
+async fn rest_api_overload_does_not_affect_the_leader() -> Result<()> {
     let cluster = Cluster::builder().members(1).store(StoreKind::Raft).times(Times::steady()).start().await?;
     let leader = cluster.leader().await?;
     let postmaster = leader.postmaster();
@@ -301,13 +303,13 @@ async fn a_rest_api_that_is_overrun_costs_the_leader_nothing() -> Result<()> {
     };
     let before = counts().await?;
 
-    // More than it takes at once, again and again, each with half a request.
+    // Repeatedly opens more connections than the API accepts at once, each with an incomplete request.
     let end = tokio::time::Instant::now() + cluster.times.ttl * 2;
     while tokio::time::Instant::now() < end {
         let mut open = Vec::new();
         for _ in 0..600 {
             let Ok(mut stream) = TcpStream::connect(leader.rest).await else { continue };
-            // Those beyond the limit are closed at once.
+            // Connections beyond the limit are closed immediately, so the write may fail.
             let _ = stream.write_all(b"POST /restart HTTP/1.1\r\nContent-Length: 10\r\n\r\n{").await;
             open.push(stream);
         }
@@ -320,13 +322,13 @@ async fn a_rest_api_that_is_overrun_costs_the_leader_nothing() -> Result<()> {
     cluster.finish(Loss::None).await
 }
 
-/// Waits until the node and the store both say whether a restart is scheduled.
+/// Waits until both the node's status and its member key show a scheduled restart, or both show none, as `expected`.
 async fn eventually_scheduled(cluster: &Cluster, node: &Node, expected: bool) -> Result<()> {
     poll::until(&format!("a restart is scheduled: {expected}"), PATIENCE, async || {
         let member = cluster.store.get(&cluster.key(&format!("members/{}", node.name))).await?.context("a member key")?;
         let status = node.status().await?;
-        let told = [&status, &serde_json::from_str(&member)?].map(|object| object.get("scheduled_restart").is_some());
-        ensure!(told == [expected; 2], "{status} {member}");
+        let is_scheduled = [&status, &serde_json::from_str(&member)?].map(|object| object.get("scheduled_restart").is_some());
+        ensure!(is_scheduled == [expected; 2], "{status} {member}");
         Ok(())
     })
     .await

@@ -12,7 +12,7 @@ fn spread(store: StoreKind) -> cluster::Builder {
 }
 
 #[scenario(extended(etcd, raft, other_stores))]
-async fn a_switchover_goes_to_the_requested_site(store: StoreKind) -> Result<()> {
+async fn switchover_goes_to_the_requested_site(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni 4.1 has no sites")? {
         return Ok(());
     }
@@ -22,12 +22,12 @@ async fn a_switchover_goes_to_the_requested_site(store: StoreKind) -> Result<()>
     ensure!(third.status().await?["site"] == "west" && first.get("/cluster").await?.json()?["members"][1]["site"] == "east");
     let listed = cluster.ctl(&["list", "--site", "west"]).await?.stdout;
     ensure!(listed.contains("| Site |") && listed.contains("pg3") && !listed.contains("pg2"), "{listed}");
-    let answer = first.send("POST", "/switchover", &json!({"leader": "pg1", "site": "north"})).await?;
-    ensure!(answer.status == 412 && answer.body.contains("site north has no members"), "{answer:?}");
+    let response = first.send("POST", "/switchover", &json!({"leader": "pg1", "site": "north"})).await?;
+    ensure!(response.status == 412 && response.body.contains("site north has no members"), "{response:?}");
 
     for (arguments, next) in [(&["switchover", "--force"][..], second), (&["switchover", "--force", "--site", "west"], third)] {
-        let said = cluster.ctl(arguments).await?.stdout;
-        ensure!(said.contains(&format!("Successfully switched over to \"{}\"", next.name)), "{said}");
+        let output = cluster.ctl(arguments).await?.stdout;
+        ensure!(output.contains(&format!("Successfully switched over to \"{}\"", next.name)), "{output}");
         cluster.eventually_leads(next).await?;
         cluster.eventually_settled().await?;
     }

@@ -1,4 +1,4 @@
-//! Standby clusters: a cluster that follows another one, takes over from it, and gives back.
+//! Standby clusters: following another cluster, and swapping roles with it.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use tests::poll::{self, PATIENCE};
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind};
 
-/// Where a cluster is, as the other one is told: all hosts, and the port that they share.
+/// The address by which another cluster replicates from `cluster`: all its hosts, and their common port.
 fn address(cluster: &Cluster) -> Result<(String, u16)> {
     let ports: BTreeSet<u16> = cluster.nodes().iter().map(|node| node.postgres.address.port()).collect();
     let [port] = ports.into_iter().collect::<Vec<_>>()[..] else { bail!("the servers listen on different ports") };
@@ -16,7 +16,7 @@ fn address(cluster: &Cluster) -> Result<(String, u16)> {
     Ok((hosts.join(","), port))
 }
 
-/// The one node of a standby cluster that leads it.
+/// Waits until the standby cluster has exactly one leader, other than `former`, and returns that leader.
 async fn eventually_standby_leader<'c>(cluster: &'c Cluster, former: Option<&Node>) -> Result<&'c Node> {
     poll::until(&format!("{} has a standby leader", cluster.scope), PATIENCE * 2, async || {
         let mut leaders = Vec::new();
@@ -50,7 +50,7 @@ async fn eventually_streams(node: &Node, from: &Node) -> Result<()> {
     .await
 }
 
-/// Waits until `node` has everything that is committed on `primary` now.
+/// Waits until `node` has replayed all WAL that `primary` has flushed so far.
 async fn eventually_has_all_of(node: &Node, primary: &Node) -> Result<()> {
     let end = primary.ask("SELECT pg_current_wal_flush_lsn()").await?;
     poll::until(&format!("{} has what {} has", node.name, primary.name), PATIENCE, async || {
@@ -61,7 +61,7 @@ async fn eventually_has_all_of(node: &Node, primary: &Node) -> Result<()> {
     .await
 }
 
-/// A standby cluster of two nodes, `dr1` and `dr2`, that follows `primary`.
+/// Starts a standby cluster of two nodes, `dr1` and `dr2`, that follows `primary`.
 async fn standby_of(primary: &Cluster, store: StoreKind, more: &Value) -> Result<Cluster> {
     let (host, port) = address(primary)?;
     let section = json!({"standby_cluster": {"host": host, "port": port}});
@@ -71,18 +71,18 @@ async fn standby_of(primary: &Cluster, store: StoreKind, more: &Value) -> Result
     Ok(cluster)
 }
 
-/// Every role that the control tool shows, by member.
+/// Returns each member's name and role, as listed by the control tool.
 async fn roles(cluster: &Cluster) -> Result<Vec<(String, String)>> {
     let listed: Value = serde_json::from_str(&cluster.ctl(&["list", "-f", "json"]).await?.success()?)?;
     let text = |member: &Value, key: &str| member[key].as_str().unwrap_or_default().to_owned();
     Ok(listed.as_array().context("a list")?.iter().map(|member| (text(member, "Member"), text(member, "Role"))).collect())
 }
 
-/// The comparison with the other cluster is made over all of its hosts, and finds the one that is primary.
+/// The timeline comparison with the upstream cluster tries all of its hosts, and finds the primary among them.
 /// Covered in CI by `who_wins_the_race_becomes_the_standby_leader`.
 /// Must hold: SAF19, G5
 #[scenario(extended(etcd), safety)]
-async fn hard_case_60_a_standby_cluster_survives_the_loss_of_its_leader_and_of_the_primary_it_follows(store: StoreKind) -> Result<()> {
+async fn hard_case_60_standby_cluster_survives_leader_and_upstream_loss(store: StoreKind) -> Result<()> {
     let main = Cluster::builder().store(store).named("main", "pg").members(2).times(Times::steady()).start().await?;
     let primary = main.leader().await?;
     let dr = standby_of(&main, store, &json!({})).await?;
@@ -102,14 +102,14 @@ async fn hard_case_60_a_standby_cluster_survives_the_loss_of_its_leader_and_of_t
     })
     .await?;
 
-    // The standby leader dies: the other one is all there is, and follows the primary itself.
+    // The standby leader dies. The remaining member takes over, and streams directly from the primary.
     leader.kill().await?;
     let successor = eventually_standby_leader(&dr, Some(leader)).await?;
     eventually_streams(successor, primary).await?;
     leader.start()?;
     eventually_streams(leader, successor).await?;
 
-    // The primary dies: the standby cluster goes on with its successor.
+    // The upstream primary dies, and the standby cluster follows its successor.
     primary.kill().await?;
     let promoted = main.eventually_leader_other_than(primary).await?;
     eventually_streams(successor, promoted).await?;
@@ -119,9 +119,9 @@ async fn hard_case_60_a_standby_cluster_survives_the_loss_of_its_leader_and_of_t
     eventually_has_all_of(successor, promoted).await?;
     eventually_has_all_of(leader, promoted).await?;
 
-    // A switchover among standbys.
-    let answer = dr.switchover(successor, &successor.name, Some(&leader.name)).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    // A switchover within the standby cluster.
+    let response = dr.switchover(successor, &successor.name, Some(&leader.name)).await?;
+    ensure!(response.status == 200, "{response:?}");
     let leader = eventually_standby_leader(&dr, Some(successor)).await?;
     eventually_streams(leader, promoted).await?;
     eventually_streams(successor, leader).await?;
@@ -129,13 +129,13 @@ async fn hard_case_60_a_standby_cluster_survives_the_loss_of_its_leader_and_of_t
     main.finish(Loss::SUDDEN_DEATH).await
 }
 
-/// Once without an archive and once with one; nothing is rewound or copied.
+/// The first demoted cluster has no WAL archive, and the second has one. No node is rewound or cloned.
 /// Must hold: case 91
 #[scenario(ci(etcd), safety)]
-async fn two_clusters_change_places_and_back_and_no_row_is_lost(store: StoreKind) -> Result<()> {
+async fn clusters_swap_roles_and_back_without_loss(store: StoreKind) -> Result<()> {
     let main = Cluster::builder().store(store).named("main", "pg").members(2).unhurried().start().await?;
     let primary = main.leader().await?;
-    // Beside the data directory, whether the server or the agent runs it.
+    // Archives next to the data directory, whether PostgreSQL or the agent runs the command.
     let archive = json!({"archive_mode": "on", "archive_command": "cp %p $(dirname %p)/../../archived-%f"});
     let dr = standby_of(&main, store, &json!({"postgresql": {"parameters": archive}})).await?;
     let other = eventually_standby_leader(&dr, None).await?;
@@ -144,7 +144,7 @@ async fn two_clusters_change_places_and_back_and_no_row_is_lost(store: StoreKind
     let refused = dr.ctl(&["demote-cluster", "--force", "--host", "elsewhere"]).await?;
     ensure!(refused.success().is_err_and(|error| format!("{error:#}").contains("Cluster is already in the required state")));
 
-    change_places(&main, &dr).await?;
+    swap_roles(&main, &dr).await?;
     let new = dr.leader().await?;
     new.execute("CREATE TABLE moved AS SELECT generate_series(1, 1000) AS i").await?;
     let standby_leader = eventually_standby_leader(&main, None).await?;
@@ -154,8 +154,8 @@ async fn two_clusters_change_places_and_back_and_no_row_is_lost(store: StoreKind
         ensure!(node.ask("SELECT count(*) FROM moved").await? == "1000");
     }
 
-    change_places(&dr, &main).await?;
-    // Where WAL is archived, the end of it is there too, and the former primary leads the standby cluster.
+    swap_roles(&dr, &main).await?;
+    // With archiving on, the last segment is archived too, and the former primary leads the standby cluster.
     let log = new.read_log();
     let archived = log.rsplit("Trying to archive ").next().and_then(|rest| rest.split(':').next()).filter(|name| name.len() == 24);
     let archived = archived.with_context(|| format!("nothing was archived by the agent of {}", new.name))?;
@@ -170,12 +170,12 @@ async fn two_clusters_change_places_and_back_and_no_row_is_lost(store: StoreKind
     main.finish(Loss::None).await
 }
 
-/// Makes the cluster that leads a standby of the other one, and then that one a cluster of its own, as an operator does.
-async fn change_places(from: &Cluster, to: &Cluster) -> Result<()> {
+/// Demotes the cluster `from` to a standby of `to`, and then promotes `to`, as an operator would.
+async fn swap_roles(from: &Cluster, to: &Cluster) -> Result<()> {
     let (host, port) = address(to)?;
     let demoted = from.ctl(&["demote-cluster", "--force", "--host", &host, "--port", &port.to_string()]).await?.success()?;
     ensure!(demoted.contains("cluster is successfully demoted"), "{demoted}");
-    // What a standby cluster has from the other one it keeps; the rest it must have before it goes on alone.
+    // `to` must replay all remaining WAL of `from` before it is promoted.
     let former = eventually_standby_leader(from, None).await?;
     let end = former.ask("SELECT pg_last_wal_replay_lsn()").await?;
     poll::until("the other cluster has everything", PATIENCE, async || {

@@ -1,4 +1,4 @@
-//! The store goes away, in part or as a whole, and comes back.
+//! Partial and complete outages of the store.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind, settings, skip};
 use tokio::time::Instant;
 
-use crate::failsafe::eventually_nobody_takes_writes;
+use crate::failsafe::eventually_no_primary;
 
-/// What etcd says to whom it does not let in.
+/// The error that etcd returns for invalid credentials.
 const WRONG_PASSWORD: &str = "invalid user ID or password";
 
-/// Waits until the agent has read the store often enough after now to have reacted to what is there.
+/// Waits until the agent has kept reading the store for `seconds`, so that it has had time to react to the current state.
 pub(crate) async fn eventually_has_read_the_store_for(node: &Node, seconds: u64) -> Result<()> {
     let mut began = None;
     poll::until(&format!("{} has read the store for {seconds} s", node.name), PATIENCE, async || {
@@ -27,18 +27,19 @@ pub(crate) async fn eventually_has_read_the_store_for(node: &Node, seconds: u64)
     .await
 }
 
+/// The cluster recovers when the store resumes.
 /// Must hold: case 1, SAF2, LIV9, H1
 #[scenario(ci(etcd), extended(other_stores), safety)]
-async fn when_the_whole_store_hangs_the_primary_steps_down_before_its_lock_can_expire_and_comes_back(store: StoreKind) -> Result<()> {
+async fn store_hang_demotes_primary_before_lock_expiry(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start().await?;
 
     cluster.store.signal_all(Signal::SIGSTOP)?;
-    let silent = Instant::now();
-    eventually_nobody_takes_writes(&cluster).await?;
-    // When it was sent: a busy client may learn of its acknowledgement late.
+    let frozen_at = Instant::now();
+    eventually_no_primary(&cluster).await?;
+    // Uses the send time, because a busy client may process the acknowledgement late.
     let last = cluster.history()?.rows().last().map(|row| row.write.sent);
-    let lasted = last.map(|last| last.duration_since(silent)).unwrap_or_default();
-    // The last renewal came before the silence, so the lock's life had begun before it.
+    let lasted = last.map(|last| last.duration_since(frozen_at)).unwrap_or_default();
+    // The last renewal preceded the freeze, so the lock expires less than one `ttl` after the freeze.
     ensure!(lasted < cluster.times.ttl, "a write was accepted {lasted:?} after the store fell silent");
 
     cluster.store.signal_all(Signal::SIGCONT)?;
@@ -48,11 +49,11 @@ async fn when_the_whole_store_hangs_the_primary_steps_down_before_its_lock_can_e
 
 /// Covered in CI by `when_the_whole_store_hangs_the_primary_steps_down_before_its_lock_can_expire_and_comes_back`.
 #[scenario(extended, safety)]
-async fn when_every_server_of_the_store_is_killed_and_restarted_the_cluster_comes_back() -> Result<()> {
+async fn cluster_recovers_after_all_store_servers_restart() -> Result<()> {
     let cluster = Cluster::builder().store_servers(3).start().await?;
 
     cluster.store.signal_all(Signal::SIGKILL)?;
-    eventually_nobody_takes_writes(&cluster).await?;
+    eventually_no_primary(&cluster).await?;
     for server in 0..3 {
         cluster.store.resurrect(server).await?;
     }
@@ -61,31 +62,32 @@ async fn when_every_server_of_the_store_is_killed_and_restarted_the_cluster_come
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
+/// Each of the store's three servers in turn is killed, frozen and restarted.
 #[scenario(ci(etcd), extended(other_stores), safety, three_servers)]
-async fn each_of_three_servers_dies_hangs_and_restarts_in_turn_and_every_role_stays(store: StoreKind) -> Result<()> {
+async fn single_store_server_faults_change_no_role(store: StoreKind) -> Result<()> {
     const SERVERS: u8 = 3;
     if skip::unless_there(store)? {
         return Ok(());
     }
-    // A store that has lost its own leader needs seconds for the next one, and on a busy machine more of them than the shortest times allow.
+    // A store needs seconds to elect a new leader of its own. On a busy machine, that exceeds the shortest timeouts.
     let times = Times::steady();
     let cluster = Cluster::builder().store(store).store_servers(SERVERS).times(times).start().await?;
     let leader = cluster.leader().await?;
     let postmasters: Vec<_> = cluster.nodes().iter().map(Node::postmaster).collect();
-    // Who could not renew the lock for as long as this has given up.
-    let patience = (times.retry_timeout + times.loop_wait * 2).as_secs();
+    // A leader that cannot renew its lock for this long has stepped down.
+    let demotion_seconds = (times.retry_timeout + times.loop_wait * 2).as_secs();
 
     for server in 0..3 {
         cluster.store.signal(server, Signal::SIGKILL)?;
-        eventually_has_read_the_store_for(leader, patience).await?;
+        eventually_has_read_the_store_for(leader, demotion_seconds).await?;
         cluster.store.resurrect(server).await?;
         cluster.store.eventually_all_healthy().await?;
         cluster.store.signal(server, Signal::SIGSTOP)?;
-        eventually_has_read_the_store_for(leader, patience).await?;
+        eventually_has_read_the_store_for(leader, demotion_seconds).await?;
         cluster.store.signal(server, Signal::SIGCONT)?;
         cluster.store.eventually_all_healthy().await?;
     }
-    // One after the other, each as soon as the one before is back, as an upgrade does.
+    // A rolling restart, as in an upgrade: each server restarts as soon as the previous one is healthy.
     for server in 0..3 {
         cluster.store.signal(server, Signal::SIGKILL)?;
         cluster.store.resurrect(server).await?;
@@ -100,9 +102,9 @@ async fn each_of_three_servers_dies_hangs_and_restarts_in_turn_and_every_role_st
 }
 
 #[scenario(ci, safety)]
-async fn a_new_password_of_the_store_takes_effect_with_a_reload() -> Result<()> {
+async fn reload_applies_a_new_store_password() -> Result<()> {
     let section = |password: &str| json!({"etcd3": {"username": "patroni", "password": password}});
-    // Long enough that whoever is quick with the new password keeps its primary.
+    // The timeouts are long enough for the primary to survive if the new password is configured promptly.
     let times = Times { ttl: Duration::from_secs(60), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(12) };
     let cluster = Cluster::builder().members(1).local(&section("first")).times(times).start().await?;
     cluster.store.etcd()?.admit_only("patroni", "first").await?;
@@ -127,7 +129,7 @@ async fn a_new_password_of_the_store_takes_effect_with_a_reload() -> Result<()> 
 
 /// Covered in CI by `somebody_leads_two_periods_after_the_store_is_back`.
 #[scenario(extended, safety)]
-async fn a_leader_that_dies_while_the_store_is_silent_is_replaced_when_it_speaks_again() -> Result<()> {
+async fn leader_killed_during_store_outage_is_replaced() -> Result<()> {
     let cluster = Cluster::builder().start().await?;
     let old = cluster.leader().await?;
 

@@ -1,4 +1,4 @@
-//! Handing leadership over on request.
+//! Switchovers and manual failovers.
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
@@ -9,31 +9,31 @@ use tests::{Cluster, Loss, Node, StoreKind, process};
 /// Covered in CI by `a_switchover_moves_the_leader_and_loses_nothing`.
 /// Must hold: LIV2, LIV8
 #[scenario(extended(etcd, raft, other_stores), safety)]
-async fn a_switchover_without_a_candidate_makes_some_replica_the_leader(store: StoreKind) -> Result<()> {
+async fn switchover_without_candidate_promotes_any_replica(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let old = cluster.leader().await?;
 
-    let answer = cluster.switchover(old, &old.name, None).await?;
+    let response = cluster.switchover(old, &old.name, None).await?;
 
     let new = cluster.eventually_leader_other_than(old).await?;
-    ensure!(answer.status == 200, "{answer:?}");
-    ensure!(answer.body == format!("Successfully switched over to \"{}\"", new.name), "{answer:?}");
+    ensure!(response.status == 200, "{response:?}");
+    ensure!(response.body == format!("Successfully switched over to \"{}\"", new.name), "{response:?}");
     cluster.eventually_follows(old, new).await?;
     cluster.finish(Loss::None).await
 }
 
 /// Must hold: R6-3
 #[scenario(ci(raft), extended(etcd), safety, versions(raft))]
-async fn a_switchover_asked_of_a_replica_makes_the_candidate_the_leader(store: StoreKind) -> Result<()> {
+async fn switchover_sent_to_a_replica_promotes_the_candidate(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let old = cluster.leader().await?;
     let replicas: Vec<_> = cluster.others(old).collect();
-    let (asked, candidate) = (replicas[0], replicas[1]);
+    let (recipient, candidate) = (replicas[0], replicas[1]);
 
-    let answer = cluster.switchover(asked, &old.name, Some(&candidate.name)).await?;
+    let response = cluster.switchover(recipient, &old.name, Some(&candidate.name)).await?;
 
-    ensure!(answer.status == 200, "{answer:?}");
-    ensure!(answer.body == format!("Successfully switched over to \"{}\"", candidate.name), "{answer:?}");
+    ensure!(response.status == 200, "{response:?}");
+    ensure!(response.body == format!("Successfully switched over to \"{}\"", candidate.name), "{response:?}");
     cluster.eventually_leads(candidate).await?;
     cluster.eventually_follows(old, candidate).await?;
     cluster.finish(Loss::None).await
@@ -42,7 +42,7 @@ async fn a_switchover_asked_of_a_replica_makes_the_candidate_the_leader(store: S
 /// Covered in CI by `the_quick_start_of_the_readme_runs_as_written`.
 /// Must hold: P18-1
 #[scenario(extended(etcd, raft, other_stores), safety)]
-async fn the_control_tool_switches_over_there_and_back(store: StoreKind) -> Result<()> {
+async fn control_tool_switches_over_and_back(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let old = cluster.leader().await?;
     let new = cluster.another(old)?;
@@ -59,15 +59,16 @@ async fn the_control_tool_switches_over_there_and_back(store: StoreKind) -> Resu
     cluster.finish(Loss::None).await
 }
 
+/// A refused request leaves the leader and the `failover` key unchanged.
 /// Covered in CI by `candidates_by_mode`.
 /// Must hold: G4
 #[scenario(extended(etcd, raft), safety)]
-async fn an_impossible_switchover_is_refused_with_the_reason_and_changes_nothing(store: StoreKind) -> Result<()> {
+async fn invalid_switchover_is_refused_with_a_reason(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().local_of(0, json!({"tags": {"nofailover": true}})).start().await?;
     let [barred, _, _] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
     let leader = cluster.leader().await?;
     let leader = if leader.name == barred.name {
-        // It may have been the first to bootstrap; the tag bars it only from taking over.
+        // The `nofailover` node may have bootstrapped the cluster. The tag only prevents it from taking over.
         let other = cluster.another(barred)?;
         ensure!(cluster.switchover(barred, &barred.name, Some(&other.name)).await?.status == 200);
         cluster.eventually_settled().await?
@@ -83,8 +84,8 @@ async fn an_impossible_switchover_is_refused_with_the_reason_and_changes_nothing
         (json!({"leader": leader.name, "candidate": barred.name}), 412, "switchover is not possible: no good candidates have been found"),
         (json!({"candidate": replica}), 400, "Switchover could be performed only from a specific leader"),
     ] {
-        let answer = leader.send("POST", "/switchover", &body).await?;
-        ensure!((answer.status, answer.body.as_str()) == (status, reason), "{body} was answered by {answer:?}");
+        let response = leader.send("POST", "/switchover", &body).await?;
+        ensure!((response.status, response.body.as_str()) == (status, reason), "{body} was answered by {response:?}");
     }
     let request = cluster.store.get(&cluster.key("failover")).await?;
     ensure!(request.as_deref().unwrap_or("{}") == "{}", "a refused switchover left {request:?} in the store");
@@ -94,47 +95,48 @@ async fn an_impossible_switchover_is_refused_with_the_reason_and_changes_nothing
 
 /// Covered in CI by `without_other_members_it_is_not_possible`.
 #[scenario(extended(etcd, raft), safety)]
-async fn a_leader_without_replicas_refuses_to_switch_over(store: StoreKind) -> Result<()> {
+async fn leader_without_replicas_refuses_switchover(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(1).start().await?;
     let leader = cluster.leader().await?;
 
-    let answer = cluster.switchover(leader, &leader.name, None).await?;
+    let response = cluster.switchover(leader, &leader.name, None).await?;
 
-    ensure!(answer.status == 412, "{answer:?}");
-    ensure!(answer.body == "switchover is not possible: cluster does not have members except leader", "{answer:?}");
+    ensure!(response.status == 412, "{response:?}");
+    ensure!(response.body == "switchover is not possible: cluster does not have members except leader", "{response:?}");
     cluster.finish(Loss::None).await
 }
 
 /// Covered in CI by `an_operators_failover_completes_whatever_the_leader_is_doing`.
 #[scenario(extended(etcd, raft), safety)]
-async fn a_manual_failover_moves_the_leader_to_the_candidate(store: StoreKind) -> Result<()> {
+async fn manual_failover_promotes_the_candidate(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let old = cluster.leader().await?;
     let candidate = cluster.another(old)?;
 
-    let answer = old.send("POST", "/failover", &json!({"candidate": candidate.name})).await?;
+    let response = old.send("POST", "/failover", &json!({"candidate": candidate.name})).await?;
 
-    ensure!(answer.status == 200, "{answer:?}");
-    ensure!(answer.body == format!("Successfully failed over to \"{}\"", candidate.name), "{answer:?}");
+    ensure!(response.status == 200, "{response:?}");
+    ensure!(response.body == format!("Successfully failed over to \"{}\"", candidate.name), "{response:?}");
     cluster.eventually_leads(candidate).await?;
     cluster.eventually_follows(old, candidate).await?;
     cluster.finish(Loss::None).await
 }
 
+/// The primary is not restarted.
 /// Covered in CI by `a_running_leader_stops_only_after_the_candidate_has_replayed`.
 /// Must hold: X31
 #[scenario(extended, safety)]
-async fn a_switchover_to_a_candidate_that_does_not_stream_is_refused_without_a_restart() -> Result<()> {
+async fn switchover_to_non_streaming_candidate_is_refused() -> Result<()> {
     let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).unhurried().start().await?;
     let leader = cluster.leader().await?;
     let (candidate, postmaster) = (cluster.another(leader)?, leader.postmaster());
     let receiver = candidate.server_processes("walreceiver");
     process::signal_all(&receiver, Signal::SIGSTOP);
 
-    let answer = cluster.switchover(leader, &leader.name, Some(&candidate.name)).await?;
+    let response = cluster.switchover(leader, &leader.name, Some(&candidate.name)).await?;
 
     let reason = format!("switchover is not possible: {} has not received new WAL", candidate.name);
-    ensure!(answer.status == 412 && answer.body.starts_with(&reason), "{answer:?}");
+    ensure!(response.status == 412 && response.body.starts_with(&reason), "{response:?}");
     ensure!(leader.postmaster() == postmaster);
     process::signal_all(&receiver, Signal::SIGCONT);
     switches_over(&cluster, leader, candidate).await?;
@@ -143,7 +145,7 @@ async fn a_switchover_to_a_candidate_that_does_not_stream_is_refused_without_a_r
 
 /// Must hold: X31
 #[scenario(ci, safety)]
-async fn the_primary_resumes_if_the_candidate_stalls_during_the_shutdown() -> Result<()> {
+async fn primary_resumes_if_candidate_stalls_during_shutdown() -> Result<()> {
     let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).unhurried().start().await?;
     let leader = cluster.leader().await?;
     let (candidate, postmaster) = (cluster.another(leader)?, leader.postmaster());
@@ -155,9 +157,9 @@ async fn the_primary_resumes_if_the_candidate_stalls_during_the_shutdown() -> Re
     leader.start()?;
     cluster.eventually_leads(leader).await?;
 
-    let answer = cluster.switchover(leader, &leader.name, Some(&candidate.name)).await?;
+    let response = cluster.switchover(leader, &leader.name, Some(&candidate.name)).await?;
 
-    ensure!(answer.status != 200, "{answer:?}");
+    ensure!(response.status != 200, "{response:?}");
     poll::until("the primary runs again", PATIENCE, async || {
         ensure!(leader.postmaster() != postmaster && leader.ask("SELECT pg_is_in_recovery()").await? == "f");
         Ok(())
@@ -172,7 +174,7 @@ async fn the_primary_resumes_if_the_candidate_stalls_during_the_shutdown() -> Re
 
 /// Must hold: X31
 #[scenario(ci, safety)]
-async fn a_cascading_and_a_reconnecting_candidate_take_over_without_a_loss() -> Result<()> {
+async fn cascading_and_reconnecting_candidates_take_over_without_loss() -> Result<()> {
     let builder = Cluster::builder().store(StoreKind::Etcd).unhurried().local_of(2, json!({"tags": {"replicatefrom": "pg2"}}));
     let mut cluster = builder.assemble().await?;
     cluster.nodes()[0].start()?;
@@ -195,8 +197,8 @@ async fn a_cascading_and_a_reconnecting_candidate_take_over_without_a_loss() -> 
 
 /// Must hold: X31
 #[scenario(ci, safety)]
-async fn a_candidate_that_is_fed_from_the_archive_takes_over_without_a_loss() -> Result<()> {
-    // Relative to a data directory, this is beside the directories of the nodes.
+async fn archive_fed_candidate_takes_over_without_loss() -> Result<()> {
+    // The path is relative to a data directory, and resolves to a sibling of the node directories.
     let archive = "../../archive";
     let settings = json!({"postgresql": {
         "parameters": {"archive_mode": "on", "archive_command": format!("cp %p {archive}/%f.part && mv {archive}/%f.part {archive}/%f")},
@@ -226,8 +228,8 @@ async fn a_candidate_that_is_fed_from_the_archive_takes_over_without_a_loss() ->
 }
 
 async fn switches_over(cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
-    let answer = cluster.switchover(from, &from.name, Some(&to.name)).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    let response = cluster.switchover(from, &from.name, Some(&to.name)).await?;
+    ensure!(response.status == 200, "{response:?}");
     cluster.eventually_leads(to).await?;
     cluster.eventually_writes().await
 }

@@ -1,4 +1,4 @@
-//! Synchronous replication: what is acknowledged is never lost, and commits wait no longer than they must.
+//! Synchronous replication: acknowledged commits are never lost, and commits wait no longer than necessary.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind};
 use tokio::time::{Instant, timeout};
 
-use crate::pause::eventually_known;
+use crate::pause::eventually_pause_is;
 
 const PLACEHOLDER: &str = "__patroni_strict_sync_replica_placeholder__";
 
-/// What the store says about synchronous replication.
+/// Reads the `sync` key from the store.
 async fn key(cluster: &Cluster) -> Result<Value> {
     let text = cluster.store.get(&cluster.key("sync")).await?.unwrap_or_else(|| "{}".to_owned());
     serde_json::from_str(&text).with_context(|| format!("the sync key is {text:?}"))
@@ -26,7 +26,7 @@ fn standbys(key: &Value) -> Vec<String> {
     names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }
 
-/// Waits until the key, led by `leader`, lists `count` standbys; returns them.
+/// Waits until the `sync` key names `leader` and lists `count` standbys. Returns the standbys.
 pub(crate) async fn eventually_synchronous(cluster: &Cluster, leader: &Node, count: usize) -> Result<Vec<String>> {
     poll::until(&format!("{count} synchronous standbys of {}", leader.name), PATIENCE, async || {
         let key = key(cluster).await?;
@@ -38,17 +38,17 @@ pub(crate) async fn eventually_synchronous(cluster: &Cluster, leader: &Node, cou
     .await
 }
 
-/// Waits until `node`, as it knows the cluster, has this duty: the paths that answer 200, and a field of its status.
-async fn eventually_on_duty(node: &Node, duty: Option<&str>) -> Result<()> {
-    poll::until(&format!("{} has the duty {duty:?}", node.name), PATIENCE, async || {
+/// Waits until `node` reports the synchronous role `role`, both in its health checks and in its status.
+async fn eventually_has_sync_role(node: &Node, role: Option<&str>) -> Result<()> {
+    poll::until(&format!("{} has the duty {role:?}", node.name), PATIENCE, async || {
         for (path, expected) in [("/sync", Some("sync")), ("/quorum", Some("quorum")), ("/async", None)] {
             let status = node.get(path).await?.status;
-            ensure!((status == 200) == (duty == expected), "{path} answers {status}");
+            ensure!((status == 200) == (role == expected), "{path} answers {status}");
         }
         let status = node.status().await?;
         for name in ["sync", "quorum"] {
             let flag = status.get(format!("{name}_standby"));
-            ensure!((flag == Some(&json!(true))) == (duty == Some(name)), "{status}");
+            ensure!((flag == Some(&json!(true))) == (role == Some(name)), "{status}");
         }
         Ok(())
     })
@@ -59,17 +59,17 @@ async fn names(node: &Node) -> Result<String> {
     node.ask("SHOW synchronous_standby_names").await
 }
 
-async fn primaries_die(store: StoreKind, mode: Value, count: usize) -> Result<()> {
+async fn kill_successive_primaries(store: StoreKind, mode: Value, count: usize) -> Result<()> {
     let cluster = Cluster::builder().store(store).dynamic(&json!({"synchronous_mode": mode})).start().await?;
     for _ in 0..3 {
         let old = cluster.eventually_settled().await?;
-        let able = eventually_synchronous(&cluster, old, count).await?;
+        let candidates = eventually_synchronous(&cluster, old, count).await?;
         cluster.eventually_writes().await?;
 
         old.kill().await?;
 
         let new = cluster.eventually_leader_other_than(old).await?;
-        ensure!(able.contains(&new.name), "{} was promoted, and only {able:?} had every commit for sure", new.name);
+        ensure!(candidates.contains(&new.name), "{} was promoted, and only {candidates:?} had every commit for sure", new.name);
         cluster.eventually_writes().await?;
         old.start()?;
         cluster.eventually_returns(old).await?;
@@ -79,20 +79,20 @@ async fn primaries_die(store: StoreKind, mode: Value, count: usize) -> Result<()
 
 /// Must hold: SAF7, F3
 #[scenario(ci(raft), extended(etcd), safety)]
-async fn no_commit_is_lost_when_one_primary_after_the_other_dies_in_synchronous_mode(store: StoreKind) -> Result<()> {
-    primaries_die(store, json!(true), 1).await
+async fn synchronous_mode_loses_no_commit_across_failovers(store: StoreKind) -> Result<()> {
+    kill_successive_primaries(store, json!(true), 1).await
 }
 
 /// Must hold: SAF8
 #[scenario(ci(etcd), extended(raft), safety)]
-async fn no_commit_is_lost_when_one_primary_after_the_other_dies_in_quorum_mode(store: StoreKind) -> Result<()> {
-    primaries_die(store, json!("quorum"), 2).await
+async fn quorum_mode_loses_no_commit_across_failovers(store: StoreKind) -> Result<()> {
+    kill_successive_primaries(store, json!("quorum"), 2).await
 }
 
-/// A process that stands still until this is dropped.
-struct Standstill(Pid);
+/// Keeps a process stopped with `SIGSTOP` until this value is dropped.
+struct FrozenProcess(Pid);
 
-impl Standstill {
+impl FrozenProcess {
     fn of(pid: &str) -> Result<Self> {
         let pid = Pid::from_raw(pid.parse().with_context(|| format!("{pid:?} is no process"))?);
         kill(pid, Signal::SIGSTOP)?;
@@ -100,7 +100,7 @@ impl Standstill {
     }
 }
 
-impl Drop for Standstill {
+impl Drop for FrozenProcess {
     fn drop(&mut self) {
         let _ = kill(self.0, Signal::SIGCONT);
     }
@@ -109,7 +109,7 @@ impl Drop for Standstill {
 /// Covered in CI by `hard_case_73_a_voter_that_lacks_commits_does_not_win_when_the_others_die`.
 /// Must hold: case 73, SAF8
 #[scenario(extended(etcd, raft), safety)]
-async fn a_voter_that_has_not_received_what_was_acknowledged_does_not_win(store: StoreKind) -> Result<()> {
+async fn voter_missing_acknowledged_commits_loses_the_election(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&json!({"synchronous_mode": "quorum"})).start().await?;
     let old = cluster.leader().await?;
     eventually_synchronous(&cluster, old, 2).await?;
@@ -117,7 +117,7 @@ async fn a_voter_that_has_not_received_what_was_acknowledged_does_not_win(store:
     let [ahead, lagging] = voters[..] else { anyhow::bail!("two voters, and not {}", voters.len()) };
     cluster.eventually_writes().await?;
 
-    let receiver = Standstill::of(&lagging.ask("SELECT pid FROM pg_stat_wal_receiver").await?)?;
+    let receiver = FrozenProcess::of(&lagging.ask("SELECT pid FROM pg_stat_wal_receiver").await?)?;
     cluster.eventually_writes().await?;
     ensure!(standbys(&key(&cluster).await?).contains(&lagging.name), "it is a voter all the same");
     old.kill().await?;
@@ -132,21 +132,21 @@ async fn a_voter_that_has_not_received_what_was_acknowledged_does_not_win(store:
 }
 
 #[scenario(ci(etcd), extended(raft), safety)]
-async fn no_commit_is_lost_in_a_switchover_and_a_failed_node_comes_back_in_strict_mode(store: StoreKind) -> Result<()> {
+async fn strict_mode_switchover_and_failover_lose_no_commit(store: StoreKind) -> Result<()> {
     let modes = json!({"synchronous_mode": true, "synchronous_mode_strict": true});
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&modes).start().await?;
     let old = cluster.leader().await?;
-    let able = eventually_synchronous(&cluster, old, 1).await?;
-    let outsider = cluster.others(old).find(|node| !able.contains(&node.name)).context("a node that is not synchronous")?;
+    let candidates = eventually_synchronous(&cluster, old, 1).await?;
+    let asynchronous = cluster.others(old).find(|node| !candidates.contains(&node.name)).context("a node that is not synchronous")?;
 
-    let answer = cluster.switchover(old, &old.name, Some(&outsider.name)).await?;
-    ensure!((answer.status, answer.body.as_str()) == (412, "candidate name does not match with sync_standby"), "{answer:?}");
-    let answer = cluster.switchover(old, &old.name, None).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    let response = cluster.switchover(old, &old.name, Some(&asynchronous.name)).await?;
+    ensure!((response.status, response.body.as_str()) == (412, "candidate name does not match with sync_standby"), "{response:?}");
+    let response = cluster.switchover(old, &old.name, None).await?;
+    ensure!(response.status == 200, "{response:?}");
 
     let new = cluster.eventually_leader_other_than(old).await?;
-    ensure!(able.contains(&new.name), "{} took over, and not {able:?}", new.name);
-    // At first the key lists the former leader. If the third node connects sooner, it lists nobody for a moment.
+    ensure!(candidates.contains(&new.name), "{} took over, and not {candidates:?}", new.name);
+    // At first the key lists the former leader. If the third node connects sooner, the key is briefly without standbys.
     cluster.eventually_settled().await?;
     cluster.eventually_writes().await?;
     poll::until("the listed standby is the one that commits wait for", PATIENCE, async || {
@@ -165,57 +165,57 @@ async fn no_commit_is_lost_in_a_switchover_and_a_failed_node_comes_back_in_stric
 
 /// Must hold: case 63, LIV5, F1
 #[scenario(ci(raft), extended(etcd), safety, versions(etcd))]
-async fn a_lost_synchronous_standby_is_replaced_and_commits_go_on(store: StoreKind) -> Result<()> {
-    // A period so long that what is noticed by it is told apart from what is noticed by a look.
+async fn lost_synchronous_standby_is_replaced_promptly(store: StoreKind) -> Result<()> {
+    // `loop_wait` is long enough to distinguish detection between cycles from detection by the next regular cycle.
     let times = Times { ttl: Duration::from_secs(24), loop_wait: Duration::from_secs(12), retry_timeout: Duration::from_secs(5) };
     let cluster = Cluster::builder().store(store).times(times).dynamic(&json!({"synchronous_mode": true})).start().await?;
     let leader = cluster.leader().await?;
     let before = eventually_synchronous(&cluster, leader, 1).await?;
     let lost = cluster.node(before.first().context("one")?)?;
-    // A cycle begins now, and so the next one is far away.
+    // This change starts a cycle now, so the next regular cycle is a full `loop_wait` away.
     cluster.patch_config(&json!({"synchronous_node_count": 1})).await?;
     cluster.eventually_writes().await?;
-    let heir = cluster.others(leader).find(|node| node.name != lost.name).context("a third node")?;
+    let successor = cluster.others(leader).find(|node| node.name != lost.name).context("a third node")?;
 
     let died = Instant::now();
     lost.kill().await?;
 
     poll::until("the other one is synchronous", PATIENCE, async || {
         let key = key(&cluster).await?;
-        ensure!(standbys(&key) == [heir.name.clone()], "{key}");
-        ensure!(names(leader).await? == heir.name);
+        ensure!(standbys(&key) == [successor.name.clone()], "{key}");
+        ensure!(names(leader).await? == successor.name);
         Ok(())
     })
     .await?;
     cluster.eventually_writes().await?;
     let gap = cluster.history()?.longest_gap_since(died);
     ensure!(gap < times.loop_wait * 3 / 4, "commits waited for {gap:?}");
-    eventually_on_duty(heir, Some("sync")).await?;
+    eventually_has_sync_role(successor, Some("sync")).await?;
 
     lost.start()?;
     cluster.eventually_follows(lost, leader).await?;
-    // Who has the duty keeps it.
+    // The current synchronous standby keeps its role.
     eventually_synchronous(&cluster, leader, 1).await?;
-    eventually_on_duty(lost, None).await?;
+    eventually_has_sync_role(lost, None).await?;
     leader.kill().await?;
-    cluster.eventually_leads(heir).await?;
+    cluster.eventually_leads(successor).await?;
     leader.start()?;
-    cluster.eventually_follows(leader, heir).await?;
+    cluster.eventually_follows(leader, successor).await?;
     cluster.patch_config(&json!({"synchronous_node_count": 2})).await?;
-    eventually_synchronous(&cluster, heir, 2).await?;
+    eventually_synchronous(&cluster, successor, 2).await?;
     cluster.finish(Loss::None).await
 }
 
 /// Must hold: SAF11, case 62, F2
 #[scenario(ci(etcd), extended(raft), safety)]
-async fn alone_a_strict_primary_waits_and_another_goes_on(store: StoreKind) -> Result<()> {
+async fn primary_without_standbys_blocks_only_in_strict_mode(store: StoreKind) -> Result<()> {
     let modes = json!({"synchronous_mode": true, "synchronous_mode_strict": true});
     let cluster = Cluster::builder().store(store).unhurried().dynamic(&modes).start().await?;
     let leader = cluster.leader().await?;
     eventually_synchronous(&cluster, leader, 1).await?;
-    // In pause the agents, which the embedded store needs, leave a stopped server alone.
+    // The embedded store needs the agents running. In pause they do not restart a stopped server.
     cluster.patch_config(&json!({"pause": true})).await?;
-    eventually_known(&cluster, true).await?;
+    eventually_pause_is(&cluster, true).await?;
     for replica in cluster.others(leader) {
         replica.signal_postmaster(Signal::SIGINT)?;
     }
@@ -246,7 +246,7 @@ async fn alone_a_strict_primary_waits_and_another_goes_on(store: StoreKind) -> R
 /// Covered in CI by `a_quorum_is_reached_from_nothing_from_the_named_mode_and_from_an_older_quorum`.
 /// Must hold: case 80, P17-2, F4
 #[scenario(extended(etcd, raft), safety)]
-async fn the_modes_are_switched_under_writes(store: StoreKind) -> Result<()> {
+async fn synchronous_modes_can_be_switched_under_writes(store: StoreKind) -> Result<()> {
     let user = json!({"postgresql": {"parameters": {"synchronous_standby_names": "somebody"}}});
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
@@ -271,7 +271,7 @@ async fn the_modes_are_switched_under_writes(store: StoreKind) -> Result<()> {
     })
     .await?;
     for replica in cluster.others(leader) {
-        eventually_on_duty(replica, Some("quorum")).await?;
+        eventually_has_sync_role(replica, Some("quorum")).await?;
     }
     let listed = cluster.ctl(&["list"]).await?;
     ensure!(listed.stdout.matches("Quorum Standby").count() == 2, "{}", listed.stdout);
@@ -288,7 +288,7 @@ async fn the_modes_are_switched_under_writes(store: StoreKind) -> Result<()> {
     .await?;
     cluster.eventually_writes().await?;
 
-    // What the operator configured counts when the mode is off, and waits for nobody in this test longer than it takes to look.
+    // With synchronous mode off, the operator's `synchronous_standby_names` applies. It blocks commits, so the test removes it at once.
     cluster.patch_config(&user).await?;
     poll::until("the configured names", PATIENCE, async || {
         ensure!(names(leader).await? == "somebody", "{}", names(leader).await?);
@@ -307,8 +307,8 @@ async fn the_modes_are_switched_under_writes(store: StoreKind) -> Result<()> {
 /// Covered in CI by `a_standby_that_gives_up_its_duty_is_replaced`.
 /// Must hold: case 64, P17-6
 #[scenario(extended(etcd, raft), safety)]
-async fn a_restarted_synchronous_standby_hands_its_duty_over_first(store: StoreKind) -> Result<()> {
-    // It waits for two periods at most until its duty is taken.
+async fn synchronous_standby_hands_over_role_before_restart(store: StoreKind) -> Result<()> {
+    // The standby waits at most twice the `loop_wait` for another to take over its synchronous role.
     let times = Times { loop_wait: Duration::from_secs(5), ..Times::default_of_patroni() };
     let cluster = Cluster::builder().store(store).times(times).dynamic(&json!({"synchronous_mode": true})).start().await?;
     let leader = cluster.leader().await?;
@@ -316,7 +316,7 @@ async fn a_restarted_synchronous_standby_hands_its_duty_over_first(store: StoreK
     let restarted = cluster.node(before.first().context("one")?)?;
 
     let postmaster = restarted.postmaster();
-    let on_duty_when_stopped = async {
+    let standbys_when_stopped = async {
         poll::until("its PostgreSQL is stopped", PATIENCE, async || {
             ensure!(restarted.postmaster() != postmaster, "it runs");
             Ok(())
@@ -325,10 +325,10 @@ async fn a_restarted_synchronous_standby_hands_its_duty_over_first(store: StoreK
         key(&cluster).await.map(|key| standbys(&key))
     };
     let body = json!({});
-    let (answer, on_duty) = tokio::try_join!(restarted.send("POST", "/restart", &body), on_duty_when_stopped)?;
+    let (response, synchronous) = tokio::try_join!(restarted.send("POST", "/restart", &body), standbys_when_stopped)?;
 
-    ensure!(answer.status == 200, "{answer:?}");
-    ensure!(!on_duty.contains(&restarted.name), "it was stopped with the duty: {on_duty:?}");
+    ensure!(response.status == 200, "{response:?}");
+    ensure!(!synchronous.contains(&restarted.name), "it was stopped with the duty: {synchronous:?}");
     let after = eventually_synchronous(&cluster, leader, 1).await?;
     ensure!(after != before, "{after:?} has kept its duty");
     cluster.eventually_writes().await?;
@@ -336,9 +336,10 @@ async fn a_restarted_synchronous_standby_hands_its_duty_over_first(store: StoreK
     cluster.finish(Loss::None).await
 }
 
+/// `pg_receivewal` connects with the standby's `application_name`.
 /// Must hold: X33
 #[scenario(ci, safety)]
-async fn an_outside_receiver_does_not_acknowledge_in_the_place_of_the_synchronous_standby() -> Result<()> {
+async fn external_receiver_cannot_acknowledge_for_synchronous_standby() -> Result<()> {
     let modes = json!({"synchronous_mode": true, "synchronous_mode_strict": true});
     let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).unhurried().dynamic(&modes).start().await?;
     let leader = cluster.leader().await?;

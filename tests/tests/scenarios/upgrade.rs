@@ -1,4 +1,4 @@
-//! Upgrades from the releases. `make test-compat` builds them; `make test` uses Raft directories that they wrote.
+//! Upgrades from earlier releases. `make test-compat` builds those releases, and `make test` uses Raft directories that they wrote.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,13 +14,13 @@ use tests::{Agent, Cluster, Loss, Node, StoreKind, agents, process, skip, yaml};
 
 use crate::sync::eventually_synchronous;
 
-/// Has `raft-COMMIT.tar.gz`, the output of [`write_directory`] with each release. Never regenerate one.
+/// The directory of `raft-COMMIT.tar.gz`, the output of [`write_directory`] with each release. Never regenerate these files.
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");
 
 const FIRST: &str = "df3a144";
-/// It added `check`, `upgrade-agent` and `quorate.store`.
+/// The release that added `check`, `upgrade-agent` and `quorate.store`.
 const SECOND: &str = "04f14ec";
-/// It added `init`, the `operation` key and the cutover marker.
+/// The release that added `init`, the `operation` key and the cutover marker.
 pub(crate) const THIRD: &str = "cd500ab";
 const RELEASES: [&str; 3] = [FIRST, SECOND, THIRD];
 
@@ -68,7 +68,7 @@ async fn start_node(sandbox: &Sandbox, agent: &Path) -> Result<(Raft, Server)> {
     Ok((raft, server))
 }
 
-/// Leaves a snapshot and later log entries, without a clean shutdown.
+/// Writes a Raft directory with a snapshot and later log entries, and kills the node without a clean shutdown.
 async fn write_directory(sandbox: &Sandbox, agent: &Path) -> Result<()> {
     let (raft, server) = start_node(sandbox, agent).await?;
     for number in 0..KEYS {
@@ -106,7 +106,7 @@ fn tar(action: &str, archive: &Path, sandbox: &Sandbox) -> Result<()> {
 }
 
 #[scenario(ci, no_cluster)]
-async fn the_stored_raft_directory_of_each_release_opens_with_all_keys() -> Result<()> {
+async fn raft_fixture_of_each_release_keeps_all_keys() -> Result<()> {
     for release in RELEASES {
         let sandbox = Sandbox::create()?;
         tar("--extract", &fixture(release), &sandbox)?;
@@ -118,13 +118,13 @@ async fn the_stored_raft_directory_of_each_release_opens_with_all_keys() -> Resu
     Ok(())
 }
 
-/// These run the released agents.
+/// Tests that run the released agents.
 mod released {
     use super::*;
 
     /// With `QUORATE_TEST_RECORD` set, also archives the directory of a release that has no fixture.
     #[scenario(extended, no_cluster)]
-    async fn a_raft_directory_written_by_each_release_opens_with_all_keys() -> Result<()> {
+    async fn raft_directory_of_each_release_keeps_all_keys() -> Result<()> {
         for release in RELEASES {
             let Some(released) = released_agent(release) else { return Ok(()) };
             let sandbox = Sandbox::create()?;
@@ -138,7 +138,7 @@ mod released {
     }
 
     #[scenario(extended)]
-    async fn a_raft_cluster_of_each_release_is_upgraded_node_by_node_under_writes() -> Result<()> {
+    async fn rolling_upgrade_from_each_release_loses_no_write() -> Result<()> {
         for release in RELEASES {
             upgrade_by_restarts(release).await.context(release)?;
         }
@@ -146,7 +146,7 @@ mod released {
     }
 
     #[scenario(extended)]
-    async fn upgrade_agent_replaces_the_release_under_writes_and_keeps_every_server() -> Result<()> {
+    async fn upgrade_agent_replaces_release_without_restarting_postgresql() -> Result<()> {
         for (release, version) in [(SECOND, "0.1.0"), (THIRD, "0.1.1")] {
             upgrade_in_place(release, version).await.context(release)?;
         }
@@ -160,7 +160,7 @@ mod released {
         fs::copy(released, &installed)?;
         let builder = Cluster::builder().store(StoreKind::Raft).unhurried().bootstrapped().daemon(&installed);
         let cluster = builder.dynamic(&json!({"synchronous_mode": true})).start().await?;
-        // The release then has a second timeline in `/history` and `quorate.store`.
+        // The switchover makes the released agent record a second timeline in `/history` and `quorate.store`.
         let leader = switch_over(&cluster, cluster.leader().await?).await?;
         cluster.eventually_settled().await?;
         eventually_synchronous(&cluster, leader, 1).await?;
@@ -203,8 +203,8 @@ mod released {
 
     async fn switch_over<'a>(cluster: &'a Cluster, old: &Node) -> Result<&'a Node> {
         eventually_synchronous(cluster, old, 1).await?;
-        let answer = cluster.switchover(old, &old.name, None).await?;
-        ensure!(answer.status == 200, "{answer:?}");
+        let response = cluster.switchover(old, &old.name, None).await?;
+        ensure!(response.status == 200, "{response:?}");
         cluster.eventually_leader_other_than(old).await
     }
 

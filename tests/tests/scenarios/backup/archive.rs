@@ -13,7 +13,7 @@ use tests::{Agent, Cluster, Loss, Node, StoreKind, pgbackrest, skip};
 
 use super::lacks_pgbackrest;
 use crate::store::eventually_has_read_the_store_for;
-use crate::usage::check::{finds, is_sound};
+use crate::usage::check::{eventually_finds, eventually_no_findings};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Tool {
@@ -28,7 +28,7 @@ fn outage(node: &Node) -> PathBuf {
     node.directory.join("outage")
 }
 
-/// Starts a cluster with segments of 1 MB whose standbys keep little WAL by themselves. Returns it with the archive's directory.
+/// Starts a cluster with 1 MB WAL segments and little WAL retention. Returns the cluster and the archive directory.
 async fn archiving(store: StoreKind, members: u8, tool: Tool, dynamic: &Value) -> Result<(Cluster, PathBuf)> {
     let (mut cluster, archive) = assemble(Cluster::builder().store(store).members(members).dynamic(dynamic), tool).await?;
     cluster.start_all()?;
@@ -74,7 +74,7 @@ async fn write_segments(primary: &Node, count: usize) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// Makes both servers remove the WAL that nothing keeps.
+/// Runs a checkpoint on both servers, so that they remove the WAL that is not retained.
 async fn recycle_wal(primary: &Node, standby: &Node) -> Result<()> {
     primary.execute("CHECKPOINT").await?;
     let end = primary.ask("SELECT pg_current_wal_flush_lsn()").await?;
@@ -114,8 +114,8 @@ async fn eventually_archived(archive: &Path, names: &[String]) -> Result<()> {
 }
 
 async fn switch_over(cluster: &Cluster, leader: &Node, candidate: &Node) -> Result<()> {
-    let answer = cluster.switchover(leader, &leader.name, Some(&candidate.name)).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    let response = cluster.switchover(leader, &leader.name, Some(&candidate.name)).await?;
+    ensure!(response.status == 200, "{response:?}");
     cluster.eventually_leads(candidate).await?;
     cluster.eventually_settled().await.map(drop)
 }
@@ -129,12 +129,12 @@ pub(crate) async fn metric(node: &Node, name: &str) -> Result<String> {
 /// Covered in CI by `a_new_primary_archives_what_its_predecessor_had_not_with_pgbackrest`.
 /// Must hold: quorate_archive_pending_files
 #[scenario(extended(etcd), safety)]
-async fn a_new_primary_archives_what_its_predecessor_had_not_with_cp(store: StoreKind) -> Result<()> {
+async fn new_primary_archives_predecessors_backlog_with_cp(store: StoreKind) -> Result<()> {
     hand_over(store, Tool::Copy).await
 }
 
 #[scenario(ci(etcd), safety)]
-async fn a_new_primary_archives_what_its_predecessor_had_not_with_pgbackrest(store: StoreKind) -> Result<()> {
+async fn new_primary_archives_predecessors_backlog_with_pgbackrest(store: StoreKind) -> Result<()> {
     if lacks_pgbackrest() { Ok(()) } else { hand_over(store, Tool::PgBackRest).await }
 }
 
@@ -161,10 +161,10 @@ async fn hand_over(store: StoreKind, tool: Tool) -> Result<()> {
 
     old.kill().await?;
 
-    // An archive that is down neither delays the promotion nor makes a file look like a duplicate.
+    // An archive outage neither delays the promotion nor makes a segment look already archived.
     cluster.eventually_leads(new).await?;
     if tool == Tool::Copy {
-        finds(&cluster, "archive.pending", Some(new)).await?;
+        eventually_finds(&cluster, "archive.pending", Some(new)).await?;
         ensure!(metric(new, "quorate_archive_pending_files").await?.parse::<usize>()? >= backlog.len());
     } else {
         eventually_true(new, &format!("SELECT count(*) = 1 FROM pg_ls_archive_statusdir() WHERE name = '{}.ready'", backlog[19])).await?;
@@ -183,18 +183,18 @@ async fn hand_over(store: StoreKind, tool: Tool) -> Result<()> {
     eventually_keeps_wal(old, false).await?;
     ensure!(old.ask("SELECT failed_count FROM pg_stat_archiver").await? == "0", "a duplicate has reached the archiver");
 
-    // A node that is promoted before it has cleared its marks.
+    // Simulates a node that is promoted before it has cleared the `.ready` files of archived segments.
     let duplicate = old.ask("SELECT max(name) FROM pg_ls_waldir() WHERE name ~ '^00000002.{16}$'").await?;
     let duplicate = archived(&archive).into_iter().rfind(|name| name.len() == 24 && *name <= duplicate).context("an archived segment")?;
     let status = old.data_dir.join("pg_wal/archive_status").join(&duplicate);
     fs::rename(status.with_extension("done"), status.with_extension("ready"))?;
     eventually_archived(&archive, &write_segments(old, 2).await?).await?;
-    is_sound(&cluster).await?;
+    eventually_no_findings(&cluster).await?;
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
 #[scenario(extended(etcd))]
-async fn a_planned_stop_archives_each_file_once_and_one_at_a_time(store: StoreKind) -> Result<()> {
+async fn planned_stop_archives_each_file_once_sequentially(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("it waits for our own slot")? {
         return Ok(());
     }
@@ -226,8 +226,9 @@ async fn a_planned_stop_archives_each_file_once_and_one_at_a_time(store: StoreKi
     cluster.finish(Loss::None).await
 }
 
+/// The archive is down across a switchover, and the former primary has the only copy of its unarchived WAL.
 #[scenario(extended(etcd))]
-async fn a_former_primary_keeps_the_only_copy_of_its_wal_through_an_archive_outage(store: StoreKind) -> Result<()> {
+async fn former_primary_retains_unarchived_wal_through_outage(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni loses that WAL")? {
         return Ok(());
     }
@@ -244,7 +245,7 @@ async fn a_former_primary_keeps_the_only_copy_of_its_wal_through_an_archive_outa
         write_segments(new, 24).await?;
         recycle_wal(new, old).await?;
     }
-    finds(&cluster, "archive.gap", Some(new)).await?;
+    eventually_finds(&cluster, "archive.gap", Some(new)).await?;
 
     cluster.nodes().iter().try_for_each(|node| fs::remove_file(outage(node)))?;
     eventually_archived(&archive, &write_segments(new, 1).await?).await?;
@@ -259,7 +260,7 @@ async fn a_former_primary_keeps_the_only_copy_of_its_wal_through_an_archive_outa
 
 /// Must hold: quorate_archive_gap
 #[scenario(extended(etcd))]
-async fn a_gap_is_critical_until_the_next_backup(store: StoreKind) -> Result<()> {
+async fn archive_gap_is_critical_until_next_backup(store: StoreKind) -> Result<()> {
     if lacks_pgbackrest() || skip::unless_quorate("Patroni does not notice the gap")? {
         return Ok(());
     }
@@ -274,10 +275,10 @@ async fn a_gap_is_critical_until_the_next_backup(store: StoreKind) -> Result<()>
 
     old.kill().await?;
 
-    let report = finds(&cluster, "archive.gap", Some(new)).await?;
+    let report = eventually_finds(&cluster, "archive.gap", Some(new)).await?;
     ensure!(report.to_string().contains("take a new backup") && metric(new, "quorate_archive_gap").await? == "1", "{report}");
     eventually_archived(&archive, &backlog[20..]).await?;
-    // It outlasts a restart of the agent, the clone of a replica and a switchover.
+    // The finding persists across an agent restart, the clone of a replica and a switchover.
     new.stop().await?;
     new.start()?;
     cluster.eventually_leads(new).await?;
@@ -287,16 +288,16 @@ async fn a_gap_is_critical_until_the_next_backup(store: StoreKind) -> Result<()>
     cluster.eventually_follows(old, new).await?;
     eventually_keeps_wal(old, true).await?;
     switch_over(&cluster, new, old).await?;
-    finds(&cluster, "archive.gap", Some(old)).await?;
+    eventually_finds(&cluster, "archive.gap", Some(old)).await?;
 
     pgbackrest::run(old, "backup").await?;
 
-    is_sound(&cluster).await?;
+    eventually_no_findings(&cluster).await?;
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
 #[scenario(extended(etcd))]
-async fn a_failover_from_patroni_closes_or_reports_the_gap(store: StoreKind) -> Result<()> {
+async fn failover_from_patroni_closes_or_reports_archive_gap(store: StoreKind) -> Result<()> {
     if lacks_pgbackrest() || skip::unless_quorate("this test has both agents")? || skip::unless_patroni_is_there() {
         return Ok(());
     }
@@ -320,7 +321,7 @@ async fn a_failover_from_patroni_closes_or_reports_the_gap(store: StoreKind) -> 
         if tool == Tool::PgBackRest {
             eventually_archived(&archive, &backlog).await?;
         } else if unarchived > 0 {
-            finds(&cluster, "archive.gap", Some(new)).await?;
+            eventually_finds(&cluster, "archive.gap", Some(new)).await?;
             ensure!(!archived(&archive).contains(&backlog[0]), "this duplicate would block the archiver under Patroni");
             for name in &backlog {
                 new.execute(&format!("COPY (SELECT) TO PROGRAM 'cp pg_wal/{name} {}'", archive.display())).await?;
@@ -338,8 +339,9 @@ async fn a_failover_from_patroni_closes_or_reports_the_gap(store: StoreKind) -> 
     Ok(())
 }
 
+/// Standbys follow their leader's timeline even if the archive has the history file of a later, unrelated timeline.
 #[scenario(ci(etcd), safety)]
-async fn a_standby_follows_its_leader_and_not_a_foreign_history_file(store: StoreKind) -> Result<()> {
+async fn standby_ignores_foreign_history_file_in_archive(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni's standbys follow the archive")? {
         return Ok(());
     }
@@ -352,7 +354,7 @@ async fn a_standby_follows_its_leader_and_not_a_foreign_history_file(store: Stor
     switch_over(&cluster, first, second).await?;
     ensure!(third.postmaster() == postmaster && target(first).await? == "latest" && target(third).await? == "latest");
 
-    // A restore test branches after the end of one standby's WAL, and before the other's.
+    // Simulates a restore test whose timeline branches after the end of one standby's WAL, and before the end of the other's.
     third.stop().await?;
     write_segments(second, 1).await?;
     let branch = second.ask("SELECT pg_current_wal_flush_lsn()").await?;
@@ -361,8 +363,8 @@ async fn a_standby_follows_its_leader_and_not_a_foreign_history_file(store: Stor
     let history = fs::read_to_string(second.data_dir.join("pg_wal/00000002.history"))?;
     fs::write(archive.join("00000003.history"), format!("{history}2\t{branch}\tno recovery target specified\n"))?;
     third.start()?;
-    let answer = first.send("POST", "/restart", &json!({})).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    let response = first.send("POST", "/restart", &json!({})).await?;
+    ensure!(response.status == 200, "{response:?}");
     cluster.eventually_settled().await?;
     let postmasters = [first.postmaster(), third.postmaster()];
     eventually_has_read_the_store_for(third, 3).await?;
@@ -377,7 +379,7 @@ async fn a_standby_follows_its_leader_and_not_a_foreign_history_file(store: Stor
 }
 
 #[scenario(extended(etcd))]
-async fn a_rewind_uses_the_restore_command_of_recovery_conf(store: StoreKind) -> Result<()> {
+async fn rewind_uses_restore_command_from_recovery_conf(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni finds no restore_command on a former primary")? {
         return Ok(());
     }
@@ -392,7 +394,7 @@ async fn a_rewind_uses_the_restore_command_of_recovery_conf(store: StoreKind) ->
     eventually_true(old, "SELECT count(*) = 0 FROM pg_replication_slots").await?;
     old.execute("CHECKPOINT").await?;
     ensure!(!old.data_dir.join("pg_wal").join(&segments[0]).exists(), "the last common checkpoint is still in pg_wal");
-    let born = old.data_born()?;
+    let created = old.data_born()?;
     old.kill().await?;
     new.start()?;
     cluster.eventually_leads(new).await?;
@@ -400,13 +402,13 @@ async fn a_rewind_uses_the_restore_command_of_recovery_conf(store: StoreKind) ->
     old.start()?;
 
     cluster.eventually_follows(old, new).await?;
-    ensure!(old.data_born()? == born && old.read_log().contains("pg_rewind exit code=0"));
+    ensure!(old.data_born()? == created && old.read_log().contains("pg_rewind exit code=0"));
     // The standby was down on purpose, so any number of rows may be lost.
     cluster.finish(Loss::UnreplicatedTail(PATIENCE)).await
 }
 
 #[scenario(ci(etcd), safety)]
-async fn a_diverged_standby_with_a_restore_command_is_rewound(store: StoreKind) -> Result<()> {
+async fn diverged_standby_with_restore_command_is_rewound(store: StoreKind) -> Result<()> {
     let (cluster, _) = archiving(store, 3, Tool::CopyAndRestore, &json!({"maximum_lag_on_failover": 1 << 30})).await?;
     let old = cluster.leader().await?;
     let [new, ahead] = cluster.others(old).collect::<Vec<_>>()[..] else { bail!("three nodes were asked for") };
@@ -416,7 +418,7 @@ async fn a_diverged_standby_with_a_restore_command_is_rewound(store: StoreKind) 
     new.stop().await?;
     write_segments(old, 1).await?;
     recycle_wal(old, ahead).await?;
-    let born = ahead.data_born()?;
+    let created = ahead.data_born()?;
     old.kill().await?;
 
     new.start()?;
@@ -429,12 +431,12 @@ async fn a_diverged_standby_with_a_restore_command_is_rewound(store: StoreKind) 
     .await?;
     ensure!(ahead.read_log().contains("pg_rewind exit code=0"), "the rewind has failed");
     cluster.eventually_follows(ahead, new).await?;
-    ensure!(ahead.data_born()? == born);
+    ensure!(ahead.data_born()? == created);
     // The standby was down on purpose, so any number of rows may be lost.
     cluster.finish(Loss::UnreplicatedTail(PATIENCE)).await
 }
 
-/// Removes the WAL that the stopped `standbys` need from the primary.
+/// Stops the `standbys`, and makes the primary remove the WAL that they need.
 async fn leave_behind(primary: &Node, standbys: &[&Node]) -> Result<()> {
     for standby in standbys {
         standby.stop().await?;
@@ -445,35 +447,36 @@ async fn leave_behind(primary: &Node, standbys: &[&Node]) -> Result<()> {
     primary.execute("CHECKPOINT").await
 }
 
+/// Both standbys fail the load balancer's health checks. They are reinitialized only once `reinit_on_missing_wal` is set.
 /// Must hold: quorate_missing_wal
 #[scenario(extended(etcd))]
-async fn standbys_whose_wal_is_gone_leave_the_load_balancer_and_are_reinitialized_in_turn(store: StoreKind) -> Result<()> {
+async fn standbys_missing_wal_are_reinitialized_sequentially(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni does not recognize this state")? {
         return Ok(());
     }
     let (cluster, _) = archiving(store, 3, Tool::Copy, &json!({})).await?;
     let leader = cluster.leader().await?;
     let standbys: Vec<&Node> = cluster.others(leader).collect();
-    let born = || standbys.iter().map(|node| node.data_born()).collect::<Result<Vec<_>>>();
-    let before = born()?;
+    let created = || standbys.iter().map(|node| node.data_born()).collect::<Result<Vec<_>>>();
+    let before = created()?;
     leave_behind(leader, &standbys).await?;
 
     cluster.start_all()?;
 
     for node in &standbys {
-        let report = finds(&cluster, "replication.missing_wal", Some(node)).await?;
+        let report = eventually_finds(&cluster, "replication.missing_wal", Some(node)).await?;
         ensure!(report.to_string().contains(&format!("quoratectl reinit {} {}", cluster.scope, node.name)), "{report}");
         let codes = [node.get("/replica").await?.status, node.get("/read-only").await?.status, node.get("/health").await?.status];
         ensure!(codes == [503, 503, 200] && metric(node, "quorate_missing_wal").await? == "1", "{codes:?}");
     }
-    ensure!(!finds(&cluster, "replication.missing_wal", None).await?.to_string().contains("let it catch up"));
+    ensure!(!eventually_finds(&cluster, "replication.missing_wal", None).await?.to_string().contains("let it catch up"));
     eventually_has_read_the_store_for(standbys[1], cluster.times.ttl.as_secs() + 7).await?;
-    ensure!(born()? == before, "a standby was reinitialized without the setting");
+    ensure!(created()? == before, "a standby was reinitialized without the setting");
 
     cluster.patch_config(&json!({"quorate": {"reinit_on_missing_wal": true}})).await?;
 
     poll::until("both are reinitialized", PATIENCE, async || {
-        ensure!(born()?.iter().zip(&before).all(|(now, before)| now != before));
+        ensure!(created()?.iter().zip(&before).all(|(now, before)| now != before));
         Ok(())
     })
     .await?;
@@ -487,7 +490,7 @@ async fn standbys_whose_wal_is_gone_leave_the_load_balancer_and_are_reinitialize
 }
 
 #[scenario(extended(etcd))]
-async fn a_standby_that_is_only_late_keeps_its_data_and_its_clients(store: StoreKind) -> Result<()> {
+async fn lagging_standby_keeps_its_data_and_clients(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("it is about our own setting")? {
         return Ok(());
     }
@@ -495,17 +498,17 @@ async fn a_standby_that_is_only_late_keeps_its_data_and_its_clients(store: Store
     let (cluster, _) = archiving(store, 2, Tool::Copy, &dynamic).await?;
     let leader = cluster.leader().await?;
     let standby = cluster.another(leader)?;
-    let born = standby.data_born()?;
-    // With paused replay, PostgreSQL starts no new WAL receiver. Only maintenance mode leaves it paused.
+    let created = standby.data_born()?;
+    // While replay is paused, PostgreSQL starts no new WAL receiver. The agent leaves replay paused only in maintenance mode.
     cluster.patch_config(&json!({"pause": true})).await?;
-    crate::pause::eventually_known(&cluster, true).await?;
+    crate::pause::eventually_pause_is(&cluster, true).await?;
     standby.execute("SELECT pg_wal_replay_pause()").await?;
     let receiver = standby.ask("SELECT pid FROM pg_stat_wal_receiver").await?;
     standby.execute(&format!("COPY (SELECT WHERE false) TO PROGRAM 'kill {receiver}'")).await?;
 
     eventually_has_read_the_store_for(standby, 15).await?;
 
-    ensure!(standby.get("/replica").await?.status == 200 && standby.data_born()? == born);
+    ensure!(standby.get("/replica").await?.status == 200 && standby.data_born()? == created);
     ensure!(!standby.read_log().contains("a check of the WAL has failed") && !standby.read_log().contains("cannot catch up"));
     ensure!(leader.read_log().contains("START_REPLICATION PHYSICAL"), "the standby has not asked");
     cluster.patch_config(&json!({"pause": null})).await?;
@@ -513,7 +516,7 @@ async fn a_standby_that_is_only_late_keeps_its_data_and_its_clients(store: Store
 }
 
 #[scenario(extended(etcd))]
-async fn a_clone_whose_wal_is_gone_is_made_again_by_the_next_method(store: StoreKind) -> Result<()> {
+async fn clone_missing_wal_is_retried_with_next_method(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni keeps such a clone")? {
         return Ok(());
     }

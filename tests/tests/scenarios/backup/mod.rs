@@ -1,5 +1,5 @@
-//! Clusters with a backup tool: replicas that are restored from the repository instead of copied from the primary, and a new cluster that
-//! begins where an old one was at some point.
+//! Clusters with a backup tool: replicas restored from the repository instead of cloned from the primary, and new clusters
+//! bootstrapped by point-in-time recovery.
 
 pub(crate) mod archive;
 mod generated;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tests::poll::{self, PATIENCE};
 use tests::{Cluster, Loss, Node, StoreKind, pgbackrest, settings, skip};
 
-// What is done with backups does not depend on the store.
+// Backup handling does not depend on the store.
 
 pub(crate) fn lacks_pgbackrest() -> bool {
     let lacks = store_servers::on_the_path("pgbackrest").is_none();
@@ -22,7 +22,7 @@ pub(crate) fn lacks_pgbackrest() -> bool {
     lacks
 }
 
-/// A node that archives its WAL, and is restored from the repository if there is a backup in it.
+/// Settings that make `node` archive its WAL, and restore from the repository if the repository has a backup.
 fn with_backups(node: &Node) -> Value {
     json!({
         "bootstrap": {"post_bootstrap": format!("sh -c '{}'", pgbackrest::command(node, "stanza-create"))},
@@ -35,7 +35,7 @@ fn with_backups(node: &Node) -> Value {
     })
 }
 
-/// A cluster that is not started yet, and its repository.
+/// Returns a cluster that is not started yet, and its repository.
 async fn two_nodes_with_backups(store: StoreKind) -> Result<(Cluster, std::path::PathBuf)> {
     let cluster = Cluster::builder().store(store).members(2).unhurried().assemble().await?;
     let repository = cluster.sandbox().make("repository")?;
@@ -48,7 +48,7 @@ async fn two_nodes_with_backups(store: StoreKind) -> Result<(Cluster, std::path:
 
 /// Must hold: P9-7, P10-4, G1, G2, G3
 #[scenario(extended(etcd))]
-async fn a_replica_and_a_new_cluster_are_restored_by_pgbackrest(store: StoreKind) -> Result<()> {
+async fn pgbackrest_restores_a_replica_and_a_new_cluster(store: StoreKind) -> Result<()> {
     if lacks_pgbackrest() {
         return Ok(());
     }
@@ -59,7 +59,7 @@ async fn a_replica_and_a_new_cluster_are_restored_by_pgbackrest(store: StoreKind
     first.execute("CREATE TABLE story AS SELECT 'before the backup' AS line").await?;
     pgbackrest::run(first, "backup").await?;
     first.execute("INSERT INTO story VALUES ('after the backup')").await?;
-    // For itself: what is sent together is one transaction, which would not be finished at the restore point.
+    // Sent separately: statements sent together form one transaction, which would be uncommitted at the restore point.
     first.execute("SELECT pg_create_restore_point('good')").await?;
     first.execute("INSERT INTO story VALUES ('a mistake'); SELECT pg_switch_wal()").await?;
 
@@ -67,26 +67,26 @@ async fn a_replica_and_a_new_cluster_are_restored_by_pgbackrest(store: StoreKind
     cluster.eventually_follows(second, first).await?;
     ensure!(second.read_log().contains("replica has been created using pgbackrest"), "{} was copied in another way", second.name);
 
-    // What the tool has left for a recovery of its own must not outlast a promotion: the next restart would begin a new timeline.
-    let answer = cluster.switchover(first, &first.name, Some(&second.name)).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    // The recovery settings that pgBackRest leaves must not survive a promotion, or the next restart would begin a new timeline.
+    let response = cluster.switchover(first, &first.name, Some(&second.name)).await?;
+    ensure!(response.status == 200, "{response:?}");
     cluster.eventually_leads(second).await?;
-    let answer = second.send("POST", "/restart", &json!({})).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    let response = second.send("POST", "/restart", &json!({})).await?;
+    ensure!(response.status == 200, "{response:?}");
     cluster.eventually_leads(second).await?;
     ensure!(second.timeline().await? == 2, "the restart has changed the timeline");
     second.execute("SELECT pg_switch_wal()").await?;
 
-    restore_to_a_point(store, &repository, by_the_tool).await?;
-    restore_to_a_point(store, &repository, by_recovery_conf).await?;
+    restore_to_a_point(store, &repository, target_set_by_pgbackrest).await?;
+    restore_to_a_point(store, &repository, target_set_by_agent).await?;
     restore_without_a_leader(&cluster, first, second).await?;
     cluster.begin_checking().await?;
     cluster.finish(Loss::None).await
 }
 
-/// The procedure of `docs/bootstrap.md`, to a point before the latest backup.
+/// Follows the procedure in `docs/bootstrap.md`, with a target before the latest backup.
 #[scenario(extended(etcd))]
-async fn a_recovery_in_place_keeps_the_configuration_and_gets_its_replica_back(store: StoreKind) -> Result<()> {
+async fn in_place_recovery_keeps_configuration_and_reclones_replica(store: StoreKind) -> Result<()> {
     if lacks_pgbackrest() || skip::unless_quorate("Patroni's replica never starts")? {
         return Ok(());
     }
@@ -107,7 +107,7 @@ async fn a_recovery_in_place_keeps_the_configuration_and_gets_its_replica_back(s
     first.stop().await?;
     std::fs::rename(&first.data_dir, first.directory.join("before"))?;
     cluster.ctl_with(&first.file(), &["remove", &cluster.scope], &[&cluster.scope, "Yes I am aware"]).await?.success()?;
-    let mut method = by_the_tool(first);
+    let mut method = target_set_by_pgbackrest(first);
     method["command"] = format!("{} --set={set}", method["command"].as_str().unwrap_or_default()).into();
     first.change_file(|file| settings::merge(file, &json!({"bootstrap": {"method": "pgbackrest", "pgbackrest": method, "dcs": saved}})))?;
     first.start()?;
@@ -122,7 +122,7 @@ async fn a_recovery_in_place_keeps_the_configuration_and_gets_its_replica_back(s
     cluster.finish(Loss::None).await
 }
 
-/// With `no_leader` a node that has lost its data is restored although nobody leads.
+/// With `no_leader`, a node that has lost its data is restored even while the cluster has no leader.
 async fn restore_without_a_leader(cluster: &Cluster, replica: &Node, leader: &Node) -> Result<()> {
     replica.stop().await?;
     leader.stop().await?;
@@ -139,14 +139,14 @@ async fn restore_without_a_leader(cluster: &Cluster, replica: &Node, leader: &No
     cluster.eventually_settled().await.map(drop)
 }
 
-/// A bootstrap method in which pgBackRest tells PostgreSQL where to stop.
-fn by_the_tool(node: &Node) -> Value {
+/// A bootstrap method in which pgBackRest sets the recovery target.
+fn target_set_by_pgbackrest(node: &Node) -> Value {
     let restore = "--type=name --target=good --target-action=promote restore";
     json!({"command": pgbackrest::command(node, restore), "no_params": true, "keep_existing_recovery_conf": true})
 }
 
-/// One in which the agent does.
-fn by_recovery_conf(node: &Node) -> Value {
+/// A bootstrap method in which the agent sets the recovery target.
+fn target_set_by_agent(node: &Node) -> Value {
     json!({
         "command": pgbackrest::command(node, "restore"),
         "no_params": true,
@@ -159,7 +159,7 @@ fn by_recovery_conf(node: &Node) -> Value {
     })
 }
 
-/// A new cluster beside the old one, with everything up to the restore point.
+/// Bootstraps a second cluster from the repository, and checks that it has exactly the rows up to the restore point.
 async fn restore_to_a_point(store: StoreKind, repository: &Path, method: fn(&Node) -> Value) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).named("restored", "re").members(2).unhurried().assemble().await?;
     for node in cluster.nodes() {
@@ -172,8 +172,8 @@ async fn restore_to_a_point(store: StoreKind, repository: &Path, method: fn(&Nod
     }
     cluster.start_all()?;
     let leader = cluster.eventually_settled().await?;
-    let story = leader.ask("SELECT string_agg(line, ', ' ORDER BY line DESC) FROM story").await?;
-    ensure!(story == "before the backup, after the backup", "{story}");
+    let lines = leader.ask("SELECT string_agg(line, ', ' ORDER BY line DESC) FROM story").await?;
+    ensure!(lines == "before the backup, after the backup", "{lines}");
     let extensions = std::fs::read_to_string(leader.directory.join("extensions"))?;
     ensure!(extensions.contains("pg_stat_statements"), "in template1: {extensions}");
     ensure!(!leader.data_dir.join("recovery.signal").exists(), "the next start would be a recovery again");

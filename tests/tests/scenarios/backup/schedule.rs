@@ -1,4 +1,4 @@
-//! The agents' schedule, with a command that records its runs, and hangs or fails when a file tells it to.
+//! Scheduled backups, with a fake backup command that records its runs, and hangs or fails while a flag file exists.
 
 use std::fs;
 use std::path::PathBuf;
@@ -16,14 +16,14 @@ while [ -e hang ]; do echo copying; sleep 0.2; done
 [ ! -e fail ] || { echo "ERROR: no space left for $PGPASSWORD"; exit 28; }
 "#;
 
-struct Scene {
+struct Fixture {
     cluster: Cluster,
     client: Client,
     directory: PathBuf,
 }
 
-impl Scene {
-    /// Returns after the first backup.
+impl Fixture {
+    /// Starts the cluster, and waits for its first backup.
     async fn start(store: StoreKind) -> Result<Self> {
         let cluster = Cluster::builder().store(store).members(2).unhurried().assemble().await?;
         let directory = cluster.sandbox().make("tool")?;
@@ -36,9 +36,9 @@ impl Scene {
         cluster.start_all()?;
         cluster.eventually_settled().await?;
         let client = Client::from_file(cluster.nodes()[0].file()).await?.with_timeout(PATIENCE);
-        let scene = Self { cluster, client, directory };
-        scene.until_last_backup_is(BackupReason::First).await?;
-        Ok(scene)
+        let fixture = Self { cluster, client, directory };
+        fixture.until_last_backup_is(BackupReason::First).await?;
+        Ok(fixture)
     }
 
     /// The process ID of each run.
@@ -85,60 +85,61 @@ async fn until_killed(pid: &str) -> Result<()> {
 /// The backup hangs throughout the switchover, so a switchover that waited for it would time out.
 #[scenario(extended(raft))]
 async fn hanging_backup_moves_with_the_primary(store: StoreKind) -> Result<()> {
-    let mut scene = Scene::start(store).await?;
-    scene.cluster.begin_checking().await?;
-    let (first, client) = (scene.cluster.leader().await?, &scene.client);
-    let second = scene.cluster.another(first)?;
+    let mut fixture = Fixture::start(store).await?;
+    fixture.cluster.begin_checking().await?;
+    let (first, client) = (fixture.cluster.leader().await?, &fixture.client);
+    let second = fixture.cluster.another(first)?;
     // Neither a change of leader nor a new configuration causes a backup.
     client.switchover(Switchover::to(&second.name)).await?;
-    scene.cluster.patch_config(&json!({"postgresql": {"parameters": {"work_mem": "5MB"}}})).await?;
-    scene.cluster.eventually_settled().await?;
-    let last = scene.until_last_backup_is(BackupReason::First).await?.last_backup;
-    ensure!(last.is_some_and(|last| last.member == first.name) && scene.runs().len() == 1, "{:?}", scene.runs());
+    fixture.cluster.patch_config(&json!({"postgresql": {"parameters": {"work_mem": "5MB"}}})).await?;
+    fixture.cluster.eventually_settled().await?;
+    let last = fixture.until_last_backup_is(BackupReason::First).await?.last_backup;
+    ensure!(last.is_some_and(|last| last.member == first.name) && fixture.runs().len() == 1, "{:?}", fixture.runs());
 
-    scene.set("hang", true)?;
+    fixture.set("hang", true)?;
     let (lines, progress) = tokio::sync::watch::channel(String::new());
     let disturb = async {
-        let on_second = scene.until_runs(2).await?;
+        let on_second = fixture.until_runs(2).await?;
         progress.clone().wait_for(|text| text.contains("copying")).await?;
         client.switchover(Switchover::to(&first.name)).await?;
         until_killed(&on_second).await?;
 
-        let orphan = scene.until_runs(3).await?;
+        let orphan = fixture.until_runs(3).await?;
         first.kill_agent().await?;
         first.start()?;
         until_killed(&orphan).await?;
-        scene.until_runs(4).await?;
-        scene.set("hang", false)
+        fixture.until_runs(4).await?;
+        fixture.set("hang", false)
     };
     let request = async { anyhow::Ok(client.backup(|line| lines.send_modify(|text| text.push_str(line))).await?) };
     let (backup, ()) = tokio::try_join!(request, disturb)?;
-    ensure!(backup.reason == BackupReason::Request && scene.runs().len() == 4, "{backup:?} {:?}", scene.runs());
-    scene.cluster.finish(Loss::None).await
+    ensure!(backup.reason == BackupReason::Request && fixture.runs().len() == 4, "{backup:?} {:?}", fixture.runs());
+    fixture.cluster.finish(Loss::None).await
 }
 
+/// A failed backup and an overdue backup are each reported as a finding and as a metric.
 #[scenario(extended(etcd))]
-async fn failed_and_late_backups_are_reported_until_one_succeeds(store: StoreKind) -> Result<()> {
-    let scene = Scene::start(store).await?;
-    let (leader, client) = (scene.cluster.leader().await?, &scene.client);
+async fn backup_findings_clear_after_a_successful_backup(store: StoreKind) -> Result<()> {
+    let fixture = Fixture::start(store).await?;
+    let (leader, client) = (fixture.cluster.leader().await?, &fixture.client);
     let metric = async |name: &str, value: u8| {
         poll::until(name, PATIENCE, async || {
-            let text = scene.cluster.another(leader)?.get("/metrics").await?.body;
+            let text = fixture.cluster.another(leader)?.get("/metrics").await?.body;
             ensure!(text.lines().any(|line| line.starts_with(name) && line.ends_with(&format!(" {value}"))), "{text}");
             Ok(())
         })
         .await
     };
 
-    scene.set("fail", true)?;
-    let failed = scene.cluster.ctl(&["backup", &scene.cluster.scope]).await?;
+    fixture.set("fail", true)?;
+    let failed = fixture.cluster.ctl(&["backup", &fixture.cluster.scope]).await?;
     ensure!(failed.code == Some(1) && failed.stderr.contains("code 28: ERROR: no space left for ***"), "{failed:?}");
-    scene.until_report("the failure is a finding", |report| has_finding(report, "backup.failed")).await?;
+    fixture.until_report("the failure is a finding", |report| has_finding(report, "backup.failed")).await?;
     metric("quorate_backup_failed", 1).await?;
-    scene.set("fail", false)?;
+    fixture.set("fail", false)?;
 
-    scene.set("hang", true)?;
-    scene.cluster.patch_config(&json!({"quorate": {"backup_timeout": 2}})).await?;
+    fixture.set("hang", true)?;
+    fixture.cluster.patch_config(&json!({"quorate": {"backup_timeout": 2}})).await?;
     poll::until("the limit applies", PATIENCE, async || {
         ensure!(fs::read_to_string(leader.data_dir.join("patroni.dynamic.json"))?.contains("backup_timeout"));
         Ok(())
@@ -146,23 +147,23 @@ async fn failed_and_late_backups_are_reported_until_one_succeeds(store: StoreKin
     .await?;
     let error = client.backup(|_| ()).await.err().context("the backup hangs")?;
     ensure!(error.kind == ErrorKind::Failed && error.message.contains("quorate.backup_timeout"), "{error:?}");
-    until_killed(&scene.until_runs(3).await?).await?;
+    until_killed(&fixture.until_runs(3).await?).await?;
 
-    // Within the limit, a slow backup only becomes overdue, and no second one starts beside it.
-    scene.cluster.patch_config(&json!({"quorate": {"backup_timeout": null, "backup_schedule": "* * * * *"}})).await?;
-    scene.until_runs(4).await?;
+    // Within `backup_timeout`, a slow backup only becomes overdue, and no second backup starts concurrently.
+    fixture.cluster.patch_config(&json!({"quorate": {"backup_timeout": null, "backup_schedule": "* * * * *"}})).await?;
+    fixture.until_runs(4).await?;
     metric("quorate_backup_overdue", 1).await?;
-    scene.until_report("the delay is a finding", |report| has_finding(report, "backup.overdue")).await?;
-    scene.cluster.patch_config(&json!({"quorate": {"backup_schedule": "0 0 29 2 *"}})).await?;
+    fixture.until_report("the delay is a finding", |report| has_finding(report, "backup.overdue")).await?;
+    fixture.cluster.patch_config(&json!({"quorate": {"backup_schedule": "0 0 29 2 *"}})).await?;
     poll::until("the schedule applies", PATIENCE, async || {
         ensure!(fs::read_to_string(leader.data_dir.join("patroni.dynamic.json"))?.contains("29 2"));
         Ok(())
     })
     .await?;
-    scene.set("hang", false)?;
-    scene.until_last_backup_is(BackupReason::Schedule).await?;
-    scene.until_report("no finding is left", |report| report.findings.iter().all(|finding| !finding.code.starts_with("backup."))).await?;
-    ensure!(scene.runs().len() == 4, "{:?}", scene.runs());
-    scene.cluster.finish_unchecked();
+    fixture.set("hang", false)?;
+    fixture.until_last_backup_is(BackupReason::Schedule).await?;
+    fixture.until_report("no finding is left", |report| report.findings.iter().all(|finding| !finding.code.starts_with("backup."))).await?;
+    ensure!(fixture.runs().len() == 4, "{:?}", fixture.runs());
+    fixture.cluster.finish_unchecked();
     Ok(())
 }

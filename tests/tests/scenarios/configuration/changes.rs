@@ -1,4 +1,4 @@
-//! Settings by role, mistakes in the dynamic configuration, and requests around a restart.
+//! Per-role settings, errors in the dynamic configuration, and requests that arrive during a restart.
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -45,7 +45,7 @@ async fn settings_follow_the_role(store: StoreKind) -> Result<()> {
 }
 
 #[scenario(extended(etcd))]
-async fn a_mistake_in_the_dynamic_configuration_is_reported(store: StoreKind) -> Result<()> {
+async fn dynamic_configuration_errors_are_reported(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni does not review the configuration")? {
         return Ok(());
     }
@@ -64,7 +64,7 @@ async fn a_mistake_in_the_dynamic_configuration_is_reported(store: StoreKind) ->
 }
 
 #[scenario(extended(etcd))]
-async fn a_restart_scheduled_during_a_restart_is_carried_out(store: StoreKind) -> Result<()> {
+async fn restart_scheduled_during_a_restart_is_executed(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni drops it")? {
         return Ok(());
     }
@@ -94,8 +94,9 @@ async fn a_restart_scheduled_during_a_restart_is_carried_out(store: StoreKind) -
     Ok(())
 }
 
+/// The standby lacks a library of `shared_preload_libraries`. It becomes synchronous again once it has restarted with the library.
 #[scenario(extended(etcd))]
-async fn a_standby_with_a_withheld_setting_gives_way_until_its_cause_ends(store: StoreKind) -> Result<()> {
+async fn standby_with_withheld_setting_yields_synchronous_role(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni withholds no setting")? {
         return Ok(());
     }

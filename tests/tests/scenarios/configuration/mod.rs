@@ -1,4 +1,4 @@
-//! What an agent makes of its file, and how it follows it.
+//! How an agent applies its configuration file, at startup and on reload.
 
 mod changes;
 
@@ -13,14 +13,14 @@ use tests::poll::{self, PATIENCE};
 use tests::settings::{self, Times};
 use tests::{Cluster, Loss, Node, StoreKind, skip};
 
-/// Set together with `QUORATE_TEST_AGENT=patroni` it writes what Patroni makes of the file instead of comparing with it.
+/// If set together with `QUORATE_TEST_AGENT=patroni`, the test records Patroni's setup instead of comparing with the recording.
 const RECORD: &str = "QUORATE_TEST_RECORD";
 
-/// The settings that an agent has made. The others depend on the machine, and cannot be recorded.
-const OF_THE_AGENT: &str = "source = 'command line' OR sourcefile LIKE '%/postgresql.conf'";
+/// Selects the settings made by the agent. The others depend on the machine, and cannot be recorded.
+const SET_BY_AGENT: &str = "source = 'command line' OR sourcefile LIKE '%/postgresql.conf'";
 
-/// Settings of every kind, as they stand in files of several years.
-fn as_people_write_it() -> Value {
+/// Settings of every kind, in the current and the legacy spellings found in real configuration files.
+fn realistic_config() -> Value {
     json!({
         "restapi": {"authentication": {"username": "admin", "password": "api-secret"}},
         "tags": {"nofailover": false, "clonefrom": true, "noloadbalance": true, "rack": 7},
@@ -46,8 +46,8 @@ fn as_people_write_it() -> Value {
     })
 }
 
-/// Everything that the agent has made of its file, without what is different every time. `settings` is a condition on `pg_settings`.
-pub(crate) async fn made_of_it(cluster: &Cluster, node: &Node, settings: &str) -> Result<Value> {
+/// Captures what the agent has set up from its file, with run-specific values masked. `settings` is a condition on `pg_settings`.
+pub(crate) async fn capture_setup(cluster: &Cluster, node: &Node, settings: &str) -> Result<Value> {
     let member = cluster.store.get(&cluster.key(&format!("members/{}", node.name))).await?.context("a member key")?;
     let read = |name: &str| fs::read_to_string(node.data_dir.join(name)).unwrap_or_default().lines().map(str::to_owned).collect::<Vec<_>>();
     let postmaster = read("postmaster.pid").first().cloned().unwrap_or_default();
@@ -56,7 +56,7 @@ pub(crate) async fn made_of_it(cluster: &Cluster, node: &Node, settings: &str) -
         node.ask(&format!("SELECT json_object_agg(name, current_setting(name) ORDER BY name) FROM pg_settings WHERE {settings}")).await?;
     let mut status = node.status().await?;
     if let Some(status) = status.as_object_mut() {
-        // Only ours says which version of Quorate it is.
+        // Only Quorate's status has this section.
         status.remove("quorate");
     }
     let mut member: Value = serde_json::from_str(&member)?;
@@ -108,13 +108,13 @@ pub(crate) async fn made_of_it(cluster: &Cluster, node: &Node, settings: &str) -
     Ok(serde_json::from_str(&text)?)
 }
 
-/// What Patroni has made of a file, but for the words that differ on purpose: see docs/compatibility.md.
-pub(crate) fn in_our_words(theirs: &str) -> Result<Value> {
+/// Parses Patroni's setup, and normalizes the text that differs on purpose: see docs/compatibility.md.
+pub(crate) fn normalize_patroni_setup(theirs: &str) -> Result<Value> {
     let theirs = theirs.replace("overwritten by Patroni", "overwritten by Quorate");
     Ok(serde_json::from_str(&theirs.replace("= 'True'", "= 'on'").replace("=True", "=on").replace("= 'False'", "= 'off'"))?)
 }
 
-/// What is different, one line each.
+/// Appends a line to `found` for each difference between `ours` and `theirs`.
 pub(crate) fn differences(path: &str, ours: &Value, theirs: &Value, found: &mut Vec<String>) {
     match (ours, theirs) {
         (Value::Object(mine), Value::Object(other)) => {
@@ -130,16 +130,16 @@ pub(crate) fn differences(path: &str, ours: &Value, theirs: &Value, found: &mut 
 
 /// Must hold: C1-6, C11-1, C13-10, P3-1, P3-3, P3-4
 #[scenario(extended)]
-async fn a_server_is_set_up_as_patroni_sets_it_up_with_the_same_file() -> Result<()> {
+async fn server_setup_matches_patroni_for_the_same_file() -> Result<()> {
     if skip::unless_there(StoreKind::Etcd)? {
         return Ok(());
     }
-    let builder = Cluster::builder().members(1).times(Times::default_of_patroni()).local(&as_people_write_it());
+    let builder = Cluster::builder().members(1).times(Times::default_of_patroni()).local(&realistic_config());
     let cluster = builder.start().await?;
     let node = cluster.leader().await?;
-    // The member key follows the promotion.
+    // The member key is updated some time after the promotion.
     let seen = poll::until("the primary is published", PATIENCE, async || {
-        let seen = made_of_it(&cluster, node, OF_THE_AGENT).await?;
+        let seen = capture_setup(&cluster, node, SET_BY_AGENT).await?;
         ensure!(seen["member"]["role"] == "primary" && seen["member"]["state"] == "running", "{}", seen["member"]);
         Ok(seen)
     })
@@ -151,11 +151,11 @@ async fn a_server_is_set_up_as_patroni_sets_it_up_with_the_same_file() -> Result
         fs::write(&path, format!("{seen:#}\n"))?;
         return cluster.finish(Loss::None).await;
     }
-    let theirs = in_our_words(&fs::read_to_string(&path)?)?;
-    // What changes after a promotion does not change at one moment.
+    let theirs = normalize_patroni_setup(&fs::read_to_string(&path)?)?;
+    // The changes that follow a promotion do not all happen at once.
     poll::until("everything is as with Patroni", PATIENCE, async || {
         let mut found = Vec::new();
-        differences("", &made_of_it(&cluster, node, OF_THE_AGENT).await?, &theirs, &mut found);
+        differences("", &capture_setup(&cluster, node, SET_BY_AGENT).await?, &theirs, &mut found);
         ensure!(found.is_empty(), "{found:#?}");
         Ok(())
     })
@@ -165,7 +165,7 @@ async fn a_server_is_set_up_as_patroni_sets_it_up_with_the_same_file() -> Result
 
 /// Must hold: C1-12, C3-2, C11-4
 #[scenario(extended)]
-async fn a_running_agent_follows_its_file_and_survives_a_broken_one() -> Result<()> {
+async fn reload_applies_changes_and_survives_a_broken_file() -> Result<()> {
     if skip::unless_there(StoreKind::Etcd)? {
         return Ok(());
     }
@@ -195,7 +195,7 @@ async fn a_running_agent_follows_its_file_and_survives_a_broken_one() -> Result<
     })
     .await?;
 
-    // Whatever the file says, files that somebody has edited by hand are written anew.
+    // A reload rewrites manually edited PostgreSQL files, even if the agent's configuration file is invalid.
     fs::write(node.file(), "scope: [")?;
     let hba = node.data_dir.join("pg_hba.conf");
     let mine = fs::read_to_string(&hba)?;
@@ -214,11 +214,11 @@ async fn a_running_agent_follows_its_file_and_survives_a_broken_one() -> Result<
     })
     .await?;
 
-    let said = node.read_log().len();
+    let log_offset = node.read_log().len();
     reload(json!({"restapi": {"certfile": null}, "tags": {"tier": null}, "log": null}))?;
     poll::until("the log is back where it was", PATIENCE, async || {
         let log = node.read_log();
-        ensure!(log.get(said..).is_some_and(|new| new.contains("no action. I am (pg1)")), "the agent says nothing there");
+        ensure!(log.get(log_offset..).is_some_and(|new| new.contains("no action. I am (pg1)")), "the agent says nothing there");
         Ok(())
     })
     .await?;
@@ -227,7 +227,7 @@ async fn a_running_agent_follows_its_file_and_survives_a_broken_one() -> Result<
 
 /// Must hold: C15-3, C15-4
 #[scenario(extended)]
-async fn a_configuration_is_made_from_a_running_server() -> Result<()> {
+async fn generate_config_reads_a_running_server() -> Result<()> {
     if skip::unless_there(StoreKind::Etcd)? {
         return Ok(());
     }

@@ -27,12 +27,12 @@ const SCRIPT: [(&str, &str, &str); 11] = [
 
 async fn cause(cluster: &Cluster, transition: &str) -> Result<()> {
     let (first, second) = (cluster.node("pg1")?, cluster.node("pg2")?);
-    let ask = async |arguments: &str| cluster.ctl(&arguments.split(' ').collect::<Vec<_>>()).await.map(drop);
+    let run_ctl = async |arguments: &str| cluster.ctl(&arguments.split(' ').collect::<Vec<_>>()).await.map(drop);
     match transition {
-        "restart" | "reload" => ask(&format!("{transition} demo --force")).await?,
-        "switchover" => ask("switchover --candidate pg2 --force").await?,
-        "failover" => ask("failover --candidate pg1 --force").await?,
-        "reinit" => ask("reinit demo pg2 --force").await?,
+        "restart" | "reload" => run_ctl(&format!("{transition} demo --force")).await?,
+        "switchover" => run_ctl("switchover --candidate pg2 --force").await?,
+        "failover" => run_ctl("failover --candidate pg1 --force").await?,
+        "reinit" => run_ctl("reinit demo pg2 --force").await?,
         "crash of the replica" => second.signal_postmaster(Signal::SIGQUIT)?,
         "crash of the primary" => first.signal_postmaster(Signal::SIGQUIT)?,
         "shutdown of the primary" => first.stop().await.map(drop)?,
@@ -45,7 +45,7 @@ async fn cause(cluster: &Cluster, transition: &str) -> Result<()> {
 
 #[scenario(extended(etcd))]
 async fn both_agents_run_the_same_callbacks(store: StoreKind) -> Result<()> {
-    if super::is_impossible()? {
+    if super::skip_unless_both_agents()? {
         return Ok(());
     }
     let command = "sh -c 'echo $0 $1 >> callbacks'";

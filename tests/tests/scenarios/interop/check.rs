@@ -8,8 +8,8 @@ use tests::poll::{self, PATIENCE};
 use tests::{Agent, Cluster, yaml};
 
 #[scenario(extended)]
-async fn a_patroni_cluster_is_checked_from_outside() -> Result<()> {
-    if super::is_impossible()? {
+async fn check_reports_on_a_patroni_cluster() -> Result<()> {
+    if super::skip_unless_both_agents()? {
         return Ok(());
     }
     let cluster = Cluster::builder().agent(Agent::Patroni).members(2).start().await?;
@@ -33,8 +33,8 @@ async fn a_patroni_cluster_is_checked_from_outside() -> Result<()> {
 }
 
 #[scenario(extended)]
-async fn the_control_client_operates_a_patroni_cluster() -> Result<()> {
-    if super::is_impossible()? {
+async fn control_client_operates_a_patroni_cluster() -> Result<()> {
+    if super::skip_unless_both_agents()? {
         return Ok(());
     }
     let cluster = Cluster::builder().agent(Agent::Patroni).members(2).start().await?;

@@ -31,7 +31,7 @@ pub(super) fn warnings(log: &str) -> Vec<String> {
     messages
 }
 
-/// The pattern of the list that covers a warning.
+/// Returns the pattern in the list that matches `warning`.
 pub(super) fn expected_as(warning: &str) -> Option<&'static str> {
     EXPECTED.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).find(|pattern| matches(pattern, warning))
 }
@@ -52,7 +52,7 @@ fn every_expected_warning_has_a_level_and_a_reason() {
 }
 
 #[scenario(ci, no_cluster)]
-fn warnings_and_tracebacks_outside_the_list_are_found() {
+fn unexpected_warnings_and_tracebacks_are_detected() {
     let log = "\
 2026-12-18 15:55:43,001 WARNING: Postgresql is not running.
 2026-12-18 15:55:43.002 UTC [7] ERROR:  a message of PostgreSQL

@@ -1,4 +1,4 @@
-//! Clusters in which both agents run nodes, through everything that happens to a cluster; and what Patroni says to it.
+//! Clusters of Quorate and Patroni members go through every operation, and Patroni's log is checked for unexpected warnings.
 
 use std::collections::BTreeSet;
 
@@ -8,19 +8,19 @@ use tests::poll::{self, PATIENCE};
 use tests::{Agent, Cluster, Loss, Node, StoreKind};
 
 use super::log;
-use crate::pause::eventually_routine;
+use crate::pause::eventually_idle;
 use crate::sync::eventually_synchronous;
 
 /// Must hold: R3-3, R6-6
 #[scenario(extended(etcd, consul))]
-async fn a_mixed_cluster_goes_through_everything_and_patroni_logs_only_expected_warnings(store: StoreKind) -> Result<()> {
-    if super::is_impossible()? {
+async fn mixed_cluster_lifecycle_causes_only_expected_patroni_warnings(store: StoreKind) -> Result<()> {
+    if super::skip_unless_both_agents()? {
         return Ok(());
     }
-    let mut warnings = life_of(store, [Agent::Patroni, Agent::Quorate, Agent::Patroni]).await?;
-    warnings.extend(life_of(store, [Agent::Quorate, Agent::Patroni, Agent::Quorate]).await?);
+    let mut warnings = run_lifecycle(store, [Agent::Patroni, Agent::Quorate, Agent::Patroni]).await?;
+    warnings.extend(run_lifecycle(store, [Agent::Quorate, Agent::Patroni, Agent::Quorate]).await?);
     for pattern in warnings.iter().filter_map(|warning| log::expected_as(warning)).collect::<BTreeSet<_>>() {
-        super::tell(&format!("{}, expected in Patroni's log: {pattern}", store.name()))?;
+        super::report_figure(&format!("{}, expected in Patroni's log: {pattern}", store.name()))?;
     }
     ensure!(!warnings.is_empty(), "killing a leader causes warnings, but none was recognized in Patroni's log");
     warnings.retain(|warning| log::expected_as(warning).is_none());
@@ -28,17 +28,17 @@ async fn a_mixed_cluster_goes_through_everything_and_patroni_logs_only_expected_
     Ok(())
 }
 
-/// A cluster with these agents lives through everything; returns what Patroni complained of.
+/// Takes a cluster with these agents through every operation. Returns the warnings that Patroni logged.
 ///
-/// No leader is taken away before everybody is done with the last change: a Patroni that still has to compare its timeline would find
-/// nobody to ask, whichever agent led.
-async fn life_of(store: StoreKind, [first, second, third]: [Agent; 3]) -> Result<BTreeSet<String>> {
+/// A leader is removed only after all members have processed the previous change. Otherwise a Patroni member that still has to compare
+/// its timeline would find no leader to query, regardless of which agent led.
+async fn run_lifecycle(store: StoreKind, [first, second, third]: [Agent; 3]) -> Result<BTreeSet<String>> {
     let builder = Cluster::builder().store(store).agent(first).agent_of(1, second).agent_of(2, third);
     let mut cluster = builder.start_led_by_the_first().await?;
     cluster.begin_checking().await?;
     let [one, two, three] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
 
-    // Each of them leads once, by a switchover, at a time, by a failover.
+    // Each node leads once: after a switchover, a scheduled switchover and a manual failover.
     switch_over(&cluster, one, two).await?;
     switch_over_later(&cluster, two, three).await?;
     fail_over(&cluster, three, one).await?;
@@ -55,18 +55,18 @@ async fn life_of(store: StoreKind, [first, second, third]: [Agent; 3]) -> Result
         cluster.patch_config(&json!({"synchronous_mode": mode})).await?;
         for _ in 0..2 {
             let leader = cluster.eventually_settled().await?;
-            let able = eventually_synchronous(&cluster, leader, standbys).await?;
-            let next = cluster.node(able.first().context("a standby")?)?;
+            let candidates = eventually_synchronous(&cluster, leader, standbys).await?;
+            let next = cluster.node(candidates.first().context("a standby")?)?;
             cluster.eventually_writes().await?;
             switch_over(&cluster, leader, next).await?;
         }
     }
 
-    // Somebody dies as the leader, in quorum mode: nothing that was acknowledged is lost.
+    // Kills the leader in quorum mode. No acknowledged commit may be lost.
     for _ in 0..2 {
         let leader = cluster.eventually_settled().await?;
         eventually_synchronous(&cluster, leader, 2).await?;
-        eventually_routine(&cluster, leader).await?;
+        eventually_idle(&cluster, leader).await?;
         leader.kill().await?;
         let new = cluster.eventually_leader_other_than(leader).await?;
         cluster.eventually_writes().await?;
@@ -81,32 +81,32 @@ async fn life_of(store: StoreKind, [first, second, third]: [Agent; 3]) -> Result
 }
 
 async fn switch_over(cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
-    eventually_routine(cluster, from).await?;
-    let answer = cluster.switchover(to, &from.name, Some(&to.name)).await?;
-    ensure!((answer.status, answer.body) == (200, format!("Successfully switched over to \"{}\"", to.name)));
+    eventually_idle(cluster, from).await?;
+    let response = cluster.switchover(to, &from.name, Some(&to.name)).await?;
+    ensure!((response.status, response.body) == (200, format!("Successfully switched over to \"{}\"", to.name)));
     cluster.eventually_leads(to).await?;
     cluster.eventually_settled().await?;
     Ok(())
 }
 
-/// A moment that is near, as requests have it.
+/// A time 15 s from now, in the format of scheduled requests.
 async fn soon(node: &Node) -> Result<String> {
     node.ask("SELECT to_char(now() AT TIME ZONE 'UTC' + interval '15 s', 'YYYY-MM-DD\"T\"HH24:MI:SS+00:00')").await
 }
 
 async fn switch_over_later(cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
     let body = json!({"leader": from.name, "candidate": to.name, "scheduled_at": soon(from).await?});
-    let answer = to.send("POST", "/switchover", &body).await?;
-    ensure!((answer.status, answer.body.as_str()) == (202, "Switchover scheduled"), "{answer:?}");
+    let response = to.send("POST", "/switchover", &body).await?;
+    ensure!((response.status, response.body.as_str()) == (202, "Switchover scheduled"), "{response:?}");
     cluster.eventually_leads(to).await?;
     cluster.eventually_settled().await?;
     Ok(())
 }
 
 async fn fail_over(cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
-    eventually_routine(cluster, from).await?;
-    let answer = from.send("POST", "/failover", &json!({"candidate": to.name})).await?;
-    ensure!((answer.status, answer.body) == (200, format!("Successfully failed over to \"{}\"", to.name)));
+    eventually_idle(cluster, from).await?;
+    let response = from.send("POST", "/failover", &json!({"candidate": to.name})).await?;
+    ensure!((response.status, response.body) == (200, format!("Successfully failed over to \"{}\"", to.name)));
     cluster.eventually_leads(to).await?;
     cluster.eventually_settled().await?;
     Ok(())
@@ -114,8 +114,8 @@ async fn fail_over(cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
 
 async fn restart_later(node: &Node) -> Result<()> {
     let before = node.postmaster();
-    let answer = node.send("POST", "/restart", &json!({"schedule": soon(node).await?})).await?;
-    ensure!((answer.status, answer.body.as_str()) == (202, "Restart scheduled"), "{answer:?}");
+    let response = node.send("POST", "/restart", &json!({"schedule": soon(node).await?})).await?;
+    ensure!((response.status, response.body.as_str()) == (202, "Restart scheduled"), "{response:?}");
     poll::until(&format!("{} is restarted at its time", node.name), PATIENCE, async || {
         let now = node.postmaster();
         ensure!(now.is_some() && now != before, "{now:?}");
@@ -125,11 +125,11 @@ async fn restart_later(node: &Node) -> Result<()> {
 }
 
 async fn reinitialize(cluster: &Cluster, replica: &Node) -> Result<()> {
-    let born = replica.data_born()?;
-    let answer = replica.send("POST", "/reinitialize", &json!({})).await?;
-    ensure!((answer.status, answer.body.as_str()) == (200, "reinitialize started"), "{answer:?}");
+    let created = replica.data_born()?;
+    let response = replica.send("POST", "/reinitialize", &json!({})).await?;
+    ensure!((response.status, response.body.as_str()) == (200, "reinitialize started"), "{response:?}");
     poll::until(&format!("{} has a new copy", replica.name), PATIENCE, async || {
-        ensure!(replica.data_born()? != born, "the old data is still there");
+        ensure!(replica.data_born()? != created, "the old data is still there");
         Ok(())
     })
     .await?;

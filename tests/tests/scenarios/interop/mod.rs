@@ -1,5 +1,5 @@
-//! Life with Patroni, the real one from PyPI: clusters that become ours and Patroni's again, clusters of both, and either control tool on
-//! either cluster. `make interop` runs all of it.
+//! Interoperability with the real Patroni from PyPI: migration to Quorate and back, mixed clusters, and either control tool on either
+//! kind of cluster. `make interop` runs these tests.
 
 mod callbacks;
 mod check;
@@ -17,16 +17,16 @@ use std::io::Write;
 use anyhow::Result;
 use tests::skip;
 
-/// Names the file that `make interop` shows at its end: what was measured.
+/// The environment variable that names the file of measurements, which `make interop` prints at its end.
 const FIGURES: &str = "QUORATE_TEST_FIGURES";
 
-/// True if a cluster of both agents cannot be had here, and then it says why the test did not run.
-fn is_impossible() -> Result<bool> {
+/// Returns true, and reports why the test is skipped, if a cluster with both agents cannot run here.
+fn skip_unless_both_agents() -> Result<bool> {
     Ok(skip::unless_quorate("this test has both agents")? || skip::unless_patroni_is_there())
 }
 
-/// Tells a figure: where the test's output goes, and at the end of `make interop`.
-fn tell(figure: &str) -> Result<()> {
+/// Prints a measurement, and appends it to the summary of `make interop`.
+fn report_figure(figure: &str) -> Result<()> {
     println!("{figure}");
     if let Some(path) = std::env::var_os(FIGURES) {
         writeln!(std::fs::OpenOptions::new().create(true).append(true).open(path)?, "{figure}")?;

@@ -1,4 +1,4 @@
-//! Both control tools operate clusters of both agents, with every command that does something. The words have to be the same four times.
+//! Both control tools run every mutating command on clusters of both agents. All four combinations must produce the same output.
 
 use std::path::Path;
 
@@ -8,20 +8,20 @@ use tests::poll::{self, PATIENCE};
 use tests::process::Finished;
 use tests::{Agent, Cluster, StoreKind};
 
-/// What has to be so before the next command.
+/// The cluster state to wait for before the next command.
 #[derive(Clone, Copy, Debug)]
 enum Until {
-    /// One leads, the others follow.
+    /// One member leads, and the others follow it.
     Settled,
-    /// These and no others say that PostgreSQL has to be restarted.
+    /// Exactly these members report a pending restart.
     Pending(&'static [&'static str]),
-    /// The key of `pg2` tells of a restart at this time, or of none. Patroni writes it a cycle after its answer.
-    Planned(Option<&'static str>),
-    /// PostgreSQL of the leader takes no writes, as in a standby cluster; `pg1` leads it.
+    /// The member key of `pg2` has a restart scheduled at this time, or none. Patroni writes the key one cycle after its response.
+    Scheduled(Option<&'static str>),
+    /// The cluster is a standby cluster, whose leader accepts no writes, and `pg1` leads it.
     StandbyCluster,
 }
 
-use Until::{Pending, Planned, Settled, StandbyCluster};
+use Until::{Pending, Scheduled, Settled, StandbyCluster};
 
 /// `pg1` leads at the beginning.
 const SCRIPT: &[(&str, &[&str], Until)] = &[
@@ -35,11 +35,11 @@ const SCRIPT: &[(&str, &[&str], Until)] = &[
     ("restart demo -r replica --pending --force", &[], Pending(&["pg1"])),
     ("edit-config --apply - --force", &["postgresql: {parameters: {shared_buffers: 16MB}}"], Pending(&["pg2", "pg3"])),
     ("restart demo pg1 pg2 pg3 --force --timeout 60", &[], Pending(&[])),
-    ("restart demo pg2 --scheduled 2040-01-01T00:00:00+00:00 --pg-version 99.1 --force", &[], Planned(Some("2040-01-01T00:00:00+00:00"))),
+    ("restart demo pg2 --scheduled 2040-01-01T00:00:00+00:00 --pg-version 99.1 --force", &[], Scheduled(Some("2040-01-01T00:00:00+00:00"))),
     ("list", &[], Settled),
     ("restart demo pg2 --scheduled 2040-01-02T00:00:00+00:00", &["y", ""], Settled),
-    ("restart demo pg2 --scheduled 2040-01-03T00:00:00+00:00 --force", &[], Planned(Some("2040-01-03T00:00:00+00:00"))),
-    ("flush demo pg2 restart", &["y"], Planned(None)),
+    ("restart demo pg2 --scheduled 2040-01-03T00:00:00+00:00 --force", &[], Scheduled(Some("2040-01-03T00:00:00+00:00"))),
+    ("flush demo pg2 restart", &["y"], Scheduled(None)),
     ("switchover --leader pg1 --scheduled 2040-01-01T00:00:00+00:00 --candidate pg2 --force", &[], Settled),
     ("list", &[], Settled),
     ("flush demo switchover", &[], Settled),
@@ -63,16 +63,16 @@ const SCRIPT: &[(&str, &[&str], Until)] = &[
 
 /// Must hold: T5-5
 #[scenario(extended(etcd, consul))]
-async fn either_tool_operates_either_cluster_with_the_same_words(store: StoreKind) -> Result<()> {
-    if super::is_impossible()? {
+async fn both_tools_print_identical_output_on_both_clusters(store: StoreKind) -> Result<()> {
+    if super::skip_unless_both_agents()? {
         return Ok(());
     }
-    let mut told: Vec<(String, Vec<String>)> = Vec::new();
+    let mut outputs: Vec<(String, Vec<String>)> = Vec::new();
     for agent in [Agent::Patroni, Agent::Quorate] {
         let builder = Cluster::builder().store(store).agent(agent).times(tests::settings::Times::low(Agent::Patroni));
         let cluster = builder.start_led_by_the_first().await?;
         for tool in [Agent::Patroni, Agent::Quorate] {
-            let who = format!("the tool of {} on a cluster of {}", tool.name(), agent.name());
+            let combination = format!("the tool of {} on a cluster of {}", tool.name(), agent.name());
             let program = cluster.tool_of(tool)?;
             let (leader, first) = (cluster.eventually_settled().await?, cluster.node("pg1")?);
             if leader.name != first.name {
@@ -80,17 +80,17 @@ async fn either_tool_operates_either_cluster_with_the_same_words(store: StoreKin
                 cluster.eventually_leads(first).await?;
             }
             eventually(&cluster, Settled).await?;
-            told.push((who.clone(), operate(&cluster, &program).await.context(who)?));
+            outputs.push((combination.clone(), operate(&cluster, &program).await.context(combination)?));
         }
-        // Each cluster is removed by the tool of the other.
+        // Each cluster is removed by the other agent's control tool.
         remove(&cluster, if agent == Agent::Patroni { Agent::Quorate } else { Agent::Patroni }).await?;
         cluster.finish_unchecked();
     }
-    let Some(((_, usual), others)) = told.split_first() else { bail!("nobody said anything") };
+    let Some(((_, expected), others)) = outputs.split_first() else { bail!("nobody said anything") };
     let mut differences = String::new();
-    for (who, said) in others {
-        for (usual, said) in usual.iter().zip(said).filter(|(usual, said)| usual != said) {
-            differences.push_str(&format!("\n==== {who}\n{said}\n---- usual\n{usual}\n"));
+    for (combination, output) in others {
+        for (expected, output) in expected.iter().zip(output).filter(|(expected, output)| expected != output) {
+            differences.push_str(&format!("\n==== {combination}\n{output}\n---- usual\n{expected}\n"));
         }
     }
     ensure!(differences.is_empty(), "{differences}");
@@ -108,17 +108,17 @@ async fn remove(cluster: &Cluster, tool: Agent) -> Result<()> {
     Ok(())
 }
 
-/// Goes through the script; returns what was said to each command.
+/// Runs the script, and returns the output of each command.
 async fn operate(cluster: &Cluster, tool: &Path) -> Result<Vec<String>> {
     let file = cluster.node("pg1")?.file();
-    let mut told = Vec::new();
+    let mut outputs = Vec::new();
     for (call, answers, until) in SCRIPT {
         let arguments: Vec<&str> = call.split(' ').collect();
         let Finished { code, stdout, stderr } = cluster.converse(tool, &file, &arguments, answers).await?;
-        told.push(format!("$ {call}\n{}--- stderr\n{}--- exit {code:?}", general(&stdout), general(&stderr)));
+        outputs.push(format!("$ {call}\n{}--- stderr\n{}--- exit {code:?}", normalize(&stdout), normalize(&stderr)));
         eventually(cluster, *until).await.with_context(|| format!("after `{call}`\n{stdout}{stderr}"))?;
     }
-    Ok(told)
+    Ok(outputs)
 }
 
 async fn eventually(cluster: &Cluster, until: Until) -> Result<()> {
@@ -133,7 +133,7 @@ async fn eventually(cluster: &Cluster, until: Until) -> Result<()> {
             })
             .await?;
         }
-        Planned(time) => {
+        Scheduled(time) => {
             poll::until(&format!("the restart of pg2 is planned for {time:?}"), PATIENCE, async || {
                 let members = members(cluster).await?;
                 let member = members.iter().find(|member| member["name"] == "pg2").context("pg2")?;
@@ -144,11 +144,11 @@ async fn eventually(cluster: &Cluster, until: Until) -> Result<()> {
         }
         StandbyCluster => {
             let listed = async || eventually_listed(cluster, "standby_leader", "in archive recovery").await;
-            // Anybody may win the race that follows a demotion, and the next table says who did.
+            // Any member may win the election that follows a demotion, and the next table would show the winner.
             let leader = listed().await?;
             if leader != "pg1" {
-                let answer = cluster.switchover(cluster.node(&leader)?, &leader, Some("pg1")).await?;
-                ensure!(answer.status == 200, "{answer:?}");
+                let response = cluster.switchover(cluster.node(&leader)?, &leader, Some("pg1")).await?;
+                ensure!(response.status == 200, "{response:?}");
                 ensure!(listed().await? == "pg1");
             }
             return Ok(());
@@ -158,9 +158,9 @@ async fn eventually(cluster: &Cluster, until: Until) -> Result<()> {
     eventually_listed(cluster, "leader", "running").await.map(drop)
 }
 
-/// Waits until the members' keys tell of a leader in this role and state and of replicas that stream from it; returns its name.
+/// Waits until the member keys show a leader with this role and state, and two streaming replicas. Returns the leader's name.
 ///
-/// Tables are made of those keys, which are up to a cycle behind the servers.
+/// The control tools build their tables from those keys, which lag the servers by up to one cycle.
 async fn eventually_listed(cluster: &Cluster, role: &str, state: &str) -> Result<String> {
     poll::until(&format!("the store tells of a {role} that is {state}, and of two replicas"), PATIENCE, async || {
         let members = members(cluster).await?;
@@ -183,35 +183,35 @@ async fn members(cluster: &Cluster) -> Result<Vec<Value>> {
     described["members"].as_array().cloned().context("members")
 }
 
-/// What was said without what belongs to one run: names of hosts, times, positions, and the widths that follow from them.
+/// Masks the run-specific parts of the output: host names, times, WAL positions, and the column widths that depend on them.
 ///
-/// A table that comes after an event shows a moment of a cluster that changes: of it only the names are left.
-fn general(text: &str) -> String {
-    let mut general = String::new();
-    let mut in_motion = false;
-    // `patronictl` offers members in the order of a Python set, which is another from run to run.
+/// A table printed after an event is a snapshot of a changing cluster, so only its member names are kept.
+fn normalize(text: &str) -> String {
+    let mut normalized = String::new();
+    let mut after_event = false;
+    // `patronictl` lists members in the order of a Python set, which varies between runs.
     let text = text.replace("reinitialize [pg3, pg2]", "reinitialize [pg2, pg3]");
-    // The line break that a terminal would have echoed with the answer.
+    // Adds the line break that a terminal would have echoed with the user's input.
     let text = text.replace("[y/N]: ", "[y/N]:\n");
     for line in text.lines() {
-        let words: Vec<String> = line.split_whitespace().map(general_word).collect();
+        let words: Vec<String> = line.split_whitespace().map(normalize_word).collect();
         let is_event = words.first().is_some_and(|word| word == "TIME");
-        in_motion |= is_event || line.contains("Successfully ");
-        // What is seen every second until a cluster has changed its role.
+        after_event |= is_event || line.contains("Successfully ");
+        // Skips the progress line that is printed every second until the cluster has changed its role.
         if is_event && line.contains("cluster is unlocked") {
             continue;
         }
         let shown = match line.strip_prefix("| ") {
-            Some(row) if in_motion => format!("| {}", row.split(" |").next().unwrap_or_default().trim()),
+            Some(row) if after_event => format!("| {}", row.split(" |").next().unwrap_or_default().trim()),
             _ => words.join(" "),
         };
-        general.push_str(shown.trim_end());
-        general.push('\n');
+        normalized.push_str(shown.trim_end());
+        normalized.push('\n');
     }
-    general
+    normalized
 }
 
-fn general_word(word: &str) -> String {
+fn normalize_word(word: &str) -> String {
     let bare = word.trim_matches(['(', ')', ',']);
     let digits = bare.chars().filter(char::is_ascii_digit).count();
     let kind = if bare.len() > 1 && bare.chars().all(|character| matches!(character, '-' | '+')) {
@@ -235,9 +235,9 @@ fn general_word(word: &str) -> String {
 }
 
 #[scenario(ci, no_cluster)]
-fn tables_of_the_same_kind_are_the_same() {
+fn normalization_masks_run_specific_values() {
     let table = "+ Cluster: demo (7710433467121207389) ----+\n| pg1 | 127.1.2.3:5432 | Leader | running |  1 |  0/4000060 |\n";
-    assert_eq!(general(table), "+ Cluster: demo (N) --\n| pg1 | HOST | Leader | running | N | LSN |\n");
-    assert_eq!(general("2026-12-18 15:00:43.12345 Switchover scheduled"), "TIME TIME Switchover scheduled\n");
-    assert_eq!(general("at 2040-01-01T00:00:00+00:00"), "at 2040-01-01T00:00:00+00:00\n");
+    assert_eq!(normalize(table), "+ Cluster: demo (N) --\n| pg1 | HOST | Leader | running | N | LSN |\n");
+    assert_eq!(normalize("2026-12-18 15:00:43.12345 Switchover scheduled"), "TIME TIME Switchover scheduled\n");
+    assert_eq!(normalize("at 2040-01-01T00:00:00+00:00"), "at 2040-01-01T00:00:00+00:00\n");
 }

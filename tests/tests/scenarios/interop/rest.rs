@@ -1,4 +1,4 @@
-//! The same request to both agents: codes, texts and JSON have to be the same.
+//! Sends the same requests to both agents. Status codes, texts and JSON bodies must match.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -11,7 +11,7 @@ use tests::{Agent, Cluster, Node, StoreKind};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// What only looks.
+/// Read-only endpoints.
 const READING: &[&str] = &[
     "/",
     "/primary",
@@ -52,7 +52,7 @@ const READING: &[&str] = &[
     "/metrics",
 ];
 
-/// What changes nothing, or is undone by the next one. `OTHER` stands for somebody who does not lead.
+/// Requests that change nothing, or that the next request undoes. `OTHER` stands for a member that is not the leader.
 const CHANGING: &[(&str, &str, Option<&str>)] = &[
     ("POST", "/nosuch", None),
     ("PUT", "/switchover", Some("{}")),
@@ -93,24 +93,24 @@ const CHANGING: &[(&str, &str, Option<&str>)] = &[
 
 /// Must hold: R4-1, R4-2, R6-1, R6-2, R6-6
 #[scenario(extended(etcd, consul))]
-async fn either_agent_gives_the_same_answer_to_every_request(store: StoreKind) -> Result<()> {
-    if super::is_impossible()? {
+async fn both_agents_return_identical_rest_responses(store: StoreKind) -> Result<()> {
+    if super::skip_unless_both_agents()? {
         return Ok(());
     }
     let tags = serde_json::json!({"tags": {"zone": "north", "rank": 1}});
-    // Nobody writes: positions stand still.
+    // No client writes, so the WAL positions stay constant.
     let builder = Cluster::builder().store(store).agent_of(1, Agent::Patroni).local(&tags);
     let cluster = builder.start_led_by_the_first().await?;
     let [leader, theirs, ours] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
     leader.execute("CREATE TABLE something ()").await?;
 
-    // Two replicas of one cluster. What they know comes and goes with their cycles: only what stays different is a difference.
+    // Compares two replicas of one cluster. Their views change with each cycle, so only a persistent difference counts.
     let mut differences = String::new();
     for path in READING {
         for method in ["GET", "HEAD", "OPTIONS"] {
             let same = poll::until(&format!("the same from `{method} {path}`"), Duration::from_secs(20), async || {
-                let (theirs, ours) = tokio::try_join!(ask(theirs, method, path, None), ask(ours, method, path, None))?;
-                let (theirs, ours) = (theirs.told(true), ours.told(true));
+                let (theirs, ours) = tokio::try_join!(send(theirs, method, path, None), send(ours, method, path, None))?;
+                let (theirs, ours) = (theirs.comparable(true), ours.comparable(true));
                 ensure!(theirs == ours, "\n--- Patroni\n{theirs}\n--- Quorate\n{ours}");
                 Ok(())
             })
@@ -120,29 +120,29 @@ async fn either_agent_gives_the_same_answer_to_every_request(store: StoreKind) -
             }
         }
     }
-    // Each agent answers as a leader that was promoted and has published its history.
-    let mut answers = Vec::new();
+    // Queries each agent as a leader that was promoted and has published its history.
+    let mut responses = Vec::new();
     for (promotions, (from, to)) in (1..).zip([(leader, theirs), (theirs, leader)]) {
         ensure!(cluster.switchover(from, &from.name, Some(&to.name)).await?.status == 200);
         cluster.eventually_leads(to).await?;
         cluster.eventually_settled().await?;
         poll::until("the history shows the promotion", Duration::from_secs(60), async || {
-            let history: Vec<Value> = serde_json::from_str(&ask(to, "GET", "/history", None).await?.body)?;
+            let history: Vec<Value> = serde_json::from_str(&send(to, "GET", "/history", None).await?.body)?;
             ensure!(history.len() == promotions, "{history:?}");
             Ok(())
         })
         .await?;
-        // The former leader streams before its member key says so.
+        // The former leader starts streaming before it updates its member key.
         poll::until("every member has published its timeline", Duration::from_secs(60), async || {
-            let listed: Value = serde_json::from_str(&ask(to, "GET", "/cluster", None).await?.body)?;
+            let listed: Value = serde_json::from_str(&send(to, "GET", "/cluster", None).await?.body)?;
             let members = listed["members"].as_array().context("no members")?;
             ensure!(members.iter().all(|member| member["timeline"].is_number()), "{listed}");
             Ok(())
         })
         .await?;
-        answers.push(everything(to, &ours.name).await?);
+        responses.push(collect_responses(to, &ours.name).await?);
     }
-    let [by_theirs, by_ours] = answers.as_slice() else { anyhow::bail!("two leaders were asked") };
+    let [by_theirs, by_ours] = responses.as_slice() else { anyhow::bail!("two leaders were asked") };
     for (request, ours) in by_ours {
         let theirs = by_theirs.get(request).context("the same requests")?;
         if theirs != ours {
@@ -154,56 +154,56 @@ async fn either_agent_gives_the_same_answer_to_every_request(store: StoreKind) -
     Ok(())
 }
 
-/// The answers of a leader to every request, by the request.
-async fn everything(leader: &Node, other: &str) -> Result<BTreeMap<String, String>> {
-    let mut told = BTreeMap::new();
+/// Sends every request to `leader`. Returns the responses, keyed by request.
+async fn collect_responses(leader: &Node, other: &str) -> Result<BTreeMap<String, String>> {
+    let mut responses = BTreeMap::new();
     for path in READING {
         for method in ["GET", "HEAD", "OPTIONS"] {
-            told.insert(format!("{method} {path}"), ask(leader, method, path, None).await?.told(false));
+            responses.insert(format!("{method} {path}"), send(leader, method, path, None).await?.comparable(false));
         }
     }
     for (number, (method, path, body)) in CHANGING.iter().enumerate() {
         let body = body.map(|body| body.replace("OTHER", other));
-        let answer = ask(leader, method, path, body.as_deref()).await?;
-        told.insert(format!("{number}. {method} {path} {}", body.unwrap_or_default()), answer.told(false));
+        let response = send(leader, method, path, body.as_deref()).await?;
+        responses.insert(format!("{number}. {method} {path} {}", body.unwrap_or_default()), response.comparable(false));
     }
-    Ok(told)
+    Ok(responses)
 }
 
-/// An answer as it came.
-struct Answer {
+/// An unprocessed HTTP response.
+struct Response {
     status: String,
     content_type: String,
     body: String,
 }
 
-/// Asks as the oldest clients do: both agents hang up after the answer.
-async fn ask(node: &Node, method: &str, path: &str, body: Option<&str>) -> Result<Answer> {
+/// Sends an HTTP/1.0 request, so that both agents close the connection after the response.
+async fn send(node: &Node, method: &str, path: &str, body: Option<&str>) -> Result<Response> {
     let length = body.map(|body| format!("Content-Length: {}\r\n", body.len())).unwrap_or_default();
     let request = format!("{method} {path} HTTP/1.0\r\n{length}\r\n{}", body.unwrap_or_default());
     let exchange = async {
         let mut stream = TcpStream::connect(node.rest).await?;
         stream.write_all(request.as_bytes()).await?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await?;
-        Ok::<_, std::io::Error>(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        Ok::<_, std::io::Error>(response)
     };
-    let answer = tokio::time::timeout(Duration::from_secs(20), exchange).await;
-    let answer = answer.with_context(|| format!("{} does not answer {request:?}", node.name))??;
-    let (head, body) = answer.split_once("\r\n\r\n").with_context(|| format!("{} answers {request:?} with {answer:?}", node.name))?;
+    let response = tokio::time::timeout(Duration::from_secs(20), exchange).await;
+    let response = response.with_context(|| format!("{} does not answer {request:?}", node.name))??;
+    let (head, body) = response.split_once("\r\n\r\n").with_context(|| format!("{} answers {request:?} with {response:?}", node.name))?;
     let header = |line: &str| Some(line.split_once(':').filter(|(name, _)| name.eq_ignore_ascii_case("content-type"))?.1.trim().to_owned());
-    Ok(Answer {
+    Ok(Response {
         status: head.split(' ').nth(1).unwrap_or_default().to_owned(),
         content_type: head.lines().find_map(header).unwrap_or_default(),
         body: body.to_owned(),
     })
 }
 
-impl Answer {
-    /// What can be compared. Values of JSON are the same only at the same moment.
-    fn told(&self, same_moment: bool) -> String {
+impl Response {
+    /// The comparable part of the response. JSON values are included only if both responses are from the same moment.
+    fn comparable(&self, same_moment: bool) -> String {
         let body = match self.content_type.as_str() {
-            // What people read; tools know it by its code.
+            // Error pages are meant for humans. Tools use only the status code.
             "text/html;charset=utf-8" => String::new(),
             "application/json" => match serde_json::from_str(&self.body) {
                 Ok(value) => shape(&value, same_moment),
@@ -222,18 +222,18 @@ impl Answer {
     }
 }
 
-/// JSON with its keys in order; of what belongs to one node or moment there is only the type.
+/// Renders JSON with sorted keys. Strings and numbers that are specific to a node or a moment are reduced to their type.
 fn shape(value: &Value, values: bool) -> String {
     match value {
         Value::Object(fields) => {
-            // The status of one node, or an object that all nodes know.
+            // An object with a `patroni` field is the status of one node. All nodes agree on the other objects.
             let values = values && !fields.contains_key("patroni");
             let fields: BTreeMap<&String, &Value> = fields.iter().filter(|(key, _)| *key != "quorate").collect();
             let fields: Vec<String> = fields.into_iter().map(|(key, value)| format!("{key}: {}", shape(value, values))).collect();
             format!("{{{}}}", fields.join(", "))
         }
         Value::Array(items) if values => format!("[{}]", items.iter().map(|item| shape(item, true)).collect::<Vec<_>>().join(", ")),
-        // How many there are, and in which order, belongs to the moment.
+        // The number and the order of the items vary over time.
         Value::Array(items) => format!("{:?}", items.iter().map(|item| shape(item, false)).collect::<BTreeSet<_>>()),
         value if values => value.to_string(),
         Value::Null => "null".to_owned(),

@@ -1,4 +1,4 @@
-//! A cluster changes its agents while clients write, as `docs/from-patroni.md` says, and gets the old ones back.
+//! Migrates a cluster from Patroni to Quorate and back while clients write, following `docs/from-patroni.md`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,13 +9,13 @@ use tests::poll::{self, PATIENCE};
 use tests::{Agent, Cluster, Loss, Node, StoreKind};
 use tokio::time::Instant;
 
-use super::tell;
-use crate::pause::eventually_known;
+use super::report_figure;
+use crate::pause::eventually_pause_is;
 
-/// What operators are told to do.
+/// The documented procedure.
 const RECIPE: &str = include_str!("../../../../docs/from-patroni.md");
 
-/// What stays the same whoever runs the cluster.
+/// The cluster state that must not depend on which agent runs the cluster.
 #[derive(Debug, PartialEq)]
 struct Identity {
     /// The system identifier in the store and on the primary.
@@ -29,13 +29,13 @@ impl Identity {
         let store = &cluster.store;
         let get = async |key: &str| store.get(&cluster.key(key)).await?.with_context(|| format!("there is no key {key}"));
         let found = cluster.leader().await?.ask("SELECT system_identifier FROM pg_control_system()").await?;
-        // Both make it at their first failover or switchover, and leave it.
+        // Ignores the `failover` key: both agents create it at their first failover or switchover, and never delete it.
         let keys = store.keys(&cluster.key("")).await?.into_iter().filter(|key| *key != cluster.key("failover"));
         Ok(Self { system: [get("initialize").await?, found], config: serde_json::from_str(&get("config").await?)?, keys: keys.collect() })
     }
 }
 
-/// A command of the recipe, which is about nodes with other names.
+/// Checks that the recipe contains `command`. Returns its arguments, with the recipe's node names replaced according to `names`.
 fn step(command: &str, names: &[(&str, &str)]) -> Result<Vec<String>> {
     let (tool, arguments) = command.split_once(' ').context("a tool and its arguments")?;
     ensure!(RECIPE.contains(&format!("\n{tool} {arguments}\n")), "the recipe does not say `{command}`");
@@ -51,7 +51,7 @@ async fn control(cluster: &Cluster, agent: Agent, command: &str, names: &[(&str,
     cluster.converse(&cluster.tool_of(agent)?, &file, &arguments, &[]).await?.success()
 }
 
-/// The other agent takes the node over, with the same file and the same data.
+/// Stops the agent of `node`, and starts `agent` with the same configuration file and data directory.
 async fn change_agent(cluster: &Cluster, node: &Node, agent: Agent) -> Result<()> {
     let status = node.stop().await?;
     ensure!(status == Some(0), "the agent of {} ended with status {status:?}", node.name);
@@ -61,12 +61,12 @@ async fn change_agent(cluster: &Cluster, node: &Node, agent: Agent) -> Result<()
 
 /// Must hold: E5
 #[scenario(extended(etcd, consul))]
-async fn a_patroni_cluster_becomes_ours_node_by_node_and_patronis_again(store: StoreKind) -> Result<()> {
-    if super::is_impossible()? {
+async fn rolling_migration_from_patroni_and_back_loses_nothing(store: StoreKind) -> Result<()> {
+    if super::skip_unless_both_agents()? {
         return Ok(());
     }
     let cluster = Cluster::builder().store(store).agent(Agent::Patroni).unhurried().start().await?;
-    // The history of timelines begins with the first promotion.
+    // The timeline history is first written after a promotion.
     let old = cluster.leader().await?;
     ensure!(cluster.switchover(old, &old.name, None).await?.status == 200);
     cluster.eventually_settled().await?;
@@ -102,7 +102,7 @@ async fn a_patroni_cluster_becomes_ours_node_by_node_and_patronis_again(store: S
         change_agent(&cluster, old, agent).await?;
         cluster.eventually_follows(old, new).await?;
         ensure!(new.timeline().await? == timeline, "more than one promotion for one move of the primary");
-        // A move that had to wait for the end of the lock would take longer than this.
+        // A switchover that waited for the lock to expire would exceed this limit.
         ensure!(gap + cluster.times.loop_wait * 2 < cluster.times.ttl, "no writes for {gap:?} when the primary moved");
         poll::until("the cluster is the same as before", PATIENCE, async || {
             let now = Identity::of(&cluster).await?;
@@ -110,7 +110,7 @@ async fn a_patroni_cluster_becomes_ours_node_by_node_and_patronis_again(store: S
             Ok(())
         })
         .await?;
-        tell(&format!(
+        report_figure(&format!(
             "{}, agents become {}: no writes for {} ms when the primary moves, {} ms at most before",
             store.name(),
             agent.name(),
@@ -120,12 +120,12 @@ async fn a_patroni_cluster_becomes_ours_node_by_node_and_patronis_again(store: S
     }
     let rows = cluster.history()?.count();
     cluster.finish(Loss::None).await?;
-    tell(&format!("{}: {rows} rows acknowledged, none lost", store.name()))
+    report_figure(&format!("{}: {rows} rows acknowledged, none lost", store.name()))
 }
 
 #[scenario(extended(etcd, consul))]
-async fn in_maintenance_mode_the_agents_change_and_no_postgresql_notices(store: StoreKind) -> Result<()> {
-    if super::is_impossible()? {
+async fn migration_in_pause_restarts_no_postgresql(store: StoreKind) -> Result<()> {
+    if super::skip_unless_both_agents()? {
         return Ok(());
     }
     let cluster = Cluster::builder().store(store).agent(Agent::Patroni).unhurried().start().await?;
@@ -136,14 +136,14 @@ async fn in_maintenance_mode_the_agents_change_and_no_postgresql_notices(store: 
     for agent in [Agent::Quorate, Agent::Patroni] {
         let began = Instant::now();
         control(&cluster, former, &format!("{} pause --wait", tool_name(former)), &[]).await?;
-        eventually_known(&cluster, true).await?;
+        eventually_pause_is(&cluster, true).await?;
         for node in cluster.nodes() {
             change_agent(&cluster, node, agent).await?;
         }
-        eventually_all_there(&cluster, leader).await?;
+        eventually_all_adopted(&cluster, leader).await?;
         control(&cluster, agent, &format!("{} resume --wait", tool_name(agent)), &[]).await?;
         ensure!(cluster.eventually_settled().await?.name == leader.name, "another node leads");
-        tell(&format!(
+        report_figure(&format!(
             "{}, agents become {} in maintenance mode: no writes for {} ms at most",
             store.name(),
             agent.name(),
@@ -164,8 +164,8 @@ const fn tool_name(agent: Agent) -> &'static str {
     }
 }
 
-/// Waits until every new agent has found its PostgreSQL, and the store says so.
-async fn eventually_all_there(cluster: &Cluster, leader: &Node) -> Result<()> {
+/// Waits until every new agent has adopted its running PostgreSQL, and has published that in the store.
+async fn eventually_all_adopted(cluster: &Cluster, leader: &Node) -> Result<()> {
     poll::until("all agents have found their PostgreSQL", PATIENCE + Duration::from_secs(30), async || {
         let members = leader.get("/cluster").await?.json()?;
         for member in members["members"].as_array().context("members")? {

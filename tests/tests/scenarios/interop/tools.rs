@@ -1,4 +1,4 @@
-//! The same command to both control tools at the same moment: whatever only looks, asks or refuses has to look the same, byte for byte.
+//! Runs each command with both control tools at once. Read-only output, prompts and refusals must match byte for byte.
 
 use std::fmt::Write;
 use std::os::unix::fs::symlink;
@@ -12,11 +12,11 @@ use tests::process::Finished;
 use tests::settings::Times;
 use tests::{Agent, Cluster, StoreKind};
 
-/// A command, and what is answered to its questions. `LEADER`, `REPLICA` and `OTHER` stand for members; a tilde is a blank inside of an argument.
+/// A command and the replies to its prompts. `LEADER`, `REPLICA` and `OTHER` stand for members, and `~` for a space in an argument.
 type Call = (&'static str, &'static [&'static str]);
 
-/// Commands that only look.
-const LOOKING: &[Call] = &[
+/// Read-only commands.
+const READ_ONLY: &[Call] = &[
     ("list", &[]),
     ("list demo", &[]),
     ("list demo -e", &[]),
@@ -65,7 +65,7 @@ const LOOKING: &[Call] = &[
     ("query -c SELECT~1 -r leader -m LEADER", &[]),
 ];
 
-/// Commands that change nothing: their questions are answered with no or wrongly, or they have no meaning.
+/// Commands that change nothing, because a prompt is declined or gets an invalid reply, or because they are invalid or have no effect.
 const REFUSING: &[Call] = &[
     ("switchover", &["", "", "", "n"]),
     ("switchover demo", &["", "REPLICA", "2040-01-01T00:00:00+00:00", ""]),
@@ -130,31 +130,33 @@ const REFUSING: &[Call] = &[
     ("failover --candidate", &[]),
 ];
 
-/// Our control tool, called `patronictl`.
+/// Returns a symlink named `patronictl` that points to `quoratectl`.
 fn under_patronis_name(cluster: &Cluster) -> Result<PathBuf> {
     let name = cluster.sandbox().make("bin/as-patroni")?.join("patronictl");
     symlink(cluster.tool_of(Agent::Quorate)?, &name)?;
     Ok(name)
 }
 
+/// `quoratectl` is invoked under the name `patronictl`.
 /// Must hold: `query`, T4-2
 #[scenario(extended(etcd, consul))]
-async fn our_control_tool_shows_under_patronis_name_what_patronis_shows(store: StoreKind) -> Result<()> {
-    compare(store, LOOKING).await
+async fn read_only_commands_match_patronictl(store: StoreKind) -> Result<()> {
+    compare(store, READ_ONLY).await
 }
 
+/// `quoratectl` is invoked under the name `patronictl`.
 #[scenario(extended(etcd))]
-async fn our_control_tool_asks_and_refuses_under_patronis_name_as_patronis_does(store: StoreKind) -> Result<()> {
+async fn prompts_and_refusals_match_patronictl(store: StoreKind) -> Result<()> {
     compare(store, REFUSING).await
 }
 
 async fn compare(store: StoreKind, calls: &[Call]) -> Result<()> {
-    if super::is_impossible()? {
+    if super::skip_unless_both_agents()? {
         return Ok(());
     }
     let tags = json!({"tags": {"nosync": true, "clonefrom": true}});
-    // Nobody writes: positions stand still.
-    // One of the commands sets the ttl that there is.
+    // No client writes, so the WAL positions stay constant.
+    // Some of the commands set `ttl` to its current value.
     let times = Times { retry_timeout: Duration::from_secs(9), ..Times::low(Agent::Patroni) };
     let builder = Cluster::builder().store(store).times(times).agent_of(1, Agent::Patroni).local_of(2, tags);
     let cluster = builder.start_led_by_the_first().await?;
@@ -175,10 +177,10 @@ async fn compare(store: StoreKind, calls: &[Call]) -> Result<()> {
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
         let answers: Vec<String> = answers.iter().map(|answer| named(answer)).collect();
         let answers: Vec<&str> = answers.iter().map(String::as_str).collect();
-        let say = async |tool: &Path| Ok::<_, anyhow::Error>(said(&cluster.converse(tool, &file, &arguments, &answers).await?));
-        // Positions move and states change between two looks: only what stays different is a difference.
+        let run = async |tool: &Path| Ok::<_, anyhow::Error>(transcript(&cluster.converse(tool, &file, &arguments, &answers).await?));
+        // Positions and states can change between the two tools' reads, so only a persistent difference counts.
         let same = poll::until(&format!("the same from `{call}`"), Duration::from_secs(30), async || {
-            let (theirs, ours) = tokio::try_join!(say(&theirs), say(&ours))?;
+            let (theirs, ours) = tokio::try_join!(run(&theirs), run(&ours))?;
             ensure!(theirs == ours, "\n--- Patroni's\n{theirs}\n--- ours\n{ours}");
             Ok(())
         })
@@ -192,13 +194,13 @@ async fn compare(store: StoreKind, calls: &[Call]) -> Result<()> {
     Ok(())
 }
 
-/// Everything that a tool said, without the time of day.
-fn said(finished: &Finished) -> String {
+/// A tool's output and exit code, with the time of day masked.
+fn transcript(finished: &Finished) -> String {
     let Finished { code, stdout, stderr } = finished;
     without_time(&format!("{stdout}--- stderr\n{stderr}--- exit {code:?}"))
 }
 
-/// Replaces hours and what is below by zeros, wherever a date and a time stand: `2026-12-18 15:00:43.12345`.
+/// Zeroes the time of day in every timestamp of the form `2026-12-18 15:00:43.12345`.
 fn without_time(text: &str) -> String {
     const DATE: &str = "dddd-dd-dd";
     let fits = |at: &[u8]| {

@@ -1,13 +1,13 @@
-//! PostgreSQL that was there before its agent.
+//! Adopting PostgreSQL servers that were started without an agent.
 
 use anyhow::{Result, bail, ensure};
 use tests::poll::PATIENCE;
 use tests::process::Program;
 use tests::{Cluster, Loss, Node, StoreKind, postgres, skip};
 
-// What is done about a running server does not depend on the store.
+// Adoption of a running server does not depend on the store.
 
-/// What an operator does for an existing cluster before its agents come, as `docs/bootstrap.md` has it.
+/// The roles that an operator sets up in an existing cluster before starting the agents, as described in `docs/bootstrap.md`.
 const USERS: &str = "
     CREATE ROLE replicator REPLICATION LOGIN PASSWORD 'rep-secret';
     CREATE ROLE rewinder LOGIN PASSWORD 'rewind-secret';
@@ -17,7 +17,7 @@ const USERS: &str = "
     GRANT EXECUTE ON FUNCTION pg_catalog.pg_read_binary_file(text, bigint, bigint, boolean) TO rewinder;
     ALTER ROLE postgres PASSWORD 'super-secret'";
 
-/// One of PostgreSQL's programs, run for `node`.
+/// The PostgreSQL program `name`, set up to run on `node`.
 fn program(node: &Node, name: &str) -> Result<Program> {
     Ok(node.program(&postgres::bin_dir()?.join(name)))
 }
@@ -34,7 +34,7 @@ async fn start_by_hand(node: &Node) -> Result<()> {
     );
     let conf = data.join("postgresql.conf");
     let former = std::fs::read_to_string(&conf)?;
-    // What was appended by the copied server's operator stands before ours, and the last value counts.
+    // A cloned standby inherits the primary's settings. These are appended after them, and the last value wins.
     std::fs::write(&conf, former + &settings)?;
     let log = node.directory.join("postgresql.log");
     let start = program(node, "pg_ctl")?.arguments(["-D".as_ref(), data.as_os_str(), "-l".as_ref(), log.as_os_str()]);
@@ -44,7 +44,7 @@ async fn start_by_hand(node: &Node) -> Result<()> {
 
 /// Must hold: P11-1, P11-2, G6
 #[scenario(extended(etcd))]
-async fn a_primary_and_its_standby_are_taken_over_while_they_run(store: StoreKind) -> Result<()> {
+async fn running_primary_and_standby_are_adopted_without_restart(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni promotes a standby whose primary it does not know")? {
         return Ok(());
     }
@@ -61,12 +61,12 @@ async fn a_primary_and_its_standby_are_taken_over_while_they_run(store: StoreKin
     let postmasters = [primary, standby].map(Node::postmaster);
     ensure!(postmasters.iter().all(Option::is_some), "{postmasters:?}");
 
-    // A standby whose primary has no agent yet is nobody to found a cluster on.
+    // The agent refuses to initialize the cluster from a standby whose primary has no agent yet.
     standby.start()?;
     let status = standby.eventually_ended(PATIENCE).await?;
     ensure!(status == Some(1), "the agent ended with status {status:?}");
-    let said = standby.read_log();
-    ensure!(said.contains("Please first start Patroni on the node running as primary"), "{said}");
+    let log = standby.read_log();
+    ensure!(log.contains("Please first start Patroni on the node running as primary"), "{log}");
 
     primary.start()?;
     cluster.eventually_leads(primary).await?;
@@ -76,9 +76,9 @@ async fn a_primary_and_its_standby_are_taken_over_while_they_run(store: StoreKin
     let identifier = primary.ask("SELECT system_identifier FROM pg_control_system()").await?;
     ensure!(cluster.store.get(&cluster.key("initialize")).await? == Some(identifier), "the cluster has another identifier");
 
-    // From now on it is a cluster like any other.
-    let answer = cluster.switchover(primary, &primary.name, Some(&standby.name)).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    // The adopted cluster now behaves like any other.
+    let response = cluster.switchover(primary, &primary.name, Some(&standby.name)).await?;
+    ensure!(response.status == 200, "{response:?}");
     cluster.eventually_leads(standby).await?;
     ensure!(standby.ask("SELECT line FROM story").await? == "from before");
     cluster.begin_checking().await?;

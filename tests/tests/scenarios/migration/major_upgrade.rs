@@ -1,5 +1,5 @@
-//! The major upgrade of `docs/appendix/manual-upgrade.md` and its way back. The commands are read from the page, and only directories are
-//! exchanged. The harness takes the place of systemd.
+//! The major upgrade of `docs/appendix/manual-upgrade.md` and its rollback. The commands are read from the page, with only the
+//! directories substituted. The harness stands in for systemd.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use tests::history::History;
 use tests::poll::{self, PATIENCE};
 use tests::{Agent, Cluster, Loss, Node, StoreKind, postgres, settings, skip};
 
-use crate::pause::eventually_known;
+use crate::pause::eventually_pause_is;
 use crate::sync::eventually_synchronous;
 
 const PAGE: &str = include_str!("../../../../docs/appendix/manual-upgrade.md");
@@ -25,7 +25,7 @@ fn examples<const COUNT: usize>(heading: &str) -> Result<[&'static str; COUNT]> 
     found.try_into().map_err(|found| anyhow::anyhow!("expected {COUNT} examples under {heading:?}, found {found:#?}"))
 }
 
-/// A cluster on PostgreSQL 15, and an operator who follows the page.
+/// A PostgreSQL 15 cluster, with methods that run the steps of the page.
 struct Upgrade {
     cluster: Cluster,
     old_programs: PathBuf,
@@ -73,15 +73,15 @@ impl Upgrade {
         self.cluster.node(PRIMARY)
     }
 
-    /// Exchanges the page's directories for those of `node`.
+    /// Replaces the directories in `example` with those of `node`.
     fn localize(&self, node: &Node, example: &str) -> Result<String> {
-        let exchanges = [
+        let substitutions = [
             ("/usr/lib/postgresql/15/bin", &self.old_programs),
             ("/usr/lib/postgresql/18/bin", &self.new_programs),
             ("/var/lib/postgresql/15/demo", &node.data_dir),
             ("/var/lib/postgresql/18/demo", &node.directory.join("18/demo")),
         ];
-        let text = exchanges.iter().fold(example.to_owned(), |text, (theirs, ours)| text.replace(theirs, &ours.to_string_lossy()));
+        let text = substitutions.iter().fold(example.to_owned(), |text, (theirs, ours)| text.replace(theirs, &ours.to_string_lossy()));
         ensure!(!text.contains("/var/lib/postgresql"), "the example names a directory outside the test:\n{text}");
         Ok(text)
     }
@@ -105,7 +105,7 @@ impl Upgrade {
 
     async fn shell(&self, node: &Node, command: &str) -> Result<()> {
         let tool = self.cluster.tool_of(Agent::Quorate)?;
-        // Only `remove` reads the answers, and the last one only while a lock is left.
+        // Only `remove` reads these replies, and it reads the last one only if the leader lock still exists.
         let leader = self.cluster.store.get(&self.cluster.key("leader")).await.ok().flatten().unwrap_or_default();
         let script = format!("PATH={}:$PATH; {command} <<< $'demo\\nYes I am aware\\n{leader}'", tool.with_file_name("").display());
         let mut shell = node.program(Path::new("/bin/bash")).arguments(["-c", &script]);
@@ -142,7 +142,7 @@ impl Upgrade {
         .await
     }
 
-    /// Merges an example into the file of `node`.
+    /// Merges an example into the configuration file of `node`.
     fn edit(&self, node: &Node, example: &str) -> Result<()> {
         let change: Value = serde_saphyr::from_str(&self.localize(node, example)?)?;
         node.change_file(|file| settings::merge(file, &change))
@@ -173,7 +173,7 @@ impl Upgrade {
         Ok(())
     }
 
-    /// Step 5.
+    /// Runs step 5.
     async fn start_the_new_primary(&self) -> Result<()> {
         let [.., file, start_agent, start_server, _, _, _] = procedure()?;
         let primary = self.primary()?;
@@ -183,7 +183,7 @@ impl Upgrade {
         self.eventually_led_in_maintenance_mode().await
     }
 
-    /// Everything up to step 6. Returns the rows that PostgreSQL 15 acknowledged.
+    /// Runs the procedure up to step 6. Returns the rows that PostgreSQL 15 acknowledged.
     async fn upgrade_until_resume(&self) -> Result<History> {
         let [.., remove, file, _, _, restart_agent, _, _] = procedure()?;
         let acknowledged = self.upgrade_the_data().await?;
@@ -205,9 +205,9 @@ impl Upgrade {
         Ok(acknowledged)
     }
 
-    /// Steps 3 to 6 of the way back.
+    /// Runs steps 3 to 6 of the rollback.
     async fn return_to_the_old_data(&self) -> Result<()> {
-        let [_, _, file, restart_agent, remove, start_server, resume] = way_back()?;
+        let [_, _, file, restart_agent, remove, start_server, resume] = rollback_steps()?;
         let primary = self.primary()?;
         for node in self.cluster.nodes() {
             self.edit(node, file)?;
@@ -276,7 +276,7 @@ impl Upgrade {
         Ok(())
     }
 
-    /// Ends the test with an election and a switchover. They get new clients, whose checks assume that timelines never go back.
+    /// Ends the test with an election and a switchover, under new clients, because their checks assume that timelines never decrease.
     async fn finish(mut self) -> Result<()> {
         self.primary()?.execute("ALTER TABLE ledger RENAME TO former_ledger").await?;
         self.cluster.begin_checking().await?;
@@ -293,7 +293,7 @@ fn procedure() -> Result<[&'static str; 11]> {
     examples("Procedure")
 }
 
-fn way_back() -> Result<[&'static str; 7]> {
+fn rollback_steps() -> Result<[&'static str; 7]> {
     examples("Going back")
 }
 
@@ -304,7 +304,7 @@ async fn stop_agent(node: &Node) -> Result<()> {
 }
 
 #[scenario(extended)]
-async fn a_cluster_is_upgraded_from_15_to_18_with_its_rows_and_configuration() -> Result<()> {
+async fn upgrade_to_18_keeps_rows_and_configuration() -> Result<()> {
     let Some(upgrade) = Upgrade::start(false).await? else { return Ok(()) };
     let acknowledged = upgrade.upgrade().await?;
     upgrade.verify(18, &acknowledged).await?;
@@ -312,14 +312,14 @@ async fn a_cluster_is_upgraded_from_15_to_18_with_its_rows_and_configuration() -
 }
 
 #[scenario(extended)]
-async fn an_upgraded_cluster_goes_back_to_15_after_a_switchover_without_a_base_backup() -> Result<()> {
+async fn rollback_after_switchover_needs_no_base_backup() -> Result<()> {
     let Some(upgrade) = Upgrade::start(true).await? else { return Ok(()) };
     let created = || upgrade.cluster.nodes().iter().map(Node::data_born).collect::<Result<Vec<_>>>();
     let before = created()?;
     let acknowledged = upgrade.upgrade().await?;
     upgrade.switch_over().await?;
 
-    let [pause, stop, ..] = way_back()?;
+    let [pause, stop, ..] = rollback_steps()?;
     let leader = upgrade.cluster.leader().await?;
     upgrade.run(leader, pause).await?;
     upgrade.stop_servers(leader, stop).await?;
@@ -331,11 +331,11 @@ async fn an_upgraded_cluster_goes_back_to_15_after_a_switchover_without_a_base_b
 }
 
 #[scenario(extended)]
-async fn a_cluster_goes_back_to_15_before_its_standbys_are_cloned() -> Result<()> {
+async fn rollback_works_before_standbys_are_cloned() -> Result<()> {
     let Some(upgrade) = Upgrade::start(true).await? else { return Ok(()) };
     let acknowledged = upgrade.upgrade_until_resume().await?;
 
-    let [_, stop, ..] = way_back()?;
+    let [_, stop, ..] = rollback_steps()?;
     upgrade.run(upgrade.primary()?, stop).await?;
     upgrade.return_to_the_old_data().await?;
 
@@ -344,7 +344,7 @@ async fn a_cluster_goes_back_to_15_before_its_standbys_are_cloned() -> Result<()
 }
 
 #[scenario(extended)]
-async fn an_upgrade_is_abandoned_after_pg_upgrade_has_run() -> Result<()> {
+async fn upgrade_can_be_abandoned_after_pg_upgrade() -> Result<()> {
     let Some(upgrade) = Upgrade::start(true).await? else { return Ok(()) };
     let acknowledged = upgrade.upgrade_the_data().await?;
 
@@ -360,18 +360,19 @@ async fn an_upgrade_is_abandoned_after_pg_upgrade_has_run() -> Result<()> {
     upgrade.finish().await
 }
 
+/// Covers a power failure during the upgrade, and a standby that the operator forgets to switch to the new version.
 #[scenario(extended)]
-async fn no_old_standby_takes_over_after_a_power_failure_or_when_it_is_left_behind() -> Result<()> {
+async fn old_version_standby_never_takes_over() -> Result<()> {
     let Some(upgrade) = Upgrade::start(true).await? else { return Ok(()) };
     let [.., remove, file, _, _, restart_agent, resume, _] = procedure()?;
     let (cluster, primary) = (&upgrade.cluster, upgrade.primary()?);
     let acknowledged = upgrade.upgrade_the_data().await?;
     upgrade.run(primary, remove).await?;
 
-    // With an empty store, only their data directories tell the agents of the pause.
+    // The store is empty, so the agents learn of the pause only from their data directories.
     cluster.kill_all().await?;
     cluster.start_all()?;
-    eventually_known(cluster, true).await?;
+    eventually_pause_is(cluster, true).await?;
     stop_agent(primary).await?;
     ensure!(cluster.store.get(&cluster.key("initialize")).await?.is_none(), "an old node has claimed the store");
     upgrade.start_the_new_primary().await?;

@@ -1,4 +1,4 @@
-//! A cluster gets another store while clients write, as `docs/moving-stores.md` says.
+//! Moves a cluster to another store while clients write, following `docs/moving-stores.md`.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
@@ -6,39 +6,40 @@ use tests::poll::{self, PATIENCE};
 use tests::{Cluster, Loss, Node, StoreKind, skip};
 use tokio::time::Instant;
 
-use crate::pause::eventually_known;
+use crate::pause::eventually_pause_is;
 
-/// What operators are told to do.
+/// The documented procedure.
 const RECIPE: &str = include_str!("../../../../docs/moving-stores.md");
 
-/// A command that the recipe has.
+/// Checks that the recipe contains `command`, and returns its arguments.
 fn step(command: &str) -> Result<Vec<&str>> {
     ensure!(RECIPE.contains(&format!("\nquoratectl {command}\n")), "the recipe does not say `quoratectl {command}`");
     Ok(command.split(' ').collect())
 }
 
 #[scenario(extended)]
-async fn a_cluster_moves_from_etcd_to_the_embedded_store_and_writes_go_on() -> Result<()> {
+async fn etcd_to_raft_move_keeps_writes_running() -> Result<()> {
     moves(StoreKind::Etcd, StoreKind::Raft).await
 }
 
 #[scenario(extended)]
-async fn a_cluster_moves_from_etcd_to_consul_and_writes_go_on() -> Result<()> {
+async fn etcd_to_consul_move_keeps_writes_running() -> Result<()> {
     moves(StoreKind::Etcd, StoreKind::Consul).await
 }
 
 #[scenario(extended)]
-async fn a_cluster_moves_from_zookeeper_to_etcd_and_writes_go_on() -> Result<()> {
+async fn zookeeper_to_etcd_move_keeps_writes_running() -> Result<()> {
     moves(StoreKind::ZooKeeper, StoreKind::Etcd).await
 }
 
 #[scenario(extended)]
-async fn a_cluster_moves_from_kubernetes_to_the_embedded_store_and_writes_go_on() -> Result<()> {
+async fn kubernetes_to_raft_move_keeps_writes_running() -> Result<()> {
     moves(StoreKind::Kubernetes, StoreKind::Raft).await
 }
 
+/// The agent's log recommends this move, exactly once.
 #[scenario(extended)]
-async fn a_cluster_moves_from_the_old_api_of_etcd_to_the_new_as_its_log_advises() -> Result<()> {
+async fn etcd_v2_to_v3_move_keeps_writes_running() -> Result<()> {
     moves(StoreKind::EtcdV2, StoreKind::Etcd).await
 }
 
@@ -57,19 +58,19 @@ async fn moves(from: StoreKind, to: StoreKind) -> Result<()> {
     cluster.sandbox().account().own(&old_file)?;
     let began = Instant::now();
 
-    // 1. Maintenance mode.
+    // 1. Enter maintenance mode.
     cluster.ctl(&step("pause --wait")?).await?.success()?;
-    eventually_known(&cluster, true).await?;
-    // 2. The new store, in all files.
+    eventually_pause_is(&cluster, true).await?;
+    // 2. Write the new store into every configuration file.
     let former = cluster.write_another_store_into_the_files(to).await?;
-    // 3. Agents start anew, that of the primary first.
+    // 3. Restart the agents, the primary's first.
     let leader = cluster.node(&primary)?;
     for node in std::iter::once(leader).chain(cluster.others(leader)) {
         let status = node.stop().await?;
         ensure!(status == Some(0), "the agent of {} ended with status {status:?}", node.name);
         node.start()?;
     }
-    // 4. Everything is there.
+    // 4. Check that the new store has all members and the configuration.
     poll::until("the new store knows the cluster", PATIENCE, async || {
         let listed = cluster.ctl(&step("list")?).await?.success()?;
         ensure!(listed.contains("Maintenance mode: on"), "{listed}");
@@ -83,9 +84,9 @@ async fn moves(from: StoreKind, to: StoreKind) -> Result<()> {
     .await?;
     let config = cluster.ctl(&step("show-config")?).await?.success()?;
     ensure!(config.contains("work_mem: 9MB"), "the configuration did not come along: {config}");
-    // 5. And out of maintenance mode.
+    // 5. Leave maintenance mode.
     cluster.ctl(&step("resume --wait")?).await?.success()?;
-    // 6. Nothing is left of the old.
+    // 6. Remove the cluster from the old store.
     let old_leader = former.get(&cluster.key("leader")).await?;
     let mut answers = vec![cluster.scope.as_str(), "Yes I am aware"];
     answers.extend(old_leader.as_deref());

@@ -7,7 +7,7 @@ use tests::{postgres, skip};
 use crate::usage::site::Site;
 
 #[scenario(extended)]
-async fn it_is_restored_and_upgraded_from_version_to_version() -> Result<()> {
+async fn adopted_server_is_restored_and_upgraded_repeatedly() -> Result<()> {
     let found = postgres::bin_dirs_of([13, 14, 17, 18]);
     let Ok(programs) = found.inspect_err(|error| skip::report(&error.to_string())) else { return Ok(()) };
     let Some(mut site) = Site::open(&[])? else { return Ok(()) };
@@ -44,7 +44,7 @@ async fn it_is_restored_and_upgraded_from_version_to_version() -> Result<()> {
         ensure!(!output.contains("is cloned"), "{output}");
         site.run(r#"sql "INSERT INTO t SELECT current_setting('server_version_num')::int / 10000""#).await?;
         if version == 17 {
-            // The files still name version 13. In the last upgrade, the adopted server is the standby.
+            // The configuration files still name version 13. In the last upgrade, the adopted server is the standby.
             site.run("ctl reload main --force --wait; ctl restart main --rolling --force").await?;
             consume_a_logical_slot(&site).await?;
         }

@@ -1,4 +1,4 @@
-//! Kills `quoratectl`, and an agent or its whole node, when the agent logs the beginning of a step. The cluster must end up whole.
+//! Kills `quoratectl`, and an agent or its whole node, when the agent logs the start of a step. The cluster must end up consistent.
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
@@ -9,11 +9,11 @@ use tests::{Cluster, Loss, StoreKind};
 use self::Victim::{PrimaryAgent, PrimaryNode, StandbyAgent, StandbyNode, Tool};
 use super::restore::mark;
 use super::{
-    EVERYTHING, UPGRADE, VOLUMES, amcheck, back_up, builder, eventually_all_have, eventually_logs, eventually_tidy, notes_of, start,
+    EVERYTHING, UPGRADE, VOLUMES, amcheck, back_up, builder, eventually_all_have, eventually_cleaned_up, eventually_logs, notes_of, start,
 };
 use crate::sync::eventually_synchronous;
 
-/// Who dies besides the tool. An agent returns at once, and a node after its member key has expired.
+/// What is killed along with `quoratectl`. An agent is restarted immediately, and a node after its member key has expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Victim {
     Tool,
@@ -23,8 +23,8 @@ enum Victim {
     StandbyNode,
 }
 
-/// Runs `command` and kills at `step`. Returns whether the operation has succeeded all the same.
-async fn strike(cluster: &Cluster, command: &[&str], victim: Victim, step: &str) -> Result<bool> {
+/// Runs `command`, and kills `victim` at `step`. Returns whether the operation still succeeded.
+async fn run_and_kill(cluster: &Cluster, command: &[&str], victim: Victim, step: &str) -> Result<bool> {
     let primary = cluster.eventually_settled().await?;
     let standby = cluster.node(&eventually_synchronous(cluster, primary, 1).await?[0])?;
     let (node, witness) = if matches!(victim, StandbyAgent | StandbyNode) { (standby, primary) } else { (primary, standby) };
@@ -47,7 +47,7 @@ async fn strike(cluster: &Cluster, command: &[&str], victim: Victim, step: &str)
                 cluster.store.get(&cluster.key(&format!("members/{}", node.name))).await?.is_none().then_some(()).context("it exists")
             })
             .await?;
-            // Only the restored data exist on one node alone.
+            // Unlike an upgrade, a restore has its new data on one node only, so writes may not resume without that node.
             if command[0] != "restore" {
                 cluster.eventually_writes().await?;
             }
@@ -70,11 +70,11 @@ async fn strike(cluster: &Cluster, command: &[&str], victim: Victim, step: &str)
         ensure!(!output.contains("rehearsing") && !output.contains("restoring beside"), "it has begun again: {output}");
     }
     println!("{victim:?} at {step:?}: {}", if has_succeeded { "succeeded" } else { "rolled back" });
-    eventually_tidy(cluster).await.map(|()| has_succeeded)
+    eventually_cleaned_up(cluster).await.map(|()| has_succeeded)
 }
 
-/// A cluster that has rolled back takes the next kill too.
-async fn in_upgrades(store: StoreKind, kills: &[(Victim, &str)]) -> Result<()> {
+/// Runs one upgrade for each kill. A cluster that has rolled back is reused for the next kill.
+async fn kill_during_upgrades(store: StoreKind, kills: &[(Victim, &str)]) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let mut kills = kills.iter().peekable();
     while kills.peek().is_some() {
@@ -82,7 +82,7 @@ async fn in_upgrades(store: StoreKind, kills: &[(Victim, &str)]) -> Result<()> {
         let mut cluster = start(builder, VOLUMES).await?;
         cluster.begin_checking().await?;
         for (victim, step) in kills.by_ref() {
-            let is_new = strike(&cluster, &UPGRADE, *victim, step).await.with_context(|| format!("{victim:?} at {step:?}"))?;
+            let is_new = run_and_kill(&cluster, &UPGRADE, *victim, step).await.with_context(|| format!("{victim:?} at {step:?}"))?;
             eventually_all_have(&cluster, if is_new { 18 } else { 15 }, "first").await?;
             if is_new {
                 break;
@@ -94,7 +94,7 @@ async fn in_upgrades(store: StoreKind, kills: &[(Victim, &str)]) -> Result<()> {
     Ok(())
 }
 
-async fn in_restores(store: StoreKind, kills: &[(Victim, &str)]) -> Result<()> {
+async fn kill_during_restores(store: StoreKind, kills: &[(Victim, &str)]) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.times(Times::steady()), EVERYTHING).await?;
     for (round, (victim, step)) in kills.iter().enumerate() {
@@ -102,7 +102,7 @@ async fn in_restores(store: StoreKind, kills: &[(Victim, &str)]) -> Result<()> {
         let restored = notes_of(primary).await?;
         let time = mark(primary, "SELECT now()", &format!("n{round}")).await?;
         let (present, command) = (notes_of(primary).await?, ["restore", "demo", "--to-time", &time, "--force"]);
-        let is_new = strike(&cluster, &command, *victim, step).await.with_context(|| format!("{victim:?} at {step:?}"))?;
+        let is_new = run_and_kill(&cluster, &command, *victim, step).await.with_context(|| format!("{victim:?} at {step:?}"))?;
         eventually_all_have(&cluster, 15, if is_new { &restored } else { &present }).await?;
         for node in cluster.nodes() {
             let former = super::beside(node, "data.former-")?;
@@ -116,23 +116,23 @@ async fn in_restores(store: StoreKind, kills: &[(Victim, &str)]) -> Result<()> {
 }
 
 #[scenario(ci(etcd), safety)]
-async fn the_primarys_agent_during_pg_upgrade(store: StoreKind) -> Result<()> {
-    in_upgrades(store, &[(PrimaryAgent, "running pg_upgrade")]).await
+async fn cluster_survives_primary_agent_kill_during_pg_upgrade(store: StoreKind) -> Result<()> {
+    kill_during_upgrades(store, &[(PrimaryAgent, "running pg_upgrade")]).await
 }
 
 #[scenario(extended(raft))]
-async fn the_primarys_agent_before_the_commit_of_an_upgrade(store: StoreKind) -> Result<()> {
+async fn cluster_survives_primary_agent_kill_before_upgrade_commit(store: StoreKind) -> Result<()> {
     let steps = ["stopping the primary", "running pg_upgrade", "installing", "committing", "preparing", "asking for", "beginning"];
-    in_upgrades(store, &steps.map(|step| (PrimaryAgent, step))).await
+    kill_during_upgrades(store, &steps.map(|step| (PrimaryAgent, step))).await
 }
 
 #[scenario(extended(etcd))]
-async fn the_primarys_agent_after_the_commit_of_an_upgrade(store: StoreKind) -> Result<()> {
+async fn cluster_survives_primary_agent_kill_after_upgrade_commit(store: StoreKind) -> Result<()> {
     let steps = ["updating the store", "adopting", "admitting", "releasing", "collecting statistics", "cleaning up"];
-    in_upgrades(store, &steps.map(|step| (PrimaryAgent, step))).await
+    kill_during_upgrades(store, &steps.map(|step| (PrimaryAgent, step))).await
 }
 
-/// The lease outlasts the restart of a killed agent. An agent that is stopped releases its lock.
+/// The lease outlasts the restart of a killed agent, whereas an agent that is stopped cleanly releases its lock.
 #[scenario(extended(etcd))]
 async fn unlogged_tables_survive_or_are_reported(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
@@ -161,34 +161,34 @@ async fn unlogged_tables_survive_or_are_reported(store: StoreKind) -> Result<()>
         ensure!(done.success().is_ok() == succeeds && (rows == "1") == is_killed, "{step}: {rows} rows; {output}");
         ensure!(output.contains("unlogged tables were emptied") != is_killed, "{output}");
         ensure!(is_killed || !output.contains("unchanged"), "{output}");
-        eventually_tidy(&cluster).await?;
+        eventually_cleaned_up(&cluster).await?;
     }
     cluster.finish_unchecked();
     Ok(())
 }
 
 #[scenario(extended(etcd))]
-async fn the_primarys_node_in_an_upgrade(store: StoreKind) -> Result<()> {
+async fn cluster_survives_primary_node_kill_during_upgrade(store: StoreKind) -> Result<()> {
     let kills = ["running pg_upgrade", "installing", "updating the store"].map(|step| (PrimaryNode, step));
-    in_upgrades(store, &[&kills[..], &[(Tool, "running pg_upgrade")]].concat()).await
+    kill_during_upgrades(store, &[&kills[..], &[(Tool, "running pg_upgrade")]].concat()).await
 }
 
 #[scenario(extended(raft))]
-async fn a_standby_in_an_upgrade(store: StoreKind) -> Result<()> {
+async fn cluster_survives_standby_kill_during_upgrade(store: StoreKind) -> Result<()> {
     let kills = ["draining", "preparing", "stopping this standby", "linking", "adopting"].map(|step| (StandbyAgent, step));
-    in_upgrades(store, &[&kills[..], &[(StandbyNode, "linking")]].concat()).await
+    kill_during_upgrades(store, &[&kills[..], &[(StandbyNode, "linking")]].concat()).await
 }
 
 #[scenario(extended(etcd))]
-async fn the_primary_in_a_restore(store: StoreKind) -> Result<()> {
+async fn cluster_survives_primary_kill_during_restore(store: StoreKind) -> Result<()> {
     let before = ["preparing", "asking for", "beginning", "stopping the primary", "installing", "committing"];
     let after = ["updating the store", "adopting", "admitting", "releasing", "cleaning up"];
     let agents = before.into_iter().chain(after).map(|step| (PrimaryAgent, step));
-    in_restores(store, &Vec::from_iter(agents.chain([(PrimaryNode, "installing"), (PrimaryNode, "updating the store")]))).await
+    kill_during_restores(store, &Vec::from_iter(agents.chain([(PrimaryNode, "installing"), (PrimaryNode, "updating the store")]))).await
 }
 
 #[scenario(extended(raft))]
-async fn a_standby_in_a_restore(store: StoreKind) -> Result<()> {
+async fn cluster_survives_standby_kill_during_restore(store: StoreKind) -> Result<()> {
     let steps = ["preparing", "draining", "stopping this standby", "undoing", "keeping the former", "renaming the former", "adopting"];
-    in_restores(store, &[&steps.map(|step| (StandbyAgent, step))[..], &[(StandbyNode, "stopping this standby")]].concat()).await
+    kill_during_restores(store, &[&steps.map(|step| (StandbyAgent, step))[..], &[(StandbyNode, "stopping this standby")]].concat()).await
 }

@@ -21,7 +21,7 @@ use tests::{Cluster, Node, StoreKind, postgres, skip};
 
 const UPGRADE: [&str; 5] = ["upgrade-postgres", "demo", "--to", "18", "--force"];
 
-/// Three nodes of PostgreSQL 15 in synchronous mode, which know where 18 is. `None` if the test cannot run.
+/// Three PostgreSQL 15 nodes in synchronous mode, with the path of version 18 configured. `None` if the test cannot run.
 fn builder(store: StoreKind) -> Option<Builder> {
     builder_for(store, [15, 18])
 }
@@ -42,7 +42,7 @@ async fn eventually_returns(server: &postgres::Server, query: &str, expected: &s
     .await
 }
 
-/// Changes the file of `node`, and has the agents read it.
+/// Merges `patch` into the configuration file of `node`, and reloads the agents.
 async fn reconfigure(cluster: &Cluster, node: &Node, patch: &serde_json::Value) -> Result<()> {
     node.change_file(|file| tests::settings::merge(file, patch))?;
     cluster.ctl(&["reload", "demo", "--force", "--wait"]).await?.success().map(drop)
@@ -71,20 +71,20 @@ async fn notes_of(node: &Node) -> Result<String> {
     node.ask("SELECT string_agg(note, ' ' ORDER BY note) FROM notes").await
 }
 
-/// Fails unless the command has failed with `text`.
+/// Checks that the command exited with code 1 and printed `text`.
 fn refused(done: &Finished, text: &str) -> Result<()> {
     ensure!(done.code == Some(1) && (done.stdout.contains(text) || done.stderr.contains(text)), "expected {text:?}: {done:?}");
     Ok(())
 }
 
-/// The entries beside the data directory whose names begin with `prefix`.
+/// Returns the siblings of the data directory whose names begin with `prefix`.
 fn beside(node: &Node, prefix: &str) -> Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(node.data_dir.with_file_name(""))?.flatten();
     Ok(entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix)).map(|entry| entry.path()).collect())
 }
 
-/// Waits until no node has temporary files, or two versions in its tablespace.
-async fn eventually_tidy(cluster: &Cluster) -> Result<()> {
+/// Waits until no node has temporary files, or directories of two versions in its tablespace.
+async fn eventually_cleaned_up(cluster: &Cluster) -> Result<()> {
     poll::until("the nodes have cleaned up", PATIENCE, async || {
         for node in cluster.nodes() {
             let mut left = [beside(node, "data.operation")?, beside(node, "data.rehearsal")?].concat();
@@ -99,7 +99,7 @@ async fn eventually_tidy(cluster: &Cluster) -> Result<()> {
     .await
 }
 
-/// Waits until `node` keeps its former data stopped.
+/// Waits until `node` is parked: it still has the data from before the operation, and keeps PostgreSQL stopped.
 async fn eventually_parked(cluster: &Cluster, node: &Node) -> Result<()> {
     poll::until(&format!("{} is parked", node.name), PATIENCE, async || {
         let list = cluster.ctl(&["list"]).await?.success()?;
@@ -109,9 +109,9 @@ async fn eventually_parked(cluster: &Cluster, node: &Node) -> Result<()> {
     .await
 }
 
-/// Starts `absent` as the only agent, and checks that it does not lead. It then rejoins by `reinit`.
+/// Starts `absent` as the only agent, and checks that it does not become leader. Then makes it rejoin with `reinit`.
 async fn returns_alone_and_is_reinitialized(cluster: &Cluster, absent: &Node) -> Result<()> {
-    // Without `/sync` and a lag limit, only the cutover keeps it out.
+    // Without `/sync` and a lag limit, only the cutover prevents its promotion.
     cluster.patch_config(&json!({"synchronous_mode": false, "maximum_lag_on_failover": 1_i64 << 40})).await?;
     let leader = cluster.leader().await?;
     for node in cluster.others(leader).filter(|node| node.is_agent_running()).chain([leader]) {

@@ -1,4 +1,4 @@
-//! This tree takes over the `operation` key and the cutover markers that the release `cd500ab` has written.
+//! The current agent continues from the `operation` key and the cutover markers written by release `cd500ab`.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -8,7 +8,7 @@ use super::restore::mark;
 use super::{ARCHIVE, UPGRADE, VOLUMES, amcheck, back_up, builder, eventually_all_have, eventually_logs, eventually_parked, major, start};
 use crate::upgrade::{THIRD, released_agent};
 
-/// The `operation` key, and each node's marker.
+/// Reads the `operation` key and each node's cutover marker.
 async fn stored(cluster: &Cluster) -> Result<Vec<Value>> {
     let mut texts = vec![cluster.store.get(&cluster.key("operation")).await?.context("there is no `operation` key")?];
     for node in cluster.nodes() {
@@ -17,7 +17,7 @@ async fn stored(cluster: &Cluster) -> Result<Vec<Value>> {
     texts.iter().map(|text| Ok(serde_json::from_str(text)?)).collect()
 }
 
-/// Stops all released agents, and starts this tree's on the same files. That changes neither the key nor a marker.
+/// Replaces all released agents with the current build, on the same files. Checks that the key and the markers are unchanged.
 async fn replace_agents(cluster: &Cluster) -> Result<()> {
     let before = stored(cluster).await?;
     let leader = cluster.leader().await?;
@@ -35,9 +35,9 @@ async fn replace_agents(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The markers name the new programs and hold the kept standby, and the key has the way back.
+/// The markers name the new binaries and keep the retained standby parked. The key has the state that `--go-back` needs.
 #[scenario(extended)]
-async fn an_upgrade_by_the_release_is_continued_and_taken_back() -> Result<()> {
+async fn upgrade_by_older_release_can_be_rolled_back() -> Result<()> {
     let Some((builder, released)) = builder(StoreKind::Raft).zip(released_agent(THIRD)) else { return Ok(()) };
     let cluster = start(builder.daemon(&released), VOLUMES).await?;
     let primary = cluster.node("pg1")?;
@@ -48,7 +48,7 @@ async fn an_upgrade_by_the_release_is_continued_and_taken_back() -> Result<()> {
 
     eventually_parked(&cluster, kept).await?;
     eventually_logs(kept, kept.read_log().len(), "stays stopped until").await?;
-    // Its file still names the programs of version 15.
+    // The primary's configuration file still names the binaries of version 15.
     cluster.ctl(&["restart", "demo", &primary.name, "--force"]).await?.success()?;
     ensure!(major(primary).await? == 18);
     primary.execute("INSERT INTO notes VALUES ('lost')").await?;
@@ -59,9 +59,9 @@ async fn an_upgrade_by_the_release_is_continued_and_taken_back() -> Result<()> {
     Ok(())
 }
 
-/// Only the key says which timeline the cluster was on before the release's restore.
+/// Only the `operation` key records which timeline the cluster was on before the older release's restore.
 #[scenario(extended)]
-async fn commits_that_a_restore_by_the_release_discarded_are_restored() -> Result<()> {
+async fn commits_discarded_by_older_release_can_be_restored() -> Result<()> {
     let Some((builder, released)) = builder(StoreKind::Raft).zip(released_agent(THIRD)) else { return Ok(()) };
     let cluster = start(builder.daemon(&released), ARCHIVE).await?;
     let primary = back_up(&cluster).await?;

@@ -14,7 +14,7 @@ use super::{ARCHIVE, PLAIN, UPGRADE, amcheck, back_up, builder, eventually_all_h
 const SLOT: &str = "SELECT count(confirmed_flush_lsn) FROM pg_replication_slots WHERE slot_name = 'feed'";
 const STOCK: &str = "SELECT (count(*), sum(n)) FROM stock";
 
-/// The other server subscribes to `notes` through a permanent slot, and publishes `stock` to the cluster.
+/// Starts a cluster and a partner server, which subscribes to `notes` through a permanent slot and publishes `stock` to the cluster.
 async fn start_with_partner(builder: Builder, extras: Extras) -> Result<(Cluster, Server)> {
     let slots = json!({"feed": {"type": "logical", "database": "postgres", "plugin": "pgoutput"}});
     let dynamic = json!({"slots": slots, "postgresql": {"parameters": {"wal_level": "logical"}}});
@@ -39,13 +39,14 @@ async fn start_with_partner(builder: Builder, extras: Extras) -> Result<(Cluster
     Ok((cluster, partner))
 }
 
+/// The cluster is both a publisher and a subscriber.
 #[scenario(extended(etcd), safety)]
-async fn a_publisher_and_subscriber_is_upgraded_under_writes(store: StoreKind) -> Result<()> {
+async fn logical_replication_survives_upgrade_under_writes(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let (cluster, partner) = start_with_partner(builder, PLAIN).await?;
     let primary = cluster.leader().await?;
     let write = async |server: &Server, statement: &str| loop {
-        // The primary refuses during the hold.
+        // The primary rejects writes during the hold.
         let _ = postgres::execute(server, statement).await;
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     };
@@ -72,7 +73,7 @@ async fn a_publisher_and_subscriber_is_upgraded_under_writes(store: StoreKind) -
 }
 
 async fn ensure_slot_stays_missing(cluster: &Cluster) -> Result<()> {
-    // A new agent has only the store and its marker to go by.
+    // Replaces the agents, because a new agent can rely only on the store and its cutover marker.
     let primary = cluster.leader().await?;
     let upgrade = async || cluster.ctl(&["upgrade-agent", "demo", "--force"]).await?.success();
     poll::until("the agents have seen the operation end, and are replaced", PATIENCE, upgrade).await?;
@@ -87,13 +88,13 @@ async fn ensure_slot_stays_missing(cluster: &Cluster) -> Result<()> {
 }
 
 #[scenario(extended(etcd), safety)]
-async fn a_slot_with_unread_changes_is_not_created_again_after_an_upgrade(store: StoreKind) -> Result<()> {
+async fn upgrade_does_not_recreate_slot_with_unread_changes(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let (cluster, partner) = start_with_partner(builder, PLAIN).await?;
     let primary = cluster.leader().await?;
 
-    // A stuck consumer is refused by the checks, or rolls the upgrade back if it gets stuck after them.
-    // The publisher ends its session at the latest after the timeout.
+    // A stuck consumer fails the preflight checks, or rolls the upgrade back if it gets stuck after them.
+    // The publisher ends the consumer's session after this timeout at the latest.
     primary.execute("ALTER SYSTEM SET wal_sender_timeout = '40s'").await?;
     primary.execute("SELECT pg_reload_conf()").await?;
     let blocker = postgres::connect(&partner, tokio_postgres::config::TargetSessionAttrs::Any, PATIENCE).await?;
@@ -120,7 +121,7 @@ async fn a_slot_with_unread_changes_is_not_created_again_after_an_upgrade(store:
 }
 
 #[scenario(extended(etcd), safety)]
-async fn after_a_restore_neither_subscriber_skips_changes(store: StoreKind) -> Result<()> {
+async fn restore_makes_no_subscriber_skip_changes(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let (cluster, partner) = start_with_partner(builder, ARCHIVE).await?;
     let primary = back_up(&cluster).await?;

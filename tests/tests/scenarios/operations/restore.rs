@@ -6,19 +6,19 @@ use tests::settings::Times;
 use tests::{Cluster, Node, StoreKind, postgres, skip};
 
 use super::{
-    ARCHIVE, EVERYTHING, amcheck, back_up, backrest, beside, builder, eventually_all_have, eventually_logs, eventually_tidy, leave, major,
-    notes_of, refused, returns_alone_and_is_reinitialized, shell, start,
+    ARCHIVE, EVERYTHING, amcheck, back_up, backrest, beside, builder, eventually_all_have, eventually_cleaned_up, eventually_logs, leave,
+    major, notes_of, refused, returns_alone_and_is_reinitialized, shell, start,
 };
 
-/// Runs `query` for a target, and then commits `note`.
+/// Runs `query` to get a recovery target, commits `note`, and returns the target.
 pub(super) async fn mark(primary: &Node, query: &str, note: &str) -> Result<String> {
     let target = primary.ask(query).await?;
     primary.execute(&format!("INSERT INTO notes VALUES ('{note}')")).await.map(|()| target)
 }
 
-/// With the system's own PostgreSQL and pgBackRest.
+/// Uses the system's own PostgreSQL and pgBackRest.
 #[scenario(ci(raft), safety)]
-async fn every_node_has_the_rows_of_the_target_time(store: StoreKind) -> Result<()> {
+async fn restore_resets_every_node_to_the_target_time(store: StoreKind) -> Result<()> {
     if crate::backup::lacks_pgbackrest() {
         return Ok(());
     }
@@ -40,7 +40,7 @@ async fn every_node_has_the_rows_of_the_target_time(store: StoreKind) -> Result<
 }
 
 #[scenario(extended(raft))]
-async fn each_kind_of_target_is_restored_and_the_former_data_stay(store: StoreKind) -> Result<()> {
+async fn every_target_kind_restores_and_keeps_former_data(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder, EVERYTHING).await?;
     let primary = back_up(&cluster).await?;
@@ -66,7 +66,7 @@ async fn each_kind_of_target_is_restored_and_the_former_data_stay(store: StoreKi
     ensure!(cluster.switchover(primary, &primary.name, None).await?.status == 200);
     eventually_all_have(&cluster, 15, "first").await?;
     amcheck(&cluster).await?;
-    eventually_tidy(&cluster).await?;
+    eventually_cleaned_up(&cluster).await?;
 
     ensure!(cluster.nodes().iter().all(|node| beside(node, "data.former-").is_ok_and(|kept| kept.len() == 3)));
     let oldest = beside(primary, "data.former-")?.into_iter().min().context("none")?;
@@ -78,7 +78,7 @@ async fn each_kind_of_target_is_restored_and_the_former_data_stay(store: StoreKi
 }
 
 #[scenario(extended(etcd))]
-async fn a_refused_or_aborted_restore_changes_nothing(store: StoreKind) -> Result<()> {
+async fn refused_or_aborted_restore_changes_nothing(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.members(2), EVERYTHING).await?;
     let primary = back_up(&cluster).await?;
@@ -106,14 +106,14 @@ async fn a_refused_or_aborted_restore_changes_nothing(store: StoreKind) -> Resul
     cluster.ctl(&["reload", "demo", "--force", "--wait"]).await?.success()?;
     refused(&cluster.ctl(&["restore", "demo", "--to-time", &time, "--force"]).await?, "the target was not reached")?;
     eventually_all_have(&cluster, 15, "first second third zero").await?;
-    eventually_tidy(&cluster).await?;
+    eventually_cleaned_up(&cluster).await?;
     ensure!(primary.postmaster() == postmaster && beside(primary, "data.former-")?.is_empty());
     cluster.finish_unchecked();
     Ok(())
 }
 
 #[scenario(extended(etcd))]
-async fn too_little_space_is_refused(store: StoreKind) -> Result<()> {
+async fn restore_is_refused_without_enough_space(store: StoreKind) -> Result<()> {
     if !nix::unistd::Uid::effective().is_root() {
         skip::report("a small file system, which only root can mount");
         return Ok(());
@@ -141,7 +141,7 @@ async fn too_little_space_is_refused(store: StoreKind) -> Result<()> {
 }
 
 #[scenario(extended(etcd))]
-async fn an_absent_member_never_leads(store: StoreKind) -> Result<()> {
+async fn member_absent_during_restore_never_leads(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.times(Times::steady()), ARCHIVE).await?;
     let (time, absent) = (mark(back_up(&cluster).await?, "SELECT now()", "second").await?, cluster.node("pg3")?);
@@ -153,9 +153,9 @@ async fn an_absent_member_never_leads(store: StoreKind) -> Result<()> {
     Ok(())
 }
 
-/// The steps of "Losing the only new copy" in the manual.
+/// Follows the steps of "Losing the only new copy" in the manual.
 #[scenario(extended(etcd))]
-async fn the_former_data_serve_again_if_the_only_restored_copy_is_lost(store: StoreKind) -> Result<()> {
+async fn former_data_serve_after_losing_only_restored_copy(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.members(2).times(Times::steady()), ARCHIVE).await?;
     let (primary, standby) = (back_up(&cluster).await?, cluster.node("pg2")?);

@@ -12,12 +12,12 @@ use tests::settings::Times;
 use tests::{Agent, Cluster, Node, StoreKind, skip};
 
 use super::{
-    ARCHIVE, EVERYTHING, PLAIN, UPGRADE, VOLUMES, amcheck, backrest, beside, builder, eventually_all_have, eventually_parked,
-    eventually_tidy, leave, major, refused, returns_alone_and_is_reinitialized, shell, start,
+    ARCHIVE, EVERYTHING, PLAIN, UPGRADE, VOLUMES, amcheck, backrest, beside, builder, eventually_all_have, eventually_cleaned_up,
+    eventually_parked, leave, major, refused, returns_alone_and_is_reinitialized, shell, start,
 };
 use crate::sync::eventually_synchronous;
 
-/// The inode of a table's file on each node, which only a clone changes.
+/// Returns the inode of a table's file on each node. Only a clone changes the inode.
 pub(super) async fn inodes(cluster: &Cluster) -> Result<Vec<u64>> {
     let path = cluster.leader().await?.ask("SELECT pg_relation_filepath('notes')").await?;
     cluster.nodes().iter().map(|node| Ok(node.data_dir.join(&path).metadata()?.ino())).collect()
@@ -25,8 +25,8 @@ pub(super) async fn inodes(cluster: &Cluster) -> Result<Vec<u64>> {
 
 pub(super) async fn switch_over(cluster: &Cluster) -> Result<&Node> {
     let former = cluster.leader().await?;
-    let answer = cluster.switchover(former, &former.name, None).await?;
-    ensure!(answer.status == 200, "{}", answer.body);
+    let response = cluster.switchover(former, &former.name, None).await?;
+    ensure!(response.status == 200, "{}", response.body);
     let leader = cluster.eventually_settled().await?;
     eventually_synchronous(cluster, leader, 1).await.map(|_| leader)
 }
@@ -49,8 +49,9 @@ async fn under_load(cluster: &Cluster, work: impl Future<Output = Result<()>>) -
     Ok(())
 }
 
+/// A failover works on the new version afterwards.
 #[scenario(ci(raft), extended(etcd))]
-async fn under_pgbench_no_transaction_fails_and_a_failover_follows(store: StoreKind) -> Result<()> {
+async fn upgrade_under_pgbench_fails_no_transaction(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     // The hold must outlast its own lease.
     let cluster = start(builder.times(Times::steady()).dynamic(&json!({"quorate": {"hold_timeout": 1}})), VOLUMES).await?;
@@ -67,18 +68,18 @@ async fn under_pgbench_no_transaction_fails_and_a_failover_follows(store: StoreK
     primary.kill().await?;
     let successor = cluster.eventually_leader_other_than(primary).await?;
     ensure!(successor.ask("SELECT count(*) FROM cache").await? == "0");
-    // Its file still names the programs of version 15.
+    // The former primary's configuration file still names the binaries of version 15.
     primary.start()?;
     eventually_all_have(&cluster, 18, "first second").await?;
     amcheck(&cluster).await?;
-    eventually_tidy(&cluster).await?;
+    eventually_cleaned_up(&cluster).await?;
     ensure!(cluster.ctl(&UPGRADE).await?.success()?.contains("already runs PostgreSQL 18"));
     cluster.finish_unchecked();
     Ok(())
 }
 
 #[scenario(extended(etcd))]
-async fn the_checks_refuse_what_would_fail_and_change_nothing(store: StoreKind) -> Result<()> {
+async fn preflight_refuses_incompatible_cluster_and_changes_nothing(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let parameters = json!({"wal_level": "logical", "vacuum_defer_cleanup_age": 5});
     let dynamic = json!({"postgresql": {"parameters": parameters}, "ignore_slots": [{"name": "feed"}]});
@@ -109,12 +110,12 @@ async fn the_checks_refuse_what_would_fail_and_change_nothing(store: StoreKind) 
 }
 
 #[scenario(extended(etcd))]
-async fn a_failure_during_the_hold_returns_to_the_old_version(store: StoreKind) -> Result<()> {
+async fn failure_during_hold_rolls_back_to_old_version(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.local(&json!({"quorate": {"upgrade_hook": "false"}})), VOLUMES).await?;
     let primary = cluster.leader().await?;
     under_load(&cluster, async {
-        // Without an answer to its question, the operation waits.
+        // Without a reply to the confirmation prompt, the operation keeps waiting.
         refused(&cluster.ctl(&UPGRADE[..4]).await?, "still waits for confirmation")?;
         ensure!(cluster.ctl(&["list"]).await?.success()?.contains("Operation: upgrade to PostgreSQL 18: waiting for confirmation"));
         refused(&cluster.ctl(&["restore", "demo", "--to-name", "x"]).await?, "already in progress")?;
@@ -126,7 +127,7 @@ async fn a_failure_during_the_hold_returns_to_the_old_version(store: StoreKind) 
     .await?;
     eventually_all_have(&cluster, 15, "first").await?;
     amcheck(&cluster).await?;
-    eventually_tidy(&cluster).await?;
+    eventually_cleaned_up(&cluster).await?;
     cluster.finish_unchecked();
     Ok(())
 }
@@ -155,7 +156,7 @@ async fn slow_steps_cause_no_failover_and_no_clone(store: StoreKind) -> Result<(
 }
 
 #[scenario(extended(etcd))]
-async fn a_primary_that_cannot_undo_lets_a_standby_take_over(store: StoreKind) -> Result<()> {
+async fn standby_takes_over_if_primary_cannot_roll_back(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let hook = "sh -c 'test $QUORATE_NEW_VERSION = 15 || ! chmod a-w .'";
     let cluster = start(builder.members(2).times(Times::steady()).local(&json!({"quorate": {"upgrade_hook": hook}})), PLAIN).await?;
@@ -171,7 +172,7 @@ async fn a_primary_that_cannot_undo_lets_a_standby_take_over(store: StoreKind) -
 }
 
 #[scenario(extended(raft, kubernetes))]
-async fn a_standby_that_is_behind_is_cloned(store: StoreKind) -> Result<()> {
+async fn lagging_standby_is_cloned_after_upgrade(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.dynamic(&json!({"synchronous_mode_strict": true})), VOLUMES).await?;
     let delayed = cluster.node("pg3")?;
@@ -193,7 +194,7 @@ async fn a_standby_that_is_behind_is_cloned(store: StoreKind) -> Result<()> {
 }
 
 #[scenario(extended(raft))]
-async fn a_kept_standby_is_the_way_back(store: StoreKind) -> Result<()> {
+async fn go_back_promotes_the_kept_standby(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder, EVERYTHING).await?;
     let primary = switch_over(&cluster).await?;
@@ -219,7 +220,7 @@ async fn a_kept_standby_is_the_way_back(store: StoreKind) -> Result<()> {
 }
 
 #[scenario(extended(etcd))]
-async fn an_absent_member_never_leads(store: StoreKind) -> Result<()> {
+async fn member_absent_during_upgrade_never_leads(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.times(Times::steady()), PLAIN).await?;
     let absent = cluster.node("pg3")?;
@@ -227,7 +228,7 @@ async fn an_absent_member_never_leads(store: StoreKind) -> Result<()> {
     ensure!(cluster.ctl(&UPGRADE).await?.success()?.contains("pg3 takes no part"));
     returns_alone_and_is_reinitialized(&cluster, absent).await?;
     eventually_all_have(&cluster, 18, "first").await?;
-    // A replacement host has the old file and nothing else.
+    // Simulates a replacement host, which has only the old configuration file.
     absent.stop().await?;
     shell(absent, "rm -r data data.cutover").await?;
     absent.start()?;
@@ -236,8 +237,9 @@ async fn an_absent_member_never_leads(store: StoreKind) -> Result<()> {
     Ok(())
 }
 
+/// `upgrade_hook` must switch the archive, and a backup of the old version is not used to create a standby.
 #[scenario(extended(etcd))]
-async fn the_hook_switches_the_archive_and_old_backups_seed_no_standby(store: StoreKind) -> Result<()> {
+async fn upgrade_requires_new_archive_and_rejects_old_backups(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.members(2), ARCHIVE).await?;
     let primary = switch_over(&cluster).await?;
@@ -268,7 +270,7 @@ async fn the_hook_switches_the_archive_and_old_backups_seed_no_standby(store: St
 }
 
 #[scenario(extended(etcd))]
-async fn a_patroni_member_is_refused(store: StoreKind) -> Result<()> {
+async fn upgrade_is_refused_with_a_patroni_member(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store).filter(|_| !skip::unless_patroni_is_there()) else { return Ok(()) };
     let cluster = start(builder.members(2).agent_of(1, Agent::Patroni), PLAIN).await?;
     refused(&cluster.ctl(&UPGRADE).await?, "pg2 runs Patroni or an older agent")?;
@@ -278,7 +280,7 @@ async fn a_patroni_member_is_refused(store: StoreKind) -> Result<()> {
 }
 
 #[scenario(extended(etcd_v2, consul, zookeeper))]
-async fn the_typed_client_upgrades(store: StoreKind) -> Result<()> {
+async fn typed_client_completes_an_upgrade(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.members(2).dynamic(&json!({"synchronous_mode": "quorum"})), PLAIN).await?;
     let client = Client::from_file(cluster.node("pg1")?.file()).await?;

@@ -1,4 +1,4 @@
-//! A restore verifies its result before the cutover, and can be taken back.
+//! A restore verifies its result before the cutover, and can be reverted.
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -7,8 +7,8 @@ use tests::{Cluster, Node, StoreKind, postgres};
 
 use super::restore::mark;
 use super::{
-    ARCHIVE, EVERYTHING, PLAIN, back_up, backrest, builder, eventually_all_have, eventually_logs, eventually_tidy, reconfigure, refused,
-    shell, start,
+    ARCHIVE, EVERYTHING, PLAIN, back_up, backrest, builder, eventually_all_have, eventually_cleaned_up, eventually_logs, reconfigure,
+    refused, shell, start,
 };
 
 async fn restore(cluster: &Cluster, time: &str) -> Result<String> {
@@ -24,7 +24,7 @@ async fn switch_segments(primary: &Node, count: u8) -> Result<()> {
 }
 
 #[scenario(extended(etcd), safety)]
-async fn a_time_before_a_drop_brings_the_database_or_the_tablespace_back(store: StoreKind) -> Result<()> {
+async fn restore_recovers_dropped_database_and_tablespaces(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.members(1).dynamic(&json!({"postgresql": {"parameters": {"autovacuum": "off"}}})), EVERYTHING).await?;
     let primary = cluster.leader().await?;
@@ -54,8 +54,8 @@ async fn a_time_before_a_drop_brings_the_database_or_the_tablespace_back(store: 
     Ok(())
 }
 
-/// Creates the tablespace `later` with a table after a backup, and drops both. Returns a time at which they existed, and the directory
-/// of the table's version.
+/// Creates the tablespace `later` with a table after a backup, and drops both. Returns a time at which they existed, and the
+/// tablespace's version directory.
 async fn create_and_drop_tablespace(cluster: &Cluster) -> Result<(String, String)> {
     let primary = back_up(cluster).await?;
     shell(primary, "mkdir later").await?;
@@ -71,7 +71,7 @@ async fn create_and_drop_tablespace(cluster: &Cluster) -> Result<(String, String
 
 /// PostgreSQL replays `CREATE TABLESPACE` at the original path, which another cluster has taken since.
 #[scenario(extended(etcd), safety)]
-async fn another_clusters_tablespace_is_neither_removed_nor_adopted(store: StoreKind) -> Result<()> {
+async fn foreign_tablespace_is_neither_removed_nor_adopted(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.members(1), ARCHIVE).await?;
     let primary = cluster.leader().await?;
@@ -81,7 +81,7 @@ async fn another_clusters_tablespace_is_neither_removed_nor_adopted(store: Store
     // The first recovery fails at the end of the WAL, and the second reaches its target.
     for [option, target] in [["--to-name", "unknown"], ["--to-time", &time]] {
         let done = cluster.ctl(&["restore", "demo", option, target, "--force"]).await?;
-        eventually_tidy(&cluster).await?;
+        eventually_cleaned_up(&cluster).await?;
         ensure!(shell(primary, &format!("cat {directory}/90000/90001")).await? == "theirs");
         refused(&done, &format!("has written to {directory}"))?;
     }
@@ -92,7 +92,7 @@ async fn another_clusters_tablespace_is_neither_removed_nor_adopted(store: Store
     refused(&cluster.ctl(&["restore", "demo", "--to-time", &time]).await?, "still waits for confirmation")?;
     shell(primary, &format!("cp -r elsewhere {directory}")).await?;
     cluster.ctl(&["restore", "demo", "--abort"]).await?.success()?;
-    eventually_tidy(&cluster).await?;
+    eventually_cleaned_up(&cluster).await?;
     ensure!(shell(primary, &format!("cat {directory}/90000/90001")).await? == "theirs");
 
     shell(primary, &format!("rm -r {directory}")).await?;
@@ -103,7 +103,7 @@ async fn another_clusters_tablespace_is_neither_removed_nor_adopted(store: Store
 }
 
 #[scenario(extended(etcd), safety)]
-async fn an_interrupted_recovery_leaves_no_files_to_the_next_one(store: StoreKind) -> Result<()> {
+async fn interrupted_recovery_leaves_no_stale_files(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.members(1), ARCHIVE).await?;
     let primary = cluster.leader().await?;
@@ -133,8 +133,9 @@ async fn an_interrupted_recovery_leaves_no_files_to_the_next_one(store: StoreKin
     Ok(())
 }
 
+/// The archive is failing during the first restore. It later receives the discarded WAL, which the second restore needs.
 #[scenario(extended(raft), safety)]
-async fn a_wrong_time_is_taken_back_and_the_archive_gets_the_wal_that_it_had_refused(store: StoreKind) -> Result<()> {
+async fn restore_to_wrong_time_can_be_reverted(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder, ARCHIVE).await?;
     let primary = back_up(&cluster).await?;
@@ -144,7 +145,7 @@ async fn a_wrong_time_is_taken_back_and_the_archive_gets_the_wal_that_it_had_ref
     primary.execute("INSERT INTO notes VALUES ('n2')").await?;
     switch_segments(primary, 2).await?;
     let early = mark(primary, "SELECT now()", "n3").await?;
-    // The last commit comes while the restore waits for its confirmation.
+    // The last commit happens while the restore waits for confirmation.
     refused(&cluster.ctl(&["restore", "demo", "--to-time", &early]).await?, "still waits for confirmation")?;
     primary.execute("INSERT INTO notes VALUES ('n4')").await?;
     let last = primary.ask("SET timezone = 'Europe/Berlin'; SELECT to_char(now(), 'YYYY-MM-DD HH24:MI:SS.US TZ')").await?;
@@ -162,8 +163,9 @@ async fn a_wrong_time_is_taken_back_and_the_archive_gets_the_wal_that_it_had_ref
     Ok(())
 }
 
+/// A failed recovery reports its actual error, without the credentials in it.
 #[scenario(extended(etcd))]
-async fn the_recovery_has_the_nodes_settings_and_shows_its_own_error_without_credentials(store: StoreKind) -> Result<()> {
+async fn recovery_uses_node_settings_and_reports_redacted_errors(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let local = json!({
         "bootstrap": {"initdb": [{"wal-segsize": "64"}]},
@@ -199,8 +201,9 @@ async fn the_recovery_has_the_nodes_settings_and_shows_its_own_error_without_cre
     Ok(())
 }
 
+/// `quoratectl` is killed before the first restore finishes. The same command must then perform a new restore.
 #[scenario(extended(etcd), safety)]
-async fn a_restore_that_finished_unseen_does_not_stand_in_for_the_next_one(store: StoreKind) -> Result<()> {
+async fn repeated_restore_runs_again_after_unobserved_completion(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.members(2), ARCHIVE).await?;
     let primary = back_up(&cluster).await?;

@@ -1,4 +1,4 @@
-//! An upgrade proves the data before it reports success, and keeps every copy.
+//! An upgrade verifies the data before it reports success, and keeps every copy.
 
 use std::path::Path;
 
@@ -16,8 +16,9 @@ use super::{
 
 const CHECK: [&str; 5] = ["upgrade-postgres", "demo", "--to", "18", "--check"];
 
+/// A login trigger and a background worker try to write, during an upgrade that rolls back and during one that succeeds.
 #[scenario(extended(etcd), safety)]
-async fn a_login_trigger_and_a_background_worker_write_nothing_during_a_rollback_or_an_upgrade(store: StoreKind) -> Result<()> {
+async fn triggers_and_workers_cannot_write_during_upgrade(store: StoreKind) -> Result<()> {
     let Some(builder) = builder_for(store, [17, 18]) else { return Ok(()) };
     let builder = builder.members(2).dynamic(&json!({"postgresql": {"parameters": {"shared_preload_libraries": "quorate_ticker"}}}));
     let cluster = start(builder.local(&json!({"quorate": {"upgrade_hook": "false"}})), PLAIN).await?;
@@ -50,7 +51,7 @@ async fn a_login_trigger_and_a_background_worker_write_nothing_during_a_rollback
 }
 
 #[scenario(extended(raft), safety)]
-async fn a_write_to_a_linked_file_rolls_back_to_a_standby(store: StoreKind) -> Result<()> {
+async fn modified_linked_file_causes_rollback_to_standby(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.times(Times::steady()), VOLUMES).await?;
     let primary = cluster.leader().await?;
@@ -72,7 +73,7 @@ async fn a_write_to_a_linked_file_rolls_back_to_a_standby(store: StoreKind) -> R
 }
 
 #[scenario(extended(etcd), safety)]
-async fn the_next_command_reports_a_changed_file_that_an_interrupted_one_has_missed(store: StoreKind) -> Result<()> {
+async fn next_command_reports_damage_missed_by_interrupted_command(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.members(1), PLAIN).await?;
     let primary = cluster.leader().await?;
@@ -131,8 +132,9 @@ async fn turn_checksums(cluster: &Cluster, node: &Node, option: &str) -> Result<
     cluster.eventually_settled().await.map(drop)
 }
 
+/// A member without data checksums must not receive files from a member with them.
 #[scenario(extended(etcd), safety)]
-async fn a_member_without_checksums_gets_no_files_from_one_with_them(store: StoreKind) -> Result<()> {
+async fn checksum_mismatch_blocks_upgrade_and_rewind(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.members(2).times(Times::steady()), PLAIN).await?;
     let (primary, standby) = (cluster.node("pg1")?, cluster.node("pg2")?);
@@ -145,7 +147,7 @@ async fn a_member_without_checksums_gets_no_files_from_one_with_them(store: Stor
     refused(&cluster.ctl(&UPGRADE).await?, "Data page checksum version")?;
     ensure!(primary.postmaster() == postmaster);
 
-    // As a primary it diverges, and would need a rewind from the member with checksums.
+    // The member without checksums diverges as a primary, and would need a rewind from the member with checksums.
     crate::sync::eventually_synchronous(&cluster, primary, 1).await?;
     switch_over(&cluster).await?;
     primary.kill().await?;
@@ -168,7 +170,7 @@ async fn a_member_without_checksums_gets_no_files_from_one_with_them(store: Stor
 }
 
 #[scenario(extended(etcd))]
-async fn the_rehearsal_has_the_nodes_configuration_and_fails_on_any_error(store: StoreKind) -> Result<()> {
+async fn rehearsal_uses_node_configuration_and_fails_on_errors(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let initdb = json!({"bootstrap": {"initdb": [{"wal-segsize": "64"}, {"encoding": "UTF8"}, {"locale": "C.UTF-8"}]}});
     let cluster = start(builder.members(1).local(&initdb), PLAIN).await?;
@@ -189,8 +191,9 @@ async fn the_rehearsal_has_the_nodes_configuration_and_fails_on_any_error(store:
     Ok(())
 }
 
+/// A reporting query on the only standby holds a lock that blocks WAL replay.
 #[scenario(extended(etcd), safety)]
-async fn the_only_standby_keeps_its_files_although_a_report_holds_up_its_replay(store: StoreKind) -> Result<()> {
+async fn standby_with_blocked_replay_upgrades_without_cloning(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster =
         start(builder.members(2).dynamic(&json!({"postgresql": {"parameters": {"max_standby_streaming_delay": -1}}})), PLAIN).await?;
@@ -211,7 +214,7 @@ async fn the_only_standby_keeps_its_files_although_a_report_holds_up_its_replay(
 }
 
 #[scenario(extended(etcd), safety)]
-async fn a_cloned_standby_keeps_its_old_data_until_the_clone_is_complete(store: StoreKind) -> Result<()> {
+async fn standby_keeps_old_data_until_clone_completes(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.members(2), PLAIN).await?;
     let (primary, delayed) = (cluster.node("pg1")?, cluster.node("pg2")?);
@@ -249,7 +252,7 @@ async fn debian(node: &Node, command: &str) -> Result<String> {
 }
 
 #[scenario(extended(etcd), safety)]
-async fn pg_dropcluster_of_the_old_version_leaves_the_upgraded_data(store: StoreKind) -> Result<()> {
+async fn pg_dropcluster_of_old_version_spares_upgraded_data(store: StoreKind) -> Result<()> {
     if !Path::new("/usr/bin/pg_dropcluster").exists() {
         skip::report("Debian's pg_dropcluster, which is not installed");
         return Ok(());
@@ -257,8 +260,8 @@ async fn pg_dropcluster_of_the_old_version_leaves_the_upgraded_data(store: Store
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.members(1), PLAIN).await?;
     let node = cluster.leader().await?;
-    // The node uses the first cluster's files, and the second only names its data. No cluster of this machine may have these names:
-    // if `pg_dropcluster` does not find one, it removes the files of that name in /etc/postgresql.
+    // The node uses the first cluster's configuration files, and the second cluster only names its data directory. No real cluster on this
+    // machine may have these names: if `pg_dropcluster` does not find a cluster, it removes the files of that name in /etc/postgresql.
     node.stop().await?;
     let adopt = "mkdir -p etc/15/quorate-used etc/15/quorate-unused && mv data/pg*.conf data/postgresql.conf data/postgresql.base.conf etc/15/quorate-used && \
         echo manual > etc/15/quorate-used/start.conf && \
@@ -290,8 +293,9 @@ async fn pg_dropcluster_of_the_old_version_leaves_the_upgraded_data(store: Store
     Ok(())
 }
 
+/// `ANALYZE` fails on one table, and still processes the others.
 #[scenario(extended(raft))]
-async fn version_19_keeps_the_locks_and_the_large_objects_and_analyzes_past_a_failure(store: StoreKind) -> Result<()> {
+async fn upgrade_to_19_keeps_lock_capacity_and_large_objects(store: StoreKind) -> Result<()> {
     let Some(builder) = builder_for(store, [15, 19]) else { return Ok(()) };
     let cluster = start(builder.dynamic(&json!({"postgresql": {"parameters": {"autovacuum": "off"}}})), PLAIN).await?;
     let primary = cluster.leader().await?;
@@ -313,7 +317,7 @@ async fn version_19_keeps_the_locks_and_the_large_objects_and_analyzes_past_a_fa
 }
 
 #[scenario(extended(etcd))]
-async fn a_damaged_marker_stops_only_the_upgrade_of_the_agent(store: StoreKind) -> Result<()> {
+async fn damaged_marker_blocks_only_the_agent_upgrade(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(1).start().await?;
     let node = cluster.leader().await?;
     let marker = node.data_dir.with_extension("cutover");

@@ -1,4 +1,4 @@
-//! A receiver that holds up a planned stop loses its connection, and the server stops cleanly.
+//! A replication client that blocks a planned stop is disconnected, and the server shuts down cleanly.
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
@@ -39,7 +39,7 @@ fn freeze(child: &Child) -> Result<()> {
     Ok(())
 }
 
-/// More WAL than a socket holds.
+/// Writes more WAL than a socket buffer holds.
 async fn fill_sockets(leader: &Node) -> Result<()> {
     leader.execute("SET synchronous_commit = local; CREATE TABLE bulk AS SELECT repeat('x', 1000) FROM generate_series(1, 40000)").await
 }
@@ -49,7 +49,7 @@ fn terminated(node: &Node) -> Vec<String> {
 }
 
 #[scenario(extended(etcd))]
-async fn stalled_receivers_hold_up_no_restart_and_no_switchover(store: StoreKind) -> Result<()> {
+async fn stalled_receivers_block_neither_restart_nor_switchover(store: StoreKind) -> Result<()> {
     let parameters = json!({"wal_level": "logical", "wal_sender_timeout": 0});
     let cluster = pair(store, json!({"ignore_slots": [{"name": "cdc"}], "postgresql": {"parameters": parameters}})).await?;
     let leader = cluster.leader().await?;
@@ -73,8 +73,8 @@ async fn stalled_receivers_hold_up_no_restart_and_no_switchover(store: StoreKind
     cluster.eventually_settled().await?;
     let mut idle = archiver(&cluster, leader, "idle").await?;
     freeze(&idle)?;
-    let answer = cluster.switchover(leader, &leader.name, None).await?;
-    ensure!(answer.status == 200, "{}", answer.body);
+    let response = cluster.switchover(leader, &leader.name, None).await?;
+    ensure!(response.status == 200, "{}", response.body);
     ensure!(cluster.eventually_settled().await?.name != leader.name && terminated(leader).len() == 3);
 
     for child in [&mut logical, &mut physical, &mut idle] {
@@ -83,7 +83,7 @@ async fn stalled_receivers_hold_up_no_restart_and_no_switchover(store: StoreKind
     cluster.finish(Loss::None).await
 }
 
-/// A session holds up the shutdown, so the healthy receiver is not to blame.
+/// A session blocks the shutdown, so the healthy receiver must not be disconnected.
 #[scenario(extended(etcd))]
 async fn primary_stop_timeout_completes_a_switchover(store: StoreKind) -> Result<()> {
     let cluster = pair(store, json!({"synchronous_mode": true, "primary_stop_timeout": 3, "postgresql": {"use_pg_rewind": true}})).await?;
@@ -94,9 +94,9 @@ async fn primary_stop_timeout_completes_a_switchover(store: StoreKind) -> Result
     old.busy_backend(std::time::Duration::from_secs(600)).await?;
     process::signal_all(&old.server_processes("COPY"), Signal::SIGSTOP);
 
-    let answer = cluster.switchover(old, &old.name, None).await?;
+    let response = cluster.switchover(old, &old.name, None).await?;
 
-    ensure!(answer.status == 200, "{}", answer.body);
+    ensure!(response.status == 200, "{}", response.body);
     let new = cluster.eventually_settled().await?;
     ensure!(new.name != old.name && new.ask("SELECT count(*) FROM acknowledged").await? == "1");
     ensure!(terminated(old).is_empty());

@@ -10,7 +10,7 @@ use tests::{Cluster, Loss, StoreKind};
 /// Covered in CI by `a_switchover_after_a_promotion_drill_loses_only_the_test_writes`.
 /// Must hold: SAF23
 #[scenario(extended(etcd), safety)]
-async fn a_switchover_after_a_promotion_drill_loses_nothing(store: StoreKind) -> Result<()> {
+async fn switchover_after_promotion_drill_loses_nothing(store: StoreKind) -> Result<()> {
     let no_repair = json!({"postgresql": {"use_pg_rewind": false}});
     let cluster = Cluster::builder().store(store).unhurried().dynamic(&no_repair).local(&no_repair).assemble().await?;
     cluster.start_all()?;
@@ -37,7 +37,7 @@ async fn a_switchover_after_a_promotion_drill_loses_nothing(store: StoreKind) ->
 }
 
 #[scenario(ci(etcd), safety)]
-async fn a_leader_that_is_renamed_in_pause_keeps_running(store: StoreKind) -> Result<()> {
+async fn leader_renamed_in_pause_keeps_running(store: StoreKind) -> Result<()> {
     let builder = Cluster::builder().store(store).members(2).times(Times::steady());
     let mut cluster = builder.dynamic(&json!({"synchronous_mode": true})).assemble().await?;
     cluster.start_all()?;

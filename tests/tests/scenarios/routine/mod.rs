@@ -13,11 +13,11 @@ use tests::poll::{self, PATIENCE};
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind, postgres, process, skip};
 
-use crate::availability::eventually_judged;
+use crate::availability::eventually_has_health;
 use crate::store::eventually_has_read_the_store_for;
 
 const HANG_TIMEOUT: u64 = 4;
-/// Waits for as long as the file `slow` is in the node's directory.
+/// A command that blocks while the file `slow` exists in the node's directory.
 const SLOW_COMMAND: &str = "while test -e ../slow; do sleep 0.2; done";
 
 async fn pair(store: StoreKind, dynamic: Value) -> Result<Cluster> {
@@ -25,22 +25,22 @@ async fn pair(store: StoreKind, dynamic: Value) -> Result<Cluster> {
     builder.dynamic(&json!({"quorate": {"hang_timeout": HANG_TIMEOUT}})).dynamic(&dynamic).start().await
 }
 
-/// Checks that `node` reports `finding`, and still does after it could have been taken for a hang.
+/// Checks that `node` reports `finding`, and is still only degraded after twice the `hang_timeout`.
 async fn stays_degraded(node: &Node, finding: &str) -> Result<()> {
-    eventually_judged(node, "degraded", finding).await?;
+    eventually_has_health(node, "degraded", finding).await?;
     eventually_has_read_the_store_for(node, HANG_TIMEOUT * 2).await?;
     ensure!(!node.read_log().contains("health: failed"));
-    eventually_judged(node, "degraded", finding).await
+    eventually_has_health(node, "degraded", finding).await
 }
 
 async fn restart(node: &Node) -> Result<()> {
-    let answer = node.send("POST", "/restart", &json!({})).await?;
-    ensure!(answer.status == 200 && node.ask("SELECT pg_is_in_recovery()").await? == "f" && node.timeline().await? == 1, "{answer:?}");
+    let response = node.send("POST", "/restart", &json!({})).await?;
+    ensure!(response.status == 200 && node.ask("SELECT pg_is_in_recovery()").await? == "f" && node.timeline().await? == 1, "{response:?}");
     Ok(())
 }
 
 #[scenario(ci(etcd), safety)]
-async fn a_restart_waits_for_a_session_a_standby_and_the_archiver(store: StoreKind) -> Result<()> {
+async fn restart_waits_for_session_standby_and_archiver(store: StoreKind) -> Result<()> {
     // The WAL sender must outlast the wait for the session, however slow the machine is.
     let parameters = json!({"archive_mode": "on", "archive_command": SLOW_COMMAND, "wal_sender_timeout": 0});
     let cluster = pair(store, json!({"postgresql": {"parameters": parameters}})).await?;
@@ -98,7 +98,7 @@ async fn restarted_agents_leave_servers_with_slow_logins_running(store: StoreKin
 }
 
 #[scenario(ci(etcd), safety)]
-async fn a_restart_whose_shutdown_hangs_keeps_the_primary(store: StoreKind) -> Result<()> {
+async fn restart_with_hung_shutdown_keeps_the_primary(store: StoreKind) -> Result<()> {
     let cluster = pair(store, json!({})).await?;
     let leader = cluster.leader().await?;
     process::signal_all(&leader.server_processes("background"), Signal::SIGSTOP);
@@ -110,7 +110,7 @@ async fn a_restart_whose_shutdown_hangs_keeps_the_primary(store: StoreKind) -> R
 }
 
 #[scenario(ci(etcd), safety)]
-async fn an_exiting_agent_waits_for_a_session_and_keeps_the_lock(store: StoreKind) -> Result<()> {
+async fn exiting_agent_holds_lock_while_awaiting_a_session(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(2).times(Times::steady()).start().await?;
     let old = cluster.leader().await?;
     let new = cluster.another(old)?;
@@ -131,7 +131,7 @@ async fn an_exiting_agent_waits_for_a_session_and_keeps_the_lock(store: StoreKin
 }
 
 #[scenario(ci(etcd), safety)]
-async fn a_promotion_waits_for_restore_command(store: StoreKind) -> Result<()> {
+async fn promotion_waits_for_restore_command(store: StoreKind) -> Result<()> {
     let cluster = pair(store, json!({"postgresql": {"recovery_conf": {"restore_command": format!("{SLOW_COMMAND}; exit 1")}}})).await?;
     let old = cluster.leader().await?;
     let new = cluster.another(old)?;
@@ -145,7 +145,7 @@ async fn a_promotion_waits_for_restore_command(store: StoreKind) -> Result<()> {
 }
 
 #[scenario(ci(etcd), safety)]
-async fn a_primary_that_commits_survives_the_loss_of_the_agents_connections(store: StoreKind) -> Result<()> {
+async fn committing_primary_survives_frozen_agent_connections(store: StoreKind) -> Result<()> {
     let cluster = pair(store, json!({})).await?;
     let leader = cluster.leader().await?;
     let agents = leader.ask("SELECT string_agg(pid::text, ' ') FROM pg_stat_activity WHERE application_name LIKE 'Patroni%'").await?;
@@ -161,7 +161,7 @@ async fn a_primary_that_commits_survives_the_loss_of_the_agents_connections(stor
 }
 
 #[scenario(ci(etcd), safety)]
-async fn a_standby_with_a_temporary_slot_becomes_synchronous(store: StoreKind) -> Result<()> {
+async fn standby_with_temporary_slot_becomes_synchronous(store: StoreKind) -> Result<()> {
     let postgresql = json!({"use_slots": false, "parameters": {"wal_receiver_create_temp_slot": "on"}});
     let cluster = pair(store, json!({"synchronous_mode": true, "postgresql": postgresql})).await?;
     let leader = cluster.leader().await?;
@@ -173,7 +173,7 @@ async fn a_standby_with_a_temporary_slot_becomes_synchronous(store: StoreKind) -
 }
 
 #[scenario(ci(etcd), safety)]
-async fn a_former_primary_keeps_a_failover_slot_that_nothing_synchronizes(store: StoreKind) -> Result<()> {
+async fn former_primary_keeps_unsynchronized_failover_slot(store: StoreKind) -> Result<()> {
     let Ok(bin_dir) = postgres::bin_dir_since(17).inspect_err(|lacking| skip::report(&lacking.to_string())) else { return Ok(()) };
     let logical = json!({"postgresql": {"parameters": {"wal_level": "logical"}}});
     let cluster = Cluster::builder().store(store).members(2).unhurried().postgres_in(&bin_dir).dynamic(&logical).start().await?;
@@ -189,7 +189,7 @@ async fn a_former_primary_keeps_a_failover_slot_that_nothing_synchronizes(store:
 }
 
 #[scenario(ci(etcd), safety)]
-async fn a_crash_does_not_kill_other_programs_in_the_data_directory(store: StoreKind) -> Result<()> {
+async fn crash_cleanup_spares_other_programs_in_data_directory(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(1).unhurried().start().await?;
     let node = cluster.leader().await?;
     let mut backup =
@@ -204,7 +204,7 @@ async fn a_crash_does_not_kill_other_programs_in_the_data_directory(store: Store
 }
 
 #[scenario(ci(etcd), safety)]
-async fn a_copy_of_the_leaders_data_leads_a_new_synchronous_cluster(store: StoreKind) -> Result<()> {
+async fn copied_leader_data_starts_a_new_synchronous_cluster(store: StoreKind) -> Result<()> {
     let cluster = pair(store, json!({"synchronous_mode": true})).await?;
     let old = cluster.leader().await?;
     let new = cluster.another(old)?;
@@ -230,7 +230,7 @@ async fn a_copy_of_the_leaders_data_leads_a_new_synchronous_cluster(store: Store
 
 /// Covered in CI by `a_bootstrap_waits_for_members_with_data_and_for_unregistered_raft_partners`.
 #[scenario(extended(raft), safety)]
-async fn empty_nodes_wait_for_a_partner_that_has_not_registered(store: StoreKind) -> Result<()> {
+async fn empty_nodes_wait_for_unregistered_raft_partner(store: StoreKind) -> Result<()> {
     let trusting = json!({"postgresql": {"pg_hba": ["local all all trust", "host all,replication all 127.0.0.0/8 trust"]}});
     let mut cluster = Cluster::builder().store(store).unhurried().local(&trusting).assemble().await?;
     let first = cluster.node("pg1")?;

@@ -8,16 +8,16 @@ use tests::{Cluster, Loss, Node, StoreKind, skip};
 
 use super::{consume, decoding, eventually_has, eventually_safe, rows, slot};
 use crate::backup::archive::metric;
-use crate::pause::eventually_known;
+use crate::pause::eventually_pause_is;
 use crate::store::eventually_has_read_the_store_for;
-use crate::usage::check::{finds, is_sound};
+use crate::usage::check::{eventually_finds, eventually_no_findings};
 
 const PATRONI: &str = "Patroni recreates the slot";
 
 /// Covered in CI by `an_operator_gets_a_new_slot_by_dropping_it_or_by_removing_its_entry_for_a_while`.
 /// Must hold: quorate_logical_slots_lost
 #[scenario(extended(etcd), safety)]
-async fn an_invalidated_slot_stays_invalid_until_an_operator_drops_it(store: StoreKind) -> Result<()> {
+async fn invalidated_slot_stays_until_operator_drops_it(store: StoreKind) -> Result<()> {
     if skip::unless_quorate(PATRONI)? {
         return Ok(());
     }
@@ -31,11 +31,11 @@ async fn an_invalidated_slot_stays_invalid_until_an_operator_drops_it(store: Sto
 
     primary.execute("CHECKPOINT").await?;
 
-    finds(&cluster, "slot.lost", Some(primary)).await?;
+    eventually_finds(&cluster, "slot.lost", Some(primary)).await?;
     primary.stop().await?;
     primary.start()?;
     cluster.eventually_leads(primary).await?;
-    let report = finds(&cluster, "slot.lost", Some(primary)).await?;
+    let report = eventually_finds(&cluster, "slot.lost", Some(primary)).await?;
     eventually_has_read_the_store_for(primary, 3).await?;
     ensure!(consume(primary).await.is_err() && metric(primary, "quorate_logical_slots_lost").await? == "1", "{report}");
 
@@ -46,7 +46,7 @@ async fn an_invalidated_slot_stays_invalid_until_an_operator_drops_it(store: Sto
 
 /// Covered in CI by `a_primary_creates_only_a_slot_that_has_never_existed`.
 #[scenario(extended(etcd), safety)]
-async fn a_slot_that_the_new_primary_never_received_is_not_created(store: StoreKind) -> Result<()> {
+async fn new_primary_does_not_create_unreceived_slot(store: StoreKind) -> Result<()> {
     if skip::unless_quorate(PATRONI)? {
         return Ok(());
     }
@@ -62,20 +62,21 @@ async fn a_slot_that_the_new_primary_never_received_is_not_created(store: StoreK
 
     new.start()?;
 
-    finds(&cluster, "slot.missing", Some(new)).await?;
+    eventually_finds(&cluster, "slot.missing", Some(new)).await?;
     eventually_has_read_the_store_for(new, 3).await?;
     ensure!(slot(new, "ls").await?.is_none(), "its consumer would miss changes");
     new.execute("SELECT pg_create_logical_replication_slot('ls', 'test_decoding')").await?;
     old.start()?;
-    is_sound(&cluster).await?;
+    eventually_no_findings(&cluster).await?;
     // The standby was down on purpose, so any number of rows may be lost.
     cluster.finish(Loss::UnreplicatedTail(PATIENCE)).await
 }
 
+/// The candidate is a new replica. After the switchover, the consumer still receives the changes that were pending.
 /// Covered in CI by `without_such_a_candidate_a_switchover_waits_and_is_then_refused_with_the_reason`.
 /// Must hold: quorate_logical_slots_unusable
 #[scenario(extended(etcd), safety)]
-async fn a_switchover_to_a_new_replica_waits_for_its_slot_and_keeps_pending_changes(store: StoreKind) -> Result<()> {
+async fn switchover_waits_for_candidates_logical_slot(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni's copy of the slot lacks its WAL")? {
         return Ok(());
     }
@@ -88,21 +89,21 @@ async fn a_switchover_to_a_new_replica_waits_for_its_slot_and_keeps_pending_chan
     cluster.eventually_writes().await?;
     new.start()?;
     cluster.eventually_follows(new, old).await?;
-    // In maintenance mode it copies no slot.
+    // In maintenance mode the replica does not copy slots.
     cluster.patch_config(&json!({"pause": true})).await?;
-    eventually_known(&cluster, true).await?;
+    eventually_pause_is(&cluster, true).await?;
     new.change_file(|file| file["tags"] = json!({}))?;
     new.send("POST", "/reload", &json!({})).await?;
-    finds(&cluster, "slot.unusable", Some(new)).await?;
+    eventually_finds(&cluster, "slot.unusable", Some(new)).await?;
     ensure!(metric(new, "quorate_logical_slots_unusable").await? == "1");
 
-    let answer = cluster.switchover(old, &old.name, Some(&new.name)).await?;
-    ensure!(answer.status == 412 && answer.body.contains(&format!("the logical slot ls is missing on {}", new.name)), "{answer:?}");
+    let response = cluster.switchover(old, &old.name, Some(&new.name)).await?;
+    ensure!(response.status == 412 && response.body.contains(&format!("the logical slot ls is missing on {}", new.name)), "{response:?}");
 
     cluster.patch_config(&json!({"pause": null})).await?;
     eventually_safe(new, 1).await?;
-    let answer = cluster.switchover(old, &old.name, None).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    let response = cluster.switchover(old, &old.name, None).await?;
+    ensure!(response.status == 200, "{response:?}");
     cluster.eventually_leads(new).await?;
     let written = rows(new).await?;
     ensure!(written.is_subset(&consume(new).await?), "the consumer has lost rows");
@@ -111,7 +112,7 @@ async fn a_switchover_to_a_new_replica_waits_for_its_slot_and_keeps_pending_chan
 
 /// Covered in CI by `a_mistake_in_the_configuration_drops_nothing_and_the_slots_keep_advancing`.
 #[scenario(extended(etcd), safety)]
-async fn only_a_valid_entry_changes_an_existing_slot(store: StoreKind) -> Result<()> {
+async fn only_valid_entries_change_an_existing_slot(store: StoreKind) -> Result<()> {
     if skip::unless_quorate(PATRONI)? {
         return Ok(());
     }
@@ -149,8 +150,9 @@ async fn only_a_valid_entry_changes_an_existing_slot(store: StoreKind) -> Result
     cluster.finish(Loss::None).await
 }
 
+/// A consumer may be ahead of the new primary after a failover, so the WAL positions that it has seen must not be reused.
 #[scenario(ci(etcd), safety)]
-async fn only_a_failover_leaves_wal_positions_unused_for_a_consumer_that_is_ahead(store: StoreKind) -> Result<()> {
+async fn only_failover_skips_a_wal_segment(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni reuses the positions")? {
         return Ok(());
     }
@@ -164,9 +166,9 @@ async fn only_a_failover_leaves_wal_positions_unused_for_a_consumer_that_is_ahea
     };
     eventually_safe(second, 1).await?;
 
-    let answer = cluster.switchover(first, &first.name, Some(&second.name)).await?;
+    let response = cluster.switchover(first, &first.name, Some(&second.name)).await?;
 
-    ensure!(answer.status == 200, "{answer:?}");
+    ensure!(response.status == 200, "{response:?}");
     cluster.eventually_follows(first, second).await?;
     eventually_has_read_the_store_for(first, 3).await?;
     ensure!(!has_skipped_a_segment(second).await?, "a switchover has wasted WAL");

@@ -1,5 +1,4 @@
-//! Replication slots: consumers of permanent ones lose nothing when the primary changes, and what is kept for absent members is dropped
-//! in time.
+//! Replication slots: consumers of permanent slots lose nothing when the primary changes, and the slots of absent members expire.
 
 mod continuity;
 
@@ -13,12 +12,12 @@ use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind, postgres, skip};
 use tokio::time::Instant;
 
-use crate::pause::eventually_known;
+use crate::pause::eventually_pause_is;
 use crate::store::eventually_has_read_the_store_for;
 
-// What is done about slots does not depend on the store.
+// Slot management does not depend on the store.
 
-/// The slot that the tests decode from, and how changes reach it soon.
+/// Configures the logical slot `ls` that the tests decode from, and frequent status updates from standbys.
 fn decoding() -> Value {
     json!({
         "slots": {"ls": {"type": "logical", "database": "postgres", "plugin": "test_decoding"}},
@@ -30,19 +29,19 @@ fn numbers(text: &str) -> BTreeSet<i64> {
     text.split(',').filter_map(|number| number.parse().ok()).collect()
 }
 
-/// The numbers of the rows that the table has.
+/// Returns the row numbers in the `ledger` table.
 async fn rows(node: &Node) -> Result<BTreeSet<i64>> {
     Ok(numbers(&node.ask("SELECT string_agg(number::text, ',') FROM ledger").await?))
 }
 
-/// Consumes what the slot has to give: the numbers of the rows whose insertion was decoded.
+/// Consumes the slot's pending changes. Returns the numbers of the inserted rows.
 async fn consume(node: &Node) -> Result<BTreeSet<i64>> {
     let query = r"SELECT string_agg((regexp_match(data, 'ledger: INSERT: number\[bigint\]:(\d+)'))[1], ',')
         FROM pg_logical_slot_get_changes('ls', NULL, NULL)";
     Ok(numbers(&node.ask(query).await?))
 }
 
-/// The positions of a slot, as text.
+/// Returns the position of a slot, as text.
 async fn slot(node: &Node, name: &str) -> Result<Option<String>> {
     let query = format!("SELECT COALESCE(confirmed_flush_lsn, restart_lsn) FROM pg_replication_slots WHERE slot_name = '{name}'");
     Ok(Some(node.ask(&query).await?).filter(|position| !position.is_empty()))
@@ -62,11 +61,11 @@ async fn eventually_lacks(node: &Node, name: &str) -> Result<()> {
     .await
 }
 
-/// Waits until `node` says for the `times`th time that its copy of the slot is safe.
+/// Waits until `node` has logged `times` times that its copy of the slot is safe.
 async fn eventually_safe(node: &Node, times: usize) -> Result<()> {
     poll::until(&format!("the slot is safe on {}", node.name), PATIENCE, async || {
-        let said = node.read_log().matches("Logical slot ls is safe to be used after a failover").count();
-        ensure!(said >= times, "it was said {said} times");
+        let logged = node.read_log().matches("Logical slot ls is safe to be used after a failover").count();
+        ensure!(logged >= times, "it was said {logged} times");
         Ok(())
     })
     .await
@@ -76,9 +75,9 @@ fn copies(node: &Node) -> usize {
     node.read_log().matches("Copying logical slots ['ls'] from the primary").count()
 }
 
-/// Waits until the slot of every replica needs no WAL from before `built`, and then until it is where the leader's consumer is. Returns what
-/// was consumed meanwhile: what a slot needs goes on only while its consumer does.
-async fn eventually_behind(cluster: &Cluster, leader: &Node, built: &str) -> Result<BTreeSet<i64>> {
+/// Waits until every replica's slot needs no WAL from before `built`, and then until it has reached the leader's confirmed position.
+/// Returns the rows consumed meanwhile, because a slot's `restart_lsn` advances only while changes are consumed.
+async fn eventually_replica_slots_catch_up(cluster: &Cluster, leader: &Node, built: &str) -> Result<BTreeSet<i64>> {
     let mut decoded = BTreeSet::new();
     let needs_none = format!("SELECT restart_lsn >= '{built}' FROM pg_replication_slots WHERE slot_name = 'ls'");
     for replica in cluster.others(leader) {
@@ -91,10 +90,10 @@ async fn eventually_behind(cluster: &Cluster, leader: &Node, built: &str) -> Res
         .await?;
     }
     let consumed = leader.ask("SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = 'ls'").await?;
-    let there = format!("SELECT confirmed_flush_lsn >= '{consumed}' FROM pg_replication_slots WHERE slot_name = 'ls'");
+    let has_caught_up = format!("SELECT confirmed_flush_lsn >= '{consumed}' FROM pg_replication_slots WHERE slot_name = 'ls'");
     for replica in cluster.others(leader) {
         poll::until(&format!("the slot on {} is at {consumed}", replica.name), PATIENCE, async || {
-            ensure!(replica.ask(&there).await? == "t", "it is at {:?}", slot(replica, "ls").await?);
+            ensure!(replica.ask(&has_caught_up).await? == "t", "it is at {:?}", slot(replica, "ls").await?);
             Ok(())
         })
         .await?;
@@ -102,7 +101,7 @@ async fn eventually_behind(cluster: &Cluster, leader: &Node, built: &str) -> Res
     Ok(decoded)
 }
 
-/// Waits until a row is in the table that was not there before, and everything that is there was decoded or is in `skipped`.
+/// Waits for a new row, and checks that every row in the table was decoded or is in `skipped`.
 async fn eventually_decoded(cluster: &Cluster, leader: &Node, decoded: &mut BTreeSet<i64>, skipped: &BTreeSet<i64>) -> Result<()> {
     cluster.eventually_writes().await?;
     let written = rows(leader).await?;
@@ -112,13 +111,14 @@ async fn eventually_decoded(cluster: &Cluster, leader: &Node, decoded: &mut BTre
     Ok(())
 }
 
+/// The slot is permanent. The primary changes by a switchover, and then by a failover.
 /// Must hold: P14-6
 #[scenario(ci(etcd), safety, versions)]
-async fn a_consumer_of_a_permanent_logical_slot_loses_no_change_in_a_switchover_and_a_failover(store: StoreKind) -> Result<()> {
+async fn logical_consumer_loses_nothing_across_leader_changes(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&decoding()).start().await?;
     let first = cluster.leader().await?;
     eventually_has(first, "ls").await?;
-    // Whatever was written up to now may be from before the slot.
+    // The rows written so far may predate the slot.
     let skipped = rows(first).await?;
     let mut decoded = BTreeSet::new();
     for replica in cluster.others(first) {
@@ -129,7 +129,7 @@ async fn a_consumer_of_a_permanent_logical_slot_loses_no_change_in_a_switchover_
     for node in cluster.nodes() {
         ensure!(node.ask("SHOW hot_standby_feedback").await? == "on", "{} gives no feedback", node.name);
     }
-    // A replica has no WAL from before it was built, and cannot decode with a slot that needs some.
+    // A replica has no WAL from before it was cloned, and cannot decode from a slot that needs such WAL.
     let built = first.ask("SELECT pg_current_wal_insert_lsn()").await?;
     let needs_none = format!("SELECT restart_lsn >= '{built}' FROM pg_replication_slots WHERE slot_name = 'ls'");
     poll::until("the slot needs no WAL from before the replicas were built", PATIENCE, async || {
@@ -140,16 +140,16 @@ async fn a_consumer_of_a_permanent_logical_slot_loses_no_change_in_a_switchover_
     })
     .await?;
     eventually_decoded(&cluster, first, &mut decoded, &skipped).await?;
-    decoded.extend(eventually_behind(&cluster, first, &built).await?);
+    decoded.extend(eventually_replica_slots_catch_up(&cluster, first, &built).await?);
 
-    let answer = cluster.switchover(first, &first.name, None).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    let response = cluster.switchover(first, &first.name, None).await?;
+    ensure!(response.status == 200, "{response:?}");
 
     let second = cluster.eventually_leader_other_than(first).await?;
     eventually_decoded(&cluster, second, &mut decoded, &skipped).await?;
     cluster.eventually_follows(first, second).await?;
     eventually_safe(first, 1).await?;
-    decoded.extend(eventually_behind(&cluster, second, &built).await?);
+    decoded.extend(eventually_replica_slots_catch_up(&cluster, second, &built).await?);
 
     second.kill().await?;
 
@@ -165,7 +165,7 @@ async fn a_consumer_of_a_permanent_logical_slot_loses_no_change_in_a_switchover_
 }
 
 #[scenario(extended(etcd))]
-async fn a_permanent_physical_slot_moves_on_replicas_with_the_one_on_the_leader(store: StoreKind) -> Result<()> {
+async fn permanent_physical_slot_advances_on_replicas(store: StoreKind) -> Result<()> {
     let settings = json!({"slots": {"ps": {"type": "physical"}}});
     let cluster = Cluster::builder().store(store).unhurried().dynamic(&settings).start().await?;
     let leader = cluster.leader().await?;
@@ -185,11 +185,11 @@ async fn a_permanent_physical_slot_moves_on_replicas_with_the_one_on_the_leader(
         })
         .await?;
     }
-    let answer = cluster.switchover(leader, &leader.name, None).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    let response = cluster.switchover(leader, &leader.name, None).await?;
+    ensure!(response.status == 200, "{response:?}");
     let new = cluster.eventually_leader_other_than(leader).await?;
     ensure!(slot(new, "ps").await?.as_deref() == Some(&position), "it has moved although nobody has used it");
-    // It is gone once it is not configured any more.
+    // Removing the slot from the configuration drops it on every node.
     cluster.patch_config(&json!({"slots": null})).await?;
     for node in cluster.nodes() {
         eventually_lacks(node, "ps").await?;
@@ -199,7 +199,7 @@ async fn a_permanent_physical_slot_moves_on_replicas_with_the_one_on_the_leader(
 
 /// Must hold: P14-3, SAF21
 #[scenario(extended(etcd))]
-async fn the_slot_of_an_absent_member_is_kept_for_its_time_and_dropped_then(store: StoreKind) -> Result<()> {
+async fn absent_members_slot_expires_after_member_slots_ttl(store: StoreKind) -> Result<()> {
     let time = Duration::from_secs(20);
     let settings = json!({"member_slots_ttl": format!("{}s", time.as_secs())});
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&settings).start().await?;
@@ -224,7 +224,7 @@ async fn the_slot_of_an_absent_member_is_kept_for_its_time_and_dropped_then(stor
     eventually_has(leader, &absent.name).await?;
     eventually_has(other, &absent.name).await?;
     eventually_lacks(leader, &absent.name).await?;
-    // The leader may have looked for the last time a period before.
+    // The leader may have last seen the member one `loop_wait` earlier.
     ensure!(present.elapsed() + cluster.times.loop_wait >= time, "it was dropped after {:?}", present.elapsed());
     eventually_lacks(other, &absent.name).await?;
     let line = format!("Replication slot '{}' for absent cluster member is expired after {} sec.", absent.name, time.as_secs());
@@ -238,7 +238,7 @@ async fn the_slot_of_an_absent_member_is_kept_for_its_time_and_dropped_then(stor
 
 /// Must hold: P14-5, SAF21
 #[scenario(extended(etcd))]
-async fn an_unknown_slot_is_dropped_and_one_that_is_to_be_ignored_is_kept(store: StoreKind) -> Result<()> {
+async fn unknown_slots_are_dropped_unless_ignored(store: StoreKind) -> Result<()> {
     let ignored = json!({"ignore_slots": [{"name": "theirs", "type": "physical"}]});
     let cluster = Cluster::builder().store(store).unhurried().dynamic(&ignored).start().await?;
     let leader = cluster.leader().await?;
@@ -246,7 +246,7 @@ async fn an_unknown_slot_is_dropped_and_one_that_is_to_be_ignored_is_kept(store:
     for node in cluster.nodes() {
         node.execute(make).await?;
     }
-    // An agent looks for unknown slots after it has created one.
+    // An agent checks for unknown slots after it has created a slot.
     cluster.patch_config(&json!({"slots": {"ps": null}})).await?;
     for node in cluster.nodes() {
         eventually_lacks(node, "nobodys").await?;
@@ -254,7 +254,7 @@ async fn an_unknown_slot_is_dropped_and_one_that_is_to_be_ignored_is_kept(store:
     }
 
     cluster.patch_config(&json!({"pause": true, "ignore_slots": null})).await?;
-    eventually_known(&cluster, true).await?;
+    eventually_pause_is(&cluster, true).await?;
     leader.execute("SELECT pg_create_physical_replication_slot('nobodys')").await?;
     eventually_has_read_the_store_for(leader, 3 * cluster.times.loop_wait.as_secs()).await?;
     let both = "SELECT count(*) FROM pg_replication_slots WHERE slot_name IN ('theirs', 'nobodys')";
@@ -269,7 +269,7 @@ async fn an_unknown_slot_is_dropped_and_one_that_is_to_be_ignored_is_kept(store:
 
 /// Must hold: case 12, C1-13
 #[scenario(extended(etcd))]
-async fn a_wiped_configuration_drops_no_slot(store: StoreKind) -> Result<()> {
+async fn wiped_configuration_drops_no_slot(store: StoreKind) -> Result<()> {
     let settings = json!({"slots": {"ps": null}, "ignore_slots": [{"name": "theirs"}]});
     let cluster = Cluster::builder().store(store).unhurried().dynamic(&settings).start().await?;
     for node in cluster.nodes() {
@@ -294,7 +294,7 @@ async fn a_wiped_configuration_drops_no_slot(store: StoreKind) -> Result<()> {
     ensure!(serde_json::from_str::<Value>(&config)?.get("slots") == Some(&json!({"ps": null})), "{config}");
     for (node, before) in cluster.nodes().iter().zip(before) {
         eventually_has_read_the_store_for(node, 3 * cluster.times.loop_wait.as_secs()).await?;
-        // Those of members may still have been missing before.
+        // Checks for a subset, because member slots may not all have existed before.
         let after = names(node).await?;
         ensure!(before.is_subset(&after), "{} had {before:?}, and has {after:?}", node.name);
         ensure!(!node.read_log().contains("Dropped replication slot"), "{} has dropped one", node.name);
@@ -304,7 +304,7 @@ async fn a_wiped_configuration_drops_no_slot(store: StoreKind) -> Result<()> {
 
 /// Must hold: P14-7
 #[scenario(extended(etcd))]
-async fn a_slot_that_postgresql_itself_fails_over_is_left_to_it(store: StoreKind) -> Result<()> {
+async fn native_failover_slot_is_left_to_postgresql(store: StoreKind) -> Result<()> {
     let bin_dir = match postgres::bin_dir_since(17) {
         Ok(bin_dir) => bin_dir,
         Err(lacking) => {
@@ -333,10 +333,10 @@ async fn a_slot_that_postgresql_itself_fails_over_is_left_to_it(store: StoreKind
     };
     eventually_synced(first, second).await?;
 
-    let answer = cluster.switchover(first, &first.name, Some(&second.name)).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    let response = cluster.switchover(first, &first.name, Some(&second.name)).await?;
+    ensure!(response.status == 200, "{response:?}");
     cluster.eventually_leads(second).await?;
-    // Slots are looked after: one that is nobody's goes.
+    // Proves that slot management is active: an unknown slot is dropped.
     second.execute("SELECT pg_create_physical_replication_slot('nobodys')").await?;
     cluster.patch_config(&json!({"slots": {"ps": null}})).await?;
     eventually_lacks(second, "nobodys").await?;

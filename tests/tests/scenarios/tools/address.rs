@@ -1,4 +1,4 @@
-//! An address that the leader always has: by keepalived, and by callback.
+//! A virtual IP that follows the leader, managed by keepalived or by a callback.
 
 use std::fs::{self, Permissions};
 use std::net::Ipv4Addr;
@@ -12,17 +12,17 @@ use tests::process::{Account, Program};
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind, namespaces, settings, skip};
 
-use super::{Way, eventually_lead_there, example, exchange, installed, login, unless_installed, write};
+use super::{Route, eventually_routes_follow, example, installed, login, substitute, unless_installed, write};
 
-/// The host numbers of two nodes and a server of etcd.
+/// The host numbers of two nodes and an etcd server.
 const HOSTS: [u8; 3] = [1, 2, store_servers::network::SERVERS];
 
-/// Where programs are that act as root for whoever calls them. Only this test can see it.
+/// The directory for setuid-root copies of programs. It is visible only to this test.
 const AS_ROOT: &str = "/run/as-root";
 
 /// Must hold: D3
 #[scenario(extended)]
-fn an_address_follows_the_leader_by_keepalived_and_by_callback() -> Result<()> {
+fn virtual_ip_follows_leader_via_keepalived_and_callback() -> Result<()> {
     let programs = [("keepalived", "keepalived"), ("curl", "curl"), ("arping", "iputils-arping"), ("nft", "nftables")];
     if skip::unless_there(StoreKind::Etcd)? || unless_installed(&programs) {
         return Ok(());
@@ -52,28 +52,28 @@ async fn follow() -> Result<()> {
     });
     let mut cluster = Cluster::builder().members(2).times(Times::steady()).in_namespaces().local(&everywhere).assemble().await?;
     let [by_keepalived, by_callback] = [100, 200].map(|host| network.address(host));
-    call_back(&cluster, by_callback)?;
+    install_callback(&cluster, by_callback)?;
     for node in cluster.nodes() {
         start_keepalived(&cluster, node, by_keepalived)?;
     }
-    let way = |name, address: Ipv4Addr| Way { name, connection: format!("host={address} {}", login()), to_leader: true };
-    let ways = [way("keepalived's address", by_keepalived), way("the callback's address", by_callback)];
+    let route = |name, address: Ipv4Addr| Route { name, connection: format!("host={address} {}", login()), to_leader: true };
+    let routes = [route("keepalived's address", by_keepalived), route("the callback's address", by_callback)];
     cluster.start_all()?;
     cluster.eventually_settled().await?;
     cluster.begin_checking().await?;
     let first = cluster.leader().await?;
-    eventually_lead_there(&cluster, &ways, first).await?;
+    eventually_routes_follow(&cluster, &routes, first).await?;
 
     let second = cluster.another(first)?;
-    let answer = cluster.switchover(first, &first.name, Some(&second.name)).await?;
-    ensure!(answer.status == 200, "{answer:?}");
-    eventually_lead_there(&cluster, &ways, second).await?;
+    let response = cluster.switchover(first, &first.name, Some(&second.name)).await?;
+    ensure!(response.status == 200, "{response:?}");
+    eventually_routes_follow(&cluster, &routes, second).await?;
     cluster.eventually_follows(first, second).await?;
 
-    // Nobody takes the callback's address from a node whose agent is dead. keepalived does.
+    // No callback runs on a node whose agent is dead, so only keepalived's address is removed from that node.
     second.kill().await?;
     cluster.eventually_leads(first).await?;
-    eventually_lead_there(&cluster, &ways[..1], first).await?;
+    eventually_routes_follow(&cluster, &routes[..1], first).await?;
     second.start()?;
     cluster.eventually_follows(second, first).await?;
     cluster.finish(Loss::SUDDEN_DEATH).await
@@ -81,7 +81,7 @@ async fn follow() -> Result<()> {
 
 fn start_keepalived(cluster: &Cluster, node: &Node, address: Ipv4Addr) -> Result<()> {
     let directory = cluster.sandbox().make(&format!("keepalived-{}", node.name))?;
-    let text = exchange(example("virtual-ip.md", "global_defs")?, &[("10.0.0.100", &address.to_string())])?;
+    let text = substitute(example("virtual-ip.md", "global_defs")?, &[("10.0.0.100", &address.to_string())])?;
     let file = directory.join("keepalived.conf");
     fs::write(&file, text)?;
     let namespace = Some(namespaces::path(node.postgres.address.ip()));
@@ -94,8 +94,8 @@ fn start_keepalived(cluster: &Cluster, node: &Node, address: Ipv4Addr) -> Result
     Ok(())
 }
 
-/// Lets the agents move an address. What `sudo` does elsewhere, programs that belong to root do here.
-fn call_back(cluster: &Cluster, address: Ipv4Addr) -> Result<()> {
+/// Configures the callback that moves `address`. Setuid-root copies of `ip` and `arping` replace the documented `sudo`.
+fn install_callback(cluster: &Cluster, address: Ipv4Addr) -> Result<()> {
     fs::create_dir(AS_ROOT)?;
     for name in ["ip", "arping"] {
         let copy = Path::new(AS_ROOT).join(name);
@@ -103,7 +103,7 @@ fn call_back(cluster: &Cluster, address: Ipv4Addr) -> Result<()> {
         fs::set_permissions(&copy, Permissions::from_mode(0o4755))?;
     }
     let documented = example("virtual-ip.md", "#!/bin/sh")?;
-    let text = exchange(documented, &[("sudo ", &format!("{AS_ROOT}/")), ("10.0.0.100", &address.to_string())])?;
+    let text = substitute(documented, &[("sudo ", &format!("{AS_ROOT}/")), ("10.0.0.100", &address.to_string())])?;
     let script = cluster.sandbox().directory().join("address");
     write(cluster, &script, &text)?;
     fs::set_permissions(&script, Permissions::from_mode(0o755))?;

@@ -16,11 +16,11 @@ use tests::{Agent, Cluster, Loss, Node, StoreKind, agents};
 use super::unless_installed;
 
 #[scenario(extended(etcd, raft))]
-async fn a_rolling_restart_and_an_agent_upgrade_fail_no_transaction(store: StoreKind) -> Result<()> {
+async fn rolling_restart_and_agent_upgrade_fail_no_transaction(store: StoreKind) -> Result<()> {
     if unless_installed(&[("pgbouncer", "pgbouncer")]) {
         return Ok(());
     }
-    // A loaded machine must neither make a drain time out nor leave a standby too far behind.
+    // Generous limits, so that a loaded machine neither times out a drain nor leaves a standby too far behind.
     let dynamic =
         json!({"synchronous_mode": true, "maximum_lag_on_failover": 1 << 30, "quorate": {"drain_timeout": 30, "hold_timeout": 90}});
     let cluster = Cluster::builder().store(store).unhurried().dynamic(&dynamic).start().await?;
@@ -32,7 +32,7 @@ async fn a_rolling_restart_and_an_agent_upgrade_fail_no_transaction(store: Store
         pooler.eventually_known_to(node).await?;
     }
 
-    // Raising, lowering, and both at once.
+    // Raises a parameter, lowers it, and then raises one while lowering another.
     for (connections, workers, switchovers, restarts) in [(60, 8, 1, 2), (40, 8, 0, 3), (45, 6, 0, 5)] {
         let parameters = json!({"max_connections": connections, "max_worker_processes": workers});
         cluster.patch_config(&json!({"postgresql": {"parameters": parameters}})).await?;
@@ -57,18 +57,18 @@ async fn a_rolling_restart_and_an_agent_upgrade_fail_no_transaction(store: Store
 
 /// The other nodes reconnect to a restarted voter only after a backoff.
 #[scenario(extended)]
-async fn an_agent_upgrade_waits_for_a_voter_that_has_just_returned() -> Result<()> {
+async fn agent_upgrade_waits_for_a_restarted_voter() -> Result<()> {
     let mut cluster = Cluster::builder().store(StoreKind::Raft).unhurried().start_led_by_the_first().await?;
     cluster.begin_checking().await?;
     let [_, returning, upgraded] = cluster.nodes() else { unreachable!("three nodes") };
     returning.kill_agent().await?;
-    crate::usage::check::finds(&cluster, "store.quorum", None).await?;
+    crate::usage::check::eventually_finds(&cluster, "store.quorum", None).await?;
     let refusal = upgraded.send("POST", "/upgrade", &json!({})).await?;
     ensure!(refusal.status == 409 && refusal.body.contains("Raft voter"), "{refusal:?}");
     returning.start()?;
     poll::until("the agent responds", PATIENCE, async || returning.status().await).await?;
-    let answer = upgraded.send("POST", "/upgrade", &json!({})).await?;
-    ensure!(answer.status == 202, "{answer:?}");
+    let response = upgraded.send("POST", "/upgrade", &json!({})).await?;
+    ensure!(response.status == 202, "{response:?}");
     cluster.finish(Loss::None).await
 }
 
@@ -83,7 +83,7 @@ async fn eventually_pending(cluster: &Cluster) -> Result<()> {
 }
 
 #[scenario(extended(etcd, raft))]
-async fn a_rolling_restart_stops_at_a_failure_and_resumes(store: StoreKind) -> Result<()> {
+async fn rolling_restart_stops_at_failure_and_resumes(store: StoreKind) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).unhurried().start_led_by_the_first().await?;
     cluster.begin_checking().await?;
     let [leader, first, second] = cluster.nodes() else { unreachable!("three nodes") };
@@ -93,7 +93,7 @@ async fn a_rolling_restart_stops_at_a_failure_and_resumes(store: StoreKind) -> R
     let before = [leader.postmaster(), first.postmaster()];
 
     let overrides = second.data_dir.join("postgresql.auto.conf");
-    // The fault arises after the preflight.
+    // The hook injects the fault after the preflight checks.
     let hook = format!("sh -c 'echo shared_preload_libraries=missing >{}'", overrides.display());
     let set_hook = async |hook: Option<&str>| {
         second.change_file(|file| settings::merge(file, &json!({"postgresql": {"before_stop": hook}})))?;
@@ -117,7 +117,7 @@ async fn a_rolling_restart_stops_at_a_failure_and_resumes(store: StoreKind) -> R
 
 /// Must hold: POST /upgrade
 #[scenario(ci(raft), extended(etcd, other_stores))]
-async fn an_agent_upgrade_keeps_the_server_the_lock_and_the_guard(store: StoreKind) -> Result<()> {
+async fn agent_upgrade_keeps_server_lock_and_guard(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).times(Times::steady()).start().await?;
     let leader = cluster.leader().await?;
     let directory = cluster.sandbox().make("installed")?;
@@ -133,7 +133,7 @@ async fn an_agent_upgrade_keeps_the_server_the_lock_and_the_guard(store: StoreKi
     let (started, timeline) = (leader.status().await?["quorate"]["started"].clone(), leader.timeline().await?);
     let (agent, postmaster) = (leader.agent_pid(), leader.postmaster());
 
-    // The old agent stays if the new binary cannot run, rejects the file, or would be another member.
+    // The old agent keeps running if the new binary cannot run, rejects the configuration, or would have another identity.
     let refused = async |reason: &str| {
         let refusal = upgrade().await?;
         ensure!(refusal.code == Some(1) && refusal.stderr.contains(reason), "{refusal:?}");
@@ -152,9 +152,9 @@ async fn an_agent_upgrade_keeps_the_server_the_lock_and_the_guard(store: StoreKi
     ] {
         leader.change_file(|file| settings::merge(file, &change))?;
         refused(reason).await?;
-        // The command's preflight may have refused before the new binary was asked.
-        let answer = leader.send("POST", "/upgrade", &json!({})).await?;
-        ensure!(answer.status == 422 && answer.body.contains(reason), "{answer:?}");
+        // The command's preflight may have refused without running the new binary, so this also calls the API directly.
+        let response = leader.send("POST", "/upgrade", &json!({})).await?;
+        ensure!(response.status == 422 && response.body.contains(reason), "{response:?}");
         leader.change_file(|changed| changed.clone_from(&file))?;
     }
     leader.change_file(|file| settings::exchange_store(file, "etcd3", json!({"hosts": leader.rest.to_string()})))?;
@@ -162,7 +162,7 @@ async fn an_agent_upgrade_keeps_the_server_the_lock_and_the_guard(store: StoreKi
     leader.change_file(|changed| changed.clone_from(&file))?;
 
     let guard = eventually_one_guard(leader).await?;
-    // Reload requests arrive at every moment of it.
+    // Sends `SIGHUP` continuously throughout the upgrade, and checks that a guard is always running.
     let watch_guards = async {
         while !leader.guards().is_empty() && leader.signal_agent(Signal::SIGHUP).is_ok() {
             tokio::task::yield_now().await;
@@ -186,7 +186,7 @@ async fn an_agent_upgrade_keeps_the_server_the_lock_and_the_guard(store: StoreKi
         ensure!(!entries.any(|entry| entry["rule"].as_str().is_some_and(|rule| rule.starts_with("race."))), "the lock was free: {journal}");
     }
 
-    // The postmaster is a child of the old program. PostgreSQL would not start again while it is a zombie.
+    // The old program spawned the postmaster, and the new one must reap it. PostgreSQL does not restart while the postmaster is a zombie.
     leader.signal_postmaster(Signal::SIGQUIT)?;
     poll::until("PostgreSQL runs again", PATIENCE, async || {
         ensure!(leader.postmaster() != postmaster && leader.timeline().await? >= timeline);

@@ -1,5 +1,5 @@
-//! What people put around a cluster: the real programs, set up as the pages in `docs/around` say. The examples are read from there, and only
-//! addresses, users and directories are exchanged.
+//! Third-party tools around a cluster: the real programs, configured as documented in `docs/around`. The examples are read from those
+//! pages, with only addresses, users and directories substituted.
 
 mod address;
 mod maintenance;
@@ -20,7 +20,7 @@ use tests::process::Program;
 use tests::{Cluster, Node, postgres, skip};
 use tokio::time::timeout;
 
-/// Whether one of these programs is missing, given with its package, and then it says so.
+/// Returns true, and reports the test as skipped, if any program is missing. Each entry is a program and its package.
 pub(crate) fn unless_installed(programs: &[(&str, &str)]) -> bool {
     let missing = programs.iter().find(|(program, _)| on_the_path(program).is_none());
     if let Some((program, package)) = missing {
@@ -29,7 +29,7 @@ pub(crate) fn unless_installed(programs: &[(&str, &str)]) -> bool {
     missing.is_some()
 }
 
-/// A program that the test has looked for.
+/// Returns the path of a program that must be installed.
 pub(crate) fn installed(program: &str) -> Result<PathBuf> {
     on_the_path(program).with_context(|| format!("`{program}` is not installed"))
 }
@@ -39,23 +39,23 @@ pub(crate) fn installed_server(path: &str, name: &str) -> Option<PathBuf> {
     store_servers::program(path, name).inspect_err(|lacks| skip::report(&format!("{lacks:#}"))).ok()
 }
 
-/// The text of a file, by its path from the root of the repository.
+/// Reads a file by its path relative to the repository root.
 fn project_file(path: &str) -> Result<String> {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)).with_context(|| format!("cannot read {path}"))
 }
 
-/// The example on a page of `docs/around` that begins so.
+/// Returns the first example on a page of `docs/around` that starts with `beginning`.
 fn example(page: &str, beginning: &str) -> Result<String> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/around").join(page);
     let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    // Between two fences, after the name of its language.
+    // An example is the text between two code fences, without the line that names its language.
     let examples = text.split("```").skip(1).step_by(2).filter_map(|example| example.split_once('\n'));
     let mut found = examples.map(|(_, example)| example).filter(|example| example.starts_with(beginning));
     found.next().map(str::to_owned).with_context(|| format!("{} has no example that begins with {beginning:?}", path.display()))
 }
 
-/// Exchanges what is different here. Everything that is to be exchanged must be there, or the page has changed.
-fn exchange(mut text: String, changes: &[(&str, &str)]) -> Result<String> {
+/// Applies each replacement in `changes`. Fails if a pattern is missing, which means that the page has changed.
+fn substitute(mut text: String, changes: &[(&str, &str)]) -> Result<String> {
     for (theirs, ours) in changes {
         ensure!(text.contains(theirs), "{theirs:?} does not stand in the example any more:\n{text}");
         text = text.replace(theirs, ours);
@@ -63,7 +63,7 @@ fn exchange(mut text: String, changes: &[(&str, &str)]) -> Result<String> {
     Ok(text)
 }
 
-/// Exchanges the nodes of an example, `10.0.0.1` and so on, for those of the cluster. Lines about nodes that it does not have are left out.
+/// Replaces an example's node addresses (`10.0.0.1` and so on) with the cluster's. Drops lines about nodes that the cluster lacks.
 fn with_nodes_of(cluster: &Cluster, text: &str) -> String {
     let mut lines = Vec::new();
     for line in text.lines() {
@@ -90,45 +90,45 @@ fn write(cluster: &Cluster, path: &Path, text: &str) -> Result<()> {
     cluster.sandbox().account().own(path)
 }
 
-/// A program that runs beside the cluster, as its user.
+/// Prepares the program `name` to run as the cluster's user.
 fn program(cluster: &Cluster, name: &str, directory: &Path) -> Result<Program> {
     Ok(Program::new(&installed(name)?, directory, cluster.sandbox().account()))
 }
 
-/// Who clients are.
+/// The libpq login options of the test's clients.
 fn login() -> String {
     let (user, password) = postgres::SUPERUSER;
     format!("user={user} password={password} dbname=postgres connect_timeout=2")
 }
 
-/// A way in which clients find a server.
+/// A route by which clients reach a server.
 #[derive(Debug)]
-struct Way {
+struct Route {
     name: &'static str,
-    /// What libpq is given.
+    /// The libpq connection string.
     connection: String,
-    /// Whether it leads to the leader, or to a replica.
+    /// Whether the route should reach the leader rather than a replica.
     to_leader: bool,
 }
 
-impl Way {
-    /// Connects with `psql`, and returns where that led: the directory of the server's data.
-    async fn leads_to(&self, cluster: &Cluster) -> Result<PathBuf> {
+impl Route {
+    /// Connects with `psql`, and returns the data directory of the server that it reached.
+    async fn reached_data_dir(&self, cluster: &Cluster) -> Result<PathBuf> {
         let directory = cluster.sandbox().directory();
         let psql = Program::new(&postgres::bin_dir()?.join("psql"), directory, cluster.sandbox().account());
         let psql = psql.arguments(["-XAtqc", "SHOW data_directory", &self.connection]);
-        let answer = timeout(Duration::from_secs(5), psql.run()).await.context("no answer")??.success()?;
-        Ok(answer.trim().into())
+        let output = timeout(Duration::from_secs(5), psql.run()).await.context("no answer")??.success()?;
+        Ok(output.trim().into())
     }
 }
 
-/// Waits until each of the ways leads where it should while `leader` leads.
-async fn eventually_lead_there(cluster: &Cluster, ways: &[Way], leader: &Node) -> Result<()> {
-    for way in ways {
-        let aim = if way.to_leader { format!("to {}", leader.name) } else { format!("away from {}", leader.name) };
-        poll::until(&format!("{} leads {aim}", way.name), PATIENCE, async || {
-            let found = way.leads_to(cluster).await?;
-            if (found == leader.data_dir) != way.to_leader {
+/// Waits until every route reaches `leader` or a replica, according to its `to_leader`.
+async fn eventually_routes_follow(cluster: &Cluster, routes: &[Route], leader: &Node) -> Result<()> {
+    for route in routes {
+        let aim = if route.to_leader { format!("to {}", leader.name) } else { format!("away from {}", leader.name) };
+        poll::until(&format!("{} leads {aim}", route.name), PATIENCE, async || {
+            let found = route.reached_data_dir(cluster).await?;
+            if (found == leader.data_dir) != route.to_leader {
                 bail!("it leads to {}", found.display());
             }
             Ok(())

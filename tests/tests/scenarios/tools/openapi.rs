@@ -1,4 +1,4 @@
-//! `packaging/openapi.yaml` against the router's source and the responses of a real cluster.
+//! Checks `packaging/openapi.yaml` against the source of the REST router and the responses of a real cluster.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,7 +22,7 @@ const PAGE_FILE: &str = "/ui/{file}";
 const FUTURE: &str = "2100-01-01T00:00:00Z";
 
 #[scenario(extended, no_cluster)]
-async fn the_description_is_valid_openapi() -> Result<()> {
+async fn description_is_valid_openapi() -> Result<()> {
     assert_eq!(description()?["info"]["version"], env!("CARGO_PKG_VERSION"));
     let Some(validator) = validator("openapi-spec-validator") else { return Ok(()) };
     let directory = tempfile::tempdir()?;
@@ -34,7 +34,7 @@ async fn the_description_is_valid_openapi() -> Result<()> {
 }
 
 #[scenario(ci, no_cluster)]
-fn the_description_has_exactly_the_routes_of_the_router() -> Result<()> {
+fn description_lists_exactly_the_routers_routes() -> Result<()> {
     let first_segment = |path: &str| path.split('/').nth(1).unwrap_or_default().to_owned();
     let operations = operations(&description()?);
     // Health checks are the router's fallback, so it does not name them.

@@ -12,12 +12,12 @@ use tests::poll::{self, PATIENCE};
 use tests::process::{Account, Program};
 use tests::{Cluster, StoreKind};
 
-use super::{example, exchange, installed_server, project_file, with_nodes_of, write};
+use super::{example, installed_server, project_file, substitute, with_nodes_of, write};
 
 const ALERTS: &str = "packaging/monitoring/alerts.yml";
 
 #[scenario(extended, no_cluster)]
-async fn the_alert_rules_pass_their_tests() -> Result<()> {
+async fn alert_rules_pass_their_tests() -> Result<()> {
     let (rules, cases) = (project_file(ALERTS)?, project_file("packaging/monitoring/alerts.test.yml")?);
     let page = project_file("docs/around/prometheus.md")?;
     for alert in rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
@@ -35,7 +35,7 @@ async fn the_alert_rules_pass_their_tests() -> Result<()> {
 
 /// Must hold: D1
 #[scenario(extended(etcd))]
-async fn prometheus_reads_the_metrics_and_its_alarms_know_when_nobody_leads(store: StoreKind) -> Result<()> {
+async fn prometheus_scrapes_metrics_and_raises_no_leader_alert(store: StoreKind) -> Result<()> {
     let Some((server, promtool)) = programs() else { return Ok(()) };
     let cluster = Cluster::builder().store(store).members(1).start().await?;
     let node = cluster.leader().await?;
@@ -61,14 +61,14 @@ async fn prometheus_reads_the_metrics_and_its_alarms_know_when_nobody_leads(stor
 }
 
 #[scenario(extended(raft))]
-async fn every_dashboard_query_returns_data_and_real_faults_raise_their_alerts(store: StoreKind) -> Result<()> {
+async fn dashboard_has_data_and_faults_raise_alerts(store: StoreKind) -> Result<()> {
     let Some((server, promtool)) = programs() else { return Ok(()) };
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let prometheus = Prometheus::start(&cluster, &server, &promtool).await?;
-    // The takeover times need a takeover.
+    // The takeover duration metrics have samples only after a leader change.
     let former = cluster.leader().await?;
-    let answer = cluster.switchover(former, &former.name, None).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    let response = cluster.switchover(former, &former.name, None).await?;
+    ensure!(response.status == 200, "{response:?}");
     let leader = cluster.eventually_settled().await?;
 
     check_dashboard(&prometheus, &cluster.scope).await?;
@@ -88,7 +88,7 @@ async fn every_dashboard_query_returns_data_and_real_faults_raise_their_alerts(s
     Ok(())
 }
 
-/// The cluster selector offers `scope`, and every query returns numbers with the labels that its legend uses.
+/// Checks that the cluster selector offers `scope`, and that every query returns numbers with the labels that its legend uses.
 async fn check_dashboard(prometheus: &Prometheus, scope: &str) -> Result<()> {
     let dashboard: Value = serde_json::from_str(&project_file("packaging/monitoring/dashboard.json")?)?;
     let selector = dashboard["templating"]["list"][1]["query"].as_str().unwrap_or_default();
@@ -150,9 +150,9 @@ impl Prometheus {
 
     async fn get(&self, path: &str, parameters: &[(&str, &str)]) -> Result<Value> {
         let url = Url::parse_with_params(&format!("http://{}/api/v1/{path}", self.address), parameters)?;
-        let mut answer: Value = self.http.get(url).send().await?.json().await?;
-        ensure!(answer["status"] == "success", "{answer}");
-        Ok(answer["data"].take())
+        let mut response: Value = self.http.get(url).send().await?.json().await?;
+        ensure!(response["status"] == "success", "{response}");
+        Ok(response["data"].take())
     }
 
     async fn query(&self, query: &str) -> Result<Value> {
@@ -188,24 +188,24 @@ fn configure(cluster: &Cluster, directory: &Path) -> Result<PathBuf> {
     let rules = directory.join("quorate.yml");
     write(cluster, &rules, &project_file(ALERTS)?)?;
     let documented = example("prometheus.md", "global:")?;
-    let text = exchange(documented, &[("/etc/prometheus/quorate.yml", &rules.display().to_string()), ("15s", "1s")])?;
+    let text = substitute(documented, &[("/etc/prometheus/quorate.yml", &rules.display().to_string()), ("15s", "1s")])?;
     let config = directory.join("prometheus.yml");
     write(cluster, &config, &with_nodes_of(cluster, &text))?;
     Ok(config)
 }
 
-/// The metrics can be read, and the names that are ours to choose are as Prometheus wants names.
+/// Checks that `promtool` parses the metrics, and that Quorate's own metric names follow the Prometheus conventions.
 async fn check_names(promtool: &Program, directory: &Path, metrics: &str) -> Result<()> {
     let file = directory.join("metrics");
     std::fs::write(&file, metrics)?;
     let mut checking = Program::new(Path::new("/bin/sh"), directory, &promtool.account);
     checking = checking.arguments(["-c", r#""$0" check metrics < "$1""#]).arguments([promtool.path.as_os_str(), file.as_os_str()]);
-    let said = checking.run().await?;
-    // 3: there is something about names.
-    ensure!(matches!(said.code, Some(0 | 3)), "{said:?}");
+    let result = checking.run().await?;
+    // Exit code 3 means that `promtool` found only lint problems.
+    ensure!(matches!(result.code, Some(0 | 3)), "{result:?}");
     // These counters lack the suffix `_total`. Renaming them would break existing queries.
     let exempt = ["patroni_", "quorate_raft_applied_index ", "quorate_raft_commit_index ", "quorate_raft_term "];
-    let ours: Vec<&str> = said.stderr.lines().filter(|line| !exempt.iter().any(|name| line.starts_with(name))).collect();
+    let ours: Vec<&str> = result.stderr.lines().filter(|line| !exempt.iter().any(|name| line.starts_with(name))).collect();
     ensure!(ours.is_empty(), "{ours:?}");
     Ok(())
 }

@@ -24,9 +24,9 @@ fn lacks_pgbouncer() -> bool {
     unless_installed(&[("pgbouncer", "pgbouncer")])
 }
 
-/// One PgBouncer has its own router process, and one the router inside an agent.
+/// One PgBouncer is managed by a separate router process, and the other by a router embedded in an agent.
 #[scenario(ci(raft), extended(etcd, other_stores))]
-async fn planned_stops_of_the_primary_fail_no_transaction(store: StoreKind) -> Result<()> {
+async fn planned_primary_stops_fail_no_transaction(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
     }
@@ -50,8 +50,8 @@ async fn planned_stops_of_the_primary_fail_no_transaction(store: StoreKind) -> R
 
     let second = switch_over(&cluster, first).await?;
     clients.eventually_progress().await?;
-    let answer = second.send("POST", "/restart", &json!({})).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    let response = second.send("POST", "/restart", &json!({})).await?;
+    ensure!(response.status == 200, "{response:?}");
     clients.eventually_progress().await?;
     poolers[0].signal_router(Signal::SIGHUP)?;
     eventually_has_synchronous_standby(&cluster).await?;
@@ -66,8 +66,9 @@ async fn planned_stops_of_the_primary_fail_no_transaction(store: StoreKind) -> R
     cluster.finish(Loss::None).await
 }
 
+/// The router is killed at each step of a switchover, which leaves PgBouncer paused.
 #[scenario(ci(etcd), safety)]
-async fn the_successor_of_a_router_killed_at_any_step_resumes(store: StoreKind) -> Result<()> {
+async fn restarted_router_resumes_pgbouncer_after_any_step(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
     }
@@ -80,7 +81,7 @@ async fn the_successor_of_a_router_killed_at_any_step_resumes(store: StoreKind) 
         pooler.eventually_routes_to(new).await.with_context(|| format!("{step:?}"))?;
     }
 
-    // A successor that starts during the hold continues it, and so does a router whose PgBouncer restarts.
+    // A router that starts during the hold continues the hold, even if PgBouncer restarts too.
     let old = cluster.eventually_settled().await?;
     let restart_both = async |_: &Node| {
         pooler.kill_router().await?;
@@ -94,9 +95,10 @@ async fn the_successor_of_a_router_killed_at_any_step_resumes(store: StoreKind) 
     cluster.finish(Loss::None).await
 }
 
+/// The acting agent is killed at each step of a switchover.
 /// Covered in CI by `a_hold_ends_when_a_primary_accepts_writes_or_its_lease_expires`.
 #[scenario(extended(etcd), safety)]
-async fn a_router_resumes_by_the_deadline_if_an_agent_is_killed_at_any_step(store: StoreKind) -> Result<()> {
+async fn router_resumes_by_deadline_after_agent_kill(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
     }
@@ -119,7 +121,7 @@ async fn a_router_resumes_by_the_deadline_if_an_agent_is_killed_at_any_step(stor
 
 /// Covered in CI by `every_state_of_pgbouncer_has_a_step_towards_the_wanted_one`.
 #[scenario(extended(etcd), safety)]
-async fn a_pause_of_the_operator_is_never_resumed(store: StoreKind) -> Result<()> {
+async fn router_never_resumes_an_operators_pause(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
     }
@@ -136,7 +138,7 @@ async fn a_pause_of_the_operator_is_never_resumed(store: StoreKind) -> Result<()
         pooler.eventually_routes_to(leader).await?;
     }
 
-    // The record of a dead router names a pause that ended with its PgBouncer.
+    // The killed router's saved state names a pause that ended when its PgBouncer exited.
     leader = switch_over_with(&cluster, &pooler, leader, Step::Stopping, async |_| pooler.kill_router().await).await?;
     pooler.kill_pgbouncer().await?;
     pooler.start_pgbouncer().await?;
@@ -149,7 +151,7 @@ async fn a_pause_of_the_operator_is_never_resumed(store: StoreKind) -> Result<()
 }
 
 #[scenario(ci(etcd), safety)]
-async fn a_hold_during_a_server_login_does_not_count_as_a_failed_login(store: StoreKind) -> Result<()> {
+async fn hold_during_server_login_causes_no_login_failure(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
     }
@@ -190,7 +192,7 @@ async fn a_hold_during_a_server_login_does_not_count_as_a_failed_login(store: St
 }
 
 #[scenario(ci(etcd), safety)]
-async fn a_failover_drops_old_connections_and_a_store_outage_keeps_the_route(store: StoreKind) -> Result<()> {
+async fn failover_drops_connections_and_store_outage_keeps_route(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
     }
@@ -237,7 +239,7 @@ enum Step {
 
 const STEPS: [Step; 3] = [Step::Draining, Step::Stopping, Step::Promoting];
 
-/// A file that makes the hook of `step` wait for as long as it exists.
+/// Returns the path of a file that blocks the hook of `step` for as long as the file exists.
 fn gate(cluster: &Cluster, step: Step) -> Result<PathBuf> {
     Ok(cluster.sandbox().make("gates")?.join(format!("{step:?}")))
 }
@@ -290,13 +292,13 @@ async fn switch_over_with<'a>(
 }
 
 async fn switch_over<'a>(cluster: &'a Cluster, old: &'a Node) -> Result<&'a Node> {
-    let answer = poll::until("a switchover has a candidate", PATIENCE, async || {
-        let answer = cluster.switchover(old, &old.name, None).await?;
-        ensure!(answer.status != 412, "{answer:?}");
-        Ok(answer)
+    let response = poll::until("a switchover has a candidate", PATIENCE, async || {
+        let response = cluster.switchover(old, &old.name, None).await?;
+        ensure!(response.status != 412, "{response:?}");
+        Ok(response)
     });
-    let answer = answer.await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    let response = response.await?;
+    ensure!(response.status == 200, "{response:?}");
     cluster.eventually_settled().await
 }
 
@@ -328,7 +330,7 @@ async fn eventually_limits_connections(pooler: &Pooler, limit: &str) -> Result<(
     .await
 }
 
-/// Waits for the address alone, paused or not.
+/// Waits until PgBouncer has the address of `node`, whether or not it is paused.
 async fn eventually_points_at(pooler: &Pooler, node: &Node) -> Result<()> {
     poll::until(&format!("PgBouncer points at {}", node.name), PATIENCE, async || {
         let databases = pooler.console("SHOW DATABASES").await?;

@@ -1,4 +1,4 @@
-//! Clients behind HAProxy and PgBouncer, and those with several hosts in their connection string.
+//! Clients that connect through HAProxy, through PgBouncer, or with a multi-host connection string.
 
 use std::net::SocketAddr;
 
@@ -11,43 +11,43 @@ use tests::settings::Times;
 use tests::{Agent, Cluster, Loss, Node, StoreKind, agents, postgres};
 use tokio::time::timeout;
 
-use super::{Way, eventually_lead_there, example, exchange, login, program, unless_installed, with_nodes_of, write};
+use super::{Route, eventually_routes_follow, example, login, program, substitute, unless_installed, with_nodes_of, write};
 
-/// The host number of what stands between clients and cluster.
+/// The host number of the proxies.
 const PROXIES: u8 = 90;
 
 /// Must hold: D2, D3, J1, J2
 #[scenario(extended(etcd))]
-async fn clients_follow_the_leader_through_haproxy_pgbouncer_and_libpq(store: StoreKind) -> Result<()> {
+async fn haproxy_pgbouncer_and_libpq_follow_the_leader(store: StoreKind) -> Result<()> {
     let programs =
         [("haproxy", "haproxy"), ("pgbouncer", "pgbouncer"), ("etcdctl", "etcd-client"), ("jq", "jq"), ("pgbench", "postgresql")];
     if unless_installed(&programs) {
         return Ok(());
     }
     let mut cluster = Cluster::builder().store(store).times(Times::steady()).assemble().await?;
-    let mut ways = several_hosts(&cluster);
+    let mut routes = several_hosts(&cluster);
     let ports = haproxy_ports(&cluster)?;
-    ways.extend(haproxy(&cluster, ports)?);
-    ways.push(haproxy_from_the_store(&cluster).await?);
-    ways.push(pgbouncer(&cluster)?);
+    routes.extend(haproxy(&cluster, ports)?);
+    routes.push(haproxy_from_the_store(&cluster).await?);
+    routes.push(pgbouncer(&cluster)?);
     cluster.start_all()?;
     cluster.eventually_settled().await?;
     cluster.begin_checking().await?;
     let first = cluster.leader().await?;
-    eventually_lead_there(&cluster, &ways, first).await?;
+    eventually_routes_follow(&cluster, &routes, first).await?;
     let [writes, ..] = ports;
     start_pgbench(&cluster, writes)?;
     eventually_under_load(first).await?;
 
     let second = cluster.another(first)?;
-    let answer = cluster.switchover(first, &first.name, Some(&second.name)).await?;
-    ensure!(answer.status == 200, "{answer:?}");
-    eventually_lead_there(&cluster, &ways, second).await?;
+    let response = cluster.switchover(first, &first.name, Some(&second.name)).await?;
+    ensure!(response.status == 200, "{response:?}");
+    eventually_routes_follow(&cluster, &routes, second).await?;
     eventually_under_load(second).await?;
 
-    stand_still_under_a_session(&cluster, second, writes).await?;
+    freeze_during_a_query(&cluster, second, writes).await?;
     let third = cluster.eventually_leader_other_than(second).await?;
-    eventually_lead_there(&cluster, &ways, third).await?;
+    eventually_routes_follow(&cluster, &routes, third).await?;
     eventually_under_load(third).await?;
     ensure!(third.ask(SUMS_AGREE).await? == "t", "there are transactions by half");
 
@@ -56,9 +56,9 @@ async fn clients_follow_the_leader_through_haproxy_pgbouncer_and_libpq(store: St
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 
-/// Stops everything on the leader's node while a client waits for it through HAProxy, which must end that session: nobody else can. Then the
-/// node is dead.
-async fn stand_still_under_a_session(cluster: &Cluster, leader: &Node, writes: SocketAddr) -> Result<()> {
+/// Freezes the leader's node while a client waits on a query through HAProxy, and checks that HAProxy ends that session, as nothing else
+/// can. Then kills the node.
+async fn freeze_during_a_query(cluster: &Cluster, leader: &Node, writes: SocketAddr) -> Result<()> {
     let psql = Program::new(&postgres::bin_dir()?.join("psql"), cluster.sandbox().directory(), cluster.sandbox().account());
     let through = format!("host={} port={} {}", writes.ip(), writes.port(), login());
     let waiting = psql.arguments(["-XAtqc", "SELECT pg_sleep(1000)", &through]);
@@ -75,14 +75,14 @@ async fn stand_still_under_a_session(cluster: &Cluster, leader: &Node, writes: S
     leader.kill().await
 }
 
-// ---- the ways
+// ---- routes
 
-/// Hosts and ports of all nodes, as libpq has them.
-fn several_hosts(cluster: &Cluster) -> Vec<Way> {
+/// Routes that give libpq the hosts and ports of all nodes.
+fn several_hosts(cluster: &Cluster) -> Vec<Route> {
     let join = |part: fn(&Node) -> String| cluster.nodes().iter().map(part).collect::<Vec<_>>().join(",");
     let hosts = join(|node| node.postgres.address.ip().to_string());
     let ports = join(|node| node.postgres.address.port().to_string());
-    let way = |name, sessions| Way {
+    let route = |name, sessions| Route {
         name,
         connection: format!("host={hosts} port={ports} {} target_session_attrs={sessions}", login()),
         to_leader: sessions == "read-write",
@@ -91,27 +91,27 @@ fn several_hosts(cluster: &Cluster) -> Vec<Way> {
     let addresses = join(|node| node.postgres.address.to_string());
     let uri = format!("postgresql://{user}:{password}@{addresses}/postgres?connect_timeout=2&target_session_attrs=read-write");
     vec![
-        Way { name: "libpq with a URI", connection: uri, to_leader: true },
-        way("libpq for writing", "read-write"),
-        way("libpq for reading", "standby"),
+        Route { name: "libpq with a URI", connection: uri, to_leader: true },
+        route("libpq for writing", "read-write"),
+        route("libpq for reading", "standby"),
     ]
 }
 
-/// HAProxy's ports: for writes, for reads, and two for what stands in older files.
+/// HAProxy's ports: one for writes, one for reads, and two for the health checks of legacy configurations.
 fn haproxy_ports(cluster: &Cluster) -> Result<[SocketAddr; 4]> {
     let port = |usual| cluster.sandbox().network().free(PROXIES, usual);
     Ok([port(5000)?, port(5001)?, port(5002)?, port(5003)?])
 }
 
-fn through(name: &'static str, proxy: SocketAddr, to_leader: bool) -> Way {
-    Way { name, connection: format!("host={} port={} {}", proxy.ip(), proxy.port(), login()), to_leader }
+fn through(name: &'static str, proxy: SocketAddr, to_leader: bool) -> Route {
+    Route { name, connection: format!("host={} port={} {}", proxy.ip(), proxy.port(), login()), to_leader }
 }
 
-/// HAProxy with the file of the documentation, and with two entries as they stand in older files: another path, another method, and nothing
-/// that ends sessions.
-fn haproxy(cluster: &Cluster, ports: [SocketAddr; 4]) -> Result<Vec<Way>> {
+/// Starts HAProxy with the documented configuration, plus two legacy backends. Their health checks use another path or method, and they
+/// do not close sessions.
+fn haproxy(cluster: &Cluster, ports: [SocketAddr; 4]) -> Result<Vec<Route>> {
     let [writes, reads, master, root] = ports.map(|port| port.to_string());
-    let documented = exchange(example("haproxy.md", "global\n")?, &[("*:5000", &writes), ("*:5001", &reads)])?;
+    let documented = substitute(example("haproxy.md", "global\n")?, &[("*:5000", &writes), ("*:5001", &reads)])?;
     let mut text = with_nodes_of(cluster, &documented);
     let servers: String = cluster
         .nodes()
@@ -137,13 +137,13 @@ fn haproxy(cluster: &Cluster, ports: [SocketAddr; 4]) -> Result<Vec<Way>> {
     ])
 }
 
-/// HAProxy with a file that is written from the store, again whenever that knows other members.
-async fn haproxy_from_the_store(cluster: &Cluster) -> Result<Way> {
+/// Starts HAProxy with a configuration that is rendered from the store, and rendered again whenever the members change.
+async fn haproxy_from_the_store(cluster: &Cluster) -> Result<Route> {
     let port = cluster.sandbox().network().free(PROXIES, 5010)?;
     let directory = cluster.sandbox().make("rendered")?;
     let [file, pid, script] = ["haproxy.cfg", "pid", "follow"].map(|name| directory.join(name));
     let endpoints: Vec<String> = cluster.store.endpoints().iter().map(ToString::to_string).collect();
-    let text = exchange(
+    let text = substitute(
         example("haproxy.md", "#!/bin/sh\n# Writes HAProxy's configuration")?,
         &[
             ("10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379", &endpoints.join(",")),
@@ -153,7 +153,7 @@ async fn haproxy_from_the_store(cluster: &Cluster) -> Result<Way> {
         ],
     )?;
     write(cluster, &script, &text)?;
-    // Until the store knows somebody, there is nothing to be found.
+    // A placeholder without servers, until the store lists a member.
     write(cluster, &file, &format!("defaults\ntimeout connect 4s\ntimeout client 4s\ntimeout server 4s\nlisten nobody\nbind {port}\n"))?;
     let haproxy = program(cluster, "haproxy", &directory)?.arguments(["-W".into(), "-f".into(), file, "-p".into(), pid.clone()]);
     haproxy.spawn(&directory.join("log"))?;
@@ -162,21 +162,21 @@ async fn haproxy_from_the_store(cluster: &Cluster) -> Result<Way> {
     Ok(through("HAProxy with what the store knows", port, true))
 }
 
-/// PgBouncer and its router, with the files of the documentation.
-fn pgbouncer(cluster: &Cluster) -> Result<Way> {
+/// Starts PgBouncer and its router with the documented configuration files.
+fn pgbouncer(cluster: &Cluster) -> Result<Route> {
     let pooler = Pooler::prepare(cluster, 1)?;
     let (port, directory) = (pooler.address, &pooler.directory);
     let place = directory.display().to_string();
     let number = port.port().to_string();
     let both = [("/var/lib/quorate-router", place.as_str()), ("/run/postgresql", &place), ("6432", &number)];
-    let ini = exchange(example("pgbouncer.md", "%include")?, &both)?;
-    let ini = exchange(ini, &[("/etc/pgbouncer", &place), ("listen_addr = *", &format!("listen_addr = {}", port.ip()))])?;
+    let ini = substitute(example("pgbouncer.md", "%include")?, &both)?;
+    let ini = substitute(ini, &[("/etc/pgbouncer", &place), ("listen_addr = *", &format!("listen_addr = {}", port.ip()))])?;
     write(cluster, &directory.join("pgbouncer.ini"), &ini)?;
     write(cluster, &directory.join("databases.ini"), "")?;
     let endpoints: Vec<String> = cluster.store.endpoints().iter().map(ToString::to_string).collect();
     let scope = format!("scope: {}", cluster.scope);
     let here = [("10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379", &*endpoints.join(",")), ("scope: main", &scope), (" app:", " postgres:")];
-    write(cluster, &directory.join("router.yml"), &exchange(exchange(example("pgbouncer.md", "scope:")?, &both)?, &here)?)?;
+    write(cluster, &directory.join("router.yml"), &substitute(substitute(example("pgbouncer.md", "scope:")?, &both)?, &here)?)?;
     let quorate = agents::runnable_by_all(&Agent::Quorate.daemon()?, &cluster.sandbox().make("bin")?)?;
     Program::new(&quorate, directory, cluster.sandbox().account())
         .arguments(["router", "router.yml"])
@@ -187,17 +187,17 @@ fn pgbouncer(cluster: &Cluster) -> Result<Way> {
 
 // ---- load
 
-/// Whether every transaction of pgbench is there as a whole.
+/// Checks that pgbench's balances are consistent, so that no transaction was applied partially.
 const SUMS_AGREE: &str = "SELECT accounts = branches AND branches = deltas FROM (SELECT (SELECT sum(abalance) FROM pgbench_accounts) AS accounts, \
      (SELECT sum(bbalance) FROM pgbench_branches) AS branches, (SELECT sum(delta) FROM pgbench_history) AS deltas) AS sums";
 
-/// Starts pgbench behind HAProxy, as the documentation does: again whenever it has lost its connections.
+/// Starts pgbench through HAProxy with the documented loop, which restarts pgbench whenever it loses its connections.
 fn start_pgbench(cluster: &Cluster, writes: SocketAddr) -> Result<()> {
     let here = format!("host={} port={} {}", writes.ip(), writes.port(), login());
     let client = [("host=10.0.0.9 port=5000 user=app dbname=app", here.as_str())];
-    let documented = exchange(example("clients.md", "pgbench -i")?, &client)?;
-    // A few transactions a second show as much as all that the machine can do.
-    let text = exchange(documented, &[("-c 8 -T 60 ", "-c 8 -T 600 --rate=40 ")])?;
+    let documented = substitute(example("clients.md", "pgbench -i")?, &client)?;
+    // A low transaction rate tests as much as a saturated machine would.
+    let text = substitute(documented, &[("-c 8 -T 60 ", "-c 8 -T 600 --rate=40 ")])?;
     let directory = cluster.sandbox().make("pgbench")?;
     program(cluster, "sh", &directory)?.arguments(["-ec", &text]).spawn(&directory.join("log"))?;
     Ok(())

@@ -14,18 +14,18 @@ use tests::{Cluster, Node, StoreKind, settings, skip};
 
 use super::installed;
 
-/// What the unit waits for, and this small machine has nothing of.
+/// The targets that the unit depends on. The test's minimal machine defines them as empty units.
 const TARGETS: [&str; 3] = ["sysinit.target", "basic.target", "shutdown.target"];
 
-/// A systemd that is process 1 of its own machine.
+/// A systemd instance that runs as PID 1 in its own namespaces.
 struct Machine<'a> {
     directory: &'a Path,
-    /// Its process, as we see it.
+    /// The PID of systemd, as seen from the test's namespace.
     manager: Pid,
 }
 
 #[scenario(extended(etcd))]
-async fn under_systemd_postgresql_outlives_an_agent_that_crashes_and_ends_with_the_service(store: StoreKind) -> Result<()> {
+async fn postgresql_survives_agent_crash_but_stops_with_service(store: StoreKind) -> Result<()> {
     if !nix::unistd::Uid::effective().is_root() || !Path::new("/lib/systemd/systemd").exists() {
         skip::report("systemd, installed and not necessarily running, which only root can start");
         return Ok(());
@@ -55,22 +55,22 @@ async fn under_systemd_postgresql_outlives_an_agent_that_crashes_and_ends_with_t
     let machine = match started {
         Ok(machine) => machine,
         Err(ended) => {
-            // Containers may not let it have control groups.
+            // A container may deny systemd access to control groups.
             skip::report(&format!("systemd does not run here ({ended}): {}", fs::read_to_string(&log)?.trim_end()));
             cluster.finish_unchecked();
             return Ok(());
         }
     };
-    let lived = live_under(&machine, &cluster, node).await;
+    let result = exercise_service(&machine, &cluster, node).await;
     kill(machine.manager, Signal::SIGKILL)?;
-    // It takes everything of the machine along, and the script removes the control groups.
+    // Killing PID 1 kills every process of the machine, and the script then removes the control groups.
     tokio::time::timeout(PATIENCE, running.wait()).await??;
     cluster.finish_unchecked();
-    lived
+    result
 }
 
-async fn live_under(machine: &Machine<'_>, cluster: &Cluster, node: &Node) -> Result<()> {
-    // It returns when the agent says that it is ready.
+async fn exercise_service(machine: &Machine<'_>, cluster: &Cluster, node: &Node) -> Result<()> {
+    // `systemctl start` returns once the agent has signalled readiness.
     machine.systemctl(&["start", "quorate"]).await?;
     let unit = machine.systemctl(&["show", "--property=OOMPolicy,After", "quorate"]).await?;
     ensure!(unit.contains("OOMPolicy=continue") && unit.contains("patroni.service"), "{unit}");
@@ -120,7 +120,7 @@ async fn live_under(machine: &Machine<'_>, cluster: &Cluster, node: &Node) -> Re
     Ok(())
 }
 
-/// The shipped unit with the path of our program, what `systemctl edit` would add to it here, and what it waits for.
+/// Writes the shipped unit with the built binary's path, a drop-in like one from `systemctl edit`, and the targets that the unit needs.
 fn write_units(cluster: &Cluster, node: &Node) -> Result<PathBuf> {
     let units = cluster.sandbox().directory().join("units");
     let changes = units.join("quorate.service.d");
@@ -154,7 +154,7 @@ impl<'a> Machine<'a> {
         self.run("systemctl", arguments).await
     }
 
-    /// Runs a program inside the machine, whose process ids are its own.
+    /// Runs a program inside the machine, which has its own PID namespace.
     async fn run(&self, program: &str, arguments: &[&str]) -> Result<String> {
         let target = format!("--target={}", self.manager);
         let inside = Program::new(&installed("nsenter")?, self.directory, &Account::root()?);

@@ -10,7 +10,7 @@ use tests::poll::{self, PATIENCE};
 use tests::settings::{self, Times};
 use tests::{Cluster, Link, Loss, Node, StoreKind, process, skip};
 
-/// The report, after checking that the exit status matches it.
+/// Runs `quoratectl check`, verifies that the exit code matches the report's status, and returns the report.
 async fn check(cluster: &Cluster) -> Result<Value> {
     let finished = cluster.ctl(&["check", "--format", "json"]).await?;
     let report: Value = serde_json::from_str(&finished.stdout).with_context(|| format!("{finished:?}"))?;
@@ -25,7 +25,7 @@ fn has(report: &Value, code: &str, member: Option<&Node>) -> bool {
 }
 
 /// Waits for the finding `code`, about `member` if one is given. Returns the report.
-pub(crate) async fn finds(cluster: &Cluster, code: &str, member: Option<&Node>) -> Result<Value> {
+pub(crate) async fn eventually_finds(cluster: &Cluster, code: &str, member: Option<&Node>) -> Result<Value> {
     poll::until(&format!("the check finds {code}"), PATIENCE, async || {
         let report = check(cluster).await?;
         ensure!(has(&report, code, member), "{report}");
@@ -34,7 +34,7 @@ pub(crate) async fn finds(cluster: &Cluster, code: &str, member: Option<&Node>) 
     .await
 }
 
-pub(crate) async fn is_sound(cluster: &Cluster) -> Result<Value> {
+pub(crate) async fn eventually_no_findings(cluster: &Cluster) -> Result<Value> {
     poll::until("the check finds nothing", PATIENCE, async || {
         let report = check(cluster).await?;
         ensure!(report["status"] == "ok", "{report}");
@@ -43,13 +43,13 @@ pub(crate) async fn is_sound(cluster: &Cluster) -> Result<Value> {
     .await
 }
 
-/// Changes the node's file and reloads it.
+/// Merges `patch` into the node's configuration file, and reloads the agent.
 fn configure(node: &Node, patch: &Value) -> Result<()> {
     node.change_file(|file| settings::merge(file, patch))?;
     node.signal_agent(Signal::SIGHUP)
 }
 
-/// Replaces the node's `pg_hba` rules by its present ones without those that contain `text`. Returns the patch that undoes it.
+/// Removes the node's `pg_hba` rules that contain `text`. Returns the patch that restores them.
 fn drop_hba_rule(node: &Node, text: &str) -> Result<Value> {
     let before = node.settings()["postgresql"]["pg_hba"].clone();
     let rest: Vec<&Value> = before.as_array().into_iter().flatten().filter(|rule| !rule.to_string().contains(text)).collect();
@@ -65,12 +65,12 @@ async fn write_wal(primary: &Node, mebibytes: u32) -> Result<()> {
 
 /// Must hold: quorate_eligible_successors, quorate_fencing_armed
 #[scenario(extended(raft))]
-async fn the_predicted_successor_takes_over_and_the_store_is_judged(store: StoreKind) -> Result<()> {
+async fn check_predicts_successor_and_reports_store_health(store: StoreKind) -> Result<()> {
     // The primary has no WAL sender to spare for a probe.
     let dynamic = json!({"synchronous_mode": true, "postgresql": {"parameters": {"max_wal_senders": 3}}});
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&dynamic).start().await?;
     let old = cluster.leader().await?;
-    let report = is_sound(&cluster).await?;
+    let report = eventually_no_findings(&cluster).await?;
     ensure!(report["failover"]["loss"] == "none" && report["failover"]["within_seconds"] == 15, "{report}");
     let successor = cluster.node(report["failover"]["successor"].as_str().context("a successor")?)?;
     let text = cluster.ctl(&["check"]).await?.stdout;
@@ -87,12 +87,12 @@ async fn the_predicted_successor_takes_over_and_the_store_is_judged(store: Store
         let report = check(&cluster).await?;
         ensure!(has(&report, "cluster.paused", None) == pause, "{report}");
     }
-    is_sound(&cluster).await?;
+    eventually_no_findings(&cluster).await?;
 
     old.kill().await?;
     cluster.eventually_leads(successor).await?;
-    finds(&cluster, "member.missing", Some(old)).await?;
-    let report = finds(&cluster, "store.quorum", None).await?;
+    eventually_finds(&cluster, "member.missing", Some(old)).await?;
+    let report = eventually_finds(&cluster, "store.quorum", None).await?;
     ensure!(report["status"] == "critical" && report["failover"]["successor"].is_null(), "{report}");
 
     let refusal = successor.send("POST", "/upgrade", &json!({})).await?;
@@ -100,15 +100,15 @@ async fn the_predicted_successor_takes_over_and_the_store_is_judged(store: Store
 
     let third = cluster.others(old).find(|node| node.name != successor.name).context("three nodes")?;
     third.kill().await?;
-    finds(&cluster, "store.unreachable", None).await?;
+    eventually_finds(&cluster, "store.unreachable", None).await?;
     old.start()?;
     third.start()?;
-    is_sound(&cluster).await?;
+    eventually_no_findings(&cluster).await?;
     cluster.finish(Loss::None).await
 }
 
 #[scenario(extended(etcd))]
-async fn a_standby_that_cannot_be_promoted_still_counts_for_the_quorum(store: StoreKind) -> Result<()> {
+async fn unpromotable_standby_still_counts_toward_quorum(store: StoreKind) -> Result<()> {
     let dynamic = json!({"synchronous_mode": "quorum"});
     let mut cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&dynamic).start_led_by_the_first().await?;
     cluster.begin_checking().await?;
@@ -129,17 +129,18 @@ async fn a_standby_that_cannot_be_promoted_still_counts_for_the_quorum(store: St
     cluster.finish(Loss::None).await
 }
 
+/// Outside strict mode, the same standby is the predicted successor and takes over.
 #[scenario(extended(etcd))]
-async fn a_standby_that_ignores_reloads_succeeds_only_outside_strict_mode(store: StoreKind) -> Result<()> {
+async fn standby_failing_reloads_is_ineligible_in_strict_mode(store: StoreKind) -> Result<()> {
     let dynamic = json!({"synchronous_mode": "quorum", "synchronous_mode_strict": true});
     let cluster = Cluster::builder().store(store).members(2).times(Times::steady()).dynamic(&dynamic).start().await?;
     let leader = cluster.leader().await?;
     let standby = cluster.another(leader)?;
-    finds(&cluster, "sync.no_spare", None).await?;
+    eventually_finds(&cluster, "sync.no_spare", None).await?;
     let file = standby.data_dir.join("postgresql.base.conf");
     let working = std::fs::read_to_string(&file)?;
     std::fs::write(&file, format!("{working}\nwork_mem = 64 MB\n"))?;
-    ensure!(has(&finds(&cluster, "reload.failing", Some(standby)).await?, "failover.none", None));
+    ensure!(has(&eventually_finds(&cluster, "reload.failing", Some(standby)).await?, "failover.none", None));
     cluster.patch_config(&json!({"synchronous_mode_strict": null})).await?;
     poll::until("the standby is the successor", PATIENCE, async || {
         let report = check(&cluster).await?;
@@ -154,12 +155,13 @@ async fn a_standby_that_ignores_reloads_succeeds_only_outside_strict_mode(store:
     cluster.finish(Loss::None).await
 }
 
+/// A typo in the configuration blocks rolling restarts and agent upgrades, but the cluster keeps running.
 /// Must hold: quorate_rejected_settings
 #[scenario(ci(raft))]
-async fn a_typo_disables_nothing_and_an_unfit_successor_is_found(store: StoreKind) -> Result<()> {
+async fn check_finds_unfit_successor_and_configuration_typos(store: StoreKind) -> Result<()> {
     let dynamic = json!({"synchronous_mode": true, "postgresql": {"use_slots": false, "parameters": {"wal_level": "logical"}}});
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&dynamic).start().await?;
-    let (leader, report) = (cluster.leader().await?, is_sound(&cluster).await?);
+    let (leader, report) = (cluster.leader().await?, eventually_no_findings(&cluster).await?);
     let successor = cluster.node(report["failover"]["successor"].as_str().context("a successor")?)?;
     let fails = async |arguments: &[&str], words: &str| {
         let finished = cluster.ctl(arguments).await?;
@@ -171,24 +173,24 @@ async fn a_typo_disables_nothing_and_an_unfit_successor_is_found(store: StoreKin
     };
 
     configure(successor, &json!({"postgresql": {"pre_promote": "/nonexistent/fence"}}))?;
-    let report = finds(&cluster, "promotion.failing", Some(successor)).await?;
+    let report = eventually_finds(&cluster, "promotion.failing", Some(successor)).await?;
     ensure!(report["failover"]["successor"].is_null() && has(&report, "failover.none", None), "{report}");
     configure(successor, &json!({"postgresql": {"pre_promote": null}}))?;
     let rules = leader.settings()["postgresql"]["pg_hba"].clone();
     let wider: Vec<Value> = rules.as_array().into_iter().flatten().cloned().chain(["host app app 127.9.0.0/16 md5".into()]).collect();
     configure(leader, &json!({"postgresql": {"pg_hba": wider}}))?;
     leader.execute("SELECT pg_create_logical_replication_slot('cdc', 'pgoutput')").await?;
-    finds(&cluster, "hba.differs", Some(successor)).await?;
-    finds(&cluster, "slot.unreplicated", Some(successor)).await?;
+    eventually_finds(&cluster, "hba.differs", Some(successor)).await?;
+    eventually_finds(&cluster, "slot.unreplicated", Some(successor)).await?;
     leader.execute("SELECT pg_drop_replication_slot('cdc')").await?;
     configure(leader, &json!({"postgresql": {"pg_hba": rules}}))?;
     configure(successor, &json!({"postgresql": {"parameters": {"default_transaction_read_only": "on"}}}))?;
-    finds(&cluster, "feature.missing", Some(successor)).await?;
+    eventually_finds(&cluster, "feature.missing", Some(successor)).await?;
     configure(successor, &json!({"postgresql": {"parameters": {"default_transaction_read_only": null}}}))?;
-    // A reload that is still pending would read the damage below, and reject the whole file.
-    is_sound(&cluster).await?;
+    // A reload that is still pending would read the invalid settings below, and reject the whole file.
+    eventually_no_findings(&cluster).await?;
 
-    // The tool itself reads the first node's file.
+    // Edits the second node, because `quoratectl` itself reads the first node's file.
     let second = cluster.node("pg2")?;
     let working = second.settings();
     for (patch, words) in [
@@ -198,36 +200,36 @@ async fn a_typo_disables_nothing_and_an_unfit_successor_is_found(store: StoreKin
         (json!({"postgresql": {"bin_dir": "/nonexistent/bin"}}), "/nonexistent/bin"),
     ] {
         second.change_file(|file| settings::merge(file, &patch))?;
-        ensure!(finds(&cluster, "agent.config", Some(second)).await?.to_string().contains(words), "{patch}");
+        ensure!(eventually_finds(&cluster, "agent.config", Some(second)).await?.to_string().contains(words), "{patch}");
         fails(&["upgrade-agent", &cluster.scope, "--force"], "no agent was upgraded").await?;
         second.change_file(|file| file.clone_from(&working))?;
-        is_sound(&cluster).await?;
+        eventually_no_findings(&cluster).await?;
     }
-    // A valid edit that awaits a reload is no fault.
+    // A valid edit that awaits a reload does not block the upgrade.
     second.change_file(|file| settings::merge(file, &json!({"log": {"dir": second.directory}})))?;
     cluster.ctl(&["upgrade-agent", &cluster.scope, "pg2", "--force"]).await?.success()?;
 
     fails(&["edit-config", "--dry-run", "-p", "timezone=Europe/Berlim"], "invalid value for parameter").await?;
     cluster.ctl(&["edit-config", "--dry-run", "-p", "timezone=Europe/Berlin"]).await?.success()?;
     cluster.ctl(&["edit-config", "--force", "-p", "timezone=Europe/Berlim"]).await?.success()?;
-    finds(&cluster, "config.rejected", Some(leader)).await?;
+    eventually_finds(&cluster, "config.rejected", Some(leader)).await?;
     let metrics = leader.get("/metrics").await?.body;
     ensure!(metrics.lines().any(|line| line.starts_with("quorate_rejected_settings{") && line.ends_with(" 1")), "{metrics}");
     fails(&["restart", &cluster.scope, "--rolling", "--force"], "Europe/Berlim").await?;
     fails(&["upgrade-agent", &cluster.scope, "--force"], "Europe/Berlim").await?;
-    let answer = leader.send("POST", "/restart", &json!({})).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    let response = leader.send("POST", "/restart", &json!({})).await?;
+    ensure!(response.status == 200, "{response:?}");
     cluster.patch_config(&json!({"postgresql": {"parameters": {"timezone": null}}})).await?;
-    is_sound(&cluster).await?;
+    eventually_no_findings(&cluster).await?;
     cluster.finish(Loss::None).await
 }
 
 #[scenario(extended(etcd))]
-async fn wrong_settings_and_logins_are_found(store: StoreKind) -> Result<()> {
+async fn check_finds_wrong_settings_and_failing_logins(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(2).unhurried().dynamic(&json!({"synchronous_mode": true})).start().await?;
     let leader = cluster.leader().await?;
     let standby = cluster.another(leader)?;
-    is_sound(&cluster).await?;
+    eventually_no_findings(&cluster).await?;
     let parameter = |name: &str, value: Value| json!({"postgresql": {"parameters": {name: value}}});
     for (code, wrong, right) in [
         ("config.invalid", json!({"failsafe_mode": "maybe"}), json!({"failsafe_mode": null})),
@@ -239,48 +241,48 @@ async fn wrong_settings_and_logins_are_found(store: StoreKind) -> Result<()> {
         ("restart.pending", parameter("max_connections", json!(60)), parameter("max_connections", json!(50))),
     ] {
         cluster.patch_config(&wrong).await?;
-        finds(&cluster, code, None).await?;
+        eventually_finds(&cluster, code, None).await?;
         cluster.patch_config(&right).await?;
-        is_sound(&cluster).await.context(code)?;
+        eventually_no_findings(&cluster).await.context(code)?;
     }
 
     // The standby's rules matter only after a failover, so nothing else would show this mistake.
     let undo = drop_hba_rule(standby, "replicator")?;
-    finds(&cluster, "login.replication", Some(leader)).await?;
+    eventually_finds(&cluster, "login.replication", Some(leader)).await?;
     configure(standby, &undo)?;
     let undo = drop_hba_rule(standby, "host all")?;
-    finds(&cluster, "login.local", Some(standby)).await?;
+    eventually_finds(&cluster, "login.local", Some(standby)).await?;
     configure(standby, &undo)?;
     leader.execute("REVOKE EXECUTE ON FUNCTION pg_catalog.pg_ls_dir(text, boolean, boolean) FROM rewinder").await?;
-    finds(&cluster, "login.rewind", Some(standby)).await?;
+    eventually_finds(&cluster, "login.rewind", Some(standby)).await?;
 
-    // The tool itself reads the first node's file.
+    // Edits the second node, because `quoratectl` itself reads the first node's file.
     let second = cluster.node("pg2")?;
     let workshop = Workshop::open().context("openssl is installed")?;
     let expired = workshop.signed_by(&workshop.self_signed("ca", "DNS:ca"), "old", "DNS:old", "0");
     let file = second.directory.join("ca.pem");
     cluster.sandbox().account().write(&file, &std::fs::read_to_string(expired.cert)?)?;
     configure(second, &json!({"ctl": {"cacert": file}}))?;
-    finds(&cluster, "certificate.expiry", Some(second)).await?;
+    eventually_finds(&cluster, "certificate.expiry", Some(second)).await?;
     std::fs::remove_file(file)?;
-    finds(&cluster, "certificate.unreadable", Some(second)).await?;
+    eventually_finds(&cluster, "certificate.unreadable", Some(second)).await?;
 
     cluster.patch_config(&parameter("synchronous_commit", json!("local"))).await?;
-    ensure!(finds(&cluster, "sync.local_commit", Some(leader)).await?["failover"]["loss"] == "possible");
+    ensure!(eventually_finds(&cluster, "sync.local_commit", Some(leader)).await?["failover"]["loss"] == "possible");
     cluster.store.put(&cluster.key("members/junk"), "{").await?;
-    finds(&cluster, "store.damaged", None).await?;
+    eventually_finds(&cluster, "store.damaged", None).await?;
 
     let mut etcd =
         etcd_client::Client::connect(cluster.store.endpoints().iter().map(ToString::to_string).collect::<Vec<_>>(), None).await?;
     etcd.alarm(etcd_client::AlarmAction::Activate, etcd_client::AlarmType::Nospace, None).await?;
-    let report = finds(&cluster, "store.alarm", None).await?;
+    let report = eventually_finds(&cluster, "store.alarm", None).await?;
     ensure!(report.to_string().contains("NOSPACE"), "{report}");
     cluster.finish_unchecked();
     Ok(())
 }
 
 #[scenario(extended(etcd))]
-async fn accumulating_wal_and_a_full_disk_are_found(store: StoreKind) -> Result<()> {
+async fn check_finds_accumulating_wal_and_full_disk(store: StoreKind) -> Result<()> {
     if !nix::unistd::Uid::effective().is_root() {
         skip::report("a small file system, which only root can mount");
         return Ok(());
@@ -289,12 +291,12 @@ async fn accumulating_wal_and_a_full_disk_are_found(store: StoreKind) -> Result<
     let dynamic = json!({"ignore_slots": [{"name": "forgotten"}], "postgresql": {"parameters": parameters}});
     let cluster = Cluster::builder().store(store).members(1).unhurried().volume_of(0, "400m").dynamic(&dynamic).start().await?;
     let node = cluster.leader().await?;
-    let report = finds(&cluster, "failover.none", None).await?;
+    let report = eventually_finds(&cluster, "failover.none", None).await?;
     ensure!(report["findings"].as_array().map(Vec::len) == Some(1), "{report}");
 
     node.execute("SELECT pg_create_physical_replication_slot('forgotten', true)").await?;
     write_wal(node, 70).await?;
-    finds(&cluster, "slot.retaining", Some(node)).await?;
+    eventually_finds(&cluster, "slot.retaining", Some(node)).await?;
     cluster.patch_config(&json!({"postgresql": {"parameters": {"max_slot_wal_keep_size": "16MB", "archive_command": "false"}}})).await?;
     for code in ["slot.lost", "archiver.failing"] {
         poll::until(code, PATIENCE, async || {
@@ -305,72 +307,72 @@ async fn accumulating_wal_and_a_full_disk_are_found(store: StoreKind) -> Result<
         .await?;
     }
     node.fill_volume()?;
-    finds(&cluster, "disk.low", Some(node)).await?;
-    finds(&cluster, "member.unhealthy", Some(node)).await?;
+    eventually_finds(&cluster, "disk.low", Some(node)).await?;
+    eventually_finds(&cluster, "member.unhealthy", Some(node)).await?;
     cluster.finish_unchecked();
     Ok(())
 }
 
 #[scenario(extended(etcd))]
-async fn impaired_members_are_found(store: StoreKind) -> Result<()> {
+async fn check_finds_impaired_members(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(2).unhurried().start().await?;
     let leader = cluster.leader().await?;
     let standby = cluster.another(leader)?;
-    ensure!(is_sound(&cluster).await?["failover"]["loss"] == "possible");
+    ensure!(eventually_no_findings(&cluster).await?["failover"]["loss"] == "possible");
 
     let startup = standby.server_processes("startup");
     process::signal_all(&startup, Signal::SIGSTOP);
     write_wal(leader, 2).await?;
-    finds(&cluster, "replication.lag", Some(standby)).await?;
+    eventually_finds(&cluster, "replication.lag", Some(standby)).await?;
     process::signal_all(&startup, Signal::SIGCONT);
 
     standby.signal_agent(Signal::SIGSTOP)?;
-    let report = finds(&cluster, "member.unreachable", Some(standby)).await?;
+    let report = eventually_finds(&cluster, "member.unreachable", Some(standby)).await?;
     ensure!(has(&report, "failover.none", None) && !has(&report, "peer.unreachable", None), "{report}");
     standby.signal_agent(Signal::SIGCONT)?;
-    is_sound(&cluster).await?;
+    eventually_no_findings(&cluster).await?;
 
     let undo = drop_hba_rule(leader, "replicator")?;
-    finds(&cluster, "login.replication", Some(standby)).await?;
+    eventually_finds(&cluster, "login.replication", Some(standby)).await?;
     leader.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_replication").await?;
-    finds(&cluster, "replication.stopped", Some(standby)).await?;
+    eventually_finds(&cluster, "replication.stopped", Some(standby)).await?;
     write_wal(leader, 2).await?;
-    let report = finds(&cluster, "failover.excluded", Some(standby)).await?;
+    let report = eventually_finds(&cluster, "failover.excluded", Some(standby)).await?;
     ensure!(has(&report, "failover.none", None), "{report}");
     configure(leader, &undo)?;
-    is_sound(&cluster).await?;
+    eventually_no_findings(&cluster).await?;
 
     cluster.ctl(&["pause", "--wait"]).await?.success()?;
     standby.execute("SELECT pg_promote()").await?;
-    finds(&cluster, "leader.split", Some(standby)).await?;
+    eventually_finds(&cluster, "leader.split", Some(standby)).await?;
     for node in [standby, leader] {
         node.signal_postmaster(Signal::SIGINT)?;
-        finds(&cluster, "member.down", Some(node)).await?;
+        eventually_finds(&cluster, "member.down", Some(node)).await?;
     }
-    finds(&cluster, "leader.none", None).await?;
+    eventually_finds(&cluster, "leader.none", None).await?;
     cluster.finish_unchecked();
     Ok(())
 }
 
 #[scenario(extended(etcd))]
-async fn impaired_links_and_a_thin_lease_margin_are_found(store: StoreKind) -> Result<()> {
+async fn check_finds_impaired_links_and_low_lease_margin(store: StoreKind) -> Result<()> {
     let times = Times { retry_timeout: Duration::from_secs(14), ..Times::unhurried() };
     let cluster = Cluster::builder().store(store).times(times).with_links().dynamic(&json!({"failsafe_mode": true}));
     let cluster = cluster.start_led_by_the_first().await?;
     let (leader, standby) = (cluster.node("pg1")?, cluster.node("pg2")?);
-    is_sound(&cluster).await?;
+    eventually_no_findings(&cluster).await?;
 
     configure(standby, &json!({"restapi": {"allowlist": ["192.0.2.1"]}}))?;
-    finds(&cluster, "peer.denied", Some(leader)).await?;
+    eventually_finds(&cluster, "peer.denied", Some(leader)).await?;
     configure(standby, &json!({"restapi": {"allowlist": null}}))?;
 
-    // The lease leaves 28.7 s, and less than half of `retry_timeout` is thin.
+    // The lease lasts 28.7 s, and the check warns if less than half of `retry_timeout` remains.
     leader.signal_agent(Signal::SIGSTOP)?;
     tokio::time::sleep(Duration::from_secs(23)).await;
     leader.signal_agent(Signal::SIGCONT)?;
-    finds(&cluster, "lease.margin", Some(leader)).await?;
+    eventually_finds(&cluster, "lease.margin", Some(leader)).await?;
 
-    // The tool would use the same links, so these reports come from the agents.
+    // `quoratectl` would use the same broken links, so these reports are requested from the agents.
     let reports = async |node: &Node, path: &str, code: &str| {
         poll::until(code, PATIENCE, async || {
             let report = node.get(path).await?.json()?;

@@ -20,13 +20,13 @@ async fn next_leader(changes: &mut Changes, old: &Node, new: &Node, reason: Reas
     }
 }
 
-fn is<T>(outcome: Result<T, agent::control::Error>, kind: ErrorKind) -> Result<()> {
+fn ensure_error_kind<T>(outcome: Result<T, agent::control::Error>, kind: ErrorKind) -> Result<()> {
     let error = outcome.err().with_context(|| format!("expected {kind:?}"))?;
     ensure!(error.kind == kind, "expected {kind:?}: {error:?}");
     Ok(())
 }
 
-/// Each effect is checked once, without polling: the client must have waited for it.
+/// Runs every client operation. Each effect is checked once, without polling, because the client must have waited for it.
 pub(crate) async fn operate(cluster: &Cluster, reloaded: Reloaded) -> Result<()> {
     let (a, client) = (cluster.leader().await?, Client::from_file(cluster.nodes()[0].file()).await?.with_timeout(PATIENCE));
     let (b, mut changes) = (cluster.another(a)?, client.changes());
@@ -51,23 +51,23 @@ pub(crate) async fn operate(cluster: &Cluster, reloaded: Reloaded) -> Result<()>
     next_leader(&mut changes, b, a, Reason::ManualFailover).await?;
     caught_up(b).await?;
 
-    let (postmaster, born) = (b.postmaster(), b.data_born()?);
-    is(client.restart(&b.name, Restart::default().if_pending()).await, ErrorKind::ConditionsNotMet)?;
+    let (postmaster, created) = (b.postmaster(), b.data_born()?);
+    ensure_error_kind(client.restart(&b.name, Restart::default().if_pending()).await, ErrorKind::ConditionsNotMet)?;
     client.restart(&b.name, Restart::default()).await?;
     ensure!(b.postmaster() != postmaster);
-    is(client.reinitialize(&a.name, Reinitialize::default()).await, ErrorKind::IsLeader)?;
+    ensure_error_kind(client.reinitialize(&a.name, Reinitialize::default()).await, ErrorKind::IsLeader)?;
     client.reinitialize(&b.name, Reinitialize::default().cancel_running_task()).await?;
-    ensure!(b.data_born()? > born && b.ask("SELECT count(*) FROM moved_back").await? == "0");
+    ensure!(b.data_born()? > created && b.ask("SELECT count(*) FROM moved_back").await? == "0");
 
     client.pause().await?;
     ensure!(client.topology().await?.paused);
-    is(client.rolling_restart(Restart::default(), |_| ()).await, ErrorKind::Paused)?;
+    ensure_error_kind(client.rolling_restart(Restart::default(), |_| ()).await, ErrorKind::Paused)?;
     client.resume().await?;
     ensure!(client.reload(&b.name).await? == reloaded);
 
     let base = client.config().await?;
     client.patch_config(&base, &json!({"postgresql": {"parameters": {"max_connections": 61}}})).await?;
-    is(client.patch_config(&base, &json!({"ttl": 60})).await, ErrorKind::Conflict)?;
+    ensure_error_kind(client.patch_config(&base, &json!({"ttl": 60})).await, ErrorKind::Conflict)?;
     poll::until("a restart is pending", PATIENCE, async || {
         ensure!(client.topology().await?.members.iter().all(|member| member.pending_restart));
         Ok(())
@@ -81,7 +81,7 @@ pub(crate) async fn operate(cluster: &Cluster, reloaded: Reloaded) -> Result<()>
 }
 
 #[scenario(extended(etcd, raft))]
-async fn every_operation_runs_to_its_end(store: StoreKind) -> Result<()> {
+async fn client_waits_for_every_operation_to_complete(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("`interop` runs this on Patroni")? {
         return Ok(());
     }
@@ -95,7 +95,7 @@ async fn every_operation_runs_to_its_end(store: StoreKind) -> Result<()> {
 
     let node = cluster.leader().await?;
     let (client, good) = (Client::from_file(node.file()).await?, node.settings());
-    // The REST server finds the last mistake. The two before it would change the published URL.
+    // The REST server detects the last error. The two errors before it would change the published URL.
     let occupied = node.postgres.address.to_string();
     for (patch, cause) in [
         (json!({"postgresql": {"listen": "a:b"}}), "a:b"),
@@ -116,7 +116,7 @@ async fn every_operation_runs_to_its_end(store: StoreKind) -> Result<()> {
 }
 
 #[scenario(ci(raft), extended(etcd, other_stores))]
-async fn the_primary_moves_back_to_the_preferred_member(store: StoreKind) -> Result<()> {
+async fn preferred_primary_example_moves_the_primary_back(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("it is about our own crate")? {
         return Ok(());
     }
@@ -133,7 +133,7 @@ async fn the_primary_moves_back_to_the_preferred_member(store: StoreKind) -> Res
         })
         .await
     };
-    // The example undoes this, which also shows that it is watching.
+    // The example reverts this switchover, which also proves that it is watching the cluster.
     cluster.switchover(preferred, &preferred.name, Some(&other.name)).await?;
     printed(format!("{} leads after {}: Switchover", preferred.name, other.name)).await?;
     cluster.eventually_settled().await?;

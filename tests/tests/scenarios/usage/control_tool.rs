@@ -1,4 +1,4 @@
-//! The control tool on every store: what it reads, writes and removes.
+//! `quoratectl` on every store: listing members, editing the configuration and removing a cluster.
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
@@ -6,11 +6,11 @@ use tests::poll::{self, PATIENCE};
 use tests::{Cluster, Loss, StoreKind};
 
 #[scenario(extended(etcd, raft))]
-async fn the_control_tool_lists_every_member_with_its_role_and_state(store: StoreKind) -> Result<()> {
+async fn list_shows_every_members_role_and_state(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).unhurried().start().await?;
     let leader = cluster.leader().await?;
 
-    // What members publish follows what they are by a period.
+    // A member key lags the member's actual state by up to one cycle.
     poll::until("every member is listed as it is", PATIENCE, async || {
         let listed: Value = serde_json::from_str(&cluster.ctl(&["list", "-f", "json"]).await?.success()?)?;
         let members = listed.as_array().map_or(0, Vec::len);
@@ -28,7 +28,7 @@ async fn the_control_tool_lists_every_member_with_its_role_and_state(store: Stor
 
 /// Must hold: E3
 #[scenario(extended(etcd, raft, other_stores))]
-async fn the_control_tool_shows_changes_and_removes_a_cluster(store: StoreKind) -> Result<()> {
+async fn control_tool_lists_configures_and_removes_a_cluster(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(1).start().await?;
     let node = cluster.leader().await?;
 
@@ -48,7 +48,7 @@ async fn the_control_tool_shows_changes_and_removes_a_cluster(store: StoreKind) 
     let shown = cluster.ctl(&["show-config"]).await?.success()?;
     ensure!(shown.contains("work_mem: 9MB"), "{shown}");
 
-    // The embedded store is nowhere but in the agents: it must run, and its cluster lead, while it is removed.
+    // The embedded store exists only inside the agents, so the agent must keep running, as the leader, during the removal.
     let leads = store == StoreKind::Raft;
     if !leads {
         ensure!(node.stop().await? == Some(0), "the agent did not end well");

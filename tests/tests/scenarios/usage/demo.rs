@@ -1,4 +1,4 @@
-//! `quorate demo`: it verifies a failover, and leaves nothing behind however it ends.
+//! `quorate demo` verifies a failover, and cleans up however it exits.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -54,7 +54,7 @@ impl Demo {
 }
 
 #[scenario(extended)]
-async fn it_stays_up_after_the_failover_until_it_is_interrupted() -> Result<()> {
+async fn demo_keeps_running_after_failover_until_interrupted() -> Result<()> {
     let mut demo = Demo::start(&[]).await?;
     demo.line_with("all three nodes have all").await?;
     let suggested = demo.line_with("patroni.yml list").await?;
@@ -67,7 +67,7 @@ async fn it_stays_up_after_the_failover_until_it_is_interrupted() -> Result<()> 
 }
 
 #[scenario(extended)]
-async fn it_runs_once_on_etcd() -> Result<()> {
+async fn demo_runs_once_on_etcd() -> Result<()> {
     if skip::unless_there(StoreKind::Etcd)? {
         return Ok(());
     }
@@ -77,8 +77,9 @@ async fn it_runs_once_on_etcd() -> Result<()> {
     demo.ensure_cleaned_up()
 }
 
+/// The cleanup spares unrelated processes whose working directory is the demo's.
 #[scenario(ci)]
-async fn it_cleans_up_after_sigkill_and_spares_other_processes_in_its_directory() -> Result<()> {
+async fn demo_cleans_up_after_sigkill() -> Result<()> {
     let mut demo = Demo::start(&["--once"]).await?;
     demo.line_with("is the primary").await?;
     let shell = Program::new(Path::new("/bin/cat"), &demo.directory, &Account::unprivileged()?);
@@ -94,7 +95,7 @@ async fn it_cleans_up_after_sigkill_and_spares_other_processes_in_its_directory(
 }
 
 #[scenario(ci, no_cluster)]
-async fn it_names_the_missing_server_program() -> Result<()> {
+async fn demo_reports_missing_postgres_binary() -> Result<()> {
     let output = Command::new(Agent::Quorate.daemon()?).args(["demo", "--bin-dir", "/etc"]).output().await?;
     let message = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.code() == Some(1) && message.contains("--bin-dir /etc: it has no executable `postgres`"), "{output:?}");

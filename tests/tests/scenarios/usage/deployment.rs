@@ -9,7 +9,7 @@ const THREE_NODES: &str = "main --node n1=$H1 --node n2=$H2 --node n3=$H3";
 const APPLICATION: &str = "--database app --client-network $H1/24";
 const CTL: &str = "quoratectl -c main/quoratectl.yml";
 
-/// `None` if the test cannot run here, or has already passed in its own namespaces.
+/// Starts the hosts. Returns `None` if the test cannot run here, or has already passed in its own namespaces.
 async fn start(numbers: &[u8]) -> Result<Option<Hosts>> {
     if let Some(lacks) = Hosts::lacking() {
         skip::report(lacks);
@@ -26,7 +26,7 @@ async fn init(hosts: &Hosts, arguments: &str) -> Result<String> {
     Ok(hosts.init(&hosts.shell()?, arguments).await?.unwrap_or_default())
 }
 
-/// Runs a statement as the application, and repeats it during a failover.
+/// Runs a statement as the application, and retries it during a failover.
 async fn sql(hosts: &Hosts, connection: &str, statement: &str) -> Result<String> {
     hosts.until(&format!("cd main; psql -XAtqw '{connection}' -c '{statement}'")).await
 }
@@ -48,7 +48,7 @@ async fn raft_cluster_survives_the_replacement_of_every_host() -> Result<()> {
     hosts.power_off(1).await?;
     hosts.power_off(3).await?;
 
-    // Everything that remains must find the cluster without the first hosts, also after a restart.
+    // The remaining hosts must find the cluster without the original hosts, even after a restart.
     for host in [4, 5, 6, 7] {
         hosts.power_off(host).await?;
     }
@@ -112,8 +112,9 @@ async fn adoption_restarts_a_debian_server_once_and_last() -> Result<()> {
     hosts.finish().await
 }
 
+/// The cluster has two nodes and a witness.
 #[scenario(extended)]
-async fn later_runs_add_a_virtual_ip_and_a_database_beside_a_witness() -> Result<()> {
+async fn rerunning_init_adds_virtual_ip_and_database() -> Result<()> {
     let Some(hosts) = start(&[1, 2, 3, 9]).await? else { return Ok(()) };
     // Host 9 only reserves the virtual IP.
     hosts.power_off(9).await?;
@@ -134,7 +135,7 @@ async fn later_runs_add_a_virtual_ip_and_a_database_beside_a_witness() -> Result
 
 /// The hosts share the directory of the administrator's shell.
 #[scenario(extended)]
-async fn running_cluster_gets_backups_and_is_recovered_on_new_hosts() -> Result<()> {
+async fn cluster_gains_backups_and_recovers_on_new_hosts() -> Result<()> {
     if crate::backup::lacks_pgbackrest() {
         return Ok(());
     }

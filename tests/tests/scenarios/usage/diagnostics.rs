@@ -1,11 +1,11 @@
-//! Faults of a generated cluster that only a message can explain: each must name its cause and its remedy.
+//! Faults of a generated cluster that need an operator. Each error message must name the cause and the remedy.
 
 use anyhow::{Result, ensure};
 use tests::skip;
 
 use super::site::Site;
 
-/// `stop NAME` ends an agent and waits for it. `shorten STEM DAYS` signs a certificate again, and keeps the former as `STEM.valid`.
+/// `stop NAME` stops an agent and waits for it. `shorten STEM DAYS` re-signs a certificate, and keeps the original as `STEM.valid`.
 /// `metrics` scrapes the first node.
 const FUNCTIONS: &str = r#"
 stop() { kill $(cat $1.pid); while grep -qs '^State:.[^Z]' /proc/$(cat $1.pid)/status; do sleep 0.1; done; }
@@ -27,7 +27,7 @@ async fn until(site: &Site, script: &str) -> Result<String> {
 
 /// One agent keeps running without the store, and two are restarted and wait for it.
 #[scenario(extended)]
-async fn a_cluster_with_expired_certificates_recovers_on_reload() -> Result<()> {
+async fn cluster_with_expired_certificates_recovers_on_reload() -> Result<()> {
     let Some(site) = Site::open(&[])? else { return Ok(()) };
     site.run(
         "quorate init main --node n1=$H1 --node n2=$H2 --node n3=$H3 --out out; for n in n1 n2 n3; do start $n out/$n/patroni.yml; done",
@@ -75,12 +75,13 @@ async fn overrides_and_lost_data_are_explained() -> Result<()> {
     )
     .await?;
 
-    let said = site.run("ctl edit-config --force -p ssl_key_file=/secret -p ssl=on -s quorate.lease_guard=off 2>&1 > /dev/null").await?;
+    let warnings =
+        site.run("ctl edit-config --force -p ssl_key_file=/secret -p ssl=on -s quorate.lease_guard=off 2>&1 > /dev/null").await?;
     for setting in ["postgresql.parameters.ssl_key_file", "quorate.lease_guard"] {
-        ensure!(said.contains(&format!("n1: the dynamic setting `{setting}` is overridden")), "{said}");
+        ensure!(warnings.contains(&format!("n1: the dynamic setting `{setting}` is overridden")), "{warnings}");
         site.until(&format!("ctl check | grep 'WARNING n1: .*{setting}.*config.overridden'")).await?;
     }
-    ensure!(said.lines().count() == 2 && !said.contains("/secret"), "{said}");
+    ensure!(warnings.lines().count() == 2 && !warnings.contains("/secret"), "{warnings}");
     until(&site, r#"metrics | grep '^quorate_check_findings{.*code="config.overridden",member="n1"} 2'"#).await?;
     let expiry = site.run("date +%s -d \"$(openssl x509 -in out/n1/node.crt -noout -enddate | cut -d= -f2)\"").await?;
     run(&site, &format!("metrics | grep '^quorate_certificate_expiry_timestamp_seconds.*node.crt\"}} {expiry}$'")).await?;
@@ -95,7 +96,7 @@ async fn overrides_and_lost_data_are_explained() -> Result<()> {
 
 /// Prometheus scrapes the node. A witness and a router report in their logs.
 #[scenario(extended)]
-async fn every_member_reports_that_its_certificate_expires() -> Result<()> {
+async fn every_member_reports_certificate_expiry() -> Result<()> {
     let installed = store_servers::program("prometheus/usr/bin/prometheus", "prometheus");
     let Ok(prometheus) = installed.inspect_err(|lacks| skip::report(&format!("{lacks:#}"))) else { return Ok(()) };
     let Some(site) = Site::open(&[])? else { return Ok(()) };

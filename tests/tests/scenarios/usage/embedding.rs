@@ -1,4 +1,4 @@
-//! The agent inside another program: its example, as it is.
+//! The agent embedded in another program, using the unmodified `embedded` example.
 
 use anyhow::{Result, ensure};
 use tests::agents::beside_us;
@@ -6,7 +6,7 @@ use tests::poll::{self, PATIENCE};
 use tests::{Cluster, Loss, Node, StoreKind, skip};
 
 #[scenario(extended(etcd, raft, other_stores))]
-async fn a_program_with_an_agent_in_it_does_its_own_work_where_the_primary_is(store: StoreKind) -> Result<()> {
+async fn embedding_program_works_only_on_the_primary(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("it is about our own crate")? {
         return Ok(());
     }
@@ -21,7 +21,7 @@ async fn a_program_with_an_agent_in_it_does_its_own_work_where_the_primary_is(st
     let second = cluster.eventually_leader_other_than(first).await?;
     eventually_works(second).await?;
     for node in cluster.others(first).filter(|node| node.name != second.name) {
-        ensure!(works(node) == 0, "{} worked and was never the primary", node.name);
+        ensure!(iterations(node) == 0, "{} worked and was never the primary", node.name);
     }
     first.start()?;
     cluster.eventually_follows(first, second).await?;
@@ -30,17 +30,17 @@ async fn a_program_with_an_agent_in_it_does_its_own_work_where_the_primary_is(st
     cluster.finish(Loss::None).await
 }
 
-/// How many pieces of its work a node has done.
-fn works(node: &Node) -> usize {
-    let piece = format!("{} runs iteration ", node.name);
-    node.read_log().lines().filter(|line| line.starts_with(&piece)).count()
+/// Counts the work iterations that `node` has logged.
+fn iterations(node: &Node) -> usize {
+    let prefix = format!("{} runs iteration ", node.name);
+    node.read_log().lines().filter(|line| line.starts_with(&prefix)).count()
 }
 
 async fn eventually_works(node: &Node) -> Result<()> {
     let what = format!("{} does what only the primary may", node.name);
     poll::until(&what, PATIENCE, async || {
-        let pieces = works(node);
-        ensure!(pieces >= 2, "{pieces} pieces");
+        let count = iterations(node);
+        ensure!(count >= 2, "{count} pieces");
         Ok(())
     })
     .await

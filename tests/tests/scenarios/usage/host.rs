@@ -14,8 +14,8 @@ async fn hosted(store: StoreKind, members: u8) -> Result<Option<Cluster>> {
     Cluster::builder().store(store).members(members).daemon(&beside_us("examples/careless_host")?).start().await.map(Some)
 }
 
-/// Returns when the host has read the order.
-async fn order(node: &Node, ending: &str) -> Result<()> {
+/// Sends the command `ending` to the host program through a file, and waits until the host has read it.
+async fn send_command(node: &Node, ending: &str) -> Result<()> {
     let file = node.file().with_file_name("ending");
     std::fs::write(&file, ending)?;
     poll::until("the host reads its order", PATIENCE, async || {
@@ -35,12 +35,12 @@ async fn eventually_stopped(node: &Node, ending: &str) -> Result<()> {
 }
 
 #[scenario(ci, safety)]
-async fn a_host_that_ends_abruptly_fences_its_primary_and_loses_no_row() -> Result<()> {
+async fn abrupt_host_exit_fences_primary_without_loss() -> Result<()> {
     let Some(cluster) = hosted(StoreKind::Etcd, 2).await? else { return Ok(()) };
     for ending in ["error", "panic", "exit", "runtime", "background"] {
         let old = cluster.eventually_settled().await?;
 
-        order(old, ending).await?;
+        send_command(old, ending).await?;
         let new = cluster.eventually_leader_other_than(old).await?;
         ensure!(old.ask("SELECT 1").await.is_err(), "split brain after `{ending}`");
         eventually_stopped(old, ending).await?;
@@ -56,12 +56,12 @@ async fn a_host_that_ends_abruptly_fences_its_primary_and_loses_no_row() -> Resu
 }
 
 #[scenario(ci, safety)]
-async fn a_host_that_exits_kills_a_primary_that_ignores_its_signals() -> Result<()> {
+async fn host_exit_kills_an_unresponsive_primary() -> Result<()> {
     let Some(cluster) = hosted(StoreKind::Etcd, 1).await? else { return Ok(()) };
     let node = cluster.leader().await?;
     let backend = node.busy_backend(std::time::Duration::from_secs(10)).await?;
     node.signal_postmaster(Signal::SIGSTOP)?;
-    order(node, "exit").await?;
+    send_command(node, "exit").await?;
     node.eventually_ended(PATIENCE).await?;
     ensure!(!backend.await?, "a session has committed after its host exited");
     cluster.finish_unchecked();
@@ -69,12 +69,12 @@ async fn a_host_that_exits_kills_a_primary_that_ignores_its_signals() -> Result<
 }
 
 #[scenario(ci, safety)]
-async fn a_host_that_ends_abruptly_leaves_a_standby_and_a_paused_primary_running() -> Result<()> {
+async fn abrupt_host_exit_spares_standby_and_paused_primary() -> Result<()> {
     let Some(cluster) = hosted(StoreKind::Etcd, 2).await? else { return Ok(()) };
     let leader = cluster.leader().await?;
     let survives = async |node: &Node, ending| {
         let postmaster = node.postmaster();
-        order(node, ending).await?;
+        send_command(node, ending).await?;
         node.eventually_ended(PATIENCE).await?;
         node.ask("SELECT 1").await?;
         node.start()?;
@@ -96,15 +96,15 @@ async fn a_host_that_ends_abruptly_leaves_a_standby_and_a_paused_primary_running
 }
 
 #[scenario(ci, safety)]
-async fn a_dropped_or_cancelled_agent_stops_and_frees_its_ports() -> Result<()> {
+async fn dropped_or_cancelled_agent_frees_its_ports() -> Result<()> {
     let Some(cluster) = hosted(StoreKind::Raft, 1).await? else { return Ok(()) };
     let node = cluster.leader().await?;
     for ending in ["drop", "abort", "cancel", "replace"] {
         let postmaster = node.postmaster();
-        order(node, ending).await?;
+        send_command(node, ending).await?;
         if ending != "replace" {
             eventually_stopped(node, ending).await?;
-            order(node, "start").await?;
+            send_command(node, "start").await?;
         }
         poll::until("another agent runs on the same ports and files", PATIENCE, async || {
             ensure!(node.postmaster().is_some_and(|new| Some(new) != postmaster), "no new server after `{ending}`");
@@ -117,10 +117,10 @@ async fn a_dropped_or_cancelled_agent_stops_and_frees_its_ports() -> Result<()> 
 }
 
 #[scenario(ci, safety)]
-async fn a_dropped_agent_keeps_running_while_the_host_has_its_handle() -> Result<()> {
+async fn dropped_agent_keeps_running_while_handle_exists() -> Result<()> {
     let Some(cluster) = hosted(StoreKind::Raft, 3).await? else { return Ok(()) };
     for node in cluster.nodes() {
-        order(node, "detach").await?;
+        send_command(node, "detach").await?;
     }
     let old = cluster.leader().await?;
     let new = cluster.another(old)?;

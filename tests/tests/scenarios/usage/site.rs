@@ -21,7 +21,7 @@ whole() { ctl check && [ "$(sql "SELECT count(*) FROM pg_stat_replication JOIN p
   WHERE state = 'streaming' AND client_dn LIKE '%CN=' || application_name")" = $1 ]; }
 "#;
 
-/// How much of each log a test prints. Whole logs would bury its error.
+/// The number of lines that a test prints from the end of each log. Whole logs would bury the test's error.
 const LOG_LINES: usize = 25;
 
 pub(crate) struct Site {
@@ -30,7 +30,8 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    /// `None` outside the test's network, where the test has already passed. `hosts` get namespaces; without any, nodes use loopback.
+    /// Returns `None` outside the test's network namespace: the test has then already passed inside. Each of `hosts` gets a namespace.
+    /// If `hosts` is empty, the nodes use loopback addresses.
     pub(crate) fn open(hosts: &[u8]) -> Result<Option<Self>> {
         if !namespaces::is_test_inside()? {
             return Ok(None);

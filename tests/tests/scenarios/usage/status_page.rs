@@ -23,7 +23,7 @@ const DESKTOP: u32 = 1200;
 const PHONE: u32 = 360;
 
 #[scenario(extended)]
-async fn the_page_follows_a_failover_and_stays_useful_while_the_cluster_falls_apart() -> Result<()> {
+async fn status_page_tracks_failover_and_survives_outages() -> Result<()> {
     if skip::unless_there(StoreKind::Raft)? || unless_installed(&[("chromedriver", "chromium-driver")]) {
         return Ok(());
     }
@@ -124,14 +124,14 @@ async fn shows_a_failover(browser: &Browser, old: &Node, new: &Node, server: &No
     .await?;
     browser.screenshot("failover", DESKTOP).await?;
 
-    // A page that did not see the failure.
+    // After a refresh, the page has not observed the failure itself.
     browser.command("refresh", json!({})).await?;
     browser.eventually_shows("#timeline li", &["Detection", "Total up to about", "The start is estimated"]).await
 }
 
 async fn shows_a_switchover(browser: &Browser, cluster: &Cluster, from: &Node, to: &Node) -> Result<()> {
-    let answer = cluster.switchover(from, &from.name, Some(&to.name)).await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    let response = cluster.switchover(from, &from.name, Some(&to.name)).await?;
+    ensure!(response.status == 200, "{response:?}");
     cluster.eventually_follows(from, to).await?;
 
     let change = format!("{} → {}", from.name, to.name);
@@ -171,7 +171,7 @@ async fn polls_modestly(browser: &Browser) -> Result<()> {
     Ok(())
 }
 
-/// Sequences that are slow or hard to cause on a real cluster, given directly to the page's module.
+/// Passes event sequences that are slow or hard to cause on a real cluster directly to the page's timeline module.
 async fn explains_leader_changes_from_incomplete_journals(browser: &Browser) -> Result<()> {
     let at = |second: u32| format!("2030-01-01T00:00:{second:02}Z");
     let entry = |second, rule, what| json!({"time": at(second), "last_time": at(second), "rule": rule, "what": what});
@@ -208,7 +208,7 @@ async fn explains_leader_changes_from_incomplete_journals(browser: &Browser) -> 
     Ok(())
 }
 
-/// A WebDriver session. The sandbox of the cluster ends the browser's processes.
+/// A WebDriver session. The cluster's sandbox terminates the browser's processes.
 struct Browser {
     http: reqwest::Client,
     session: String,
@@ -281,7 +281,7 @@ impl Browser {
         .await
     }
 
-    /// Runs a script that consists of one expression: a list of faults.
+    /// Runs a script that is a single expression, and checks that it evaluates to an empty list of faults.
     async fn assert_no_faults(&self, script: &str) -> Result<()> {
         let faults = self.evaluate(&format!("({})", script.trim_end().trim_end_matches(';'))).await?;
         ensure!(faults == json!([]), "{faults:#}");
@@ -306,7 +306,7 @@ impl Browser {
         Ok(())
     }
 
-    /// Saves the whole page at this width, which stays in effect.
+    /// Saves a screenshot of the whole page at this width. The width stays in effect afterwards.
     async fn screenshot(&self, name: &str, width: u32) -> Result<()> {
         self.resize(width, 800).await?;
         let height = self.evaluate("new Promise((done) => requestAnimationFrame(() => done(document.body.scrollHeight)))").await?;
@@ -323,7 +323,7 @@ impl Browser {
 async fn post(http: &reqwest::Client, url: &str, body: Value) -> Result<Value> {
     let response = http.post(url).json(&body).send().await?;
     let status = response.status();
-    let mut answer: Value = response.json().await?;
-    ensure!(status.is_success(), "WebDriver returned {status}: {}", answer["value"]["message"]);
-    Ok(answer["value"].take())
+    let mut reply: Value = response.json().await?;
+    ensure!(status.is_success(), "WebDriver returned {status}: {}", reply["value"]["message"]);
+    Ok(reply["value"].take())
 }

@@ -1,4 +1,4 @@
-//! What people do with their first cluster and what goes wrong there, as tutorials and courses show it.
+//! A user's first cluster and its typical mistakes, as shown in tutorials and courses.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -10,12 +10,12 @@ use tests::{Cluster, Loss, Node, StoreKind, settings};
 
 use crate::tools::{installed, unless_installed};
 
-/// What `curl` is given for changing something.
+/// The credentials that `curl` sends with write requests.
 const LOGIN: &str = "admin:api-secret";
 
 /// Must hold: A1, A2, A3, A4, C1, C2, C3, C5, C6, D1, E1, E2
 #[scenario(extended(etcd))]
-async fn a_first_cluster_does_what_tutorials_show(store: StoreKind) -> Result<()> {
+async fn first_cluster_behaves_as_tutorials_show(store: StoreKind) -> Result<()> {
     if unless_installed(&[("etcdctl", "etcd-client"), ("curl", "curl")]) {
         return Ok(());
     }
@@ -25,40 +25,40 @@ async fn a_first_cluster_does_what_tutorials_show(store: StoreKind) -> Result<()
     cluster.begin_checking().await?;
     let [first, second] = cluster.nodes() else { bail!("two nodes were asked for") };
 
-    let said = first.read_log();
+    let log = first.read_log();
     for line in [
         "initdb: The files belonging to this database system will be owned by user",
         "no action. I am (postgresql1), the leader with the lock",
     ] {
-        ensure!(said.contains(line), "no line {line:?} in\n{said}");
+        ensure!(log.contains(line), "no line {line:?} in\n{log}");
     }
-    ensure!(!(said + &second.read_log()).contains("does not exist"), "the slot was not there when the replica asked for it");
+    ensure!(!(log + &second.read_log()).contains("does not exist"), "the slot was not there when the replica asked for it");
     let listed = cluster.ctl(&["list"]).await?.success()?;
     let identifier = first.ask("SELECT system_identifier FROM pg_control_system()").await?;
     ensure!(listed.starts_with(&format!("+ Cluster: demo ({identifier}) ")), "{listed}");
 
     health_checks(first, second).await?;
-    settings_change(&cluster).await?;
-    restart_is_planned_and_taken_back(&cluster, second).await?;
+    change_settings(&cluster).await?;
+    schedule_and_cancel_restart(&cluster, second).await?;
     hand_over(&cluster).await?;
-    // As in Patroni, a cycle without any action keeps this line to itself.
+    // As in Patroni, a cycle without any action does not log this line.
     ensure!(first.read_log().contains("Lock owner: postgresql1; I am postgresql1"), "the leader has never said who has the lock");
     keys(&cluster).await?;
     cluster.finish(Loss::None).await
 }
 
-/// Every path, with what the leader and a replica answer.
+/// Checks the status code of each health check path on the leader and on a replica.
 async fn health_checks(leader: &Node, replica: &Node) -> Result<()> {
     let of_leader = ["/", "/master", "/leader", "/primary", "/read-write"].map(|path| (path, 200, 503));
     let of_replica = ["/replica", "/replica?lag=1048576", "/async"].map(|path| (path, 503, 200));
-    let of_nobody = ["/sync", "/standby-leader"].map(|path| (path, 503, 503));
+    let of_neither = ["/sync", "/standby-leader"].map(|path| (path, 503, 503));
     let of_both = ["/read-only", "/health", "/liveness", "/readiness", "/patroni", "/cluster", "/history", "/config", "/metrics"];
     let of_both = of_both.map(|path| (path, 200, 200));
-    for (path, on_leader, on_replica) in of_leader.into_iter().chain(of_replica).chain(of_nobody).chain(of_both) {
+    for (path, on_leader, on_replica) in of_leader.into_iter().chain(of_replica).chain(of_neither).chain(of_both) {
         for (node, expected) in [(leader, on_leader), (replica, on_replica)] {
             poll::until(&format!("{path} on {} answers {expected}", node.name), PATIENCE, async || {
-                let answer = node.get(path).await?;
-                ensure!(answer.status == expected, "{answer:?}");
+                let response = node.get(path).await?;
+                ensure!(response.status == expected, "{response:?}");
                 Ok(())
             })
             .await?;
@@ -67,8 +67,8 @@ async fn health_checks(leader: &Node, replica: &Node) -> Result<()> {
     Ok(())
 }
 
-/// Settings by the control tool and by `curl`, one that needs a restart among them, and one in a file where it has no effect.
-async fn settings_change(cluster: &Cluster) -> Result<()> {
+/// Changes settings with the control tool and with `curl`. One setting needs a restart, and one is in a section that has no effect.
+async fn change_settings(cluster: &Cluster) -> Result<()> {
     let [first, second] = cluster.nodes() else { bail!("two nodes were asked for") };
     let shown = cluster.ctl_with(&first.file(), &["edit-config", "-p", "maintenance_work_mem=128MB"], &["y"]).await?.success()?;
     ensure!(shown.contains("+    maintenance_work_mem: 128MB") && shown.contains("Configuration changed"), "{shown}");
@@ -99,7 +99,7 @@ async fn settings_change(cluster: &Cluster) -> Result<()> {
     ensure!(curl("PUT", &whole, &["-u", LOGIN]).await? == "200", "{whole} is not taken");
     eventually_set(cluster, "work_mem", "10MB").await?;
 
-    // `ALTER SYSTEM` beats the store, and the store beats `postgresql.base.conf`.
+    // `ALTER SYSTEM` overrides the store, and the store overrides `postgresql.base.conf`.
     for node in cluster.nodes() {
         let base = node.data_dir.join("postgresql.base.conf");
         std::fs::write(&base, std::fs::read_to_string(&base)? + "temp_buffers = '9MB'\nmaintenance_work_mem = '9MB'\n")?;
@@ -122,15 +122,15 @@ async fn settings_change(cluster: &Cluster) -> Result<()> {
     eventually_set(cluster, "max_connections", "101").await?;
     ensure!(cluster.eventually_settled().await?.name == first.name, "the restart cost the leader its place");
 
-    // Whoever starts an agent with other settings for a new cluster is told that this one is not new.
+    // An agent whose `bootstrap.dcs` differs from the existing cluster logs that the section no longer applies.
     ensure!(second.stop().await? == Some(0), "the agent did not end well");
     second.change_file(|settings| settings::merge(settings, &json!({"bootstrap": {"dcs": {"loop_wait": 7}}})))?;
     second.start()?;
     cluster.eventually_follows(second, first).await?;
-    let said = second.read_log();
+    let log = second.read_log();
     ensure!(
-        said.contains("`bootstrap.dcs` is read only when the cluster is created. The cluster has different values for loop_wait"),
-        "{said}"
+        log.contains("`bootstrap.dcs` is read only when the cluster is created. The cluster has different values for loop_wait"),
+        "{log}"
     );
     Ok(())
 }
@@ -147,7 +147,7 @@ async fn eventually_set(cluster: &Cluster, setting: &str, value: &str) -> Result
     Ok(())
 }
 
-async fn restart_is_planned_and_taken_back(cluster: &Cluster, node: &Node) -> Result<()> {
+async fn schedule_and_cancel_restart(cluster: &Cluster, node: &Node) -> Result<()> {
     let time = "2040-01-02T00:00:00+00:00";
     let plan = ["restart", "demo", &node.name, "--scheduled", time, "--force"];
     for (command, is_listed) in [(&plan[..], true), (&["flush", "demo", &node.name, "restart", "--force"], false)] {
@@ -162,7 +162,7 @@ async fn restart_is_planned_and_taken_back(cluster: &Cluster, node: &Node) -> Re
     Ok(())
 }
 
-/// A switchover that is planned and taken back, and one in a conversation.
+/// Schedules and cancels a switchover, and then runs an interactive one.
 async fn hand_over(cluster: &Cluster) -> Result<()> {
     let [first, second] = cluster.nodes() else { bail!("two nodes were asked for") };
     let planned = ["switchover", "--candidate", &second.name, "--scheduled", "2040-01-01T00:00:00+00:00", "--force"];
@@ -173,15 +173,15 @@ async fn hand_over(cluster: &Cluster) -> Result<()> {
     let listed = cluster.ctl(&["list"]).await?.success()?;
     ensure!(!listed.contains("scheduled"), "{listed}");
 
-    let said = cluster.ctl_with(&first.file(), &["switchover"], &["", &second.name, "", "y"]).await?.success()?;
-    ensure!(said.contains(&format!("Successfully switched over to \"{}\"", second.name)), "{said}");
+    let output = cluster.ctl_with(&first.file(), &["switchover"], &["", &second.name, "", "y"]).await?.success()?;
+    ensure!(output.contains(&format!("Successfully switched over to \"{}\"", second.name)), "{output}");
     cluster.eventually_leads(second).await?;
     cluster.eventually_follows(first, second).await?;
     ensure!(!first.read_log().contains("running pg_rewind"), "a leader that has handed over was rewound");
     Ok(())
 }
 
-/// What the store's own client finds.
+/// Checks the cluster's keys with `etcdctl`.
 async fn keys(cluster: &Cluster) -> Result<()> {
     let node = cluster.nodes().first().context("a node")?;
     let endpoints = format!("--endpoints={}", cluster.store.endpoints().first().context("a server")?);
@@ -204,13 +204,13 @@ async fn keys(cluster: &Cluster) -> Result<()> {
 
 /// Must hold: H2, H3, H4, H7
 #[scenario(extended(etcd))]
-async fn what_is_wrong_with_a_first_configuration_is_told_with_what_to_do(store: StoreKind) -> Result<()> {
+async fn configuration_mistakes_are_reported_with_a_remedy(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).members(1).assemble().await?;
     let [node] = cluster.nodes() else { bail!("one node was asked for") };
     let right = std::fs::read_to_string(node.file())?;
     let bin_dir = tests::postgres::bin_dir()?;
     let bin_dir = format!("bin_dir: {}", bin_dir.display());
-    for (what, theirs, mistake, told) in [
+    for (what, theirs, mistake, message) in [
         (
             "PostgreSQL is elsewhere",
             bin_dir.as_str(),
@@ -227,27 +227,27 @@ async fn what_is_wrong_with_a_first_configuration_is_told_with_what_to_do(store:
     ] {
         ensure!(right.contains(theirs), "{theirs:?} does not stand in\n{right}");
         std::fs::write(node.file(), right.replace(theirs, mistake))?;
-        is_told(node, what, told).await?;
+        expect_startup_error(node, what, message).await?;
     }
     std::fs::write(node.file(), &right)?;
 
     let taken = TcpListener::bind(node.rest)?;
-    is_told(node, "somebody has the port of the REST API", &node.rest.to_string()).await?;
+    expect_startup_error(node, "somebody has the port of the REST API", &node.rest.to_string()).await?;
     drop(taken);
     let taken = TcpListener::bind(node.postgres.address)?;
-    is_told(node, "somebody has the port of PostgreSQL", "Is another postmaster already running on port").await?;
+    expect_startup_error(node, "somebody has the port of PostgreSQL", "Is another postmaster already running on port").await?;
     drop(taken);
     cluster.finish_unchecked();
     Ok(())
 }
 
-/// Starts the agent, waits until it says this, and ends it with all that it has made.
-async fn is_told(node: &Node, what: &str, told: &str) -> Result<()> {
+/// Starts the agent, waits until it logs `message`, and then stops it and removes its data directory.
+async fn expect_startup_error(node: &Node, what: &str, message: &str) -> Result<()> {
     let before = node.read_log().len();
     node.start()?;
     poll::until(&format!("the agent says that {what}"), PATIENCE, async || {
-        let said = node.read_log().split_off(before);
-        ensure!(said.contains(told), "it says\n{said}");
+        let log = node.read_log().split_off(before);
+        ensure!(log.contains(message), "it says\n{log}");
         Ok(())
     })
     .await?;

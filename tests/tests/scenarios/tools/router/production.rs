@@ -1,4 +1,4 @@
-//! The router with TLS, readers, several processes, `*`, slow clients and mistakes in its settings.
+//! The router with TLS, read-only clients, several PgBouncer processes, the `*` database, slow clients and invalid settings.
 
 use std::fs;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tests::{Cluster, Loss, Node, StoreKind, process};
 use tokio::time::timeout;
 
 use super::{Clients, eventually_logs, lacks_pgbouncer, switch_over};
-use crate::usage::check::{finds, is_sound};
+use crate::usage::check::{eventually_finds, eventually_no_findings};
 
 fn two_nodes(store: StoreKind, drain_timeout: u64) -> Builder {
     let dynamic = json!({"quorate": {"drain_timeout": drain_timeout, "hold_timeout": 90}});
@@ -36,7 +36,7 @@ async fn eventually_reads_from(pooler: &Pooler, node: &Node) -> Result<()> {
 }
 
 #[scenario(ci(etcd), safety)]
-async fn with_tls_no_planned_operation_fails_a_reader_or_a_writer(store: StoreKind) -> Result<()> {
+async fn planned_operations_over_tls_fail_no_client(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
     }
@@ -62,8 +62,8 @@ async fn with_tls_no_planned_operation_fails_a_reader_or_a_writer(store: StoreKi
             old.stop().await?;
             old.start()?;
         } else {
-            let answer = old.send("POST", operation, &json!({})).await?;
-            ensure!(answer.status == 200, "{answer:?}");
+            let response = old.send("POST", operation, &json!({})).await?;
+            ensure!(response.status == 200, "{response:?}");
         }
         let drains = 2 + usize::from(operation != "/restart") + usize::from(operation == "stop");
         poll::until("the standby has drained", PATIENCE, async || {
@@ -78,9 +78,10 @@ async fn with_tls_no_planned_operation_fails_a_reader_or_a_writer(store: StoreKi
     cluster.finish(Loss::None).await
 }
 
+/// A lagging replica gets no new clients, but keeps its open sessions.
 /// Covered in CI by `reads_go_to_usable_replicas_or_else_to_the_primary`.
 #[scenario(extended(etcd), safety)]
-async fn a_lagging_replica_keeps_its_clients_and_a_frozen_one_loses_them(store: StoreKind) -> Result<()> {
+async fn only_a_frozen_replica_loses_existing_clients(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
     }
@@ -102,7 +103,7 @@ async fn a_lagging_replica_keeps_its_clients_and_a_frozen_one_loses_them(store: 
     .await?;
     leader.execute("SELECT pg_logical_emit_message(true, 'filler', repeat('x', 1 << 20)) FROM generate_series(1, 4)").await?;
     eventually_reads_from(&pooler, leader).await?;
-    // A lag of 4 MB under a limit of 6 MB neither removes a replica from the route nor returns it.
+    // A lag of 4 MB under a limit of 6 MB neither removes a replica from the route nor adds it back.
     let stays = async |readable: bool| {
         let seen = json!({"serving": false, "hold": null, "readable": readable});
         let report =
@@ -120,7 +121,7 @@ async fn a_lagging_replica_keeps_its_clients_and_a_frozen_one_loses_them(store: 
     eventually_reads_from(&pooler, replica).await?;
     session.batch_execute("SELECT").await?;
 
-    // Its agent reports the hang.
+    // Freezes only PostgreSQL, so the replica's agent reports the hang.
     let frozen = process::working_in(&replica.data_dir);
     process::signal_all(&frozen, Signal::SIGSTOP);
     poll::until("the route has changed", PATIENCE, async || {
@@ -134,7 +135,7 @@ async fn a_lagging_replica_keeps_its_clients_and_a_frozen_one_loses_them(store: 
     process::signal_all(&frozen, Signal::SIGCONT);
     eventually_reads_from(&pooler, replica).await?;
 
-    // Its agent is frozen too.
+    // Freezes the replica's agent as well.
     newcomer.batch_execute("BEGIN; SELECT").await?;
     let frozen = process::working_in(&replica.directory);
     process::signal_all(&frozen, Signal::SIGSTOP);
@@ -146,7 +147,7 @@ async fn a_lagging_replica_keeps_its_clients_and_a_frozen_one_loses_them(store: 
 }
 
 #[scenario(ci(etcd), safety)]
-async fn a_slow_copy_fails_no_other_client(store: StoreKind) -> Result<()> {
+async fn slow_copy_fails_no_other_client(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
     }
@@ -163,17 +164,17 @@ async fn a_slow_copy_fails_no_other_client(store: StoreKind) -> Result<()> {
 }
 
 #[scenario(ci(etcd), safety)]
-async fn rejected_options_are_withdrawn_and_the_check_shows_the_router(store: StoreKind) -> Result<()> {
+async fn rejected_options_are_withdrawn_and_router_faults_reported(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
     }
     let cluster = two_nodes(store, 30).start().await?;
     let (old, pooler) = (cluster.leader().await?, Pooler::start(&cluster, 1).await?);
-    ensure!(is_sound(&cluster).await?["routers"].as_array().map(Vec::len) == Some(1));
+    ensure!(eventually_no_findings(&cluster).await?["routers"].as_array().map(Vec::len) == Some(1));
     configure(&pooler, &json!({"databases": {"postgres": "option_of_the_future=1"}}))?;
     pooler.signal_router(Signal::SIGHUP)?;
     eventually_logs(&pooler, "rejected the new options of postgres").await?;
-    finds(&cluster, "router.failing", None).await?;
+    eventually_finds(&cluster, "router.failing", None).await?;
     let new = switch_over(&cluster, old).await?;
     pooler.eventually_routes_to(new).await?;
 
@@ -183,11 +184,11 @@ async fn rejected_options_are_withdrawn_and_the_check_shows_the_router(store: St
     pooler.start_router()?;
     eventually_logs(&pooler, "PgBouncer is not running").await?;
     pooler.start_pgbouncer().await?;
-    finds(&cluster, "router.session_mode", None).await?;
-    let report = finds(&cluster, "router.login_retry", None).await?;
+    eventually_finds(&cluster, "router.session_mode", None).await?;
+    let report = eventually_finds(&cluster, "router.login_retry", None).await?;
     ensure!(report["routers"][0]["writes"] == json!([new.name]), "{report}");
 
-    // An entry of the operator's hides the router's.
+    // The operator's database entry shadows the router's.
     let address = old.postgres.address;
     pooler.add_settings(&format!("[databases]\npostgres = host={} port={}", address.ip(), address.port()))?;
     pooler.kill_pgbouncer().await?;
@@ -197,14 +198,15 @@ async fn rejected_options_are_withdrawn_and_the_check_shows_the_router(store: St
     })
     .await?;
     pooler.start_pgbouncer().await?;
-    finds(&cluster, "router.misrouted", None).await?;
+    eventually_finds(&cluster, "router.misrouted", None).await?;
     pooler.kill_router().await?;
-    finds(&cluster, "router.lost", None).await?;
+    eventually_finds(&cluster, "router.lost", None).await?;
     cluster.finish(Loss::None).await
 }
 
+/// Two PgBouncer processes share 500 database entries and the `*` entry.
 #[scenario(ci(etcd), safety)]
-async fn several_processes_with_a_wildcard_and_many_entries_are_held(store: StoreKind) -> Result<()> {
+async fn hold_covers_multiple_processes_and_wildcard_databases(store: StoreKind) -> Result<()> {
     if lacks_pgbouncer() {
         return Ok(());
     }
