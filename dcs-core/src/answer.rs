@@ -5,16 +5,16 @@
 #[error("the response exceeds {0} bytes")]
 pub struct TooLarge(pub usize);
 
-/// Appends `piece` to a partial response.
+/// Appends `chunk` to a partial response.
 ///
 /// # Errors
 ///
-/// The response would exceed `largest` bytes. The rest need not be read.
-pub fn extend(body: &mut Vec<u8>, piece: &[u8], largest: usize) -> Result<(), TooLarge> {
-    if piece.len() > largest.saturating_sub(body.len()) {
-        return Err(TooLarge(largest));
+/// The response would exceed `limit` bytes. The rest need not be read.
+pub fn extend(body: &mut Vec<u8>, chunk: &[u8], limit: usize) -> Result<(), TooLarge> {
+    if chunk.len() > limit.saturating_sub(body.len()) {
+        return Err(TooLarge(limit));
     }
-    body.extend_from_slice(piece);
+    body.extend_from_slice(chunk);
     Ok(())
 }
 
@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_grows_up_to_its_limit_and_no_further() {
+    fn response_body_never_exceeds_size_limit() {
         let mut body = Vec::new();
         assert_eq!(extend(&mut body, b"ab", 3), Ok(()));
         assert_eq!(extend(&mut body, b"cd", 3), Err(TooLarge(3)));

@@ -9,12 +9,12 @@ use nix::time::{ClockId, clock_gettime};
 
 /// A point on a monotonic clock that keeps running during suspend.
 ///
-/// Only differences mean something; moments of different machines cannot be compared.
+/// Only differences are meaningful. Moments from different machines cannot be compared.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Moment(Duration);
 
 impl Moment {
-    /// The origin of the clock. Before every moment that a running clock returns.
+    /// The origin of the clock. It precedes every moment that a running clock returns.
     pub const ZERO: Self = Self(Duration::ZERO);
 
     /// The moment `since_origin` after the clock's origin.
@@ -32,7 +32,7 @@ impl Moment {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// `self` less `span`, not before the origin.
+    /// Subtracts `span`, saturating at the clock's origin.
     pub fn saturating_sub(self, span: Duration) -> Self {
         Self(self.0.saturating_sub(span))
     }
@@ -62,14 +62,14 @@ impl fmt::Debug for Moment {
 
 /// The source of time: real in the agent, virtual in simulations.
 pub trait Clock: Send + Sync + fmt::Debug {
-    /// Now, on the clock that judges leases and timeouts.
+    /// The current time on the monotonic clock, which measures leases and timeouts.
     fn now(&self) -> Moment;
 
-    /// Now, on the wall clock. For schedules and published times only.
+    /// The current wall-clock time. Used only for schedules and published timestamps.
     fn wall(&self) -> jiff::Timestamp;
 
-    /// A future that completes no later than when this clock reaches `at`, also across a suspend, which tokio's timers do not count. It
-    /// may complete early. The default has none, and the caller then polls the clock.
+    /// A future that completes no later than when this clock reaches `at`, even across a suspend, which tokio's timers do not count. It
+    /// may complete early. The default returns `None`, and the caller then polls the clock.
     fn alarm(&self, _at: Moment) -> Option<BoxFuture<'static, ()>> {
         None
     }
@@ -90,7 +90,7 @@ impl Clock for BootClock {
     }
 }
 
-/// tokio's clock as a [`Clock`], for tests: with paused time, leases and timers move together.
+/// tokio's clock as a [`Clock`], for tests: with paused time, leases and timers advance together.
 #[cfg(feature = "memory")]
 #[derive(Clone, Copy, Debug)]
 pub struct TokioClock {

@@ -42,7 +42,7 @@ impl Default for Timing {
 pub enum Acquisition {
     /// The lock is ours until the lease ends.
     Won(LeaderLease),
-    /// Another member holds it; the name, if known.
+    /// Another member holds the lock. Contains the holder's name, if known.
     Lost(Option<MemberName>),
 }
 
@@ -58,25 +58,25 @@ pub enum Renewal {
 /// The outcome of a write that may be conditional.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Write {
-    /// It was applied; the new revision of the value.
+    /// The write was applied. Contains the value's new revision.
     Applied(Revision),
     /// The condition did not hold. Nothing was written.
     Refused,
 }
 
 impl Write {
-    /// Whether it was applied.
+    /// Whether the write was applied.
     pub fn is_applied(&self) -> bool {
         matches!(self, Self::Applied(_))
     }
 }
 
-/// What touching the member key did.
+/// The outcome of [`Dcs::touch_member`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Touched {
     /// The key was written. Stores in which only a write refreshes the key always return this.
     Written,
-    /// The stored record is the same and bound to our handle: nothing was written.
+    /// Nothing was written, because the stored record is identical and bound to our handle.
     Unchanged,
 }
 
@@ -89,13 +89,13 @@ pub enum InitializeWrite {
     Overwrite,
 }
 
-/// A store as one agent (or the control tool) sees it: one cluster, under one name.
+/// One cluster in a store, accessed by one agent (or the control tool) under one member name.
 ///
 /// # Contract
 ///
 /// - At most one member holds the lock at any revision.
 /// - Every operation ends by its deadline, apart from scheduling delay. It retries transient failures until then.
-/// - A definite rejection is a value. An error means that the store was unusable; its [`Fate`] says whether a write may have happened.
+/// - A definite rejection is an `Ok` value. An error means the store was unusable; its [`Fate`] reports whether a write may have applied.
 /// - Damaged or foreign content never fails an operation; it is reported in [`ClusterView::damages`].
 /// - Dropping a future leaves the store usable and is equivalent to [`Fate::Unknown`]: never assume an unconfirmed lock.
 #[async_trait]
@@ -103,8 +103,8 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     /// The store's name as in the configuration, e.g. `etcd3`.
     fn store_name(&self) -> &'static str;
 
-    /// Loads everything about the cluster. An empty prefix is the empty view, not an error. May be slightly stale: every
-    /// decision that matters is confirmed by a conditional write.
+    /// Loads the complete cluster state. An empty prefix yields the empty view, not an error. The view may be slightly stale, because
+    /// every safety-critical decision is confirmed by a conditional write.
     ///
     /// # Errors
     ///
@@ -124,14 +124,14 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     /// Renews the lock and proves that the *key* has our name, not only that the handle is alive. A lock of an earlier process with our
     /// name is rebound to our handle. A missing key is recreated. Another member's key is left untouched and yields [`Renewal::Lost`].
     ///
-    /// `seen` is the leader of the view that this cycle works with.
+    /// `seen` is the leader key from the view that the current cycle loaded.
     ///
     /// # Errors
     ///
-    /// Unknown whether we still hold it.
+    /// The store could not confirm whether we still hold the lock.
     async fn renew_leader(&self, seen: &Leader, deadline: Deadline) -> Result<Renewal, Error>;
 
-    /// Takes the lock without a condition, at the end of a bootstrap, where no other node can hold it.
+    /// Takes the lock unconditionally. Used at the end of a bootstrap, when no other node can hold it.
     ///
     /// # Errors
     ///
@@ -139,11 +139,11 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     async fn take_leader(&self, deadline: Deadline) -> Result<Acquisition, Error>;
 
     /// Releases the lock: writes `last_lsn` into `status` first (if given; slots are kept), then deletes the leader key if it is ours.
-    /// `false` means that it was not ours; then nothing is deleted. The member key stays.
+    /// Returns `false`, and deletes nothing, if the lock was not ours. The member key is kept.
     ///
     /// # Errors
     ///
-    /// The key may still be there; it expires by itself.
+    /// The leader key may still exist; it then expires after its ttl.
     async fn release_leader(&self, last_lsn: Option<Lsn>, deadline: Deadline) -> Result<bool, Error>;
 
     /// Publishes our member record, bound to our handle, and refreshes the handle. Skips the write when the stored
@@ -151,14 +151,14 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     ///
-    /// Not published, or unknown.
+    /// The record was not published, or the outcome is unknown.
     async fn touch_member(&self, record: &MemberRecord, deadline: Deadline) -> Result<Touched, Error>;
 
-    /// Writes `initialize`. An empty `system_id` says that a bootstrap is in progress.
+    /// Writes `initialize`. An empty `system_id` marks a bootstrap in progress.
     ///
     /// # Errors
     ///
-    /// Unknown whether it was written, unless the fate says otherwise.
+    /// The write may have been applied, unless the error's fate is [`Fate::NotApplied`].
     async fn initialize(&self, how: InitializeWrite, system_id: &str, deadline: Deadline) -> Result<Write, Error>;
 
     /// Deletes `initialize` after a failed bootstrap.
@@ -173,7 +173,7 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     ///
-    /// Unknown whether it was written, unless the fate says otherwise.
+    /// The write may have been applied, unless the error's fate is [`Fate::NotApplied`].
     async fn set_failover(&self, request: &FailoverRequest, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error>;
 
     /// Writes the dynamic configuration: compare-and-set if `expected` is given, otherwise unconditional.
@@ -188,15 +188,15 @@ pub trait Dcs: Send + Sync + fmt::Debug {
         deadline: Deadline,
     ) -> Result<Write, Error>;
 
-    /// Writes the synchronous state; always compare-and-set: without `expected` only if there is none. The returned revision is
-    /// good for the next write without a load.
+    /// Writes the synchronous state, always by compare-and-set: without `expected`, the key must not exist. The returned revision can
+    /// be used for the next write without another load.
     ///
     /// # Errors
     ///
     /// As for [`Dcs::set_failover`].
     async fn set_sync(&self, sync: &SyncRecord, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error>;
 
-    /// Makes the synchronous state empty; compare-and-set if `expected` is given.
+    /// Clears the synchronous state; compare-and-set if `expected` is given.
     ///
     /// # Errors
     ///
@@ -210,29 +210,29 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     /// As for [`Dcs::set_failover`].
     async fn set_history(&self, history: &serde_json::Value, deadline: Deadline) -> Result<(), Error>;
 
-    /// Writes `status` if it differs from what was last read or written by this client; also the legacy
-    /// `optime/leader` when `legacy_optime` is set (a member older than 2.1.0 is present). Returns whether it wrote.
+    /// Writes `status` if it differs from the value that this client last read or wrote. Also writes the legacy `optime/leader` when
+    /// `legacy_optime` is set (a member older than 2.1.0 is present). Returns whether anything was written.
     ///
     /// # Errors
     ///
     /// As for [`Dcs::set_failover`].
     async fn write_status(&self, status: &Status, legacy_optime: bool, deadline: Deadline) -> Result<bool, Error>;
 
-    /// Writes `failsafe` (member name → REST URL) if it differs from what was last read or written.
+    /// Writes `failsafe` (member name → REST URL) if it differs from the value last read or written.
     ///
     /// # Errors
     ///
     /// As for [`Dcs::set_failover`].
     async fn write_failsafe(&self, members: &serde_json::Map<String, serde_json::Value>, deadline: Deadline) -> Result<bool, Error>;
 
-    /// The groups that a Citus cluster has, when this client sees the whole of it and no group.
+    /// Lists the groups of a Citus cluster. This client must be opened on the whole cluster, not on one group.
     ///
     /// # Errors
     ///
     /// The store could not be read within the deadline.
     async fn groups(&self, deadline: Deadline) -> Result<BTreeSet<u32>, Error>;
 
-    /// Deletes everything of the cluster from the store.
+    /// Deletes all of the cluster's keys from the store.
     ///
     /// # Errors
     ///
@@ -243,12 +243,12 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     /// load again to learn what changed. Never fails: an unreachable store times out.
     async fn wait(&self, interest: Interest, timeout: Duration) -> Wake;
 
-    /// Ends a running [`Dcs::wait`], or the next one, at once.
+    /// Immediately ends the running [`Dcs::wait`], or the next one if none is running.
     fn wake(&self);
 
-    /// New timings, from the dynamic configuration. A new ttl makes a new handle at the next refresh, to which member and
-    /// leader keys are then bound, without losing the lock. Before a shorter ttl is set, a lease that is held must be
-    /// [shortened](LeaderLease::shortened_to).
+    /// Applies new timings from the dynamic configuration. After a ttl change, the next refresh creates a new handle and rebinds the
+    /// member and leader keys to it without losing the lock. Before setting a shorter ttl, the caller must
+    /// [shorten](LeaderLease::shortened_to) any lease that it holds.
     fn set_timing(&self, timing: Timing);
 
     /// The current timing, if the backend reports it.
@@ -259,7 +259,7 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     /// How often this client has seen the store lose confirmed writes: it was restored from a backup, wiped or rebuilt.
     ///
     /// The count never decreases. It grows no later than [`Dcs::load`] returns the first view from after the rollback,
-    /// and no later than a lock operation succeeds on the rolled-back store. A backend that cannot tell returns 0.
+    /// and no later than a lock operation succeeds on the rolled-back store. A backend that cannot detect rollbacks returns 0.
     fn rollbacks(&self) -> u64 {
         0
     }
@@ -290,7 +290,7 @@ pub trait Dcs: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     ///
-    /// The key may still be there.
+    /// The leader key may still exist.
     async fn evict_leader(&self, _seen: &Leader, _deadline: Deadline) -> Result<bool, Error> {
         Ok(false)
     }
@@ -318,7 +318,7 @@ pub trait Dcs: Send + Sync + fmt::Debug {
         None
     }
 
-    /// Whether this value was created for the cluster `scope`. The default cannot tell, and returns `true`.
+    /// Whether this value was created for the cluster `scope`. The default does not know its scope, and returns `true`.
     fn has_scope(&self, _scope: &str) -> bool {
         true
     }
@@ -372,7 +372,7 @@ pub trait Dcs: Send + Sync + fmt::Debug {
         Err(error.because("this backend implements neither `Dcs::set_operation` nor `Dcs::load_with_operation`"))
     }
 
-    /// The client below this value, if it is built on one. The conformance kit runs its key-value trials on it.
+    /// The underlying key-value client, if there is one. The conformance kit runs its key-value trials on it.
     fn key_value_store(&self) -> Option<Arc<dyn KeyValueStore>> {
         None
     }

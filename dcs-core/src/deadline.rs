@@ -1,18 +1,18 @@
-//! Deadlines, which carry every time limit.
+//! Deadlines, the form in which every time limit is passed.
 
 use std::future::Future;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The cap on spans: settings and requests may contain values that would overflow the clock.
-const FOR_EVER: Duration = Duration::from_secs(30 * 365 * 86_400);
+/// The upper bound on durations: settings and requests may contain values that would overflow the clock.
+const MAX_SPAN: Duration = Duration::from_secs(30 * 365 * 86_400);
 
 /// The instant by which an operation must end. It is passed down every call, so that nested timeouts do not add up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Deadline(Instant);
 
-/// A deadline passed before the operation had ended.
+/// A deadline passed before the operation completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("timed out: {0}")]
 pub struct DeadlineExpired(pub &'static str);
@@ -20,7 +20,7 @@ pub struct DeadlineExpired(pub &'static str);
 impl Deadline {
     /// The deadline `span` from now, capped at thirty years.
     pub fn after(span: Duration) -> Self {
-        Self(Instant::now() + span.min(FOR_EVER))
+        Self(Instant::now() + span.min(MAX_SPAN))
     }
 
     /// The deadline at `instant`.
@@ -55,11 +55,11 @@ impl Deadline {
         Self(self.0.min(other.0))
     }
 
-    /// Runs `future` until it ends or the deadline passes.
+    /// Runs `future` until it completes or the deadline passes.
     ///
     /// # Errors
     ///
-    /// [`DeadlineExpired`], naming `what` was waited for; the future has then been dropped.
+    /// [`DeadlineExpired`], labelled with `what`. The future has then been dropped.
     pub async fn bound<F: Future>(self, what: &'static str, future: F) -> Result<F::Output, DeadlineExpired> {
         tokio::time::timeout_at(self.0, future).await.map_err(|_| DeadlineExpired(what))
     }
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_span_that_no_clock_can_add_is_for_ever() {
+    async fn overflowing_duration_is_capped() {
         let deadline = Deadline::after(Duration::MAX);
         assert!(deadline.remaining() > Duration::from_secs(86_400));
         assert_eq!(deadline.at_most(Duration::MAX), deadline);

@@ -9,11 +9,11 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync + 'static>;
 #[derive(Debug, thiserror::Error)]
 #[error("{operation} in {store}: {kind}")]
 pub struct Error {
-    /// What the caller should do about it.
+    /// The error class, which determines how the caller should react.
     pub kind: ErrorKind,
-    /// What became of the write, if it was one.
+    /// Whether the operation may have been applied, if it was a write.
     pub fate: Fate,
-    /// What was being done, e.g. `renew the leader lock`.
+    /// The operation that failed, e.g. `renew the leader lock`.
     pub operation: &'static str,
     /// The store's name, e.g. `etcd3`.
     pub store: &'static str,
@@ -52,9 +52,9 @@ impl std::fmt::Display for ErrorKind {
 /// The outcome of a failed write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It did not happen and will not.
+    /// The write was not applied and never will be.
     NotApplied,
-    /// It may have happened, or may still happen.
+    /// The write may have been applied, or may still be.
     Unknown,
 }
 
@@ -64,7 +64,7 @@ impl Error {
         Self { kind, fate, operation, store, source: None }
     }
 
-    /// The same error with its cause.
+    /// Attaches the cause of the error.
     #[must_use]
     pub fn because(mut self, source: impl Into<BoxError>) -> Self {
         self.source = Some(source.into());
@@ -76,7 +76,7 @@ impl Error {
         matches!(self.kind, ErrorKind::Denied | ErrorKind::Malformed | ErrorKind::Misconfigured)
     }
 
-    /// The whole chain in one line, for a log line that stands alone.
+    /// Formats the error and its causes on one line, for a self-contained log message.
     pub fn chain(&self) -> String {
         chain(self)
     }
@@ -102,12 +102,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chain_says_every_cause_once() {
+    fn error_chain_lists_each_cause_once() {
         let refused = || std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
         let error = |cause: BoxError| Error::new("etcd3", "load the cluster", ErrorKind::Unavailable, Fate::NotApplied).because(cause);
         let plain = error(refused().into()).chain();
         assert!(plain.ends_with(&format!(": {}", refused())), "{plain}");
-        // Its text is that of the error in it.
+        // This wrapper repeats the message of the error that it contains.
         let repeating = std::io::Error::other(error(refused().into()));
         assert_eq!(error(repeating.into()).chain(), plain);
     }

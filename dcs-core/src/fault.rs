@@ -19,26 +19,26 @@ use crate::{
     LockAttempt, LockRenewal, Snapshot, Timing, Write,
 };
 
-/// What goes wrong with one call.
+/// A fault injected into one call.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Fault {
-    /// It takes this much longer to get there.
+    /// The request reaches the server after this delay.
     Delay(Duration),
-    /// It never arrives; the caller waits in vain.
+    /// The request never arrives, and the caller times out.
     DropRequest,
-    /// It is carried out; the caller waits in vain.
+    /// The request is applied but its response is lost, and the caller times out.
     DropAnswer,
-    /// It arrives twice; the caller gets the first answer.
+    /// The request arrives twice. The caller receives the first response.
     Duplicate,
-    /// The connection is refused: nothing happens, and the caller knows.
+    /// The connection is refused. The request is not applied, and the error reports that.
     Refuse,
-    /// The server answers with an error of this kind: nothing happens, and the caller knows.
+    /// The server responds with an error of this kind. The request is not applied, and the error reports that.
     Fail(ErrorKind),
-    /// The caller waits in vain, and this long after sending it is carried out all the same.
+    /// The caller times out, but the request is still applied this long after it was sent.
     Late(Duration),
 }
 
-/// One of the calls of a store.
+/// A store method that a fault can target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Call {
     /// [`KeyValueStore::read`]
@@ -65,14 +65,14 @@ pub enum Call {
     Release,
 }
 
-/// Whether the servers can be reached at all.
+/// The state of the connection to the servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Connection {
-    /// They can.
+    /// The servers are reachable.
     Up,
-    /// Every call is refused at once, and watches break.
+    /// Every call is refused immediately, and watches fail.
     Cut,
-    /// Nothing answers, as if the servers were stopped. A call that is waiting when it heals is carried out.
+    /// No call gets a response, as if the servers were frozen. A call that is still waiting when the connection heals is executed.
     Silent,
 }
 
@@ -95,17 +95,17 @@ pub struct Odds {
     pub longest: Duration,
 }
 
-/// What goes wrong, for all clients that share it.
+/// The faults to inject, for all clients that share this plan.
 #[derive(Clone)]
 pub struct Plan(Arc<Shared>);
 
 struct Shared {
     connection: watch::Sender<Connection>,
-    chance: Mutex<Chance>,
+    schedule: Mutex<Schedule>,
     attempt: Duration,
 }
 
-struct Chance {
+struct Schedule {
     always: Option<Fault>,
     script: VecDeque<(Option<Call>, Fault)>,
     odds: Odds,
@@ -114,8 +114,8 @@ struct Chance {
 }
 
 impl Plan {
-    /// Nothing goes wrong until it is told to. A call without answer is given up after `attempt`, the share of the
-    /// operation's time that one attempt gets.
+    /// A plan without faults until some are configured. `attempt` is the timeout of a single attempt, after which a call without a
+    /// response fails.
     pub fn new(attempt: Duration) -> Self {
         Self::by_chance(attempt, 0, Odds::default())
     }
@@ -123,18 +123,18 @@ impl Plan {
     /// Random faults, reproducible for the same seed and calls.
     pub fn by_chance(attempt: Duration, seed: u64, odds: Odds) -> Self {
         let rng = fastrand::Rng::with_seed(seed);
-        let chance = Chance { always: None, script: VecDeque::new(), odds, rng, calls: 0 };
-        Self(Arc::new(Shared { connection: watch::Sender::new(Connection::Up), chance: Mutex::new(chance), attempt }))
+        let schedule = Schedule { always: None, script: VecDeque::new(), odds, rng, calls: 0 };
+        Self(Arc::new(Shared { connection: watch::Sender::new(Connection::Up), schedule: Mutex::new(schedule), attempt }))
     }
 
     /// Injects `fault` into the next call (of this kind, if given). Scripted faults queue up and take precedence over random ones.
     pub fn next(&self, call: Option<Call>, fault: Fault) {
-        self.chance().script.push_back((call, fault));
+        self.schedule().script.push_back((call, fault));
     }
 
     /// Injects `fault` into every unscripted call; `None` restores random faults.
     pub fn always(&self, fault: Option<Fault>) {
-        self.chance().always = fault;
+        self.schedule().always = fault;
     }
 
     /// Cuts, silences or heals the connection.
@@ -144,35 +144,35 @@ impl Plan {
 
     /// Changes the probabilities of random faults.
     pub fn set_odds(&self, odds: Odds) {
-        self.chance().odds = odds;
+        self.schedule().odds = odds;
     }
 
-    /// How many scripted faults have not happened yet.
+    /// The number of scripted faults that have not been injected yet.
     pub fn left(&self) -> usize {
-        self.chance().script.len()
+        self.schedule().script.len()
     }
 
-    /// How many calls were made, waits not counted.
+    /// The number of calls made so far, excluding waits.
     pub fn calls(&self) -> u64 {
-        self.chance().calls
+        self.schedule().calls
     }
 
-    fn chance(&self) -> MutexGuard<'_, Chance> {
-        self.0.chance.lock().unwrap_or_else(PoisonError::into_inner)
+    fn schedule(&self) -> MutexGuard<'_, Schedule> {
+        self.0.schedule.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn draw(&self, call: Call) -> Option<Fault> {
-        let mut chance = self.chance();
-        chance.calls += 1;
-        let scripted = chance.script.iter().position(|(wanted, _)| wanted.is_none_or(|wanted| wanted == call));
-        if let Some((_, fault)) = scripted.and_then(|index| chance.script.remove(index)) {
+    fn next_fault(&self, call: Call) -> Option<Fault> {
+        let mut schedule = self.schedule();
+        schedule.calls += 1;
+        let scripted = schedule.script.iter().position(|(wanted, _)| wanted.is_none_or(|wanted| wanted == call));
+        if let Some((_, fault)) = scripted.and_then(|index| schedule.script.remove(index)) {
             return Some(fault);
         }
-        if let Some(fault) = chance.always {
+        if let Some(fault) = schedule.always {
             return Some(fault);
         }
-        let odds = chance.odds;
-        let span = odds.longest.mul_f64(chance.rng.f64());
+        let odds = schedule.odds;
+        let span = odds.longest.mul_f64(schedule.rng.f64());
         let faults = [
             (odds.drop_request, Fault::DropRequest),
             (odds.drop_answer, Fault::DropAnswer),
@@ -181,7 +181,7 @@ impl Plan {
             (odds.late, Fault::Late(span)),
             (odds.delay, Fault::Delay(span)),
         ];
-        let mut drawn = chance.rng.f64();
+        let mut drawn = schedule.rng.f64();
         for (probability, fault) in faults {
             if drawn < probability {
                 return Some(fault);
@@ -198,17 +198,17 @@ impl fmt::Debug for Plan {
     }
 }
 
-/// A store whose calls go wrong as a [`Plan`] says.
+/// A store wrapper that injects the faults of a [`Plan`].
 #[derive(Debug)]
 pub struct FaultyStore {
     inner: Arc<dyn KeyValueStore>,
     plan: Plan,
 }
 
-type Answer<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;
+type ResponseFuture<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;
 
 impl FaultyStore {
-    /// `inner` with the faults of `plan`.
+    /// Wraps `inner` with the faults of `plan`.
     pub fn new(inner: Arc<dyn KeyValueStore>, plan: Plan) -> Arc<Self> {
         Arc::new(Self { inner, plan })
     }
@@ -217,8 +217,8 @@ impl FaultyStore {
         Error::new(self.inner.name(), "reach the server", ErrorKind::Unavailable, fate).because(what)
     }
 
-    /// Waits as a client waits for an answer that never comes.
-    async fn in_vain(&self, deadline: Deadline) -> Error {
+    /// Simulates a lost response: sleeps until the attempt times out, and returns the timeout error.
+    async fn time_out(&self, deadline: Deadline) -> Error {
         tokio::time::sleep_until(deadline.at_most(self.plan.0.attempt).instant()).await;
         self.error("no answer (injected)", Fate::Unknown)
     }
@@ -227,9 +227,9 @@ impl FaultyStore {
         &self,
         call: Call,
         deadline: Deadline,
-        request: impl Fn(Arc<dyn KeyValueStore>) -> Answer<T> + Send + Sync + 'static,
+        request: impl Fn(Arc<dyn KeyValueStore>) -> ResponseFuture<T> + Send + Sync + 'static,
     ) -> Result<T, Error> {
-        let fault = self.plan.draw(call);
+        let fault = self.plan.next_fault(call);
         let send = || request(Arc::clone(&self.inner));
         self.connected(deadline).await?;
         match fault {
@@ -246,15 +246,15 @@ impl FaultyStore {
                 let request = send();
                 tokio::spawn(async move {
                     tokio::time::sleep(span).await;
-                    // The caller is gone.
+                    // The caller has already timed out, so the response is discarded.
                     drop(request.await);
                 });
-                Err(self.in_vain(deadline).await)
+                Err(self.time_out(deadline).await)
             }
-            Some(Fault::DropRequest) => Err(self.in_vain(deadline).await),
+            Some(Fault::DropRequest) => Err(self.time_out(deadline).await),
             Some(Fault::DropAnswer) => {
                 drop(send().await);
-                Err(self.in_vain(deadline).await)
+                Err(self.time_out(deadline).await)
             }
             Some(Fault::Duplicate) => {
                 let first = send().await;
@@ -264,7 +264,7 @@ impl FaultyStore {
         }
     }
 
-    /// Returns when the servers can be reached; fails when they refuse, or stay silent for the time of an attempt.
+    /// Waits until the servers are reachable. Fails if they refuse the connection, or stay silent for the attempt timeout.
     async fn connected(&self, deadline: Deadline) -> Result<(), Error> {
         let mut connection = self.plan.0.connection.subscribe();
         let until = deadline.at_most(self.plan.0.attempt);
@@ -281,7 +281,7 @@ impl FaultyStore {
     }
 }
 
-/// [`Expect`], owned: of a request that may be carried out later, or twice.
+/// An owned [`Expect`], for a request that may be executed later or twice.
 #[derive(Clone, Debug)]
 pub enum Expected {
     /// [`Expect::Any`]
@@ -293,7 +293,7 @@ pub enum Expected {
 }
 
 impl Expected {
-    /// What `expect` says, for as long as it is needed.
+    /// Copies `expect` into its owned form.
     pub fn of(expect: Expect<'_>) -> Self {
         match expect {
             Expect::Any => Self::Any,
@@ -302,7 +302,7 @@ impl Expected {
         }
     }
 
-    /// The same, as a store wants it.
+    /// Borrows the condition in the form that a store takes.
     pub fn as_expect(&self) -> Expect<'_> {
         match self {
             Self::Any => Expect::Any,
@@ -312,13 +312,13 @@ impl Expected {
     }
 }
 
-/// Makes the owned, repeatable request that a fault may carry out later or twice.
+/// Builds an owned, repeatable request, so that a fault can execute it later or twice.
 macro_rules! request {
     (|$store:ident $(, $argument:ident)*| $call:expr) => {{
         $(let $argument = $argument.to_owned();)*
         move |$store: Arc<dyn KeyValueStore>| {
             $(let $argument = $argument.clone();)*
-            Box::pin(async move { $call.await }) as Answer<_>
+            Box::pin(async move { $call.await }) as ResponseFuture<_>
         }
     }};
 }
@@ -424,7 +424,7 @@ impl KeyValueStore for FaultyStore {
                         return Ok(Changes { cursor: after, ..Changes::default() });
                     }
                 }
-                // In order, so that one seed is one history.
+                // Polls in a fixed order, so that a seed reproduces the same history.
                 Connection::Up => tokio::select! {
                     biased;
                     changes = self.inner.wait_for_changes(prefix, after, deadline) => return changes,

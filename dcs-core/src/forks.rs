@@ -2,16 +2,16 @@
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-/// The live [forks](crate::KeyValueStore::fork) of a client, and the configuration for the next, so that new credentials reach all.
+/// Tracks a client's live [forks](crate::KeyValueStore::fork) and the configuration for new ones, so that new credentials reach them all.
 pub struct Forks<S, C>(Mutex<(C, Vec<Weak<S>>)>);
 
 impl<S, C: Clone> Forks<S, C> {
-    /// No forks yet.
+    /// Creates an empty set of forks.
     pub fn new(config: C) -> Self {
         Self(Mutex::new((config, Vec::new())))
     }
 
-    /// Makes a fork from the current configuration.
+    /// Creates a fork from the current configuration.
     pub fn add(&self, make: impl FnOnce(C) -> S) -> Arc<S> {
         let (config, forks) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let fork = Arc::new(make(config.clone()));

@@ -33,7 +33,7 @@ pub fn split_or_ipv6(text: &str) -> Result<(&str, Option<&str>), &'static str> {
 ///
 /// # Errors
 ///
-/// It is not a number from 1 to 65535.
+/// `text` is not a number from 1 to 65535.
 pub fn port(text: &str) -> Result<u16, String> {
     text.parse().ok().filter(|port| *port > 0).ok_or_else(|| format!("`{text}` is not a port (1 to 65535)"))
 }
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_form_is_split() {
+    fn every_address_form_splits_into_host_and_port() {
         for (text, host, port) in [
             ("db", "db", None),
             ("db:1", "db", Some("1")),

@@ -1,20 +1,20 @@
 //! The key layout: namespace, scope, group and key names, and members' slot names.
 //!
 //! Only this module knows the spelling of keys. `/<namespace>/<scope>/` (with Citus `/<namespace>/<scope>/<group>/`) is the cluster's
-//! prefix; everything under it that is not a [`Key`] is foreign and is left alone.
+//! prefix. Any key under it that is not a [`Key`] is foreign and is never modified.
 
 use std::fmt;
 
 /// The namespace if none is configured.
 pub const DEFAULT_NAMESPACE: &str = "service";
 
-/// The longest name of a replication slot that PostgreSQL takes, in characters.
+/// The maximum length of a PostgreSQL replication slot name, in characters.
 pub const SLOT_NAME_LENGTH: usize = 63;
 
 /// One of the keys that Quorate knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Key<'a> {
-    /// Who bootstraps, or the system identifier.
+    /// Empty while a member bootstraps, then the system identifier.
     Initialize,
     /// The dynamic configuration.
     Config,
@@ -28,9 +28,9 @@ pub enum Key<'a> {
     Sync,
     /// The timeline history.
     History,
-    /// The leader's positions.
+    /// The leader's WAL positions.
     Status,
-    /// The leader's position as agents before 2.1.0 wrote and read it.
+    /// The leader's WAL position, in the key that agents before 2.1.0 use.
     LegacyOptime,
     /// The members that the leader contacts in failsafe mode.
     Failsafe,
@@ -104,7 +104,7 @@ impl ClusterPath {
         Self { prefix: format!("{}{group}/", self.prefix) }
     }
 
-    /// What every key of the cluster begins with, trailing slash included, so that `demo` never means `demo2`.
+    /// The prefix of all the cluster's keys. It includes the trailing slash, so that `demo` never matches `demo2`.
     pub fn prefix(&self) -> &str {
         &self.prefix
     }
@@ -123,7 +123,7 @@ impl ClusterPath {
         format!("{}operation", self.prefix)
     }
 
-    /// An absolute key relative to the prefix; nothing if it is not under it.
+    /// Strips the prefix from an absolute key; `None` if the key is outside the prefix.
     pub fn relative<'a>(&self, absolute: &'a str) -> Option<&'a str> {
         absolute.strip_prefix(self.prefix.as_str())
     }
@@ -146,8 +146,8 @@ pub fn parse_group(element: &str) -> Option<u32> {
     canonical.then(|| element.parse().ok()).flatten()
 }
 
-/// The name of the replication slot that the leader keeps for a member: lower case, `-` and `.` as `_`, other characters
-/// that a slot's name cannot have as `u` and their code point in decimal, cut to [`SLOT_NAME_LENGTH`].
+/// The name of the replication slot that the leader keeps for a member. The member name is lowercased, `-` and `.` become `_`, other
+/// invalid characters become `u` plus their decimal code point, and the result is truncated to [`SLOT_NAME_LENGTH`].
 ///
 /// Two members can map to the same slot name; the caller must detect that.
 pub fn slot_name_from_member(member: &str) -> String {
@@ -159,7 +159,7 @@ pub fn slot_name_from_member(member: &str) -> String {
             other => name.push_str(&format!("u{:04}", u32::from(other))),
         }
     }
-    // Everything in it is ASCII, so that bytes are characters.
+    // The name is pure ASCII, so its length in bytes equals its length in characters.
     name.truncate(SLOT_NAME_LENGTH);
     name
 }
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_spellings_of_the_default_namespace_give_the_same_keys() {
+    fn namespace_spellings_yield_the_same_keys() {
         for namespace in [None, Some("service"), Some("/service"), Some("/service/"), Some("//service")] {
             let path = ClusterPath::new(namespace, "batman");
             assert_eq!(path.key(Key::Leader), "/service/batman/leader", "{namespace:?}");
@@ -178,14 +178,14 @@ mod tests {
     }
 
     #[test]
-    fn a_scope_is_not_mixed_up_with_one_that_it_begins() {
+    fn scope_does_not_match_longer_scope_name() {
         let path = ClusterPath::new(None, "demo");
         assert_eq!(path.parse("/service/demo2/leader"), None);
         assert_eq!(path.parse("/service/demo/leader"), Some(Key::Leader));
     }
 
     #[test]
-    fn every_key_reads_as_it_prints() {
+    fn every_key_round_trips_through_its_path() {
         let path = ClusterPath::new(None, "demo");
         let keys = [
             Key::Initialize,
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_somebody_else_are_nobodys() {
+    fn foreign_keys_parse_as_none() {
         let path = ClusterPath::new(None, "demo");
         for foreign in ["members", "members/", "members/a/b", "foo", "optime", "optime/x", "leader/x", "0/leader", ""] {
             assert_eq!(path.parse(&format!("/service/demo/{foreign}")), None, "{foreign}");
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_is_a_number_without_leading_zeros() {
+    fn group_is_a_number_without_leading_zeros() {
         assert_eq!(parse_group("0"), Some(0));
         assert_eq!(parse_group("17"), Some(17));
         for not in ["", "01", "-1", "+1", "1a", "99999999999"] {
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn slot_names_are_those_of_existing_clusters() {
+    fn slot_names_match_existing_clusters() {
         let cases = [
             ("node-1.example.com", "node_1_example_com"),
             ("Node_A", "node_a"),

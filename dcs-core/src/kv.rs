@@ -1,26 +1,26 @@
 //! The [`KeyValueStore`] trait: a key-value store with liveness handles (leases or sessions).
 //!
 //! etcd, Consul, ZooKeeper and the embedded Raft differ in how a key is kept alive and in what one request can do
-//! atomically. [`KeyValueStore`] names what Quorate needs of them, no more; [`adapter`](crate::adapter) turns any of
-//! them into a [`Dcs`](crate::Dcs). The lock and the bound keys are operations of their own, because each store has a
-//! form of its own that is safest there (one transaction, a session acquire, an ephemeral node).
+//! atomically. [`KeyValueStore`] defines only the operations that Quorate needs, and [`adapter`](crate::adapter) turns any
+//! implementation into a [`Dcs`](crate::Dcs). The lock and the bound keys have dedicated operations, because the safest
+//! primitive for them differs between stores (one transaction, a session acquire, an ephemeral node).
 //!
 //! ```text
 //!                    adapter                                   store
-//!   what to write, what an answer means,            one attempt, at one server, in the
-//!   repeating, reading back, caching, waking        store's safest form; errors with a Fate
+//!   builds values, interprets responses,            makes one attempt at one server with
+//!   retries, reads back, caches, wakes waiters      its safest primitive; errors carry a Fate
 //! ```
 //!
 //! # Rules for every method
 //!
-//! - **One call is one attempt.** A store never repeats a write with an unknown outcome; the adapter does, because it can read back. After
+//! - **One call is one attempt.** A store never retries a write with an unknown outcome; the adapter does, because it can read back. After
 //!   a failure, a store with several servers switches to the next one and returns
 //!   [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable). Within one call it may retry reads, refreshes and requests that certainly
 //!   reached no server (connection refused).
 //! - **The deadline covers the whole operation.** With *n* servers an attempt gets about `retry_timeout` / *n*, at least one second and at
 //!   most the remaining time. A silent server thus costs one attempt. A call always ends by the deadline.
-//! - **A definite rejection is a value.** Errors carry the [`Fate`](crate::Fate) of the write: [`NotApplied`](crate::Fate::NotApplied) only
-//!   if it certainly was not and will not be applied.
+//! - **A definite rejection is an `Ok` value.** Errors carry the [`Fate`](crate::Fate) of the write, which is
+//!   [`NotApplied`](crate::Fate::NotApplied) only if the write certainly was not and will not be applied.
 //! - **Cancel safety.** Dropping a future leaves the store usable and is equivalent to [`Fate::Unknown`](crate::Fate::Unknown).
 //! - Keys are absolute, begin with one slash and have no empty segment: `/service/demo/leader`. Prefixes end with a slash. A store with
 //!   another syntax (Consul has no leading slash) translates in both directions.
@@ -43,31 +43,31 @@ pub struct Entry {
     pub key: String,
     /// The value, as stored.
     pub value: Vec<u8>,
-    /// The revision of this value, good for [`Expect::Revision`].
+    /// The revision of this value, for use in [`Expect::Revision`].
     pub revision: Revision,
     /// The liveness handle that the key is bound to.
     pub handle: Option<HandleId>,
 }
 
-/// A position in the store's stream of changes, good for [`KeyValueStore::wait_for_changes`]. Goes back only in a
+/// A position in the store's change stream, for use in [`KeyValueStore::wait_for_changes`]. It decreases only after a
 /// [rollback](KeyValueStore::rollbacks).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cursor(pub u64);
 
-/// What a read of a prefix returned.
+/// The result of reading a prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Snapshot {
-    /// Everything under the prefix, in no particular order.
+    /// All keys under the prefix, in no particular order.
     pub entries: Vec<Entry>,
-    /// Every change up to here is in `entries`. Later ones may be.
+    /// `entries` includes every change up to this position, and possibly later ones.
     pub cursor: Cursor,
 }
 
 /// How fresh a read must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consistency {
-    /// May be slightly behind (a cache fed by a watch, a replica), but never hides a write of this client, and never
-    /// comes from a server that is known to be behind.
+    /// May be slightly stale (a cache fed by a watch, a replica), but always includes this client's own writes, and never
+    /// comes from a server that is known to lag.
     Relaxed,
     /// Includes every write that was acknowledged to any client before the read was sent.
     Linearizable,
@@ -76,7 +76,7 @@ pub enum Consistency {
 /// The condition of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expect<'a> {
-    /// None.
+    /// No condition.
     Any,
     /// The key does not exist.
     Absent,
@@ -87,30 +87,30 @@ pub enum Expect<'a> {
 /// The outcome of deleting one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Deletion {
-    /// It existed, the condition held, it is gone. The revision of the deletion, on stores that have one, so that the
-    /// caller can tell its own change from others.
+    /// The key existed, the condition held, and the key was deleted. Contains the revision of the deletion, if the store reports one,
+    /// so that the caller can distinguish its own change from other clients' changes.
     Deleted(Option<Revision>),
-    /// It did not exist.
+    /// The key did not exist.
     Absent,
-    /// It exists and the condition did not hold. Nothing was deleted.
+    /// The key exists but the condition did not hold. Nothing was deleted.
     Refused,
 }
 
 /// Proof that a liveness handle was alive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Handle {
-    /// Its identity, as [`Entry::handle`] shows it.
+    /// The handle's ID, as reported in [`Entry::handle`].
     pub id: HandleId,
-    /// Until when keys bound to it cannot expire. Counted from before the last successful refresh was *sent*, with the lifetime that the
-    /// store really granted.
+    /// The period in which keys bound to the handle cannot expire. It is counted from before the last successful refresh was *sent*, with
+    /// the ttl that the store actually granted.
     pub lease: LeaderLease,
 }
 
 /// The lock key is ours and bound to our current handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeldLock {
-    /// Until when that is certain: the lease of the handle that the key is bound to. It is counted from the refresh of
-    /// that handle, which may lie before the request that wrote the key, and is never later than that allows.
+    /// The period in which the lock is certainly ours: the lease of the handle that the key is bound to. It is counted from the handle's
+    /// last refresh, which may precede the request that wrote the key, and never extends beyond what that refresh guarantees.
     pub lease: LeaderLease,
     /// The key's new revision, if this call wrote it and the store reports it.
     pub written: Option<Revision>,
@@ -125,7 +125,7 @@ pub use self::HeldLock as Grip;
 pub enum LockAttempt {
     /// This call created (or, for [`KeyValueStore::take_lock`], wrote) the key.
     Won(HeldLock),
-    /// The key exists and was left alone. The entry, if the answer contained it.
+    /// The key exists and was not modified. Contains the entry, if the response included it.
     Held(Option<Entry>),
 }
 
@@ -134,21 +134,21 @@ pub enum LockAttempt {
 pub enum LockRenewal {
     /// The key holds our name and is bound to our current handle, which was refreshed.
     Kept(HeldLock),
-    /// The key holds our name, but it is neither bound to our current handle nor what the caller had seen. It was left
-    /// alone. The caller looks at this entry, and may try again with it as `seen`.
+    /// The key holds our name, but is not bound to our current handle and differs from the entry that the caller saw. It was not
+    /// modified. The caller inspects this entry, and may retry with it as `seen`.
     Moved(Entry),
-    /// Another member holds the key or created it first. It was left alone.
+    /// Another member holds the key or created it first. The key was not modified.
     Lost,
 }
 
-/// What happened to a key.
+/// The kind of change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangeKind {
-    /// It did not exist before.
+    /// The key did not exist before.
     Created,
-    /// It has another value, revision or handle. Also when the store cannot tell whether it existed.
+    /// The key has a new value, revision or handle. Also used when the store does not report whether the key existed.
     Changed,
-    /// It was deleted, or expired.
+    /// The key was deleted, or expired.
     Deleted,
 }
 
@@ -157,7 +157,7 @@ pub enum ChangeKind {
 pub struct Change {
     /// The absolute key.
     pub key: String,
-    /// What happened to it last.
+    /// The kind of the latest change.
     pub kind: ChangeKind,
     /// The revision of that change, as returned to the writer; `None` if the store does not report it.
     pub revision: Option<Revision>,
@@ -165,19 +165,19 @@ pub struct Change {
     pub entry: Option<Entry>,
 }
 
-/// What a wait returned. It may be spurious: the caller reads everything again anyway.
+/// The result of a wait. It may be spurious, which is harmless because the caller reloads everything anyway.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     /// The keys that changed, oldest change first; several changes of one key may be one entry. Empty after a timeout.
     pub keys: Vec<Change>,
-    /// Something may have changed that cannot be named: a reconnected or compacted watch, a watch on the prefix as a
-    /// whole. The adapter reads the prefix and compares.
+    /// Keys may have changed that the watch cannot identify: it reconnected, was compacted, or covers the prefix only as a whole.
+    /// The adapter then reads the prefix and compares it with its cache.
     pub unnamed: bool,
-    /// Where the next wait resumes. Everything up to here has been reported.
+    /// The position from which the next wait resumes. All changes up to it have been reported.
     pub cursor: Cursor,
 }
 
-/// What a store's watch covers.
+/// The keys that a store's watch covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WatchScope {
     /// Every key under the prefix.
@@ -188,23 +188,23 @@ pub enum WatchScope {
     Leader,
 }
 
-/// What a store can and cannot do.
+/// The features and limits of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capabilities {
-    /// What its watch covers.
+    /// The keys that the store's watch covers.
     pub watch: WatchScope,
     /// The synchronous state is cleared by writing `{}` instead of deleting the key (ZooKeeper: a re-created node
-    /// starts at version 0 again, so a deletion would forget the versions).
+    /// restarts at version 0, so a deletion would allow old versions to be reused).
     pub empties_sync: bool,
     /// The extra time that followers wait, so that they run just after the leader and see fresh data.
     pub follower_delay: Duration,
-    /// How much later than its ttl a dead owner's key may still be there, at most.
+    /// The maximum time that a dead owner's key may outlive its ttl.
     pub expiry_granularity: Duration,
-    /// The largest value it takes, in bytes, if there is a limit worth knowing.
+    /// The maximum value size in bytes, if the store has a relevant limit.
     pub max_value: Option<usize>,
     /// Each bound key has its own ttl, refreshed only by writing it (etcd v2). Such a store has no handle: [`KeyValueStore::handle`] is
     /// `None`, [`KeyValueStore::ensure_handle`] proves nothing, and [`Entry::handle`] distinguishes incarnations of a key. The adapter then
-    /// writes the member key in every cycle, and confirms an unanswered acquisition by renewing the lock.
+    /// writes the member key in every cycle, and confirms an unacknowledged acquisition by renewing the lock.
     pub liveness_per_key: bool,
 }
 
@@ -221,7 +221,7 @@ impl Default for Capabilities {
     }
 }
 
-/// A key-value store with liveness handles, as one client sees it.
+/// One client of a key-value store with liveness handles.
 ///
 /// A client has at most one handle, and all its bound keys use it. It creates the handle on first need, so the control tool has none. For
 /// stores without handles see [`Capabilities::liveness_per_key`]. Calls may overlap, also for several locks.
@@ -230,17 +230,17 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
     /// The store's name as in the configuration, e.g. `etcd3`. Used in errors and logs.
     fn name(&self) -> &'static str;
 
-    /// What it can do. Does not change.
+    /// The store's capabilities. They never change.
     fn capabilities(&self) -> Capabilities;
 
-    /// New timings. A changed ttl makes the next [`KeyValueStore::ensure_handle`], acquire or renewal grant a new handle
-    /// with the new lifetime; keys bound to the old one stay until they are bound to the new one or the old one expires,
-    /// and the old handle is not revoked (it would take the lock with it).
+    /// Applies new timings. After a ttl change, the next [`KeyValueStore::ensure_handle`], acquisition or renewal creates a handle
+    /// with the new ttl. Keys bound to the old handle remain until they are rebound or that handle expires. The old handle must not be
+    /// revoked, because that would delete the lock.
     fn set_timing(&self, timing: Timing);
 
-    /// Another client of the same servers, with a handle and a watch of its own. Sends nothing.
+    /// Creates another client of the same servers, with its own handle and watch. Sends no request.
     ///
-    /// The [adapter](crate::adapter::KeyValueDcs) asks for one when users of this client differ in their timing or namespace. With the
+    /// The [adapter](crate::adapter::KeyValueDcs) forks when users of this client differ in their timing or namespace. With the
     /// default they share one handle, which is safe, but their locks all expire after the longest of their ttls.
     fn fork(&self, _timing: Timing) -> Option<Arc<dyn KeyValueStore>> {
         None
@@ -279,42 +279,42 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
         Ok(())
     }
 
-    /// Reads every key that begins with `prefix`. Nothing there is an empty snapshot, not an error.
+    /// Reads every key that begins with `prefix`. An empty prefix yields an empty snapshot, not an error.
     ///
     /// # Contract
     ///
-    /// - A key that vanishes during the read is either in the snapshot or not; it never makes the read fail.
-    /// - `Relaxed` shows this client its own acknowledged writes.
+    /// - A key that is deleted during the read may or may not be in the snapshot; it never makes the read fail.
+    /// - A `Relaxed` read includes this client's own acknowledged writes.
     ///
     /// # Errors
     ///
     /// The store could not be read.
     async fn read(&self, prefix: &str, consistency: Consistency, deadline: Deadline) -> Result<Snapshot, Error>;
 
-    /// Reads one key, linearizably. Used to read back what became of a write.
+    /// Reads one key linearizably. Used to determine the outcome of an unacknowledged write.
     ///
     /// # Errors
     ///
     /// The store could not be read.
     async fn get(&self, key: &str, deadline: Deadline) -> Result<Option<Entry>, Error>;
 
-    /// Writes a permanent key if `expect` holds, atomically. Returns the revision of the value just written, which is
-    /// good for the next conditional write without a read.
+    /// Atomically writes a permanent key if `expect` holds. Returns the new revision, which can be used for the next conditional write
+    /// without another read.
     ///
-    /// A key that was bound to a handle becomes permanent, where the store can do that.
+    /// A key that was bound to a handle becomes permanent, if the store supports that.
     ///
     /// # Errors
     ///
-    /// The fate says whether it was written. A value beyond the store's limit is [`Misconfigured`](crate::ErrorKind::Misconfigured) and not
-    /// applied.
+    /// The error's fate reports whether the write may have been applied. A value above the store's size limit fails as
+    /// [`Misconfigured`](crate::ErrorKind::Misconfigured) and is not applied.
     async fn put(&self, key: &str, value: &[u8], expect: Expect<'_>, deadline: Deadline) -> Result<Write, Error>;
 
-    /// Deletes a key if `expect` holds, atomically. [`Expect::Absent`] makes no sense here and is answered
+    /// Atomically deletes a key if `expect` holds. [`Expect::Absent`] never deletes anything, and returns
     /// [`Deletion::Absent`] or [`Deletion::Refused`].
     ///
     /// # Errors
     ///
-    /// The fate says whether it was deleted.
+    /// The error's fate reports whether the key may have been deleted.
     async fn delete(&self, key: &str, expect: Expect<'_>, deadline: Deadline) -> Result<Deletion, Error>;
 
     /// Deletes every key that begins with `prefix`, in no particular order.
@@ -328,34 +328,34 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
     /// lease may have expired.
     fn handle(&self) -> Option<Handle>;
 
-    /// Makes sure that the current handle exists and was refreshed less than `loop_wait` ago: refreshes it if not, makes
-    /// a new one if the store says that it is gone or if the ttl changed. In a steady cycle that renews the lock first
-    /// this costs no request.
+    /// Ensures that the current handle exists and was refreshed less than `loop_wait` ago. Refreshes an older handle, and creates a
+    /// new one if the store reports it gone or the ttl has changed. In a steady cycle that renews the lock first, this sends no
+    /// request.
     ///
     /// # Errors
     ///
     /// The handle could not be confirmed; its state is unknown.
     async fn ensure_handle(&self, deadline: Deadline) -> Result<Handle, Error>;
 
-    /// Writes a key bound to the current handle, whatever is there. The caller has just ensured the handle.
+    /// Unconditionally writes a key bound to the current handle. The caller has just called [`KeyValueStore::ensure_handle`].
     ///
-    /// A key of the same name bound to another handle (an earlier process, an earlier ttl) is bound to the current one,
-    /// and does not vanish when the other handle ends. Stores that can only delete and create do both here.
+    /// An existing key bound to another handle (an earlier process, an earlier ttl) is rebound to the current one, and survives the
+    /// expiry of the other handle. A store that cannot rebind a key deletes and recreates it here.
     ///
     /// # Errors
     ///
-    /// [`HandleGone`](crate::ErrorKind::HandleGone), not applied, if the handle is gone: the store has then forgotten
-    /// it, and the next [`KeyValueStore::ensure_handle`] makes a new one.
+    /// [`HandleGone`](crate::ErrorKind::HandleGone), not applied, if the handle is gone. The client then discards the handle, and
+    /// the next [`KeyValueStore::ensure_handle`] creates a new one.
     async fn put_bound(&self, key: &str, value: &[u8], deadline: Deadline) -> Result<Revision, Error>;
 
     /// Creates the lock `key` with the value `owner`, bound to the current handle, only if it does not exist.
     ///
     /// # Contract
     ///
-    /// - Ensures the handle first, as [`KeyValueStore::ensure_handle`] does, and makes a new one and tries once more if
-    ///   the store says that it is gone.
-    /// - Never overwrites, not even a key that holds our own name: that is [`LockAttempt::Held`], and the adapter decides
-    ///   what it means.
+    /// - Ensures the handle first, as [`KeyValueStore::ensure_handle`] does. If the store reports the handle gone, creates a new one
+    ///   and retries once.
+    /// - Never overwrites the key, even if it holds our own name. The result is then [`LockAttempt::Held`], which the adapter
+    ///   interprets.
     /// - Of any number of simultaneous attempts at most one is [`LockAttempt::Won`].
     ///
     /// # Errors
@@ -363,20 +363,20 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
     /// With [`Fate::Unknown`](crate::Fate::Unknown) the key may have been created; the adapter reads it back.
     async fn acquire_lock(&self, key: &str, owner: &str, deadline: Deadline) -> Result<LockAttempt, Error>;
 
-    /// Writes the lock `key` whatever is there, at the end of a bootstrap. A store without a safe form of that does what
-    /// [`KeyValueStore::acquire_lock`] does.
+    /// Writes the lock `key` unconditionally, at the end of a bootstrap. A store that cannot do this safely behaves like
+    /// [`KeyValueStore::acquire_lock`].
     ///
     /// # Errors
     ///
     /// As for [`KeyValueStore::acquire_lock`].
     async fn take_lock(&self, key: &str, owner: &str, deadline: Deadline) -> Result<LockAttempt, Error>;
 
-    /// Renews the lock: refreshes the handle (always, never from memory), and proves by an answer of the store that
+    /// Renews the lock: always refreshes the handle on the server, never from a cache, and proves by the store's response that
     /// `key` holds `owner` and is bound to the current handle.
     ///
     /// # Contract
     ///
-    /// | the key | becomes | answer |
+    /// | the key | becomes | result |
     /// | --- | --- | --- |
     /// | ours, bound to the current handle | untouched: no new revision | `Kept` |
     /// | ours by name, in a store without handles | written again: a new revision | `Kept` |
@@ -393,7 +393,7 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     ///
-    /// Unknown whether the lock is still ours. A lost lock is never an error, a lost connection never
+    /// The store could not confirm whether the lock is still ours. A lost lock is never an error, and a lost connection is never
     /// [`LockRenewal::Lost`].
     async fn renew_lock(&self, key: &str, owner: &str, seen: &Entry, deadline: Deadline) -> Result<LockRenewal, Error>;
 
@@ -405,19 +405,19 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
     ///
     /// # Errors
     ///
-    /// The key may still be there.
+    /// The lock key may still exist.
     async fn release_lock(&self, key: &str, held: &Entry, deadline: Deadline) -> Result<Deletion, Error>;
 
-    /// Sleeps until something under `prefix` has changed after `after`, or the deadline passes.
+    /// Waits until a key under `prefix` has changed since the position `after`, or the deadline passes.
     ///
     /// # Contract
     ///
-    /// - Level-triggered: a change between the snapshot that `after` came from and this call ends it at once. Dropping
-    ///   the future loses nothing, because the caller keeps the position.
-    /// - It may report too much (spurious, doubled, own writes) but never silently too little within
-    ///   [`Capabilities::watch`]: what cannot be named is [`Changes::unnamed`].
-    /// - After the deadline: no keys, and the cursor to go on from.
-    /// - It costs one connection at most, however often it is called, and no request if a watch is running already.
+    /// - Level-triggered: returns immediately if a key changed between the snapshot that `after` came from and this call. Dropping
+    ///   the future loses no change, because the caller keeps the position.
+    /// - May report extra changes (spurious, duplicated, own writes), but never silently misses one within
+    ///   [`Capabilities::watch`]. Changes to keys that it cannot identify are reported as [`Changes::unnamed`].
+    /// - At the deadline, returns no keys and the cursor to resume from.
+    /// - Uses at most one connection, however often it is called, and sends no request if a watch is already running.
     ///
     /// # Errors
     ///

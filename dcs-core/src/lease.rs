@@ -8,7 +8,7 @@ use crate::Moment;
 /// Proof that the leader lock was ours, and until when it is valid.
 ///
 /// `valid_until` is counted from *before* the request was sent, so that it ends before the store can expire the lock. Code that acts as
-/// primary holds one of these.
+/// primary holds a `LeaderLease`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaderLease {
     sent_at: Moment,
@@ -16,19 +16,19 @@ pub struct LeaderLease {
 }
 
 impl LeaderLease {
-    /// The lease proved by a request that was sent at `sent_at` and succeeded, for a lock that lives `ttl`.
+    /// The lease proved by a successful request sent at `sent_at`, for a lock with the lifetime `ttl`.
     pub fn granted(sent_at: Moment, ttl: Duration) -> Self {
         Self { sent_at, valid_until: sent_at + ttl }
     }
 
-    /// The same proof for a lock whose lifetime is now `ttl`. Shorten the lease *before* passing a lower ttl to the store: the next renewal
+    /// Limits the lease to a lock lifetime of `ttl`. Shorten the lease *before* passing a lower ttl to the store: the next renewal
     /// may bind the lock to a shorter-lived handle and lose its response.
     #[must_use]
     pub fn shortened_to(self, ttl: Duration) -> Self {
         Self { valid_until: self.valid_until.min(self.sent_at + ttl), ..self }
     }
 
-    /// When the request that proved it was sent.
+    /// When the request that proved the lease was sent.
     pub const fn sent_at(self) -> Moment {
         self.sent_at
     }
@@ -43,7 +43,7 @@ impl LeaderLease {
         now < self.valid_until
     }
 
-    /// What is left of it at `now`; zero once it has ended.
+    /// The time remaining at `now`; zero once the lease has ended.
     pub fn remaining(self, now: Moment) -> Duration {
         self.valid_until.saturating_since(now)
     }
@@ -67,14 +67,14 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn a_lease_that_was_proved_later_counts_even_if_it_ends_earlier() {
+    fn newer_lease_wins_even_if_it_ends_earlier() {
         let start = Moment::default();
         let (older, newer) = (LeaderLease::granted(start, 30 * SECOND), LeaderLease::granted(start + 10 * SECOND, 5 * SECOND));
         assert_eq!((older.latest(newer), newer.latest(older)), (newer, newer));
     }
 
     #[test]
-    fn the_same_proof_seen_again_does_not_undo_its_shortening() {
+    fn repeated_lease_does_not_undo_shortening() {
         let proof = LeaderLease::granted(Moment::default(), 30 * SECOND);
         let shortened = proof.shortened_to(20 * SECOND);
         assert_eq!((shortened.latest(proof), proof.latest(shortened)), (shortened, shortened));

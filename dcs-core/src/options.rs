@@ -11,9 +11,9 @@ use serde_json::{Map, Value};
 pub struct OptionError {
     /// The section.
     pub section: &'static str,
-    /// The option; empty if it is about the section as a whole.
+    /// The option's name; empty if the error concerns the whole section.
     pub key: &'static str,
-    /// What is wrong with it, and what to do.
+    /// The problem and how to fix it.
     pub problem: String,
 }
 
@@ -27,7 +27,7 @@ impl fmt::Display for OptionError {
 
 impl std::error::Error for OptionError {}
 
-/// A section, or a mapping in it.
+/// A reader for a section, or for a mapping inside it.
 ///
 /// ```
 /// use dcs_core::options::Options;
@@ -60,22 +60,22 @@ impl<'a> Options<'a> {
         self.options.get(key).filter(|value| !value.is_null() && value.as_str().is_none_or(|text| !text.trim().is_empty()))
     }
 
-    /// A string.
+    /// Reads a string.
     ///
     /// # Errors
     ///
-    /// It is neither text nor a number.
+    /// The value is neither a string nor a number.
     pub fn text(&self, key: &'static str) -> Result<Option<String>, OptionError> {
         match self.value(key) {
             None => Ok(None),
             Some(Value::String(text)) => Ok(Some(text.clone())),
-            // A password of digits only, written without quotes.
+            // YAML parses an unquoted all-digit password as a number.
             Some(Value::Number(number)) => Ok(Some(number.to_string())),
             Some(_) => Err(self.error(key, "it must be a string")),
         }
     }
 
-    /// A boolean, in any of YAML's spellings.
+    /// Reads a boolean, in any of YAML's spellings.
     ///
     /// # Errors
     ///
@@ -94,7 +94,7 @@ impl<'a> Options<'a> {
         }
     }
 
-    /// An integer that is at least `least`.
+    /// Reads an integer that is at least `least`.
     ///
     /// # Errors
     ///
@@ -112,7 +112,7 @@ impl<'a> Options<'a> {
     ///
     /// # Errors
     ///
-    /// It is something else, or an element is not text.
+    /// The value has another type, or an element is not a string.
     pub fn texts(&self, key: &'static str, form: &str) -> Result<Vec<&'a str>, OptionError> {
         let texts: Vec<&str> = match self.value(key) {
             None => Vec::new(),
@@ -127,9 +127,9 @@ impl<'a> Options<'a> {
     }
 }
 
-/// `text` without the `user:password` of the URLs in it, also of those that lack their scheme.
+/// Masks the `user:password` of every URL in `text`, including URLs without a scheme.
 pub fn hide_in_urls(text: &str) -> String {
-    // Up to the last one: people write `@` and `/` in passwords as they are.
+    // Splits at the last `@`, because users often leave `@` and `/` in passwords unescaped.
     let hidden = |word: &str| match word.rsplit_once('@') {
         Some((before, host)) if before.contains(':') => {
             let user = before.split_once("://").map_or_else(|| before.trim_start_matches(['`', '\'', '"', '[']), |(_, user)| user);

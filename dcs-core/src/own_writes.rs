@@ -26,15 +26,15 @@ pub struct OwnWrite<'a> {
 }
 
 impl OwnWrites {
-    /// A write of `key` is about to be sent.
+    /// Registers a write of `key` that is about to be sent.
     #[must_use = "the write ends when this is dropped"]
     pub fn begin(&self, key: &str) -> OwnWrite<'_> {
         *self.keys().entry(key.to_owned()).or_default() += 1;
         OwnWrite { writes: self, key: key.to_owned() }
     }
 
-    /// Waits until none of `changes` is about a key that is being written, or the deadline passes; `false` if there was
-    /// nothing to wait for.
+    /// Waits until no key in `changes` has a write in flight, or the deadline passes. Returns `false` if there was nothing to
+    /// wait for.
     ///
     /// # Cancel safety
     ///
@@ -44,7 +44,7 @@ impl OwnWrites {
         loop {
             let ended = self.ended.notified();
             tokio::pin!(ended);
-            // From here on no end is missed.
+            // Registers the waiter before the check, so that no write completion is missed.
             ended.as_mut().enable();
             let pending = {
                 let keys = self.keys();
@@ -84,7 +84,7 @@ mod tests {
     use crate::{Change, ChangeKind};
 
     #[tokio::test]
-    async fn a_report_waits_for_the_answer_to_its_write() {
+    async fn watch_event_waits_for_own_write_response() {
         let writes = OwnWrites::default();
         let changes = Changes {
             keys: vec![Change { key: "/a".to_owned(), kind: ChangeKind::Changed, revision: None, entry: None }],

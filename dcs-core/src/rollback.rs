@@ -21,7 +21,7 @@ pub struct Detector {
 #[derive(Debug, Default)]
 struct State {
     count: u64,
-    /// By prefix.
+    /// The revisions seen, by prefix.
     seen: BTreeMap<String, Seen>,
 }
 
@@ -33,7 +33,7 @@ struct Seen {
     keys: BTreeMap<String, u64>,
 }
 
-/// What the client had seen under one prefix before it sent a read.
+/// The revisions that the client had seen under one prefix before it sent a read.
 #[derive(Debug)]
 pub struct Baseline {
     rollbacks: u64,
@@ -155,22 +155,23 @@ mod tests {
     }
 
     #[test]
-    fn unchanged_rewritten_deleted_and_new_keys_are_no_evidence() {
+    fn normal_key_changes_do_not_indicate_rollback() {
         let baseline = detector().baseline("/");
         assert_eq!(baseline.contradiction([("/a", 5), ("/b", 11), ("/c", 12)]), None);
         assert_eq!(baseline.contradiction([]), None);
     }
 
     #[test]
-    fn a_revision_that_the_last_read_should_have_shown_is_evidence() {
+    fn revision_contradicting_last_read_indicates_rollback() {
         let baseline = detector().baseline("/");
         for key in [("/a", 4), ("/a", 9), ("/c", 10)] {
             assert!(baseline.contradiction([("/b", 8), key]).is_some_and(|evidence| evidence.starts_with(key.0)), "{key:?}");
         }
     }
 
+    /// A recorded write is also not undone by the response to an older read.
     #[test]
-    fn a_write_counts_only_for_reads_sent_after_it_and_survives_an_older_read() {
+    fn write_affects_only_later_baselines() {
         let detector = detector();
         let before = detector.baseline("/");
         detector.record_change(0, "/a", 20);
@@ -180,8 +181,9 @@ mod tests {
         assert_eq!(detector.baseline("/").highest(), 20);
     }
 
+    /// Responses to requests sent before the rollback are not recorded.
     #[test]
-    fn concurrent_requests_count_one_rollback_and_their_responses_are_not_recorded() {
+    fn concurrent_requests_count_a_rollback_once() {
         let detector = detector();
         let late = detector.baseline("/");
         assert!(detector.report(0, "first"));

@@ -9,10 +9,10 @@ use std::time::Duration;
 use crate::{Deadline, Error, ErrorKind, Fate};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
-/// Before jitter.
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// The maximum pause, before jitter is added.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// Keeps clients that failed together from retrying together.
-const MOST_JITTER: Duration = Duration::from_millis(800);
+const MAX_JITTER: Duration = Duration::from_millis(800);
 
 /// Pauses that double from 100 ms to 1 s, plus random jitter.
 #[derive(Debug)]
@@ -29,8 +29,8 @@ impl Backoff {
 
     /// The next pause.
     pub fn next(&mut self, jitter: &Jitter) -> Duration {
-        let pause = self.pause + jitter.upto(self.pause.saturating_mul(self.spread).min(MOST_JITTER));
-        self.pause = (self.pause * 2).min(LONGEST_PAUSE);
+        let pause = self.pause + jitter.upto(self.pause.saturating_mul(self.spread).min(MAX_JITTER));
+        self.pause = (self.pause * 2).min(MAX_PAUSE);
         pause
     }
 }
@@ -40,12 +40,12 @@ impl Backoff {
 pub struct Jitter(Mutex<fastrand::Rng>);
 
 impl Jitter {
-    /// Repeatable jitter, for tests and simulations.
+    /// Reproducible jitter, for tests and simulations.
     pub fn with_seed(seed: u64) -> Self {
         Self(Mutex::new(fastrand::Rng::with_seed(seed)))
     }
 
-    /// A span of at most `most`.
+    /// A random duration of at most `most`.
     pub fn upto(&self, most: Duration) -> Duration {
         most.mul_f64(self.0.lock().unwrap_or_else(PoisonError::into_inner).f64())
     }
@@ -57,7 +57,7 @@ impl fmt::Debug for Jitter {
     }
 }
 
-/// The attempts of one operation.
+/// The retry state of one operation.
 #[derive(Debug)]
 pub struct Tries<'a> {
     store: &'static str,
@@ -69,34 +69,34 @@ pub struct Tries<'a> {
     unknown: bool,
     /// An earlier attempt has failed.
     failed: bool,
-    /// The handle was gone once already.
+    /// An earlier attempt already failed with `HandleGone`.
     handle_gone: bool,
     /// The error of the previous attempt. The wrapper keeps `Tries` unwind safe.
     previous: AssertUnwindSafe<Option<Error>>,
 }
 
 impl<'a> Tries<'a> {
-    /// The attempts of `operation` in `store`, none of which begins after `deadline`.
+    /// Starts tracking the attempts of `operation` in `store`. No attempt begins after `deadline`.
     pub fn new(store: &'static str, operation: &'static str, deadline: Deadline, jitter: &'a Jitter) -> Self {
         let previous = AssertUnwindSafe(None);
         Self { store, operation, deadline, jitter, backoff: Backoff::new(1), unknown: false, failed: false, handle_gone: false, previous }
     }
 
-    /// Whether an earlier attempt may have been applied: then a refusal may be the echo of our own success.
+    /// Whether an earlier attempt may have been applied. If so, a failed condition may be caused by our own write.
     pub fn may_have_been_applied(&self) -> bool {
         self.unknown
     }
 
-    /// Whether an earlier attempt has failed, whatever it said about its fate.
+    /// Whether an earlier attempt has failed, regardless of its fate.
     pub(crate) fn have_failed(&self) -> bool {
         self.failed
     }
 
-    /// Runs one attempt, not past the deadline.
+    /// Runs one attempt, bounded by the deadline.
     ///
     /// # Errors
     ///
-    /// Those of the attempt, and that it did not end in time: what became of it is unknown then.
+    /// The attempt's own error, or a timeout with an unknown fate.
     pub async fn run<T>(&self, attempt: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         match self.deadline.bound(self.operation, attempt).await {
             Ok(outcome) => outcome,
@@ -104,11 +104,11 @@ impl<'a> Tries<'a> {
         }
     }
 
-    /// Pauses before the next attempt, or gives up: if repeating cannot help, or no time is left for it.
+    /// Pauses before the next attempt. Gives up if the error is permanent or no time is left for a retry.
     ///
     /// # Errors
     ///
-    /// The given one; if an earlier attempt may have been applied, it says so.
+    /// Returns `error` on giving up. Its fate is unknown if an earlier attempt may have been applied.
     pub async fn after(&mut self, error: Error) -> Result<(), Error> {
         self.failed = true;
         self.unknown |= error.fate == Fate::Unknown;
@@ -123,12 +123,12 @@ impl<'a> Tries<'a> {
         self.sleep(error, pause).await
     }
 
-    /// The same for an error that repeating may help with whatever its kind, after the pause that the server asked for, or the
-    /// usual one.
+    /// Like [`Tries::after`], but retries an error of any kind. `pause` is the delay that the server requested; without it, the normal
+    /// backoff applies.
     ///
     /// # Errors
     ///
-    /// No time is left for another attempt. If the last attempt got no answer and the one before it was denied, the error is that denial.
+    /// No time is left for another attempt. If the last attempt got no response and the one before was denied, the error is that denial.
     /// If the deadline interrupted the last attempt, the error keeps the cause of the one before it.
     pub async fn again(&mut self, error: Error, pause: Option<Duration>) -> Result<(), Error> {
         self.unknown |= error.fate == Fate::Unknown;
@@ -153,7 +153,7 @@ impl<'a> Tries<'a> {
         Ok(())
     }
 
-    /// The error for "an attempt got no answer, and what became of it cannot be told".
+    /// The error for an attempt that got no response and whose outcome cannot be determined.
     pub fn undecided(&self) -> Error {
         self.error(ErrorKind::Unavailable, Fate::Unknown)
             .because("an attempt got no answer, and its effect cannot be told apart from another client's")
@@ -175,8 +175,8 @@ impl<'a> Tries<'a> {
 mod tests {
     use super::*;
 
-    /// The error after attempts that fail at once with `kinds`, and one more that the deadline cuts short.
-    async fn ends_with(kinds: &[ErrorKind]) -> Error {
+    /// Returns the final error after attempts that fail immediately with `kinds`, followed by one that the deadline interrupts.
+    async fn final_error(kinds: &[ErrorKind]) -> Error {
         let jitter = Jitter::with_seed(1);
         let mut tries = Tries::new("store", "renew", Deadline::after(Duration::from_secs(10)), &jitter);
         for &kind in kinds {
@@ -187,23 +187,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_last_attempt_that_times_out_does_not_hide_a_denial() {
-        let error = ends_with(&[ErrorKind::Unavailable, ErrorKind::Denied]).await;
+    async fn final_timeout_does_not_hide_a_denial() {
+        let error = final_error(&[ErrorKind::Unavailable, ErrorKind::Denied]).await;
         assert_eq!((error.kind, error.fate), (ErrorKind::Denied, Fate::Unknown));
         assert!(error.chain().ends_with("the answer"), "{}", error.chain());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_last_attempt_that_times_out_does_not_hide_the_cause_of_an_outage() {
-        let error = ends_with(&[ErrorKind::Unavailable]).await;
+    async fn final_timeout_does_not_hide_outage_cause() {
+        let error = final_error(&[ErrorKind::Unavailable]).await;
         assert_eq!((error.kind, error.fate), (ErrorKind::Unavailable, Fate::Unknown));
         assert!(error.chain().ends_with("the answer"), "{}", error.chain());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_outage_after_a_denial_is_reported_as_an_outage() {
+    async fn outage_after_denial_is_reported_as_outage() {
         for kinds in [&[][..], &[ErrorKind::Denied, ErrorKind::Unavailable]] {
-            assert_eq!(ends_with(kinds).await.kind, ErrorKind::Unavailable, "{kinds:?}");
+            assert_eq!(final_error(kinds).await.kind, ErrorKind::Unavailable, "{kinds:?}");
         }
     }
 }

@@ -1,6 +1,6 @@
-//! What a wait for changes reacts to and returns.
+//! The filter and the result of a wait for changes.
 
-/// Why a wait ended. It does not say what changed: the caller loads again.
+/// Why a wait ended. It does not identify the change, so the caller must load again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wake {
     /// Something relevant may have changed, or [`crate::Dcs::wake`] was called.
@@ -16,14 +16,14 @@ pub struct Interest {
     pub status: bool,
     /// Changes of `sync`.
     pub sync: bool,
-    /// Which changes of member keys.
+    /// The member key changes that end a wait.
     pub members: MemberInterest,
 }
 
-/// Which changes of member keys end a wait, on stores that can tell.
+/// Which changes of member keys end a wait, on stores that watch them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberInterest {
-    /// None.
+    /// No member key change ends the wait.
     None,
     /// A new member, a changed `state`, or a member that sets the tag `nosync`. The leader then creates a slot or assists a starting
     /// member, and a standby notices that its upstream is back. Position updates do not end the wait.
@@ -33,10 +33,10 @@ pub enum MemberInterest {
 }
 
 impl Interest {
-    /// What a leader waits for.
+    /// The changes that wake a leader.
     pub const LEADER: Self = Self { status: false, sync: false, members: MemberInterest::States };
-    /// What a follower waits for.
+    /// The changes that wake a follower.
     pub const FOLLOWER: Self = Self { status: true, sync: false, members: MemberInterest::States };
-    /// What an election waits for: only the changes that always end a wait.
+    /// The changes that wake an election: only those that always end a wait.
     pub const LOCK: Self = Self { status: false, sync: false, members: MemberInterest::None };
 }

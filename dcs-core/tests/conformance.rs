@@ -1,4 +1,4 @@
-//! The conformance suite on the store in memory, in virtual time.
+//! Runs the conformance suite on the in-memory store, in virtual time.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

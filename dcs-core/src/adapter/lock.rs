@@ -14,16 +14,16 @@ use crate::{
 
 /// How the lock may be taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum How {
+pub(super) enum AcquireMode {
     /// Only if the lock is free.
     CreateOnly,
-    /// Whatever is there, on stores that have a safe form of that.
+    /// Unconditionally, on stores that can do so safely.
     Overwrite,
 }
 
 impl KeyValueDcs {
-    pub(super) async fn acquire(&self, how: How, deadline: Deadline) -> Result<Acquisition, Error> {
-        let acquisition = self.write_lock(how, deadline).await?;
+    pub(super) async fn acquire(&self, mode: AcquireMode, deadline: Deadline) -> Result<Acquisition, Error> {
+        let acquisition = self.write_lock(mode, deadline).await?;
         if matches!(acquisition, Acquisition::Won(_)) {
             self.check_for_rollback(deadline).await?;
         }
@@ -33,7 +33,7 @@ impl KeyValueDcs {
     /// Updates the rollback count after the lock was written. On an error the lock may be ours, so its fate is unknown.
     async fn check_for_rollback(&self, deadline: Deadline) -> Result<(), Error> {
         // A client that has never loaded has nothing to compare with.
-        if self.known().cursor().is_none() {
+        if self.cache().cursor().is_none() {
             return Ok(());
         }
         let mut tries = self.tries("check the store for a rollback", deadline);
@@ -46,19 +46,19 @@ impl KeyValueDcs {
         }
     }
 
-    async fn write_lock(&self, how: How, deadline: Deadline) -> Result<Acquisition, Error> {
+    async fn write_lock(&self, mode: AcquireMode, deadline: Deadline) -> Result<Acquisition, Error> {
         let key = self.key(Key::Leader);
         let mut tries = self.tries("acquire the leader lock", deadline);
         self.finish_release(deadline).await?;
         loop {
             let sent_at = self.clock.now();
-            let attempt = match how {
-                How::CreateOnly => self.store.acquire_lock(&key, self.name.as_str(), deadline),
-                How::Overwrite => self.store.take_lock(&key, self.name.as_str(), deadline),
+            let attempt = match mode {
+                AcquireMode::CreateOnly => self.store.acquire_lock(&key, self.name.as_str(), deadline),
+                AcquireMode::Overwrite => self.store.take_lock(&key, self.name.as_str(), deadline),
             };
             match tries.run(attempt).await {
-                Ok(LockAttempt::Won(grip)) => return Ok(Acquisition::Won(self.hold(&key, grip, sent_at))),
-                Ok(LockAttempt::Held(entry)) => return self.judge_held(&key, entry, &mut tries, deadline).await,
+                Ok(LockAttempt::Won(held_lock)) => return Ok(Acquisition::Won(self.record_lock(&key, held_lock, sent_at))),
+                Ok(LockAttempt::Held(entry)) => return self.resolve_held_lock(&key, entry, &mut tries, deadline).await,
                 Err(error) => tries.after(error).await?,
             }
         }
@@ -66,7 +66,7 @@ impl KeyValueDcs {
 
     /// The key exists, usually because another member was faster. It is ours if it has our name and current handle: an earlier attempt was
     /// applied and lost its response, or we held the lock already.
-    async fn judge_held(
+    async fn resolve_held_lock(
         &self,
         key: &str,
         mut entry: Option<Entry>,
@@ -87,24 +87,24 @@ impl KeyValueDcs {
         if self.store.capabilities().liveness_per_key && tries.have_failed() && self.is_ours(&entry) {
             return self.prove_by_renewing(key, &entry, tries, deadline).await;
         }
-        // The proof is that of the handle: the key was seen bound to it, and lives until it ends.
+        // The handle's lease applies: the key was read as bound to the handle, so it cannot expire before the handle does.
         let handle = self.store.handle().filter(|handle| entry.handle.as_ref() == Some(&handle.id));
         match handle {
             Some(handle) if self.is_ours(&entry) && handle.lease.is_valid(self.clock.now()) => {
-                self.known().wrote(key, &entry.value, &entry.revision, entry.handle.clone());
+                self.cache().record_write(key, &entry.value, &entry.revision, entry.handle.clone());
                 Ok(Acquisition::Won(handle.lease))
             }
             _ => Ok(Acquisition::Lost(holder(&entry))),
         }
     }
 
-    /// The key holds our name after an attempt that failed, and no handle tells which process of ours wrote it. The
-    /// name is what counts, and a renewal both says whose the key is and counts the lease from now on.
+    /// Confirms a lock that holds our name after a failed attempt, on a store without handles to identify the writing process. The name
+    /// alone decides ownership there, and a renewal both verifies the owner and starts a fresh lease.
     async fn prove_by_renewing(&self, key: &str, entry: &Entry, tries: &mut Tries<'_>, deadline: Deadline) -> Result<Acquisition, Error> {
         loop {
             let sent_at = self.clock.now();
             match tries.run(self.store.renew_lock(key, self.name.as_str(), entry, deadline)).await {
-                Ok(LockRenewal::Kept(grip)) => return Ok(Acquisition::Won(self.hold(key, grip, sent_at))),
+                Ok(LockRenewal::Kept(held_lock)) => return Ok(Acquisition::Won(self.record_lock(key, held_lock, sent_at))),
                 Ok(LockRenewal::Moved(_) | LockRenewal::Lost) => return Ok(Acquisition::Lost(None)),
                 Err(error) => tries.after(error).await?,
             }
@@ -125,13 +125,13 @@ impl KeyValueDcs {
             let sent_at = self.clock.now();
             let attempt = self.store.renew_lock(&key, self.name.as_str(), &seen, deadline);
             match tries.run(attempt).await {
-                Ok(LockRenewal::Kept(grip)) => {
+                Ok(LockRenewal::Kept(held_lock)) => {
                     // The key was missing or bound to another handle, as it is after a rollback.
-                    let repaired = grip.written.is_some() && !self.store.capabilities().liveness_per_key;
-                    if grip.written.is_some() || tries.may_have_been_applied() {
+                    let repaired = held_lock.written.is_some() && !self.store.capabilities().liveness_per_key;
+                    if held_lock.written.is_some() || tries.may_have_been_applied() {
                         self.reread_announcement(deadline).await?;
                     }
-                    let lease = self.hold(&key, grip, sent_at);
+                    let lease = self.record_lock(&key, held_lock, sent_at);
                     if repaired {
                         self.check_for_rollback(deadline).await?;
                     }
@@ -140,9 +140,9 @@ impl KeyValueDcs {
                 // The view is older than the last change of our own key.
                 Ok(LockRenewal::Moved(entry)) => seen = entry,
                 Ok(LockRenewal::Lost) => return Ok(Renewal::Lost),
-                // Rights are taken away and given back while roles are being exchanged. The deadline bounds the patience.
+                // Permissions can be revoked briefly while the operator changes roles. The deadline bounds the retries.
                 Err(error) if error.kind == ErrorKind::Denied => tries.again(error, None).await?,
-                // Renewing again is harmless, and says truthfully whose the key is then.
+                // A repeated renewal is harmless, and reports the key's actual owner.
                 Err(error) => tries.after(error).await?,
             }
         }
@@ -150,14 +150,14 @@ impl KeyValueDcs {
 
     /// Reads this member's announcement again after the lock may have been recreated.
     async fn reread_announcement(&self, deadline: Deadline) -> Result<(), Error> {
-        if self.announcement().is_none_or(|known| known.leader != self.name) {
+        if self.announcement().is_none_or(|stored| stored.leader != self.name) {
             return Ok(());
         }
         let (key, mut tries) = (self.path.announcement_key(), self.tries("read the fencing token", deadline));
         loop {
             match tries.run(self.store.get(&key, deadline)).await {
                 Ok(stored) => {
-                    stored.into_iter().for_each(|entry| self.known().saw(entry));
+                    stored.into_iter().for_each(|entry| self.cache().record_read(entry));
                     return Ok(());
                 }
                 Err(error) => tries.again(Error { fate: Fate::Unknown, ..error }, None).await?,
@@ -170,7 +170,7 @@ impl KeyValueDcs {
         let mut tries = self.tries("release the leader lock", deadline);
         let mut position = last_lsn;
         loop {
-            // A node that does not hold the lock must not touch `status` either, so this comes first.
+            // Checks ownership first, because a node that does not hold the lock must not write `status` either.
             let held = match tries.run(self.store.get(&key, deadline)).await {
                 Ok(entry) => entry.filter(|entry| self.is_ours(entry)),
                 Err(error) => {
@@ -179,7 +179,7 @@ impl KeyValueDcs {
                 }
             };
             let Some(held) = held else {
-                // No other member deletes our key, so if it is gone, an unanswered attempt deleted it.
+                // No other member deletes our key, so if it is gone, an unacknowledged attempt deleted it.
                 return Ok(self.releasing().take().is_some());
             };
             if let Some(position) = position.take() {
@@ -187,7 +187,7 @@ impl KeyValueDcs {
             }
             match tries.run(self.release_once(&held, deadline)).await {
                 Ok(true) => return Ok(true),
-                // It changed since the look just now: look again.
+                // The key changed since the read above, so read it again.
                 Ok(false) => {}
                 Err(error) => tries.after(error).await?,
             }
@@ -200,7 +200,7 @@ impl KeyValueDcs {
         loop {
             match tries.run(self.store.delete(&key, Expect::Revision(&seen.revision), deadline)).await {
                 Ok(Deletion::Deleted(revision)) => {
-                    self.known().deleted(&key, revision.as_ref());
+                    self.cache().record_deletion(&key, revision.as_ref());
                     return Ok(true);
                 }
                 Ok(Deletion::Absent) => return Ok(tries.may_have_been_applied()),
@@ -210,31 +210,31 @@ impl KeyValueDcs {
         }
     }
 
-    /// Deletes the lock if it is still `held`, and remembers that this is under way until an answer has come.
+    /// Deletes the lock if it is still `held`. The release is recorded as in flight until its response arrives.
     async fn release_once(&self, held: &Entry, deadline: Deadline) -> Result<bool, Error> {
         *self.releasing() = Some((held.clone(), self.store.rollbacks()));
         let deletion = self.store.release_lock(&held.key, held, deadline).await?;
         *self.releasing() = None;
         let Deletion::Deleted(revision) = deletion else { return Ok(false) };
-        self.known().deleted(&held.key, revision.as_ref());
+        self.cache().record_deletion(&held.key, revision.as_ref());
         Ok(true)
     }
 
-    /// Completes an unanswered release before the lock counts as ours again. A renewal leaves the key unchanged, so a delayed release could
-    /// otherwise delete a lock that is in use.
+    /// Completes an unacknowledged release before the lock counts as ours again. A renewal leaves the key unchanged, so a delayed release
+    /// could otherwise delete a lock that is in use.
     async fn finish_release(&self, deadline: Deadline) -> Result<(), Error> {
         let Some((held, _)) = self.releasing().clone() else { return Ok(()) };
         let mut tries = self.tries("finish releasing the leader lock", deadline);
         loop {
             match tries.run(self.release_once(&held, deadline)).await {
-                // Deleted by this or an earlier attempt: either way nothing is left that a late one could delete.
+                // This or an earlier attempt deleted the key, so a delayed request has nothing left to delete.
                 Ok(_) => return Ok(()),
                 Err(error) => tries.after(error).await?,
             }
         }
     }
 
-    /// The unanswered release. A rollback cancels it, because the store may reuse its revision for another member's lock.
+    /// The release in flight. A rollback cancels it, because the store may reuse its revision for another member's lock.
     fn releasing(&self) -> MutexGuard<'_, Option<(Entry, u64)>> {
         let now = self.store.rollbacks();
         let mut releasing = self.releasing.lock().unwrap_or_else(PoisonError::into_inner);
@@ -242,33 +242,33 @@ impl KeyValueDcs {
         releasing
     }
 
-    /// Writes the position into `status`, beside the slots that are there. Whatever goes wrong, the lock is released all
-    /// the same: the next leader can do without the position, but not without the lock. So this may use up at most half
-    /// of the time that is left.
+    /// Writes the final position into `status`, preserving the stored slots. A failure does not prevent the release: the next leader
+    /// can do without the position, but not without the lock. For the same reason, this write may use at most half of the
+    /// remaining time.
     async fn write_final_position(&self, last_lsn: Lsn, deadline: Deadline) {
         let deadline = deadline.at_most(deadline.remaining() / 2);
         let key = self.key(Key::Status);
         if let Ok(Ok(Some(entry))) = deadline.bound("read the status", self.store.get(&key, deadline)).await {
-            self.known().saw(entry);
+            self.cache().record_read(entry);
         }
-        let stored = self.known().entry(&key).map(|entry| codec::decode_status(&entry.value).value).unwrap_or_default();
+        let stored = self.cache().entry(&key).map(|entry| codec::decode_status(&entry.value).value).unwrap_or_default();
         let status = Status { last_lsn, ..stored };
         if let Err(error) = self.write_changed_status(&status, false, deadline).await {
             tracing::info!(error = error.chain(), "the final position could not be written");
         }
     }
 
-    /// Notes a confirmed lock, and returns the proof of it: never counted from after the request was sent, whatever the
-    /// store says.
-    fn hold(&self, key: &str, grip: HeldLock, sent_at: Moment) -> LeaderLease {
-        if let Some(revision) = &grip.written {
+    /// Records a confirmed lock and returns its lease. The lease is never counted from later than `sent_at`, regardless of what the
+    /// store reports.
+    fn record_lock(&self, key: &str, held_lock: HeldLock, sent_at: Moment) -> LeaderLease {
+        if let Some(revision) = &held_lock.written {
             let handle = self.store.handle().map(|handle| handle.id);
-            self.known().wrote(key, self.name.as_str().as_bytes(), revision, handle);
+            self.cache().record_write(key, self.name.as_str().as_bytes(), revision, handle);
         }
-        if grip.lease.sent_at() <= sent_at {
-            return grip.lease;
+        if held_lock.lease.sent_at() <= sent_at {
+            return held_lock.lease;
         }
-        LeaderLease::granted(sent_at, grip.lease.valid_until() - grip.lease.sent_at())
+        LeaderLease::granted(sent_at, held_lock.lease.valid_until() - held_lock.lease.sent_at())
     }
 
     fn is_ours(&self, entry: &Entry) -> bool {

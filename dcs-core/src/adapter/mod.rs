@@ -7,10 +7,10 @@
 //! | `lock` | the leader lock |
 //! | `values` | the permanent keys |
 //! | `waiting` | waiting for relevant changes |
-//! | `known` | the last read, plus own writes since |
+//! | `cache` | the last read, plus own writes since |
 //! | `sharing` | several adapters on one client |
 
-mod known;
+mod cache;
 mod lock;
 mod sharing;
 mod values;
@@ -28,7 +28,7 @@ use async_trait::async_trait;
 use serde_json::{Map, Value};
 use tokio::sync::Notify;
 
-use self::known::Known;
+use self::cache::Cache;
 use self::sharing::Share;
 use crate::codec::{self, RawValue, sites};
 use crate::keys::{ClusterPath, Key};
@@ -41,11 +41,11 @@ use crate::{
     Touched, Wake, Write,
 };
 
-/// One cluster in a key-value store, as one member (or the control tool) sees it.
+/// One cluster in a key-value store, accessed as one member (or as the control tool).
 ///
 /// Any number of adapters may use one client. Those with the same [`Timing`] and namespace share its handle and one watch, which needs
-/// the right to read that namespace. Others get a [fork](KeyValueStore::fork) of the client. While adapters share a handle, it has the
-/// longest ttl that any of them has asked for.
+/// read permission on that namespace. Others get a [fork](KeyValueStore::fork) of the client. A shared handle has the longest ttl that
+/// any of its adapters has requested.
 pub struct KeyValueDcs {
     store: Share,
     clock: Arc<dyn Clock>,
@@ -55,17 +55,17 @@ pub struct KeyValueDcs {
     jitter: Jitter,
     timing: Mutex<Timing>,
     site: Mutex<Option<String>>,
-    known: Mutex<Known>,
-    /// The lock as it was when its release was sent, and the store's rollback count then, until the answer has come.
+    cache: Mutex<Cache>,
+    /// The release in flight: the lock entry and the store's rollback count when it was sent. Cleared when the response arrives.
     releasing: Mutex<Option<(Entry, u64)>>,
-    /// Damaged values that were reported already, by key, so that each is reported once for each revision.
+    /// The damaged values that were already logged, so that each key is logged once per revision.
     reported: Mutex<Vec<(String, Revision)>>,
     /// Holds one permit at most: a wake-up before a wait ends the next one.
     wake: Notify,
 }
 
 impl KeyValueDcs {
-    /// The cluster at `path` in `store`, seen as the member `name`. Leases are counted on `clock`. Nothing is sent yet.
+    /// Opens the cluster at `path` in `store` as the member `name`. Leases are measured on `clock`. Sends no request.
     pub fn new(store: Arc<dyn KeyValueStore>, clock: Arc<dyn Clock>, path: ClusterPath, name: MemberName, timing: Timing) -> Self {
         Self {
             store: Share::new(store, &clock, &path, &name, timing),
@@ -76,15 +76,15 @@ impl KeyValueDcs {
             jitter: Jitter::default(),
             timing: Mutex::new(timing),
             site: Mutex::default(),
-            known: Mutex::new(Known::default()),
+            cache: Mutex::new(Cache::default()),
             releasing: Mutex::new(None),
             reported: Mutex::new(Vec::new()),
             wake: Notify::new(),
         }
     }
 
-    /// The same with another consistency of [`Dcs::load`]. Agents read relaxed (the default), because a conditional write
-    /// confirms whatever matters; the control tool reads linearizably.
+    /// Sets the consistency of [`Dcs::load`]. Agents use relaxed reads (the default), because a conditional write confirms every
+    /// safety-critical decision. The control tool uses linearizable reads.
     #[must_use]
     pub fn with_consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = consistency;
@@ -98,12 +98,12 @@ impl KeyValueDcs {
         self
     }
 
-    /// Where the cluster's keys are.
+    /// The path of the cluster's keys.
     pub fn path(&self) -> &ClusterPath {
         &self.path
     }
 
-    /// The member as which this client acts.
+    /// The member name that this client acts under.
     pub fn name(&self) -> &MemberName {
         &self.name
     }
@@ -120,12 +120,12 @@ impl KeyValueDcs {
         self.key(Key::Member(self.name.as_str()))
     }
 
-    /// Never held across an await, and never holds anything from before the last detected rollback.
-    fn known(&self) -> MutexGuard<'_, Known> {
+    /// Locks the cache, first clearing it if a rollback was detected. The guard must never be held across an await.
+    fn cache(&self) -> MutexGuard<'_, Cache> {
         let rollbacks = self.store.rollbacks();
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        known.follow(rollbacks);
-        known
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        cache.reset_on_rollback(rollbacks);
+        cache
     }
 
     fn view_of(&self, snapshot: &Snapshot) -> ClusterView {
@@ -136,7 +136,7 @@ impl KeyValueDcs {
         codec::decode_view(known_keys)
     }
 
-    /// Tells about damaged values, once for each revision of each key.
+    /// Logs damaged values, once per revision of each key.
     fn report_damages(&self, view: &ClusterView, snapshot: &Snapshot) {
         let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::take(&mut *reported);
@@ -165,11 +165,11 @@ impl Dcs for KeyValueDcs {
     async fn load_with_operation(&self, deadline: Deadline) -> Result<(ClusterView, OperationKey), Error> {
         let mut tries = self.tries("load the cluster", deadline);
         loop {
-            let (rollbacks, begun) = (self.store.rollbacks(), self.known().begin_read());
+            let (rollbacks, begun) = (self.store.rollbacks(), self.cache().begin_read());
             match tries.run(self.store.read(self.path.prefix(), self.consistency, deadline)).await {
                 Ok(snapshot) => {
-                    let mut known = self.known();
-                    if known.rollbacks() != rollbacks {
+                    let mut cache = self.cache();
+                    if cache.rollbacks() != rollbacks {
                         // The snapshot may be from either side of the rollback.
                         continue;
                     }
@@ -178,7 +178,7 @@ impl Dcs for KeyValueDcs {
                     let key = self.path.operation_key();
                     let operation = snapshot.entries.iter().find(|entry| entry.key == key);
                     let operation = operation.map(|entry| OperationKey::new(String::from_utf8_lossy(&entry.value), entry.revision.clone()));
-                    known.absorb(begun, snapshot);
+                    cache.apply_snapshot(begun, snapshot);
                     return Ok((view, operation.unwrap_or_default()));
                 }
                 Err(error) => tries.after(error).await?,
@@ -187,7 +187,7 @@ impl Dcs for KeyValueDcs {
     }
 
     async fn attempt_to_acquire_leader(&self, deadline: Deadline) -> Result<Acquisition, Error> {
-        self.acquire(lock::How::CreateOnly, deadline).await
+        self.acquire(lock::AcquireMode::CreateOnly, deadline).await
     }
 
     async fn renew_leader(&self, seen: &Leader, deadline: Deadline) -> Result<Renewal, Error> {
@@ -195,7 +195,7 @@ impl Dcs for KeyValueDcs {
     }
 
     async fn take_leader(&self, deadline: Deadline) -> Result<Acquisition, Error> {
-        self.acquire(lock::How::Overwrite, deadline).await
+        self.acquire(lock::AcquireMode::Overwrite, deadline).await
     }
 
     async fn release_leader(&self, last_lsn: Option<Lsn>, deadline: Deadline) -> Result<bool, Error> {
@@ -223,7 +223,7 @@ impl Dcs for KeyValueDcs {
     }
 
     fn sites(&self) -> Sites {
-        let read = |key, field| sites::read(&self.known().entry(&self.key(key))?.value, field);
+        let read = |key, field| sites::read(&self.cache().entry(&self.key(key))?.value, field);
         Sites { current: read(Key::Status, sites::CURRENT), requested: read(Key::Failover, sites::REQUESTED) }
     }
 
@@ -233,7 +233,7 @@ impl Dcs for KeyValueDcs {
     }
 
     fn announcement(&self) -> Option<Announcement> {
-        Announcement::decode(&self.known().entry(&self.path.announcement_key())?.value)
+        Announcement::decode(&self.cache().entry(&self.path.announcement_key())?.value)
     }
 
     async fn announce(&self, announcement: &Announcement, deadline: Deadline) -> Result<bool, Error> {
@@ -345,7 +345,7 @@ impl Dcs for KeyValueDcs {
         self.store.set_timing(timing);
         let before = std::mem::replace(&mut *self.timing.lock().unwrap_or_else(PoisonError::into_inner), timing);
         if before.ttl != timing.ttl {
-            // The keys hang on a handle with the old ttl until the next cycle: let that be now.
+            // The keys stay bound to a handle with the old ttl until the next cycle, so start that cycle now.
             self.wake();
         }
     }
@@ -354,23 +354,23 @@ impl Dcs for KeyValueDcs {
 impl KeyValueDcs {
     async fn touch_once(&self, key: &str, value: &str, deadline: Deadline) -> Result<Touched, Error> {
         if self.store.capabilities().liveness_per_key {
-            // The write is what keeps the key alive, whatever is in it.
-            self.known().forget(key);
+            // Only a write keeps the key alive, so write it even if the record is unchanged.
+            self.cache().invalidate(key);
             let revision = self.store.put_bound(key, value.as_bytes(), deadline).await?;
-            self.known().wrote(key, value.as_bytes(), &revision, None);
+            self.cache().record_write(key, value.as_bytes(), &revision, None);
             return Ok(Touched::Written);
         }
         let handle = self.store.ensure_handle(deadline).await?;
         if self
-            .known()
+            .cache()
             .entry(key)
             .is_some_and(|entry| entry.handle.as_ref() == Some(&handle.id) && values::same_json(&entry.value, value.as_bytes()))
         {
             return Ok(Touched::Unchanged);
         }
-        self.known().forget(key);
+        self.cache().invalidate(key);
         let revision = self.store.put_bound(key, value.as_bytes(), deadline).await?;
-        self.known().wrote(key, value.as_bytes(), &revision, Some(handle.id));
+        self.cache().record_write(key, value.as_bytes(), &revision, Some(handle.id));
         Ok(Touched::Written)
     }
 }

@@ -10,13 +10,13 @@ use crate::keys::Key;
 use crate::model::{Announcement, Revision, Status};
 use crate::{Deadline, Deletion, Error, Expect, InitializeWrite, KeyValueStore, Write};
 
-/// What a refusal means after an attempt that got no answer, when the value that is there now is the one we wanted.
+/// How to interpret a failed condition after an attempt without a response, when the stored value equals the one being written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Equal {
-    /// It does not matter who wrote it: what was wanted is there.
-    IsSuccess,
-    /// It matters who wrote it, and that cannot be told.
-    IsUndecided,
+enum OnEqualValue {
+    /// The writer does not matter: the intended value is stored.
+    Success,
+    /// The writer matters, and cannot be identified.
+    Undecided,
 }
 
 impl KeyValueDcs {
@@ -30,18 +30,18 @@ impl KeyValueDcs {
         deadline: Deadline,
     ) -> Result<Write, Error> {
         let expect = expected.map_or(Expect::Any, Expect::Revision);
-        self.put(self.key(key), value, expect, Equal::IsSuccess, operation, deadline).await
+        self.put(self.key(key), value, expect, OnEqualValue::Success, operation, deadline).await
     }
 
-    /// Writes the synchronous state. Unlike the other keys there is no unconditional form: who has seen none expects none.
+    /// Writes the synchronous state. Unlike other keys it has no unconditional write: without `expected`, the key must be absent.
     pub(super) async fn write_sync(&self, value: &str, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {
         let expect = expected.map_or(Expect::Absent, Expect::Revision);
-        self.put(self.key(Key::Sync), value, expect, Equal::IsSuccess, "write the synchronous state", deadline).await
+        self.put(self.key(Key::Sync), value, expect, OnEqualValue::Success, "write the synchronous state", deadline).await
     }
 
     pub(super) async fn write_operation(&self, value: &str, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {
         let expect = expected.map_or(Expect::Absent, Expect::Revision);
-        self.put(self.path.operation_key(), value, expect, Equal::IsSuccess, "write the operation record", deadline).await
+        self.put(self.path.operation_key(), value, expect, OnEqualValue::Success, "write the operation record", deadline).await
     }
 
     pub(super) async fn write_initialize(&self, how: InitializeWrite, system_id: &str, deadline: Deadline) -> Result<Write, Error> {
@@ -51,8 +51,8 @@ impl KeyValueDcs {
         };
         // Every bootstrapping member writes the same empty value, so reading it back does not identify the writer. Two members that both
         // claimed it would create two clusters.
-        let equal = if system_id.is_empty() { Equal::IsUndecided } else { Equal::IsSuccess };
-        self.put(self.key(Key::Initialize), system_id, expect, equal, "write the initialize key", deadline).await
+        let on_equal = if system_id.is_empty() { OnEqualValue::Undecided } else { OnEqualValue::Success };
+        self.put(self.key(Key::Initialize), system_id, expect, on_equal, "write the initialize key", deadline).await
     }
 
     /// Deletes the current `initialize` key, but not one that another member creates meanwhile.
@@ -73,7 +73,7 @@ impl KeyValueDcs {
             match tries.run(attempt).await {
                 Ok(deletion) => {
                     if let Deletion::Deleted(revision) = deletion {
-                        self.known().deleted(&key, revision.as_ref());
+                        self.cache().record_deletion(&key, revision.as_ref());
                     }
                     return Ok(());
                 }
@@ -86,16 +86,16 @@ impl KeyValueDcs {
         let operation = "clear the synchronous state";
         let expect = expected.map_or(Expect::Any, Expect::Revision);
         if self.store.capabilities().empties_sync {
-            let write = self.put(self.key(Key::Sync), "{}", expect, Equal::IsSuccess, operation, deadline).await?;
+            let write = self.put(self.key(Key::Sync), "{}", expect, OnEqualValue::Success, operation, deadline).await?;
             return Ok(write.is_applied());
         }
         let key = self.key(Key::Sync);
         let mut tries = self.tries(operation, deadline);
-        self.known().forget(&key);
+        self.cache().invalidate(&key);
         loop {
             match tries.run(self.store.delete(&key, expect, deadline)).await {
                 Ok(Deletion::Deleted(revision)) => {
-                    self.known().deleted(&key, revision.as_ref());
+                    self.cache().record_deletion(&key, revision.as_ref());
                     return Ok(true);
                 }
                 Ok(Deletion::Absent) => return Ok(expected.is_none() || tries.may_have_been_applied()),
@@ -105,19 +105,19 @@ impl KeyValueDcs {
         }
     }
 
-    /// Writes `status`, and the legacy position if asked to, unless it is known to be there already.
+    /// Writes `status`, and the legacy position if requested, unless the cache shows that the value is already stored.
     pub(super) async fn write_changed_status(&self, status: &Status, legacy_optime: bool, deadline: Deadline) -> Result<bool, Error> {
         let operation = "write the status";
         let site = self.site.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let text = sites::add(codec::encode_status(status), sites::CURRENT, site.as_deref());
         let mut wrote = false;
-        if !self.is_known(Key::Status, |stored| same_json(stored, text.as_bytes())) {
+        if !self.is_cached(Key::Status, |stored| same_json(stored, text.as_bytes())) {
             self.set(Key::Status, &text, None, operation, deadline).await?;
             wrote = true;
         }
         if legacy_optime {
             let text = status.last_lsn.0.to_string();
-            if !self.is_known(Key::LegacyOptime, |stored| stored == text.as_bytes()) {
+            if !self.is_cached(Key::LegacyOptime, |stored| stored == text.as_bytes()) {
                 self.set(Key::LegacyOptime, &text, None, operation, deadline).await?;
                 wrote = true;
             }
@@ -127,7 +127,7 @@ impl KeyValueDcs {
 
     pub(super) async fn write_changed_failsafe(&self, members: &Map<String, Value>, deadline: Deadline) -> Result<bool, Error> {
         let text = Value::Object(members.clone()).to_string();
-        if self.is_known(Key::Failsafe, |stored| same_json(stored, text.as_bytes())) {
+        if self.is_cached(Key::Failsafe, |stored| same_json(stored, text.as_bytes())) {
             return Ok(false);
         }
         self.set(Key::Failsafe, &text, None, "write the failsafe members", deadline).await?;
@@ -151,7 +151,7 @@ impl KeyValueDcs {
             match tries.run(attempt).await {
                 Ok(None) => return Ok(false),
                 Ok(Some(Write::Applied(revision))) => {
-                    self.known().wrote(&key, text.as_bytes(), &revision, None);
+                    self.cache().record_write(&key, text.as_bytes(), &revision, None);
                     return Ok(true);
                 }
                 // The key changed after it was read.
@@ -161,8 +161,8 @@ impl KeyValueDcs {
         }
     }
 
-    fn is_known(&self, key: Key<'_>, same: impl FnOnce(&[u8]) -> bool) -> bool {
-        self.known().entry(&self.key(key)).is_some_and(|entry| same(&entry.value))
+    fn is_cached(&self, key: Key<'_>, same: impl FnOnce(&[u8]) -> bool) -> bool {
+        self.cache().entry(&self.key(key)).is_some_and(|entry| same(&entry.value))
     }
 
     async fn put(
@@ -170,25 +170,25 @@ impl KeyValueDcs {
         key: String,
         value: &str,
         expect: Expect<'_>,
-        equal: Equal,
+        on_equal: OnEqualValue,
         operation: &'static str,
         deadline: Deadline,
     ) -> Result<Write, Error> {
         let mut tries = self.tries(operation, deadline);
-        self.known().forget(&key);
+        self.cache().invalidate(&key);
         loop {
             match tries.run(self.store.put(&key, value.as_bytes(), expect, deadline)).await {
                 Ok(Write::Applied(revision)) => {
-                    self.known().wrote(&key, value.as_bytes(), &revision, None);
+                    self.cache().record_write(&key, value.as_bytes(), &revision, None);
                     return Ok(Write::Applied(revision));
                 }
                 Ok(Write::Refused) if !tries.may_have_been_applied() => return Ok(Write::Refused),
                 Ok(Write::Refused) => {
-                    // Refused by what is there now, which may be what an earlier attempt of ours wrote.
-                    let there = tries.run(self.store.get(&key, deadline)).await.map_err(|_| tries.undecided())?;
-                    return match there.filter(|entry| entry.value == value.as_bytes()) {
+                    // The condition may have failed because an earlier attempt of ours was applied, so read the value back.
+                    let stored = tries.run(self.store.get(&key, deadline)).await.map_err(|_| tries.undecided())?;
+                    return match stored.filter(|entry| entry.value == value.as_bytes()) {
                         None => Ok(Write::Refused),
-                        Some(_) if equal == Equal::IsUndecided => Err(tries.undecided()),
+                        Some(_) if on_equal == OnEqualValue::Undecided => Err(tries.undecided()),
                         Some(entry) => Ok(Write::Applied(entry.revision)),
                     };
                 }
@@ -198,7 +198,7 @@ impl KeyValueDcs {
     }
 }
 
-/// Whether two texts are the same JSON, scalars compared by their text. Anything that is not JSON differs.
+/// Whether two byte strings are equal as JSON, comparing scalars by their text form. Invalid JSON is never equal.
 pub(super) fn same_json(stored: &[u8], new: &[u8]) -> bool {
     let parse = |text| serde_json::from_slice::<Value>(text).ok();
     match (parse(stored), parse(new)) {

@@ -6,22 +6,22 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 use super::KeyValueDcs;
-use super::known::{Watcher, Worth};
+use super::cache::{Relevance, Watcher};
 use crate::{Changes, Consistency, Deadline, Error, Interest, KeyValueStore, Wake};
 
-/// The pause after a failed attempt to wait. A dead store times out; it never makes the caller spin.
+/// The pause after a failed watch, so that an unreachable store causes a timeout instead of a busy loop.
 pub(super) const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
-/// The least time between two attempts that brought nothing and cannot say why they ended.
-pub(super) const PAUSE_AFTER_NOTHING: Duration = Duration::from_millis(200);
+/// The pause after a watch that returned no relevant key and no reason for returning.
+pub(super) const PAUSE_AFTER_EMPTY_POLL: Duration = Duration::from_millis(200);
 
-/// What one look at the store said.
-enum Look {
-    /// Something of interest may have changed.
+/// The outcome of polling the watch once.
+enum PollOutcome {
+    /// A relevant key may have changed.
     Relevant,
-    /// Only what is of no interest, or from before a rollback; there may be more at once.
+    /// The changes were irrelevant, or predate a rollback. More may be pending, so poll again immediately.
     Irrelevant,
-    /// Nothing that could be named.
-    Nothing,
+    /// The watch identified no changed key.
+    Empty,
 }
 
 impl KeyValueDcs {
@@ -29,7 +29,7 @@ impl KeyValueDcs {
         let longer = if interest.status { self.store.capabilities().follower_delay } else { Duration::ZERO };
         let deadline = Deadline::after(timeout + longer);
         tokio::select! {
-            // A wake-up that is there already counts first.
+            // A pending wake-up takes precedence.
             biased;
             () = self.wake.notified() => Wake::Changed,
             wake = self.watch(interest, deadline) => wake,
@@ -38,18 +38,18 @@ impl KeyValueDcs {
 
     async fn watch(&self, interest: Interest, deadline: Deadline) -> Wake {
         while !deadline.has_passed() {
-            if self.known().take_rollback() {
+            if self.cache().take_rollback() {
                 return Wake::Changed;
             }
             // Without a load, or a load since the last rollback, there is no position to watch from.
-            if self.known().cursor().is_none() {
+            if self.cache().cursor().is_none() {
                 sleep_until(deadline.instant()).await;
                 break;
             }
-            let pause = match deadline.bound("wait for a change", self.look(interest, deadline)).await {
-                Ok(Ok(Look::Relevant)) => return Wake::Changed,
-                Ok(Ok(Look::Irrelevant)) => continue,
-                Ok(Ok(Look::Nothing)) => PAUSE_AFTER_NOTHING,
+            let pause = match deadline.bound("wait for a change", self.poll_watch(interest, deadline)).await {
+                Ok(Ok(PollOutcome::Relevant)) => return Wake::Changed,
+                Ok(Ok(PollOutcome::Irrelevant)) => continue,
+                Ok(Ok(PollOutcome::Empty)) => PAUSE_AFTER_EMPTY_POLL,
                 Ok(Err(error)) => {
                     tracing::debug!(error = error.chain(), "the watch failed; retrying");
                     PAUSE_AFTER_FAILURE
@@ -61,49 +61,49 @@ impl KeyValueDcs {
         Wake::TimedOut
     }
 
-    async fn look(&self, interest: Interest, deadline: Deadline) -> Result<Look, Error> {
+    async fn poll_watch(&self, interest: Interest, deadline: Deadline) -> Result<PollOutcome, Error> {
         let watcher = Watcher { path: &self.path, name: &self.name, interest };
-        let (rollbacks, after) = (self.store.rollbacks(), self.known().cursor().unwrap_or_default());
+        let (rollbacks, after) = (self.store.rollbacks(), self.cache().cursor().unwrap_or_default());
         let Changes { keys, unnamed, cursor } = self.store.wait_for_changes(self.path.prefix(), after, deadline).await?;
         if self.store.rollbacks() != rollbacks {
-            return Ok(Look::Irrelevant);
+            return Ok(PollOutcome::Irrelevant);
         }
         if unnamed {
-            // Something was missed. Reading again finds it, if it is still to be seen.
+            // The watch missed events. Comparing a fresh read with the cache finds the changes that still have an effect.
             let now = self.store.read(self.path.prefix(), Consistency::Relaxed, deadline).await?;
-            let mut known = self.known();
-            if known.rollbacks() != rollbacks {
-                return Ok(Look::Irrelevant);
+            let mut cache = self.cache();
+            if cache.rollbacks() != rollbacks {
+                return Ok(PollOutcome::Irrelevant);
             }
-            let relevant = known.differs(&now, &watcher);
-            known.reported(cursor.max(now.cursor));
-            return Ok(if relevant { Look::Relevant } else { Look::Nothing });
+            let relevant = cache.differs(&now, &watcher);
+            cache.advance_cursor(cursor.max(now.cursor));
+            return Ok(if relevant { PollOutcome::Relevant } else { PollOutcome::Empty });
         }
-        let worth = self.known().worth(&keys, &watcher);
-        let relevant = match worth {
-            Worth::Waking => true,
-            Worth::Reading(keys) => self.any_tells_another_state(keys, deadline).await?,
-            Worth::Nothing => false,
+        let relevance = self.cache().relevance(&keys, &watcher);
+        let relevant = match relevance {
+            Relevance::Relevant => true,
+            Relevance::NeedsRead(keys) => self.any_state_changed(keys, deadline).await?,
+            Relevance::Irrelevant => false,
         };
-        let mut known = self.known();
-        // Reported once is enough: if the next load fails, the one after that shows it all the same, and the caller
-        // must not be woken again and again by a change that it cannot read.
-        if known.rollbacks() == rollbacks {
-            known.reported(cursor);
+        let mut cache = self.cache();
+        // Report each change only once. If the next load fails, a later load still shows the change, and the caller must not be
+        // woken repeatedly by a change that it cannot read.
+        if cache.rollbacks() == rollbacks {
+            cache.advance_cursor(cursor);
         }
         Ok(match (relevant, keys.is_empty()) {
-            (true, _) => Look::Relevant,
-            (false, false) => Look::Irrelevant,
-            (false, true) => Look::Nothing,
+            (true, _) => PollOutcome::Relevant,
+            (false, false) => PollOutcome::Irrelevant,
+            (false, true) => PollOutcome::Empty,
         })
     }
 
     /// Whether one of these members has changed its state since the last load. For watches that report only key names: one small read is
     /// cheaper than a cycle of the caller for every position update.
-    async fn any_tells_another_state(&self, keys: BTreeSet<String>, deadline: Deadline) -> Result<bool, Error> {
+    async fn any_state_changed(&self, keys: BTreeSet<String>, deadline: Deadline) -> Result<bool, Error> {
         for key in keys {
             let now = self.store.get(&key, deadline).await?;
-            if now.is_some_and(|entry| self.known().tells_another_state(&entry)) {
+            if now.is_some_and(|entry| self.cache().has_state_changed(&entry)) {
                 return Ok(true);
             }
         }

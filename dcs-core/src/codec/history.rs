@@ -1,19 +1,19 @@
-//! `history`.
+//! Encodes and decodes the `history` key.
 
 use serde_json::Value;
 
 use super::{Decoded, json, kind, numbers};
 use crate::model::HistoryLine;
 
-/// The lines as a JSON array of arrays; absent parts at the end are left out.
+/// Encodes the lines as a JSON array of arrays. Absent trailing fields are omitted.
 pub fn encode_history_lines(lines: &[HistoryLine]) -> Value {
     Value::Array(lines.iter().map(encode_line).collect())
 }
 
-/// Reads the history: the value as it is (null if it is not JSON), and the lines that can be understood.
+/// Decodes the history into its raw value (null if it is not JSON) and its valid lines.
 ///
-/// A line that cannot be read is left out, but if it is the last one there are no lines at all: the one before it says
-/// something about another timeline. A line for timeline 0 is a note of the engine, and is only in the value.
+/// An invalid line is skipped. If the last line is invalid, no lines are returned, because the preceding line would imply the wrong
+/// current timeline. A line for timeline 0 is an annotation by the engine, and appears only in the raw value.
 pub fn decode_history(bytes: &[u8]) -> Decoded<(Value, Vec<HistoryLine>)> {
     let raw = match json(bytes) {
         Ok(raw) => raw,
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn full_and_short_entries_come_back_as_they_were() {
+    fn full_and_short_history_entries_round_trip() {
         let raw = value!([
             [1, 67_108_864, "no recovery target specified"],
             [2, 83_886_080, "no recovery target specified", "2030-01-01T00:00:00+00:00"],
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn the_timeline_is_known_only_from_a_good_value() {
+    fn cluster_timeline_requires_valid_history() {
         assert_eq!(cluster_timeline(r#"[[1,100,"x"],[2,200,"y"]]"#), Some(Timeline(3)));
         assert_eq!(cluster_timeline("[]"), Some(Timeline(1)));
         for text in ["", "x", "{}", "5", "null", r#"[[1,100,"x"],"y"]"#, "[[]]", r#"[["x",1,"y"]]"#] {
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreadable_entry_between_good_ones_is_left_out_and_reported() {
+    fn invalid_middle_entry_is_skipped_and_reported() {
         let decoded = decode_history(br#"[[1,1,"x"],7,[3,3,"z"]]"#);
         assert_eq!(decoded.value.1.len(), 2);
         assert!(decoded.problem.is_some());

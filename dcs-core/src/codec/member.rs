@@ -1,4 +1,4 @@
-//! `members/<name>`.
+//! Encodes and decodes the `members/<name>` keys.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,8 @@ use serde_json::{Map, Value, json};
 use super::{Decoded, json, kind, numbers};
 use crate::model::{Lsn, MemberRecord, PendingRestart, Tags, Timeline};
 
-/// The record as a JSON object: only what is there, in the order in which existing agents write it, then the fields
-/// that this version does not know.
+/// Converts the record to a JSON object: the fields that are set, in the order in which existing agents write them, followed by the
+/// fields that this version does not know.
 pub fn member_object(record: &MemberRecord) -> Map<String, Value> {
     let mut fields = Fields(Map::new());
     fields.text("conn_url", record.conn_url.as_deref());
@@ -40,13 +40,13 @@ pub fn member_object(record: &MemberRecord) -> Map<String, Value> {
     fields.0
 }
 
-/// The record as stored.
+/// Encodes the record in its stored form.
 pub fn encode_member(record: &MemberRecord) -> String {
     Value::Object(member_object(record)).to_string()
 }
 
-/// Reads a member key. A damaged value is an empty record; a field of the wrong type counts as absent and is kept among
-/// the unknown ones.
+/// Decodes a member key. A damaged value yields an empty record. A field of the wrong type counts as absent, and is preserved with
+/// the unknown fields.
 pub fn decode_member(bytes: &[u8]) -> Decoded<MemberRecord> {
     if let Some(url) = std::str::from_utf8(bytes).ok().filter(|text| text.starts_with("postgres")) {
         return Decoded::good(from_url(url));
@@ -58,7 +58,7 @@ pub fn decode_member(bytes: &[u8]) -> Decoded<MemberRecord> {
         }
         Err(problem) => return Decoded::damaged(MemberRecord::default(), problem),
     };
-    let mut take = Taker { fields: &mut fields, wrong: Vec::new() };
+    let mut take = FieldExtractor { fields: &mut fields, wrong: Vec::new() };
     let mut record = MemberRecord {
         conn_url: take.text("conn_url"),
         api_url: take.text("api_url"),
@@ -86,7 +86,7 @@ pub fn decode_member(bytes: &[u8]) -> Decoded<MemberRecord> {
     Decoded::with(record, problem)
 }
 
-/// What agents of the first versions wrote: `postgres://…?application_name=<REST URL>`.
+/// Decodes the format of the earliest agent versions: `postgres://…?application_name=<REST URL>`.
 fn from_url(url: &str) -> MemberRecord {
     let (without_fragment, fragment) = match url.split_once('#') {
         Some((before, after)) => (before, Some(after)),
@@ -103,14 +103,14 @@ fn from_url(url: &str) -> MemberRecord {
     }
 }
 
-/// `conn_url` from the connection parameters that some agents published instead.
+/// Builds `conn_url` from the connection parameters that some agents published instead.
 fn url_of_parameters(parameters: &Value) -> Option<String> {
     let host = parameters.get("host")?.as_str().filter(|host| !host.is_empty())?;
     let port = parameters.get("port").map_or(Some(5432), numbers::unsigned)?;
     Some(format!("postgresql://{}:{port}", crate::host_port::Bracketed(host)))
 }
 
-fn pending_restart(take: &mut Taker<'_>) -> Option<BTreeMap<String, PendingRestart>> {
+fn pending_restart(take: &mut FieldExtractor<'_>) -> Option<BTreeMap<String, PendingRestart>> {
     let pending = take.field("pending_restart", Value::as_bool)?;
     let reasons = take.object("pending_restart_reason");
     pending.then(|| {
@@ -128,13 +128,13 @@ fn one_reason(change: &Value) -> Option<PendingRestart> {
     Some(PendingRestart { old_value: text("old_value")?, new_value: text("new_value")? })
 }
 
-/// Takes known fields out of an object, so that the unknown and the ill-typed ones remain.
-struct Taker<'a> {
+/// Removes known fields from an object, leaving the unknown fields and those of the wrong type.
+struct FieldExtractor<'a> {
     fields: &'a mut Map<String, Value>,
     wrong: Vec<&'static str>,
 }
 
-impl Taker<'_> {
+impl FieldExtractor<'_> {
     fn field<T>(&mut self, key: &'static str, read: impl FnOnce(&Value) -> Option<T>) -> Option<T> {
         let value = self.fields.get(key)?;
         if value.is_null() {
@@ -158,7 +158,7 @@ impl Taker<'_> {
     }
 }
 
-/// Puts only those fields into an object that are there.
+/// Builds an object from only the fields that are set.
 struct Fields(Map<String, Value>);
 
 impl Fields {
@@ -184,7 +184,7 @@ mod tests {
 
     /// Must hold: P2-1
     #[test]
-    fn states_and_roles_have_the_names_that_existing_clusters_use() {
+    fn state_and_role_names_match_existing_clusters() {
         let states: Vec<&str> = ServerState::ALL.iter().map(|state| state.as_str()).collect();
         let expected = [
             "initializing new cluster",
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_replica_publishes_no_absent_fields() {
+    fn encoded_member_omits_unset_fields() {
         let record = MemberRecord {
             conn_url: Some("postgres://127.0.0.1:5432/postgres".into()),
             api_url: Some("http://127.0.0.1:8008/patroni".into()),
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_can_be_said_comes_back() {
+    fn member_with_every_field_round_trips() {
         let text = r#"{"conn_url":"c","api_url":"a","state":"running","role":"primary","version":"4.1.4","proxy_url":"p","checkpoint_after_promote":false,"tags":{"nosync":true},"pending_restart":true,"pending_restart_reason":{"max_connections":{"old_value":"100","new_value":"200"}},"xlog_location":1,"receive_lsn":2,"replay_lsn":3,"replication_state":"streaming","timeline":4,"scheduled_restart":{"schedule":"2030-01-01T00:00:00+00:00","postmaster_start_time":null},"pause":true,"something_new":[1]}"#;
         let decoded = decode_member(text.as_bytes());
         assert_eq!(decoded.problem, None);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_no_object_is_a_member_without_data() {
+    fn non_object_value_decodes_as_empty_record() {
         for text in ["", "hello", "[]", "5", "null", "{\"state\":", "\u{0}"] {
             let decoded = decode_member(text.as_bytes());
             assert_eq!(decoded.value, MemberRecord::default(), "{text:?}");
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn the_url_of_the_first_versions_is_read() {
+    fn legacy_url_format_is_decoded() {
         let decoded = decode_member(b"postgres://repl:pw@127.0.0.1:5432/postgres?x=y&application_name=http%3A%2F%2F127.0.0.1:8008/patroni");
         assert_eq!(decoded.problem, None);
         assert_eq!(decoded.value.conn_url.as_deref(), Some("postgres://repl:pw@127.0.0.1:5432/postgres"));
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn connection_parameters_stand_in_for_a_missing_url() {
+    fn conn_kwargs_replace_missing_conn_url() {
         let url = |text: &str| decode_member(text.as_bytes()).value.conn_url;
         assert_eq!(url(r#"{"conn_kwargs":{"host":"h","port":5433}}"#).as_deref(), Some("postgresql://h:5433"));
         assert_eq!(url(r#"{"conn_kwargs":{"host":"::1","port":"1"}}"#).as_deref(), Some("postgresql://[::1]:1"));
@@ -266,8 +266,9 @@ mod tests {
         assert_eq!(url(r#"{"conn_kwargs":{"host":"h"},"conn_url":"u"}"#).as_deref(), Some("u"));
     }
 
+    /// Numeric strings are parsed as numbers.
     #[test]
-    fn numbers_as_text_are_numbers_and_what_cannot_be_read_is_absent_but_kept() {
+    fn mistyped_fields_count_as_absent_but_are_preserved() {
         let decoded = decode_member(br#"{"xlog_location":"42","replay_lsn":"x","timeline":"3","role":7,"tags":[1]}"#);
         assert_eq!(decoded.value.xlog_location, Some(Lsn(42)));
         assert_eq!(decoded.value.timeline, Some(Timeline(3)));
@@ -278,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn nulls_are_absent_without_complaint() {
+    fn null_fields_decode_as_absent_without_damage() {
         let decoded = decode_member(br#"{"state":"running","timeline":null,"pause":null,"tags":null}"#);
         assert_eq!(decoded, Decoded::good(MemberRecord { state: Some("running".into()), ..MemberRecord::default() }));
     }

@@ -36,12 +36,12 @@ pub use self::text::{merge_patch, same_object, same_value};
 pub use self::time::{ScheduleError, parse_schedule};
 pub use self::view::{RawValue, decode_config, decode_view};
 
-/// What a stored value reads as, and what is wrong with it.
+/// A decoded value, and any problem found in the stored content.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decoded<T> {
     /// The decoded value, or the fallback if the content is damaged.
     pub value: T,
-    /// What is wrong, for the log; `None` if the value is valid.
+    /// A description of the damage, for the log; `None` if the value is valid.
     pub problem: Option<String>,
 }
 
@@ -64,7 +64,7 @@ fn json(bytes: &[u8]) -> Result<serde_json::Value, String> {
     serde_json::from_slice(bytes).map_err(|error| format!("it is not JSON ({error})"))
 }
 
-/// What kind of JSON value it is, for messages.
+/// Names the JSON type of `value`, for messages.
 fn kind(value: &serde_json::Value) -> &'static str {
     match value {
         serde_json::Value::Null => "null",

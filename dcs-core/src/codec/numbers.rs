@@ -4,16 +4,16 @@ use serde_json::Value;
 
 use crate::model::Lsn;
 
-/// An integer from a number (its fraction cut off) or its text; nothing for everything else.
+/// Decodes an integer from a number (truncating its fraction) or a string; `None` for any other type.
 pub(super) fn integer(value: &Value) -> Option<i64> {
     match value {
-        Value::Number(number) => number.as_i64().or_else(|| whole(number.as_f64()?)),
+        Value::Number(number) => number.as_i64().or_else(|| truncate(number.as_f64()?)),
         Value::String(text) => text.trim().parse().ok(),
         _ => None,
     }
 }
 
-/// An integer that is not negative.
+/// Decodes a non-negative integer.
 pub(super) fn unsigned(value: &Value) -> Option<u64> {
     match value {
         Value::Number(number) if number.is_u64() => number.as_u64(),
@@ -27,7 +27,7 @@ pub(super) fn lsn(value: &Value) -> Option<Lsn> {
     unsigned(value).map(Lsn)
 }
 
-fn whole(float: f64) -> Option<i64> {
+fn truncate(float: f64) -> Option<i64> {
     let fits = float.is_finite() && float.abs() < 9.0e18;
     #[expect(clippy::cast_possible_truncation, reason = "cutting the fraction off is meant, and it fits")]
     fits.then_some(float as i64)
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn integers_are_read_from_numbers_and_from_text() {
+    fn integers_decode_from_numbers_and_strings() {
         assert_eq!(integer(&json!(-5)), Some(-5));
         assert_eq!(integer(&json!("42 ")), Some(42));
         assert_eq!(integer(&json!(1.9)), Some(1));

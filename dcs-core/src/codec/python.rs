@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use serde_json::{Number, Value};
 
-/// The text form of a value, Python's `str`: a text is itself, and everything else looks as in messages that people know
+/// Formats a value like Python's `str`: a string is returned unchanged, and any other value uses Python's literal syntax
 /// (`True`, `None`, `{'a': 1}`).
 pub fn text(value: &Value) -> String {
     match value {
@@ -13,7 +13,7 @@ pub fn text(value: &Value) -> String {
     }
 }
 
-/// The form inside lists and mappings, Python's `repr`.
+/// Formats a value like Python's `repr`, the form used inside lists and mappings.
 fn literal(value: &Value) -> String {
     match value {
         Value::Null => "None".to_owned(),
@@ -29,7 +29,7 @@ fn literal(value: &Value) -> String {
     }
 }
 
-/// `text` in single quotes, or in double quotes if it holds a single and no double quote.
+/// Quotes `text` with single quotes, or with double quotes if it contains a single quote but no double quote.
 pub fn quoted(text: &str) -> String {
     let mark = if text.contains('\'') && !text.contains('"') { '"' } else { '\'' };
     let mut quoted = String::from(mark);
@@ -54,8 +54,8 @@ pub fn quoted(text: &str) -> String {
     quoted
 }
 
-/// A number. Of a float it is the shortest text that reads back as the same: with an exponent of at least two digits below
-/// 1e-4 and from 1e16 on, and with `.0` where nothing else shows that it is a float.
+/// Formats a number. A float gets the shortest text that round-trips: with an exponent of at least two digits below 1e-4 and from
+/// 1e16 on, and with `.0` if it would otherwise look like an integer.
 pub fn number(number: &Number) -> String {
     let Some(float) = number.as_f64().filter(|_| number.is_f64()) else { return number.to_string() };
     let scientific = format!("{float:e}");
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_forms_are_those_that_people_know() {
+    fn text_form_matches_python_str() {
         for (value, shown) in [
             (json!(null), "None"),
             (json!(true), "True"),
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn quotes_and_what_cannot_be_seen_are_escaped() {
+    fn quotes_and_control_characters_are_escaped() {
         for (text, shown) in [
             ("a", "'a'"),
             ("größe", "'größe'"),
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn floats_are_written_as_python_writes_them() {
+    fn float_format_matches_python() {
         for (value, shown) in [
             (1.5, "1.5"),
             (1.0, "1.0"),

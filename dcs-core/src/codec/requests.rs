@@ -1,11 +1,11 @@
-//! `failover`.
+//! Encodes and decodes the `failover` key.
 
 use serde_json::{Map, Value};
 
 use super::{Decoded, json, kind, parse_schedule};
 use crate::model::{FailoverRequest, MemberName};
 
-/// The request as stored: only what is set, so that an empty one is `{}`.
+/// Encodes the request. Unset fields are omitted, so an empty request is `{}`.
 pub fn encode_failover(request: &FailoverRequest) -> String {
     let mut object = Map::new();
     if let Some(leader) = &request.leader {
@@ -20,24 +20,24 @@ pub fn encode_failover(request: &FailoverRequest) -> String {
     Value::Object(object).to_string()
 }
 
-/// Reads a request. Text that is not JSON is `leader[:member]`, as the first versions wrote it.
+/// Decodes a request. Text that is not JSON is parsed in the legacy format `leader[:member]`.
 ///
-/// A request with a time that cannot be read is no request at all: without its time a planned switchover would start at
-/// once. So is one whose names are not text.
+/// A request with an invalid time is ignored entirely, because without its time a scheduled switchover would start immediately.
+/// A request whose names are not strings is also ignored.
 pub fn decode_failover(bytes: &[u8]) -> Decoded<FailoverRequest> {
-    let nothing = FailoverRequest::default;
+    let empty_request = FailoverRequest::default;
     let Ok(text) = std::str::from_utf8(bytes) else {
-        return Decoded::damaged(nothing(), "it is not UTF-8");
+        return Decoded::damaged(empty_request(), "it is not UTF-8");
     };
     if text.is_empty() {
-        return Decoded::good(nothing());
+        return Decoded::good(empty_request());
     }
     match json(bytes) {
         Ok(Value::Object(object)) => match from_object(&object) {
             Ok(request) => Decoded::good(request),
-            Err(problem) => Decoded::damaged(nothing(), problem),
+            Err(problem) => Decoded::damaged(empty_request(), problem),
         },
-        Ok(other) => Decoded::damaged(nothing(), format!("it is {}, not an object", kind(&other))),
+        Ok(other) => Decoded::damaged(empty_request(), format!("it is {}, not an object", kind(&other))),
         Err(_) => {
             let mut names = text.split(':').map(|name| name.trim()).map(named);
             let leader = names.next().flatten();
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_written_for_what_is_not_set() {
+    fn encoded_request_omits_unset_fields() {
         assert_eq!(encode_failover(&FailoverRequest::default()), "{}");
         assert_eq!(encode_failover(&request(None, Some("b"), None)), r#"{"member":"b"}"#);
         let full = request(Some("a"), Some("b"), Some("2030-01-01T10:00:00+02:00"));
@@ -92,14 +92,14 @@ mod tests {
     }
 
     #[test]
-    fn json_of_another_kind_and_emptiness_ask_for_nothing() {
+    fn empty_or_non_object_value_is_empty_request() {
         for text in ["", "{}", "[]", "5", "null", "\"a\""] {
             assert!(decode_failover(text.as_bytes()).value.is_empty(), "{text}");
         }
     }
 
     #[test]
-    fn the_legacy_form_is_leader_and_member_with_a_colon_between() {
+    fn legacy_colon_separated_request_is_decoded() {
         assert_eq!(decode_failover(b"a").value, request(Some("a"), None, None));
         assert_eq!(decode_failover(b" a : b ").value, request(Some("a"), Some("b"), None));
         assert_eq!(decode_failover(b":b").value, request(None, Some("b"), None));
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_whose_time_cannot_be_read_is_ignored_as_a_whole() {
+    fn request_with_invalid_time_is_ignored() {
         for time in ["\"tomorrow\"", "\"2030-01-01T10:00:00\"", "5", "{}"] {
             let text = format!(r#"{{"leader":"a","member":"b","scheduled_at":{time}}}"#);
             let decoded = decode_failover(text.as_bytes());
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_not_text_are_no_request() {
+    fn request_with_non_string_name_is_ignored() {
         let decoded = decode_failover(br#"{"leader":5,"member":"b"}"#);
         assert!(decoded.value.is_empty() && decoded.problem.is_some());
         assert_eq!(decode_failover(br#"{"leader":"","member":null}"#), Decoded::good(FailoverRequest::default()));

@@ -9,14 +9,14 @@ pub(crate) const CURRENT: &str = "current_site";
 /// The field of `failover` with the requested site.
 pub(crate) const REQUESTED: &str = "site";
 
-/// `encoded`, a JSON object, with `site` in `field`.
+/// Adds `site` to the JSON object `encoded`, under the name `field`.
 pub(crate) fn add(encoded: String, field: &str, site: Option<&str>) -> String {
     let (Some(site), Ok(Value::Object(mut object))) = (site, json(encoded.as_bytes())) else { return encoded };
     object.insert(field.to_owned(), site.into());
     Value::Object(object).to_string()
 }
 
-/// The site in `field` of a stored value. Anything but text counts as absent.
+/// Reads the site from `field` of a stored value. A value that is not a string counts as absent.
 pub(crate) fn read(stored: &[u8], field: &str) -> Option<String> {
     json(stored).ok()?.get(field)?.as_str().filter(|site| !site.is_empty()).map(str::to_owned)
 }

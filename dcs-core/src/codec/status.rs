@@ -1,4 +1,4 @@
-//! `status`, `optime/leader` and `failsafe`.
+//! Encodes and decodes the `status`, `optime/leader` and `failsafe` keys.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use super::{Decoded, json, kind, numbers};
 use crate::model::{Lsn, Status};
 
-/// The status as stored; slots and retained slots only if there are any.
+/// Encodes the status. The slots and the retained slots are omitted when empty.
 pub fn encode_status(status: &Status) -> String {
     let mut object = Map::new();
     object.insert("optime".to_owned(), status.last_lsn.0.into());
@@ -21,7 +21,7 @@ pub fn encode_status(status: &Status) -> String {
     Value::Object(object).to_string()
 }
 
-/// Reads `status`. A bare integer is the position alone.
+/// Decodes `status`. A bare integer is a WAL position without slots.
 pub fn decode_status(bytes: &[u8]) -> Decoded<Status> {
     let value = match json(bytes) {
         Ok(value) => value,
@@ -65,7 +65,7 @@ pub fn decode_status(bytes: &[u8]) -> Decoded<Status> {
     Decoded::with(status, problem)
 }
 
-/// Reads `optime/leader`, a decimal integer as text.
+/// Decodes `optime/leader`, a decimal integer as text.
 pub fn decode_optime(bytes: &[u8]) -> Decoded<Lsn> {
     match std::str::from_utf8(bytes).ok().and_then(|text| text.trim().parse().ok()) {
         Some(position) => Decoded::good(Lsn(position)),
@@ -73,7 +73,7 @@ pub fn decode_optime(bytes: &[u8]) -> Decoded<Lsn> {
     }
 }
 
-/// Reads `failsafe`. JSON of another kind is kept, for the REST API to complain about; it is not usable.
+/// Decodes `failsafe`. JSON that is not an object is unusable, but is kept so that the REST API can report it.
 pub fn decode_failsafe(bytes: &[u8]) -> Decoded<Option<Value>> {
     match json(bytes) {
         Ok(Value::Object(members)) => Decoded::good(Some(Value::Object(members))),
@@ -85,7 +85,7 @@ pub fn decode_failsafe(bytes: &[u8]) -> Decoded<Option<Value>> {
     }
 }
 
-/// A field that may be JSON inside a string, as the annotations of Kubernetes have it. Absent and null are nothing.
+/// Decodes a field that may be JSON inside a string, as in Kubernetes annotations. Returns `None` if it is absent or null.
 fn unwrapped(field: Option<&Value>) -> Option<Value> {
     match field? {
         Value::Null => None,
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_written_without_what_is_empty() {
+    fn encoded_status_omits_empty_fields() {
         assert_eq!(encode_status(&Status { last_lsn: Lsn(42), ..Status::default() }), r#"{"optime":42}"#);
         assert_eq!(encode_status(&Status { slots: slots(&[]), ..Status::default() }), r#"{"optime":0}"#);
         let full = Status { last_lsn: Lsn(42), slots: slots(&[("b", 2), ("a", 1)]), retain_slots: vec!["c".into()] };
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_json_is_nothing() {
+    fn invalid_status_decodes_as_default_and_is_reported() {
         for text in ["", "garbage", "{", "[1]", "\"5\"", "null", "1.5", "-7"] {
             let decoded = decode_status(text.as_bytes());
             assert_eq!(decoded.value, Status::default(), "{text}");
@@ -125,12 +125,12 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_integer_is_the_position() {
+    fn bare_integer_decodes_as_wal_position() {
         assert_eq!(decode_status(b"42"), Decoded::good(Status { last_lsn: Lsn(42), ..Status::default() }));
     }
 
     #[test]
-    fn an_unreadable_position_is_zero_and_the_rest_is_kept() {
+    fn invalid_position_is_zero_and_keeps_slots() {
         let decoded = decode_status(br#"{"optime":"x","slots":{"a":1}}"#);
         assert_eq!(decoded.value, Status { slots: slots(&[("a", 1)]), ..Status::default() });
         assert!(decoded.problem.is_some());
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_may_be_json_in_a_string_and_nothing_else() {
+    fn slots_decode_from_embedded_json_object_only() {
         assert_eq!(decode_status(br#"{"slots":"{\"a\":1}"}"#).value.slots, slots(&[("a", 1)]));
         for text in [r#"{"slots":[1]}"#, r#"{"slots":"x"}"#, r#"{"slots":7}"#] {
             assert_eq!(decode_status(text.as_bytes()).value.slots, None, "{text}");
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn retained_slots_may_be_json_in_a_string_and_nothing_else() {
+    fn retained_slots_decode_from_plain_or_embedded_list() {
         let retained = |text: &str| decode_status(text.as_bytes()).value.retain_slots;
         assert_eq!(retained(r#"{"retain_slots":["a","b"]}"#), ["a", "b"]);
         assert_eq!(retained(r#"{"retain_slots":"[\"a\"]"}"#), ["a"]);
@@ -156,20 +156,20 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_without_a_number_is_at_zero() {
+    fn invalid_slot_position_decodes_as_zero() {
         let decoded = decode_status(br#"{"slots":{"a":"x","b":null,"c":"3","d":-1}}"#);
         assert_eq!(decoded.value.slots, slots(&[("a", 0), ("b", 0), ("c", 3), ("d", 0)]));
     }
 
     #[test]
-    fn the_legacy_position_is_a_decimal_integer() {
+    fn legacy_optime_decodes_as_decimal_integer() {
         assert_eq!(decode_optime(b"42"), Decoded::good(Lsn(42)));
         assert_eq!(decode_optime(b"x").value, Lsn::ZERO);
         assert_eq!(decode_optime(b"\xff").value, Lsn::ZERO);
     }
 
     #[test]
-    fn failsafe_that_is_no_object_is_kept_and_reported() {
+    fn non_object_failsafe_is_kept_and_reported() {
         assert_eq!(decode_failsafe(b"garbage").value, None);
         let list = decode_failsafe(b"[1]");
         assert_eq!(list.value, Some(serde_json::json!([1])));

@@ -1,11 +1,11 @@
-//! `sync`.
+//! Encodes and decodes the `sync` key.
 
 use serde_json::{Value, json as object};
 
 use super::{Decoded, json, kind, numbers};
 use crate::model::{MemberName, SyncRecord};
 
-/// The record as stored: the standbys sorted and joined with commas, null if there are none.
+/// Encodes the record. The standbys are sorted and joined with commas, or null if there are none.
 pub fn encode_sync(sync: &SyncRecord) -> String {
     let mut standbys: Vec<_> = sync.standbys.iter().map(MemberName::as_str).collect();
     standbys.sort_unstable();
@@ -14,7 +14,7 @@ pub fn encode_sync(sync: &SyncRecord) -> String {
     object!({"leader": leader, "sync_standby": standbys, "quorum": sync.quorum}).to_string()
 }
 
-/// Reads the synchronous state. Damaged content is the empty state; the caller keeps the key's revision.
+/// Decodes the synchronous state. Damaged content yields the empty state; the caller keeps the key's revision.
 pub fn decode_sync(bytes: &[u8]) -> Decoded<SyncRecord> {
     if bytes.is_empty() {
         return Decoded::good(SyncRecord::default());
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn standbys_are_sorted_and_joined_and_null_if_there_are_none() {
+    fn standbys_encode_as_sorted_list_or_null() {
         let text = encode_sync(&record("m", &["b", "a"], 1));
         assert_eq!(text, r#"{"leader":"m","sync_standby":"a,b","quorum":1}"#);
         assert_eq!(decode_sync(text.as_bytes()), Decoded::good(record("m", &["a", "b"], 1)));
@@ -67,14 +67,14 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_leader_is_the_empty_state() {
+    fn missing_leader_decodes_as_empty_state() {
         for text in ["", "{}", r#"{"leader":null,"sync_standby":"a"}"#, r#"{"sync_standby":"a","quorum":"x"}"#] {
             assert_eq!(decode_sync(text.as_bytes()), Decoded::good(SyncRecord::default()), "{text}");
         }
     }
 
     #[test]
-    fn damaged_content_is_the_empty_state_and_reported() {
+    fn damaged_sync_decodes_as_empty_and_is_reported() {
         for text in [
             "x",
             "[]",
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn blanks_and_an_old_value_without_quorum_are_read() {
+    fn whitespace_and_missing_quorum_are_accepted() {
         let decoded = decode_sync(br#"{"leader":"m","sync_standby":"b, a,"}"#);
         assert_eq!(decoded, Decoded::good(record("m", &["a", "b"], 0)));
         assert_eq!(decode_sync(br#"{"leader":"m","quorum":"2"}"#).value.quorum, 2);

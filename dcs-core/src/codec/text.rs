@@ -1,4 +1,4 @@
-//! Equality by text, and the merge patch of the dynamic configuration that is built on it.
+//! Compares values by their text form, and applies merge patches to the dynamic configuration with that comparison.
 //!
 //! Patroni compares scalars by their Python text form: `101` equals `"101"`, but `true` (printed as `True`) differs from `"true"`. In a
 //! mixed cluster both must agree on what is a change, or they would keep rewriting each other's values.
@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::python;
 
-/// Whether two objects have the same keys at every level and scalars (and lists) of the same text.
+/// Whether two objects have the same keys at every level, and their scalars and lists have the same text form.
 pub fn same_object(left: &Map<String, Value>, right: &Map<String, Value>) -> bool {
     left.len() == right.len() && left.iter().all(|(key, value)| right.get(key).is_some_and(|other| same_value(value, other)))
 }
@@ -21,16 +21,16 @@ pub fn same_value(left: &Value, right: &Value) -> bool {
     }
 }
 
-/// Merges `patch` into `config` and tells whether anything changed.
+/// Merges `patch` into `config` and returns whether anything changed.
 ///
-/// Null removes a key. An object goes into an object recursively, and replaces anything else. A scalar or list replaces
-/// whatever is there unless it has the same text; then what is stored stays as it is. An object that becomes empty
-/// stays. A new object is stored as given, nulls included (a permanent slot may have null for its attributes).
+/// Null removes a key. An object is merged recursively into an object, and replaces any other value. A scalar or list replaces the
+/// stored value, unless both have the same text form. An object that becomes empty is kept. A new object is stored as given,
+/// including nulls (a permanent slot may have null for its attributes).
 pub fn merge_patch(config: &mut Map<String, Value>, patch: &Map<String, Value>) -> bool {
     let mut changed = false;
     for (key, value) in patch {
         match (config.get_mut(key), value) {
-            // Keeps the order of the other keys, which people see in their editor.
+            // Preserves the order of the other keys, which operators see in their editor.
             (Some(_), Value::Null) => changed |= config.shift_remove(key).is_some(),
             (None, Value::Null) => {}
             (Some(Value::Object(inner)), Value::Object(patch)) => changed |= merge_patch(inner, patch),
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_and_their_text_are_the_same_and_booleans_and_theirs_are_not() {
+    fn values_compare_by_python_text_form() {
         assert!(same_value(&json!(101), &json!("101")));
         assert!(same_value(&json!(1.5), &json!("1.5")));
         assert!(same_value(&json!(1e-5), &json!("1e-05")));
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn null_removes_one_parameter_and_leaves_the_emptied_object() {
+    fn null_removes_key_and_keeps_empty_parent() {
         let config = json!({"ttl": 30, "postgresql": {"parameters": {"max_connections": 100}}});
         let (config, changed) = patched(config, json!({"postgresql": {"parameters": {"max_connections": null}}}));
         assert_eq!(config, json!({"ttl": 30, "postgresql": {"parameters": {}}}));
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_the_same_text_is_not_a_change_and_keeps_its_form() {
+    fn patch_with_equal_text_keeps_stored_value() {
         let (config, changed) = patched(json!({"a": "101", "b": "x"}), json!({"a": 101, "b": "x", "c": null}));
         assert_eq!(config, json!({"a": "101", "b": "x"}));
         assert!(!changed);
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_object_is_stored_as_given() {
+    fn new_object_is_stored_with_its_nulls() {
         let (config, changed) = patched(json!({}), json!({"slots": {"permanent": null}}));
         assert_eq!(config, json!({"slots": {"permanent": null}}));
         assert!(changed);

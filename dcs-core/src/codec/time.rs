@@ -5,10 +5,10 @@ use jiff::tz::Offset;
 
 use crate::model::ScheduledTime;
 
-/// Why a text is not a point in time.
+/// Why a string cannot be parsed as a point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ScheduleError {
-    /// A date and time without offset: it means another instant on every node. The control tool reads it as local time.
+    /// A date and time without an offset, which could be a different instant on each node. The control tool treats it as local time.
     #[error("the time has no time zone")]
     NoTimeZone(DateTime),
     /// Not a date and time in an unambiguous form.
@@ -16,19 +16,19 @@ pub enum ScheduleError {
     NotParsable,
 }
 
-/// Reads a date and time with offset: ISO 8601 and RFC 3339, with `T` or blanks between date and time, minutes, seconds and
-/// fraction optional, the offset as `Z`, `UTC`, `+hh`, `+hhmm` or `+hh:mm`, with or without blanks before it. As people write
-/// them, `2030/5/6 7:08` and `2030-05-06 7:08 PM` are times as well, and so are dates with a month name, such as the output of
+/// Parses a date and time with an offset: ISO 8601 and RFC 3339, with `T` or spaces between date and time. Minutes, seconds and the
+/// fraction are optional. The offset is `Z`, `UTC`, `+hh`, `+hhmm` or `+hh:mm`, optionally preceded by spaces. Informal forms such as
+/// `2030/5/6 7:08` and `2030-05-06 7:08 PM` are also accepted, and so are dates with a month name, such as the output of
 /// `date` and `date -R`.
 ///
 /// # Errors
 ///
-/// See [`ScheduleError`]; the two cases have different answers in the REST API.
+/// See [`ScheduleError`]. The REST API responds differently to the two cases.
 pub fn parse_schedule(text: &str) -> Result<ScheduledTime, ScheduleError> {
     let numeric = with_numeric_date(text);
     let mut input = Input(numeric.as_deref().unwrap_or(text).trim());
     let civil = input.date_time().ok_or(ScheduleError::NotParsable)?;
-    input.blanks();
+    input.skip_spaces();
     if input.0.is_empty() {
         return Err(ScheduleError::NoTimeZone(civil));
     }
@@ -64,7 +64,7 @@ fn with_numeric_date(text: &str) -> Option<String> {
         .then(|| format!("{date} {}", words.join(" ")))
 }
 
-/// What is still to be read.
+/// The remaining unparsed input.
 struct Input<'a>(&'a str);
 
 impl Input<'_> {
@@ -75,7 +75,7 @@ impl Input<'_> {
             return self.0.is_empty().then(|| date.to_datetime(Time::midnight()));
         }
         if !self.skip('T') && !self.skip('t') {
-            self.blanks();
+            self.skip_spaces();
         }
         Some(date.to_datetime(self.time()?))
     }
@@ -118,7 +118,7 @@ impl Input<'_> {
         (1..=12).contains(&hour).then_some(hour % 12 + half)
     }
 
-    /// The digits after the decimal point, in nanoseconds; what is finer is cut off.
+    /// Parses the digits after the decimal point as nanoseconds, truncating any further precision.
     fn fraction(&mut self) -> Option<i32> {
         let end = self.0.find(|next: char| !next.is_ascii_digit()).unwrap_or(self.0.len());
         let (digits, rest) = self.0.split_at(end);
@@ -167,7 +167,7 @@ impl Input<'_> {
         rest.is_some()
     }
 
-    fn blanks(&mut self) {
+    fn skip_spaces(&mut self) {
         self.0 = self.0.trim_start_matches(' ');
     }
 }
@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_usual_form_reads_as_the_same_instant() {
+    fn common_formats_parse_to_the_same_instant() {
         let expected = "2030-05-06T07:08:00Z".parse::<jiff::Timestamp>().unwrap();
         for text in [
             "2030-05-06T07:08:00Z",
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn it_prints_as_it_was_given() {
+    fn schedule_displays_with_its_original_offset() {
         for text in ["2030-05-06T09:08:07+02:00", "2030-05-06T09:08:07.123456-05:30", "2030-05-06T09:08:07+00:00"] {
             assert_eq!(parse_schedule(text).unwrap().to_string(), text);
         }
@@ -212,7 +212,7 @@ mod tests {
 
     /// Must hold: times of day
     #[test]
-    fn a_time_without_zone_is_told_apart_from_no_time_at_all() {
+    fn missing_zone_and_invalid_time_are_distinct_errors() {
         let civil = jiff::civil::date(2030, 5, 6).at(7, 8, 0, 0);
         assert_eq!(parse_schedule("2030-05-06T07:08:00"), Err(ScheduleError::NoTimeZone(civil)));
         assert_eq!(parse_schedule("2030-05-06 07:08"), Err(ScheduleError::NoTimeZone(civil)));
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn month_names_and_the_twelve_hour_clock_are_read_if_they_are_unambiguous() {
+    fn month_names_and_am_pm_parse_when_unambiguous() {
         let read = |text| match parse_schedule(text) {
             Ok(time) => Some(time.to_string()),
             Err(ScheduleError::NoTimeZone(civil)) => Some(civil.to_string()),

@@ -1,4 +1,4 @@
-//! All keys together: the cluster view.
+//! Decodes all keys of a cluster into a [`ClusterView`].
 
 use serde_json::Value;
 
@@ -8,19 +8,19 @@ use super::{
 use crate::keys::Key;
 use crate::model::{ClusterView, Damage, DynamicConfig, FailoverKey, HandleId, History, Leader, Member, MemberName, Revision, SyncState};
 
-/// One stored value, with what the store says about it.
+/// One stored value and its metadata.
 #[derive(Clone, Copy, Debug)]
 pub struct RawValue<'a> {
     /// The value.
     pub bytes: &'a [u8],
-    /// Its revision.
+    /// The value's revision.
     pub revision: &'a Revision,
     /// The liveness handle that its key is bound to.
     pub handle: Option<&'a HandleId>,
 }
 
-/// Reads the dynamic configuration. Anything but an object is "present but invalid": no data, and the revision to repair
-/// it with.
+/// Decodes the dynamic configuration. A value that is not an object is "present but invalid": it has no data, but keeps the revision
+/// needed to repair it.
 pub fn decode_config(raw: RawValue<'_>) -> Decoded<DynamicConfig> {
     let config = |data| DynamicConfig { revision: raw.revision.clone(), data };
     match json(raw.bytes) {
@@ -30,7 +30,7 @@ pub fn decode_config(raw: RawValue<'_>) -> Decoded<DynamicConfig> {
     }
 }
 
-/// Reads everything that one load returned. Never fails, whatever the values are: what cannot be understood is listed in
+/// Decodes all entries of one load. Never fails: values that cannot be decoded are listed in
 /// [`ClusterView::damages`].
 pub fn decode_view<'a>(entries: impl IntoIterator<Item = (Key<'a>, RawValue<'a>)>) -> ClusterView {
     let mut reader = Reader::default();
@@ -51,7 +51,7 @@ impl<'a> Reader<'a> {
     fn read(&mut self, key: Key<'a>, raw: RawValue<'a>) {
         match key {
             Key::Initialize => self.view.initialize = Some(self.text(key, raw)),
-            Key::Config => self.view.config = Some(self.keep(key, decode_config(raw))),
+            Key::Config => self.view.config = Some(self.record_damage(key, decode_config(raw))),
             Key::Leader => {
                 let name = self.text(key, raw);
                 self.view.leader = (!name.is_empty()).then(|| Leader {
@@ -61,7 +61,7 @@ impl<'a> Reader<'a> {
                 });
             }
             Key::Member(name) => {
-                let record = self.keep(key, decode_member(raw.bytes));
+                let record = self.record_damage(key, decode_member(raw.bytes));
                 self.view.members.push(Member {
                     name: MemberName::from(name),
                     revision: raw.revision.clone(),
@@ -70,38 +70,38 @@ impl<'a> Reader<'a> {
                 });
             }
             Key::Failover => {
-                let request = self.keep(key, decode_failover(raw.bytes));
+                let request = self.record_damage(key, decode_failover(raw.bytes));
                 self.view.failover = (!request.is_empty()).then(|| FailoverKey { revision: raw.revision.clone(), request });
             }
             Key::Sync => {
                 let decoded = decode_sync(raw.bytes);
                 let damaged = decoded.problem.is_some();
-                let record = self.keep(key, decoded);
+                let record = self.record_damage(key, decoded);
                 self.view.sync = SyncState { revision: Some(raw.revision.clone()), record, damaged };
             }
             Key::History => {
-                let (raw_value, lines) = self.keep(key, decode_history(raw.bytes));
+                let (raw_value, lines) = self.record_damage(key, decode_history(raw.bytes));
                 self.view.history = Some(History { revision: raw.revision.clone(), lines, raw: raw_value });
             }
             Key::Status => {
                 self.has_status = true;
-                self.view.status = self.keep(key, decode_status(raw.bytes));
+                self.view.status = self.record_damage(key, decode_status(raw.bytes));
             }
             Key::LegacyOptime => self.legacy_optime = Some(raw),
-            Key::Failsafe => self.view.failsafe = self.keep(key, decode_failsafe(raw.bytes)),
+            Key::Failsafe => self.view.failsafe = self.record_damage(key, decode_failsafe(raw.bytes)),
         }
     }
 
-    /// A value that is plain text. A name that cannot be read still means that the key exists.
+    /// Decodes a plain-text value. Invalid UTF-8 is converted lossily, because the key must still count as existing.
     fn text(&mut self, key: Key<'_>, raw: RawValue<'_>) -> String {
         let decoded = match std::str::from_utf8(raw.bytes) {
             Ok(text) => Decoded::good(text.to_owned()),
             Err(_) => Decoded::damaged(String::from_utf8_lossy(raw.bytes).into_owned(), "it is not UTF-8"),
         };
-        self.keep(key, decoded)
+        self.record_damage(key, decoded)
     }
 
-    fn keep<T>(&mut self, key: Key<'_>, decoded: Decoded<T>) -> T {
+    fn record_damage<T>(&mut self, key: Key<'_>, decoded: Decoded<T>) -> T {
         if let Some(problem) = decoded.problem {
             self.view.damages.push(Damage { key: key.to_string(), problem });
         }
@@ -109,9 +109,9 @@ impl<'a> Reader<'a> {
     }
 
     fn finish(mut self) -> ClusterView {
-        // Only without `status`, even a damaged one: the old key is then older than what the damage hides.
+        // Use the legacy key only if `status` is absent. Even a damaged `status` is newer than the legacy value.
         if let (false, Some(raw)) = (self.has_status, self.legacy_optime) {
-            self.view.status.last_lsn = self.keep(Key::LegacyOptime, decode_optime(raw.bytes));
+            self.view.status.last_lsn = self.record_damage(Key::LegacyOptime, decode_optime(raw.bytes));
         }
         self.view.members.sort_by(|left, right| left.name.cmp(&right.name));
         self.view
@@ -130,13 +130,13 @@ mod tests {
     }
 
     #[test]
-    fn no_keys_are_the_empty_view() {
+    fn no_keys_decode_as_empty_view() {
         assert!(view(&[]).is_empty());
     }
 
     /// Must hold: case 12
     #[test]
-    fn an_invalid_configuration_keeps_its_revision_for_the_repair() {
+    fn invalid_config_keeps_its_revision_for_repair() {
         for bytes in [b"x".as_slice(), b"[]", b"5", b"", b"\xff"] {
             let config = view(&[("config", bytes)]).config.unwrap();
             assert_eq!((config.data, config.revision), (None, Revision::from(7_u64)));
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_member_is_a_member_without_data() {
+    fn damaged_member_is_listed_with_empty_record() {
         let view = view(&[("members/b", b"{}"), ("members/a", b"\xff")]);
         let names: Vec<_> = view.members.iter().map(|member| member.name.as_str()).collect();
         assert_eq!(names, ["a", "b"]);
@@ -156,19 +156,19 @@ mod tests {
 
     /// Must hold: case 14
     #[test]
-    fn a_leader_without_member_key_is_a_leader() {
+    fn leader_without_member_key_still_holds_lock() {
         let view = view(&[("leader", b"a")]);
         assert_eq!(view.leader_name(), Some(&MemberName::from("a")));
         assert_eq!(view.leader_member(), None);
     }
 
     #[test]
-    fn an_empty_leader_is_no_leader() {
+    fn empty_leader_value_means_unlocked() {
         assert!(view(&[("leader", b"")]).is_unlocked());
     }
 
     #[test]
-    fn the_legacy_position_counts_only_without_status() {
+    fn legacy_optime_is_used_only_without_status() {
         assert_eq!(view(&[("optime/leader", b"42")]).status.last_lsn, Lsn(42));
         assert_eq!(view(&[("optime/leader", b"42"), ("status", b"{}")]).status.last_lsn, Lsn(0));
         let damaged = view(&[("optime/leader", b"42"), ("status", b"garbage")]);
@@ -177,7 +177,7 @@ mod tests {
 
     /// Must hold: X8
     #[test]
-    fn a_damaged_sync_key_is_empty_and_keeps_its_revision() {
+    fn damaged_sync_is_empty_and_keeps_revision() {
         let sync = view(&[("sync", b"garbage")]).sync;
         assert!(sync.is_empty() && sync.damaged);
         assert_eq!(sync.revision, Some(Revision::from(7_u64)));
@@ -187,14 +187,14 @@ mod tests {
 
     /// Must hold: case 13, X8
     #[test]
-    fn a_failover_request_that_cannot_be_used_is_absent_and_reported() {
+    fn invalid_failover_request_is_absent_and_reported() {
         let view = view(&[("failover", br#"{"leader":"a","scheduled_at":"soon"}"#)]);
         assert_eq!(view.failover, None);
         assert_eq!(view.damages.len(), 1);
     }
 
     #[test]
-    fn a_damaged_history_has_no_lines_and_an_odd_failsafe_is_kept() {
+    fn damaged_history_failsafe_and_initialize_get_fallback_values() {
         let view = view(&[("history", b"{}"), ("failsafe", b"5"), ("initialize", b"\xff")]);
         assert_eq!(view.history.unwrap().lines, []);
         assert_eq!(view.failsafe, Some(Value::from(5)));

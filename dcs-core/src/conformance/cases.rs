@@ -1,4 +1,4 @@
-//! The list of trials, and what each needs of the harness.
+//! The list of trials, and the harness capabilities that each one requires.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -15,14 +15,14 @@ use crate::model::Announcement;
 pub(super) struct Case {
     pub(super) name: &'static str,
     pub(super) needs: &'static [Need],
-    /// Why a harness cannot run it, apart from `needs`.
+    /// Returns why a harness cannot run the trial, for requirements that `needs` does not cover.
     pub(super) lacks: fn(&dyn Harness) -> Option<String>,
     pub(super) run: fn(Scene) -> Pin<Box<dyn Future<Output = ()>>>,
 }
 
 impl Case {
-    /// Why the trial does not apply to the store of `scene`, as far as only a client can tell. The first letter of its name says what
-    /// it needs.
+    /// Why the trial does not apply to the store of `scene`, for requirements that only a connected client can check. The first letter of
+    /// the trial's name selects the requirement.
     pub(super) async fn does_not_apply_to(&self, scene: &Scene) -> Option<&'static str> {
         if self.name.starts_with(['k', 's']) {
             return scene.member("probe").await.dcs.key_value_store().is_none().then_some("it is no key-value store");

@@ -10,7 +10,7 @@ use crate::{
     Clock, Deadline, Deletion, Entry, Error, Expect, HeldLock, KeyValueStore, LeaderLease, LockAttempt, LockRenewal, Timing, Write,
 };
 
-/// One client. Keys are relative to the trial's prefix. Its methods panic on errors; what may fail is tried through `store`.
+/// One client. Keys are relative to the trial's prefix. Its methods panic on errors, so calls that may fail use `store` directly.
 pub(super) struct Client {
     pub(super) store: Arc<dyn KeyValueStore>,
     pub(super) clock: Arc<dyn Clock>,
@@ -49,7 +49,7 @@ pub(super) fn must<T>(outcome: Result<T, Error>) -> T {
     outcome.unwrap_or_else(|error| panic!("{}", error.chain()))
 }
 
-/// Runs both at once. `round` gives one of them a head start, so that the rounds cover different interleavings.
+/// Runs both futures concurrently. `round` gives one of them a head start, so that the rounds cover different interleavings.
 pub(super) async fn race<A: Future, B: Future>(round: u32, one: A, other: B) -> (A::Output, B::Output) {
     async fn after<F: Future>(yields: u32, future: F) -> F::Output {
         for _ in 0..yields {
@@ -60,7 +60,7 @@ pub(super) async fn race<A: Future, B: Future>(round: u32, one: A, other: B) -> 
     tokio::join!(after(round % 5, one), after(round / 5, other))
 }
 
-/// The rounds of a [`race`].
+/// The number of rounds of a [`race`].
 pub(super) const ROUNDS: u32 = 25;
 
 impl Client {
@@ -80,7 +80,7 @@ impl Client {
         self.get(key).await.map(|entry| String::from_utf8_lossy(&entry.value).into_owned())
     }
 
-    /// The new revision, or `None` if the write is refused.
+    /// Returns the new revision, or `None` if the condition failed.
     pub(super) async fn put(&self, key: &str, value: &str, expect: Expect<'_>) -> Option<Revision> {
         match must(self.store.put(&self.key(key), value.as_bytes(), expect, self.soon()).await) {
             Write::Applied(revision) => Some(revision),
@@ -105,12 +105,12 @@ impl Client {
 
     pub(super) async fn acquire(&self) -> Option<HeldLock> {
         match must(self.store.acquire_lock(&self.lock, &self.name, self.soon()).await) {
-            LockAttempt::Won(grip) => Some(grip),
+            LockAttempt::Won(held_lock) => Some(held_lock),
             LockAttempt::Held(_) => None,
         }
     }
 
-    /// Takes the free lock, and returns its lease and its entry.
+    /// Acquires the lock, which must be free, and returns its lease and its entry.
     pub(super) async fn wins(&self) -> (LeaderLease, Entry) {
         let lease = self.acquire().await.expect("the lock is free").lease;
         (lease, self.held().await)
@@ -126,7 +126,7 @@ impl Client {
 
     pub(super) async fn keeps(&self, seen: &Entry) -> HeldLock {
         match self.renew(seen).await {
-            LockRenewal::Kept(grip) => grip,
+            LockRenewal::Kept(held_lock) => held_lock,
             other => panic!("{} could not renew its lock: {other:?}", self.name),
         }
     }
@@ -135,8 +135,8 @@ impl Client {
         must(self.store.release_lock(&self.lock, held, self.soon()).await)
     }
 
-    /// Fails if `key` vanishes before `lease` ends.
-    pub(super) async fn sees_it_outlive(&self, key: &str, lease: LeaderLease) {
+    /// Asserts that `key` exists until `lease` ends.
+    pub(super) async fn assert_key_outlives(&self, key: &str, lease: LeaderLease) {
         while lease.is_valid(self.clock.now()) {
             let is_there = self.get(key).await.is_some();
             let left = lease.remaining(self.clock.now());

@@ -46,7 +46,7 @@ fn sync(writer: &Actor) -> SyncRecord {
     SyncRecord { leader: Some(writer.name.clone()), standbys: vec!["x".into(), "y".into()], quorum: 1 }
 }
 
-/// Each key once, in the order in which a cluster comes to life.
+/// Writes each key once, in the order in which a new cluster does.
 async fn write_everything(member: &Actor) {
     let (dcs, soon) = (&member.dcs, || member.soon());
     member.must("initialize", dcs.initialize(InitializeWrite::Overwrite, "7123456789012345678", soon()).await);
@@ -65,11 +65,11 @@ async fn write_everything(member: &Actor) {
 }
 
 pub(super) async fn a03_foreign_keys_are_ignored_and_survive(scene: Scene) {
-    let (a, hand) = (scene.member("a").await, scene.outside().await);
+    let (a, outside) = (scene.member("a").await, scene.outside().await);
     // ZooKeeper allows no children under an ephemeral member node.
     let foreign = ["foo", "members/x/b", "optime/other", "leaderx", "config2/x", "01/leader"];
     for key in foreign {
-        hand.put(key, "somebody else's").await;
+        outside.put(key, "somebody else's").await;
     }
     let view = a.view().await;
     assert!(view.is_empty() && view.damages.is_empty(), "{view:?}");
@@ -78,7 +78,7 @@ pub(super) async fn a03_foreign_keys_are_ignored_and_survive(scene: Scene) {
     a.must("clear sync", a.dcs.delete_sync(None, a.soon()).await);
     a.must("cancel", a.dcs.cancel_initialization(a.soon()).await);
     for key in foreign {
-        let entry = hand.get(key).await.unwrap_or_else(|| panic!("{key} is gone"));
+        let entry = outside.get(key).await.unwrap_or_else(|| panic!("{key} is gone"));
         assert_eq!(entry.value, b"somebody else's", "{key}");
     }
     a.must("delete the cluster", a.dcs.delete_cluster(a.soon()).await);
@@ -93,9 +93,9 @@ pub(super) async fn a04_scopes_that_begin_alike_do_not_mix(scene: Scene) {
     let (wake, _) = short.waits(crate::Interest::FOLLOWER, Duration::from_secs(1)).await;
     assert_eq!(wake, crate::Wake::TimedOut, "a change of the other cluster");
     // Without renewals, the lock of the other cluster can expire during the trial.
-    long.leads_a_cycle().await.expect("the other cluster keeps its leader");
+    long.run_leader_cycle().await.expect("the other cluster keeps its leader");
     write_everything(&short).await;
-    long.leads_a_cycle().await.expect("the other cluster keeps its leader");
+    long.run_leader_cycle().await.expect("the other cluster keeps its leader");
     short.must("delete the cluster", short.dcs.delete_cluster(short.soon()).await);
     assert!(short.view().await.is_empty());
     assert_eq!(long.view().await.leader_name(), Some(&long.name));
@@ -103,7 +103,7 @@ pub(super) async fn a04_scopes_that_begin_alike_do_not_mix(scene: Scene) {
 
 /// Must hold: case 13, X8
 pub(super) async fn a05_damaged_values_load_as_the_specification_says(scene: Scene) {
-    let (a, hand) = (scene.member("a").await, scene.outside().await);
+    let (a, outside) = (scene.member("a").await, scene.outside().await);
     let garbage: [(&str, &[u8]); 9] = [
         ("config", b"[not an object]"),
         ("members/x", b"\xff\xfe"),
@@ -116,7 +116,7 @@ pub(super) async fn a05_damaged_values_load_as_the_specification_says(scene: Sce
         ("leader", b"nobody-with-a-member-key"),
     ];
     for (key, value) in garbage {
-        hand.put(key, value).await;
+        outside.put(key, value).await;
     }
     let view = a.view().await;
     let config = view.config.clone().expect("present, if invalid");
@@ -134,7 +134,7 @@ pub(super) async fn a05_damaged_values_load_as_the_specification_says(scene: Sce
     assert_eq!(view.failsafe, Some(json!([1])));
     assert!(view.damages.len() >= 6, "{:?}", view.damages);
 
-    // What is damaged can be repaired with the revision that was read.
+    // A damaged value can be repaired by compare-and-set with the loaded revision.
     let repaired = a.dcs.set_config(&Map::new(), Some(&config.revision), a.soon()).await;
     assert!(a.must("repair", repaired).is_applied());
 }
@@ -154,7 +154,7 @@ pub(super) async fn a06_unicode_quotes_and_newlines_come_back(scene: Scene) {
 pub(super) async fn a07_a_large_configuration_comes_back_and_a_huge_one_is_refused(scene: Scene) {
     let (a, b) = (scene.member("a").await, scene.member("b").await);
     let large = |bytes: usize| Map::from_iter([("x".to_owned(), Value::from("y".repeat(bytes)))]);
-    // Room for the names and quotes around it.
+    // Leaves 16 bytes for the JSON key and quotes.
     for bytes in [512 * 1024, scene.profile.largest_config - 16] {
         let bytes = bytes.min(scene.profile.largest_config - 16);
         let before = b.view().await.config.map(|config| config.revision);
@@ -171,18 +171,18 @@ pub(super) async fn a07_a_large_configuration_comes_back_and_a_huge_one_is_refus
 }
 
 pub(super) async fn a08_fifty_members_load_completely(scene: Scene) {
-    let (a, hand) = (scene.member("a").await, scene.outside().await);
+    let (a, outside) = (scene.member("a").await, scene.outside().await);
     let names: Vec<_> = (0..50).map(|number| format!("member-{number:02}")).collect();
     for name in &names {
-        hand.put(&format!("members/{name}"), r#"{"state":"running"}"#).await;
+        outside.put(&format!("members/{name}"), r#"{"state":"running"}"#).await;
     }
     let view = a.view().await;
     assert_eq!(view.members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>(), names);
 
-    // One after the other vanishes while the cluster is being loaded.
-    let vanish = async {
+    // The members are deleted one by one while the cluster is being loaded.
+    let delete_all = async {
         for name in &names {
-            hand.delete(&format!("members/{name}")).await;
+            outside.delete(&format!("members/{name}")).await;
         }
     };
     let load = async {
@@ -193,6 +193,6 @@ pub(super) async fn a08_fifty_members_load_completely(scene: Scene) {
         }
         sizes
     };
-    let ((), sizes) = tokio::join!(vanish, load);
+    let ((), sizes) = tokio::join!(delete_all, load);
     assert!(sizes.is_sorted_by(|before, after| before >= after), "{sizes:?}");
 }

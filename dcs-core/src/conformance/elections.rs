@@ -1,4 +1,4 @@
-//! Elections: their fencing tokens, and several of them on one client.
+//! Trials for fencing tokens, and for several elections on one client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::model::Announcement;
 use crate::{Dcs, ErrorKind, InitializeWrite, Renewal, Timing};
 
 async fn wins(election: &Election, scene: &Scene) -> Leadership {
-    timeout(scene.longest_life() * 3, election.campaign()).await.expect("the lock becomes free").expect("the store can be used")
+    timeout(scene.max_key_lifetime() * 3, election.campaign()).await.expect("the lock becomes free").expect("the store can be used")
 }
 
 fn with_tokens(member: &Actor) -> Election {
@@ -27,7 +27,7 @@ pub(super) async fn e01_every_leadership_has_a_higher_token_and_observers_see_it
     let observer = with_tokens(&scene.member("observer").await);
     let mut announcements = observer.announcements();
     let mut last = 0;
-    // Each is a new process, so the count can only come from the store.
+    // Each candidate is a new process, so the last token can only come from the store.
     for (name, resigns) in [("a", true), ("a", true), ("b", false), ("a", true)] {
         let election = with_tokens(&scene.member(name).await);
         let leadership = wins(&election, &scene).await;
@@ -130,7 +130,7 @@ pub(super) async fn s01_a_shorter_ttl_on_the_same_client_gives_no_second_leader(
     let _other = wins(&short, &scene).await;
     sleep(scene.timing.loop_wait * 2).await;
     link.cut().await;
-    b.sees_it_outlive("leader", leadership.lease().expect("it still leads")).await;
+    b.assert_key_outlives("leader", leadership.lease().expect("it still leads")).await;
 }
 
 pub(super) async fn s02_elections_on_one_client_hand_over_promptly(scene: Scene) {
@@ -145,7 +145,7 @@ pub(super) async fn s02_elections_on_one_client_hand_over_promptly(scene: Scene)
             let leadership = wins(first, &scene).await;
             let resign = async {
                 sleep(Duration::from_millis(500)).await;
-                // It begins to wait after `second`, and must not take the client's watch away from it.
+                // This election starts waiting after `second`, and must not take over the client's watch from it.
                 let _bystander = join(&scene, &b, "bystander", ttl);
                 sleep(Duration::from_millis(500)).await;
                 let begun = Instant::now();
@@ -168,8 +168,8 @@ pub(super) async fn s03_an_abandoned_lock_expires_although_its_client_is_in_use(
     let (dcs, timing) = adapter(&scene, &a, "", scene.timing.ttl);
     let stuck = Actor { dcs, name: "a".into(), timing, clock: Arc::clone(&a.clock) };
     stuck.touch(&stuck.record()).await;
-    b.sees_it_outlive("leader", stuck.wins().await).await;
-    eventually("the expiry of both keys", scene.longest_life(), || async {
+    b.assert_key_outlives("leader", stuck.wins().await).await;
+    eventually("the expiry of both keys", scene.max_key_lifetime(), || async {
         b.get("leader").await.or(b.get("members/a").await).map_or(Ok(()), |entry| Err(format!("{entry:?}")))
     })
     .await;

@@ -11,11 +11,11 @@ use super::scene::{Actor, eventually, takes_at_most};
 use crate::model::{Leader, Revision};
 use crate::{Acquisition, Deadline, Error, ErrorKind, Fate, Write};
 
-/// A scheduling delay.
+/// The allowance for scheduling delay.
 const SLACK: Duration = Duration::from_secs(1);
 
-/// Two members, the first of which leads.
-async fn led(scene: &Scene) -> (Actor, Actor) {
+/// Creates two members, the first of which holds the lock.
+async fn leader_and_follower(scene: &Scene) -> (Actor, Actor) {
     let (a, b) = (scene.member("a").await, scene.member("b").await);
     a.wins().await;
     a.touch(&a.record()).await;
@@ -23,9 +23,9 @@ async fn led(scene: &Scene) -> (Actor, Actor) {
 }
 
 /// Asserts that all lock operations still work, for the leader and for another member.
-async fn goes_on(a: &Actor, b: &Actor) {
+async fn assert_lock_works(a: &Actor, b: &Actor) {
     for _ in 0..2 {
-        assert!(a.leads_a_cycle().await.is_some(), "the lock was lost");
+        assert!(a.run_leader_cycle().await.is_some(), "the lock was lost");
         assert!(!b.acquires().await);
         assert_eq!(b.view().await.leader_name(), Some(&a.name));
     }
@@ -33,27 +33,27 @@ async fn goes_on(a: &Actor, b: &Actor) {
 }
 
 pub(super) async fn a56_a_server_that_is_not_in_use_may_stop(scene: Scene) {
-    let (a, b) = led(&scene).await;
+    let (a, b) = leader_and_follower(&scene).await;
     let in_use = scene.stage.server_in_use().await.expect("the harness knows");
     let other = (in_use + 1) % scene.stage.servers();
     scene.stage.kill(other).await.expect("a server can be killed");
-    goes_on(&a, &b).await;
+    assert_lock_works(&a, &b).await;
 }
 
 pub(super) async fn a57_the_server_in_use_may_die(scene: Scene) {
-    let (a, b) = led(&scene).await;
+    let (a, b) = leader_and_follower(&scene).await;
     let in_use = scene.stage.server_in_use().await.expect("the harness knows");
     scene.stage.kill(in_use).await.expect("a server can be killed");
-    goes_on(&a, &b).await;
+    assert_lock_works(&a, &b).await;
     assert!(a.releases().await);
     b.wins().await;
 }
 
 pub(super) async fn a58_the_server_in_use_may_freeze(scene: Scene) {
-    let (a, b) = led(&scene).await;
+    let (a, b) = leader_and_follower(&scene).await;
     let in_use = scene.stage.server_in_use().await.expect("the harness knows");
     scene.stage.freeze(in_use).await.expect("a server can be frozen");
-    goes_on(&a, &b).await;
+    assert_lock_works(&a, &b).await;
     assert!(a.releases().await);
     b.wins().await;
     scene.stage.thaw(in_use).await.expect("a server can be thawed");
@@ -71,7 +71,7 @@ async fn thaw_all(scene: &Scene) {
     }
 }
 
-/// Asserts that the operation fails in time and with the right error.
+/// Asserts that the operation fails as `Unavailable` within its timeout.
 async fn fails_in_time<T: std::fmt::Debug>(member: &Actor, what: &str, mut operation: impl AsyncFnMut() -> Result<T, Error>) {
     takes_at_most(what, member.timing.retry_timeout + SLACK, async || {
         let begun = Instant::now();
@@ -84,8 +84,8 @@ async fn fails_in_time<T: std::fmt::Debug>(member: &Actor, what: &str, mut opera
     .await;
 }
 
-/// A load fails as well, in its time. A store whose watch has just told everything may go by that for about a cycle.
-async fn a_load_fails_in_time(member: &Actor) {
+/// Asserts that a load fails within its timeout. A store may first serve loads from its watch cache for about one cycle.
+async fn load_fails_in_time(member: &Actor) {
     let (begun, longest) = (Instant::now(), member.timing.loop_wait * 2 + member.timing.retry_timeout);
     takes_at_most("load", member.timing.retry_timeout + SLACK, async || {
         loop {
@@ -101,9 +101,9 @@ async fn a_load_fails_in_time(member: &Actor) {
     .await;
 }
 
-/// Nothing that the member can do works, and none of it hangs.
+/// Asserts that each of the member's operations fails within its timeout.
 async fn everything_fails_in_time(a: &Actor, seen: &Leader) {
-    a_load_fails_in_time(a).await;
+    load_fails_in_time(a).await;
     fails_in_time(a, "renew", async || a.dcs.renew_leader(seen, a.soon()).await).await;
     fails_in_time(a, "acquire", async || a.dcs.attempt_to_acquire_leader(a.soon()).await).await;
     fails_in_time(a, "release", async || a.dcs.release_leader(None, a.soon()).await).await;
@@ -112,7 +112,7 @@ async fn everything_fails_in_time(a: &Actor, seen: &Leader) {
 }
 
 pub(super) async fn a59_nothing_answers_and_everything_ends_in_time(scene: Scene) {
-    let (a, b) = led(&scene).await;
+    let (a, b) = leader_and_follower(&scene).await;
     let seen = a.leader().await.expect("a leads");
     freeze_all(&scene).await;
     everything_fails_in_time(&a, &seen).await;
@@ -121,20 +121,20 @@ pub(super) async fn a59_nothing_answers_and_everything_ends_in_time(scene: Scene
     recovers(&b).await;
 }
 
-/// The same client works again.
+/// Waits until the same client can load again.
 async fn recovers(member: &Actor) {
     recovers_within(member, member.timing.retry_timeout * 3).await;
 }
 
-async fn recovers_within(member: &Actor, patience: Duration) {
-    eventually("recovery", patience, || async {
+async fn recovers_within(member: &Actor, time_limit: Duration) {
+    eventually("recovery", time_limit, || async {
         member.dcs.load(Deadline::after(member.timing.retry_timeout)).await.map_err(|error| error.chain())
     })
     .await;
 }
 
 pub(super) async fn a60_a_short_freeze_is_outwaited(scene: Scene) {
-    let (a, _) = led(&scene).await;
+    let (a, _) = leader_and_follower(&scene).await;
     let seen = a.leader().await.expect("a leads");
     let freeze = async || {
         freeze_all(&scene).await;
@@ -149,20 +149,20 @@ pub(super) async fn a60_a_short_freeze_is_outwaited(scene: Scene) {
 }
 
 pub(super) async fn a61_all_servers_restart_with_their_data(scene: Scene) {
-    let (a, b) = led(&scene).await;
+    let (a, b) = leader_and_follower(&scene).await;
     a.must("write config", a.dcs.set_config(&Map::from_iter([("ttl".to_owned(), 30.into())]), None, a.soon()).await);
     let seen = a.leader().await.expect("a leads");
     for server in 0..scene.stage.servers() {
         scene.stage.kill(server).await.expect("a server can be killed");
     }
-    a_load_fails_in_time(&a).await;
+    load_fails_in_time(&a).await;
     for server in 0..scene.stage.servers() {
         scene.stage.restart(server).await.expect("a server can be restarted");
     }
-    // How long servers take to start is their affair.
-    let patience = a.timing.retry_timeout * 12;
-    recovers_within(&a, patience).await;
-    recovers_within(&b, patience).await;
+    // Server startup time is outside the contract, so the timeout is generous.
+    let time_limit = a.timing.retry_timeout * 12;
+    recovers_within(&a, time_limit).await;
+    recovers_within(&b, time_limit).await;
     let renewed = a.renews(&seen).await;
     let view = b.view().await;
     assert_eq!(view.leader_name() == Some(&a.name), renewed.is_some(), "held or lost, never both: {view:?}");
@@ -209,7 +209,7 @@ pub(super) async fn a63_a_lost_answer_to_an_acquire_is_never_a_loss(scene: Scene
             }
         }
         if leads {
-            assert!(a.leads_a_cycle().await.is_some(), "round {round}");
+            assert!(a.run_leader_cycle().await.is_some(), "round {round}");
             assert!(a.releases().await, "round {round}");
         }
     }
@@ -223,8 +223,8 @@ pub(super) async fn a64_a_lost_answer_to_a_conditional_write_leaves_old_or_new(s
         let deadline = Deadline::after(a.timing.retry_timeout.max(link.attempt() * 3));
         async move { dcs.set_config(&config, expected.as_ref(), deadline).await }
     };
-    // Views may be a moment old, so what was acknowledged is waited for.
-    let shown_to_b = async |revision: &Revision| {
+    // A view may be slightly stale, so wait until it shows the acknowledged revision.
+    let visible_to_b = async |revision: &Revision| {
         eventually("what was acknowledged is shown", b.timing.retry_timeout, || async {
             match b.view().await.config {
                 Some(config) if config.revision == *revision => Ok(config),
@@ -235,7 +235,7 @@ pub(super) async fn a64_a_lost_answer_to_a_conditional_write_leaves_old_or_new(s
     };
     let Write::Applied(mut newest) = a.must("write config", write(0, None).await) else { panic!("nothing was asked of it") };
     for round in 1..=3 {
-        let before = shown_to_b(&newest).await;
+        let before = visible_to_b(&newest).await;
         link.lose_answers(true).await;
         let heal = async {
             tokio::time::sleep(link.attempt() / 2).await;
@@ -247,7 +247,7 @@ pub(super) async fn a64_a_lost_answer_to_a_conditional_write_leaves_old_or_new(s
         assert!(is_new || after == before, "round {round}: neither old nor new: {after:?}");
         match outcome {
             Ok(Write::Applied(revision)) => {
-                let shown = shown_to_b(&revision).await;
+                let shown = visible_to_b(&revision).await;
                 assert_eq!(shown.data, Some(config(round)), "round {round}");
             }
             Ok(Write::Refused) => {
@@ -272,9 +272,9 @@ pub(super) async fn a66_a_member_that_was_cut_off_finds_its_lock_lost(scene: Sce
     let lease = a.wins().await;
     let seen = a.leader().await.expect("a leads");
     link.cut().await;
-    a_load_fails_in_time(&a).await;
+    load_fails_in_time(&a).await;
     fails_in_time(&a, "renew", async || a.dcs.renew_leader(&seen, a.soon()).await).await;
-    eventually("the lock is free", scene.longest_life() * 2, || async {
+    eventually("the lock is free", scene.max_key_lifetime() * 2, || async {
         if b.acquires().await { Ok(()) } else { Err("it is still held".to_owned()) }
     })
     .await;
@@ -287,12 +287,12 @@ pub(super) async fn a66_a_member_that_was_cut_off_finds_its_lock_lost(scene: Sce
 }
 
 pub(super) async fn a67_servers_restart_one_after_the_other(scene: Scene) {
-    let (a, b) = led(&scene).await;
+    let (a, b) = leader_and_follower(&scene).await;
     for server in 0..scene.stage.servers() {
         scene.stage.kill(server).await.expect("a server can be killed");
-        goes_on(&a, &b).await;
+        assert_lock_works(&a, &b).await;
         scene.stage.restart(server).await.expect("a server can be restarted");
-        // Until it takes part again and has caught up, the next one must not stop.
+        // The next server must not be killed until this one has rejoined and caught up.
         let mut returned = pin!(scene.stage.serves(server));
         loop {
             match tokio::time::timeout(a.timing.loop_wait, returned.as_mut()).await {
@@ -300,12 +300,12 @@ pub(super) async fn a67_servers_restart_one_after_the_other(scene: Scene) {
                     served.expect("a server can be waited for");
                     break;
                 }
-                Err(_) => goes_on(&a, &b).await,
+                Err(_) => assert_lock_works(&a, &b).await,
             }
         }
         for _ in 0..3 {
             tokio::time::sleep(a.timing.loop_wait).await;
-            goes_on(&a, &b).await;
+            assert_lock_works(&a, &b).await;
         }
     }
 }

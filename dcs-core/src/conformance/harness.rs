@@ -14,7 +14,7 @@ use crate::{BoxError, Clock, Dcs, Deadline, Entry, Expect, KeyValueStore, Timing
 pub enum Need {
     /// Reading and writing keys directly, bypassing the members: [`Stage::outside`].
     Outside,
-    /// Ending a liveness handle by hand: [`Outside::revoke`].
+    /// Revoking a liveness handle directly: [`Outside::revoke`].
     Revoke,
     /// Three servers that can be killed, restarted, frozen and thawed one by one.
     ThreeServers,
@@ -24,11 +24,11 @@ pub enum Need {
     RestartAll,
     /// A client whose connection can be delayed, cut or made to drop responses: [`Stage::connect_through_link`].
     Link,
-    /// Counting what was sent to the servers: [`Stage::requests`].
+    /// Counting the requests sent to the servers: [`Stage::requests`].
     RequestCount,
     /// [`Profile::expires_members`].
     ExpiringMembers,
-    /// All bound keys of a member hang on one handle: not [`Profile::liveness_per_key`].
+    /// All bound keys of a member share one handle: the opposite of [`Profile::liveness_per_key`].
     OneHandle,
     /// [`Profile::revisions_are_unique`].
     UniqueRevisions,
@@ -37,7 +37,7 @@ pub enum Need {
 }
 
 impl Need {
-    /// Whether the trial disrupts servers and therefore needs its own.
+    /// Whether the trial disrupts servers and therefore needs dedicated ones.
     pub fn disturbs_others(self) -> bool {
         matches!(self, Self::ThreeServers | Self::StopAll | Self::RestartAll | Self::RequestCount)
     }
@@ -54,7 +54,7 @@ impl Need {
     }
 }
 
-/// The harness does not offer this.
+/// The harness does not provide the capability.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotOffered(pub Need);
 
@@ -69,21 +69,21 @@ impl std::error::Error for NotOffered {}
 /// The permitted differences between stores.
 #[derive(Clone, Copy, Debug)]
 pub struct Profile {
-    /// How much later than its ttl an abandoned key may still be there.
+    /// The maximum time that an abandoned key may outlive its ttl.
     pub expiry_granularity: Duration,
-    /// The largest configuration that must be taken, in bytes.
+    /// The largest configuration that the store must accept, in bytes.
     pub largest_config: usize,
-    /// A configuration that is too large, in bytes, if there is a limit.
+    /// A configuration size that the store must reject, in bytes, if it has a limit.
     pub too_large: Option<usize>,
-    /// A renewal brings a deleted leader key back. (Kubernetes: it does not.)
+    /// A renewal recreates a deleted leader key. False on Kubernetes.
     pub recreates_lock: bool,
-    /// A member key vanishes after its owner. (Kubernetes: it does not.)
+    /// A member key expires once its owner stops refreshing it. False on Kubernetes.
     pub expires_members: bool,
     /// A changed configuration, failover request or member ends a wait.
     pub watches_everything: bool,
     /// Two keys never have a revision in common.
     pub revisions_are_unique: bool,
-    /// Each bound key lives by itself: [`Capabilities::liveness_per_key`](crate::Capabilities::liveness_per_key).
+    /// Each bound key has its own ttl: [`Capabilities::liveness_per_key`](crate::Capabilities::liveness_per_key).
     pub liveness_per_key: bool,
 }
 
@@ -105,25 +105,25 @@ impl Default for Profile {
 /// One member to connect as.
 #[derive(Clone, Debug)]
 pub struct Who {
-    /// The cluster.
+    /// The cluster's name.
     pub scope: String,
-    /// The member.
+    /// The member's name.
     pub name: String,
-    /// Its timings.
+    /// The member's timings.
     pub timing: Timing,
 }
 
-/// A store under trial.
+/// A store under test.
 #[async_trait]
 pub trait Harness: Send + Sync {
-    /// Its name, e.g. `etcd3`.
+    /// The store's name, e.g. `etcd3`.
     fn store_name(&self) -> &'static str;
 
-    /// The timings that trials use. The shorter the ttl, the faster the suite; the store's own minimum is the limit, and
-    /// a busy machine must still renew in time.
+    /// The timings that trials use. A shorter ttl makes the suite faster, but it must respect the store's minimum, and a busy machine
+    /// must still be able to renew in time.
     fn timing(&self) -> Timing;
 
-    /// How it differs from others.
+    /// How the store differs from other stores.
     fn profile(&self) -> Profile;
 
     /// A short reason why `need` is not available; `None` if it is.
@@ -139,7 +139,7 @@ pub trait Harness: Send + Sync {
         Some("the harness cannot silence a watch".to_owned())
     }
 
-    /// What a trial runs on.
+    /// Builds the tokio runtime for one trial.
     ///
     /// # Errors
     ///
@@ -148,8 +148,8 @@ pub trait Harness: Send + Sync {
         tokio::runtime::Builder::new_current_thread().enable_all().build()
     }
 
-    /// Servers for one trial. They may be shared between trials unless one of the needs
-    /// [disturbs others](Need::disturbs_others). Dropping the stage stops servers that were its own.
+    /// Provides the servers for one trial. Trials may share servers unless one of the needs
+    /// [disturbs others](Need::disturbs_others). Dropping the stage stops its dedicated servers.
     ///
     /// # Errors
     ///
@@ -163,7 +163,7 @@ pub trait Stage: Send + Sync {
     /// The clock on which the members' leases are counted.
     fn clock(&self) -> Arc<dyn Clock>;
 
-    /// A new client. Two with the same name are two processes of one member.
+    /// Creates a client. Two clients with the same name represent two processes of one member.
     ///
     /// # Errors
     ///
@@ -179,7 +179,7 @@ pub trait Stage: Send + Sync {
         Err(NotOffered(Need::Outside).into())
     }
 
-    /// A new client whose connection goes through a link of its own.
+    /// Creates a client that connects through a dedicated [`Link`].
     ///
     /// # Errors
     ///
@@ -188,7 +188,7 @@ pub trait Stage: Send + Sync {
         Err(NotOffered(Need::Link).into())
     }
 
-    /// How many servers there are.
+    /// The number of servers.
     fn servers(&self) -> usize {
         1
     }
@@ -206,16 +206,16 @@ pub trait Stage: Send + Sync {
     ///
     /// # Errors
     ///
-    /// [`NotOffered`], or it failed.
+    /// [`NotOffered`], or the server could not be killed.
     async fn kill(&self, _server: usize) -> Result<(), BoxError> {
         Err(NotOffered(Need::RestartAll).into())
     }
 
-    /// Starts a killed server again with its data. Returns once it was started, not once it serves.
+    /// Restarts a killed server with its data. Returns once the server has been started, which may be before it serves requests.
     ///
     /// # Errors
     ///
-    /// [`NotOffered`], or it failed.
+    /// [`NotOffered`], or the server could not be started.
     async fn restart(&self, _server: usize) -> Result<(), BoxError> {
         Err(NotOffered(Need::RestartAll).into())
     }
@@ -224,16 +224,16 @@ pub trait Stage: Send + Sync {
     ///
     /// # Errors
     ///
-    /// [`NotOffered`], or it failed.
+    /// [`NotOffered`], or the server did not rejoin.
     async fn serves(&self, _server: usize) -> Result<(), BoxError> {
         Err(NotOffered(Need::ThreeServers).into())
     }
 
-    /// Stops a server without ending it, as SIGSTOP does: connections stay open and silent.
+    /// Suspends a server, as SIGSTOP does: connections stay open but get no responses.
     ///
     /// # Errors
     ///
-    /// [`NotOffered`], or it failed.
+    /// [`NotOffered`], or the server could not be suspended.
     async fn freeze(&self, _server: usize) -> Result<(), BoxError> {
         Err(NotOffered(Need::StopAll).into())
     }
@@ -242,7 +242,7 @@ pub trait Stage: Send + Sync {
     ///
     /// # Errors
     ///
-    /// [`NotOffered`], or it failed.
+    /// [`NotOffered`], or the server could not be resumed.
     async fn thaw(&self, _server: usize) -> Result<(), BoxError> {
         Err(NotOffered(Need::StopAll).into())
     }
@@ -251,25 +251,25 @@ pub trait Stage: Send + Sync {
     ///
     /// # Errors
     ///
-    /// [`NotOffered`], or it failed.
+    /// [`NotOffered`], or the backup failed.
     async fn back_up(&self) -> Result<(), BoxError> {
         Err(NotOffered(Need::RestartAll).into())
     }
 
-    /// Restores the last backup, and waits until the store serves.
+    /// Restores the last backup, and waits until the store serves requests.
     ///
     /// # Errors
     ///
-    /// [`NotOffered`], or it failed.
+    /// [`NotOffered`], or the restore failed.
     async fn restore(&self) -> Result<(), BoxError> {
         Err(NotOffered(Need::RestartAll).into())
     }
 
-    /// Restarts the store without data, and waits until it serves.
+    /// Restarts the store without data, and waits until it serves requests.
     ///
     /// # Errors
     ///
-    /// [`NotOffered`], or it failed.
+    /// [`NotOffered`], or the store could not be wiped.
     async fn wipe(&self) -> Result<(), BoxError> {
         Err(NotOffered(Need::RestartAll).into())
     }
@@ -278,7 +278,7 @@ pub trait Stage: Send + Sync {
     ///
     /// # Errors
     ///
-    /// [`NotOffered`], or it cannot be made.
+    /// [`NotOffered`], or the client cannot be created.
     async fn connect_for_silence(&self, _who: &Who) -> Result<Arc<dyn Dcs>, BoxError> {
         Err(NotOffered(Need::Link).into())
     }
@@ -292,7 +292,7 @@ pub trait Stage: Send + Sync {
         Err(NotOffered(Need::Link).into())
     }
 
-    /// How many requests have been sent to the servers so far, watches not counted.
+    /// The number of requests sent to the servers so far, excluding watches.
     fn requests(&self) -> Option<u64> {
         None
     }
@@ -301,32 +301,32 @@ pub trait Stage: Send + Sync {
 /// Direct access to the store, bypassing the members. Keys are relative to the cluster's prefix.
 #[async_trait]
 pub trait Outside: Send + Sync {
-    /// Writes a permanent key, whatever is there.
+    /// Writes a permanent key unconditionally.
     ///
     /// # Errors
     ///
-    /// It was not written.
+    /// The write failed.
     async fn put(&self, key: &str, value: &[u8]) -> Result<(), BoxError>;
 
-    /// Reads a key as it is now.
+    /// Reads the current value of a key.
     ///
     /// # Errors
     ///
-    /// It could not be read.
+    /// The read failed.
     async fn get(&self, key: &str) -> Result<Option<Entry>, BoxError>;
 
-    /// Deletes a key, whatever is there.
+    /// Deletes a key unconditionally.
     ///
     /// # Errors
     ///
-    /// It was not deleted.
+    /// The deletion failed.
     async fn delete(&self, key: &str) -> Result<(), BoxError>;
 
-    /// Ends the liveness handle that `entry` is bound to.
+    /// Revokes the liveness handle that `entry` is bound to.
     ///
     /// # Errors
     ///
-    /// [`NotOffered`], or it failed.
+    /// [`NotOffered`], or the handle could not be revoked.
     async fn revoke(&self, _entry: &Entry) -> Result<(), BoxError> {
         Err(NotOffered(Need::Revoke).into())
     }
@@ -335,10 +335,10 @@ pub trait Outside: Send + Sync {
 /// A faulty link between one client and its servers. Each setting stays in effect until it is changed.
 #[async_trait]
 pub trait Link: Send + Sync {
-    /// How long one attempt at one server may take, so that a trial knows what "slow" means.
+    /// The timeout of one attempt at one server. Trials derive their delays from it.
     fn attempt(&self) -> Duration;
 
-    /// Delays every answer by `delay`; zero ends it.
+    /// Delays every response by `delay`; zero removes the delay.
     async fn delay_answers(&self, delay: Duration);
 
     /// Forwards requests but drops responses; `false` ends this and breaks the connection.
@@ -351,18 +351,18 @@ pub trait Link: Send + Sync {
     async fn heal(&self);
 }
 
-/// [`Outside`] for a key-value store, through a client of its own.
+/// Implements [`Outside`] for a key-value store, through a dedicated client.
 pub struct KeyValueOutside<F> {
     /// The client. It never has a handle.
     pub store: Arc<dyn KeyValueStore>,
-    /// The cluster.
+    /// The path of the cluster's keys.
     pub path: ClusterPath,
-    /// Ends a liveness handle; returns whether it could.
+    /// Revokes liveness handles; see [`AsyncRevoke`].
     pub revoke: F,
 }
 
 /// The timeout of direct access.
-const PATIENCE: Duration = Duration::from_secs(10);
+const OUTSIDE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[async_trait]
 impl<F> Outside for KeyValueOutside<F>
@@ -371,18 +371,18 @@ where
 {
     async fn put(&self, key: &str, value: &[u8]) -> Result<(), BoxError> {
         let key = format!("{}{key}", self.path.prefix());
-        self.store.put(&key, value, Expect::Any, Deadline::after(PATIENCE)).await?;
+        self.store.put(&key, value, Expect::Any, Deadline::after(OUTSIDE_TIMEOUT)).await?;
         Ok(())
     }
 
     async fn get(&self, key: &str) -> Result<Option<Entry>, BoxError> {
         let key = format!("{}{key}", self.path.prefix());
-        Ok(self.store.get(&key, Deadline::after(PATIENCE)).await?)
+        Ok(self.store.get(&key, Deadline::after(OUTSIDE_TIMEOUT)).await?)
     }
 
     async fn delete(&self, key: &str) -> Result<(), BoxError> {
         let key = format!("{}{key}", self.path.prefix());
-        self.store.delete(&key, Expect::Any, Deadline::after(PATIENCE)).await?;
+        self.store.delete(&key, Expect::Any, Deadline::after(OUTSIDE_TIMEOUT)).await?;
         Ok(())
     }
 
@@ -394,15 +394,15 @@ where
 /// Revokes a liveness handle.
 #[async_trait]
 pub trait AsyncRevoke: Send + Sync {
-    /// Ends the handle that `entry` is bound to.
+    /// Revokes the handle that `entry` is bound to.
     ///
     /// # Errors
     ///
-    /// It failed.
+    /// The handle could not be revoked.
     async fn revoke(&self, entry: &Entry) -> Result<(), BoxError>;
 }
 
-/// For a store that cannot.
+/// For a store that cannot revoke handles.
 #[async_trait]
 impl AsyncRevoke for () {
     async fn revoke(&self, _: &Entry) -> Result<(), BoxError> {

@@ -14,23 +14,23 @@ use crate::{BoxError, Clock, Dcs, Entry, KeyValueStore, Timing, TokioClock};
 
 const TIMING: Timing = Timing { ttl: Duration::from_secs(20), loop_wait: Duration::from_secs(5), retry_timeout: Duration::from_secs(5) };
 
-/// The share of one attempt.
+/// The timeout of one attempt.
 const ATTEMPT: Duration = Duration::from_millis(1_200);
 
-/// A store without anything between it and its clients.
+/// A store that its clients call directly, without a network.
 #[async_trait]
 pub trait InProcess: Send + Sync + 'static {
-    /// A client of its own.
+    /// Creates a new client.
     fn client(&self, timing: Timing) -> Arc<dyn KeyValueStore>;
 
-    /// How many requests it has got.
+    /// The number of requests that the store has received.
     fn requests(&self) -> u64;
 
-    /// Ends the handle that `entry` is bound to.
+    /// Revokes the handle that `entry` is bound to.
     ///
     /// # Errors
     ///
-    /// It is bound to none.
+    /// `entry` is not bound to a handle.
     async fn revoke(&self, entry: &Entry) -> Result<(), BoxError>;
 
     /// Whether the three methods below are implemented.
@@ -69,14 +69,14 @@ pub trait InProcess: Send + Sync + 'static {
     }
 }
 
-/// The harness of such a store. `found` makes an empty one, whose time is that of the clock.
+/// The harness for an [`InProcess`] store. `found` creates an empty store that runs on the given clock.
 #[derive(Clone, Copy, Debug)]
 pub struct InVirtualTime<F> {
     /// As in [`Harness::store_name`].
     pub name: &'static str,
     /// As in [`Harness::profile`].
     pub profile: Profile,
-    /// Makes a store; in a runtime.
+    /// Creates an empty store. Called inside a tokio runtime.
     pub found: F,
 }
 
@@ -113,18 +113,18 @@ where
     async fn stage(&self, _: &[Need]) -> Result<Arc<dyn Stage>, BoxError> {
         let clock: Arc<dyn Clock> = Arc::new(TokioClock::default());
         let store = Arc::new((self.found)(Arc::clone(&clock)));
-        Ok(Arc::new(Set { store, clock, servers: Plan::new(ATTEMPT) }))
+        Ok(Arc::new(InProcessStage { store, clock, servers: Plan::new(ATTEMPT) }))
     }
 }
 
-struct Set<S> {
+struct InProcessStage<S> {
     store: Arc<S>,
     clock: Arc<dyn Clock>,
-    /// What happens to the servers, as all clients see it.
+    /// The server faults, shared by all clients.
     servers: Plan,
 }
 
-impl<S: InProcess> Set<S> {
+impl<S: InProcess> InProcessStage<S> {
     fn client(&self, who: &Who, link: Option<Plan>) -> Arc<dyn Dcs> {
         let client: Arc<dyn KeyValueStore> = FaultyStore::new(self.store.client(who.timing), self.servers.clone());
         let store = match link {
@@ -137,7 +137,7 @@ impl<S: InProcess> Set<S> {
 }
 
 #[async_trait]
-impl<S: InProcess> Stage for Set<S> {
+impl<S: InProcess> Stage for InProcessStage<S> {
     fn clock(&self) -> Arc<dyn Clock> {
         Arc::clone(&self.clock)
     }
@@ -154,7 +154,7 @@ impl<S: InProcess> Stage for Set<S> {
 
     async fn connect_through_link(&self, who: &Who) -> Result<(Arc<dyn Dcs>, Arc<dyn Link>), BoxError> {
         let plan = Plan::new(ATTEMPT);
-        Ok((self.client(who, Some(plan.clone())), Arc::new(Wire(plan))))
+        Ok((self.client(who, Some(plan.clone())), Arc::new(FaultyLink(plan))))
     }
 
     async fn kill(&self, _: usize) -> Result<(), BoxError> {
@@ -203,10 +203,10 @@ impl<S: InProcess> AsyncRevoke for Revoke<S> {
     }
 }
 
-struct Wire(Plan);
+struct FaultyLink(Plan);
 
 #[async_trait]
-impl Link for Wire {
+impl Link for FaultyLink {
     fn attempt(&self) -> Duration {
         ATTEMPT
     }

@@ -107,15 +107,15 @@ pub(super) async fn k09_a_silent_server_gives_an_error_by_the_deadline(scene: Sc
     let (a, link) = scene.client_behind_link("a").await;
     let (_, held) = a.wins().await;
     link.cut().await;
-    let patience = a.timing.retry_timeout / 2;
-    let renewal = tokio::time::timeout(patience * 4, a.store.renew_lock(&a.lock, &a.name, &held, Deadline::after(patience))).await;
+    let time_limit = a.timing.retry_timeout / 2;
+    let renewal = tokio::time::timeout(time_limit * 4, a.store.renew_lock(&a.lock, &a.name, &held, Deadline::after(time_limit))).await;
     assert!(matches!(renewal, Ok(Err(_))), "a renewal without an answer is neither kept nor lost: {renewal:?}");
-    let read = tokio::time::timeout(patience * 4, a.store.get(&a.lock, Deadline::after(patience))).await;
+    let read = tokio::time::timeout(time_limit * 4, a.store.get(&a.lock, Deadline::after(time_limit))).await;
     assert!(matches!(read, Ok(Err(_))), "{read:?}");
 }
 
 /// Waits until the watch reports a change of the lock after `cursor`.
-async fn reports_the_lock(client: &Client, cursor: Cursor) {
+async fn wait_for_lock_change(client: &Client, cursor: Cursor) {
     eventually("a report of the change", client.timing.retry_timeout, || async {
         let changes = must(client.store.wait_for_changes(&client.prefix, cursor, Deadline::after(Duration::from_secs(1))).await);
         if changes.unnamed || changes.keys.iter().any(|change| change.key == client.lock) { Ok(()) } else { Err(format!("{changes:?}")) }
@@ -128,11 +128,11 @@ pub(super) async fn k10_a_change_before_a_wait_is_reported_also_after_a_cancelle
     let cursor = async || must(b.store.read(&b.prefix, Consistency::Linearizable, b.soon()).await).cursor;
     let before = cursor().await;
     let (_, held) = a.wins().await;
-    reports_the_lock(&b, before).await;
+    wait_for_lock_change(&b, before).await;
 
     let before = cursor().await;
     a.release(&held).await;
-    // Polled once, and dropped.
+    // Cancels a wait after its first poll.
     let _ = futures::poll!(b.store.wait_for_changes(&b.prefix, before, b.soon()));
-    reports_the_lock(&b, before).await;
+    wait_for_lock_change(&b, before).await;
 }

@@ -128,7 +128,7 @@ pub(super) async fn k31_a_lock_outlives_the_lease_of_its_acquisition(scene: Scen
     // The handle is still fresh enough to be reused, but older than the request.
     must(a.store.ensure_handle(a.soon()).await);
     sleep(a.timing.loop_wait.mul_f64(0.8)).await;
-    b.sees_it_outlive("leader", a.wins().await.0).await;
+    b.assert_key_outlives("leader", a.wins().await.0).await;
 }
 
 pub(super) async fn k32_a_renewal_refreshes_and_the_lock_outlives_its_lease(scene: Scene) {
@@ -138,21 +138,21 @@ pub(super) async fn k32_a_renewal_refreshes_and_the_lock_outlives_its_lease(scen
     let called_at = a.clock.now();
     let lease = a.keeps(&held).await.lease;
     assert!(lease.sent_at() >= called_at, "the renewal was answered from memory");
-    b.sees_it_outlive("leader", lease).await;
+    b.assert_key_outlives("leader", lease).await;
 }
 
 pub(super) async fn k33_a_slow_answer_does_not_lengthen_a_lease(scene: Scene) {
     let ((a, link), b) = (scene.client_behind_link("a").await, scene.client("b").await);
     let (_, held) = a.wins().await;
     link.delay_answers(link.attempt() / 4).await;
-    b.sees_it_outlive("leader", a.keeps(&held).await.lease).await;
+    b.assert_key_outlives("leader", a.keeps(&held).await.lease).await;
 }
 
 pub(super) async fn k34_a_bound_key_moves_to_the_current_handle_and_outlives_its_lease(scene: Scene) {
     let (old, new, b) = (scene.client("a").await, scene.client("a").await, scene.client("b").await);
     old.bind("members/a").await;
     sleep(scene.timing.ttl / 2).await;
-    b.sees_it_outlive("members/a", new.bind("members/a").await).await;
+    b.assert_key_outlives("members/a", new.bind("members/a").await).await;
 }
 
 pub(super) async fn k35_a_new_ttl_leaves_the_old_handle_and_its_lease_is_true(scene: Scene) {
@@ -162,20 +162,21 @@ pub(super) async fn k35_a_new_ttl_leaves_the_old_handle_and_its_lease_is_true(sc
     a.store.set_timing(a.timing);
     must(a.store.ensure_handle(a.soon()).await);
     assert_eq!(b.get("leader").await.as_ref(), Some(&held), "the old handle was ended");
-    b.sees_it_outlive("leader", a.keeps(&held).await.lease).await;
+    b.assert_key_outlives("leader", a.keeps(&held).await.lease).await;
 }
 
 pub(super) async fn k36_a_revoked_handle_proves_nothing(scene: Scene) {
-    let (a, b, hand) = (scene.client("a").await, scene.client("b").await, scene.outside().await);
+    let (a, b, outside) = (scene.client("a").await, scene.client("b").await, scene.outside().await);
     let (_, held) = a.wins().await;
-    hand.revoke(&held).await;
-    let patience = scene.longest_life() * 2;
-    eventually("the end of the lock", patience, || async { b.get("leader").await.map_or(Ok(()), |entry| Err(format!("{entry:?}"))) }).await;
+    outside.revoke(&held).await;
+    let time_limit = scene.max_key_lifetime() * 2;
+    eventually("the end of the lock", time_limit, || async { b.get("leader").await.map_or(Ok(()), |entry| Err(format!("{entry:?}"))) })
+        .await;
     match a.store.put_bound(&a.key("members/a"), b"a", a.soon()).await {
         Ok(_) => assert!(b.get("members/a").await.is_some_and(|entry| entry.handle.is_some() && entry.handle != held.handle)),
         Err(error) => assert!(error.kind != ErrorKind::HandleGone || error.fate == Fate::NotApplied, "{}", error.chain()),
     }
     let renew = || async { a.store.renew_lock(&a.lock, &a.name, &held, a.soon()).await.map_err(|error| error.chain()) };
-    let LockRenewal::Kept(grip) = eventually("an answer", patience, renew).await else { panic!("a missing lock is created again") };
-    b.sees_it_outlive("leader", grip.lease).await;
+    let LockRenewal::Kept(held_lock) = eventually("an answer", time_limit, renew).await else { panic!("a missing lock is created again") };
+    b.assert_key_outlives("leader", held_lock.lease).await;
 }

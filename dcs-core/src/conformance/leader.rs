@@ -79,10 +79,10 @@ pub(super) async fn a16_renewal_by_a_non_holder_is_lost_and_leaves_the_key(scene
 
 /// Must hold: case 9
 pub(super) async fn a17_renewal_after_the_key_was_deleted_brings_it_back(scene: Scene) {
-    let (a, hand) = (scene.member("a").await, scene.outside().await);
+    let (a, outside) = (scene.member("a").await, scene.outside().await);
     a.wins().await;
     let seen = a.leader().await.expect("a leads");
-    hand.delete("leader").await;
+    outside.delete("leader").await;
     let renewed = a.renews(&seen).await.is_some();
     assert_eq!(renewed, scene.profile.recreates_lock);
     assert_eq!(a.view().await.leader_name(), renewed.then_some(&a.name));
@@ -92,8 +92,8 @@ pub(super) async fn a18_renewal_after_somebody_else_took_the_lock_is_lost(scene:
     let (a, b) = (scene.member("a").await, scene.member("b").await);
     a.wins().await;
     let seen = a.leader().await.expect("a leads");
-    tokio::time::sleep(scene.longest_life()).await;
-    eventually("the lock is free", scene.longest_life(), || async {
+    tokio::time::sleep(scene.max_key_lifetime()).await;
+    eventually("the lock is free", scene.max_key_lifetime(), || async {
         if b.acquires().await { Ok(()) } else { Err("it is still held".to_owned()) }
     })
     .await;
@@ -150,7 +150,7 @@ pub(super) async fn a22_take_leader_on_a_free_lock_wins(scene: Scene) {
     let taken = a.must("take the lock", a.dcs.take_leader(a.soon()).await);
     assert!(matches!(taken, Acquisition::Won(lease) if lease.is_valid(a.clock.now())), "{taken:?}");
     assert_eq!(a.view().await.leader_name(), Some(&a.name));
-    assert!(a.leads_a_cycle().await.is_some());
+    assert!(a.run_leader_cycle().await.is_some());
 }
 
 pub(super) async fn a25_a_leader_cycle_writes_status_and_failsafe_after_the_lock(scene: Scene) {
@@ -165,7 +165,7 @@ pub(super) async fn a25_a_leader_cycle_writes_status_and_failsafe_after_the_lock
     let view = b.view().await;
     assert_eq!((view.status, view.failsafe), (status(1), Some(Value::Object(failsafe))));
 
-    // The same cycle of a member that does not hold the lock stops before it writes.
+    // For a member that does not hold the lock, the same cycle stops at the renewal and writes nothing.
     let renewal = b.must("renew", b.dcs.renew_leader(&seen, b.soon()).await);
     assert_eq!(renewal, Renewal::Lost);
     assert_eq!(b.view().await.status, status(1));
@@ -176,32 +176,32 @@ fn status(lsn: u64) -> Status {
 }
 
 pub(super) async fn a26_unchanged_status_and_failsafe_are_not_written(scene: Scene) {
-    let (a, hand) = (scene.member("a").await, scene.outside().await);
+    let (a, outside) = (scene.member("a").await, scene.outside().await);
     a.wins().await;
     let failsafe = Map::from_iter([("a".to_owned(), Value::from("http://a:8008/patroni"))]);
     a.must("write", a.dcs.write_status(&status(1), false, a.soon()).await);
     a.must("write", a.dcs.write_failsafe(&failsafe, a.soon()).await);
-    let before = (hand.get("status").await, hand.get("failsafe").await);
+    let before = (outside.get("status").await, outside.get("failsafe").await);
     for member in [a.clone(), scene.member("a").await] {
         member.view().await;
         assert!(!member.must("write", member.dcs.write_status(&status(1), false, member.soon()).await));
         assert!(!member.must("write", member.dcs.write_failsafe(&failsafe, member.soon()).await));
     }
-    assert_eq!((hand.get("status").await, hand.get("failsafe").await), before);
+    assert_eq!((outside.get("status").await, outside.get("failsafe").await), before);
     assert!(a.must("write", a.dcs.write_status(&status(2), false, a.soon()).await));
 }
 
-/// Load, renew and write the status. The member key has not changed.
+/// The three requests are the load, the renewal and the status write. The member key is unchanged.
 pub(super) async fn a72_a_leader_cycle_needs_three_requests(scene: Scene) {
-    leader_cycles_need(3, scene).await;
+    assert_requests_per_cycle(3, scene).await;
 }
 
 /// A store with liveness per key must also rewrite the member key.
 pub(super) async fn a85_a_leader_cycle_needs_four_requests_on_any_store(scene: Scene) {
-    leader_cycles_need(4, scene).await;
+    assert_requests_per_cycle(4, scene).await;
 }
 
-async fn leader_cycles_need(most: u64, scene: Scene) {
+async fn assert_requests_per_cycle(limit: u64, scene: Scene) {
     let a = scene.member("a").await;
     a.wins().await;
     a.touch(&a.record()).await;
@@ -214,7 +214,7 @@ async fn leader_cycles_need(most: u64, scene: Scene) {
         a.touch(&a.record()).await;
         a.must("write", a.dcs.write_status(&status(lsn), false, a.soon()).await);
         let sent = requests() - before;
-        assert!(sent <= most, "{sent} requests in one cycle, and {most} are enough");
+        assert!(sent <= limit, "{sent} requests in one cycle, and {limit} are enough");
     }
 }
 

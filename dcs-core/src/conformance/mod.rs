@@ -17,8 +17,8 @@
 //! | `e…` | fencing tokens and published values |
 //! | `s…` | several elections on one client |
 //!
-//! A trial that needs something which the harness or the store does not have is listed as ignored, with the reason. No trial covers
-//! Citus groups, credentials, TLS or work beside Patroni.
+//! A trial that needs a capability which the harness or the store lacks is listed as ignored, with the reason. No trial covers
+//! Citus groups, credentials, TLS or running alongside Patroni.
 
 mod cases;
 mod client;
@@ -49,7 +49,7 @@ pub use self::harness::{AsyncRevoke, Harness, KeyValueOutside, Link, Need, NotOf
 pub use self::in_process::{InProcess, InVirtualTime};
 use self::scene::Scene;
 
-/// All trials, for libtest-mimic. Each makes its own members in a scope of its own, so that they run beside each other.
+/// Returns all trials, for libtest-mimic. Each trial creates its members in a separate scope, so that trials can run concurrently.
 pub fn trials(harness: Arc<dyn Harness>) -> Vec<Trial> {
     let store = harness.store_name();
     let profile = harness.profile();

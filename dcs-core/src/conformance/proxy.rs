@@ -12,16 +12,16 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
-/// What the link does.
+/// The faults that the link currently applies.
 #[derive(Clone, Copy, Debug, Default)]
 struct Condition {
-    /// Answers come this much later.
+    /// The delay added to responses.
     delay: Duration,
-    /// Questions go through; answers vanish.
-    loses_answers: bool,
-    /// Nothing goes through, in either direction.
+    /// Requests are forwarded, but responses are dropped.
+    drops_responses: bool,
+    /// No traffic is forwarded in either direction.
     cut: bool,
-    /// Connections made before this number changed are broken.
+    /// Incrementing this number closes all existing connections.
     generation: u64,
 }
 
@@ -68,7 +68,7 @@ impl Listener {
         Ok(Self { address, task: task.abort_handle() })
     }
 
-    /// Where clients connect.
+    /// The address that clients connect to.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -80,7 +80,7 @@ impl Drop for Listener {
     }
 }
 
-/// The link. Works until it is dropped.
+/// A TCP proxy with fault injection. It runs until it is dropped.
 #[derive(Debug)]
 pub struct Proxy {
     listener: Listener,
@@ -88,31 +88,31 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// A link to `server`, which need not be there yet.
+    /// Starts a proxy to `server`, which need not be listening yet.
     ///
     /// # Errors
     ///
-    /// There is no port to listen on.
+    /// No port is free.
     pub async fn start(server: SocketAddr) -> io::Result<Self> {
         let (condition, observed) = watch::channel(Condition::default());
         let listener = Listener::start(move |client| connect(client, server, observed.clone())).await?;
         Ok(Self { listener, condition })
     }
 
-    /// Where the client connects.
+    /// The address that the client connects to.
     pub fn address(&self) -> SocketAddr {
         self.listener.address
     }
 
-    /// Delays every answer; zero ends it.
+    /// Delays every response; zero removes the delay.
     pub fn delay_answers(&self, delay: Duration) {
         self.condition.send_modify(|condition| condition.delay = delay);
     }
 
-    /// Lets questions through and keeps answers back. Ending it breaks the connections: what was lost never comes.
+    /// Forwards requests but drops responses. Turning this off closes the connections, because the dropped bytes are never delivered.
     pub fn lose_answers(&self, lose: bool) {
         self.condition.send_modify(|condition| {
-            condition.loses_answers = lose;
+            condition.drops_responses = lose;
             condition.generation += u64::from(!lose);
         });
     }
@@ -122,12 +122,12 @@ impl Proxy {
         self.condition.send_modify(|condition| condition.cut = true);
     }
 
-    /// Breaks every connection; new ones work.
+    /// Closes every existing connection. New connections work.
     pub fn break_connections(&self) {
         self.condition.send_modify(|condition| condition.generation += 1);
     }
 
-    /// Ends everything, and breaks the connections.
+    /// Removes all faults, and closes the existing connections.
     pub fn heal(&self) {
         self.condition.send_modify(|condition| {
             *condition = Condition { generation: condition.generation + 1, ..Condition::default() };
@@ -146,10 +146,10 @@ async fn connect(client: TcpStream, server: SocketAddr, mut condition: watch::Re
         let _ = server.set_nodelay(true);
         let (from_client, to_client) = client.into_split();
         let (from_server, to_server) = server.into_split();
-        // Either end closing ends both.
+        // When either side closes, both connections are closed.
         tokio::select! {
-            () = questions(from_client, to_server, during.clone()) => {}
-            () = answers(from_server, to_client, during.clone()) => {}
+            () = forward_requests(from_client, to_server, during.clone()) => {}
+            () = forward_responses(from_server, to_client, during.clone()) => {}
         }
     };
     tokio::select! {
@@ -158,7 +158,7 @@ async fn connect(client: TcpStream, server: SocketAddr, mut condition: watch::Re
     }
 }
 
-async fn questions(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut condition: watch::Receiver<Condition>) {
+async fn forward_requests(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut condition: watch::Receiver<Condition>) {
     let mut buffer = vec![0; 64 << 10];
     while let Ok(length @ 1..) = from.read(&mut buffer).await {
         if condition.wait_for(|condition| !condition.cut).await.is_err() || to.write_all(&buffer[..length]).await.is_err() {
@@ -167,15 +167,15 @@ async fn questions(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut conditio
     }
 }
 
-/// Answers keep their order and their distances: a delay shifts them all by the same time.
-async fn answers(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut condition: watch::Receiver<Condition>) {
+/// Forwards responses with their order and spacing preserved: a delay shifts them all by the same amount.
+async fn forward_responses(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut condition: watch::Receiver<Condition>) {
     let (queue, mut queued) = mpsc::channel::<(Instant, Vec<u8>)>(1024);
     let observed = condition.clone();
     let receive = async move {
         let mut buffer = vec![0; 64 << 10];
         while let Ok(length @ 1..) = from.read(&mut buffer).await {
             let now = *observed.borrow();
-            if !now.loses_answers && queue.send((Instant::now() + now.delay, buffer[..length].to_vec())).await.is_err() {
+            if !now.drops_responses && queue.send((Instant::now() + now.delay, buffer[..length].to_vec())).await.is_err() {
                 return;
             }
         }

@@ -32,19 +32,19 @@ impl Scene {
         })
     }
 
-    /// A new member, or a new process of one.
+    /// Connects a new member, or a new process of an existing member.
     pub(super) async fn member(&self, name: &str) -> Actor {
         self.member_of("", name).await
     }
 
-    /// A member of the cluster whose name is this one's and `suffix`.
+    /// Connects a member of the cluster whose name is this trial's scope plus `suffix`.
     pub(super) async fn member_of(&self, suffix: &str, name: &str) -> Actor {
         let who = self.who(suffix, name);
         let dcs = self.stage.connect(&who).await.expect("a client can be made");
         Actor { dcs, name: name.into(), timing: self.timing, clock: self.stage.clock() }
     }
 
-    /// A new member behind a link of its own.
+    /// Connects a new member through a dedicated [`Link`].
     pub(super) async fn member_behind_link(&self, name: &str) -> (Actor, Arc<dyn Link>) {
         let who = self.who("", name);
         let (dcs, link) = self.stage.connect_through_link(&who).await.expect("a client with a link can be made");
@@ -57,17 +57,17 @@ impl Scene {
         Actor { dcs, name: name.into(), timing: self.timing, clock: self.stage.clock() }
     }
 
-    pub(super) async fn outside(&self) -> Hand {
-        Hand(self.stage.outside(&self.scope).await.expect("a hand outside can be had"))
+    pub(super) async fn outside(&self) -> OutsideClient {
+        OutsideClient(self.stage.outside(&self.scope).await.expect("a hand outside can be had"))
     }
 
-    /// The cluster whose name is this one's and `suffix`.
+    /// The path of the cluster whose name is this trial's scope plus `suffix`.
     pub(super) fn path(&self, suffix: &str) -> ClusterPath {
         ClusterPath::new(None, &format!("{}{suffix}", self.scope))
     }
 
     /// The time after which an abandoned key must be gone.
-    pub(super) fn longest_life(&self) -> Duration {
+    pub(super) fn max_key_lifetime(&self) -> Duration {
         self.timing.ttl + self.profile.expiry_granularity
     }
 
@@ -76,7 +76,7 @@ impl Scene {
     }
 }
 
-/// A member of the cluster. Its methods panic on errors, which fails the trial; what may go wrong is tried through `dcs`.
+/// A member of the cluster. Its methods panic on errors, which fails the trial, so calls that may fail use `dcs` directly.
 #[derive(Clone)]
 pub(super) struct Actor {
     pub(super) dcs: Arc<dyn Dcs>,
@@ -120,7 +120,7 @@ impl Actor {
         }
     }
 
-    /// Renews what `seen` says, as the engine does: with the leader of the last load.
+    /// Renews the lock as the engine does, where `seen` is the leader from the last load.
     pub(super) async fn renews(&self, seen: &Leader) -> Option<LeaderLease> {
         match self.must("renew", self.dcs.renew_leader(seen, self.soon()).await) {
             Renewal::Renewed(lease) => {
@@ -131,8 +131,8 @@ impl Actor {
         }
     }
 
-    /// One cycle of a leader: load, renew, publish. Returns the lease, or nothing if the lock is lost.
-    pub(super) async fn leads_a_cycle(&self) -> Option<LeaderLease> {
+    /// Runs one leader cycle: load, renew, publish. Returns the lease, or `None` if the lock is lost.
+    pub(super) async fn run_leader_cycle(&self) -> Option<LeaderLease> {
         let leader = self.leader().await.filter(|leader| leader.name == self.name)?;
         let lease = self.renews(&leader).await?;
         self.touch(&self.record()).await;
@@ -147,7 +147,7 @@ impl Actor {
         self.must("touch", self.dcs.touch_member(record, self.soon()).await)
     }
 
-    /// What a running member says about itself.
+    /// The record that a running member publishes.
     pub(super) fn record(&self) -> MemberRecord {
         MemberRecord {
             conn_url: Some(format!("postgres://{}:5432/postgres", self.name)),
@@ -169,7 +169,7 @@ impl Actor {
         outcome.unwrap_or_else(|error| panic!("{} could not {what}: {}", self.name, error.chain()))
     }
 
-    /// Whatever the store says, no belief is longer than the ttl, counted from before now.
+    /// Asserts that the lease ends no later than one ttl from now, regardless of what the store granted.
     fn check_lease(&self, lease: LeaderLease) {
         let longest = self.clock.now() + self.timing.ttl;
         assert!(lease.valid_until() <= longest, "{lease:?} outlives the ttl, which ends at {longest:?}");
@@ -182,10 +182,10 @@ impl fmt::Debug for Actor {
     }
 }
 
-/// [`Outside`], without the possibility of failing.
-pub(super) struct Hand(Arc<dyn Outside>);
+/// A wrapper for [`Outside`] that panics on errors.
+pub(super) struct OutsideClient(Arc<dyn Outside>);
 
-impl Hand {
+impl OutsideClient {
     pub(super) async fn put(&self, key: &str, value: impl AsRef<[u8]>) {
         self.0.put(key, value.as_ref()).await.expect("a key can be written from outside");
     }
@@ -203,7 +203,7 @@ impl Hand {
     }
 }
 
-/// Measures until it is short enough, three times at most: a busy machine is late now and then, a slow store every time.
+/// Asserts that one of up to three measurements is within `limit`: a busy machine is occasionally late, but a slow store always is.
 pub(super) async fn takes_at_most(what: &str, limit: Duration, mut measure: impl AsyncFnMut() -> Duration) {
     let mut took = Vec::new();
     for _ in 0..3 {
@@ -216,8 +216,8 @@ pub(super) async fn takes_at_most(what: &str, limit: Duration, mut measure: impl
     panic!("{what} took {took:?}, and may take {limit:?}");
 }
 
-/// Asks again and again until `condition` says yes, and fails with the last answer after `patience`.
-pub(super) async fn eventually<T, F>(what: &str, patience: Duration, mut condition: impl FnMut() -> F) -> T
+/// Polls `condition` until it succeeds. Panics with its last error after `time_limit`.
+pub(super) async fn eventually<T, F>(what: &str, time_limit: Duration, mut condition: impl FnMut() -> F) -> T
 where
     F: Future<Output = Result<T, String>>,
 {
@@ -226,7 +226,7 @@ where
         match condition().await {
             Ok(value) => return value,
             Err(seen) => {
-                assert!(begun.elapsed() < patience, "{what} did not happen in {patience:?}; last seen: {seen}")
+                assert!(begun.elapsed() < time_limit, "{what} did not happen in {time_limit:?}; last seen: {seen}")
             }
         }
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -63,7 +63,7 @@ pub(super) async fn a36_a_failover_request_is_cleared_only_if_it_is_the_one_acte
     let first = b.view().await.failover.expect("it was written");
     assert_eq!(first.request, switchover("a"));
 
-    // A newer request comes before the first one is cleared.
+    // A newer request arrives before the first one is cleared.
     assert!(write(&b, &switchover("b"), Some(&first.revision)).await.is_applied());
     assert_eq!(write(&a, &FailoverRequest::default(), Some(&first.revision)).await, Write::Refused);
     let second = a.view().await.failover.expect("it is still there");
@@ -71,7 +71,7 @@ pub(super) async fn a36_a_failover_request_is_cleared_only_if_it_is_the_one_acte
     assert!(write(&a, &FailoverRequest::default(), Some(&second.revision)).await.is_applied());
     assert_eq!(b.view().await.failover, None);
 
-    // Two clear the same one.
+    // Two members race to replace the same request.
     assert!(write(&a, &switchover("c"), None).await.is_applied());
     let seen = a.view().await.failover.expect("it was written").revision;
     let (one, two) = (switchover("x"), switchover("y"));
@@ -101,7 +101,7 @@ pub(super) async fn a37_a_written_synchronous_state_can_be_written_again_without
         };
         let seen = b.view().await.sync;
         assert_eq!((&seen.record, seen.revision.as_ref()), (&record, Some(&revision)));
-        // The same again is another one: what was made for the former is refused from then on.
+        // Rewriting the same value creates a new revision, so a write based on the old revision is refused.
         let Write::Applied(again) = write_sync(&a, &record, Some(&revision)).await else { panic!("it is current") };
         assert_eq!(write_sync(&a, &sync("a", &["late"]), Some(&revision)).await, Write::Refused);
         assert_eq!(b.view().await.sync.record, record);

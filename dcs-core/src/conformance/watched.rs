@@ -10,8 +10,8 @@ use super::scene::{Actor, eventually};
 use crate::model::{ClusterView, Lsn, MemberRecord, Revision};
 use crate::{Interest, Wake, Write};
 
-/// So long a watch gets to begin, and a store to find out that nothing happens.
-const WARM: Duration = Duration::from_millis(500);
+/// The time allowed for a watch to start, and for the store to observe that nothing changes.
+const WARM_UP: Duration = Duration::from_millis(500);
 
 fn config(number: u64) -> Map<String, Value> {
     Map::from_iter([("number".to_owned(), number.into())])
@@ -28,19 +28,19 @@ pub(super) async fn write(member: &Actor, value: u64) -> Revision {
     }
 }
 
-/// Runs as an agent does for some cycles in which nothing happens.
-pub(super) async fn idles(member: &Actor) {
+/// Runs three idle agent cycles: load, publish, wait.
+pub(super) async fn run_idle_cycles(member: &Actor) {
     for _ in 0..3 {
         member.view().await;
         member.touch(&member.record()).await;
-        member.waits(Interest::FOLLOWER, WARM).await;
+        member.waits(Interest::FOLLOWER, WARM_UP).await;
     }
 }
 
 pub(super) async fn a76_what_woke_a_member_is_in_its_next_view(scene: Scene) {
     let (a, b) = (scene.member("a").await, scene.member("b").await);
     write(&a, 0).await;
-    idles(&b).await;
+    run_idle_cycles(&b).await;
     for round in 1..=20 {
         let change = async {
             tokio::task::yield_now().await;
@@ -52,7 +52,7 @@ pub(super) async fn a76_what_woke_a_member_is_in_its_next_view(scene: Scene) {
             b.view().await
         };
         let (written, view) = tokio::join!(change, wait);
-        // It may have been woken by the round before; then this one is still to come.
+        // The previous round's write may have caused the wake-up, in which case this round's write is not visible yet.
         let newest = number(&view).expect("it was written");
         assert!(newest + 1 >= round, "round {round}: woken and shown {newest}");
         eventually("the newest configuration", Duration::from_secs(2), || async {
@@ -70,7 +70,7 @@ pub(super) async fn a76_what_woke_a_member_is_in_its_next_view(scene: Scene) {
 pub(super) async fn a77_a_member_is_shown_its_own_writes_while_its_watch_runs(scene: Scene) {
     let a = scene.member("a").await;
     write(&a, 0).await;
-    idles(&a).await;
+    run_idle_cycles(&a).await;
     for round in 1..=30 {
         let written = write(&a, round).await;
         let view = a.view().await;
@@ -95,11 +95,11 @@ pub(super) async fn a77_a_member_is_shown_its_own_writes_while_its_watch_runs(sc
 pub(super) async fn a78_a_member_that_is_cut_off_is_not_shown_the_past_for_long(scene: Scene) {
     let (a, (b, link)) = (scene.member("a").await, scene.member_behind_link("b").await);
     write(&a, 0).await;
-    idles(&b).await;
+    run_idle_cycles(&b).await;
     link.cut().await;
     write(&a, 1).await;
     let cut = Instant::now();
-    // One period, and then one question that has to fail.
+    // Allows for one cycle, followed by one request that must fail.
     let longest = b.timing.loop_wait + b.timing.retry_timeout * 2;
     eventually("that nothing is shown", longest, || async {
         match b.dcs.load(b.soon()).await {
@@ -118,11 +118,11 @@ pub(super) async fn a78_a_member_that_is_cut_off_is_not_shown_the_past_for_long(
 }
 
 /// Waits until a change of the lock by `writer` ends a wait of `watcher`. The lock must be free, or held by `writer`.
-pub(super) async fn is_woken_by_the_lock(watcher: &Actor, writer: &Actor) {
+pub(super) async fn assert_lock_change_wakes(watcher: &Actor, writer: &Actor) {
     eventually("a wake-up", watcher.timing.retry_timeout * 6, || async {
         watcher.view().await;
         watcher.touch(&watcher.record()).await;
-        // Uses up wake-ups with other causes.
+        // Drains wake-ups with other causes.
         if watcher.waits(Interest::FOLLOWER, Duration::ZERO).await.0 == Wake::Changed {
             return Err("it was woken before the change".to_owned());
         }
@@ -141,7 +141,7 @@ pub(super) async fn a80_a_silent_watch_does_not_freeze_the_view_and_is_replaced(
     let (a, b) = (scene.member("a").await, scene.member_for_silence("b").await);
     write(&a, 0).await;
     eventually("an open watch", b.timing.retry_timeout * 3, || async {
-        idles(&b).await;
+        run_idle_cycles(&b).await;
         scene.stage.silence_watches().map_err(|error| error.to_string())
     })
     .await;
@@ -156,6 +156,6 @@ pub(super) async fn a80_a_silent_watch_does_not_freeze_the_view_and_is_replaced(
         b.touch(&b.record()).await;
         b.waits(Interest::FOLLOWER, Duration::from_millis(100)).await;
     }
-    is_woken_by_the_lock(&b, &a).await;
+    assert_lock_change_wakes(&b, &a).await;
     assert_eq!(b.dcs.rollbacks(), 0);
 }

@@ -10,16 +10,16 @@ use super::scene::{Actor, eventually, takes_at_most};
 use crate::model::{FailoverRequest, Lsn, MemberRecord, Status, Tags};
 use crate::{Interest, MemberInterest, Wake};
 
-/// Within this time after the cause, a wait must have ended.
-const PROMPT: Duration = Duration::from_secs(1);
+/// The maximum delay between an event and the end of the wait.
+const MAX_WAKE_LATENCY: Duration = Duration::from_secs(1);
 /// How long a trial waits before it triggers the event.
-const BEFORE: Duration = Duration::from_millis(300);
+const EVENT_DELAY: Duration = Duration::from_millis(300);
 
-/// Lets `watcher` wait while `cause` happens after a moment. Returns why the wait ended, and how long after the cause.
+/// Starts a wait on `watcher` and triggers `cause` shortly afterwards. Returns why the wait ended, and how long after the cause.
 async fn wait_while(watcher: &Actor, interest: Interest, cause: impl Future<Output = ()>) -> (Wake, Duration) {
     let timeout = watcher.timing.loop_wait.max(Duration::from_secs(5));
     let cause = async {
-        tokio::time::sleep(BEFORE).await;
+        tokio::time::sleep(EVENT_DELAY).await;
         cause.await;
         watcher.clock.now()
     };
@@ -33,10 +33,10 @@ async fn wait_while(watcher: &Actor, interest: Interest, cause: impl Future<Outp
 
 async fn wakes(watcher: &Actor, interest: Interest, cause: impl Future<Output = ()>) {
     let after = wakes_after(watcher, interest, cause).await;
-    assert!(after <= PROMPT, "{watcher:?} woke {after:?} after it");
+    assert!(after <= MAX_WAKE_LATENCY, "{watcher:?} woke {after:?} after it");
 }
 
-/// How long after the cause it woke.
+/// Asserts that `cause` wakes `watcher`, and returns the wake-up latency.
 async fn wakes_after(watcher: &Actor, interest: Interest, cause: impl Future<Output = ()>) -> Duration {
     watcher.view().await;
     let (wake, after) = wait_while(watcher, interest, cause).await;
@@ -60,7 +60,7 @@ async fn write_status(member: &Actor, lsn: u64) {
 
 pub(super) async fn a46_a_release_wakes_within_a_second(scene: Scene) {
     let (a, b) = (scene.member("a").await, scene.member("b").await);
-    takes_at_most("waking", PROMPT, async || {
+    takes_at_most("waking", MAX_WAKE_LATENCY, async || {
         a.wins().await;
         wakes_after(&b, Interest::FOLLOWER, async { assert!(a.releases().await) }).await
     })
@@ -72,11 +72,11 @@ pub(super) async fn a47_an_expiry_wakes_within_two_seconds(scene: Scene) {
     takes_at_most("waking", Duration::from_secs(2), async || {
         let lease = a.wins().await;
         b.view().await;
-        let (wake, _) = b.waits(Interest::FOLLOWER, scene.longest_life() * 2).await;
+        let (wake, _) = b.waits(Interest::FOLLOWER, scene.max_key_lifetime() * 2).await;
         let woken = b.clock.now();
         assert_eq!(wake, Wake::Changed);
         assert_eq!(b.leader().await, None, "it woke too early, or the expiry is not to be seen");
-        woken - (lease.sent_at() + scene.longest_life())
+        woken - (lease.sent_at() + scene.max_key_lifetime())
     })
     .await;
 }
@@ -99,12 +99,12 @@ pub(super) async fn a49_a_changed_configuration_wakes(scene: Scene) {
 
 pub(super) async fn a49_a_failover_request_wakes(scene: Scene) {
     let (a, b) = (scene.member("a").await, scene.member("b").await);
-    let ask = async |leader: &str| {
+    let request_switchover = async |leader: &str| {
         let request = FailoverRequest { leader: Some(leader.into()), ..FailoverRequest::default() };
         a.must("write failover", a.dcs.set_failover(&request, None, a.soon()).await);
     };
-    wakes(&b, Interest::LEADER, ask("b")).await;
-    wakes(&b, Interest::FOLLOWER, ask("a")).await;
+    wakes(&b, Interest::LEADER, request_switchover("b")).await;
+    wakes(&b, Interest::FOLLOWER, request_switchover("a")).await;
 }
 
 pub(super) async fn a50_a_status_write_wakes_the_others_and_not_its_writer(scene: Scene) {
@@ -114,13 +114,13 @@ pub(super) async fn a50_a_status_write_wakes_the_others_and_not_its_writer(scene
         wakes(&b, Interest::FOLLOWER, write_status(&a, 1)).await;
     }
     does_not_wake(&a, Interest::LEADER, write_status(&a, 2)).await;
-    // Watching has taken a good part of the time that its lock lives.
-    assert!(a.leads_a_cycle().await.is_some());
-    // Nor from what it does with the keys that always wake the others.
+    // The waits above used up much of the lock's ttl, so renew it.
+    assert!(a.run_leader_cycle().await.is_some());
+    // The leader is not woken by its own writes to the keys that always wake other members, either.
     let own = async {
         a.must("write config", a.dcs.set_config(&Map::new(), None, a.soon()).await);
         a.must("clear failover", a.dcs.set_failover(&FailoverRequest::default(), None, a.soon()).await);
-        assert!(a.leads_a_cycle().await.is_some());
+        assert!(a.run_leader_cycle().await.is_some());
     };
     does_not_wake(&a, Interest::LEADER, own).await;
 }
@@ -139,11 +139,11 @@ pub(super) async fn a51_a_member_key_wakes_only_who_asks_for_it(scene: Scene) {
         wakes(&b, Interest::LEADER, touch(&a, "starting", 3)).await;
         wakes(&b, Interest::FOLLOWER, touch(&a, "running", 3)).await;
         wakes(&b, Interest::LEADER, touch(&c, "running", 1)).await;
-        // Giving up synchronous duty counts too: commits wait for this member until the leader hears of it.
+        // Setting `nosync` also wakes the leader: commits wait for this member until the leader sees the tag.
         let tags = Tags(Map::from_iter([("nosync".to_owned(), true.into())]));
-        let without_duty = MemberRecord { tags, ..a.record() };
+        let nosync_record = MemberRecord { tags, ..a.record() };
         wakes(&b, Interest::LEADER, async {
-            a.touch(&without_duty).await;
+            a.touch(&nosync_record).await;
         })
         .await;
     }
@@ -197,7 +197,7 @@ pub(super) async fn a54_a_change_during_a_cut_is_noticed_after_it(scene: Scene) 
         a.wins().await;
         b.view().await;
         let cut = async {
-            tokio::time::sleep(BEFORE).await;
+            tokio::time::sleep(EVENT_DELAY).await;
             link.cut().await;
             assert!(a.releases().await);
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -238,7 +238,7 @@ pub(super) async fn a55_a_thousand_status_writes_do_not_make_the_waiter_spin(sce
     tokio::join!(write, watch);
     assert!(woken || !scene.profile.watches_everything, "nothing woke it");
     assert!(loads <= WRITES + 10, "{loads} loads for {WRITES} writes");
-    // What is left to report is reported once, and then it is quiet.
+    // Any pending changes are reported once, and then waits time out.
     eventually("quiet", Duration::from_secs(10), || async {
         match b.waits(Interest::FOLLOWER, Duration::from_millis(500)).await {
             (Wake::TimedOut, _) => Ok(()),

@@ -1,4 +1,4 @@
-//! Starting an election with checked settings.
+//! Validates the settings of an election and starts it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,12 +9,12 @@ use crate::model::MemberName;
 use crate::registry::{Participant, Store};
 use crate::{BootClock, Clock, Dcs, Timing};
 
-/// Stores count lifetimes in whole seconds.
+/// The minimum ttl, because stores count lifetimes in whole seconds.
 const MIN_TTL: Duration = Duration::from_secs(1);
 /// The longest session that Consul grants.
 const MAX_TTL: Duration = Duration::from_secs(24 * 3600);
 
-/// The settings of an election cannot work. The message names the setting.
+/// The settings of an election are invalid. The message names the setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 #[non_exhaustive]
@@ -64,25 +64,25 @@ impl ElectionBuilder {
         self.timing(Timing::from_ttl(ttl))
     }
 
-    /// All three timings. A renewal has to fit into the ttl: `loop_wait + retry_timeout <= ttl`.
+    /// Sets all three timings. A renewal must fit into the ttl: `loop_wait + retry_timeout <= ttl`.
     pub fn timing(mut self, timing: Timing) -> Self {
         self.timing = timing;
         self
     }
 
-    /// How long before the end of its lease a leadership is over: a tenth of the ttl by default, and at most half.
+    /// How long before the end of its lease a leadership ends: a tenth of the ttl by default, and at most half.
     pub fn margin(mut self, margin: Duration) -> Self {
         self.margin = Some(margin);
         self
     }
 
-    /// What [observers](Election::announcements) learn while this candidate leads, such as its address. At most 16 KiB.
+    /// The value published to [observers](Election::announcements) while this candidate leads, such as its address. At most 16 KiB.
     pub fn value(mut self, value: impl Into<String>) -> Self {
         self.value = value.into();
         self
     }
 
-    /// The clock that a ready [`Dcs`] counts its leases on, if that is not [`BootClock`]. A [`Store`] brings its own.
+    /// The clock that a ready [`Dcs`] measures its leases on, if that is not [`BootClock`]. A [`Store`] supplies its own clock.
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         if matches!(self.source, Source::Ready(_)) {
             self.clock = clock;

@@ -1,4 +1,4 @@
-//! The requests to an election's task: campaigns, and the order to stop.
+//! The requests to an election's task: campaigns, and the stop signal.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -18,7 +18,7 @@ pub(super) struct Campaign {
     pub(super) reply: oneshot::Sender<Result<Option<Leadership>, Error>>,
 }
 
-/// The campaigns of one election, served in order. All methods are safe to cancel.
+/// The campaigns of one election, served in order. All methods are cancel safe.
 pub(super) struct Inbox {
     current: Option<Campaign>,
     queue: Queue,
@@ -53,7 +53,7 @@ impl Inbox {
     }
 
     /// Ends the current campaign. A leadership that is not delivered is resigned.
-    pub(super) fn answer(&mut self, outcome: Result<Option<Leadership>, Error>) {
+    pub(super) fn respond(&mut self, outcome: Result<Option<Leadership>, Error>) {
         if let Some(campaign) = self.current.take() {
             let _ = campaign.reply.send(outcome);
         }
@@ -62,16 +62,16 @@ impl Inbox {
     /// Ends a single attempt because the lock is held.
     pub(super) fn lost(&mut self) {
         if self.current().is_some_and(|campaign| campaign.once) {
-            self.answer(Ok(None));
+            self.respond(Ok(None));
         }
     }
 
-    /// While no campaign can be served: queues new ones, and turns single attempts down.
+    /// Queues new campaigns and rejects single attempts. Runs while no campaign can be served.
     pub(super) async fn defer(&mut self) -> Infallible {
         self.queue.defer().await
     }
 
-    /// Waits until the current campaign is cancelled or the next one begins. `false` if there will be no other.
+    /// Waits until the current campaign is cancelled or the next one begins. Returns `false` if no further campaign can arrive.
     pub(super) async fn changed(&mut self) -> bool {
         let Some(current) = &mut self.current else {
             self.queue.waiting.retain(|waiting| !waiting.reply.is_closed());
@@ -95,7 +95,7 @@ impl Inbox {
     }
 }
 
-/// The two orders that end an election.
+/// The two signals that end an election: `Election::leave` and `Store::close`.
 pub(super) struct Stop {
     pub(super) left: watch::Receiver<bool>,
     /// `Store::close` waits until this is dropped.
@@ -122,7 +122,7 @@ impl Stop {
     }
 }
 
-/// `None` if `flag` will never be set.
+/// Waits until `flag` is set. Returns `None` if it never will be.
 async fn is_set(flag: Option<&mut watch::Receiver<bool>>) -> Option<()> {
     flag?.wait_for(|is_set| *is_set).await.ok().map(drop)
 }

@@ -6,7 +6,7 @@
 //!      └─observe()─► Observer   └─► Leadership: lease(), lost(), hold(work), resign()
 //! ```
 //!
-//! - **The leader holds a proof.** [`Leadership::lease`] checks the clock on every call and returns a [`LeaderLease`](crate::LeaderLease)
+//! - **The leader holds a lease.** [`Leadership::lease`] checks the clock on every call and returns a [`LeaderLease`](crate::LeaderLease)
 //!   with the time until which it is valid.
 //! - **Leadership ends before the lock can expire.** It ends permanently one margin before the lease does; the work has that margin to
 //!   stop. This depends only on the clock, so it also holds if the store hangs, a task is starved or the machine was suspended.
@@ -34,7 +34,7 @@
 //! let dcs = server.dcs(ClusterPath::new(None, "reports"), "alice".into(), timing);
 //! let election = Election::start(dcs, "alice".into(), clock, timing);
 //! let leadership = election.campaign().await?;
-//! // Everything in here ends when the leadership does.
+//! // This work is cancelled when the leadership ends.
 //! let sent = leadership.hold(async { "the report" }).await?;
 //! leadership.resign().await?;
 //! # assert_eq!(sent, "the report");
@@ -68,7 +68,7 @@ use crate::seats::Seat;
 use crate::{Clock, Dcs, Error, ErrorKind, Fate, Timing};
 
 /// The capacity of the queue of waiting campaigns. A program normally has one.
-const QUEUE: usize = 4;
+const QUEUE_CAPACITY: usize = 4;
 
 /// The last known leader, for display and routing. It may be stale and proves nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,7 +77,7 @@ pub enum Seen {
     Unknown,
     /// There is no leader.
     Nobody,
-    /// This candidate.
+    /// The named candidate is the leader.
     Leader(MemberName),
 }
 
@@ -109,7 +109,7 @@ impl Election {
         Self::spawn(dcs, Settings { me, clock, timing, value: None, store: None }, None)
     }
 
-    /// Prepares to take part in the election that `dcs` is the lock of. `me` is the name that `dcs` was made with, under the rules of
+    /// Prepares to take part in the election on the lock of `dcs`. `me` is the name that `dcs` was created with, under the rules of
     /// [`Election::start`]. With a [`Store`], use [`Store::election`].
     pub fn builder(dcs: Arc<dyn Dcs>, me: impl Into<MemberName>) -> ElectionBuilder {
         ElectionBuilder::on(dcs, me.into())
@@ -117,14 +117,14 @@ impl Election {
 
     fn spawn(dcs: Arc<dyn Dcs>, settings: Settings, seat: Option<Seat>) -> Self {
         let (store, me, margin) = (dcs.store_name(), settings.me.clone(), settings.timing.ttl / 10);
-        let (campaigns, queue) = mpsc::channel(QUEUE);
+        let (campaigns, queue) = mpsc::channel(QUEUE_CAPACITY);
         let left = watch::Sender::new(false);
         let stop = Stop { left: left.subscribe(), closed: settings.store.as_ref().map(Store::closed) };
         let runner = Runner::new(dcs, settings, Inbox::new(queue));
         let (seen, announced) = runner.subscribe();
-        let (turn, claim) = seat.map(|seat| (seat.turn, seat.claim)).unzip();
+        let (task_lock, claim) = seat.map(|seat| (seat.task_lock, seat.claim)).unzip();
         // Not aborted on drop: the task still has to release the lock, and then ends by itself.
-        let task = tokio::spawn(runner.run(turn.unwrap_or_default(), stop));
+        let task = tokio::spawn(runner.run(task_lock.unwrap_or_default(), stop));
         Self { me, store, margin, campaigns, seen, announced, left, task, _claim: claim }
     }
 
@@ -173,7 +173,7 @@ impl Election {
     async fn request(&self, once: bool) -> Result<Option<Leadership>, Error> {
         let (reply, outcome) = oneshot::channel();
         self.campaigns.send(Campaign { margin: self.margin, once, reply }).await.map_err(|_| self.ended())?;
-        Ok(outcome.await.map_err(|_| self.ended())??.map(Leadership::arrive))
+        Ok(outcome.await.map_err(|_| self.ended())??.map(Leadership::mark_delivered))
     }
 
     fn ended(&self) -> Error {
@@ -208,7 +208,7 @@ impl Election {
     ///
     /// # Cancel safety
     ///
-    /// Once the future has been polled, the election ends without it.
+    /// Once the future has been polled, the election ends even if the future is dropped.
     pub async fn leave(self) {
         self.left.send_replace(true);
         if let Err(error) = self.task.await

@@ -1,4 +1,4 @@
-//! The mistakes that end a campaign, because waiting cannot help.
+//! Configuration errors that end a campaign, because retrying cannot help.
 
 use crate::model::{ClusterView, MemberName};
 use crate::registry::Store;
@@ -6,7 +6,7 @@ use crate::{Dcs, Deadline, Error, ErrorKind, Fate};
 
 pub(super) const DATABASE: &str = "the election has the name of a PostgreSQL cluster; give the election another name or namespace";
 
-/// How rustls reports a handshake that the settings rule out. The client libraries pass on only its text.
+/// The rustls messages for a handshake that the TLS settings rule out. The client libraries expose only the error text.
 const TLS_REJECTIONS: [&str; 8] = [
     "invalid peer certificate",
     "peer is incompatible",
@@ -23,7 +23,7 @@ pub(super) fn of_name(dcs: &dyn Dcs, me: &MemberName) -> Option<String> {
     Some(format!("the `Dcs` was created for `{other}`, not for `{me}`; create one for each candidate"))
 }
 
-/// Why `me` must not take the lock of `view`.
+/// Returns the reason, if any, why `me` must not take the lock of `view`.
 pub(super) fn to_campaign(dcs: &dyn Dcs, me: &MemberName, view: &ClusterView) -> Option<Error> {
     let problem = of_name(dcs, me).or_else(|| view.is_database().then(|| DATABASE.to_owned()))?;
     Some(Error::new(dcs.store_name(), "campaign", ErrorKind::Misconfigured, Fate::NotApplied).because(problem))

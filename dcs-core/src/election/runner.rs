@@ -16,25 +16,25 @@ use crate::model::{Announcement, ClusterView, Leader, MemberName};
 use crate::registry::Store;
 use crate::{Acquisition, Clock, Dcs, Deadline, Error, ErrorKind, Fate, Interest, Moment, Renewal, Timing};
 
-/// How long a candidate that has just let the lock go leaves it to others, unless one of them takes it.
-const COURTESY: Duration = Duration::from_secs(1);
-/// The longest pause after something failed.
+/// How long a candidate that has just released the lock waits before it tries to acquire it again, so that others can go first.
+const REACQUIRE_DELAY: Duration = Duration::from_secs(1);
+/// The maximum pause after a failure.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
-/// The shortest pause between two requests of one kind, so that no answer of a store makes the task spin.
+/// The minimum pause between two requests of one kind, so that no store response can cause a busy loop.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 
-/// What an election is started with.
+/// The settings that an election is started with.
 pub(super) struct Settings {
     pub(super) me: MemberName,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) timing: Timing,
-    /// What to announce with each leadership; `None` to announce nothing.
+    /// The value to announce with each leadership; `None` disables announcements.
     pub(super) value: Option<String>,
     /// The store that the `Dcs` came from, which the election keeps open.
     pub(super) store: Option<Store>,
 }
 
-/// A leadership, until its lock has been released.
+/// The current leadership, kept until its lock has been released.
 struct ActiveTerm {
     term: Arc<Term>,
     announcement: Option<Announcement>,
@@ -44,10 +44,10 @@ struct ActiveTerm {
     released: oneshot::Sender<Result<(), Error>>,
 }
 
-/// What follows a cycle.
+/// The step that follows a cycle.
 enum Next {
     /// Wait this long, or for an event.
-    Rest(Duration),
+    Wait(Duration),
     /// Try to take the lock, with this margin.
     Acquire(Duration),
 }
@@ -65,12 +65,12 @@ pub(super) struct Runner {
     announced: watch::Sender<Option<Announcement>>,
     /// The highest token seen. It survives a store that is restored or wiped.
     last_token: u64,
-    /// When the store was read last.
+    /// When the store was last read.
     seen_at: Option<Moment>,
-    /// The lock may be ours: an acquisition was confirmed or got no answer, and no release of it was confirmed since.
-    unsettled: bool,
-    /// Until then the released lock is left to the others. The former holder would otherwise always win the race.
-    courtesy: Moment,
+    /// The lock may be ours: an acquisition was confirmed or got no response, and no release has been confirmed since.
+    may_hold_lock: bool,
+    /// The released lock is left to other candidates until this time. The former holder would otherwise always win the race.
+    reacquire_after: Moment,
     /// When a failure was last logged, unless an operation has succeeded since.
     warned_at: Option<Moment>,
 }
@@ -79,7 +79,7 @@ impl Runner {
     pub(super) fn new(dcs: Arc<dyn Dcs>, settings: Settings, inbox: Inbox) -> Self {
         let Settings { me, clock, timing, value, store } = settings;
         Self {
-            courtesy: clock.now(),
+            reacquire_after: clock.now(),
             dcs,
             me,
             clock,
@@ -92,7 +92,7 @@ impl Runner {
             announced: watch::Sender::new(None),
             last_token: 0,
             seen_at: None,
-            unsettled: false,
+            may_hold_lock: false,
             warned_at: None,
         }
     }
@@ -101,21 +101,21 @@ impl Runner {
         (self.seen.subscribe(), self.announced.subscribe())
     }
 
-    /// Runs until `stop`, or until no further request can arrive. An earlier election with the same names holds `turn` until it has ended.
-    pub(super) async fn run(mut self, turn: Arc<tokio::sync::Mutex<()>>, mut stop: Stop) {
-        let _turn = tokio::select! {
+    /// Runs until `stop`, or until no further request can arrive. An earlier election with the same names holds `task_lock` until it ends.
+    pub(super) async fn run(mut self, task_lock: Arc<tokio::sync::Mutex<()>>, mut stop: Stop) {
+        let _task_guard = tokio::select! {
             biased;
             () = stop.requested() => return,
-            turn = turn.lock() => turn,
+            task_lock = task_lock.lock() => task_lock,
             never = self.inbox.defer() => match never {},
         };
         let mut next = stop.or(self.cycle()).await;
         while let Some(step) = next {
             next = match step {
                 // Not cancelled: an acquisition in flight could arrive after the final release.
-                Next::Acquire(margin) => Some(Next::Rest(self.attempt(margin).await)),
-                Next::Rest(pause) if stop.or(self.rest(pause)).await == Some(true) => stop.or(self.cycle()).await,
-                Next::Rest(_) => None,
+                Next::Acquire(margin) => Some(Next::Wait(self.attempt(margin).await)),
+                Next::Wait(pause) if stop.or(self.wait_for_event(pause)).await == Some(true) => stop.or(self.cycle()).await,
+                Next::Wait(_) => None,
             };
         }
         self.finish(stop).await;
@@ -127,12 +127,12 @@ impl Runner {
         (self.seen, self.announced) = (watch::Sender::new(Seen::Unknown), watch::Sender::new(None));
         let active = self.active.take().map(|active| (active.term, active.released));
         if let Some((term, _)) = active.as_ref().filter(|(term, _)| !term.is_vacant()) {
-            term.take_away();
+            term.revoke();
             // A closing store does not wait for the lease.
             drop(stop);
             term.vacant().await;
         }
-        if self.unsettled {
+        if self.may_hold_lock {
             let outcome = self.release().await;
             if let Some((_, released)) = active {
                 let _ = released.send(outcome);
@@ -143,40 +143,40 @@ impl Runner {
     /// Reads the store, and renews or releases the lock if that is due.
     async fn cycle(&mut self) -> Next {
         if let Some(term) = self.active.as_ref().map(|active| Arc::clone(&active.term)) {
-            return Next::Rest(self.lead(&term).await.unwrap_or_else(|error| self.failed(&error)));
+            return Next::Wait(self.lead(&term).await.unwrap_or_else(|error| self.failed(&error)));
         }
-        let view = match self.load(self.soon()).await {
+        let view = match self.load(self.request_deadline()).await {
             Ok(view) => view,
             Err(error) if self.seen_at.is_none() => {
-                let error = refusal::explain(error, self.store.as_ref(), self.soon()).await;
-                return Next::Rest(self.campaign_failed(error));
+                let error = refusal::explain(error, self.store.as_ref(), self.request_deadline()).await;
+                return Next::Wait(self.campaign_failed(error));
             }
-            Err(error) => return Next::Rest(self.campaign_failed(error)),
+            Err(error) => return Next::Wait(self.campaign_failed(error)),
         };
-        let is_mine = self.leads(&view).is_some();
+        let is_mine = self.own_lock(&view).is_some();
         let Some((margin, once)) = self.inbox.current().map(|campaign| (campaign.margin, campaign.once)) else {
-            if !(self.unsettled && is_mine) {
-                return Next::Rest(self.timing.loop_wait);
+            if !(self.may_hold_lock && is_mine) {
+                return Next::Wait(self.timing.loop_wait);
             }
-            return Next::Rest(if self.release().await.is_ok() { Duration::ZERO } else { self.short_pause() });
+            return Next::Wait(if self.release().await.is_ok() { Duration::ZERO } else { self.short_pause() });
         };
-        let courtesy = self.courtesy.saturating_since(self.clock.now());
+        let reacquire_delay = self.reacquire_after.saturating_since(self.clock.now());
         if let Some(error) = refusal::to_campaign(&*self.dcs, &self.me, &view) {
-            Next::Rest(self.campaign_failed(error))
-        } else if view.is_unlocked() && !courtesy.is_zero() && !once {
-            Next::Rest(courtesy)
+            Next::Wait(self.campaign_failed(error))
+        } else if view.is_unlocked() && !reacquire_delay.is_zero() && !once {
+            Next::Wait(reacquire_delay)
         } else if view.is_unlocked() || is_mine {
-            // A lock with this name may be that of an earlier process. The attempt then loses, and the lock expires.
+            // A lock with this name may belong to an earlier process. The attempt then loses, and the lock expires.
             Next::Acquire(margin)
         } else {
             self.inbox.lost();
-            Next::Rest(self.timing.loop_wait)
+            Next::Wait(self.timing.loop_wait)
         }
     }
 
     /// Tries to take the lock for the current campaign. Returns the pause before the next cycle.
     async fn attempt(&mut self, margin: Duration) -> Duration {
-        let lease = match self.dcs.attempt_to_acquire_leader(self.soon()).await {
+        let lease = match self.dcs.attempt_to_acquire_leader(self.request_deadline()).await {
             Ok(Acquisition::Won(lease)) => lease,
             Ok(Acquisition::Lost(_)) => {
                 self.succeeded();
@@ -184,13 +184,13 @@ impl Runner {
                 return self.timing.loop_wait;
             }
             Err(error) => {
-                // Without a response we may hold the lock, but must not act on it. The next cycle finds out.
-                self.unsettled |= error.fate == Fate::Unknown;
+                // Without a response we may hold the lock, but must not act on it. The next cycle reads it back.
+                self.may_hold_lock |= error.fate == Fate::Unknown;
                 return self.campaign_failed(error);
             }
         };
         self.succeeded();
-        self.unsettled = true;
+        self.may_hold_lock = true;
         let Some(term) = Term::begin(Arc::clone(&self.clock), lease, margin) else {
             let error = Error::new(self.dcs.store_name(), "acquire the leader lock", ErrorKind::Unavailable, Fate::Unknown);
             return self.campaign_failed(error.because("the response took as long as the lease"));
@@ -198,15 +198,15 @@ impl Runner {
         let announcement = match self.announce(&term).await {
             Ok(announcement) => announcement,
             Err(error) => {
-                // Another candidate may be able to. If this fails too, the next cycle finds the lock.
+                // Release the lock, because another candidate may be able to announce. If that fails too, the next cycle finds the lock.
                 let _ = self.release().await;
                 return self.campaign_failed(error);
             }
         };
         let (released, outcome) = oneshot::channel();
         let (leadership, updates) = Leadership::new(Arc::clone(&term), announcement.as_ref().map(|announced| announced.token), outcome);
-        self.inbox.answer(Ok(Some(leadership)));
-        self.show(Seen::Leader(self.me.clone()), announcement.clone());
+        self.inbox.respond(Ok(Some(leadership)));
+        self.notify_observers(Seen::Leader(self.me.clone()), announcement.clone());
         let pause = self.until_renewal(&term);
         self.active = Some(ActiveTerm { term, announcement, updates, update: None, released });
         pause
@@ -214,19 +214,19 @@ impl Runner {
 
     /// Takes the next fencing token for `term`, if this election announces its leaders.
     ///
-    /// The token follows the last one seen while the lock was not another's, and the store refuses it if a later leader has taken it.
-    /// So a candidate that stalls here can never outbid its successor.
+    /// The token is one above the last token seen while no other candidate held the lock, and the store refuses it if a later leader has
+    /// taken it. A candidate that stalls here can therefore never get a higher token than its successor.
     async fn announce(&mut self, term: &Term) -> Result<Option<Announcement>, Error> {
         let Some(value) = self.value.clone() else { return Ok(None) };
         loop {
             let announcement = Announcement::new(self.last_token.saturating_add(1), self.me.clone(), &value);
-            if self.dcs.announce(&announcement, self.in_time(term)).await? {
+            if self.dcs.announce(&announcement, self.term_deadline(term)).await? {
                 self.last_token = announcement.token;
                 return Ok(Some(announcement));
             }
             tokio::time::sleep(MIN_PAUSE).await;
-            let view = self.load(self.in_time(term)).await?;
-            if self.leads(&view).is_none() || term.is_over() {
+            let view = self.load(self.term_deadline(term)).await?;
+            if self.own_lock(&view).is_none() || term.is_over() {
                 let error = Error::new(self.dcs.store_name(), "announce the leadership", ErrorKind::Unavailable, Fate::NotApplied);
                 return Err(error.because("the lock was lost first"));
             }
@@ -244,29 +244,29 @@ impl Runner {
             }
             return Ok(pause);
         }
-        let view = self.load(self.in_time(term)).await?;
+        let view = self.load(self.term_deadline(term)).await?;
         if term.is_over() {
             return Ok(self.timing.loop_wait);
         }
-        let loss = match self.leads(&view) {
+        let loss = match self.own_lock(&view) {
             _ if view.is_database() => refusal::DATABASE,
             // Do not retake it even if it is free: another candidate may have led meanwhile.
             None => "the leader lock was taken over or deleted",
-            Some(leader) => match self.dcs.renew_leader(leader, self.in_time(term)).await {
+            Some(leader) => match self.dcs.renew_leader(leader, self.term_deadline(term)).await {
                 // A renewal recreates a lock that was deleted after the load.
                 _ if self.is_superseded() => "another candidate has taken a newer fencing token",
                 Ok(Renewal::Lost) => "the leader lock was lost",
                 Ok(Renewal::Renewed(lease)) => {
                     self.succeeded();
                     term.extend(lease);
-                    self.publish(self.in_time(term).at_most(self.timing.loop_wait)).await;
+                    self.publish(self.term_deadline(term).at_most(self.timing.loop_wait)).await;
                     return Ok(self.until_renewal(term));
                 }
                 Err(error) => return Err(error),
             },
         };
         tracing::warn!("the leadership of {} has ended: {loss}", self.me);
-        term.take_away();
+        term.revoke();
         Ok(Duration::ZERO)
     }
 
@@ -290,13 +290,13 @@ impl Runner {
         if matches!(outcome, Ok(true)) {
             own.clone_from(&updated);
             self.value = Some(updated.value.clone());
-            self.show(Seen::Leader(self.me.clone()), Some(updated));
+            self.notify_observers(Seen::Leader(self.me.clone()), Some(updated));
         }
         let _ = reply.send(outcome);
     }
 
-    /// Waits for work. `false` once no further request can arrive.
-    async fn rest(&mut self, pause: Duration) -> bool {
+    /// Waits for the next event, at most for `pause`. Returns `false` once no further request can arrive.
+    async fn wait_for_event(&mut self, pause: Duration) -> bool {
         let change = self.dcs.wait(Interest::LOCK, pause);
         let Some(ActiveTerm { term, updates, update, .. }) = &mut self.active else {
             return tokio::select! {
@@ -323,17 +323,17 @@ impl Runner {
         let announcement = self.dcs.announcement();
         self.last_token = self.last_token.max(announcement.as_ref().map_or(0, |announcement| announcement.token));
         let current = announcement.filter(|announcement| view.leader_name() == Some(&announcement.leader));
-        self.show(view.leader_name().cloned().map_or(Seen::Nobody, Seen::Leader), current);
+        self.notify_observers(view.leader_name().cloned().map_or(Seen::Nobody, Seen::Leader), current);
         Ok(view)
     }
 
-    /// Lets the lock go, if it is ours.
+    /// Releases the lock, if it is ours.
     async fn release(&mut self) -> Result<(), Error> {
-        match self.dcs.release_leader(None, self.soon()).await {
+        match self.dcs.release_leader(None, self.request_deadline()).await {
             Ok(released) => {
-                self.unsettled = false;
+                self.may_hold_lock = false;
                 if released {
-                    self.courtesy = self.clock.now() + COURTESY.min(self.timing.loop_wait);
+                    self.reacquire_after = self.clock.now() + REACQUIRE_DELAY.min(self.timing.loop_wait);
                 }
                 self.succeeded();
                 Ok(())
@@ -349,7 +349,7 @@ impl Runner {
     fn campaign_failed(&mut self, error: Error) -> Duration {
         let pause = self.failed(&error);
         if self.inbox.current().is_some_and(|campaign| campaign.once || error.is_permanent()) {
-            self.inbox.answer(Err(error));
+            self.inbox.respond(Err(error));
         }
         pause
     }
@@ -362,7 +362,7 @@ impl Runner {
             self.warned_at = Some(now);
         }
         if self.seen_at.is_some_and(|at| now >= at + self.timing.ttl) {
-            self.show(Seen::Unknown, None);
+            self.notify_observers(Seen::Unknown, None);
         }
         self.short_pause()
     }
@@ -371,26 +371,26 @@ impl Runner {
         self.warned_at = None;
     }
 
-    fn show(&self, seen: Seen, announcement: Option<Announcement>) {
+    fn notify_observers(&self, seen: Seen, announcement: Option<Announcement>) {
         self.seen.send_if_modified(|shown| std::mem::replace(shown, seen) != *shown);
         self.announced.send_if_modified(|shown| std::mem::replace(shown, announcement) != *shown);
     }
 
-    /// The lock as it was loaded, if our name is on it.
-    fn leads<'a>(&self, view: &'a ClusterView) -> Option<&'a Leader> {
+    /// The loaded lock, if it holds our name.
+    fn own_lock<'a>(&self, view: &'a ClusterView) -> Option<&'a Leader> {
         view.leader.as_ref().filter(|leader| leader.name == self.me)
     }
 
-    fn soon(&self) -> Deadline {
+    fn request_deadline(&self) -> Deadline {
         Deadline::after(self.timing.retry_timeout)
     }
 
-    /// The deadline of what is only worth something while the term lasts.
-    fn in_time(&self, term: &Term) -> Deadline {
-        if term.is_over() { self.soon() } else { self.soon().at_most(term.remaining()) }
+    /// The deadline for a request that is useful only while the term lasts.
+    fn term_deadline(&self, term: &Term) -> Deadline {
+        if term.is_over() { self.request_deadline() } else { self.request_deadline().at_most(term.remaining()) }
     }
 
-    /// How long until the lock is to be renewed.
+    /// The time until the next renewal is due.
     fn until_renewal(&self, term: &Term) -> Duration {
         // A store may grant less than the ttl.
         let due = (term.proved_at() + self.timing.loop_wait).saturating_since(self.clock.now());

@@ -3,7 +3,7 @@
 //! ```text
 //!   sent_at                       stop_at        valid_until
 //!   ───┼──────────────────────────────┼───────────────┼────►
-//!      │ the leadership is good       │ the work has  │ others
+//!      │ the leadership is valid      │ the work has  │ others
 //!      │ and each renewal moves this ►│ to stop       │ may lead
 //! ```
 //!
@@ -17,20 +17,20 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::{Clock, Error, LeaderLease, Moment};
 
-/// The longest sleep between checks of the clock that counts suspend.
-const LOOK: Duration = Duration::from_secs(1);
+/// The maximum sleep between checks of the lease clock, which unlike tokio's timers keeps running during suspend.
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The longest published value, in bytes. Escaped as JSON it still fits a Kubernetes annotation.
+/// The maximum size of a published value, in bytes. Escaped as JSON, it still fits in a Kubernetes annotation.
 const MAX_VALUE: usize = 16 << 10;
 
 pub(super) fn oversized(value: &str) -> Option<String> {
     (value.len() > MAX_VALUE).then(|| format!("the value has {} bytes; at most {MAX_VALUE} are allowed", value.len()))
 }
 
-/// Why a leadership is over.
+/// Why a leadership ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Lost {
-    /// Its lease is about to end, and could not be renewed in time.
+    /// The lease is about to end, and could not be renewed in time.
     #[error("the leader lock could not be renewed in time")]
     NotRenewed,
     /// The lock was deleted, expired early or belongs to a PostgreSQL cluster. Also after `Election::leave` and `Store::close`.
@@ -100,7 +100,7 @@ impl Term {
     }
 
     /// The current state, after checking the clock.
-    fn look(&self) -> State {
+    fn current_state(&self) -> State {
         self.state.send_if_modified(|state| {
             let runs_out = !state.is_over() && self.clock.now() >= state.stop_at(self.margin);
             if runs_out {
@@ -113,7 +113,7 @@ impl Term {
 
     /// Applies a renewal, even a shorter one: the lock may now be bound to another handle. Has no effect after the term has ended.
     pub(super) fn extend(&self, lease: LeaderLease) {
-        self.look();
+        self.current_state();
         self.state.send_if_modified(|state| {
             let latest = state.lease.latest(lease);
             !state.is_over() && std::mem::replace(&mut state.lease, latest) != latest
@@ -121,7 +121,7 @@ impl Term {
     }
 
     /// Ends the term before its lease does.
-    pub(super) fn take_away(&self) {
+    pub(super) fn revoke(&self) {
         self.state.send_if_modified(|state| {
             let ends = !state.is_over();
             if ends {
@@ -131,28 +131,28 @@ impl Term {
         });
     }
 
-    /// When the request was sent that the lease is counted from.
+    /// When the request that proved the current lease was sent.
     pub(super) fn proved_at(&self) -> Moment {
         self.state.borrow().lease.sent_at()
     }
 
-    /// What is left until the term is over by the clock.
+    /// The time remaining until the term ends, unless it is renewed.
     pub(super) fn remaining(&self) -> Duration {
         self.state.borrow().stop_at(self.margin).saturating_since(self.clock.now())
     }
 
-    /// Whether it is over.
+    /// Whether the term has ended.
     pub(super) fn is_over(&self) -> bool {
-        self.look().is_over()
+        self.current_state().is_over()
     }
 
     /// Whether no work can still rely on the term: it was resigned, or the lease has ended.
     pub(super) fn is_vacant(&self) -> bool {
-        let state = self.look();
+        let state = self.current_state();
         state.resigned || !state.lease.is_valid(self.clock.now())
     }
 
-    /// Completes when it is over.
+    /// Completes when the term has ended.
     pub(super) async fn over(&self) {
         self.until(|state| state.is_over(), |state| state.stop_at(self.margin)).await;
     }
@@ -162,21 +162,21 @@ impl Term {
         self.until(|state| state.resigned, |state| state.lease.valid_until()).await;
     }
 
-    /// Completes when `done` holds, or the clock has come to the moment that `at` says.
+    /// Completes when `done` holds, or when the clock reaches the moment that `at` returns.
     async fn until(&self, done: impl Fn(&State) -> bool, at: impl Fn(&State) -> Moment) {
         let mut changes = self.state.subscribe();
         loop {
             changes.mark_unchanged();
-            let state = self.look();
+            let state = self.current_state();
             let left = at(&state).saturating_since(self.clock.now());
             if done(&state) || left.is_zero() {
                 return;
             }
             tokio::select! {
                 biased;
-                // Cannot fail: the sender is here.
+                // Cannot fail, because `self` owns the sender.
                 _ = changes.changed() => {}
-                () = tokio::time::sleep(left.min(LOOK)) => {}
+                () = tokio::time::sleep(left.min(CLOCK_POLL_INTERVAL)) => {}
             }
         }
     }
@@ -192,20 +192,20 @@ pub struct Leadership {
     updates: mpsc::Sender<Update>,
     /// The result of releasing the lock.
     released: oneshot::Receiver<Result<(), Error>>,
-    /// The caller has received it and may act on it.
-    arrived: bool,
+    /// The caller has received this leadership and may act on it.
+    delivered: bool,
 }
 
 impl Leadership {
     /// A leadership not yet delivered to the caller. If it is dropped before delivery, it is resigned.
     pub(super) fn new(term: Arc<Term>, token: Option<u64>, released: oneshot::Receiver<Result<(), Error>>) -> (Self, Updates) {
         let (updates, received) = mpsc::channel(1);
-        (Self { term, token, updates, released, arrived: false }, received)
+        (Self { term, token, updates, released, delivered: false }, received)
     }
 
-    /// Marks it as delivered to the caller.
-    pub(super) fn arrive(mut self) -> Self {
-        self.arrived = true;
+    /// Marks the leadership as delivered to the caller.
+    pub(super) fn mark_delivered(mut self) -> Self {
+        self.delivered = true;
         self
     }
 
@@ -216,14 +216,14 @@ impl Leadership {
     ///
     /// The leadership has ended permanently. Running work must finish before the last lease ends.
     pub fn lease(&self) -> Result<LeaderLease, Lost> {
-        let state = self.term.look();
+        let state = self.term.current_state();
         state.over.map_or(Ok(state.lease), Err)
     }
 
     /// A number that is higher for every later leadership of this election. Send it with each write, and have the receiver refuse a
     /// token below the highest that it has seen. `None` only for an election from [`Election::start`](super::Election::start).
     ///
-    /// The count is kept in the store. After a restore or a wipe, a leader counts on from the highest token that it has seen itself or
+    /// The counter is kept in the store. After a restore or a wipe, a leader continues from the highest token that it has seen itself or
     /// that the store still holds, so **a candidate that started later may repeat a token**. Raise the stored token first.
     pub fn fencing_token(&self) -> Option<u64> {
         self.token
@@ -252,7 +252,7 @@ impl Leadership {
         if self.hold(written).await?.transpose()? == Some(true) {
             return Ok(());
         }
-        self.term.take_away();
+        self.term.revoke();
         Err(Lost::TakenAway.into())
     }
 
@@ -263,8 +263,8 @@ impl Leadership {
     /// Dropping the future loses nothing.
     pub async fn lost(&self) -> Lost {
         self.term.over().await;
-        // Only the clock can have ended it without a reason having been noted.
-        self.term.look().over.unwrap_or(Lost::NotRenewed)
+        // If no reason was recorded, the term must have ended by the clock.
+        self.term.current_state().over.unwrap_or(Lost::NotRenewed)
     }
 
     /// Runs `work` while the leadership lasts, and drops it at its current await point if the leadership ends first. `work` must not block
@@ -302,7 +302,7 @@ impl Drop for Leadership {
     fn drop(&mut self) {
         self.term.state.send_modify(|state| {
             state.dropped = true;
-            state.resigned |= !self.arrived;
+            state.resigned |= !self.delivered;
         });
     }
 }
@@ -325,12 +325,12 @@ mod tests {
         let clock: Arc<dyn Clock> = Arc::new(TokioClock::default());
         let lease = LeaderLease::granted(clock.now(), TTL);
         let term = Term::begin(Arc::clone(&clock), lease, MARGIN).expect("a fresh lease");
-        let leadership = Leadership::new(Arc::clone(&term), None, oneshot::channel().1).0.arrive();
+        let leadership = Leadership::new(Arc::clone(&term), None, oneshot::channel().1).0.mark_delivered();
         (clock, term, leadership)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_renewal_that_comes_too_late_changes_nothing() {
+    async fn late_renewal_does_not_revive_the_term() {
         for late in [Duration::ZERO, MARGIN / 2, TTL] {
             let (clock, term, leadership) = term();
             tokio::time::advance(TTL - MARGIN + late).await;
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_older_proof_does_not_shorten_a_newer_one() {
+    async fn older_lease_does_not_shorten_newer_lease() {
         let (clock, term, leadership) = term();
         let older = leadership.lease();
         tokio::time::advance(TTL / 2).await;
@@ -353,30 +353,31 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_first_reason_stays() {
+    async fn first_loss_reason_is_kept() {
         let (_, term, leadership) = term();
-        term.take_away();
+        term.revoke();
         tokio::time::advance(TTL * 2).await;
         assert_eq!(leadership.lost().await, Lost::TakenAway);
         assert!(term.is_over() && term.is_vacant());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_lease_that_is_over_when_it_comes_is_not_handed_out() {
+    async fn lease_already_within_margin_starts_no_term() {
         let clock: Arc<dyn Clock> = Arc::new(TokioClock::default());
         let lease = LeaderLease::granted(clock.now(), TTL);
         tokio::time::advance(TTL - MARGIN).await;
         assert!(Term::begin(clock, lease, MARGIN).is_none());
     }
 
+    /// A leadership that was delivered and then dropped blocks others until its lease ends.
     #[tokio::test(start_paused = true)]
-    async fn one_that_never_arrives_is_given_up_and_one_that_did_runs_out() {
+    async fn only_undelivered_leadership_resigns_on_drop() {
         let (_, seen, leadership) = term();
         drop(leadership);
         assert!(seen.is_over() && !seen.is_vacant(), "whoever had it may still be working");
-        // Sent, but never received.
+        // This leadership is sent to the caller, but never received.
         let (_, unseen, mut leadership) = term();
-        leadership.arrived = false;
+        leadership.delivered = false;
         let (reply, outcome) = oneshot::channel();
         assert!(reply.send(leadership).is_ok());
         assert!(!unseen.is_over());

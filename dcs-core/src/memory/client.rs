@@ -15,32 +15,32 @@ use crate::{
     LeaderLease, LockAttempt, LockRenewal, Moment, Snapshot, Timing, Write,
 };
 
-/// How this store calls itself.
+/// The store's name in errors and logs.
 const NAME: &str = "memory";
 
-/// One client of a [`Server`]. Its handle lives as long as it is refreshed, not as long as the client does.
+/// One client of a [`Server`]. Its handle lives as long as it is refreshed, independently of the client's lifetime.
 pub struct Client {
     server: Arc<Server>,
-    mine: Mutex<Mine>,
+    local: Mutex<ClientState>,
 }
 
-/// What the client itself remembers.
-struct Mine {
+/// The client-side state.
+struct ClientState {
     timing: Timing,
-    handle: Option<Held>,
+    handle: Option<HeldHandle>,
     /// The server's rollback count at this client's last request.
     epoch: Option<u64>,
     rollbacks: u64,
 }
 
 #[derive(Clone, Copy)]
-struct Held {
+struct HeldHandle {
     id: u64,
     ttl: Duration,
     lease: LeaderLease,
 }
 
-impl Held {
+impl HeldHandle {
     fn handle(self) -> Handle {
         Handle { id: handle_id(self.id), lease: self.lease }
     }
@@ -48,11 +48,11 @@ impl Held {
 
 impl Client {
     pub(super) fn new(server: Arc<Server>, timing: Timing) -> Self {
-        Self { server, mine: Mutex::new(Mine { timing, handle: None, epoch: None, rollbacks: 0 }) }
+        Self { server, local: Mutex::new(ClientState { timing, handle: None, epoch: None, rollbacks: 0 }) }
     }
 
-    fn mine(&self) -> MutexGuard<'_, Mine> {
-        self.mine.lock().unwrap_or_else(PoisonError::into_inner)
+    fn local(&self) -> MutexGuard<'_, ClientState> {
+        self.local.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn now(&self) -> Moment {
@@ -62,104 +62,110 @@ impl Client {
     /// Runs `operation` on the server, after checking whether the server was rolled back since this client's last request.
     fn change<T>(&self, operation: impl FnOnce(&mut State) -> T) -> T {
         self.server.change(|state| {
-            let mut mine = self.mine();
-            if mine.epoch.replace(state.rollbacks()).is_some_and(|before| before != state.rollbacks()) {
-                mine.rollbacks += 1;
+            let mut local = self.local();
+            if local.epoch.replace(state.rollbacks()).is_some_and(|before| before != state.rollbacks()) {
+                local.rollbacks += 1;
                 // A handle from after the backup is gone. One that the backup contains stays in use.
-                mine.handle = mine.handle.filter(|held| state.has_handle(held.id));
+                local.handle = local.handle.filter(|held| state.has_handle(held.id));
             }
-            drop(mine);
+            drop(local);
             operation(state)
         })
     }
 
-    /// What a request costs: it takes a moment to get there and back, and may be cancelled on either way.
-    async fn request<T>(&self, at_the_server: impl FnOnce() -> T) -> T {
+    /// Simulates a round trip: yields before and after the server runs the request, so that it can be cancelled in either direction.
+    async fn request<T>(&self, on_server: impl FnOnce() -> T) -> T {
         self.server.requests.fetch_add(1, Ordering::Relaxed);
         tokio::task::yield_now().await;
-        let answer = at_the_server();
+        let response = on_server();
         tokio::task::yield_now().await;
-        answer
+        response
     }
 
-    /// The handle in use, if it has the lifetime that is wanted now.
-    fn current(&self) -> Option<Held> {
-        let mine = self.mine();
-        mine.handle.filter(|held| held.ttl == mine.timing.ttl)
+    /// The current handle, if its ttl matches the current timing.
+    fn current(&self) -> Option<HeldHandle> {
+        let local = self.local();
+        local.handle.filter(|held| held.ttl == local.timing.ttl)
     }
 
-    /// A handle that the server confirmed not longer than one cycle ago.
-    async fn live_handle(&self) -> Held {
-        let fresh = self.mine().timing.loop_wait;
+    /// Returns a handle that the server confirmed less than one cycle ago, refreshing or creating it if necessary.
+    async fn live_handle(&self) -> HeldHandle {
+        let fresh = self.local().timing.loop_wait;
         let sent_at = self.now();
         let Some(held) = self.current() else { return self.new_handle().await };
         if sent_at.saturating_since(held.lease.sent_at()) < fresh {
             return held;
         }
         if self.request(|| self.change(|state| state.refresh(held.id, self.now()))).await {
-            self.keep(held.id, held.ttl, sent_at)
+            self.record_handle(held.id, held.ttl, sent_at)
         } else {
             self.new_handle().await
         }
     }
 
-    async fn new_handle(&self) -> Held {
-        let ttl = self.mine().timing.ttl;
+    async fn new_handle(&self) -> HeldHandle {
+        let ttl = self.local().timing.ttl;
         let sent_at = self.now();
         let id = self.request(|| self.change(|state| state.grant(ttl, self.now()))).await;
-        self.keep(id, ttl, sent_at)
+        self.record_handle(id, ttl, sent_at)
     }
 
-    /// Notes that the server confirmed a handle in answer to a request that was sent at `sent_at`.
-    fn keep(&self, id: u64, ttl: Duration, sent_at: Moment) -> Held {
-        let held = Held { id, ttl, lease: LeaderLease::granted(sent_at, ttl) };
-        let mut mine = self.mine();
-        // Answers may come out of order: a later handle stays, and so does a later proof of the same one.
-        if mine.handle.is_none_or(|before| (before.id, before.lease.sent_at()) <= (id, sent_at)) {
-            mine.handle = Some(held);
+    /// Records that the server confirmed a handle in response to a request sent at `sent_at`.
+    fn record_handle(&self, id: u64, ttl: Duration, sent_at: Moment) -> HeldHandle {
+        let held = HeldHandle { id, ttl, lease: LeaderLease::granted(sent_at, ttl) };
+        let mut local = self.local();
+        // Responses may arrive out of order. Never replace a newer handle, or a newer lease of the same handle.
+        if local.handle.is_none_or(|before| (before.id, before.lease.sent_at()) <= (id, sent_at)) {
+            local.handle = Some(held);
         }
         held
     }
 
     fn forget(&self, id: u64) {
-        let mut mine = self.mine();
-        if mine.handle.is_some_and(|held| held.id == id) {
-            mine.handle = None;
+        let mut local = self.local();
+        if local.handle.is_some_and(|held| held.id == id) {
+            local.handle = None;
         }
     }
 
-    /// Does with the lock key what `judge` says, with a live handle; once more with a new one if that is gone. A renewal
-    /// refreshes the handle in the same request.
-    async fn lock(&self, key: &str, owner: &str, renew: bool, judge: impl Fn(Option<&Entry>, &Held) -> Choice) -> Result<Locked, Error> {
+    /// Applies the action that `decide` chooses to the lock key, using a live handle. Retries once with a new handle if that one is gone.
+    /// A renewal refreshes the handle in the same request.
+    async fn lock(
+        &self,
+        key: &str,
+        owner: &str,
+        renew: bool,
+        decide: impl Fn(Option<&Entry>, &HeldHandle) -> LockAction,
+    ) -> Result<LockOutcome, Error> {
         for _ in 0..2 {
             let mut held = match self.current() {
                 Some(held) if renew => held,
                 _ => self.live_handle().await,
             };
             let sent_at = self.now();
-            let answer = self.request(|| {
+            let response = self.request(|| {
                 self.change(|state| {
                     if renew && !state.refresh(held.id, self.now()) {
                         return None;
                     }
                     let entry = state.get(key);
-                    Some(match judge(entry.as_ref(), &held) {
-                        Choice::Leave => Judged::Left(entry),
-                        Choice::Keep => Judged::Ours(None),
-                        Choice::Write => Judged::Ours(Some(state.put_bound(key, owner.as_bytes(), held.id)?)),
+                    Some(match decide(entry.as_ref(), &held) {
+                        LockAction::Leave => ServerOutcome::Unmodified(entry),
+                        LockAction::Keep => ServerOutcome::Ours(None),
+                        LockAction::Write => ServerOutcome::Ours(Some(state.put_bound(key, owner.as_bytes(), held.id)?)),
                     })
                 })
             });
-            let Some(judged) = answer.await else {
+            let Some(outcome) = response.await else {
                 self.forget(held.id);
                 continue;
             };
             if renew {
-                held = self.keep(held.id, held.ttl, sent_at);
+                held = self.record_handle(held.id, held.ttl, sent_at);
             }
-            return Ok(match judged {
-                Judged::Ours(written) => Locked::Ours(HeldLock { lease: held.lease, written }),
-                Judged::Left(entry) => Locked::Left(entry),
+            return Ok(match outcome {
+                ServerOutcome::Ours(written) => LockOutcome::Ours(HeldLock { lease: held.lease, written }),
+                ServerOutcome::Unmodified(entry) => LockOutcome::Unmodified(entry),
             });
         }
         Err(Error::new(NAME, "write the leader lock", ErrorKind::HandleGone, Fate::NotApplied))
@@ -177,24 +183,24 @@ impl Client {
     }
 }
 
-/// What to do with the lock key.
-enum Choice {
+/// The action to apply to the lock key.
+enum LockAction {
     Leave,
     Keep,
     Write,
 }
 
-/// What the server did with it.
-enum Judged {
-    /// It is ours, with its new revision if it was written.
+/// The server's result of a lock request.
+enum ServerOutcome {
+    /// The lock is ours. Contains the new revision if the key was written.
     Ours(Option<Revision>),
-    Left(Option<Entry>),
+    Unmodified(Option<Entry>),
 }
 
-/// What became of it.
-enum Locked {
+/// The result of a lock request, with the lease if the lock is ours.
+enum LockOutcome {
     Ours(HeldLock),
-    Left(Option<Entry>),
+    Unmodified(Option<Entry>),
 }
 
 #[async_trait]
@@ -208,7 +214,7 @@ impl KeyValueStore for Client {
     }
 
     fn set_timing(&self, timing: Timing) {
-        self.mine().timing = timing;
+        self.local().timing = timing;
     }
 
     fn fork(&self, timing: Timing) -> Option<Arc<dyn KeyValueStore>> {
@@ -216,7 +222,7 @@ impl KeyValueStore for Client {
     }
 
     fn rollbacks(&self) -> u64 {
-        self.mine().rollbacks
+        self.local().rollbacks
     }
 
     async fn read(&self, prefix: &str, _: Consistency, _: Deadline) -> Result<Snapshot, Error> {
@@ -242,7 +248,7 @@ impl KeyValueStore for Client {
     }
 
     fn handle(&self) -> Option<Handle> {
-        self.mine().handle.map(Held::handle)
+        self.local().handle.map(HeldHandle::handle)
     }
 
     async fn ensure_handle(&self, _: Deadline) -> Result<Handle, Error> {
@@ -253,7 +259,7 @@ impl KeyValueStore for Client {
         let operation = "write a bound key";
         Self::check(operation, key, value)?;
         let gone = || Error::new(NAME, operation, ErrorKind::HandleGone, Fate::NotApplied);
-        let held = self.mine().handle.ok_or_else(gone)?;
+        let held = self.local().handle.ok_or_else(gone)?;
         let written = self.request(|| self.change(|state| state.put_bound(key, value, held.id))).await;
         written.ok_or_else(|| {
             self.forget(held.id);
@@ -262,31 +268,31 @@ impl KeyValueStore for Client {
     }
 
     async fn acquire_lock(&self, key: &str, owner: &str, _: Deadline) -> Result<LockAttempt, Error> {
-        let create = |entry: Option<&Entry>, _: &Held| if entry.is_some() { Choice::Leave } else { Choice::Write };
+        let create = |entry: Option<&Entry>, _: &HeldHandle| if entry.is_some() { LockAction::Leave } else { LockAction::Write };
         Ok(match self.lock(key, owner, false, create).await? {
-            Locked::Ours(grip) => LockAttempt::Won(grip),
-            Locked::Left(entry) => LockAttempt::Held(entry),
+            LockOutcome::Ours(held_lock) => LockAttempt::Won(held_lock),
+            LockOutcome::Unmodified(entry) => LockAttempt::Held(entry),
         })
     }
 
     async fn take_lock(&self, key: &str, owner: &str, _: Deadline) -> Result<LockAttempt, Error> {
-        Ok(match self.lock(key, owner, false, |_, _| Choice::Write).await? {
-            Locked::Ours(grip) => LockAttempt::Won(grip),
-            Locked::Left(entry) => LockAttempt::Held(entry),
+        Ok(match self.lock(key, owner, false, |_, _| LockAction::Write).await? {
+            LockOutcome::Ours(held_lock) => LockAttempt::Won(held_lock),
+            LockOutcome::Unmodified(entry) => LockAttempt::Held(entry),
         })
     }
 
     async fn renew_lock(&self, key: &str, owner: &str, seen: &Entry, _: Deadline) -> Result<LockRenewal, Error> {
-        let mine = |entry: Option<&Entry>, held: &Held| match entry {
-            Some(entry) if entry.value != owner.as_bytes() => Choice::Leave,
-            Some(entry) if entry.handle.as_ref() == Some(&handle_id(held.id)) => Choice::Keep,
-            Some(entry) if entry.revision != seen.revision => Choice::Leave,
-            Some(_) | None => Choice::Write,
+        let decide = |entry: Option<&Entry>, held: &HeldHandle| match entry {
+            Some(entry) if entry.value != owner.as_bytes() => LockAction::Leave,
+            Some(entry) if entry.handle.as_ref() == Some(&handle_id(held.id)) => LockAction::Keep,
+            Some(entry) if entry.revision != seen.revision => LockAction::Leave,
+            Some(_) | None => LockAction::Write,
         };
-        Ok(match self.lock(key, owner, true, mine).await? {
-            Locked::Ours(grip) => LockRenewal::Kept(grip),
-            Locked::Left(Some(entry)) if entry.value == owner.as_bytes() => LockRenewal::Moved(entry),
-            Locked::Left(_) => LockRenewal::Lost,
+        Ok(match self.lock(key, owner, true, decide).await? {
+            LockOutcome::Ours(held_lock) => LockRenewal::Kept(held_lock),
+            LockOutcome::Unmodified(Some(entry)) if entry.value == owner.as_bytes() => LockRenewal::Moved(entry),
+            LockOutcome::Unmodified(_) => LockRenewal::Lost,
         })
     }
 
@@ -298,7 +304,7 @@ impl KeyValueStore for Client {
         let rollbacks = self.rollbacks();
         loop {
             let mut changed = std::pin::pin!(self.server.changes.notified());
-            // From here on nothing is missed.
+            // Registers the waiter before the check, so that no change is missed.
             changed.as_mut().enable();
             let (keys, cursor) = self.change(|state| (state.changes_after(prefix, after), Cursor(state.revision())));
             let unnamed = keys.is_none() || self.rollbacks() != rollbacks;
@@ -309,7 +315,7 @@ impl KeyValueStore for Client {
             // An expiry is a change, and no other request may come to trigger it.
             let until = self.server.next_expiry().map_or(deadline, |expiry| deadline.at_most(expiry));
             tokio::select! {
-                // In order, so that simulations repeat themselves.
+                // Polls in a fixed order, so that simulations are reproducible.
                 biased;
                 () = changed => {}
                 () = tokio::time::sleep_until(until.instant()) => {}

@@ -26,17 +26,17 @@ use crate::keys::ClusterPath;
 use crate::model::{HandleId, MemberName};
 use crate::{Clock, Entry, Timing};
 
-/// The largest value that is taken, in bytes: what etcd takes by default.
+/// The maximum value size in bytes, equal to etcd's default limit.
 pub const MAX_VALUE: usize = 1_536 * 1024;
 
-/// The one server. Dropped together with its last client.
+/// The in-memory server. It is dropped together with its last client.
 pub struct Server {
     state: Mutex<State>,
     clock: Arc<dyn Clock>,
-    /// Wakes those who wait, in the order in which they came: so that a simulation repeats itself.
+    /// Wakes waiters in arrival order, so that simulations are reproducible.
     changes: Notify,
-    /// The revision that they were woken for last.
-    told: AtomicU64,
+    /// The last revision that waiters were notified of.
+    notified_revision: AtomicU64,
     requests: AtomicU64,
 }
 
@@ -47,7 +47,7 @@ impl Server {
             state: Mutex::new(State::default()),
             clock,
             changes: Notify::new(),
-            told: AtomicU64::new(0),
+            notified_revision: AtomicU64::new(0),
             requests: AtomicU64::new(0),
         })
     }
@@ -57,7 +57,7 @@ impl Server {
         Arc::new(Client::new(Arc::clone(self), timing))
     }
 
-    /// The cluster at `path` as the member `name` sees it: a client with the adapter around it.
+    /// Opens the cluster at `path` as the member `name`: a new client wrapped in the adapter.
     pub fn dcs(self: &Arc<Self>, path: ClusterPath, name: MemberName, timing: Timing) -> Arc<KeyValueDcs> {
         Arc::new(KeyValueDcs::new(self.client(timing), Arc::clone(&self.clock), path, name, timing))
     }
@@ -67,17 +67,17 @@ impl Server {
         &self.clock
     }
 
-    /// Everything that is stored, sorted by key.
+    /// All stored entries, sorted by key.
     pub fn entries(&self) -> Vec<Entry> {
         self.change(|state| state.entries(""))
     }
 
-    /// How many requests its clients have sent, waits not counted.
+    /// The number of requests that clients have sent, excluding waits.
     pub fn requests(&self) -> u64 {
         self.requests.load(Ordering::Relaxed)
     }
 
-    /// Ends a handle at once, with all its keys, as an operator can. Returns whether it existed.
+    /// Revokes a handle immediately and deletes its keys, as an operator can. Returns whether the handle existed.
     pub fn revoke(&self, handle: &HandleId) -> bool {
         self.change(|state| state.revoke(handle))
     }
@@ -107,7 +107,7 @@ impl Server {
         {
             let mut state = self.lock();
             operation(&mut state);
-            self.told.store(state.revision(), Ordering::Relaxed);
+            self.notified_revision.store(state.revision(), Ordering::Relaxed);
         }
         self.changes.notify_waiters();
     }
@@ -117,7 +117,7 @@ impl Server {
         self.change(|_| ());
     }
 
-    /// Runs `operation` on the state as it is now, and wakes those who wait if it changed something.
+    /// Expires due handles, runs `operation` on the state, and wakes the waiters if the revision advanced.
     fn change<T>(&self, operation: impl FnOnce(&mut State) -> T) -> T {
         let (outcome, revision) = {
             let mut state = self.lock();
@@ -125,7 +125,7 @@ impl Server {
             let outcome = operation(&mut state);
             (outcome, state.revision())
         };
-        if self.told.fetch_max(revision, Ordering::Relaxed) < revision {
+        if self.notified_revision.fetch_max(revision, Ordering::Relaxed) < revision {
             self.changes.notify_waiters();
         }
         outcome
@@ -138,7 +138,7 @@ impl Server {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Nothing panics while it is held; if something did, the state is still whole between two statements.
+        // Poisoning is ignored: no code panics under this lock, and the state is valid between any two statements.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

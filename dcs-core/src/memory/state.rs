@@ -6,18 +6,18 @@ use std::time::Duration;
 use crate::model::{HandleId, Revision};
 use crate::{Change, ChangeKind, Cursor, Deletion, Entry, Expect, Moment, Write};
 
-/// How many changes are remembered for those who wait.
-const REMEMBERED_CHANGES: usize = 4_096;
+/// The number of changes retained for waiters.
+const MAX_RETAINED_CHANGES: usize = 4_096;
 
 /// Keys, handles and changes. [`Server`](super::Server) or a simulation adds a clock and a transport.
 #[derive(Default)]
 pub struct State {
     revision: u64,
     keys: BTreeMap<String, Stored>,
-    handles: HashMap<u64, Life>,
+    handles: HashMap<u64, Lifetime>,
     granted: u64,
     changes: VecDeque<(u64, String, ChangeKind)>,
-    /// Changes up to this revision are forgotten.
+    /// Changes up to this revision have been discarded.
     compacted: u64,
     /// How often the state was restored or wiped.
     rollbacks: u64,
@@ -39,7 +39,7 @@ struct Stored {
     handle: Option<u64>,
 }
 
-struct Life {
+struct Lifetime {
     ttl: Duration,
     expires_at: Moment,
 }
@@ -56,7 +56,7 @@ impl State {
         from.take_while(|(key, _)| key.starts_with(prefix)).map(|(key, stored)| stored.entry(key)).collect()
     }
 
-    /// One key.
+    /// Reads one key.
     pub fn get(&self, key: &str) -> Option<Entry> {
         self.keys.get(key).map(|stored| stored.entry(key))
     }
@@ -87,15 +87,15 @@ impl State {
         }
     }
 
-    /// Writes a key bound to `handle`; nothing if that is gone.
+    /// Writes a key bound to `handle`. Returns `None` if the handle is gone.
     pub fn put_bound(&mut self, key: &str, value: &[u8], handle: u64) -> Option<Revision> {
         self.handles.contains_key(&handle).then(|| self.write(key, value, Some(handle)))
     }
 
-    /// Makes a new handle; its number.
+    /// Creates a handle and returns its number.
     pub fn grant(&mut self, ttl: Duration, now: Moment) -> u64 {
         self.granted += 1;
-        self.handles.insert(self.granted, Life { ttl, expires_at: now + ttl });
+        self.handles.insert(self.granted, Lifetime { ttl, expires_at: now + ttl });
         self.granted
     }
 
@@ -103,17 +103,17 @@ impl State {
         self.handles.contains_key(&handle)
     }
 
-    /// Refreshes a handle. Returns whether it was still there.
+    /// Refreshes a handle. Returns whether it still existed.
     pub fn refresh(&mut self, handle: u64, now: Moment) -> bool {
-        let life = self.handles.get_mut(&handle);
-        let found = life.is_some();
-        if let Some(life) = life {
-            life.expires_at = now + life.ttl;
+        let lifetime = self.handles.get_mut(&handle);
+        let found = lifetime.is_some();
+        if let Some(lifetime) = lifetime {
+            lifetime.expires_at = now + lifetime.ttl;
         }
         found
     }
 
-    /// Ends a handle with all its keys. Returns whether it was still there.
+    /// Revokes a handle and deletes its keys. Returns whether it still existed.
     pub fn revoke(&mut self, handle: &HandleId) -> bool {
         let Ok(handle) = handle.as_str().parse::<u64>() else { return false };
         let existed = self.handles.remove(&handle).is_some();
@@ -124,23 +124,27 @@ impl State {
         existed
     }
 
-    /// Ends every handle that is due.
+    /// Revokes every handle that has expired by `now`.
     pub fn expire(&mut self, now: Moment) {
-        let mut due: Vec<_> =
-            self.handles.iter().filter(|(_, life)| life.expires_at <= now).map(|(id, life)| (life.expires_at, *id)).collect();
-        // In the order of their ends, so that one seed is one history.
+        let mut due: Vec<_> = self
+            .handles
+            .iter()
+            .filter(|(_, lifetime)| lifetime.expires_at <= now)
+            .map(|(id, lifetime)| (lifetime.expires_at, *id))
+            .collect();
+        // Sorts by expiry time, so that a seed reproduces the same history.
         due.sort_unstable();
         for (_, handle) in due {
             self.revoke(&handle_id(handle));
         }
     }
 
-    /// When the next handle ends.
+    /// When the next handle expires.
     pub fn next_expiry(&self) -> Option<Moment> {
-        self.handles.values().map(|life| life.expires_at).min()
+        self.handles.values().map(|lifetime| lifetime.expires_at).min()
     }
 
-    /// Forgets the changes.
+    /// Discards the change history.
     pub fn compact(&mut self) {
         self.changes.clear();
         self.compacted = self.revision;
@@ -148,7 +152,7 @@ impl State {
 
     /// Takes a backup.
     pub fn snapshot(&self) -> Backup {
-        let handles = self.handles.iter().map(|(id, life)| (*id, life.ttl)).collect();
+        let handles = self.handles.iter().map(|(id, lifetime)| (*id, lifetime.ttl)).collect();
         Backup { revision: self.revision, keys: self.keys.clone(), handles }
     }
 
@@ -159,7 +163,7 @@ impl State {
         self.revision = backup.revision;
         self.compacted = backup.revision;
         self.keys = backup.keys.clone();
-        self.handles = backup.handles.iter().map(|(id, ttl)| (*id, Life { ttl: *ttl, expires_at: now + *ttl })).collect();
+        self.handles = backup.handles.iter().map(|(id, ttl)| (*id, Lifetime { ttl: *ttl, expires_at: now + *ttl })).collect();
         self.granted = backup.handles.keys().copied().fold(self.granted, u64::max);
     }
 
@@ -173,7 +177,7 @@ impl State {
         self.rollbacks
     }
 
-    /// The changes under `prefix` after `after`, or nothing if they are forgotten or `after` is from before a rollback.
+    /// The changes under `prefix` since `after`; `None` if they were compacted or `after` predates a rollback.
     pub fn changes_after(&self, prefix: &str, after: Cursor) -> Option<Vec<Change>> {
         if after.0 < self.compacted || after.0 > self.revision {
             return None;
@@ -201,14 +205,14 @@ impl State {
         let revision = self.next_revision();
         let stored = Stored { value: value.to_vec(), revision, handle };
         let before = self.keys.insert(key.to_owned(), stored);
-        self.remember(key, if before.is_some() { ChangeKind::Changed } else { ChangeKind::Created });
+        self.record_change(key, if before.is_some() { ChangeKind::Changed } else { ChangeKind::Created });
         Revision::from(revision)
     }
 
     fn remove(&mut self, key: &str) -> Revision {
         let revision = self.next_revision();
         self.keys.remove(key);
-        self.remember(key, ChangeKind::Deleted);
+        self.record_change(key, ChangeKind::Deleted);
         Revision::from(revision)
     }
 
@@ -217,9 +221,9 @@ impl State {
         self.revision
     }
 
-    fn remember(&mut self, key: &str, kind: ChangeKind) {
+    fn record_change(&mut self, key: &str, kind: ChangeKind) {
         self.changes.push_back((self.revision, key.to_owned(), kind));
-        while self.changes.len() > REMEMBERED_CHANGES {
+        while self.changes.len() > MAX_RETAINED_CHANGES {
             self.compacted = self.changes.pop_front().map_or(self.compacted, |(revision, ..)| revision);
         }
     }
@@ -236,7 +240,7 @@ impl Stored {
     }
 }
 
-/// The identity of a handle, by its number.
+/// Converts a handle number to a [`HandleId`].
 pub fn handle_id(handle: u64) -> HandleId {
     HandleId::new(handle.to_string())
 }

@@ -1,11 +1,11 @@
-//! What the winner of an election publishes.
+//! The record that the winner of an election publishes.
 
 use serde::{Deserialize, Serialize};
 
 use super::MemberName;
 use crate::{Error, ErrorKind, Fate};
 
-/// The fencing token and the published value of one leadership. It stays in the store, so that the next leader can count on from it.
+/// The fencing token and the published value of one leadership. It stays in the store, so that the next leader can increment the token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Announcement {
@@ -13,7 +13,7 @@ pub struct Announcement {
     pub token: u64,
     /// The candidate that leads.
     pub leader: MemberName,
-    /// What the leader has published, such as its address.
+    /// The value that the leader has published, such as its address.
     pub value: String,
 }
 
@@ -28,7 +28,7 @@ impl Announcement {
         serde_json::json!(self).to_string()
     }
 
-    /// Reads the stored form. `None` if it is damaged, or if no token can follow it.
+    /// Decodes the stored form. Returns `None` if it is damaged, or if its token cannot be incremented.
     pub fn decode(stored: &[u8]) -> Option<Self> {
         serde_json::from_slice(stored).ok().filter(|announcement: &Self| announcement.token < u64::MAX)
     }
@@ -38,8 +38,8 @@ impl Announcement {
         self.token == other.token && self.leader == other.leader
     }
 
-    /// Whether this may replace `stored`: its token is higher. An equal one may be that of an earlier leadership of the same
-    /// candidate. `store` and `place` are for the error.
+    /// Whether this announcement may replace `stored`, which requires a higher token. An equal token may belong to an earlier leadership
+    /// of the same candidate. `store` and `place` are used in the error message.
     ///
     /// # Errors
     ///

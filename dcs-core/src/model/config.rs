@@ -9,12 +9,12 @@ use super::Revision;
 pub struct DynamicConfig {
     /// Revision of the key, usable to repair an invalid value by compare-and-set.
     pub revision: Revision,
-    /// The object; nothing if the stored text is not a JSON object ("invalid"): then the last good one stays in force.
+    /// The configuration; `None` if the stored text is not a JSON object. The last valid configuration then stays in force.
     pub data: Option<Map<String, Value>>,
 }
 
 impl DynamicConfig {
-    /// Whether it is an object with something in it.
+    /// Whether the value is a non-empty object.
     pub fn is_usable(&self) -> bool {
         self.data.as_ref().is_some_and(|data| !data.is_empty())
     }

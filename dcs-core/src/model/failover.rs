@@ -9,12 +9,12 @@ pub struct FailoverRequest {
     pub leader: Option<MemberName>,
     /// The node to take over.
     pub candidate: Option<MemberName>,
-    /// When to start; at once if absent.
+    /// When to start; immediately if absent.
     pub scheduled_at: Option<ScheduledTime>,
 }
 
 impl FailoverRequest {
-    /// Whether nothing is asked for. A time alone asks for nothing.
+    /// Whether the request names neither a leader nor a candidate. A time alone is not a request.
     pub fn is_empty(&self) -> bool {
         self.leader.is_none() && self.candidate.is_none()
     }

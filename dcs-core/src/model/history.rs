@@ -9,13 +9,13 @@ use super::{Lsn, Revision, Timeline};
 pub struct HistoryLine {
     /// The timeline that ended.
     pub timeline: u32,
-    /// Where it ended.
+    /// The WAL position at which the timeline ended.
     pub lsn: Lsn,
     /// PostgreSQL's reason.
     pub reason: String,
-    /// When, ISO 8601; absent in entries of old agents.
+    /// The time of the switch, in ISO 8601; absent in entries of old agents.
     pub timestamp: Option<String>,
-    /// Who led afterwards; absent in entries of old agents.
+    /// The leader of the next timeline; absent in entries of old agents.
     pub new_leader: Option<String>,
 }
 
@@ -31,7 +31,7 @@ pub struct History {
 }
 
 impl History {
-    /// The timeline that the cluster should be on: the last entry's successor, 1 for an empty list, nothing if the value
+    /// The timeline that the cluster should be on: the last entry's successor, 1 for an empty list, `None` if the value
     /// is damaged.
     pub fn cluster_timeline(&self) -> Option<Timeline> {
         match self.lines.last() {

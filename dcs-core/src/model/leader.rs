@@ -2,7 +2,7 @@
 
 use super::{HandleId, MemberName, Revision};
 
-/// The lock as last loaded: who holds it, and bound to what.
+/// The leader lock as last loaded: its holder, revision and handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leader {
     /// The holder. Never empty: an empty name is read as "no leader".

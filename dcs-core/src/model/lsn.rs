@@ -62,7 +62,7 @@ impl FromStr for Lsn {
 pub struct Timeline(pub u32);
 
 impl Timeline {
-    /// The timeline `number`; nothing for 0, which means unknown.
+    /// The timeline `number`; `None` for 0, which means unknown.
     pub fn known(number: u32) -> Option<Self> {
         (number != 0).then_some(Self(number))
     }

@@ -1,4 +1,4 @@
-//! What each member publishes about itself.
+//! The record that each member publishes about itself.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -35,7 +35,7 @@ macro_rules! named {
 }
 
 named! {
-    /// What a node is in its cluster.
+    /// A node's role in its cluster.
     Role {
         /// A writable server known to be in production.
         Primary = "primary",
@@ -43,7 +43,7 @@ named! {
         StandbyLeader = "standby_leader",
         /// Any other standby.
         Replica = "replica",
-        /// Was primary, is being or has been shut down by the agent.
+        /// A former primary that the agent is shutting down or has shut down.
         Demoted = "demoted",
         /// No usable data directory.
         Uninitialized = "uninitialized",
@@ -70,7 +70,7 @@ impl FromStr for Role {
 }
 
 named! {
-    /// What a node's PostgreSQL is doing. The order is that of the published metric, so the discriminants never change.
+    /// The state of a node's PostgreSQL server. The order is that of the published metric, so the discriminants never change.
     ServerState {
         /// `initdb` is running.
         InitializingNewCluster = "initializing new cluster",
@@ -78,7 +78,7 @@ named! {
         InitdbFailed = "initdb failed",
         /// A custom bootstrap command is running.
         RunningCustomBootstrap = "running custom bootstrap script",
-        /// That command failed.
+        /// The custom bootstrap command failed.
         CustomBootstrapFailed = "custom bootstrap failed",
         /// A replica method is running.
         CreatingReplica = "creating replica",
@@ -86,21 +86,21 @@ named! {
         Running = "running",
         /// The postmaster was launched (or found) and does not accept connections yet.
         Starting = "starting",
-        /// The same, during a custom bootstrap.
+        /// Like `Starting`, during a custom bootstrap.
         StartingAfterCustomBootstrap = "starting after custom bootstrap",
         /// The postmaster died during start.
         StartFailed = "start failed",
         /// A restart is in progress.
         Restarting = "restarting",
-        /// Stop or start of a restart failed.
+        /// The stop or the start phase of a restart failed.
         RestartFailed = "restart failed",
         /// A stop is in progress.
         Stopping = "stopping",
-        /// Not running, as it should be.
+        /// The server is stopped intentionally.
         Stopped = "stopped",
         /// A stop failed.
         StopFailed = "stop failed",
-        /// It was running or starting, and the postmaster is gone.
+        /// The server was running or starting, and the postmaster is gone.
         Crashed = "crashed",
     }
 }
@@ -147,9 +147,9 @@ impl FromStr for ServerState {
 /// A parameter whose new value waits for a restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingRestart {
-    /// The running value, in human form.
+    /// The running value, in human-readable form.
     pub old_value: String,
-    /// The configured value, in human form.
+    /// The configured value, in human-readable form.
     pub new_value: String,
 }
 
@@ -207,7 +207,7 @@ impl Tags {
         if self.is_truthy("nosync") { 0 } else { self.integer("sync_priority").unwrap_or(1) }
     }
 
-    /// Whether other nodes should rather be cloned from here.
+    /// Whether this node is a preferred source for cloning other nodes.
     pub fn clonefrom(&self) -> bool {
         self.is_truthy("clonefrom")
     }
@@ -250,7 +250,7 @@ pub struct MemberRecord {
     pub checkpoint_after_promote: Option<bool>,
     /// Tags; empty means that none are published.
     pub tags: Tags,
-    /// Parameters that wait for a restart; nothing if no restart is pending.
+    /// Parameters that wait for a restart; `None` if no restart is pending.
     pub pending_restart: Option<BTreeMap<String, PendingRestart>>,
     /// Flushed position of a primary; the larger of received and replayed of a standby.
     pub xlog_location: Option<Lsn>,
@@ -266,7 +266,7 @@ pub struct MemberRecord {
     pub scheduled_restart: Option<Map<String, Value>>,
     /// Whether the agent is in maintenance mode.
     pub pause: bool,
-    /// Everything else.
+    /// All fields that this version does not know.
     pub other: Map<String, Value>,
 }
 
@@ -286,7 +286,7 @@ impl MemberRecord {
         self.state.as_deref() == Some(ServerState::Running.as_str())
     }
 
-    /// The agent's version as integers; nothing if it cannot be read.
+    /// The agent's version as integers; `None` if it cannot be parsed.
     pub fn version_parts(&self) -> Option<Vec<u32>> {
         self.version.as_deref()?.split('.').map(|part| part.parse().ok()).collect()
     }
@@ -295,7 +295,7 @@ impl MemberRecord {
 /// One member of the cluster.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Member {
-    /// Its name.
+    /// The member's name.
     pub name: MemberName,
     /// Revision of its key.
     pub revision: Revision,

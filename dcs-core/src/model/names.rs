@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub struct MemberName(String);
 
 impl MemberName {
-    /// The name `name`.
+    /// Wraps `name` as a member name.
     pub fn new(name: impl Into<String>) -> Self {
         Self(name.into())
     }
@@ -21,8 +21,8 @@ impl MemberName {
         &self.0
     }
 
-    /// Whether two names are the same without regard to case, as names in `/sync` and
-    /// `synchronous_standby_names` compare.
+    /// Compares two names case-insensitively, as names in `/sync` and
+    /// `synchronous_standby_names` are compared.
     pub fn same_as_standby(&self, other: &str) -> bool {
         self.0.to_lowercase() == other.to_lowercase()
     }
@@ -137,7 +137,7 @@ impl fmt::Display for HandleId {
 pub struct SystemId(String);
 
 impl SystemId {
-    /// Reads `text` as a system identifier; nothing if it is not a valid one.
+    /// Parses `text` as a system identifier; `None` if it is invalid.
     pub fn parse(text: &str) -> Option<Self> {
         let valid = text.len() >= 10 && text.bytes().all(|byte| byte.is_ascii_digit());
         valid.then(|| Self(text.to_owned()))

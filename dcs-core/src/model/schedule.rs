@@ -23,7 +23,7 @@ impl ScheduledTime {
         self.instant
     }
 
-    /// The offset it prints with.
+    /// The offset used for display.
     pub const fn offset(self) -> Offset {
         self.offset
     }

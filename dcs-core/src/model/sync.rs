@@ -2,10 +2,10 @@
 
 use super::{MemberName, Revision};
 
-/// What the `sync` key says.
+/// The content of the `sync` key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SyncRecord {
-    /// The primary that wrote it; nothing means that synchronous replication is not active.
+    /// The primary that wrote the record; `None` means that synchronous replication is not active.
     pub leader: Option<MemberName>,
     /// The synchronous standbys (voters, in quorum mode), sorted.
     pub standbys: Vec<MemberName>,
@@ -18,7 +18,7 @@ pub struct SyncRecord {
 pub struct SyncState {
     /// Revision of the key if it exists, even if it is empty or damaged.
     pub revision: Option<Revision>,
-    /// Its content.
+    /// The key's content.
     pub record: SyncRecord,
     /// Whether the stored text could not be read.
     pub damaged: bool,

@@ -1,4 +1,4 @@
-//! Everything that one read of the store returns.
+//! The result of one read of the store.
 
 use serde_json::Value;
 
@@ -9,7 +9,7 @@ use super::{DynamicConfig, FailoverKey, History, Leader, Member, MemberName, Sta
 pub struct Damage {
     /// The key, relative to the cluster's path.
     pub key: String,
-    /// What is wrong with it, and what that means.
+    /// The problem with the value, and its consequence.
     pub problem: String,
 }
 
@@ -20,7 +20,7 @@ pub struct ClusterView {
     pub initialize: Option<String>,
     /// The dynamic configuration.
     pub config: Option<DynamicConfig>,
-    /// Who holds the lock.
+    /// The lock holder.
     pub leader: Option<Leader>,
     /// The positions that the leader last published.
     pub status: Status,
@@ -34,7 +34,7 @@ pub struct ClusterView {
     pub history: Option<History>,
     /// The failsafe map as stored; anything but an object is not usable.
     pub failsafe: Option<Value>,
-    /// Values that could not be understood.
+    /// Values that could not be decoded.
     pub damages: Vec<Damage>,
 }
 
@@ -70,7 +70,7 @@ impl ClusterView {
         self.initialize.is_some() || self.members.iter().any(has_server)
     }
 
-    /// Whether nothing at all is stored.
+    /// Whether the view holds no cluster state.
     pub fn is_empty(&self) -> bool {
         *self == Self { damages: self.damages.clone(), ..Self::default() }
     }

@@ -1,4 +1,4 @@
-//! What a backend implements to be opened by name.
+//! The traits that a backend implements so that it can be opened by name.
 
 use std::any::Any;
 use std::fmt;
@@ -22,7 +22,7 @@ pub trait Factory: Send + Sync + 'static {
         None
     }
 
-    /// Validates the options without opening anything. [`Options`](crate::options::Options) reads them with good errors.
+    /// Validates the options without opening anything. [`Options`](crate::options::Options) reads them with errors that name the option.
     ///
     /// # Errors
     ///
@@ -45,27 +45,27 @@ pub trait Factory: Send + Sync + 'static {
         Ok(former.options == now.options)
     }
 
-    /// The configuration that `url` stands for. The registry adds the URL's parameters as options.
+    /// Converts `url` to a configuration. The registry adds the URL's parameters as options.
     ///
     /// # Errors
     ///
-    /// The URL does not fit this store. By default none does.
+    /// The URL is invalid for this store. The default rejects every URL.
     fn read_url(&self, url: &StoreUrl) -> Result<StoreConfig, OpenError> {
         Err(OpenError::new(format!("`{0}` cannot be given as a URL; configure the section `{0}`", url.scheme)))
     }
 }
 
-/// An open store, as its [`Factory`] returns it. For a [`KeyValueStore`], [`KeyValueBackend`] is one.
+/// An open store, as its [`Factory`] returns it. [`KeyValueBackend`] implements it for any [`KeyValueStore`].
 #[async_trait]
 pub trait Backend: Any + Send + Sync + fmt::Debug {
-    /// One cluster as `participant` sees it. May be called any number of times, and sends nothing.
+    /// Opens one cluster as `participant`. May be called any number of times, and sends no request.
     fn dcs(&self, participant: &Participant) -> Arc<dyn Dcs>;
 
     /// Applies a configuration that [names the same store](Factory::is_same_store).
     ///
     /// # Errors
     ///
-    /// It cannot be used. The former one must stay in force.
+    /// The configuration is unusable. The previous configuration must stay in force.
     async fn reload(&self, _config: &StoreConfig) -> Result<(), OpenError> {
         Ok(())
     }
@@ -90,7 +90,7 @@ pub struct KeyValueBackend {
 }
 
 impl KeyValueBackend {
-    /// `client` with the namespace, purpose and clock of `config`.
+    /// Wraps `client` with the namespace, purpose and clock of `config`.
     pub fn new(client: Arc<dyn KeyValueStore>, config: &StoreConfig) -> Self {
         let consistency = if config.purpose == Purpose::Tool { Consistency::Linearizable } else { Consistency::Relaxed };
         Self { client, namespace: config.namespace.clone(), consistency, clock: Arc::clone(&config.clock) }

@@ -9,7 +9,7 @@ use crate::model::MemberName;
 use crate::options::{OptionError, hide_in_urls};
 use crate::{BootClock, Clock, Timing};
 
-/// A store's section, and what every store needs besides.
+/// A store's configuration section, plus the settings common to all stores.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct StoreConfig {
@@ -19,9 +19,9 @@ pub struct StoreConfig {
     pub options: Map<String, Value>,
     /// The prefix of all clusters; `service` by default.
     pub namespace: Option<String>,
-    /// What the store is opened for.
+    /// The purpose that the store is opened for.
     pub purpose: Purpose,
-    /// The timing that a client starts with. Each [`Participant`] brings its own.
+    /// The timing that a client starts with. Each [`Participant`] supplies its own.
     pub timing: Timing,
     /// The clock that leases are counted on.
     pub clock: Arc<dyn Clock>,
@@ -46,7 +46,7 @@ impl fmt::Debug for StoreConfig {
     }
 }
 
-/// What a store is opened for.
+/// The purpose that a store is opened for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Purpose {
@@ -64,9 +64,9 @@ pub struct Participant {
     pub scope: String,
     /// The name of the member; empty for a tool.
     pub name: MemberName,
-    /// Its timing.
+    /// The participant's timing.
     pub timing: Timing,
-    /// The Citus group within the cluster, if a tool looks at one.
+    /// The Citus group within the cluster, if a tool selects one.
     pub group: Option<u32>,
 }
 
@@ -82,9 +82,9 @@ impl Participant {
 #[error("{message}")]
 #[non_exhaustive]
 pub struct OpenError {
-    /// The option at fault, so that the agent can name its file and line.
+    /// The invalid option, so that the agent can report its file and line.
     pub option: Option<&'static str>,
-    /// What is wrong, and what to do.
+    /// The problem and how to fix it.
     pub message: String,
 }
 

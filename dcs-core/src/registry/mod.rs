@@ -27,7 +27,7 @@ use crate::seats::Seats;
 use crate::{Clock, Dcs, Deadline};
 
 /// How long a closing store waits for its elections to release the locks that no work relies on.
-const RELEASE: Duration = Duration::from_secs(2);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The backends that a program can use, by the name of their section.
 #[derive(Clone, Default)]
@@ -58,14 +58,14 @@ impl Registry {
     ///
     /// # Errors
     ///
-    /// None is registered.
+    /// No factory is registered for `section`.
     pub fn factory(&self, section: &str) -> Result<&Arc<dyn Factory>, OpenError> {
         self.factories.iter().find(|factory| factory.section() == section).ok_or_else(|| {
             OpenError::new(format!("no backend is registered for `{section}`; this program has: {}", self.sections().join(", ")))
         })
     }
 
-    /// The configuration that a [URL](StoreUrl) stands for.
+    /// Converts a [URL](StoreUrl) to a configuration.
     ///
     /// # Errors
     ///
@@ -155,7 +155,7 @@ struct Opened {
 }
 
 impl Store {
-    /// One cluster as `participant` sees it. Keep the store for as long as the result is in use: an embedded node ends with it.
+    /// Opens one cluster as `participant`. Keep the store for as long as the result is in use: dropping it stops an embedded node.
     pub fn dcs(&self, participant: &Participant) -> Arc<dyn Dcs> {
         self.0.backend.dcs(participant)
     }
@@ -201,10 +201,10 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// `config` is unusable or names another store. The former one stays in force.
+    /// `config` is unusable or names another store. The previous configuration stays in force.
     pub async fn reload(&self, config: StoreConfig) -> Result<(), OpenError> {
         let mut in_force = self.0.config.lock().await;
-        // The credentials of other servers would lock the client out of those that it stays with.
+        // Credentials meant for other servers would lock the client out of its current servers.
         if config.section != in_force.section || !self.0.factory.is_same_store(&in_force, &config)? {
             return Err(OpenError::new(format!("the servers in `{}` changed; restart to use them", config.section)));
         }
@@ -225,7 +225,7 @@ impl Store {
     pub async fn close(&self) {
         self.0.closed.send_replace(true);
         // A lock that is not released in time expires.
-        let _ = Deadline::after(RELEASE).bound("end the elections", self.0.closed.closed()).await;
+        let _ = Deadline::after(RELEASE_TIMEOUT).bound("end the elections", self.0.closed.closed()).await;
         self.0.backend.close().await;
     }
 }

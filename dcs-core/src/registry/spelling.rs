@@ -26,7 +26,7 @@ pub(super) fn check_url(factory: &dyn Factory, parameters: &Map<String, Value>) 
     Ok(())
 }
 
-/// Refuses an option that resembles a known one, and warns of other unknown ones, which may be the host's own.
+/// Rejects an option that resembles a known one. Other unknown options only cause a warning, because the host program may use them.
 pub(super) fn check_section(factory: &dyn Factory, options: &Map<String, Value>) -> Result<(), OpenError> {
     let (Some(known), section) = (factory.options(), factory.section()) else { return Ok(()) };
     for name in options.keys().filter(|name| !known.contains(&name.as_str())) {

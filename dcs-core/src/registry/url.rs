@@ -1,4 +1,4 @@
-//! A store as a URL.
+//! Parses store URLs.
 
 use std::net::Ipv4Addr;
 
@@ -14,21 +14,21 @@ use crate::host_port::{self, Bracketed};
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoreUrl {
-    /// In lower case.
+    /// The scheme, in lower case.
     pub scheme: String,
-    /// At least one. An empty host is `localhost`; IPv6 addresses come without brackets.
+    /// At least one host. An empty host is `localhost`; IPv6 addresses have no brackets.
     pub hosts: Vec<(String, Option<u16>)>,
-    /// Empty, or with its leading slash.
+    /// The path with its leading slash, or empty.
     pub path: String,
     pub(super) parameters: Map<String, Value>,
 }
 
 impl StoreUrl {
-    /// Reads `url`. Errors never show a password.
+    /// Parses `url`. Errors never contain a password.
     ///
     /// # Errors
     ///
-    /// The scheme is missing, a port is not a number, a parameter is malformed, or credentials stand before the host.
+    /// The scheme is missing, a port is not a number, a parameter is malformed, or credentials precede the host.
     pub fn parse(url: &str) -> Result<Self, OpenError> {
         let (address, query) = url.trim().split_once('?').unwrap_or((url.trim(), ""));
         let is_scheme = |scheme: &str| !scheme.is_empty() && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-._".contains(c));

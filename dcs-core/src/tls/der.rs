@@ -8,16 +8,16 @@ use x509_cert::der::asn1::{AnyRef, BitStringRef, ObjectIdentifier};
 use x509_cert::der::oid::db::{rfc4519, rfc5280};
 use x509_cert::der::{Decode as _, Reader as _, SliceReader};
 
-/// What is read from a certificate. Slices are the original bytes, because encoding a parsed value again can change it.
+/// The fields parsed from a certificate. Slices are the original bytes, because encoding a parsed value again can change it.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Facts<'a> {
+pub(super) struct CertFields<'a> {
     /// Seconds since the epoch.
     pub(super) not_before: i64,
     /// Seconds since the epoch.
     pub(super) not_after: i64,
     /// The last common name of the subject.
     pub(super) common_name: Option<String>,
-    /// If so, the common name does not identify the subject.
+    /// If set, the common name does not identify the subject.
     pub(super) has_alternative_names: bool,
     pub(super) has_name_constraints: bool,
     pub(super) is_version_one: bool,
@@ -34,7 +34,7 @@ pub(super) struct Facts<'a> {
 /// A key or a signature.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Bits<'a> {
-    /// The contents of its `AlgorithmIdentifier`.
+    /// The contents of the `AlgorithmIdentifier`.
     pub(super) algorithm: &'a [u8],
     pub(super) bytes: &'a [u8],
 }
@@ -47,7 +47,7 @@ impl<'a> Bits<'a> {
     }
 }
 
-impl<'a> Facts<'a> {
+impl<'a> CertFields<'a> {
     /// Reads a DER certificate. Returns `None` if it is malformed.
     pub(super) fn read(der: &'a [u8]) -> Option<Self> {
         // `Raw` accepts serial numbers of more than 20 bytes, as OpenSSL does.
@@ -98,38 +98,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_forms_of_time_and_a_long_serial_number_are_read() {
+    fn both_time_formats_and_long_serial_are_parsed() {
         let mut parameters = rcgen::CertificateParams::default();
         // UTCTime ends with 2049.
         (parameters.not_before, parameters.not_after) = (rcgen::date_time_ymd(1970, 1, 2), rcgen::date_time_ymd(2050, 1, 1));
         parameters.serial_number = Some(vec![0x7F; 32].into());
         let certificate = parameters.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
-        let facts = Facts::read(certificate.der()).unwrap();
-        assert_eq!((facts.not_before, facts.not_after), (86_400, 2_524_608_000));
+        let cert_fields = CertFields::read(certificate.der()).unwrap();
+        assert_eq!((cert_fields.not_before, cert_fields.not_after), (86_400, 2_524_608_000));
 
         let date = certificate.der().windows(6).position(|bytes| bytes == b"700102").unwrap();
         for bad in [b"701302", b"70010+"] {
             let mut der = certificate.der().to_vec();
             der[date..date + 6].copy_from_slice(bad);
-            assert_eq!(Facts::read(&der), None, "{bad:?}");
+            assert_eq!(CertFields::read(&der), None, "{bad:?}");
         }
     }
 
     #[test]
-    fn garbage_is_not_a_certificate() {
+    fn malformed_der_is_rejected() {
         for bad in [&b""[..], b"\x30", b"\x30\x82\xff\xff", b"\x30\x03\x30\x01\x00", b"\x30\x84\xff\xff\xff\xff\x00"] {
-            assert_eq!(Facts::read(bad), None, "{bad:?}");
+            assert_eq!(CertFields::read(bad), None, "{bad:?}");
         }
     }
 
     #[test]
-    fn a_certificate_cut_anywhere_does_no_harm() {
+    fn truncated_certificate_is_rejected_without_panic() {
         let key = rcgen::KeyPair::generate().unwrap();
         let certificate = rcgen::CertificateParams::new(vec!["db1".to_owned()]).unwrap().self_signed(&key).unwrap();
         let der = certificate.der();
-        assert!(Facts::read(der).unwrap().has_alternative_names);
+        assert!(CertFields::read(der).unwrap().has_alternative_names);
         for end in 0..der.len() {
-            assert_eq!(Facts::read(&der[..end]), None);
+            assert_eq!(CertFields::read(&der[..end]), None);
         }
     }
 }

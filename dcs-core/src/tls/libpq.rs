@@ -1,4 +1,4 @@
-//! What libpq accepts in a server certificate and `rustls-webpki` does not. It applies only to connections to PostgreSQL.
+//! Server certificate rules that libpq accepts and `rustls-webpki` does not. They apply only to connections to PostgreSQL.
 
 use std::net::IpAddr;
 
@@ -16,9 +16,9 @@ pub(super) struct Leaf {
     common_name: Option<String>,
     dns_names: Vec<String>,
     addresses: Vec<Vec<u8>>,
-    /// It has `CA:TRUE` or critical `certificatePolicies`, so `rustls-webpki` builds no chain for it.
+    /// The certificate has `CA:TRUE` or critical `certificatePolicies`, so `rustls-webpki` builds no chain for it.
     pub(super) is_unusual: bool,
-    /// Its key usage excludes TLS servers, or it has an unknown critical extension.
+    /// The certificate's key usage excludes TLS servers, or it has an unknown critical extension.
     pub(super) is_unfit: bool,
 }
 
@@ -58,7 +58,7 @@ impl Leaf {
         Some(leaf)
     }
 
-    /// Whether the certificate names `host`. An address may stand in a DNS name, and the common name counts unless there is an
+    /// Whether the certificate matches `host`. An IP address may appear as a DNS name, and the common name counts unless there is an
     /// alternative name of the host's type.
     pub(super) fn names(&self, host: &ServerName<'_>) -> bool {
         let text = host.to_str();
@@ -72,7 +72,7 @@ impl Leaf {
     }
 }
 
-/// A leading `*` stands for exactly one label.
+/// Matches a host name against `pattern`, where a leading `*` stands for exactly one label.
 fn matches(pattern: &str, host: &str) -> bool {
     match pattern.strip_prefix("*.") {
         Some(domain) => !domain.is_empty() && host.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain)),

@@ -1,4 +1,4 @@
-//! TLS as all parts of the product use it, so that a certificate that works in one place works in every other.
+//! The TLS setup shared by all components, so that a certificate that works in one place works in every other.
 //!
 //! ```text
 //!   ClientTls ──► rustls::ClientConfig    etcd, Consul, Raft peers, other agents' REST API, PostgreSQL
@@ -6,11 +6,11 @@
 //!   ServerTls ──► rustls::ServerConfig    our REST API, Raft
 //! ```
 //!
-//! Certificates made with a plain `openssl req -x509` (`CA:TRUE`, used as CA, server and client certificate at once)
-//! are what people have. A certificate that is itself a configured trust anchor is therefore accepted from servers and
-//! clients, after its time, its name and the proof of its key were checked.
+//! Many deployments use one certificate from a plain `openssl req -x509` (`CA:TRUE`) as CA, server and client certificate. A
+//! certificate that is itself a configured trust anchor is therefore accepted from servers and clients, once its validity period,
+//! its name and the peer's possession of its key have been checked.
 //!
-//! Both settings read files when they are turned into a configuration, and block while they do.
+//! `ClientTls` and `ServerTls` read their files with blocking I/O when they build a configuration.
 
 mod der;
 mod libpq;
@@ -35,59 +35,59 @@ use rustls::{ClientConfig, ServerConfig};
 pub use self::pem::private_key;
 use self::verify::{Anchors, ClientVerifier, ServerVerifier};
 
-/// What a client checks about its server.
+/// How a client verifies the server's certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Verify {
-    /// The chain up to a trust anchor, and that the certificate is for the host that was asked for.
+    /// Verifies the chain up to a trust anchor, and that the certificate matches the requested host.
     #[default]
     Full,
-    /// The chain only; any name will do (`verify-ca`).
+    /// Verifies only the chain, and accepts any name (`verify-ca`).
     Chain,
-    /// Nothing: the connection is encrypted, with whomever.
+    /// Verifies nothing: the connection is encrypted, but the server is not authenticated.
     Nothing,
 }
 
-/// How a client talks TLS.
+/// The TLS settings of a client.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct ClientTls {
     /// The certificates to trust; those of the operating system if absent.
     pub ca: Option<PathBuf>,
-    /// Files with revocation lists of those authorities. A server whose issuer has no list in them passes.
+    /// Files with the revocation lists of those authorities. A server whose issuer has no list in them is accepted.
     pub crls: Vec<PathBuf>,
-    /// The own certificate, followed by intermediate ones.
+    /// The client certificate, followed by any intermediate certificates.
     pub cert: Option<PathBuf>,
-    /// The key of the own certificate; in the file of the certificate if absent.
+    /// The client's private key; read from the certificate file if absent.
     pub key: Option<PathBuf>,
     /// The password of the key.
     pub key_password: Option<String>,
-    /// What is checked about the server.
+    /// How the server's certificate is verified.
     pub verify: Verify,
 }
 
-/// What a server wants from its clients.
+/// A server's policy for client certificates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClientCertificates {
-    /// They are not asked for a certificate.
+    /// Clients are not asked for a certificate.
     #[default]
     Ignored,
     /// A certificate that is presented must be valid.
     Optional,
-    /// Nobody gets in without a valid certificate.
+    /// Every client must present a valid certificate.
     Required,
 }
 
-/// How a server talks TLS.
+/// The TLS settings of a server.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct ServerTls {
-    /// The certificate, followed by intermediate ones.
+    /// The server certificate, followed by any intermediate certificates.
     pub cert: PathBuf,
-    /// Its key; in the file of the certificate if absent.
+    /// The server's private key; read from the certificate file if absent.
     pub key: Option<PathBuf>,
     /// The password of the key.
     pub key_password: Option<String>,
-    /// Whom to trust about clients; the operating system's certificates if absent.
+    /// The authorities trusted to sign client certificates; those of the operating system if absent.
     pub ca: Option<PathBuf>,
-    /// What is wanted from clients.
+    /// The policy for client certificates.
     pub clients: ClientCertificates,
 }
 
@@ -99,31 +99,31 @@ pub enum TlsError {
     Unreadable {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         #[source]
         source: std::io::Error,
     },
-    /// A file has no certificate in it.
+    /// A file contains no certificate.
     #[error("there is no certificate in `{path}`; it must be in PEM form (`-----BEGIN CERTIFICATE-----`)")]
     NoCertificate {
         /// The file.
         path: PathBuf,
     },
-    /// A file has no private key in it.
+    /// A file contains no private key.
     #[error("there is no private key in `{path}`; it must be in PEM form (`-----BEGIN PRIVATE KEY-----`)")]
     NoPrivateKey {
         /// The file.
         path: PathBuf,
     },
-    /// A file is not what it claims to be.
+    /// A file's content is malformed.
     #[error("`{path}` is damaged: {problem}")]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the damage.
         problem: String,
     },
-    /// A key is encrypted, and nobody has told its password.
+    /// A key is encrypted, and no password is configured.
     #[error(
         "the private key in `{path}` is encrypted, and no password is configured for it\n\nhint: where there is no setting for one, write a plain copy that only the agent may read, with `openssl pkey -in {path} -out PLAIN.key`"
     )]
@@ -131,13 +131,13 @@ pub enum TlsError {
         /// The file.
         path: PathBuf,
     },
-    /// A key is encrypted with another password.
+    /// The configured password does not decrypt the key.
     #[error("the private key in `{path}` cannot be decrypted with the password that is configured for it")]
     WrongPassword {
         /// The file.
         path: PathBuf,
     },
-    /// A key is encrypted in one of OpenSSL's former ways.
+    /// A key is encrypted with a legacy OpenSSL scheme.
     #[error(
         "the private key in `{path}` is encrypted in a way that is not supported\n\nhint: convert it with `openssl pkcs8 -topk8 -v2 aes256 -in {path} -out NEW.key`; the password may stay"
     )]
@@ -151,17 +151,17 @@ pub enum TlsError {
         /// The file.
         path: PathBuf,
     },
-    /// Clients shall show certificates, and nobody is trusted to sign them.
+    /// Client certificates must be verified, but no trust anchor is available.
     #[error("client certificates are to be verified, but no CA file is configured and the operating system has none")]
     NoSystemAnchors,
-    /// Certificate and key do not fit together, or are of an unsupported kind.
+    /// The certificate and the key do not match, or are of an unsupported type.
     #[error("the certificate in `{cert}` cannot be used with the key in `{key}`")]
     Identity {
         /// The file of the certificate.
         cert: PathBuf,
         /// The file of the key.
         key: PathBuf,
-        /// Why.
+        /// The underlying rustls error.
         #[source]
         source: rustls::Error,
     },
@@ -170,23 +170,23 @@ pub enum TlsError {
     Setup(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// What a client talks TLS with when it did not come from files of its own.
+/// The TLS settings of a client whose certificates are already in memory instead of in files.
 #[derive(Debug, Default)]
 pub struct ClientParts {
     /// The certificates to trust; those of the operating system if absent.
     pub anchors: Option<Vec<CertificateDer<'static>>>,
-    /// The own certificate, followed by intermediate ones, and its key.
+    /// The client certificate, followed by any intermediate certificates, and its private key.
     pub identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
-    /// What is checked about the server.
+    /// How the server's certificate is verified.
     pub verify: Verify,
 }
 
 impl ClientParts {
-    /// Makes a configuration.
+    /// Builds the rustls configuration.
     ///
     /// # Errors
     ///
-    /// Certificate and key do not fit together.
+    /// The certificate and the key do not match.
     pub fn config(self) -> Result<ClientConfig, TlsError> {
         let anchors = match (self.verify, self.anchors) {
             (Verify::Nothing, _) => Anchors::none(),
@@ -214,11 +214,11 @@ fn client_builder(
 }
 
 impl ClientTls {
-    /// Reads the files and makes a configuration.
+    /// Reads the files and builds the rustls configuration.
     ///
     /// # Errors
     ///
-    /// A file is missing, damaged or of no use; the error names it.
+    /// A file is missing, damaged or unusable; the error names it.
     pub fn config(&self) -> Result<ClientConfig, TlsError> {
         self.config_with(false)
     }
@@ -237,13 +237,13 @@ impl ClientTls {
         let anchors = match (self.verify, &self.ca) {
             (Verify::Nothing, _) => Anchors::none(),
             (_, Some(path)) => anchors_in(path)?,
-            // Without any, every server is refused by name: TLS may not be needed at all.
+            // An empty system store is not an error here, because TLS may never be used. Every handshake then fails instead.
             (_, None) => system_anchors(),
         };
         let mut lists = Vec::new();
         for path in self.crls.iter().filter(|_| self.verify != Verify::Nothing) {
             let more = pem::revocation_lists(path)?;
-            // Each file is tried alone, so that the one that is damaged can be named.
+            // Validates each file separately, so that the error can name the damaged one.
             ServerVerifier::new(anchors.clone(), more.clone(), self.verify, &provider())
                 .map_err(|problem| TlsError::Damaged { path: path.clone(), problem: problem.to_string() })?;
             lists.extend(more);
@@ -261,11 +261,11 @@ impl ClientTls {
 }
 
 impl ServerTls {
-    /// Reads the files and makes a configuration.
+    /// Reads the files and builds the rustls configuration.
     ///
     /// # Errors
     ///
-    /// A file is missing, damaged or of no use; the error names it.
+    /// A file is missing, damaged or unusable; the error names it.
     pub fn config(&self) -> Result<ServerConfig, TlsError> {
         let provider = provider();
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions().map_err(setup)?;
@@ -283,14 +283,14 @@ impl ServerTls {
         Ok(builder.with_cert_resolver(identity_in(&self.cert, self.key.as_deref(), self.key_password.as_deref())?))
     }
 
-    /// Every file that the configuration is made from, to notice when one of them changes.
+    /// All files that the configuration is built from, so that the caller can detect changes.
     pub fn files(&self) -> Vec<&Path> {
         [Some(&self.cert), self.key.as_ref(), self.ca.as_ref()].into_iter().flatten().map(PathBuf::as_path).collect()
     }
 }
 
 impl TlsError {
-    /// The whole chain in one line, for a log line that stands alone.
+    /// Formats the error and its causes on one line, for a self-contained log message.
     pub fn chain(&self) -> String {
         crate::chain(self)
     }
@@ -316,9 +316,9 @@ impl std::fmt::Debug for ServerTls {
     }
 }
 
-/// What binds a login to the connection with a server that has shown `certificate`: `tls-server-end-point` of RFC 5929, 4.1. Nothing if it is none.
+/// The `tls-server-end-point` channel binding (RFC 5929, 4.1) for a server's `certificate`; `None` if the certificate is malformed.
 pub fn server_end_point(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
-    let hash = signature_hash(der::Facts::read(certificate)?.signature.algorithm);
+    let hash = signature_hash(der::CertFields::read(certificate)?.signature.algorithm);
     Some(digest::digest(hash.unwrap_or(&digest::SHA256), certificate).as_ref().to_vec())
 }
 
@@ -330,12 +330,16 @@ pub fn server_end_point(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
 #[doc(hidden)]
 pub fn validities(path: &Path) -> Result<Vec<std::ops::Range<i64>>, TlsError> {
     let certificates = pem::certificates(path)?;
-    Ok(certificates.iter().filter_map(|der| der::Facts::read(der)).map(|facts| facts.not_before..facts.not_after).collect())
+    Ok(certificates
+        .iter()
+        .filter_map(|der| der::CertFields::read(der))
+        .map(|cert_fields| cert_fields.not_before..cert_fields.not_after)
+        .collect())
 }
 
 /// Whether the server is certain to compute the same [`server_end_point`]. For Ed25519, for example, none is defined.
 pub fn has_known_end_point(certificate: &CertificateDer<'_>) -> bool {
-    der::Facts::read(certificate).is_some_and(|facts| signature_hash(facts.signature.algorithm).is_some())
+    der::CertFields::read(certificate).is_some_and(|cert_fields| signature_hash(cert_fields.signature.algorithm).is_some())
 }
 
 fn signature_hash(signed_with: &[u8]) -> Option<&'static digest::Algorithm> {
@@ -347,24 +351,24 @@ fn signature_hash(signed_with: &[u8]) -> Option<&'static digest::Algorithm> {
     known.into_iter().find(|(_, algorithms)| algorithms.iter().any(|algorithm| **algorithm == *signed_with)).map(|(hash, _)| hash)
 }
 
-/// The own certificate and its key, which is in the same file if no other is named.
+/// Loads the local certificate and its key. The key is read from the certificate file if `key` is `None`.
 fn identity_in(cert: &Path, key: Option<&Path>, password: Option<&str>) -> Result<Arc<SingleCertAndKey>, TlsError> {
     let key = key.unwrap_or(cert);
     let unfit = |source| TlsError::Identity { cert: cert.to_owned(), key: key.to_owned(), source };
     identity(pem::certificates(cert)?, private_key(key, password)?).map_err(unfit)
 }
 
-/// rustls would compare the two by itself, but not for a certificate of version 1.
+/// Checks that the key matches the certificate. rustls has the same check, but it does not support version 1 certificates.
 fn identity(chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>) -> Result<Arc<SingleCertAndKey>, rustls::Error> {
     let key = provider().key_provider.load_private_key(key)?;
-    let facts = chain.first().and_then(|own| der::Facts::read(own)).ok_or(rustls::CertificateError::BadEncoding)?;
-    if key.public_key().is_some_and(|public| *public != *facts.key_info) {
+    let cert_fields = chain.first().and_then(|own| der::CertFields::read(own)).ok_or(rustls::CertificateError::BadEncoding)?;
+    if key.public_key().is_some_and(|public| *public != *cert_fields.key_info) {
         return Err(rustls::InconsistentKeys::KeyMismatch.into());
     }
     Ok(Arc::new(CertifiedKey::new(chain, key).into()))
 }
 
-/// The one crypto provider of the product.
+/// The crypto provider that all components use.
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }

@@ -47,7 +47,7 @@ pub fn private_key(path: &Path, password: Option<&str>) -> Result<PrivateKeyDer<
     })
 }
 
-/// The encrypted key alone: certificates may stand before and behind it.
+/// Extracts the encrypted key's PEM section. Certificates may precede and follow it.
 fn encrypted_section(text: &str) -> Option<&str> {
     let from_it = text.get(text.find("-----BEGIN ENCRYPTED PRIVATE KEY-----")?..)?;
     from_it.split_inclusive("-----END ENCRYPTED PRIVATE KEY-----").next()

@@ -20,10 +20,10 @@ struct Files {
     key: PathBuf,
 }
 
-/// Makes certificates in a directory of its own.
-struct Workshop(TempDir);
+/// Creates certificates in a temporary directory.
+struct CertFactory(TempDir);
 
-impl Workshop {
+impl CertFactory {
     fn new() -> Self {
         Self(TempDir::new().unwrap())
     }
@@ -34,8 +34,8 @@ impl Workshop {
         path
     }
 
-    /// One certificate for everything, as `openssl req -x509` makes it.
-    fn lone(&self, name: &str, names: &[&str], change: impl FnOnce(&mut CertificateParams)) -> Files {
+    /// Creates a self-signed certificate with `CA:TRUE`, as `openssl req -x509` does.
+    fn self_signed(&self, name: &str, names: &[&str], change: impl FnOnce(&mut CertificateParams)) -> Files {
         let key = KeyPair::generate().unwrap();
         let mut params = params(names);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -50,7 +50,7 @@ impl Workshop {
         (ca, files)
     }
 
-    /// A CA, a certificate with the number 7 signed by it, and the means to sign more.
+    /// Creates a CA and a certificate with serial number 7 signed by it. Also returns the issuer, for further signing.
     fn issued(&self, name: &str, names: &[&str]) -> (PathBuf, Files, Issuer<'static, KeyPair>) {
         let ca_key = KeyPair::generate().unwrap();
         let mut ca = params(&[]);
@@ -65,8 +65,8 @@ impl Workshop {
         (self.write(&format!("{name}-ca.crt"), &ca_cert.pem()), self.files(name, &cert.pem(), &key), issuer)
     }
 
-    /// A CA with `extension`, and a certificate of it with nothing but the common name `db1`, as PostgreSQL's manual makes them.
-    fn by_the_manual(&self, name: &str, extension: &str, options: &str) -> (PathBuf, Files) {
+    /// Creates a CA with `extension`, and a certificate with only the common name `db1`, following the recipe in PostgreSQL's manual.
+    fn postgres_recipe(&self, name: &str, extension: &str, options: &str) -> (PathBuf, Files) {
         self.write("v3.ext", "basicConstraints=CA:FALSE");
         let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
         for call in [
@@ -81,7 +81,7 @@ impl Workshop {
         (path("-ca.crt"), Files { cert: path(".crt"), key: path(".key") })
     }
 
-    /// A revocation list of `issuer` with these numbers on it.
+    /// Creates a revocation list of `issuer` with these serial numbers.
     fn revoking(&self, name: &str, issuer: &Issuer<'_, KeyPair>, numbers: &[u64]) -> PathBuf {
         let revoked = |&number: &u64| RevokedCertParams {
             serial_number: SerialNumber::from(number),
@@ -124,7 +124,7 @@ fn as_client(tls: ClientTls, files: &Files) -> ClientTls {
     ClientTls { cert: Some(files.cert.clone()), key: Some(files.key.clone()), ..tls }
 }
 
-/// Shakes hands under the name `name`; whether the client showed a certificate, or the first error of either side.
+/// Runs a handshake for the host `name`. Returns whether the client presented a certificate, or the first error of either side.
 fn handshake(client: &ClientTls, server: &ServerTls, name: &str) -> Result<bool, String> {
     handshake_with(client, server.config().unwrap(), name)
 }
@@ -163,9 +163,9 @@ fn refused(outcome: Result<bool, String>, because: &str) {
 }
 
 #[test]
-fn a_chain_is_accepted_and_the_name_is_checked() {
-    let workshop = Workshop::new();
-    let (ca, files) = workshop.signed("db1", &["db1", "127.0.0.1"]);
+fn valid_chain_is_accepted_only_for_matching_name() {
+    let factory = CertFactory::new();
+    let (ca, files) = factory.signed("db1", &["db1", "127.0.0.1"]);
     let client = trusting(&ca);
     assert_eq!(handshake(&client, &server(&files), "db1"), Ok(false));
     assert_eq!(handshake(&client, &server(&files), "127.0.0.1"), Ok(false));
@@ -175,58 +175,58 @@ fn a_chain_is_accepted_and_the_name_is_checked() {
 
 #[test]
 fn one_certificate_serves_as_ca_server_and_client() {
-    let workshop = Workshop::new();
-    let lone = workshop.lone("lone", &["db1"], |_| ());
-    let client = as_client(trusting(&lone.cert), &lone);
+    let factory = CertFactory::new();
+    let self_signed = factory.self_signed("lone", &["db1"], |_| ());
+    let client = as_client(trusting(&self_signed.cert), &self_signed);
     for clients in [ClientCertificates::Optional, ClientCertificates::Required] {
-        let server = ServerTls { ca: Some(lone.cert.clone()), clients, ..server(&lone) };
+        let server = ServerTls { ca: Some(self_signed.cert.clone()), clients, ..server(&self_signed) };
         assert_eq!(handshake(&client, &server, "db1"), Ok(true), "{clients:?}");
         refused(handshake(&client, &server, "db2"), "not valid for name");
     }
 }
 
 #[test]
-fn a_certificate_that_is_an_anchor_still_has_to_be_in_its_time() {
-    let workshop = Workshop::new();
-    let past = workshop.lone("past", &["db1"], |params| {
+fn anchor_outside_validity_period_is_rejected() {
+    let factory = CertFactory::new();
+    let past = factory.self_signed("past", &["db1"], |params| {
         params.not_before = rcgen::date_time_ymd(2001, 1, 1);
         params.not_after = rcgen::date_time_ymd(2002, 1, 1);
     });
     refused(handshake(&trusting(&past.cert), &server(&past), "db1"), "certificate expired");
-    let future = workshop.lone("future", &["db1"], |params| {
+    let future = factory.self_signed("future", &["db1"], |params| {
         params.not_before = rcgen::date_time_ymd(2200, 1, 1);
         params.not_after = rcgen::date_time_ymd(2201, 1, 1);
     });
     refused(handshake(&trusting(&future.cert), &server(&future), "db1"), "not valid yet");
 
-    let good = workshop.lone("good", &["db1"], |_| ());
+    let good = factory.self_signed("good", &["db1"], |_| ());
     let wants_past = ServerTls { ca: Some(past.cert.clone()), clients: ClientCertificates::Required, ..server(&good) };
     refused(handshake(&as_client(trusting(&good.cert), &past), &wants_past, "db1"), "certificate expired");
 }
 
 #[test]
-fn a_stolen_certificate_without_its_key_is_of_no_use() {
-    let workshop = Workshop::new();
-    let lone = workshop.lone("lone", &["db1"], |_| ());
-    let other = workshop.lone("other", &["db1"], |_| ());
-    let mixed = ServerTls { key: Some(other.key.clone()), ..server(&lone) };
+fn certificate_with_mismatched_key_is_rejected() {
+    let factory = CertFactory::new();
+    let self_signed = factory.self_signed("lone", &["db1"], |_| ());
+    let other = factory.self_signed("other", &["db1"], |_| ());
+    let mixed = ServerTls { key: Some(other.key.clone()), ..server(&self_signed) };
     let error = mixed.config().expect_err("the key is another one");
     assert!(error.chain().contains("lone.crt") && error.chain().contains("other.key"), "{}", error.chain());
 }
 
 #[test]
-fn another_lone_certificate_of_the_same_name_is_not_trusted() {
-    let workshop = Workshop::new();
-    let lone = workshop.lone("lone", &["db1"], |_| ());
-    let impostor = workshop.lone("impostor", &["db1"], |_| ());
-    refused(handshake(&trusting(&lone.cert), &server(&impostor), "db1"), "client: invalid peer certificate");
-    let wary = ServerTls { ca: Some(lone.cert.clone()), clients: ClientCertificates::Optional, ..server(&lone) };
-    refused(handshake(&as_client(trusting(&lone.cert), &impostor), &wary, "db1"), "server: invalid peer certificate");
+fn untrusted_certificate_with_same_name_is_rejected() {
+    let factory = CertFactory::new();
+    let self_signed = factory.self_signed("lone", &["db1"], |_| ());
+    let impostor = factory.self_signed("impostor", &["db1"], |_| ());
+    refused(handshake(&trusting(&self_signed.cert), &server(&impostor), "db1"), "client: invalid peer certificate");
+    let verifying_server = ServerTls { ca: Some(self_signed.cert.clone()), clients: ClientCertificates::Optional, ..server(&self_signed) };
+    refused(handshake(&as_client(trusting(&self_signed.cert), &impostor), &verifying_server, "db1"), "server: invalid peer certificate");
 }
 
 #[test]
-fn the_common_name_counts_only_without_other_names() {
-    let workshop = Workshop::new();
+fn common_name_matches_only_without_alternative_names() {
+    let factory = CertFactory::new();
     let named = |names: &[&str]| {
         let names: Vec<_> = names.iter().map(|&name| name.to_owned()).collect();
         move |params: &mut CertificateParams| {
@@ -234,36 +234,36 @@ fn the_common_name_counts_only_without_other_names() {
             params.distinguished_name.push(DnType::CommonName, "DB1");
         }
     };
-    let old = workshop.lone("old", &["x"], named(&[]));
+    let old = factory.self_signed("old", &["x"], named(&[]));
     assert_eq!(handshake(&trusting(&old.cert), &server(&old), "db1"), Ok(false));
     refused(handshake(&trusting(&old.cert), &server(&old), "db2"), "not valid for name");
-    let new = workshop.lone("new", &["x"], named(&["db2"]));
+    let new = factory.self_signed("new", &["x"], named(&["db2"]));
     refused(handshake(&trusting(&new.cert), &server(&new), "db1"), "not valid for name");
 }
 
 #[test]
-fn less_can_be_checked_if_that_is_wanted() {
-    let workshop = Workshop::new();
-    let (ca, files) = workshop.signed("db1", &["db1"]);
-    let lone = workshop.lone("lone", &["db1"], |_| ());
+fn weaker_verify_modes_skip_name_or_chain() {
+    let factory = CertFactory::new();
+    let (ca, files) = factory.signed("db1", &["db1"]);
+    let self_signed = factory.self_signed("lone", &["db1"], |_| ());
     let chain = |ca: &Path| ClientTls { verify: Verify::Chain, ..trusting(ca) };
     assert_eq!(handshake(&chain(&ca), &server(&files), "elsewhere"), Ok(false));
-    assert_eq!(handshake(&chain(&lone.cert), &server(&lone), "elsewhere"), Ok(false));
-    refused(handshake(&chain(&lone.cert), &server(&files), "db1"), "invalid peer certificate");
+    assert_eq!(handshake(&chain(&self_signed.cert), &server(&self_signed), "elsewhere"), Ok(false));
+    refused(handshake(&chain(&self_signed.cert), &server(&files), "db1"), "invalid peer certificate");
     let nothing = ClientTls { verify: Verify::Nothing, ..ClientTls::default() };
     assert_eq!(handshake(&nothing, &server(&files), "elsewhere"), Ok(false));
 }
 
 #[test]
-fn a_revoked_certificate_is_refused_even_if_it_is_an_anchor() {
-    let workshop = Workshop::new();
-    let (ca, files, issuer) = workshop.issued("db1", &["db1"]);
-    let (_, _, stranger) = workshop.issued("db2", &["db2"]);
-    let listed = workshop.revoking("listed.crl", &issuer, &[6, 7]);
-    let unlisted = workshop.revoking("unlisted.crl", &issuer, &[6]);
-    let unrelated = workshop.revoking("unrelated.crl", &stranger, &[7]);
+fn revoked_certificate_is_rejected_even_as_anchor() {
+    let factory = CertFactory::new();
+    let (ca, files, issuer) = factory.issued("db1", &["db1"]);
+    let (_, _, other_issuer) = factory.issued("db2", &["db2"]);
+    let listed = factory.revoking("listed.crl", &issuer, &[6, 7]);
+    let unlisted = factory.revoking("unlisted.crl", &issuer, &[6]);
+    let unrelated = factory.revoking("unrelated.crl", &other_issuer, &[7]);
     let both = std::fs::read_to_string(&ca).unwrap() + &std::fs::read_to_string(&files.cert).unwrap();
-    let both = workshop.write("both.crt", &both);
+    let both = factory.write("both.crt", &both);
     for verify in [Verify::Full, Verify::Chain] {
         let client = |ca: &Path, crl: &Path| ClientTls { crls: vec![unrelated.clone(), crl.to_owned()], verify, ..trusting(ca) };
         for ca in [&ca, &both] {
@@ -277,19 +277,19 @@ fn a_revoked_certificate_is_refused_even_if_it_is_an_anchor() {
 }
 
 #[test]
-fn a_certificate_that_is_its_own_authority_is_accepted_beside_a_revocation_list() {
-    let workshop = Workshop::new();
-    let (_, _, stranger) = workshop.issued("db2", &["db2"]);
-    let lone = workshop.lone("lone", &["db1"], |_| ());
-    let client = ClientTls { crls: vec![workshop.revoking("other.crl", &stranger, &[1])], ..trusting(&lone.cert) };
-    assert_eq!(handshake(&client, &server(&lone), "db1"), Ok(false));
-    refused(handshake(&client, &server(&lone), "db2"), "not valid for name");
+fn self_signed_anchor_is_accepted_with_unrelated_crl() {
+    let factory = CertFactory::new();
+    let (_, _, other_issuer) = factory.issued("db2", &["db2"]);
+    let self_signed = factory.self_signed("lone", &["db1"], |_| ());
+    let client = ClientTls { crls: vec![factory.revoking("other.crl", &other_issuer, &[1])], ..trusting(&self_signed.cert) };
+    assert_eq!(handshake(&client, &server(&self_signed), "db1"), Ok(false));
+    refused(handshake(&client, &server(&self_signed), "db2"), "not valid for name");
 }
 
 #[test]
-fn what_is_wanted_from_clients_is_what_they_have_to_show() {
-    let workshop = Workshop::new();
-    let (ca, files) = workshop.signed("db1", &["db1"]);
+fn client_certificate_policy_is_enforced() {
+    let factory = CertFactory::new();
+    let (ca, files) = factory.signed("db1", &["db1"]);
     let server = |clients| ServerTls { ca: Some(ca.clone()), clients, ..server(&files) };
     let bare = trusting(&ca);
     let with = as_client(trusting(&ca), &files);
@@ -302,47 +302,47 @@ fn what_is_wanted_from_clients_is_what_they_have_to_show() {
 }
 
 #[test]
-fn the_key_may_stand_in_the_file_of_the_certificate() {
-    let workshop = Workshop::new();
-    let lone = workshop.lone("lone", &["db1"], |_| ());
-    let both = std::fs::read_to_string(&lone.key).unwrap() + &std::fs::read_to_string(&lone.cert).unwrap();
-    let both = workshop.write("both.pem", &both);
+fn key_is_read_from_certificate_file() {
+    let factory = CertFactory::new();
+    let self_signed = factory.self_signed("lone", &["db1"], |_| ());
+    let both = std::fs::read_to_string(&self_signed.key).unwrap() + &std::fs::read_to_string(&self_signed.cert).unwrap();
+    let both = factory.write("both.pem", &both);
     let server = ServerTls { cert: both.clone(), key: None, ..ServerTls::default() };
     assert_eq!(handshake(&trusting(&both), &server, "db1"), Ok(false));
 }
 
 #[test]
-fn errors_name_the_file_and_what_is_wrong_with_it() {
-    let workshop = Workshop::new();
-    let lone = workshop.lone("lone", &["db1"], |_| ());
-    let with_key = |key: &Path| ServerTls { key: Some(key.to_owned()), ..server(&lone) }.config().unwrap_err().chain();
+fn errors_name_the_file_and_the_problem() {
+    let factory = CertFactory::new();
+    let self_signed = factory.self_signed("lone", &["db1"], |_| ());
+    let with_key = |key: &Path| ServerTls { key: Some(key.to_owned()), ..server(&self_signed) }.config().unwrap_err().chain();
 
-    let missing = workshop.0.path().join("missing.key");
+    let missing = factory.0.path().join("missing.key");
     assert!(with_key(&missing).contains("missing.key`: No such file"), "{}", with_key(&missing));
-    assert!(with_key(&lone.cert).contains("no private key in"), "{}", with_key(&lone.cert));
-    let encrypted = workshop.write("enc.key", "-----BEGIN ENCRYPTED PRIVATE KEY-----\nMIIB\n-----END ENCRYPTED PRIVATE KEY-----\n");
+    assert!(with_key(&self_signed.cert).contains("no private key in"), "{}", with_key(&self_signed.cert));
+    let encrypted = factory.write("enc.key", "-----BEGIN ENCRYPTED PRIVATE KEY-----\nMIIB\n-----END ENCRYPTED PRIVATE KEY-----\n");
     assert!(with_key(&encrypted).contains("openssl pkey -in"), "{}", with_key(&encrypted));
-    let damaged = workshop.write("bad.key", "-----BEGIN PRIVATE KEY-----\n!!!!\n-----END PRIVATE KEY-----\n");
+    let damaged = factory.write("bad.key", "-----BEGIN PRIVATE KEY-----\n!!!!\n-----END PRIVATE KEY-----\n");
     assert!(with_key(&damaged).contains("bad.key` is damaged"), "{}", with_key(&damaged));
 
-    let empty = workshop.write("empty.crt", "");
+    let empty = factory.write("empty.crt", "");
     assert!(trusting(&empty).config().unwrap_err().chain().contains("no certificate in"));
-    let not_der = workshop.write("odd.crt", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n");
+    let not_der = factory.write("odd.crt", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n");
     assert!(trusting(&not_der).config().unwrap_err().chain().contains("trust anchor"));
-    let bad_list = workshop.write("bad.crl", "-----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n");
-    let error = ClientTls { crls: vec![bad_list], ..trusting(&lone.cert) }.config().unwrap_err().chain();
+    let bad_list = factory.write("bad.crl", "-----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n");
+    let error = ClientTls { crls: vec![bad_list], ..trusting(&self_signed.cert) }.config().unwrap_err().chain();
     assert!(error.contains("bad.crl` is damaged"), "{error}");
 }
 
 #[test]
-fn settings_do_not_show_the_password_of_a_key() {
+fn debug_output_hides_key_password() {
     let secret = Some("hunter2".to_owned());
     let client = ClientTls { key_password: secret.clone(), ..ClientTls::default() };
     let server = ServerTls { key_password: secret, ..ServerTls::default() };
     assert!(!format!("{client:?} {server:?}").contains("hunter2"));
 }
 
-/// The command of countless guides, with the names where `extra` puts them.
+/// Runs the common `openssl req -x509` command. `extra` supplies the subject and any alternative names.
 fn openssl(directory: &Path, extra: &[&str]) -> Option<Files> {
     let files = Files { cert: directory.join("openssl.crt"), key: directory.join("openssl.key") };
     let made = Command::new("openssl")
@@ -364,18 +364,18 @@ fn openssl(directory: &Path, extra: &[&str]) -> Option<Files> {
 }
 
 #[test]
-fn what_openssl_makes_works_on_both_sides() {
-    let workshop = Workshop::new();
+fn openssl_certificate_works_for_client_and_server() {
+    let factory = CertFactory::new();
     for extra in [&["-subj", "/CN=db1", "-addext", "subjectAltName=DNS:db1,IP:127.0.0.1"][..], &["-subj", "/CN=db1"]] {
-        let Some(lone) = openssl(workshop.0.path(), extra) else { return };
-        let client = as_client(trusting(&lone.cert), &lone);
-        let server = ServerTls { ca: Some(lone.cert.clone()), clients: ClientCertificates::Required, ..server(&lone) };
+        let Some(self_signed) = openssl(factory.0.path(), extra) else { return };
+        let client = as_client(trusting(&self_signed.cert), &self_signed);
+        let server = ServerTls { ca: Some(self_signed.cert.clone()), clients: ClientCertificates::Required, ..server(&self_signed) };
         assert_eq!(handshake(&client, &server, "db1"), Ok(true), "{extra:?}");
         refused(handshake(&client, &server, "db2"), "not valid for name");
     }
 }
 
-/// The key of `files` as `openssl` encrypts it with the password `sesame`.
+/// Encrypts the key of `files` with `openssl` and the password `sesame`.
 fn encrypted(files: &Files, how: &str) -> String {
     let output = Command::new("openssl").args(how.split(' ')).args(["-passout", "pass:sesame", "-in"]).arg(&files.key).output().unwrap();
     assert!(output.status.success(), "{how}: {}", String::from_utf8_lossy(&output.stderr));
@@ -383,58 +383,62 @@ fn encrypted(files: &Files, how: &str) -> String {
 }
 
 #[test]
-fn an_encrypted_key_is_read_with_its_password_and_no_other() {
-    let workshop = Workshop::new();
-    let lone = workshop.lone("lone", &["db1"], |_| ());
-    let certificate = std::fs::read_to_string(&lone.cert).unwrap();
+fn encrypted_key_requires_correct_password() {
+    let factory = CertFactory::new();
+    let self_signed = factory.self_signed("lone", &["db1"], |_| ());
+    let certificate = std::fs::read_to_string(&self_signed.cert).unwrap();
     for how in ["pkey -aes256", "pkey -des3", "pkcs8 -topk8 -v2 aes128 -v2prf hmacWithSHA1"] {
-        let cert = workshop.write("both.pem", &format!("{certificate}{}{certificate}", encrypted(&lone, how)));
+        let cert = factory.write("both.pem", &format!("{certificate}{}{certificate}", encrypted(&self_signed, how)));
         let with = |password: &str| ServerTls { cert: cert.clone(), key_password: Some(password.to_owned()), ..ServerTls::default() };
-        // That it is the key of the certificate is checked with it.
+        // Building the configuration also checks that the decrypted key matches the certificate.
         with("sesame").config().expect(how);
         assert!(matches!(with("barley").config(), Err(TlsError::WrongPassword { .. })), "{how}");
     }
 }
 
+/// The error message includes the command that converts the key.
 #[test]
-fn a_key_that_is_encrypted_in_a_former_way_is_refused_with_the_command_that_converts_it() {
-    let workshop = Workshop::new();
-    let lone = workshop.lone("lone", &["db1"], |_| ());
+fn legacy_key_encryption_is_rejected_with_hint() {
+    let factory = CertFactory::new();
+    let self_signed = factory.self_signed("lone", &["db1"], |_| ());
     for how in ["ec -aes256", "pkcs8 -topk8 -v1 PBE-SHA1-3DES"] {
-        let error = private_key(&workshop.write("old.key", &encrypted(&lone, how)), Some("sesame")).unwrap_err().chain();
+        let error = private_key(&factory.write("old.key", &encrypted(&self_signed, how)), Some("sesame")).unwrap_err().chain();
         assert!(error.contains("openssl pkcs8 -topk8"), "{how}: {error}");
     }
 }
 
-/// An extension that limits nothing.
-const SIGNS: &str = "keyUsage=keyCertSign";
+/// A CA extension that imposes no name constraints.
+const CERT_SIGN_USAGE: &str = "keyUsage=keyCertSign";
 
+/// The certificates follow the recipe in PostgreSQL's manual.
 #[test]
-fn certificates_of_postgresqls_manual_are_checked_for_issuer_name_and_time() {
-    // Of version 1, and of version 3.
+fn postgres_recipe_certificates_need_valid_issuer_name_and_dates() {
+    // Covers X.509 version 1 and version 3.
     for options in ["", "-extfile v3.ext"] {
-        let workshop = Workshop::new();
-        let (ca, files) = workshop.by_the_manual("good", SIGNS, options);
-        let wary = ServerTls { ca: Some(ca.clone()), clients: ClientCertificates::Required, ..server(&files) };
+        let factory = CertFactory::new();
+        let (ca, files) = factory.postgres_recipe("good", CERT_SIGN_USAGE, options);
+        let verifying_server = ServerTls { ca: Some(ca.clone()), clients: ClientCertificates::Required, ..server(&files) };
         let client = as_client(trusting(&ca), &files);
-        assert_eq!(handshake(&client, &wary, "db1"), Ok(true), "{options}");
-        refused(handshake(&client, &wary, "db2"), "client: invalid peer certificate");
+        assert_eq!(handshake(&client, &verifying_server, "db1"), Ok(true), "{options}");
+        refused(handshake(&client, &verifying_server, "db2"), "client: invalid peer certificate");
 
-        let (_, forged) = workshop.by_the_manual("forged", SIGNS, options);
+        let (_, forged) = factory.postgres_recipe("forged", CERT_SIGN_USAGE, options);
         refused(handshake(&client, &server(&forged), "db1"), "client: invalid peer certificate");
-        refused(handshake(&as_client(trusting(&ca), &forged), &wary, "db1"), "server: invalid peer certificate");
+        refused(handshake(&as_client(trusting(&ca), &forged), &verifying_server, "db1"), "server: invalid peer certificate");
 
-        let (ca, past) = workshop.by_the_manual("past", SIGNS, &format!("{options} -days -1"));
+        let (ca, past) = factory.postgres_recipe("past", CERT_SIGN_USAGE, &format!("{options} -days -1"));
         refused(handshake(&trusting(&ca), &server(&past), "db1"), "xpired");
-        let (ca, beyond) = workshop.by_the_manual("beyond", "nameConstraints=permitted;DNS:example.org", options);
+        let (ca, beyond) = factory.postgres_recipe("beyond", "nameConstraints=permitted;DNS:example.org", options);
         refused(handshake(&trusting(&ca), &server(&beyond), "db1"), "client: invalid peer certificate");
     }
 }
 
+/// Covers both TLS 1.2 and TLS 1.3.
 #[test]
-fn whoever_shows_a_certificate_of_version_one_proves_its_key_in_either_protocol() {
-    let workshop = Workshop::new();
-    let ((ca, files), (_, thief)) = (workshop.by_the_manual("good", SIGNS, ""), workshop.by_the_manual("thief", SIGNS, ""));
+fn version_one_certificate_requires_proof_of_key() {
+    let factory = CertFactory::new();
+    let ((ca, files), (_, thief)) =
+        (factory.postgres_recipe("good", CERT_SIGN_USAGE, ""), factory.postgres_recipe("thief", CERT_SIGN_USAGE, ""));
     for protocol in [&rustls::version::TLS12, &rustls::version::TLS13] {
         let with = |key: &Path| {
             let key = provider().key_provider.load_private_key(private_key(key, None).unwrap()).unwrap();

@@ -1,9 +1,9 @@
-//! Who is believed: verifiers for both sides that also accept a certificate which is itself a trust anchor.
+//! Server and client certificate verifiers that also accept a certificate which is itself a trust anchor.
 //!
-//! `rustls-webpki` refuses a certificate with `CA:TRUE` as the certificate of a server or client. That is right for the
-//! web and wrong for what `openssl req -x509` makes and what people copy to every node: one file as CA, server and
-//! client certificate. Such a certificate is accepted if it is byte for byte one of the configured anchors; whoever
-//! presents it still has to prove that the key is theirs, and its time and name are checked as for any other.
+//! `rustls-webpki` rejects a server or client certificate with `CA:TRUE`. That suits the web, but not the common setup in which one
+//! file from `openssl req -x509` is copied to every node as CA, server and client certificate. Such a certificate is accepted if it is
+//! byte for byte one of the configured anchors. The peer must still prove possession of the key, and the validity period and name
+//! are checked as usual.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,14 +18,14 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
 
 use super::Verify;
-use super::der::Facts;
+use super::der::CertFields;
 use super::libpq::Leaf;
 use super::version_one::{self, verify_tls12_signature, verify_tls13_signature};
 
-/// The certificates that are trusted as they are.
+/// The configured trust anchors.
 #[derive(Clone)]
 pub(super) struct Anchors {
-    /// The same, as issuers.
+    /// The same certificates, as issuers for chain building.
     pub(super) store: Arc<RootCertStore>,
     certificates: Arc<[CertificateDer<'static>]>,
 }
@@ -59,36 +59,36 @@ impl fmt::Debug for Anchors {
     }
 }
 
-/// Checks the time of a certificate that needs no chain.
-fn check_time(facts: &Facts<'_>, now: UnixTime) -> Result<(), Error> {
+/// Checks the validity period of a certificate that needs no chain.
+fn check_time(cert_fields: &CertFields<'_>, now: UnixTime) -> Result<(), Error> {
     let seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     let unix = |seconds: i64| UnixTime::since_unix_epoch(Duration::from_secs(seconds.max(0).unsigned_abs()));
-    if seconds < facts.not_before {
-        let not_before = unix(facts.not_before);
+    if seconds < cert_fields.not_before {
+        let not_before = unix(cert_fields.not_before);
         return Err(CertificateError::NotValidYetContext { time: now, not_before }.into());
     }
-    if seconds > facts.not_after {
-        let not_after = unix(facts.not_after);
+    if seconds > cert_fields.not_after {
+        let not_after = unix(cert_fields.not_after);
         return Err(CertificateError::ExpiredContext { time: now, not_after }.into());
     }
     Ok(())
 }
 
-/// Checks servers.
+/// Verifies server certificates.
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
     anchors: Anchors,
-    /// Nothing if there is no anchor that a chain could end at.
+    /// The chain verifier; `None` if there are no trust anchors.
     chains: Option<Arc<WebPkiServerVerifier>>,
     algorithms: WebPkiSupportedAlgorithms,
     mode: Verify,
     has_revocation_lists: bool,
-    /// Whether to accept what only libpq accepts.
+    /// Whether to also accept certificates that only libpq accepts.
     pub(super) like_libpq: bool,
 }
 
 impl ServerVerifier {
-    /// A verifier that also refuses what `revoked` lists. A certificate whose issuer has no list there passes.
+    /// Creates a verifier that also rejects the certificates listed in `revoked`. A certificate whose issuer has no list is accepted.
     ///
     /// # Errors
     ///
@@ -109,12 +109,17 @@ impl ServerVerifier {
         Ok(Self { anchors, chains, algorithms: provider.signature_verification_algorithms, mode, has_revocation_lists, like_libpq: false })
     }
 
-    /// A certificate that needs no chain: time and name.
-    fn check_alone(&self, certificate: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime) -> Result<ServerCertVerified, Error> {
-        let facts = Facts::read(certificate).ok_or(CertificateError::BadEncoding)?;
-        check_time(&facts, now)?;
+    /// Checks the validity period and the name of a certificate that needs no chain.
+    fn check_validity_and_name(
+        &self,
+        certificate: &CertificateDer<'_>,
+        name: &ServerName<'_>,
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let cert_fields = CertFields::read(certificate).ok_or(CertificateError::BadEncoding)?;
+        check_time(&cert_fields, now)?;
         if self.mode == Verify::Full && !self.has_name_outside_web_rules(certificate, name) {
-            if facts.is_version_one || self.like_libpq {
+            if cert_fields.is_version_one || self.like_libpq {
                 return Err(CertificateError::NotValidForName.into());
             }
             verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
@@ -124,7 +129,7 @@ impl ServerVerifier {
 
     fn has_name_outside_web_rules(&self, certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
         let by_libpq = || self.like_libpq && Leaf::read(certificate).is_some_and(|leaf| leaf.names(name));
-        Facts::read(certificate).is_some_and(|facts| is_called(&facts, name)) || by_libpq()
+        CertFields::read(certificate).is_some_and(|cert_fields| matches_common_name(&cert_fields, name)) || by_libpq()
     }
 
     /// Checks the issuer of a certificate with `CA:TRUE` or critical policies. No chain is built, so it must be a trust anchor.
@@ -136,21 +141,22 @@ impl ServerVerifier {
         if self.has_revocation_lists {
             return Err(refused("which is not supported with revocation lists: issue it without them"));
         }
-        let facts = Facts::read(certificate).ok_or(CertificateError::BadEncoding)?;
-        version_one::check_issuer(&facts, &self.anchors.store, &self.algorithms)
+        let cert_fields = CertFields::read(certificate).ok_or(CertificateError::BadEncoding)?;
+        version_one::check_issuer(&cert_fields, &self.anchors.store, &self.algorithms)
             .map_err(|_| refused("so its direct issuer must be in `sslrootcert` and have no name constraints"))
     }
 
-    /// Whether no authority is limited to some names: such limits are checked for alternative names only.
+    /// Whether no authority has name constraints. They are enforced only for alternative names, so a common name could bypass them.
     fn may_sign_for_any_name(&self, intermediates: &[CertificateDer<'_>]) -> bool {
-        let is_free = |certificate: &CertificateDer<'_>| Facts::read(certificate).is_some_and(|facts| !facts.has_name_constraints);
+        let is_free =
+            |certificate: &CertificateDer<'_>| CertFields::read(certificate).is_some_and(|cert_fields| !cert_fields.has_name_constraints);
         self.anchors.store.roots.iter().all(|anchor| anchor.name_constraints.is_none()) && intermediates.iter().all(is_free)
     }
 }
 
-/// An old certificate without alternative names is known by its common name, as it is to libpq.
-fn is_called(facts: &Facts<'_>, name: &ServerName<'_>) -> bool {
-    let Some(common_name) = facts.common_name.as_deref().filter(|_| !facts.has_alternative_names) else { return false };
+/// Whether the common name matches `name`. As in libpq, it identifies an old certificate that has no alternative names.
+fn matches_common_name(cert_fields: &CertFields<'_>, name: &ServerName<'_>) -> bool {
+    let Some(common_name) = cert_fields.common_name.as_deref().filter(|_| !cert_fields.has_alternative_names) else { return false };
     match name {
         ServerName::DnsName(name) => name.as_ref().eq_ignore_ascii_case(common_name),
         ServerName::IpAddress(address) => {
@@ -174,23 +180,23 @@ impl ServerCertVerifier for ServerVerifier {
             return Ok(ServerCertVerified::assertion());
         }
         let Some(chains) = &self.chains else { return Err(CertificateError::UnknownIssuer.into()) };
-        if let Some(facts) = version_one::read(end_entity) {
+        if let Some(cert_fields) = version_one::read(end_entity) {
             if self.has_revocation_lists {
                 return Err(Error::General(
                     "a certificate of version 1 cannot be looked up in revocation lists: issue one of version 3".to_owned(),
                 ));
             }
             if !self.anchors.contains(end_entity) {
-                version_one::check_issuer(&facts, &self.anchors.store, &self.algorithms)?;
+                version_one::check_issuer(&cert_fields, &self.anchors.store, &self.algorithms)?;
             }
-            return self.check_alone(end_entity, server_name, now);
+            return self.check_validity_and_name(end_entity, server_name, now);
         }
         let has_the_name = || self.may_sign_for_any_name(intermediates) && self.has_name_outside_web_rules(end_entity, server_name);
         match chains.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
-            // Being an anchor does not help against a list of its issuer.
+            // A revoked certificate is rejected even if it is a trust anchor.
             revoked @ Err(Error::InvalidCertificate(CertificateError::Revoked)) => revoked,
-            _ if self.anchors.contains(end_entity) => self.check_alone(end_entity, server_name, now),
-            // The name is looked at last: everything else was in order.
+            _ if self.anchors.contains(end_entity) => self.check_validity_and_name(end_entity, server_name, now),
+            // The name is checked last, so all other checks have passed.
             Err(Error::InvalidCertificate(CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }))
                 if self.mode == Verify::Chain || has_the_name() =>
             {
@@ -199,7 +205,7 @@ impl ServerCertVerifier for ServerVerifier {
             Err(error) if self.like_libpq => {
                 let leaf = Leaf::read(end_entity).filter(|leaf| leaf.is_unusual).ok_or(error)?;
                 self.check_unusual(end_entity, &leaf)?;
-                self.check_alone(end_entity, server_name, now)
+                self.check_validity_and_name(end_entity, server_name, now)
             }
             verdict => verdict,
         }
@@ -228,7 +234,7 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-/// Checks clients that present a certificate.
+/// Verifies client certificates.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
     anchors: Anchors,
@@ -237,7 +243,7 @@ pub(super) struct ClientVerifier {
 }
 
 impl ClientVerifier {
-    /// A verifier that insists on a certificate, or only looks at one that is there.
+    /// Creates a verifier. Unless `required` is set, clients without a certificate are accepted.
     pub(super) fn new(anchors: Anchors, required: bool, provider: Arc<CryptoProvider>) -> Result<Self, VerifierBuilderError> {
         let algorithms = provider.signature_verification_algorithms;
         let builder = rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::clone(&anchors.store), provider);
@@ -266,11 +272,13 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         if !self.anchors.contains(end_entity) {
-            let Some(facts) = version_one::read(end_entity) else { return self.chains.verify_client_cert(end_entity, intermediates, now) };
-            version_one::check_issuer(&facts, &self.anchors.store, &self.algorithms)?;
+            let Some(cert_fields) = version_one::read(end_entity) else {
+                return self.chains.verify_client_cert(end_entity, intermediates, now);
+            };
+            version_one::check_issuer(&cert_fields, &self.anchors.store, &self.algorithms)?;
         }
-        let facts = Facts::read(end_entity).ok_or(CertificateError::BadEncoding)?;
-        check_time(&facts, now)?;
+        let cert_fields = CertFields::read(end_entity).ok_or(CertificateError::BadEncoding)?;
+        check_time(&cert_fields, now)?;
         Ok(ClientCertVerified::assertion())
     }
 

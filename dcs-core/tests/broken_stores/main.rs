@@ -1,4 +1,4 @@
-//! Tests of the conformance kit: each flaw of a store must fail the trial that is there to catch it.
+//! Tests the conformance kit: each store flaw must fail the trial that is meant to catch it.
 
 mod store;
 
@@ -68,12 +68,12 @@ fn main() {
     libtest_mimic::run(&Arguments::from_args(), caught.chain(sound).collect()).exit();
 }
 
-/// Runs the trials whose names begin with `beginning` on a store with `flaw`.
-fn run(flaw: Flaw, beginning: &str) -> Conclusion {
+/// Runs the trials whose names start with `prefix` on a store with `flaw`.
+fn run(flaw: Flaw, prefix: &str) -> Conclusion {
     let profile = Profile { expiry_granularity: Duration::ZERO, too_large: Some(MAX_VALUE), ..Profile::default() };
     let memory = InVirtualTime { name: "broken", profile, found: |clock| Memory(Server::new(clock)) };
     let mut trials = conformance::trials(Arc::new(Flawed(Arc::new(memory) as Arc<dyn Harness>, flaw)));
-    trials.retain(|trial| trial.name().starts_with(beginning));
+    trials.retain(|trial| trial.name().starts_with(prefix));
     libtest_mimic::run(&Arguments { test_threads: Some(1), ..Arguments::default() }, trials)
 }
 
@@ -95,7 +95,7 @@ impl InProcess for Memory {
     }
 }
 
-/// A harness or a stage whose clients have a flaw. The flaw stands in front of the link, as it does in a real client.
+/// A harness or a stage whose clients have a flaw. The flaw is on the client's side of the link, as in a real backend.
 struct Flawed<T>(T, Flaw);
 
 #[async_trait]

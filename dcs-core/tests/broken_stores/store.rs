@@ -1,4 +1,4 @@
-//! A sound store with one mistake that a backend's author could make.
+//! Wraps a correct store with one mistake that a backend's author could make.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -63,13 +63,13 @@ impl Broken {
     }
 
     /// The same lease, counted from now.
-    fn restamped(&self, grip: HeldLock) -> HeldLock {
-        HeldLock { lease: LeaderLease::granted(self.clock.now(), grip.lease.valid_until() - grip.lease.sent_at()), ..grip }
+    fn restamped(&self, held_lock: HeldLock) -> HeldLock {
+        HeldLock { lease: LeaderLease::granted(self.clock.now(), held_lock.lease.valid_until() - held_lock.lease.sent_at()), ..held_lock }
     }
 
     async fn overwrite(&self, key: &str, owner: &str, deadline: Deadline) -> Result<LockRenewal, Error> {
-        let LockAttempt::Won(grip) = self.inner.take_lock(key, owner, deadline).await? else { return Ok(LockRenewal::Lost) };
-        Ok(LockRenewal::Kept(grip))
+        let LockAttempt::Won(held_lock) = self.inner.take_lock(key, owner, deadline).await? else { return Ok(LockRenewal::Lost) };
+        Ok(LockRenewal::Kept(held_lock))
     }
 
     async fn delete_bound(&self, handle: Option<Handle>, deadline: Deadline) -> Result<(), Error> {
@@ -172,7 +172,7 @@ impl KeyValueStore for Broken {
             return self.inner.take_lock(key, owner, deadline).await;
         }
         Ok(match self.inner.acquire_lock(key, owner, deadline).await? {
-            LockAttempt::Won(grip) if self.flaw == Flaw::CountsFromTheRequest => LockAttempt::Won(self.restamped(grip)),
+            LockAttempt::Won(held_lock) if self.flaw == Flaw::CountsFromTheRequest => LockAttempt::Won(self.restamped(held_lock)),
             attempt => attempt,
         })
     }
@@ -200,10 +200,10 @@ impl KeyValueStore for Broken {
                 }
             },
             Flaw::CountsFromTheAnswer => {
-                let LockRenewal::Kept(grip) = renew().await? else { return Ok(LockRenewal::Lost) };
-                // The answer's way back.
+                let LockRenewal::Kept(held_lock) = renew().await? else { return Ok(LockRenewal::Lost) };
+                // Simulates the latency of the response.
                 sleep(Duration::from_secs(1)).await;
-                Ok(LockRenewal::Kept(self.restamped(grip)))
+                Ok(LockRenewal::Kept(self.restamped(held_lock)))
             }
             _ => renew().await,
         }

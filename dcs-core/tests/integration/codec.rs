@@ -1,4 +1,4 @@
-//! Properties of the codec: what is written reads back, and nothing that could be stored makes it fail.
+//! Property tests for the codec: encoded values round-trip, and no stored bytes make decoding fail.
 
 #![allow(clippy::unwrap_used, reason = "a test that unwraps nothing fails, as it should")]
 
@@ -20,7 +20,7 @@ fn json() -> impl Strategy<Value = Value> {
         any::<bool>().prop_map(Value::from),
         any::<i64>().prop_map(Value::from),
         any::<u64>().prop_map(Value::from),
-        // Short ones: without a feature that costs time, the parser may be off by the last bit of a long one.
+        // Only short floats: without serde_json's slower exact parsing, a long one may be off by its last bit.
         any::<i16>().prop_map(|number| Value::from(f64::from(number) / 8.0)),
         ".*".prop_map(Value::from),
     ];
@@ -36,7 +36,7 @@ fn object() -> impl Strategy<Value = Map<String, Value>> {
     btree_map("[a-z]{1,3}", json(), 0..6).prop_map(|map| map.into_iter().collect())
 }
 
-/// Names of fields and odd values for them, so that random objects look like what is stored.
+/// Objects with real field names and arbitrary values, so that random input resembles stored content.
 fn plausible() -> impl Strategy<Value = Vec<u8>> {
     let fields = prop::sample::select(vec![
         "leader",
@@ -109,7 +109,7 @@ fn record() -> impl Strategy<Value = MemberRecord> {
 
 proptest! {
     #[test]
-    fn nothing_that_could_be_stored_makes_reading_fail(entries in vec((0_usize..10, stored()), 0..10)) {
+    fn decoding_arbitrary_bytes_never_panics(entries in vec((0_usize..10, stored()), 0..10)) {
         let revision = Revision::from(1_u64);
         let handle = HandleId::new("h");
         let names = [
@@ -120,7 +120,7 @@ proptest! {
             (names[*key], RawValue { bytes, revision: &revision, handle: Some(&handle) })
         });
         let view = codec::decode_view(raw);
-        // Reading it as people will must not fail either.
+        // The accessors that callers use must not panic either.
         let _ = (view.system_id(), view.leader_member(), view.history.as_ref().map(|history| history.cluster_timeline()));
         for member in &view.members {
             let _ = (member.record.version_parts(), member.record.role(), member.record.tags.nofailover());
@@ -129,27 +129,27 @@ proptest! {
     }
 
     #[test]
-    fn a_member_record_reads_back(record in record()) {
+    fn member_record_round_trips(record in record()) {
         let text = codec::encode_member(&record);
         prop_assert_eq!(codec::decode_member(text.as_bytes()).value, record);
     }
 
     #[test]
-    fn unknown_fields_of_a_member_are_kept(object in object()) {
+    fn unknown_member_fields_are_preserved(object in object()) {
         let text = Value::Object(object.clone()).to_string();
         let again = codec::member_object(&codec::decode_member(text.as_bytes()).value);
         prop_assert!(codec::same_object(&again, &object), "{:?}", again);
     }
 
     #[test]
-    fn a_status_reads_back(optime: u64, slots in btree_map("[a-z0-9_]{1,9}", any::<u64>(), 1..5), retain in vec(".*", 0..4)) {
+    fn status_round_trips(optime: u64, slots in btree_map("[a-z0-9_]{1,9}", any::<u64>(), 1..5), retain in vec(".*", 0..4)) {
         let slots: BTreeMap<_, _> = slots.into_iter().map(|(name, lsn)| (name, Lsn(lsn))).collect();
         let status = Status { last_lsn: Lsn(optime), slots: Some(slots), retain_slots: retain };
         prop_assert_eq!(codec::decode_status(codec::encode_status(&status).as_bytes()).value, status);
     }
 
     #[test]
-    fn a_synchronous_state_reads_back(leader in name(), standbys in vec(name(), 0..4), quorum: u64) {
+    fn sync_state_round_trips(leader in name(), standbys in vec(name(), 0..4), quorum: u64) {
         let mut standbys = standbys;
         standbys.sort();
         let sync = SyncRecord { leader: Some(leader), standbys, quorum };
@@ -157,7 +157,7 @@ proptest! {
     }
 
     #[test]
-    fn a_failover_request_reads_back(leader in option::of(name()), candidate in option::of(name()), at in option::of((0_i64..4_000_000_000, -1_400_i32..1_400))) {
+    fn failover_request_round_trips(leader in option::of(name()), candidate in option::of(name()), at in option::of((0_i64..4_000_000_000, -1_400_i32..1_400))) {
         let time = at.map(|(second, minutes)| {
             let offset = jiff::tz::Offset::from_seconds(minutes * 60).unwrap();
             dcs_core::model::ScheduledTime::new(jiff::Timestamp::from_second(second).unwrap(), offset)
@@ -167,7 +167,7 @@ proptest! {
     }
 
     #[test]
-    fn a_history_reads_back(lines in vec((1_u32.., any::<u64>(), ".*", option::of((".*", option::of(".*")))), 0..9)) {
+    fn history_round_trips(lines in vec((1_u32.., any::<u64>(), ".*", option::of((".*", option::of(".*")))), 0..9)) {
         let lines: Vec<_> = lines.into_iter().map(|(timeline, lsn, reason, rest)| {
             let (timestamp, new_leader) = rest.map_or((None, None), |(timestamp, leader)| (Some(timestamp), leader));
             HistoryLine { timeline, lsn: Lsn(lsn), reason, timestamp, new_leader }
@@ -177,10 +177,10 @@ proptest! {
     }
 
     #[test]
-    fn a_patch_done_twice_changes_nothing_more(config in object(), patch in object()) {
+    fn merge_patch_converges_after_two_applications(config in object(), patch in object()) {
         let mut once = config.clone();
         let changed = codec::merge_patch(&mut once, &patch);
-        // A new object is stored with its nulls; the second time they mean removal.
+        // A new object is stored with its nulls, and the second application treats them as removals.
         codec::merge_patch(&mut once, &patch);
         let mut twice = once.clone();
         prop_assert!(!codec::merge_patch(&mut twice, &patch));
@@ -195,12 +195,12 @@ proptest! {
     }
 
     #[test]
-    fn no_text_makes_the_schedule_parser_fail_badly(text in ".*") {
+    fn schedule_parser_never_panics(text in ".*") {
         let _ = codec::parse_schedule(&text);
     }
 
     #[test]
-    fn text_like_a_time_is_read_or_refused(text in "[0-9]{4}-?[0-9]{2}-?[0-9]{2}[T ]?[0-9]{2}:?[0-9]{2}(:?[0-9]{2}([.,][0-9]{0,12})?)? ?(Z|[+-][0-9]{2}:?[0-9]{0,2})?") {
+    fn parsed_schedule_round_trips_through_display(text in "[0-9]{4}-?[0-9]{2}-?[0-9]{2}[T ]?[0-9]{2}:?[0-9]{2}(:?[0-9]{2}([.,][0-9]{0,12})?)? ?(Z|[+-][0-9]{2}:?[0-9]{0,2})?") {
         if let Ok(time) = codec::parse_schedule(&text) {
             let printed = codec::parse_schedule(&time.to_string()).unwrap();
             prop_assert_eq!(printed.instant().as_microsecond(), time.instant().as_microsecond());
@@ -214,7 +214,7 @@ proptest! {
     }
 
     #[test]
-    fn keys_have_no_empty_part(namespace in "[/a-z]{0,8}", scope in "[/a-z]{0,4}[a-z]", relative in "[a-z/]{0,12}") {
+    fn keys_have_no_empty_segment(namespace in "[/a-z]{0,8}", scope in "[/a-z]{0,4}[a-z]", relative in "[a-z/]{0,12}") {
         let path = ClusterPath::new(Some(&namespace), &scope);
         let key = path.key(Key::Leader);
         prop_assert!(key.starts_with('/') && !key.contains("//"), "{}", key);

@@ -1,4 +1,4 @@
-//! Opening stores by section and URL, and elections on an open store. In virtual time.
+//! Tests opening stores by section and URL, and elections on an open store, in virtual time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,7 +53,7 @@ async fn open(server: &Arc<Server>) -> Store {
     registry.open(config).await.expect("it opens")
 }
 
-/// The token of one leadership of a new candidate.
+/// Runs one leadership of a new candidate, and returns its fencing token.
 async fn lead_once(store: &Store, name: &str) -> Option<u64> {
     let election = store.election("reports", name).start().expect("valid");
     let leadership = election.campaign().await.expect("the store works");
@@ -63,7 +63,7 @@ async fn lead_once(store: &Store, name: &str) -> Option<u64> {
 }
 
 #[test]
-fn a_url_gives_hosts_namespace_and_options() {
+fn url_yields_hosts_namespace_and_options() {
     let registry = Registry::new().with(InMemory(server()));
     for (url, namespace, options) in [
         ("memory://", None, json!({"hosts": ["localhost:7"]})),
@@ -76,7 +76,7 @@ fn a_url_gives_hosts_namespace_and_options() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_opened_says_why_and_shows_no_password() {
+async fn open_errors_give_reason_and_hide_password() {
     let registry = Registry::new().with(InMemory(server()));
     for (url, expected) in [
         ("a:1", "needs a scheme"),
@@ -99,7 +99,7 @@ async fn what_cannot_be_opened_says_why_and_shows_no_password() {
 }
 
 #[tokio::test]
-async fn a_reload_changes_neither_servers_nor_namespace() {
+async fn reload_rejects_changed_servers_or_namespace() {
     let registry = Registry::new().with(InMemory(server()));
     let store = registry.open_url("memory://a/ns").await.expect("it opens");
     for (url, expected) in
@@ -115,7 +115,7 @@ async fn a_reload_changes_neither_servers_nor_namespace() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_builder_refuses_what_cannot_work() {
+async fn builder_rejects_invalid_settings() {
     let store = open(&server()).await;
     let valid = || store.election("reports", "a");
     let timing = |ttl, loop_wait, retry| Timing { ttl: secs(ttl), loop_wait: secs(loop_wait), retry_timeout: secs(retry) };
@@ -137,8 +137,9 @@ async fn the_builder_refuses_what_cannot_work() {
     }
 }
 
+/// A candidate that saw the last token continues from it. A candidate that starts after the wipe begins at 1.
 #[tokio::test(start_paused = true)]
-async fn a_candidate_that_saw_the_last_token_counts_on_after_a_wipe_and_a_new_one_starts_over() {
+async fn token_continues_after_wipe_only_if_seen_before() {
     let server = server();
     let store = open(&server).await;
     assert_eq!((lead_once(&store, "a").await, lead_once(&store, "b").await), (Some(1), Some(2)));
@@ -150,14 +151,14 @@ async fn a_candidate_that_saw_the_last_token_counts_on_after_a_wipe_and_a_new_on
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_election_continues_from_a_token_in_the_released_format() {
+async fn election_continues_from_token_in_the_released_format() {
     let (server, stored) = (server(), br#"{"token":41,"leader":"b","value":"b:80"}"#);
     server.client(Timing::default()).put("/jobs/reports/term", stored, Expect::Any, Deadline::after(secs(1))).await.expect("written");
     assert_eq!(lead_once(&open(&server).await, "a").await, Some(42));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_damaged_token_ends_the_campaign_and_is_not_overwritten() {
+async fn damaged_token_ends_campaign_and_is_preserved() {
     let server = server();
     for damaged in ["", "7", r#"{"token": -1}"#, r#"{"token": 18446744073709551615, "leader": "", "value": ""}"#] {
         let outside = server.client(Timing::default());
@@ -170,7 +171,7 @@ async fn a_damaged_token_ends_the_campaign_and_is_not_overwritten() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_grow_linearly_with_the_elections_whatever_their_ttls() {
+async fn requests_grow_linearly_with_mixed_ttl_elections() {
     let mut per_election = Vec::new();
     for count in [10, 100] {
         let server = server();
@@ -189,8 +190,9 @@ async fn requests_grow_linearly_with_the_elections_whatever_their_ttls() {
     assert!(per_election.iter().all(|requests| *requests <= 40), "{per_election:?}");
 }
 
+/// After the first election is dropped, its successor waits until the lock has been released.
 #[tokio::test(start_paused = true)]
-async fn a_name_is_used_once_on_a_store_and_its_successor_waits_for_the_release() {
+async fn duplicate_candidate_name_on_one_store_is_rejected() {
     let store = open(&server()).await;
     let first = store.election("reports", "a").start().expect("valid");
     let leadership = first.campaign().await.expect("the store works");
@@ -208,7 +210,7 @@ async fn a_name_is_used_once_on_a_store_and_its_successor_waits_for_the_release(
 }
 
 #[test]
-fn a_password_with_a_slash_does_not_become_the_namespace() {
+fn password_with_slash_is_not_parsed_as_namespace() {
     let registry = Registry::new().with(InMemory(server()));
     for url in ["memory://u:12/secret@a", "memory://u:/secret@a:1/ns", "memory://u/v:secret@a"] {
         let message = registry.read_url(url).expect_err(url).to_string();
@@ -220,7 +222,7 @@ fn a_password_with_a_slash_does_not_become_the_namespace() {
 }
 
 #[tokio::test]
-async fn a_misspelled_option_is_refused_with_the_nearest_name() {
+async fn misspelled_option_is_rejected_with_suggestion() {
     let registry = Registry::new().with(InMemory(server()));
     for (query, expected) in [
         ("passwd=secret", "unknown option `passwd`; did you mean `password`?"),
@@ -238,7 +240,7 @@ async fn a_misspelled_option_is_refused_with_the_nearest_name() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_a_store_ends_its_elections_and_no_others() {
+async fn closing_store_ends_only_its_elections() {
     let server = server();
     let store = open(&server).await;
     let [a, b] = ["a", "b"].map(|name| store.election("reports", name).start().expect("valid"));

@@ -7,10 +7,10 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::{Group, directories, lock};
-use crate::adapter::waiting::{PAUSE_AFTER_FAILURE, PAUSE_AFTER_NOTHING};
+use crate::adapter::waiting::{PAUSE_AFTER_EMPTY_POLL, PAUSE_AFTER_FAILURE};
 use crate::{Changes, Consistency, Cursor, Deadline, Error, ErrorKind, KeyValueStore, WatchScope};
 
-/// Changes that an inbox holds. With more, it only reports that something has changed.
+/// The maximum number of changes in an inbox. On overflow, the inbox reports only an unnamed change.
 const MAX_PENDING: usize = 64;
 
 /// The changes that one adapter has not collected yet.
@@ -30,7 +30,7 @@ impl Inbox {
         self.arrived.notify_one();
     }
 
-    /// Waits for changes until `deadline`. The inbox keeps the position, so `cursor` is only handed back.
+    /// Waits for changes until `deadline`. The inbox tracks the position, so `cursor` is returned unchanged.
     pub(super) async fn collect(&self, cursor: Cursor, deadline: Deadline) -> Changes {
         loop {
             let changes = Changes { cursor, ..std::mem::take(&mut *lock(&self.pending)) };
@@ -41,7 +41,7 @@ impl Inbox {
     }
 }
 
-/// Watches the common prefix of `group`, and starts over when that changes.
+/// Watches the common prefix of `group`, and restarts the watch when that prefix changes.
 pub(super) async fn run(group: &Group, client: &dyn KeyValueStore) {
     let mut common = group.common_prefix.subscribe();
     let mut warned = false;
@@ -60,7 +60,7 @@ pub(super) async fn run(group: &Group, client: &dyn KeyValueStore) {
     }
 }
 
-/// Delivers the changes under `prefix` until it cannot be read.
+/// Delivers the changes under `prefix` to the inboxes, until a read of the prefix fails.
 async fn follow(group: &Group, client: &dyn KeyValueStore, prefix: &str) -> Result<(), Error> {
     let read = || client.read(prefix, Consistency::Relaxed, Deadline::after(group.timing().retry_timeout));
     loop {
@@ -78,7 +78,7 @@ async fn follow(group: &Group, client: &dyn KeyValueStore, prefix: &str) -> Resu
                 Ok(changes) => {
                     deliver(group, &changes);
                     cursor = changes.cursor;
-                    if changes.keys.is_empty() { PAUSE_AFTER_NOTHING } else { Duration::ZERO }
+                    if changes.keys.is_empty() { PAUSE_AFTER_EMPTY_POLL } else { Duration::ZERO }
                 }
                 Err(error) => {
                     tracing::debug!(error = error.chain(), "the shared watch failed; retrying");

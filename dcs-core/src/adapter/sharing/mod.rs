@@ -1,16 +1,16 @@
 //! Lets several adapters use one [`KeyValueStore`] client.
 //!
 //! A client has one handle with one ttl, and one watch. Adapters with the same timing and namespace form a [`Group`] on one client;
-//! others get a [fork](KeyValueStore::fork). Each adapter talks to its group through a [`Share`], which only forwards while it is alone.
+//! others get a [fork](KeyValueStore::fork). Each adapter uses its group through a [`Share`], a plain pass-through while it is alone.
 //!
-//! | module | what it does in a group of several |
+//! | module | purpose in a group of several adapters |
 //! | --- | --- |
-//! | `feed` | runs one watch and hands each change to the adapters that it concerns |
-//! | `tenancy` | expires the keys of an adapter that has stopped renewing, while others keep the handle alive |
+//! | `feed` | runs one watch and delivers each change to the affected adapters |
+//! | `expiry` | expires the keys of an adapter that has stopped renewing, while others keep the handle alive |
 
+mod expiry;
 mod feed;
 mod share;
-mod tenancy;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -18,26 +18,26 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
+use self::expiry::KeyExpiry;
 use self::feed::Inbox;
 pub(super) use self::share::Share;
-use self::tenancy::Tenancy;
 use crate::model::MemberName;
 use crate::{KeyValueStore, Timing, WatchScope};
 
-/// Requests that a group sends at once. Servers limit the connections and the queued requests of one client.
+/// The maximum number of concurrent requests per group. Servers limit the connections and the queued requests of one client.
 const MAX_REQUESTS: usize = 32;
 
-/// The groups of all live clients. It is global because callers hand in a bare `Arc`, whose address is its only identity.
+/// The groups of all live clients. It is global because callers pass a bare `Arc`, whose address is its only identity.
 static GROUPS: Mutex<Vec<Arc<Group>>> = Mutex::new(Vec::new());
 
 /// The adapters on one client.
 struct Group {
     /// The client that the adapters were given.
     origin: Weak<dyn KeyValueStore>,
-    /// The client that they use: the origin or a fork of it.
+    /// The client that the adapters actually use: the origin or a fork of it.
     client: Weak<dyn KeyValueStore>,
     state: Mutex<State>,
-    /// The common prefix of the adapters, from when there are several until none is left.
+    /// The common prefix of the adapters. Set once there are several, and cleared when the last one leaves.
     common_prefix: watch::Sender<Option<String>>,
     requests: Semaphore,
 }
@@ -45,11 +45,11 @@ struct Group {
 struct State {
     timing: Timing,
     directory: String,
-    /// One for each adapter, by its prefix.
+    /// One inbox per adapter, by prefix.
     inboxes: HashMap<String, Vec<Arc<Inbox>>>,
     users: usize,
-    /// By prefix and member name. A tenancy outlives its adapter until its keys have expired.
-    tenancies: HashMap<(String, MemberName), Arc<Tenancy>>,
+    /// Key expiry state by prefix and member name. An entry outlives its adapter until the member's keys have expired.
+    expiries: HashMap<(String, MemberName), Arc<KeyExpiry>>,
     /// Runs the feed and the expiry.
     task: Option<JoinHandle<()>>,
 }
@@ -97,7 +97,7 @@ impl Group {
     }
 
     fn new(origin: &Arc<dyn KeyValueStore>, client: &Arc<dyn KeyValueStore>, timing: Timing) -> Self {
-        let state = State { timing, directory: String::new(), inboxes: HashMap::new(), users: 0, tenancies: HashMap::new(), task: None };
+        let state = State { timing, directory: String::new(), inboxes: HashMap::new(), users: 0, expiries: HashMap::new(), task: None };
         Self {
             origin: Arc::downgrade(origin),
             client: Arc::downgrade(client),
@@ -107,11 +107,11 @@ impl Group {
         }
     }
 
-    /// The tenancy of `name` under `prefix`. Switches the group to shared operation if it has other users or their keys.
-    fn admit(&self, prefix: &str, name: &MemberName, new: impl FnOnce() -> Tenancy) -> Arc<Tenancy> {
+    /// The key expiry state of `name` under `prefix`. Switches the group to shared operation if it has other users or their keys.
+    fn admit(&self, prefix: &str, name: &MemberName, new: impl FnOnce() -> KeyExpiry) -> Arc<KeyExpiry> {
         let mut state = lock(&self.state);
-        let tenancy = Arc::clone(state.tenancies.entry((prefix.to_owned(), name.clone())).or_insert_with(|| Arc::new(new())));
-        if state.users > 1 || state.tenancies.len() > 1 {
+        let expiry = Arc::clone(state.expiries.entry((prefix.to_owned(), name.clone())).or_insert_with(|| Arc::new(new())));
+        if state.users > 1 || state.expiries.len() > 1 {
             self.common_prefix.send_if_modified(|common| {
                 let wider = match common.as_deref() {
                     Some(common) => common_directory(common, prefix),
@@ -121,7 +121,7 @@ impl Group {
                 std::mem::replace(common, wider.clone()) != wider
             });
         }
-        tenancy
+        expiry
     }
 
     fn leave(&self, prefix: &str, inbox: &Arc<Inbox>) {
@@ -139,7 +139,7 @@ impl Group {
         }
     }
 
-    /// Never shortens the ttl under another adapter: its next renewal could bind its lock to a handle that ends before its lease.
+    /// Never shortens a shared handle's ttl: another adapter's next renewal could bind its lock to a handle that ends before its lease.
     fn set_timing(&self, client: &dyn KeyValueStore, wanted: Timing) {
         let mut state = lock(&self.state);
         state.timing = match state.users {
@@ -157,7 +157,7 @@ impl Group {
         lock(&self.state).timing
     }
 
-    /// Whether the group is shared. If so, makes sure that its task runs, which needs a runtime.
+    /// Whether the group is shared. If so, ensures that its background task is running, which requires a tokio runtime.
     fn activate(self: &Arc<Self>, client: &Arc<dyn KeyValueStore>) -> bool {
         if self.common_prefix.borrow().is_none() {
             return false;
@@ -166,20 +166,20 @@ impl Group {
         if state.task.as_ref().is_none_or(JoinHandle::is_finished) {
             let (group, client) = (Arc::clone(self), Arc::clone(client));
             state.task = Some(tokio::spawn(async move {
-                tokio::join!(feed::run(&group, client.as_ref()), tenancy::run(&group, client.as_ref()));
+                tokio::join!(feed::run(&group, client.as_ref()), expiry::run(&group, client.as_ref()));
             }));
         }
         true
     }
 }
 
-/// What one watch may cover for several adapters: the parent of `prefix`, unless that is the root or the store watches single keys.
+/// The prefix that a shared watch may cover: the parent of `prefix`, unless that is the root or the store watches single keys.
 fn directory<'a>(store: &dyn KeyValueStore, prefix: &'a str) -> &'a str {
     let parent = prefix.trim_end_matches('/').trim_end_matches(|character| character != '/');
     if parent.len() > 1 && store.capabilities().watch == WatchScope::Prefix { parent } else { prefix }
 }
 
-/// The longest prefix of both that ends with a slash.
+/// The longest common prefix that ends with a slash.
 fn common_directory<'a>(one: &'a str, other: &str) -> &'a str {
     directories(one).take_while(|directory| other.starts_with(directory)).last().unwrap_or("/")
 }

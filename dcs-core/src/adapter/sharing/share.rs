@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 
 use super::feed::Inbox;
-use super::{Group, Tenancy};
+use super::{Group, KeyExpiry};
 use crate::keys::ClusterPath;
 use crate::model::{MemberName, Revision};
 use crate::{
@@ -14,14 +14,14 @@ use crate::{
     LockAttempt, LockRenewal, Snapshot, Timing, WatchScope, Write,
 };
 
-/// Behaves like a client of its own for the keys under one prefix.
+/// Behaves like a dedicated client for the keys under one prefix.
 pub(in crate::adapter) struct Share {
     origin: Arc<dyn KeyValueStore>,
     client: Arc<dyn KeyValueStore>,
     group: Arc<Group>,
     prefix: String,
     inbox: Arc<Inbox>,
-    tenancy: Arc<Tenancy>,
+    expiry: Arc<KeyExpiry>,
 }
 
 impl Share {
@@ -34,8 +34,8 @@ impl Share {
     ) -> Self {
         let inbox = Arc::<Inbox>::default();
         let (group, client) = Group::join(&origin, path.prefix(), timing, Arc::clone(&inbox));
-        let tenancy = group.admit(path.prefix(), name, || Tenancy::new(path, name, clock));
-        Self { origin, client, group, prefix: path.prefix().to_owned(), inbox, tenancy }
+        let expiry = group.admit(path.prefix(), name, || KeyExpiry::new(path, name, clock));
+        Self { origin, client, group, prefix: path.prefix().to_owned(), inbox, expiry }
     }
 
     /// The client that the adapter was given.
@@ -43,7 +43,7 @@ impl Share {
         &self.origin
     }
 
-    /// Sends `request` when the group has room for it. The adapter bounds the wait by its deadline.
+    /// Sends `request` once the group's concurrency limit allows it. The adapter bounds the wait by its deadline.
     async fn send<T>(&self, request: impl Future<Output = T>) -> T {
         let _permit = if self.group.activate(&self.client) { self.group.requests.acquire().await.ok() } else { None };
         request.await
@@ -56,20 +56,20 @@ impl Share {
         request: impl Future<Output = Result<T, Error>>,
         lease: fn(&T) -> Option<LeaderLease>,
     ) -> Result<T, Error> {
-        let _entered = self.tenancy.enter(&self.group, self.client.as_ref(), deadline).await?;
+        let _entered = self.expiry.enter(&self.group, self.client.as_ref(), deadline).await?;
         let outcome = self.send(request).await;
         let leases = outcome.as_ref().ok().and_then(lease).into_iter().chain(self.client.handle().map(|handle| handle.lease));
-        leases.for_each(|lease| self.tenancy.extend(lease.valid_until()));
+        leases.for_each(|lease| self.expiry.extend(lease.valid_until()));
         outcome
     }
 }
 
 fn won(attempt: &LockAttempt) -> Option<LeaderLease> {
-    if let LockAttempt::Won(grip) = attempt { Some(grip.lease) } else { None }
+    if let LockAttempt::Won(held_lock) = attempt { Some(held_lock.lease) } else { None }
 }
 
 fn kept(renewal: &LockRenewal) -> Option<LeaderLease> {
-    if let LockRenewal::Kept(grip) = renewal { Some(grip.lease) } else { None }
+    if let LockRenewal::Kept(held_lock) = renewal { Some(held_lock.lease) } else { None }
 }
 
 #[async_trait]
@@ -123,7 +123,7 @@ impl KeyValueStore for Share {
     }
 
     fn handle(&self) -> Option<Handle> {
-        self.tenancy.limit(self.client.handle()?)
+        self.expiry.limit(self.client.handle()?)
     }
 
     async fn ensure_handle(&self, deadline: Deadline) -> Result<Handle, Error> {

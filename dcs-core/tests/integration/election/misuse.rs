@@ -25,7 +25,7 @@ async fn delete(server: &Arc<Server>, key: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_election_does_not_take_the_lock_of_a_database_cluster() {
+async fn election_refuses_lock_of_database_cluster() {
     for (key, value) in [("initialize", ""), ("initialize", "7710433467121207389"), ("members/a", r#"{"conn_url":"postgres://a/b"}"#)] {
         for join in [candidate, with_tokens] {
             let server = server();
@@ -42,7 +42,7 @@ async fn an_election_does_not_take_the_lock_of_a_database_cluster() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_yields_to_a_database_cluster_but_not_to_other_keys() {
+async fn leader_yields_only_to_database_cluster_keys() {
     let server = server();
     let alice = with_tokens(&server, "alice", &plan());
     let leadership = wins(&alice).await;
@@ -55,8 +55,9 @@ async fn a_leader_yields_to_a_database_cluster_but_not_to_other_keys() {
     assert_eq!(owner(&server), None);
 }
 
+/// The lock is deleted while a renewal is in flight, and the renewal recreates it.
 #[tokio::test(start_paused = true)]
-async fn a_renewal_that_recreates_the_lock_does_not_revive_a_superseded_token() {
+async fn recreated_lock_does_not_revive_superseded_token() {
     for fault in [Fault::Delay(Duration::from_secs(1)), Fault::Late(Duration::from_secs(1)), Fault::DropRequest] {
         for bob_leads in [true, false] {
             let (server, plan) = (server(), plan());
@@ -68,7 +69,7 @@ async fn a_renewal_that_recreates_the_lock_does_not_revive_a_superseded_token() 
             delete(&server, LOCK).await;
             if bob_leads {
                 wins(&with_tokens(&server, "bob", &self::plan())).await.resign().await.unwrap();
-                // The renewal itself must notice.
+                // Drops the next read, so that the renewal itself must detect the newer token.
                 plan.next(Some(Call::Read), Fault::DropRequest);
             }
             let held = leadership.hold(sleep(Duration::from_secs(2))).await;
@@ -78,7 +79,7 @@ async fn a_renewal_that_recreates_the_lock_does_not_revive_a_superseded_token() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_restores_its_deleted_token() {
+async fn leader_restores_its_deleted_token() {
     let server = server();
     let alice = with_tokens(&server, "alice", &plan());
     let leadership = wins(&alice).await;
@@ -89,7 +90,7 @@ async fn a_leader_restores_its_deleted_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leaving_ends_a_leadership_that_is_still_in_scope() {
+async fn leave_ends_a_held_leadership() {
     let server = server();
     let alice = with_tokens(&server, "alice", &plan());
     let leadership = wins(&alice).await;
@@ -105,7 +106,7 @@ async fn leaving_ends_a_leadership_that_is_still_in_scope() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_dcs_of_another_candidate_is_refused() {
+async fn dcs_of_another_candidate_is_rejected() {
     let server = server();
     let refusal = Election::builder(dcs(&server, "bob", &plan()), "alice").start().unwrap_err().to_string();
     assert!(refusal.contains("`bob`") && refusal.contains("`alice`"), "{refusal}");

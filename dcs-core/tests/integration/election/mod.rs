@@ -1,4 +1,4 @@
-//! What an election promises, over the store in memory with faults and in paused time.
+//! Tests the guarantees of an election on the in-memory store, with injected faults and paused time.
 
 #![allow(clippy::unwrap_used, reason = "a test that unwraps nothing fails, as it should")]
 
@@ -18,9 +18,9 @@ use dcs_core::{Deadline, ErrorKind, Expect, KeyValueStore, Timing, TokioClock};
 use tokio::time::{Instant, timeout};
 
 const TIMING: Timing = Timing { ttl: Duration::from_secs(20), loop_wait: Duration::from_secs(5), retry_timeout: Duration::from_secs(5) };
-/// The margin that is used unless another one is asked for.
+/// The default margin: a tenth of the ttl.
 const MARGIN: Duration = Duration::from_secs(2);
-/// How long one request waits for its answer.
+/// The timeout of one request.
 const ATTEMPT: Duration = Duration::from_millis(1_500);
 const LOCK: &str = "/service/task/leader";
 
@@ -28,7 +28,7 @@ fn server() -> Arc<Server> {
     Server::new(Arc::new(TokioClock::default()))
 }
 
-/// A candidate whose connection to the store is as `plan` says.
+/// A candidate whose store connection has the faults of `plan`.
 fn candidate(server: &Arc<Server>, name: &str, plan: &Plan) -> Election {
     let clock = Arc::clone(server.clock());
     let store = FaultyStore::new(server.client(TIMING), plan.clone());
@@ -36,42 +36,43 @@ fn candidate(server: &Arc<Server>, name: &str, plan: &Plan) -> Election {
     Election::start(Arc::new(dcs), name.into(), clock, TIMING)
 }
 
-/// A plan by which nothing goes wrong yet.
+/// A plan without faults.
 fn plan() -> Plan {
     Plan::new(ATTEMPT)
 }
 
-/// Whose name is on the lock.
+/// The name of the lock holder.
 fn owner(server: &Server) -> Option<String> {
     server.entries().into_iter().find(|entry| entry.key == LOCK).map(|entry| String::from_utf8(entry.value).unwrap())
 }
 
-/// Wins an election that nothing stands in the way of.
+/// Wins an uncontested election.
 async fn wins(election: &Election) -> Leadership {
     timeout(Duration::from_secs(1), election.campaign()).await.expect("a free lock is won at once").unwrap()
 }
 
-/// Waits until a leadership is over, which must be before its last lease can have ended.
+/// Waits until a leadership ends, which must happen within one ttl.
 async fn loses(leadership: &Leadership) -> Lost {
     timeout(TIMING.ttl, leadership.lost()).await.expect("a leadership that is not renewed ends before its lease")
 }
 
+/// The lease is counted from before the acquisition was sent.
 #[tokio::test(start_paused = true)]
-async fn who_is_alone_leads_at_once_with_a_lease_counted_from_before_it_was_asked_for() {
+async fn sole_candidate_leads_immediately() {
     let server = server();
     let plan = plan();
     let alice = candidate(&server, "alice", &plan);
-    let asked = server.clock().now();
+    let requested_at = server.clock().now();
     plan.next(Some(Call::Acquire), Fault::Delay(Duration::from_millis(700)));
     let leadership = wins(&alice).await;
     let lease = leadership.lease().unwrap();
-    assert!(server.clock().now() >= asked + Duration::from_millis(700));
-    assert!(lease.valid_until() <= asked + TIMING.ttl, "{lease:?}");
+    assert!(server.clock().now() >= requested_at + Duration::from_millis(700));
+    assert!(lease.valid_until() <= requested_at + TIMING.ttl, "{lease:?}");
     assert_eq!(owner(&server).as_deref(), Some("alice"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_goes_on_for_as_long_as_it_is_there() {
+async fn held_leadership_is_renewed_indefinitely() {
     let server = server();
     let alice = candidate(&server, "alice", &plan());
     let leadership = wins(&alice).await;
@@ -81,7 +82,7 @@ async fn a_leader_goes_on_for_as_long_as_it_is_there() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn resigning_lets_the_next_one_in_at_once() {
+async fn resignation_hands_over_immediately() {
     let server = server();
     let (alice, bob) = (candidate(&server, "alice", &plan()), candidate(&server, "bob", &plan()));
     let leadership = wins(&alice).await;
@@ -97,12 +98,12 @@ async fn resigning_lets_the_next_one_in_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_has_resigned_lets_others_go_first_but_not_for_long() {
+async fn resigned_leader_briefly_yields_to_other_candidates() {
     let server = server();
     let plan = plan();
     let (alice, bob) = (candidate(&server, "alice", &self::plan()), candidate(&server, "bob", &plan));
     let leadership = wins(&alice).await;
-    // Whatever bob is told and says takes a while.
+    // Delays all of bob's requests, so that alice would otherwise win the race.
     plan.always(Some(Fault::Delay(Duration::from_millis(200))));
     let waiting = tokio::spawn(async move { (bob.campaign().await.unwrap(), bob) });
     tokio::time::sleep(TIMING.loop_wait / 2).await;
@@ -119,7 +120,7 @@ async fn who_has_resigned_lets_others_go_first_but_not_for_long() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_leadership_keeps_others_out_until_its_lease_has_ended() {
+async fn dropped_leadership_blocks_others_until_lease_ends() {
     let server = server();
     let (alice, bob) = (candidate(&server, "alice", &plan()), candidate(&server, "bob", &plan()));
     let leadership = wins(&alice).await;
@@ -132,12 +133,12 @@ async fn a_dropped_leadership_keeps_others_out_until_its_lease_has_ended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_same_candidate_leads_again_only_after_what_it_dropped_has_ended() {
+async fn candidate_leads_again_only_after_dropped_lease_ends() {
     let server = server();
     let alice = candidate(&server, "alice", &plan());
     let leadership = wins(&alice).await;
     let lease = leadership.lease().unwrap();
-    // A second campaign waits for its turn even while the first leadership is there.
+    // A second campaign queues while the first leadership is held.
     assert!(timeout(TIMING.ttl * 3, alice.campaign()).await.is_err());
     let latest = leadership.lease().unwrap();
     assert!(latest.valid_until() > lease.valid_until());
@@ -146,8 +147,9 @@ async fn the_same_candidate_leads_again_only_after_what_it_dropped_has_ended() {
     assert!(again.lease().unwrap().sent_at() >= latest.valid_until());
 }
 
+/// The leader stops one margin before its lease ends, and the successor's lease starts after that end.
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_is_cut_off_stops_a_margin_before_its_lease_ends_and_before_anybody_else_leads() {
+async fn partitioned_leader_stops_before_successor_leads() {
     for connection in [Connection::Cut, Connection::Silent] {
         let server = server();
         let plan = plan();
@@ -167,12 +169,13 @@ async fn a_leader_that_is_cut_off_stops_a_margin_before_its_lease_ends_and_befor
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_margin_is_as_long_as_the_work_needs_but_never_more_than_half_of_the_lease() {
-    for (asked, given) in [(Duration::ZERO, Duration::ZERO), (Duration::from_secs(7), Duration::from_secs(7)), (TIMING.ttl, TIMING.ttl / 2)]
+async fn margin_is_capped_at_half_the_lease() {
+    for (requested, given) in
+        [(Duration::ZERO, Duration::ZERO), (Duration::from_secs(7), Duration::from_secs(7)), (TIMING.ttl, TIMING.ttl / 2)]
     {
         let server = server();
         let plan = plan();
-        let alice = candidate(&server, "alice", &plan).with_margin(asked);
+        let alice = candidate(&server, "alice", &plan).with_margin(requested);
         let leadership = wins(&alice).await;
         let lease = leadership.lease().unwrap();
         plan.set_connection(Connection::Silent);
@@ -182,14 +185,14 @@ async fn the_margin_is_as_long_as_the_work_needs_but_never_more_than_half_of_the
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_lost_is_not_found_again() {
+async fn lost_leadership_stays_lost_after_store_recovers() {
     let server = server();
     let plan = plan();
     let alice = candidate(&server, "alice", &plan);
     let leadership = wins(&alice).await;
     let lease = leadership.lease().unwrap();
     plan.set_connection(Connection::Silent);
-    // Nobody asks while it runs out, and the store is back before the lock itself expires.
+    // The lease is not checked while the term ends, and the store recovers before the lock itself expires.
     tokio::time::sleep(lease.remaining(server.clock().now()) - MARGIN / 2).await;
     plan.set_connection(Connection::Up);
     tokio::time::sleep(TIMING.loop_wait).await;
@@ -197,7 +200,7 @@ async fn what_was_lost_is_not_found_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_ends_with_the_leadership() {
+async fn held_work_is_cancelled_when_leadership_ends() {
     let server = server();
     let plan = plan();
     let alice = candidate(&server, "alice", &plan);
@@ -217,18 +220,18 @@ async fn work_ends_with_the_leadership() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_is_taken_away_ends_the_leadership_as_soon_as_it_is_seen() {
+async fn deleted_or_overwritten_lock_ends_leadership_immediately() {
     let server = server();
     let alice = candidate(&server, "alice", &plan());
     for taken_by in [None, Some("mallory")] {
         let leadership = wins(&alice).await;
-        // Between two renewals, so that only the watch can tell.
+        // The change falls between two renewals, so that only the watch can detect it.
         tokio::time::sleep(TIMING.loop_wait / 2).await;
-        let hand = server.client(TIMING);
+        let outside = server.client(TIMING);
         let deadline = Deadline::after(TIMING.retry_timeout);
         match taken_by {
-            None => drop(hand.delete(LOCK, Expect::Any, deadline).await.unwrap()),
-            Some(name) => drop(hand.put(LOCK, name.as_bytes(), Expect::Any, deadline).await.unwrap()),
+            None => drop(outside.delete(LOCK, Expect::Any, deadline).await.unwrap()),
+            Some(name) => drop(outside.put(LOCK, name.as_bytes(), Expect::Any, deadline).await.unwrap()),
         }
         let begun = Instant::now();
         assert_eq!(loses(&leadership).await, Lost::TakenAway);
@@ -241,12 +244,12 @@ async fn a_lock_that_is_taken_away_ends_the_leadership_as_soon_as_it_is_seen() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_acquisition_without_an_answer_is_not_leadership_until_the_store_confirms_it() {
+async fn unacknowledged_acquire_grants_no_leadership_until_confirmed() {
     let server = server();
     let plan = plan();
     let alice = candidate(&server, "alice", &plan);
     plan.next(Some(Call::Acquire), Fault::DropAnswer);
-    // Nothing more gets through until the operation has failed.
+    // No further request reaches the store until the operation has failed.
     let campaign = alice.campaign();
     let mut campaign = std::pin::pin!(campaign);
     assert!(timeout(Duration::from_secs(1), &mut campaign).await.is_err());
@@ -259,13 +262,13 @@ async fn an_acquisition_without_an_answer_is_not_leadership_until_the_store_conf
 }
 
 #[tokio::test(start_paused = true)]
-async fn renewals_without_an_answer_prolong_nothing() {
+async fn unacknowledged_renewals_do_not_extend_lease() {
     let server = server();
     let plan = plan();
     let alice = candidate(&server, "alice", &plan);
     let leadership = wins(&alice).await;
     let lease = leadership.lease().unwrap();
-    // The store can be read, and every renewal is carried out. Only nobody hears of it.
+    // Reads succeed and every renewal is applied, but all renewal responses are lost.
     for _ in 0..100 {
         plan.next(Some(Call::Renew), Fault::DropAnswer);
     }
@@ -275,7 +278,7 @@ async fn renewals_without_an_answer_prolong_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_counts_from_before_it_was_sent() {
+async fn renewed_lease_starts_before_request_is_sent() {
     let server = server();
     let plan = plan();
     let alice = candidate(&server, "alice", &plan);
@@ -290,7 +293,7 @@ async fn a_renewal_counts_from_before_it_was_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_campaign_that_is_given_up_leaves_no_lock_behind() {
+async fn cancelled_campaign_leaves_no_lock_behind() {
     for fault in [None, Some(Fault::DropAnswer), Some(Fault::Delay(Duration::from_millis(900)))] {
         let server = server();
         let plan = plan();
@@ -300,7 +303,7 @@ async fn a_campaign_that_is_given_up_leaves_no_lock_behind() {
             assert!(timeout(Duration::from_millis(500), alice.campaign()).await.is_err());
         } else {
             let mut campaign = Box::pin(alice.campaign());
-            // Up to the point where the lock is taken, and no further.
+            // Polls only until the lock has been acquired.
             while owner(&server).is_none() {
                 assert!(futures::poll!(&mut campaign).is_pending());
                 tokio::task::yield_now().await;
@@ -312,7 +315,7 @@ async fn a_campaign_that_is_given_up_leaves_no_lock_behind() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_campaign_waits_for_a_store_that_is_away() {
+async fn campaign_waits_through_store_outage() {
     let server = server();
     let plan = plan();
     plan.set_connection(Connection::Silent);
@@ -324,7 +327,7 @@ async fn a_campaign_waits_for_a_store_that_is_away() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_refuses_access_ends_the_campaign_but_not_a_leadership() {
+async fn denied_access_ends_campaign_but_not_leadership() {
     let server = server();
     let plan = plan();
     let alice = candidate(&server, "alice", &plan);
@@ -336,13 +339,13 @@ async fn a_store_that_refuses_access_ends_the_campaign_but_not_a_leadership() {
     plan.always(Some(Fault::Fail(ErrorKind::Denied)));
     tokio::time::sleep(TIMING.loop_wait * 2).await;
     plan.always(None);
-    // Somebody has mended the password before the lease was over.
+    // The operator fixed the password before the lease ended.
     let held = leadership.hold(tokio::time::sleep(TIMING.ttl * 2)).await;
     assert_eq!(held, Ok(()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_without_an_answer_is_said_and_tried_again() {
+async fn failed_release_is_reported_and_retried() {
     let server = server();
     let plan = plan();
     let (alice, bob) = (candidate(&server, "alice", &plan), candidate(&server, "bob", &self::plan()));
@@ -356,7 +359,7 @@ async fn a_release_without_an_answer_is_said_and_tried_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn observers_see_who_leads_and_when_that_is_not_known() {
+async fn observer_reports_leader_changes_and_outages() {
     let server = server();
     let plan = plan();
     let watcher = candidate(&server, "watcher", &plan);
@@ -381,7 +384,7 @@ async fn observers_see_who_leads_and_when_that_is_not_known() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_leaves_has_let_go_of_the_lock() {
+async fn leave_returns_after_lock_is_released() {
     let server = server();
     let alice = candidate(&server, "alice", &plan());
     let leadership = wins(&alice).await;
@@ -401,21 +404,22 @@ async fn whoever_leaves_has_let_go_of_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_with_our_name_from_an_earlier_process_is_left_to_expire() {
+async fn lock_of_earlier_process_is_left_to_expire() {
     let server = server();
     let plan = plan();
     let earlier = candidate(&server, "alice", &plan);
     let leadership = wins(&earlier).await;
     let lease = leadership.lease().unwrap();
-    // The process is gone: nothing of it reaches the store any more.
+    // Simulates the death of the process: none of its requests reach the store any more.
     plan.set_connection(Connection::Cut);
     let later = candidate(&server, "alice", &self::plan());
     let won = timeout(TIMING.ttl * 2, later.campaign()).await.unwrap().unwrap();
     assert!(won.lease().unwrap().sent_at() >= lease.valid_until());
 }
 
+/// Per cycle, an idle leader sends one read and one renewal, and an idle candidate sends one read.
 #[tokio::test(start_paused = true)]
-async fn an_idle_leader_reads_and_renews_once_a_cycle_and_an_idle_candidate_only_reads() {
+async fn idle_election_sends_minimal_requests_per_cycle() {
     let server = server();
     let (leader, candidate_plan) = (plan(), plan());
     let (alice, bob) = (candidate(&server, "alice", &leader), candidate(&server, "bob", &candidate_plan));

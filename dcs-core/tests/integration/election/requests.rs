@@ -1,4 +1,4 @@
-//! A single attempt to lead, and an update of the leader's value.
+//! Tests for single attempts to lead, and for updates of the leader's value.
 
 use dcs_core::election::UpdateError;
 
@@ -6,7 +6,7 @@ use super::misuse::with_tokens;
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn a_single_attempt_never_waits_for_the_lock() {
+async fn try_campaign_never_waits_for_the_lock() {
     let (server, plan) = (server(), plan());
     let (alice, bob) = (with_tokens(&server, "alice", &plan), with_tokens(&server, "bob", &plan));
     let begun = Instant::now();
@@ -26,7 +26,7 @@ async fn a_single_attempt_never_waits_for_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_value_keeps_the_token_and_the_leadership() {
+async fn set_value_keeps_token_and_leadership() {
     let (server, plan) = (server(), plan());
     let (alice, bob) = (with_tokens(&server, "alice", &plan), with_tokens(&server, "bob", &self::plan()));
     let announced = async || {
@@ -34,7 +34,7 @@ async fn a_new_value_keeps_the_token_and_the_leadership() {
         bob.announcements().next_leader().await.map(|leader| (leader.token, leader.value))
     };
     let leadership = wins(&alice).await;
-    // Back to back, for longer than the ttl.
+    // Updates the value back to back, for longer than the ttl.
     plan.always(Some(Fault::Delay(Duration::from_millis(200))));
     for number in 0..=100 {
         leadership.set_value(number.to_string()).await.unwrap();

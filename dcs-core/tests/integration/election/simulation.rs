@@ -1,5 +1,5 @@
-//! Five candidates, a network that loses, doubles and delays, partitions of each, and processes that come and go: at no
-//! instant two of them hold a good proof. One seed is one history.
+//! Simulates five candidates with lost, duplicated and delayed requests, partitions and process restarts. Two candidates must never
+//! hold a valid lease at the same time. Each seed reproduces one history.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -17,42 +17,42 @@ use super::{ATTEMPT, TIMING, server};
 const CANDIDATES: usize = 5;
 const STEPS: usize = 40;
 
-/// The last proof that each candidate acted upon, and what went wrong with that.
+/// The last lease that each candidate acted on, and the violations found.
 #[derive(Default)]
-struct Acts {
-    proofs: [Option<LeaderLease>; CANDIDATES],
+struct LeaseLog {
+    leases: [Option<LeaderLease>; CANDIDATES],
     leaderships: usize,
     lost: usize,
-    contradictions: Vec<String>,
+    violations: Vec<String>,
 }
 
-impl Acts {
-    fn act(&mut self, candidate: usize, lease: LeaderLease, now: Moment) {
+impl LeaseLog {
+    fn record(&mut self, candidate: usize, lease: LeaderLease, now: Moment) {
         if !lease.is_valid(now) {
-            self.contradictions.push(format!("{now:?}: candidate {candidate} was given {lease:?}"));
+            self.violations.push(format!("{now:?}: candidate {candidate} was given {lease:?}"));
         }
-        for (other, proof) in self.proofs.iter().enumerate() {
-            if other != candidate && proof.is_some_and(|proof| proof.is_valid(now)) {
-                self.contradictions.push(format!("{now:?}: candidates {other} and {candidate} both lead"));
+        for (other, held) in self.leases.iter().enumerate() {
+            if other != candidate && held.is_some_and(|held| held.is_valid(now)) {
+                self.violations.push(format!("{now:?}: candidates {other} and {candidate} both lead"));
             }
         }
-        self.proofs[candidate] = Some(lease);
+        self.leases[candidate] = Some(lease);
     }
 }
 
-/// One candidate, through all of its processes.
-struct Life {
+/// One candidate, across all of its process restarts.
+struct Candidate {
     index: usize,
     rng: fastrand::Rng,
     server: Arc<Server>,
-    acts: Arc<Mutex<Acts>>,
+    log: Arc<Mutex<LeaseLog>>,
     odds: Odds,
     processes: u64,
 }
 
-impl Life {
-    /// A new process with a connection of its own, under a name that no earlier one had.
-    fn begin(&mut self) -> (Election, Plan) {
+impl Candidate {
+    /// Starts a new process with its own connection and a previously unused name.
+    fn start_process(&mut self) -> (Election, Plan) {
         self.processes += 1;
         let plan = Plan::by_chance(ATTEMPT, self.rng.u64(..), self.odds);
         let clock = Arc::clone(self.server.clock());
@@ -67,59 +67,59 @@ impl Life {
         Duration::from_millis(self.rng.u64(1..longest))
     }
 
-    async fn live(mut self) {
-        let (mut election, mut plan) = self.begin();
+    async fn simulate(mut self) {
+        let (mut election, mut plan) = self.start_process();
         for _ in 0..STEPS {
-            let patience = self.span(60_000);
+            let time_limit = self.span(60_000);
             match self.rng.u32(0..100) {
                 0..60 => {
-                    if let Ok(Ok(leadership)) = timeout(patience, election.campaign()).await {
-                        self.acts.lock().unwrap().leaderships += 1;
+                    if let Ok(Ok(leadership)) = timeout(time_limit, election.campaign()).await {
+                        self.log.lock().unwrap().leaderships += 1;
                         self.lead(leadership, &plan).await;
                     }
                 }
                 60..75 => self.cut(&plan).await,
-                // The process dies: nothing more of it reaches the store, and it acts no more.
+                // The process dies: its requests no longer reach the store, and it stops acting as leader.
                 75..85 => {
                     plan.set_connection(Connection::Cut);
-                    self.acts.lock().unwrap().proofs[self.index] = None;
-                    (election, plan) = self.begin();
+                    self.log.lock().unwrap().leases[self.index] = None;
+                    (election, plan) = self.start_process();
                 }
-                _ => tokio::time::sleep(patience).await,
+                _ => tokio::time::sleep(time_limit).await,
             }
         }
         plan.set_odds(Odds::default());
     }
 
-    /// Acts as leader until it has enough, or until that is over.
+    /// Acts as leader for a random number of steps, or until the leadership is lost.
     async fn lead(&mut self, leadership: Leadership, plan: &Plan) {
         let clock = Arc::clone(self.server.clock());
         for _ in 0..self.rng.u32(1..30) {
             let Ok(lease) = leadership.lease() else { break };
-            self.acts.lock().unwrap().act(self.index, lease, clock.now());
+            self.log.lock().unwrap().record(self.index, lease, clock.now());
             if self.rng.u32(0..20) == 0 {
                 self.cut(plan).await;
             }
             let pause = self.span(6_000);
             if let Ok(lost) = timeout(pause, leadership.lost()).await {
                 let now = clock.now();
-                let mut acts = self.acts.lock().unwrap();
-                acts.lost += 1;
+                let mut log = self.log.lock().unwrap();
+                log.lost += 1;
                 if leadership.lease() != Err(lost) {
-                    acts.contradictions.push(format!("{now:?}: candidate {} has found again what it had lost", self.index));
+                    log.violations.push(format!("{now:?}: candidate {} has found again what it had lost", self.index));
                 }
                 break;
             }
         }
         match self.rng.u32(0..3) {
-            // It has stopped acting, and says so.
+            // The candidate stops its work and resigns.
             0 => {
-                self.acts.lock().unwrap().proofs[self.index] = None;
+                self.log.lock().unwrap().leases[self.index] = None;
                 let _ = timeout(self.span(10_000), leadership.resign()).await;
             }
-            // It has not stopped: something that it started goes on for as long as the proof allows.
+            // The candidate drops the leadership, but its background work continues until the lease ends.
             1 => drop(leadership),
-            // It works on, as long as it may.
+            // The candidate keeps working while the leadership lasts.
             _ => drop(leadership.hold(tokio::time::sleep(self.span(30_000))).await),
         }
     }
@@ -131,9 +131,9 @@ impl Life {
     }
 }
 
-async fn history(seed: u64) -> Acts {
+async fn history(seed: u64) -> LeaseLog {
     let server = server();
-    let acts = Arc::new(Mutex::new(Acts::default()));
+    let log = Arc::new(Mutex::new(LeaseLog::default()));
     let odds = Odds {
         drop_request: 0.05,
         drop_answer: 0.05,
@@ -143,29 +143,29 @@ async fn history(seed: u64) -> Acts {
         delay: 0.2,
         longest: Duration::from_secs(8),
     };
-    let lives = (0..CANDIDATES).map(|index| {
+    let candidates = (0..CANDIDATES).map(|index| {
         let rng = fastrand::Rng::with_seed(seed ^ (index as u64 + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15));
-        Life { index, rng, server: Arc::clone(&server), acts: Arc::clone(&acts), odds, processes: 0 }.live()
+        Candidate { index, rng, server: Arc::clone(&server), log: Arc::clone(&log), odds, processes: 0 }.simulate()
     });
-    futures::future::join_all(lives).await;
-    // Whatever happened, whoever comes now leads when the last lock has expired.
+    futures::future::join_all(candidates).await;
+    // After any history, a new candidate must be able to lead once the last lock has expired.
     let (last, _) =
-        Life { index: 0, rng: fastrand::Rng::with_seed(seed), server, acts: Arc::clone(&acts), odds: Odds::default(), processes: 1_000 }
-            .begin();
+        Candidate { index: 0, rng: fastrand::Rng::with_seed(seed), server, log: Arc::clone(&log), odds: Odds::default(), processes: 1_000 }
+            .start_process();
     if timeout(TIMING.ttl * 3, last.campaign()).await.is_err() {
-        acts.lock().unwrap().contradictions.push("nobody can lead any more".to_owned());
+        log.lock().unwrap().violations.push("nobody can lead any more".to_owned());
     }
-    std::mem::take(&mut *acts.lock().unwrap())
+    std::mem::take(&mut *log.lock().unwrap())
 }
 
-fn run(seed: u64) -> Acts {
+fn run(seed: u64) -> LeaseLog {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(history(seed))
 }
 
 #[test]
-fn at_no_instant_two_candidates_lead() {
-    // One history again, or more of them than usual.
+fn two_candidates_never_lead_at_the_same_time() {
+    // `QUORATE_SEED` replays one history, and `QUORATE_SEEDS` runs more of them.
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let (first, last) = match number("QUORATE_SEED") {
         Some(seed) => (seed, seed),
@@ -173,10 +173,10 @@ fn at_no_instant_two_candidates_lead() {
     };
     let (mut leaderships, mut lost) = (0, 0);
     for seed in first..=last {
-        let acts = run(seed);
-        assert!(acts.contradictions.is_empty(), "QUORATE_SEED={seed}: {:#?}", acts.contradictions);
-        leaderships += acts.leaderships;
-        lost += acts.lost;
+        let log = run(seed);
+        assert!(log.violations.is_empty(), "QUORATE_SEED={seed}: {:#?}", log.violations);
+        leaderships += log.leaderships;
+        lost += log.lost;
     }
     let histories = (last - first + 1) as usize;
     println!("{histories} histories, {leaderships} leaderships, {lost} of them lost");
@@ -184,7 +184,7 @@ fn at_no_instant_two_candidates_lead() {
 }
 
 #[test]
-fn one_seed_is_one_history() {
+fn same_seed_reproduces_election_history() {
     let (one, other) = (run(7), run(7));
-    assert_eq!((one.proofs, one.leaderships, one.lost), (other.proofs, other.leaderships, other.lost));
+    assert_eq!((one.leases, one.leaderships, one.lost), (other.leases, other.leaderships, other.lost));
 }

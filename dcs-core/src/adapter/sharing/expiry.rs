@@ -1,6 +1,6 @@
 //! Expiry for one member's keys on a handle that other adapters keep alive.
 //!
-//! The keys are deleted once the last lease that the member was given has ended, as the store would do with a handle of its own.
+//! The keys are deleted once the member's last lease has ended, as the store would do if the member had a dedicated handle.
 
 use std::sync::{Arc, Mutex};
 
@@ -11,28 +11,34 @@ use crate::keys::{ClusterPath, Key};
 use crate::model::MemberName;
 use crate::{Clock, Deadline, Error, ErrorKind, Expect, Handle, KeyValueStore, Moment};
 
-/// The lock key and the member key of one member.
-pub(super) struct Tenancy {
+/// Tracks the expiry of one member's lock key and member key.
+pub(super) struct KeyExpiry {
     path: ClusterPath,
     name: MemberName,
     clock: Arc<dyn Clock>,
-    life: Mutex<Life>,
-    /// Operations on the keys hold it shared, the expiry exclusively.
+    lifetime: Mutex<Lifetime>,
+    /// Held in shared mode by operations on the keys, and exclusively while they are being expired.
     gate: RwLock<()>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Life {
+enum Lifetime {
     /// No key is bound.
     Vacant,
     Until(Moment),
-    /// A deletion may be under way. It has to finish before the keys are used again.
+    /// A deletion may be in flight. It must complete before the keys are used again.
     Expiring,
 }
 
-impl Tenancy {
+impl KeyExpiry {
     pub(super) fn new(path: &ClusterPath, name: &MemberName, clock: &Arc<dyn Clock>) -> Self {
-        Self { path: path.clone(), name: name.clone(), clock: Arc::clone(clock), life: Mutex::new(Life::Vacant), gate: RwLock::new(()) }
+        Self {
+            path: path.clone(),
+            name: name.clone(),
+            clock: Arc::clone(clock),
+            lifetime: Mutex::new(Lifetime::Vacant),
+            gate: RwLock::new(()),
+        }
     }
 
     /// Keeps the keys from expiring during an operation that may bind them, and for one ttl from now.
@@ -44,7 +50,7 @@ impl Tenancy {
     ) -> Result<RwLockReadGuard<'_, ()>, Error> {
         loop {
             let entered = self.gate.read().await;
-            if *lock(&self.life) != Life::Expiring {
+            if *lock(&self.lifetime) != Lifetime::Expiring {
                 self.extend(self.clock.now() + group.timing().ttl);
                 return Ok(entered);
             }
@@ -53,32 +59,32 @@ impl Tenancy {
         }
     }
 
-    /// Keeps the keys until `until` at least. The caller has [entered](Self::enter).
+    /// Keeps the keys until at least `until`. The caller holds the guard from [`enter`](Self::enter).
     pub(super) fn extend(&self, until: Moment) {
-        let mut life = lock(&self.life);
-        *life = Life::Until(if let Life::Until(before) = *life { before.max(until) } else { until });
+        let mut lifetime = lock(&self.lifetime);
+        *lifetime = Lifetime::Until(if let Lifetime::Until(before) = *lifetime { before.max(until) } else { until });
     }
 
-    /// `handle` as this member may rely on it: not beyond the life of its keys.
+    /// Shortens the lease of `handle`, so that it does not outlast this member's keys.
     pub(super) fn limit(&self, handle: Handle) -> Option<Handle> {
-        let Life::Until(until) = *lock(&self.life) else { return None };
+        let Lifetime::Until(until) = *lock(&self.lifetime) else { return None };
         Some(Handle { lease: handle.lease.shortened_to(until - handle.lease.sent_at()), ..handle })
     }
 
     fn is_due(&self) -> bool {
-        match *lock(&self.life) {
-            Life::Vacant => false,
-            Life::Until(until) => until <= self.clock.now(),
-            Life::Expiring => true,
+        match *lock(&self.lifetime) {
+            Lifetime::Vacant => false,
+            Lifetime::Until(until) => until <= self.clock.now(),
+            Lifetime::Expiring => true,
         }
     }
 
     async fn expire(&self, client: &dyn KeyValueStore, deadline: Deadline) -> Result<(), Error> {
-        let _alone = self.gate.write().await;
+        let _exclusive = self.gate.write().await;
         if !self.is_due() {
             return Ok(());
         }
-        *lock(&self.life) = Life::Expiring;
+        *lock(&self.lifetime) = Lifetime::Expiring;
         // Keys on an earlier handle expire with it.
         let handle = client.handle().map(|handle| handle.id);
         let bound = async |key| {
@@ -90,23 +96,23 @@ impl Tenancy {
         if let Some(member) = bound(Key::Member(self.name.as_str())).await? {
             client.delete(&member.key, Expect::Revision(&member.revision), deadline).await?;
         }
-        *lock(&self.life) = Life::Vacant;
+        *lock(&self.lifetime) = Lifetime::Vacant;
         Ok(())
     }
 }
 
-/// Expires the tenancies of `group` as they fall due, and forgets the vacant ones that no adapter uses.
+/// Deletes each member's keys when they are due, and drops vacant entries that no adapter uses.
 pub(super) async fn run(group: &Group, client: &dyn KeyValueStore) {
     loop {
         let due: Vec<_> = {
             let mut state = lock(&group.state);
-            state.tenancies.retain(|_, tenancy| Arc::strong_count(tenancy) > 1 || *lock(&tenancy.life) != Life::Vacant);
-            state.tenancies.values().filter(|tenancy| tenancy.is_due()).cloned().collect()
+            state.expiries.retain(|_, expiry| Arc::strong_count(expiry) > 1 || *lock(&expiry.lifetime) != Lifetime::Vacant);
+            state.expiries.values().filter(|expiry| expiry.is_due()).cloned().collect()
         };
-        for tenancy in due {
-            if let Err(error) = tenancy.expire(client, Deadline::after(group.timing().retry_timeout)).await {
-                tracing::debug!(error = error.chain(), "cannot expire the keys of {}; retrying", tenancy.name);
-                // Any other error may concern this prefix alone.
+        for expiry in due {
+            if let Err(error) = expiry.expire(client, Deadline::after(group.timing().retry_timeout)).await {
+                tracing::debug!(error = error.chain(), "cannot expire the keys of {}; retrying", expiry.name);
+                // An outage affects every prefix. Any other error may concern this prefix alone.
                 if error.kind == ErrorKind::Unavailable {
                     break;
                 }

@@ -1,7 +1,7 @@
-//! The state from a client's last read, plus its own writes since.
+//! A cache of the client's last read, plus its own writes since.
 //!
-//! It is used to skip redundant writes, to ignore wake-ups from own writes, and to find changes that the store cannot name. It never
-//! decides who holds the lock.
+//! The adapter uses it to skip redundant writes, to ignore wake-ups from its own writes, and to find changes that the watch cannot
+//! identify. The cache never decides who holds the lock.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
@@ -10,14 +10,14 @@ use crate::keys::{ClusterPath, Key};
 use crate::model::{HandleId, MemberName, Revision};
 use crate::{Change, ChangeKind, Cursor, Entry, Interest, MemberInterest, Snapshot};
 
-/// How many own writes are remembered, over all keys. Forgetting one costs a spurious wake-up.
-const REMEMBERED_WRITES: usize = 64;
+/// The number of own writes that are tracked, over all keys. Evicting one causes at most a spurious wake-up.
+const MAX_TRACKED_WRITES: usize = 64;
 
 #[derive(Default)]
-pub(super) struct Known {
-    /// By absolute key.
+pub(super) struct Cache {
+    /// The cached entries, by absolute key.
     entries: BTreeMap<String, Entry>,
-    /// Where the next wait starts; nothing before the first read.
+    /// The position from which the next wait starts; `None` before the first read.
     cursor: Option<Cursor>,
     own_writes: VecDeque<(String, Revision)>,
     /// Counts own writes, so that a read that began before one does not undo it.
@@ -29,9 +29,9 @@ pub(super) struct Known {
     unreported_rollback: bool,
 }
 
-impl Known {
-    /// Discards everything if the store was rolled back: its revisions and cursors now mean something else.
-    pub(super) fn follow(&mut self, rollbacks: u64) {
+impl Cache {
+    /// Clears the cache if the store was rolled back, because the cached revisions and cursors are then invalid.
+    pub(super) fn reset_on_rollback(&mut self, rollbacks: u64) {
         if rollbacks > self.rollbacks {
             *self = Self { written: self.written, rollbacks, unreported_rollback: true, ..Self::default() };
         }
@@ -47,13 +47,13 @@ impl Known {
         std::mem::take(&mut self.unreported_rollback)
     }
 
-    /// Marks the beginning of a read.
+    /// Marks the start of a read. Returns the write counter to pass to `apply_snapshot`.
     pub(super) fn begin_read(&self) -> u64 {
         self.written
     }
 
-    /// Takes in what a read returned that began at `begun`.
-    pub(super) fn absorb(&mut self, begun: u64, snapshot: Snapshot) {
+    /// Replaces the cache with the result of a read that started at `begun`. Own writes since then take precedence.
+    pub(super) fn apply_snapshot(&mut self, begun: u64, snapshot: Snapshot) {
         let mut entries: BTreeMap<_, _> = snapshot.entries.into_iter().map(|entry| (entry.key.clone(), entry)).collect();
         for (key, _) in self.written_at.iter().filter(|(_, at)| **at > begun) {
             match self.entries.remove(key) {
@@ -75,76 +75,76 @@ impl Known {
         self.cursor
     }
 
-    /// Everything up to `cursor` was reported.
-    pub(super) fn reported(&mut self, cursor: Cursor) {
+    /// Records that all changes up to `cursor` have been reported.
+    pub(super) fn advance_cursor(&mut self, cursor: Cursor) {
         self.cursor = self.cursor.map(|before| before.max(cursor));
     }
 
-    /// One key was read on its own.
-    pub(super) fn saw(&mut self, entry: Entry) {
+    /// Caches the result of a single-key read.
+    pub(super) fn record_read(&mut self, entry: Entry) {
         self.entries.insert(entry.key.clone(), entry);
     }
 
-    /// An own write was confirmed.
-    pub(super) fn wrote(&mut self, key: &str, value: &[u8], revision: &Revision, handle: Option<HandleId>) {
+    /// Records a confirmed own write.
+    pub(super) fn record_write(&mut self, key: &str, value: &[u8], revision: &Revision, handle: Option<HandleId>) {
         let entry = Entry { key: key.to_owned(), value: value.to_vec(), revision: revision.clone(), handle };
         self.entries.insert(key.to_owned(), entry);
-        self.own(key, Some(revision));
+        self.track_own_write(key, Some(revision));
     }
 
-    /// An own deletion was confirmed.
-    pub(super) fn deleted(&mut self, key: &str, revision: Option<&Revision>) {
+    /// Records a confirmed own deletion.
+    pub(super) fn record_deletion(&mut self, key: &str, revision: Option<&Revision>) {
         self.entries.remove(key);
-        self.own(key, revision);
+        self.track_own_write(key, revision);
     }
 
-    /// What is stored under `key` is not known any more. Said before every write is sent: whether the answer gets lost or
-    /// the call is cancelled, nothing is left that claims to know.
-    pub(super) fn forget(&mut self, key: &str) {
+    /// Invalidates the cached entry for `key`. Called before each write is sent, so that a lost response or a cancelled call leaves
+    /// no stale entry.
+    pub(super) fn invalidate(&mut self, key: &str) {
         self.entries.remove(key);
-        self.own(key, None);
+        self.track_own_write(key, None);
     }
 
-    fn own(&mut self, key: &str, revision: Option<&Revision>) {
+    fn track_own_write(&mut self, key: &str, revision: Option<&Revision>) {
         self.written += 1;
         self.written_at.insert(key.to_owned(), self.written);
         if let Some(revision) = revision {
             self.own_writes.push_back((key.to_owned(), revision.clone()));
-            if self.own_writes.len() > REMEMBERED_WRITES {
+            if self.own_writes.len() > MAX_TRACKED_WRITES {
                 self.own_writes.pop_front();
             }
         }
     }
 
-    /// What `changes` are worth to `watcher`. A change of a key whose content decides is judged by what is there now.
-    pub(super) fn worth(&self, changes: &[Change], watcher: &Watcher<'_>) -> Worth {
+    /// Classifies `changes` for `watcher`. Where relevance depends on a key's content, its current value is used.
+    pub(super) fn relevance(&self, changes: &[Change], watcher: &Watcher<'_>) -> Relevance {
         let mut to_read = BTreeSet::new();
         for change in changes {
             if change.revision.as_ref().is_some_and(|revision| self.is_own(&change.key, revision)) {
                 continue;
             }
-            // A store that cannot tell a new key from a changed one says "changed".
+            // A store that cannot distinguish a new key from a modified one reports `Changed`.
             let appeared =
                 change.kind == ChangeKind::Created || (change.kind == ChangeKind::Changed && !self.entries.contains_key(&change.key));
             match watcher.wants(&change.key, appeared) {
-                Wanted::Yes => return Worth::Waking,
+                Wanted::Yes => return Relevance::Relevant,
                 Wanted::IfStateChanged if change.kind == ChangeKind::Changed => match &change.entry {
-                    Some(now) if self.tells_another_state(now) => return Worth::Waking,
+                    Some(now) if self.has_state_changed(now) => return Relevance::Relevant,
                     Some(_) => {}
                     None => drop(to_read.insert(change.key.clone())),
                 },
                 Wanted::IfStateChanged | Wanted::No => {}
             }
         }
-        if to_read.is_empty() { Worth::Nothing } else { Worth::Reading(to_read) }
+        if to_read.is_empty() { Relevance::Irrelevant } else { Relevance::NeedsRead(to_read) }
     }
 
-    /// Whether a member's key says another state than when it was loaded.
-    pub(super) fn tells_another_state(&self, now: &Entry) -> bool {
+    /// Whether a member key holds a different state than at the last load.
+    pub(super) fn has_state_changed(&self, now: &Entry) -> bool {
         self.entries.get(&now.key).is_none_or(|before| state_of(before) != state_of(now))
     }
 
-    /// Whether `snapshot` differs from what is known in something worth waking for.
+    /// Whether `snapshot` differs from the cache in a way that should wake `watcher`.
     pub(super) fn differs(&self, snapshot: &Snapshot, watcher: &Watcher<'_>) -> bool {
         let new: BTreeMap<&str, &Entry> = snapshot.entries.iter().map(|entry| (entry.key.as_str(), entry)).collect();
         let gone = self.entries.keys().filter(|key| !new.contains_key(key.as_str()));
@@ -155,7 +155,7 @@ impl Known {
         gone.into_iter().any(|key| watcher.wants(key, false) == Wanted::Yes)
             || changed.into_iter().any(|entry| match watcher.wants(&entry.key, !self.entries.contains_key(&entry.key)) {
                 Wanted::Yes => true,
-                Wanted::IfStateChanged => self.tells_another_state(entry),
+                Wanted::IfStateChanged => self.has_state_changed(entry),
                 Wanted::No => false,
             })
     }
@@ -165,21 +165,21 @@ impl Known {
     }
 }
 
-/// What others have to react to in a member's key: its state, and whether it may be a synchronous standby.
+/// The member fields that other members react to: the state, and the `nosync` tag.
 fn state_of(entry: &Entry) -> (Option<String>, bool) {
     let record = codec::decode_member(&entry.value).value;
     (record.state, record.tags.nosync())
 }
 
-/// What changes are worth.
+/// The relevance of a set of changes to the waiter.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Worth {
+pub(super) enum Relevance {
     /// The changes wake the waiter.
-    Waking,
-    /// What is in these keys decides, and the watch has not told it.
-    Reading(BTreeSet<String>),
+    Relevant,
+    /// Relevance depends on the values of these keys, which the watch did not deliver.
+    NeedsRead(BTreeSet<String>),
     /// The waiter is not interested in them.
-    Nothing,
+    Irrelevant,
 }
 
 /// Whether a change is relevant to the waiter.
@@ -196,7 +196,7 @@ impl From<bool> for Wanted {
     }
 }
 
-/// Who waits, and for what.
+/// The waiting member and the changes that it is interested in.
 pub(super) struct Watcher<'a> {
     pub(super) path: &'a ClusterPath,
     pub(super) name: &'a MemberName,
