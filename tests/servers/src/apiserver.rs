@@ -1,9 +1,9 @@
-//! API servers of Kubernetes over one etcd: 1.34, which `scripts/install-servers kubernetes` installs.
+//! Kubernetes 1.34 API servers backed by one etcd. `scripts/install-servers kubernetes` installs them.
 //!
-//! There is nothing else of Kubernetes: no scheduler, no controllers, no kubelet. Pods exist because [`Api::make_pod`] says so,
-//! and nothing is ever collected. An agent under test runs in no pod: it gets a [`kubeconfig`] through `KUBECONFIG`, and needs a
-//! pod of its name with the cluster's labels. Endpoints do not take loopback addresses, so the `pod_ip` of such an agent, and the
-//! address of its pod, are made up.
+//! No other Kubernetes component runs: no scheduler, controllers or kubelet. Pods are only API objects created by [`Api::make_pod`], and
+//! nothing is garbage-collected. An agent under test runs outside any pod. It gets a [`kubeconfig`] through `KUBECONFIG`, and needs a pod
+//! object with its name and the cluster's labels. Endpoints reject loopback addresses, so the agent's `pod_ip` and its pod's address are
+//! fictitious.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -16,24 +16,24 @@ use serde_json::{Value, json};
 use crate::certificates::{Files, Workshop};
 use crate::{Network, Plan, Servers, eventually, network, program};
 
-/// Of the administrator, who may do everything.
+/// Bearer token of the administrator, who has all permissions.
 pub const ADMIN: &str = "admin-token";
 
-/// Of the user `alice`, who may do nothing unless a role says so.
+/// Bearer token of the user `alice`, who has no permissions unless a role grants them.
 pub const ALICE: &str = "alice-token";
 
-/// The first host number of API servers; those of etcd come before.
+/// The first host number for API servers. The etcd servers use lower numbers.
 const SERVERS: u8 = network::SERVERS + 10;
 
-/// Servers are told to give this as their address, because loopback is refused. Nothing is sent there.
-const NOWHERE: &str = "198.51.100.1";
+/// The address that the servers advertise, because they reject a loopback address. No traffic is sent to it.
+const ADVERTISED_ADDRESS: &str = "198.51.100.1";
 
-/// How API servers are started.
+/// Options for starting API servers.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// How many.
+    /// The number of API servers.
     pub servers: u8,
-    /// They are to be found in the Endpoints `kubernetes`, as a client wants that goes around the Service.
+    /// Whether to list the servers in the `kubernetes` Endpoints object, for clients that bypass the Service.
     pub listed: bool,
 }
 
@@ -43,16 +43,16 @@ impl Default for Options {
     }
 }
 
-/// The program.
+/// Returns the path of `kube-apiserver`.
 ///
 /// # Errors
 ///
-/// It is not there, and what to do about it.
+/// The executable is not installed. The message says how to install it.
 pub fn installed() -> Result<PathBuf> {
     program("kubernetes-1.34/bin/kube-apiserver", "kubernetes")
 }
 
-/// Why API servers cannot be started here, and what to do about it; nothing if they can.
+/// Returns the missing prerequisite for running API servers, with a hint, or `None` if all are installed.
 #[must_use]
 pub fn missing() -> Option<String> {
     let etcd = || crate::etcd::Version::default().program();
@@ -63,11 +63,11 @@ pub fn missing() -> Option<String> {
 }
 
 impl Options {
-    /// The API servers, and etcd after them.
+    /// Returns the plans for the API servers, followed by the plan for etcd.
     ///
     /// # Errors
     ///
-    /// A program is not there, or no port is free.
+    /// An executable is not installed, or no port is free.
     pub fn plan(&self, network: &Network, directory: &Path) -> Result<Vec<Plan>> {
         let program = installed()?;
         let etcd = crate::etcd::Options::default().plan(network, directory)?;
@@ -80,8 +80,8 @@ impl Options {
                 ("--etcd-servers", store.as_str()),
                 ("--bind-address", &address.ip().to_string()),
                 ("--secure-port", &address.port().to_string()),
-                ("--advertise-address", NOWHERE),
-                // Who is in the Endpoints `kubernetes` is for tests to say.
+                ("--advertise-address", ADVERTISED_ADDRESS),
+                // The tests control the contents of the `kubernetes` Endpoints object.
                 ("--endpoint-reconciler-type", "none"),
                 ("--tls-cert-file", "server.crt"),
                 ("--tls-private-key-file", "server.key"),
@@ -93,7 +93,7 @@ impl Options {
                 ("--service-account-key-file", "accounts.key"),
                 ("--service-account-signing-key-file", "accounts.key"),
                 ("--service-cluster-ip-range", "10.96.0.0/16"),
-                // Without controllers nobody makes the account that it would give every pod.
+                // Without controllers, the default service account that this plugin assigns to every pod is never created.
                 ("--disable-admission-plugins", "ServiceAccount"),
                 ("--cert-dir", "."),
                 ("--v", "1"),
@@ -113,11 +113,11 @@ impl Options {
         Ok(plans)
     }
 
-    /// Starts them and waits until all of them serve.
+    /// Starts the servers and waits until all are ready.
     ///
     /// # Errors
     ///
-    /// They cannot be started.
+    /// A server cannot be started.
     pub async fn start(&self) -> Result<Servers> {
         let servers = Servers::start(|network, directory| self.plan(network, directory))?;
         for index in 0..self.servers.into() {
@@ -130,12 +130,12 @@ impl Options {
     }
 }
 
-/// Writes the servers of a [plan](Options::plan) into the Endpoints that name them. Straight into their etcd: the API takes no loopback address
-/// there, and hands out whatever is stored.
+/// Lists the servers of a [plan](Options::plan) in the `kubernetes` Endpoints object. This writes directly to etcd, because the API rejects
+/// loopback addresses on write but returns any stored value.
 ///
 /// # Errors
 ///
-/// They are not named then.
+/// The write to etcd fails.
 pub async fn list(planned: &[SocketAddr]) -> Result<()> {
     let (etcd, servers) = planned.split_last().context("there is no etcd")?;
     let subset = |address: &SocketAddr| {
@@ -157,13 +157,13 @@ struct Keys(Vec<(&'static str, Vec<u8>)>);
 
 impl Keys {
     fn make(addresses: &[SocketAddr]) -> Result<Self> {
-        let workshop = Workshop::open().context("no `openssl` on the PATH")?;
-        let authority = workshop.self_signed("ca", "DNS:authority");
-        // Proxies before them listen on 127.0.0.1.
+        let certificates = Workshop::open().context("no `openssl` on the PATH")?;
+        let authority = certificates.self_signed("ca", "DNS:authority");
+        // Proxies in front of the servers listen on 127.0.0.1.
         let mut names = vec!["DNS:kubernetes.default.svc".to_owned(), "IP:127.0.0.1".to_owned()];
         names.extend(addresses.iter().map(|address| format!("IP:{}", address.ip())));
-        let server = workshop.signed_by(&authority, "server", &names.join(","), "10");
-        let accounts = workshop.self_signed("accounts", "DNS:accounts");
+        let server = certificates.signed_by(&authority, "server", &names.join(","), "10");
+        let accounts = certificates.self_signed("accounts", "DNS:accounts");
         let tokens = format!("{ADMIN},admin,1,\"system:masters\"\n{ALICE},alice,2,\n");
         let read = |path: &Path| std::fs::read(path).context("a file that was just made");
         Ok(Self(vec![
@@ -181,19 +181,19 @@ impl Keys {
     }
 }
 
-/// The certificate and key of the authority that signs whoever the servers know.
+/// Returns the certificate and key of the CA that the servers trust for client certificates.
 #[must_use]
 pub fn authority(plan: &Plan) -> Files {
     Files { cert: plan.directory.join("ca.crt"), key: plan.directory.join("ca.key") }
 }
 
-/// A kubeconfig with one context, `kind-kind`, for the user who has `token`.
+/// Returns a kubeconfig with one context, `kind-kind`, that authenticates with `token`.
 #[must_use]
 pub fn kubeconfig(plan: &Plan, token: &str) -> Value {
     kubeconfig_for(plan, plan.address, &json!({"token": token}))
 }
 
-/// The same with another address and any way to say who one is.
+/// Like [`kubeconfig`], with a different server address and arbitrary credentials.
 #[must_use]
 pub fn kubeconfig_for(plan: &Plan, address: SocketAddr, user: &Value) -> Value {
     json!({
@@ -206,7 +206,7 @@ pub fn kubeconfig_for(plan: &Plan, address: SocketAddr, user: &Value) -> Value {
     })
 }
 
-/// What a test does with an API server, as one of its users.
+/// A test client for one API server, authenticated as one user.
 #[derive(Clone, Debug)]
 pub struct Api {
     client: reqwest::Client,
@@ -215,20 +215,20 @@ pub struct Api {
 }
 
 impl Api {
-    /// The one of `servers` with this number.
+    /// Creates a client for the server at `index`.
     ///
     /// # Errors
     ///
-    /// Its certificate cannot be read.
+    /// The server's CA certificate cannot be parsed.
     pub fn of(servers: &Servers, index: usize, token: &str) -> Result<Self> {
         Self::at(servers.plan(index), token)
     }
 
-    /// The server of `plan`, wherever it is run.
+    /// Creates a client for the server described by `plan`, regardless of which runner started it.
     ///
     /// # Errors
     ///
-    /// Its certificate cannot be read.
+    /// The plan has no valid CA certificate.
     pub fn at(plan: &Plan, token: &str) -> Result<Self> {
         let authority = plan.files.iter().find(|(name, _)| *name == "ca.crt").context("it is no API server")?;
         let authority = reqwest::Certificate::from_pem(&authority.1)?;
@@ -236,17 +236,17 @@ impl Api {
         Ok(Self { client, base: format!("https://{}", plan.address), token: token.to_owned() })
     }
 
-    /// The same server as somebody else.
+    /// Returns a client for the same server that authenticates with `token`.
     #[must_use]
     pub fn as_user(&self, token: &str) -> Self {
         Self { token: token.to_owned(), ..self.clone() }
     }
 
-    /// Sends a request; the code and the body of the answer.
+    /// Sends a request and returns the status code and body. A body that is not JSON is returned as a string.
     ///
     /// # Errors
     ///
-    /// There is no answer, or it is no JSON.
+    /// The request is invalid or gets no response.
     pub async fn ask(&self, method: &str, path: &str, media: &str, body: Option<&Value>) -> Result<(u16, Value)> {
         let mut request = self.client.request(method.parse()?, format!("{}{path}", self.base)).bearer_auth(&self.token);
         if let Some(body) = body {
@@ -258,11 +258,11 @@ impl Api {
         Ok((code, serde_json::from_str(&text).unwrap_or(Value::String(text))))
     }
 
-    /// Reads; nothing if there is no such thing.
+    /// Reads an object. Returns `None` if it does not exist.
     ///
     /// # Errors
     ///
-    /// It cannot be read.
+    /// The request fails, or the status is neither 200 nor 404.
     pub async fn get(&self, path: &str) -> Result<Option<Value>> {
         match self.ask("GET", path, "", None).await? {
             (200, value) => Ok(Some(value)),
@@ -271,54 +271,54 @@ impl Api {
         }
     }
 
-    /// Creates something, unless it exists.
+    /// Creates an object unless it already exists.
     ///
     /// # Errors
     ///
-    /// It does not exist then.
+    /// The request fails or is rejected.
     pub async fn create(&self, collection: &str, object: &Value) -> Result<()> {
-        let (code, answer) = self.ask("POST", collection, "application/json", Some(object)).await?;
-        ensure!(matches!(code, 200 | 201 | 409), "POST {collection}: {code} {answer}");
+        let (code, response) = self.ask("POST", collection, "application/json", Some(object)).await?;
+        ensure!(matches!(code, 200 | 201 | 409), "POST {collection}: {code} {response}");
         Ok(())
     }
 
-    /// Changes something by a merge patch.
+    /// Applies a JSON merge patch to an object.
     ///
     /// # Errors
     ///
-    /// It was not changed.
+    /// The request fails or is rejected.
     pub async fn patch(&self, path: &str, patch: &Value) -> Result<Value> {
-        let (code, answer) = self.ask("PATCH", path, "application/merge-patch+json", Some(patch)).await?;
-        ensure!(code == 200, "PATCH {path}: {code} {answer}");
-        Ok(answer)
+        let (code, response) = self.ask("PATCH", path, "application/merge-patch+json", Some(patch)).await?;
+        ensure!(code == 200, "PATCH {path}: {code} {response}");
+        Ok(response)
     }
 
-    /// Deletes something, if it exists, at once.
+    /// Deletes an object without a grace period. A missing object is not an error.
     ///
     /// # Errors
     ///
-    /// It exists still.
+    /// The request fails or is rejected.
     pub async fn delete(&self, path: &str) -> Result<()> {
         let now = json!({"gracePeriodSeconds": 0});
-        let (code, answer) = self.ask("DELETE", path, "application/json", Some(&now)).await?;
-        ensure!(matches!(code, 200 | 202 | 404), "DELETE {path}: {code} {answer}");
+        let (code, response) = self.ask("DELETE", path, "application/json", Some(&now)).await?;
+        ensure!(matches!(code, 200 | 202 | 404), "DELETE {path}: {code} {response}");
         Ok(())
     }
 
-    /// Makes a namespace.
+    /// Creates a namespace.
     ///
     /// # Errors
     ///
-    /// There is none then.
+    /// The request fails or is rejected.
     pub async fn make_namespace(&self, name: &str) -> Result<()> {
         self.create("/api/v1/namespaces", &json!({"metadata": {"name": name}})).await
     }
 
-    /// Makes a pod that runs, as far as one can see, at `ip`.
+    /// Creates a pod object whose status reports it as running at `ip`.
     ///
     /// # Errors
     ///
-    /// There is none then.
+    /// The pod cannot be created, or its status cannot be set.
     pub async fn make_pod(&self, namespace: &str, name: &str, labels: &Value, ip: &str) -> Result<()> {
         let pods = format!("/api/v1/namespaces/{namespace}/pods");
         let spec = json!({"containers": [{"name": "postgresql", "image": "postgresql"}]});
@@ -327,43 +327,43 @@ impl Api {
         self.patch(&format!("{pods}/{name}/status"), &status).await.map(drop)
     }
 
-    /// A service account, and a token of it as a pod would find it.
+    /// Creates a service account and returns a token like the one mounted into a pod.
     ///
     /// # Errors
     ///
-    /// There is none then.
+    /// The account or the token cannot be created.
     pub async fn make_account(&self, namespace: &str, name: &str) -> Result<String> {
         let accounts = format!("/api/v1/namespaces/{namespace}/serviceaccounts");
         self.create(&accounts, &json!({"metadata": {"name": name}})).await?;
         self.account_token(namespace, name).await
     }
 
-    /// Another token of a service account.
+    /// Issues a new token for a service account.
     ///
     /// # Errors
     ///
-    /// There is none then.
+    /// The token request fails or is rejected.
     pub async fn account_token(&self, namespace: &str, name: &str) -> Result<String> {
         let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts/{name}/token");
-        // Two of the same second and for the same time would be one.
+        // Two tokens issued in the same second with the same lifetime would be identical.
         let seconds = 3600 + fastrand::u32(..100_000);
         let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {"expirationSeconds": seconds}});
-        let (code, answer) = self.ask("POST", &path, "application/json", Some(&request)).await?;
-        ensure!(code == 201, "POST {path}: {code} {answer}");
-        Ok(answer["status"]["token"].as_str().context("a token")?.to_owned())
+        let (code, response) = self.ask("POST", &path, "application/json", Some(&request)).await?;
+        ensure!(code == 201, "POST {path}: {code} {response}");
+        Ok(response["status"]["token"].as_str().context("a token")?.to_owned())
     }
 
-    /// Waits until the server is ready, its roles and namespaces included.
+    /// Waits until the server is ready, including its default roles and namespaces.
     ///
     /// # Panics
     ///
-    /// It is not, after a minute.
+    /// The server is not ready within 90 seconds.
     pub async fn serves(&self) {
         eventually("the API server is ready", Duration::from_secs(90), || async {
             for path in ["/readyz", "/api/v1/namespaces/default"] {
                 match self.ask("GET", path, "", None).await {
                     Ok((200, _)) => {}
-                    Ok((code, answer)) => return Err(format!("{path}: {code} {answer}")),
+                    Ok((code, response)) => return Err(format!("{path}: {code} {response}")),
                     Err(error) => return Err(format!("{path}: {error:#}")),
                 }
             }

@@ -1,4 +1,4 @@
-//! Certificates, made with the same program and the same options as people use.
+//! Test certificates, generated with the `openssl` commands that an operator would use.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,18 +6,18 @@ use std::process::Command;
 /// A certificate and its key.
 #[derive(Clone, Debug)]
 pub struct Files {
-    /// The certificate.
+    /// The path of the certificate.
     pub cert: PathBuf,
-    /// Its key.
+    /// The path of the private key.
     pub key: PathBuf,
 }
 
 impl Files {
-    /// The same with a copy of the key that needs `password`.
+    /// Returns the same certificate with a copy of the key that is encrypted with `password`.
     ///
     /// # Panics
     ///
-    /// `openssl` does not do it.
+    /// `openssl` fails.
     #[must_use]
     pub fn encrypted(self, password: &str) -> Self {
         let key = self.key.with_extension("encrypted");
@@ -26,23 +26,23 @@ impl Files {
     }
 }
 
-/// A directory of certificates.
+/// A temporary directory in which certificates are generated.
 #[derive(Debug)]
 pub struct Workshop(tempfile::TempDir);
 
 impl Workshop {
-    /// Nothing if there is no `openssl` here.
+    /// Creates the directory. Returns `None` if `openssl` is not installed.
     ///
     /// # Panics
     ///
-    /// There can be no directory.
+    /// The temporary directory cannot be created.
     #[must_use]
     pub fn open() -> Option<Self> {
         super::on_the_path("openssl")?;
         Some(Self(tempfile::tempdir().expect("a directory")))
     }
 
-    /// Where they are.
+    /// Returns the path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.0.path()
@@ -52,11 +52,11 @@ impl Workshop {
         Files { cert: self.path().join(format!("{name}.crt")), key: self.path().join(format!("{name}.key")) }
     }
 
-    /// The one plain certificate that is CA, server and client at once: `openssl req -x509`.
+    /// Generates a self-signed certificate with `openssl req -x509`. It can serve as a CA, server and client certificate.
     ///
     /// # Panics
     ///
-    /// `openssl` does not do it.
+    /// `openssl` fails.
     #[must_use]
     pub fn self_signed(&self, name: &str, alternative_names: &str) -> Files {
         let files = self.files(name);
@@ -68,11 +68,11 @@ impl Workshop {
         files
     }
 
-    /// A certificate of `authority`.
+    /// Generates a server and client certificate signed by `authority`.
     ///
     /// # Panics
     ///
-    /// `openssl` does not do it.
+    /// `openssl` fails.
     #[must_use]
     pub fn signed_by(&self, authority: &Files, name: &str, alternative_names: &str, days: &str) -> Files {
         let files = self.files(name);

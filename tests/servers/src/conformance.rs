@@ -1,7 +1,7 @@
-//! The harness of the conformance suite over servers that are started for it.
+//! A harness that runs the conformance suite against real servers.
 //!
-//! A store says how its servers are started and how a client is made ([`Subject`]); this is everything else: servers shared
-//! between trials that leave them as they are, servers of their own for the others, links made of proxies.
+//! Each store implements [`Subject`] to start its servers and create clients. This module provides the rest: shared servers for trials that
+//! do not disrupt them, dedicated servers for the other trials, and proxy-based links for network faults.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,97 +20,99 @@ use crate::{Servers, report_not_run};
 /// Short, but long enough for three servers on a busy machine to elect a leader within `retry_timeout`.
 pub const TIMING: Timing = Timing { ttl: Duration::from_secs(6), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(5) };
 
-/// Trials that run beside each other in one process. Most of them wait most of the time.
-const AT_ONCE: usize = 12;
+/// Maximum number of concurrent trials in one process. Most trials spend their time waiting.
+const MAX_CONCURRENT_TRIALS: usize = 12;
 
-/// Trials that have servers of their own, at once, of each subject.
-const OWN_SERVERS: usize = 2;
+/// Default maximum number of concurrent trials with dedicated servers, per subject.
+const MAX_DEDICATED_TRIALS: usize = 2;
 
-/// A store on a number of servers.
+/// A store under test, with a given number of servers.
 #[async_trait]
 pub trait Subject: Send + Sync + 'static {
-    /// The title of its column in the matrix, e.g. `three etcd 3.4`.
+    /// Returns the subject's column title in the conformance matrix, e.g. `three etcd 3.4`.
     fn name(&self) -> &'static str;
 
-    /// Why it cannot be tried here, and what to do about it; nothing if it can.
+    /// Returns the missing prerequisite for running this subject, with a hint, or `None` if it can run.
     fn missing(&self) -> Option<String>;
 
-    /// The timings of the trials.
+    /// Returns the timing settings for the trials.
     fn timing(&self) -> Timing {
         TIMING
     }
 
-    /// How it differs from others.
+    /// Returns the profile that describes how this store differs from others.
     fn profile(&self) -> Profile;
 
-    /// How many servers clients can use. With one, trials that need three do not run.
+    /// Returns the number of servers that clients can use. With one, trials that need three are skipped.
     fn servers(&self) -> usize;
 
-    /// Why `need` cannot be had for a reason of its own; nothing if it can.
+    /// Returns a store-specific reason why `need` is unsupported, or `None` if it is supported.
     fn lacks(&self, _need: Need) -> Option<String> {
         None
     }
 
-    /// Why its servers cannot be restored and wiped; `None` if they can.
+    /// Returns the reason why the servers cannot be restored or wiped, or `None` if they can.
     fn lacks_rollback(&self) -> Option<String> {
         None
     }
 
-    /// How a proxy recognizes the client's watch.
+    /// Returns the pattern by which a proxy recognizes the client's watch.
     ///
     /// # Errors
     ///
-    /// Why a proxy cannot.
+    /// A proxy cannot recognize the watch. The error gives the reason.
     fn watch(&self) -> Result<Watch, &'static str> {
         Err("a proxy cannot recognize the watch")
     }
 
-    /// How many trials with servers of their own run at once.
+    /// Returns the maximum number of concurrent trials with dedicated servers.
     fn own_servers(&self) -> usize {
-        OWN_SERVERS
+        MAX_DEDICATED_TRIALS
     }
 
-    /// The longest that a client waits for one answer of one server.
+    /// Returns the client's timeout for one request to one server.
     fn attempt(&self) -> Duration {
         self.timing().retry_timeout / 3
     }
 
-    /// Starts servers and waits until they serve. The first [`Subject::servers`] of them are those that clients use.
+    /// Starts the servers and waits until they are ready. Clients use the first [`Subject::servers`] of them.
     ///
     /// # Errors
     ///
-    /// They cannot be started.
+    /// A server cannot be started.
     async fn start(&self) -> Result<Servers, BoxError>;
 
-    /// A client of a member. With `through` it must use these addresses instead of the servers' own, one for each, and no others.
+    /// Creates a member's client. If `through` is set, the client must connect only to those addresses, one per server, instead of to the
+    /// servers directly.
     ///
     /// # Errors
     ///
-    /// It cannot be made.
+    /// The client cannot be created.
     async fn client(&self, servers: &Servers, through: Option<&[SocketAddr]>, who: &Who, clock: Arc<dyn Clock>)
     -> Result<Client, BoxError>;
 
-    /// A hand in the cluster `scope` that is none of its members.
+    /// Creates an external client that accesses the cluster `scope` without being a member.
     ///
     /// # Errors
     ///
-    /// It cannot be had.
+    /// The client cannot be created.
     async fn outside(&self, servers: &Servers, scope: &str, clock: Arc<dyn Clock>) -> Result<Arc<dyn Outside>, BoxError>;
 
-    /// Waits until a server that was started again takes part.
+    /// Waits until a restarted server has rejoined the store.
     async fn serves(&self, servers: &Servers, index: usize);
 
-    /// Starts a killed server again with its data; for stores where one must be told of the others.
+    /// Restarts a killed server with its data. Override this if a restarted server needs information about its peers.
     fn restart(&self, servers: &Servers, index: usize) {
         servers.restart(index);
     }
 }
 
-/// What clients run on: with three servers on several threads, as they do in the agent; with one in one, where mistakes repeat.
+/// Builds the runtime for clients. With several servers it is multi-threaded, as in the agent. With one server it is single-threaded, which
+/// makes failures more reproducible.
 ///
 /// # Errors
 ///
-/// The system has no room for it.
+/// The operating system cannot provide the runtime's resources.
 pub fn runtime(servers: usize) -> std::io::Result<tokio::runtime::Runtime> {
     let mut builder = match servers {
         1 => tokio::runtime::Builder::new_current_thread(),
@@ -121,15 +123,15 @@ pub fn runtime(servers: usize) -> std::io::Result<tokio::runtime::Runtime> {
 
 type InUse = Box<dyn Fn() -> Option<String> + Send + Sync>;
 
-/// A client, and which of the servers it uses.
+/// A client, and a way to find out which server it is using.
 pub struct Client {
     /// The client.
     pub dcs: Arc<dyn Dcs>,
-    /// The `host:port` that it uses now, if any.
+    /// Returns the `host:port` of the server currently in use, if any.
     pub server_in_use: InUse,
 }
 
-/// Which runs of the tests include a suite.
+/// The test runs that include a suite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tier {
     /// `make test`, which is what CI runs.
@@ -138,15 +140,15 @@ pub enum Tier {
     Extended,
 }
 
-/// The whole of a test program with `harness = false`: runs the suite on every subject and ends the process.
+/// Entry point for a test binary with `harness = false`. Runs the suite on every subject and exits the process.
 ///
-/// nextest runs every trial in a process of its own, each of which would have to start servers of its own. There a trial is a
-/// whole suite. One alone: `cargo test -p dcs-etcd --test conformance -- a31`.
+/// nextest runs each trial in a separate process, which would have to start its own servers, so under nextest each whole suite is one
+/// trial. To run a single trial: `cargo test -p dcs-etcd --test conformance -- a31`.
 pub fn main<const N: usize>(subjects: [(Tier, Box<dyn Subject>); N]) -> ! {
     main_with(subjects, [])
 }
 
-/// The same with further harnesses, which need no servers.
+/// Like [`main`], with additional harnesses that need no servers.
 pub fn main_with<const N: usize, const M: usize>(subjects: [(Tier, Box<dyn Subject>); N], others: [(Tier, Arc<dyn Harness>); M]) -> ! {
     let arguments = Arguments::from_args();
     let mut suites = Vec::new();
@@ -154,9 +156,9 @@ pub fn main_with<const N: usize, const M: usize>(subjects: [(Tier, Box<dyn Subje
     let mut unavailable = Vec::new();
     for (tier, subject) in subjects {
         match subject.missing() {
-            // A trial of its own, so that only a run that selects this suite reports it.
-            Some(lacking) => unavailable.push(Trial::test(suite_name(subject.name(), tier), move || {
-                report_not_run(&format!("the conformance suite on {}", subject.name()), &lacking);
+            // Registered as a trial, so that the skip is reported only by runs that select this suite.
+            Some(reason) => unavailable.push(Trial::test(suite_name(subject.name(), tier), move || {
+                report_not_run(&format!("the conformance suite on {}", subject.name()), &reason);
                 Ok(())
             })),
             None => {
@@ -168,17 +170,17 @@ pub fn main_with<const N: usize, const M: usize>(subjects: [(Tier, Box<dyn Subje
     }
     harnesses.extend(others);
     let mut trials: Vec<Trial> = if std::env::var_os("NEXTEST").is_some() {
-        harnesses.into_iter().map(|(tier, harness)| whole(harness, tier)).collect()
+        harnesses.into_iter().map(|(tier, harness)| suite_as_trial(harness, tier)).collect()
     } else {
         harnesses.into_iter().flat_map(|(_, harness)| conformance::trials(harness)).collect()
     };
     trials.extend(unavailable);
     let conclusion = libtest_mimic::run(&arguments, trials);
-    end(&suites, &conclusion)
+    clean_up_and_exit(&suites, &conclusion)
 }
 
-/// Ending the process at once would leave the servers' data behind.
-fn end(suites: &[Suite], conclusion: &Conclusion) -> ! {
+/// Drops the shared servers before exiting. Exiting directly would leave their data directories behind.
+fn clean_up_and_exit(suites: &[Suite], conclusion: &Conclusion) -> ! {
     for suite in suites {
         suite.shared().take();
     }
@@ -194,9 +196,9 @@ fn suite_name(store: &str, tier: Tier) -> String {
     format!("on_{}::{tier}", store.replace([' ', '.'], "_").replace(',', ""))
 }
 
-fn whole(harness: Arc<dyn Harness>, tier: Tier) -> Trial {
+fn suite_as_trial(harness: Arc<dyn Harness>, tier: Tier) -> Trial {
     Trial::test(suite_name(harness.store_name(), tier), move || {
-        let arguments = Arguments { test_threads: Some(AT_ONCE), ..Arguments::default() };
+        let arguments = Arguments { test_threads: Some(MAX_CONCURRENT_TRIALS), ..Arguments::default() };
         let conclusion = libtest_mimic::run(&arguments, conformance::trials(harness));
         match conclusion.num_failed {
             0 => Ok(()),
@@ -209,16 +211,16 @@ fn whole(harness: Arc<dyn Harness>, tier: Tier) -> Trial {
 #[derive(Clone)]
 struct Suite {
     subject: Arc<dyn Subject>,
-    /// For all trials that leave them as they are.
+    /// The servers shared by all trials that do not disrupt them.
     shared: Arc<Mutex<Option<Arc<Servers>>>>,
-    /// How many more trials may have servers of their own.
-    own: Arc<Semaphore>,
+    /// Limits the number of concurrent trials with dedicated servers.
+    dedicated: Arc<Semaphore>,
 }
 
 impl Suite {
     fn of(subject: Box<dyn Subject>) -> Self {
-        let own = Arc::new(Semaphore::new(subject.own_servers()));
-        Self { subject: subject.into(), shared: Arc::default(), own }
+        let dedicated = Arc::new(Semaphore::new(subject.own_servers()));
+        Self { subject: subject.into(), shared: Arc::default(), dedicated }
     }
 
     fn shared(&self) -> MutexGuard<'_, Option<Arc<Servers>>> {
@@ -232,7 +234,7 @@ impl Suite {
         }
         let (sender, receiver) = std::sync::mpsc::channel();
         let subject = Arc::clone(&self.subject);
-        // Servers end with the thread that started them, so that one stays.
+        // Servers are killed when the thread that started them exits, so this thread parks forever.
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
             let _ = sender.send(runtime.block_on(subject.start()));
@@ -281,35 +283,35 @@ impl Harness for Suite {
 
     async fn stage(&self, needs: &[Need]) -> Result<Arc<dyn Stage>, BoxError> {
         let (servers, permit) = if needs.iter().any(|need| need.disturbs_others()) {
-            let permit = Arc::clone(&self.own).acquire_owned().await?;
+            let permit = Arc::clone(&self.dedicated).acquire_owned().await?;
             (Arc::new(self.subject.start().await?), Some(permit))
         } else {
             let suite = self.clone();
             (tokio::task::spawn_blocking(move || suite.start_shared()).await??, None)
         };
         let subject = Arc::clone(&self.subject);
-        Ok(Arc::new(OnServers { clients: Mutex::default(), silencers: Mutex::default(), subject, servers, _permit: permit }))
+        Ok(Arc::new(ServerStage { clients: Mutex::default(), silencers: Mutex::default(), subject, servers, _permit: permit }))
     }
 }
 
-struct OnServers {
-    /// Which server each client uses, in the order in which they were made.
+struct ServerStage {
+    /// Reports the server that each client uses, in the order in which the clients were created.
     clients: Mutex<Vec<InUse>>,
     silencers: Mutex<Vec<Silencer>>,
     subject: Arc<dyn Subject>,
     servers: Arc<Servers>,
-    /// Given back once the servers are gone.
+    /// Released after the servers are dropped.
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-impl OnServers {
+impl ServerStage {
     async fn client(&self, through: Option<&[SocketAddr]>, who: &Who) -> Result<Arc<dyn Dcs>, BoxError> {
         let client = self.subject.client(&self.servers, through, who, self.clock()).await?;
         self.clients.lock().unwrap_or_else(PoisonError::into_inner).push(client.server_in_use);
         Ok(client.dcs)
     }
 
-    async fn all_serve(&self) {
+    async fn wait_until_all_ready(&self) {
         for server in 0..self.subject.servers() {
             self.subject.serves(&self.servers, server).await;
         }
@@ -317,7 +319,7 @@ impl OnServers {
 }
 
 #[async_trait]
-impl Stage for OnServers {
+impl Stage for ServerStage {
     fn clock(&self) -> Arc<dyn Clock> {
         Arc::new(BootClock)
     }
@@ -337,7 +339,7 @@ impl Stage for OnServers {
         }
         let through: Vec<_> = proxies.iter().map(Proxy::address).collect();
         let dcs = self.client(Some(&through), who).await?;
-        Ok((dcs, Arc::new(Wires { proxies, attempt: self.subject.attempt() })))
+        Ok((dcs, Arc::new(ProxyLink { proxies, attempt: self.subject.attempt() })))
     }
 
     fn servers(&self) -> usize {
@@ -383,13 +385,13 @@ impl Stage for OnServers {
 
     async fn restore(&self) -> Result<(), BoxError> {
         self.servers.restore()?;
-        self.all_serve().await;
+        self.wait_until_all_ready().await;
         Ok(())
     }
 
     async fn wipe(&self) -> Result<(), BoxError> {
         self.servers.wipe_all()?;
-        self.all_serve().await;
+        self.wait_until_all_ready().await;
         Ok(())
     }
 
@@ -409,14 +411,14 @@ impl Stage for OnServers {
     }
 }
 
-/// One link to each server, all in the same condition.
-struct Wires {
+/// One proxy per server. Every fault applies to all of them.
+struct ProxyLink {
     proxies: Vec<Proxy>,
     attempt: Duration,
 }
 
 #[async_trait]
-impl Link for Wires {
+impl Link for ProxyLink {
     fn attempt(&self) -> Duration {
         self.attempt
     }

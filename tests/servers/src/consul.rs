@@ -1,7 +1,7 @@
-//! Servers and agents of Consul: 1.8, the last that a Debian had, which `scripts/install-servers` unpacks.
+//! Consul servers and agents. `scripts/install-servers` unpacks version 1.8, the last one that Debian packaged.
 //!
-//! A client of Consul has one endpoint. Where there are three servers, that is an agent on its own machine, which finds a server
-//! that works: so here, too, an agent stands beside three servers, behind them in the list.
+//! A Consul client has a single endpoint. In a three-server deployment that is a local agent, which forwards requests to a healthy server.
+//! The three-server setup here therefore also runs an agent, listed after the servers.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream};
@@ -14,37 +14,37 @@ use serde_json::{Value, json};
 use crate::certificates::Files;
 use crate::{Network, Plan, Servers, program};
 
-/// The token that may do everything, where tokens are asked for.
+/// The token with all permissions when ACLs are enabled.
 pub const MASTER_TOKEN: &str = "6f1a3a8e-0c0d-4b43-9b5c-1d1f6f0a7a11";
 
 const CONFIG: &str = "consul.json";
 const DATA: &str = "data";
 
-/// The program.
+/// Returns the path of `consul`.
 ///
 /// # Errors
 ///
-/// It is not there, and what to do about it.
+/// The executable is not installed. The message says how to install it.
 pub fn consul() -> Result<PathBuf> {
     program("consul/usr/bin/consul", "consul")
 }
 
-/// How servers are started.
+/// Options for starting Consul.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How many.
+    /// The number of servers.
     pub servers: u8,
-    /// Beside them, an agent that is no server.
+    /// Whether to also run an agent in client mode.
     pub agent: bool,
-    /// The least time to live of a session; Consul's own is 10 s.
+    /// The minimum session TTL. Consul's default is 10 s.
     pub session_ttl_min: &'static str,
-    /// Tokens are asked for, and without one nothing is allowed.
+    /// Whether to enable ACLs, with a default policy of deny.
     pub acl: bool,
-    /// Clients speak TLS: certificate and key, and the authority that they were signed by.
+    /// Enables TLS for clients: the server's certificate and key, and the CA that signed the certificate.
     pub tls: Option<(Files, PathBuf)>,
-    /// Clients must present a certificate of that authority.
+    /// Whether clients must present a certificate signed by that CA.
     pub client_certificates: bool,
-    /// The address that clients connect to; one of the network's if absent.
+    /// The address that clients connect to. Defaults to an address in the test's network.
     pub address: Option<IpAddr>,
 }
 
@@ -67,17 +67,17 @@ impl Options {
         Self { address: Some(Ipv6Addr::LOCALHOST.into()), ..Self::default() }
     }
 
-    /// How clients speak to it.
+    /// Returns the URL scheme for clients.
     #[must_use]
     pub const fn scheme(&self) -> &'static str {
         if self.tls.is_some() { "https" } else { "http" }
     }
 
-    /// The servers that form one store, and the agent behind them, if there is one.
+    /// Returns the plans for the servers of one store, followed by the plan for the agent, if any.
     ///
     /// # Errors
     ///
-    /// The program is not there, or no port is free.
+    /// Consul is not installed, or no port is free.
     pub fn plan(&self, network: &Network, directory: &Path) -> Result<Vec<Plan>> {
         let program = consul()?;
         let count = self.servers + u8::from(self.agent);
@@ -125,10 +125,10 @@ impl Options {
             "session_ttl_min": self.session_ttl_min,
             "leave_on_terminate": false,
             "disable_update_check": true,
-            // So that it counts the requests of its clients.
+            // Enables the metrics that count client requests.
             "telemetry": {"prometheus_retention_time": "1h", "disable_hostname": true},
             "performance": {"raft_multiplier": 1},
-            // So that who is gone is known to be gone before a client has lost patience.
+            // Detects a failed node before a client's request times out.
             "gossip_lan": {"probe_interval": "250ms", "probe_timeout": "150ms", "suspicion_mult": 3, "gossip_interval": "50ms"},
         });
         let mut add = |key: &str, value: Value| {
@@ -136,7 +136,7 @@ impl Options {
         };
         if is_server {
             add("bootstrap_expect", self.servers.into());
-            // Servers that are killed come back, and must be voters then.
+            // Killed servers are restarted, and must still be voters then.
             add("autopilot", json!({"cleanup_dead_servers": false, "server_stabilization_time": "1s"}));
         }
         if self.acl {
@@ -157,11 +157,11 @@ impl Options {
         Ok(crate::network::lasting(address, 1)?[0])
     }
 
-    /// Starts them and waits until all of them serve.
+    /// Starts the servers and waits until all are ready.
     ///
     /// # Errors
     ///
-    /// They cannot be started.
+    /// A server cannot be started.
     pub async fn start(&self) -> Result<Servers> {
         let servers = Servers::start(|network, directory| self.plan(network, directory))?;
         for index in 0..servers.len() {
@@ -171,17 +171,17 @@ impl Options {
     }
 }
 
-/// Waits until a server or agent has told the leader about itself, as its own log says; that needs neither certificates nor
-/// tokens, and without it there are no sessions.
+/// Waits until a server or agent has registered with the leader, which sessions require. This reads the log, so it needs no certificate or
+/// token.
 pub async fn serves(servers: &Servers, index: usize) {
-    servers.says(index, &["Synced node info"]).await;
+    servers.wait_for_log(index, &["Synced node info"]).await;
 }
 
-/// Where a server or agent answers DNS, over UDP.
+/// Returns the UDP address on which a server or agent serves DNS.
 ///
 /// # Panics
 ///
-/// These are not servers of Consul.
+/// `servers` are not Consul servers.
 #[must_use]
 pub fn dns(servers: &Servers, index: usize) -> SocketAddr {
     let config = config_of(servers.plan(index));
@@ -189,13 +189,13 @@ pub fn dns(servers: &Servers, index: usize) -> SocketAddr {
     address.parse().expect("every plan has an address for DNS")
 }
 
-/// What finds out which server leads, as the `host:port` of its clients: the last of `servers` is asked each time.
+/// Returns a closure that finds the leader's client `host:port`. Each call queries the last entry of `servers`.
 ///
 /// # Panics
 ///
 /// There are no servers.
 pub fn leader_finder(servers: &Servers) -> impl Fn() -> Option<String> + Send + Sync + 'static {
-    let asked = *servers.addresses().last().expect("there are servers");
+    let queried = *servers.addresses().last().expect("there are servers");
     let hosts: Vec<(String, String)> = (0..servers.len())
         .map(|index| {
             let (plan, config) = (servers.plan(index), config_of(servers.plan(index)));
@@ -204,15 +204,15 @@ pub fn leader_finder(servers: &Servers) -> impl Fn() -> Option<String> + Send + 
         })
         .collect();
     move || {
-        let leader = leader_told_by(asked).ok()?;
+        let leader = query_leader(queried).ok()?;
         hosts.iter().find(|(rpc, _)| leader.contains(&format!("\"{rpc}\""))).map(|(_, host)| host.clone())
     }
 }
 
-fn leader_told_by(agent: SocketAddr) -> Result<String> {
-    let patience = Duration::from_secs(5);
-    let mut stream = TcpStream::connect_timeout(&agent, patience)?;
-    stream.set_read_timeout(Some(patience))?;
+fn query_leader(agent: SocketAddr) -> Result<String> {
+    let timeout = Duration::from_secs(5);
+    let mut stream = TcpStream::connect_timeout(&agent, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
     write!(stream, "GET /v1/status/leader HTTP/1.0\r\nHost: {agent}\r\n\r\n")?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;

@@ -1,4 +1,4 @@
-//! Servers of etcd: that of Debian 12 (3.4), or newer ones that `scripts/install-servers` unpacks.
+//! etcd servers: Debian 12's version (3.4), or a newer one that `scripts/install-servers` unpacks.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -9,10 +9,10 @@ use anyhow::{Context, Result};
 use crate::certificates::Files;
 use crate::{Network, Plan, Servers, on_the_path, program};
 
-/// Which etcd.
+/// The etcd version to run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Version {
-    /// The one on the search path: 3.4 on Debian 12.
+    /// The version on the `PATH`: 3.4 on Debian 12.
     #[default]
     Installed,
     /// 3.5, which `scripts/install-servers etcd-3.5` unpacks.
@@ -20,11 +20,11 @@ pub enum Version {
 }
 
 impl Version {
-    /// Its program.
+    /// Returns the path of this version's executable.
     ///
     /// # Errors
     ///
-    /// It is not there, and what to do about it.
+    /// The executable is not installed. The message says how to install it.
     pub fn program(self) -> Result<PathBuf> {
         match self {
             Self::Installed => on_the_path("etcd").context("no `etcd` on the PATH; `apt-get install etcd-server` installs it"),
@@ -33,20 +33,20 @@ impl Version {
     }
 }
 
-/// How servers are started.
+/// Options for starting etcd.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How many.
+    /// The number of servers.
     pub servers: u8,
-    /// Which etcd.
+    /// The etcd version.
     pub version: Version,
-    /// Clients speak TLS.
+    /// Enables TLS for clients, with this server certificate and key.
     pub tls: Option<Files>,
-    /// Clients must present a certificate of this authority.
+    /// Requires clients to present a certificate signed by this CA.
     pub client_ca: Option<PathBuf>,
-    /// The address that clients connect to; one of the network's if absent.
+    /// The address that clients connect to. Defaults to an address in the test's network.
     pub address: Option<IpAddr>,
-    /// Further arguments.
+    /// Additional command-line arguments.
     pub more: Vec<String>,
 }
 
@@ -63,7 +63,7 @@ impl Options {
         Self { servers: 3, ..Self::default() }
     }
 
-    /// One server that speaks TLS.
+    /// One server with TLS enabled.
     #[must_use]
     pub fn with_tls(files: &Files) -> Self {
         Self { tls: Some(files.clone()), ..Self::default() }
@@ -75,17 +75,17 @@ impl Options {
         Self { address: Some(Ipv6Addr::LOCALHOST.into()), ..Self::default() }
     }
 
-    /// How clients speak to it.
+    /// Returns the URL scheme for clients.
     #[must_use]
     pub const fn scheme(&self) -> &'static str {
         if self.tls.is_some() { "https" } else { "http" }
     }
 
-    /// The servers that form one store.
+    /// Returns the plans for the servers of one store.
     ///
     /// # Errors
     ///
-    /// The program is not there, or no port is free.
+    /// etcd is not installed, or no port is free.
     pub fn plan(&self, network: &Network, directory: &Path) -> Result<Vec<Plan>> {
         let program = self.version.program()?;
         let scheme = self.scheme();
@@ -94,7 +94,7 @@ impl Options {
             .collect::<Result<Vec<(SocketAddr, SocketAddr)>>>()?;
         let name = |index: usize| format!("etcd{}", index + 1);
         let peers: Vec<_> = addresses.iter().enumerate().map(|(index, (_, peer))| format!("{}=http://{peer}", name(index))).collect();
-        // A busy machine must not make three servers elect anew all the time; one alone should be there soon.
+        // Longer timeouts avoid spurious elections on a busy machine. A single server uses short ones to start quickly.
         let (heartbeat, election) = if self.servers > 1 { ("100", "1000") } else { ("50", "500") };
         let mut plans = Vec::new();
         for (index, (client, peer)) in addresses.iter().enumerate() {
@@ -144,11 +144,11 @@ impl Options {
         Ok(crate::network::lasting(address, 1)?[0])
     }
 
-    /// Starts them and waits until all of them serve.
+    /// Starts the servers and waits until all are ready.
     ///
     /// # Errors
     ///
-    /// They cannot be started.
+    /// A server cannot be started.
     pub async fn start(&self) -> Result<Servers> {
         let servers = Servers::start(|network, directory| self.plan(network, directory))?;
         for index in 0..servers.len() {
@@ -160,13 +160,13 @@ impl Options {
 
 const DATA: &str = "data";
 
-/// Waits until a server is ready, as its own log says; that needs neither certificates nor users.
+/// Waits until a server logs that it is ready. Reading the log needs no certificate or credentials.
 pub async fn serves(servers: &Servers, index: usize) {
-    servers.says(index, &["serving client traffic", "serving insecure client requests"]).await;
+    servers.wait_for_log(index, &["serving client traffic", "serving insecure client requests"]).await;
 }
 
-/// Adds up what all servers count under `name` with one of `labels`, as they tell everybody who asks at `/metrics`. Nothing if
-/// one does not answer.
+/// Sums the samples of metric `name` that have one of `labels`, over the `/metrics` endpoints of all servers. Returns `None` if a server
+/// does not respond.
 #[must_use]
 pub fn metric(servers: &Servers, name: &str, labels: &[&str]) -> Option<u64> {
     servers.addresses().into_iter().map(|server| metric_of(server, name, labels).ok()).sum()
@@ -174,9 +174,9 @@ pub fn metric(servers: &Servers, name: &str, labels: &[&str]) -> Option<u64> {
 
 fn metric_of(server: SocketAddr, name: &str, labels: &[&str]) -> Result<u64> {
     use std::io::{Read, Write};
-    let patience = Duration::from_secs(5);
-    let mut stream = std::net::TcpStream::connect_timeout(&server, patience)?;
-    stream.set_read_timeout(Some(patience))?;
+    let timeout = Duration::from_secs(5);
+    let mut stream = std::net::TcpStream::connect_timeout(&server, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
     write!(stream, "GET /metrics HTTP/1.0\r\nHost: {server}\r\n\r\n")?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;

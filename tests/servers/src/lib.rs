@@ -1,15 +1,15 @@
-//! Real servers of the stores, for the tests of all crates.
+//! Runs real store servers for the tests of all crates.
 //!
 //! ```text
-//!   etcd, consul, ...   what starting a server takes, as values: a list of Plans
+//!   etcd, consul, ...   describe how to start each server, as a list of Plans
 //!        │
-//!        ├──► Servers        runs them for the tests of a store's crate
-//!        │       └──► conformance   the harness of the conformance suite over any of them
+//!        ├──► Servers        runs the plans for the tests of a store crate
+//!        │       └──► conformance   runs the conformance suite against those servers
 //!        └──► the harness in `tests` runs the same plans in its sandboxes, as an unprivileged user
 //! ```
 //!
-//! A plan knows no process and a runner knows no store. What Debian 12 does not have as a package is unpacked or built by
-//! `scripts/install-servers` into [`directory`].
+//! Plans do not manage processes, and runners contain no store-specific code. `scripts/install-servers` unpacks or builds the servers that
+//! Debian 12 does not package into [`directory`].
 
 pub mod apiserver;
 pub mod certificates;

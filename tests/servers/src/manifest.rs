@@ -1,4 +1,4 @@
-//! The manifests that are shipped, for tests that run with the rights that they give.
+//! Loads the shipped Kubernetes manifests, so that tests run with the RBAC permissions they grant.
 
 use std::path::Path;
 
@@ -10,20 +10,20 @@ use crate::apiserver::Api;
 /// The service account of the manifests.
 pub const ACCOUNT: &str = "demo";
 
-/// The Role that lets the account find the API servers. It is in the namespace of theirs, and so shared by all clusters.
+/// The Role that lets the account discover the API servers. It lives in their namespace, so all clusters share it.
 const API_SERVERS: &str = "quorate-api-servers";
 
-/// The manifest for a cluster with its state in Endpoints, or in ConfigMaps.
+/// Returns the manifest's file name for a cluster that stores its state in Endpoints or in ConfigMaps.
 #[must_use]
 pub fn name(use_endpoints: bool) -> &'static str {
     if use_endpoints { "endpoints.yaml" } else { "configmaps.yaml" }
 }
 
-/// The objects of a manifest, for `namespace`.
+/// Returns the objects of a manifest, adapted to `namespace`.
 ///
 /// # Errors
 ///
-/// It cannot be read.
+/// The manifest cannot be read or parsed.
 pub fn objects(use_endpoints: bool, namespace: &str) -> Result<Vec<Value>> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/kubernetes").join(name(use_endpoints));
     let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
@@ -41,31 +41,31 @@ pub fn objects(use_endpoints: bool, namespace: &str) -> Result<Vec<Value>> {
     Ok(objects)
 }
 
-/// The account of a manifest and its rights, and nothing else.
+/// Returns only the manifest's service account, roles and role bindings.
 ///
 /// # Errors
 ///
-/// It cannot be read.
+/// The manifest cannot be read or parsed.
 pub fn rights(use_endpoints: bool, namespace: &str) -> Result<Vec<Value>> {
     let mut objects = objects(use_endpoints, namespace)?;
     objects.retain(|object| matches!(object["kind"].as_str(), Some("ServiceAccount" | "Role" | "RoleBinding")));
     Ok(objects)
 }
 
-/// Makes an object of a manifest, in `namespace` unless it names another.
+/// Creates a manifest object in `namespace`, unless the object specifies its own namespace.
 ///
 /// # Errors
 ///
-/// The server refuses it.
+/// The server rejects the object.
 pub async fn apply(api: &Api, namespace: &str, object: &Value) -> Result<()> {
     let kind = object["kind"].as_str().context("a kind")?;
     let group = object["apiVersion"].as_str().context("a version")?;
     let base = if group == "v1" { "/api/v1".to_owned() } else { format!("/apis/{group}") };
     let namespace = object["metadata"]["namespace"].as_str().unwrap_or(namespace);
     let path = format!("{base}/namespaces/{namespace}/{}s?fieldValidation=Strict", kind.to_lowercase());
-    let (code, answer) = api.ask("POST", &path, "application/json", Some(object)).await?;
-    // The Role for all clusters may be there from another one.
-    let is_there = code == 409 && object["metadata"]["name"] == API_SERVERS;
-    ensure!(code == 201 || is_there, "{kind} {}: {code} {answer}", object["metadata"]["name"]);
+    let (code, response) = api.ask("POST", &path, "application/json", Some(object)).await?;
+    // Another cluster may already have created the shared Role.
+    let already_exists = code == 409 && object["metadata"]["name"] == API_SERVERS;
+    ensure!(code == 201 || already_exists, "{kind} {}: {code} {response}", object["metadata"]["name"]);
     Ok(())
 }

@@ -1,31 +1,31 @@
-//! What starting a server takes.
+//! Describes how to start a server.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// One server that does not run yet. Whoever runs it makes its directory, writes its files, and starts the program there.
+/// The launch specification of one server. A runner creates the directory, writes the files and starts the executable there.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Its name among the servers.
+    /// The server's name, unique within its store.
     pub name: String,
-    /// Where its clients connect.
+    /// The address that clients connect to.
     pub address: SocketAddr,
     /// The executable.
     pub program: PathBuf,
-    /// Its arguments.
+    /// The command-line arguments.
     pub arguments: Vec<String>,
-    /// Its environment, beside `PATH` and `HOME`.
+    /// Environment variables in addition to `PATH` and `HOME`.
     pub environment: Vec<(String, String)>,
-    /// Where it works. Whatever it keeps is in here.
+    /// The working directory, which holds all of the server's files.
     pub directory: PathBuf,
-    /// Files that it finds there when it is started for the first time.
+    /// Files written to `directory` before the first start.
     pub files: Vec<(&'static str, Vec<u8>)>,
-    /// What it keeps, as a directory in `directory`: removed to start anew without data.
+    /// The data subdirectory of `directory`. Removing it wipes the server's state.
     pub data: &'static str,
 }
 
 impl Plan {
-    /// Where it says what it does.
+    /// Returns the path of the server's log file.
     #[must_use]
     pub fn log(&self) -> PathBuf {
         self.directory.join("log")

@@ -1,24 +1,24 @@
-//! Waiting for something to become true.
+//! Polls until a condition holds.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Asks again and again, and tells what was seen last if it never becomes true.
+/// Calls `probe` repeatedly until it succeeds, and returns its value.
 ///
 /// # Panics
 ///
-/// It did not become true within `patience`.
-pub async fn eventually<T, F, Fut>(what: &str, patience: Duration, mut look: F) -> T
+/// `probe` does not succeed within `timeout`. The message includes its last error.
+pub async fn eventually<T, F, Fut>(what: &str, timeout: Duration, mut probe: F) -> T
 where
     F: FnMut() -> Fut,
     Fut: Future<Output = Result<T, String>>,
 {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
-        match look().await {
+        match probe().await {
             Ok(value) => return value,
-            Err(seen) if begun.elapsed() >= patience => panic!("{what}: not within {patience:?}; last seen: {seen}"),
+            Err(seen) if started.elapsed() >= timeout => panic!("{what}: not within {timeout:?}; last seen: {seen}"),
             Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     }

@@ -1,8 +1,7 @@
-//! Running servers for the tests of one crate.
+//! Runs server processes for the tests of one crate.
 //!
-//! They end with the thread that started them (`setpriv --pdeathsig`), whatever becomes of the test. Servers allocate their
-//! files in large pieces before they have anything to write, so data go to disk and never to memory, and directories are
-//! removed: by their owner, and if it was killed, by whoever starts servers after it.
+//! Servers are killed when the thread that started them exits (`setpriv --pdeathsig`), however the test ends. They preallocate large files,
+//! so their directories are always removed: by the owning process or, if that was killed, by the next process that starts servers.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;
@@ -19,29 +18,29 @@ use tempfile::TempDir;
 
 use crate::{Network, Plan, eventually, on_the_path};
 
-/// What the directories of servers begin with.
+/// The name prefix of server directories.
 const PREFIX: &str = "quorate-servers-";
 
-/// The file in them that their owner holds locked.
+/// The file in each directory that the owning process keeps locked.
 const LOCK: &str = "owner";
 
-/// Younger directories may not be locked yet.
+/// Cleanup skips directories younger than this, because their owner may not have locked them yet.
 const GRACE: Duration = Duration::from_secs(600);
 
-/// The line in a log that begins what the newest process says.
+/// The marker written to the log before each start of a server.
 const STARTED: &str = "--- started ---";
 
-/// The copy of a server's data, in its directory.
+/// The subdirectory that holds the backup of a server's data.
 const BACKUP: &str = "backup";
 
-/// Running servers; killed when this is dropped, and when the test dies.
+/// A group of running servers. They are killed when this is dropped or the test process dies.
 #[derive(Debug)]
 pub struct Servers {
     servers: Vec<Running>,
     network: Network,
-    /// Removed when this is dropped, after the servers were killed.
+    /// Removed on drop, after the servers are killed.
     directory: TempDir,
-    /// Held as long as this process lives.
+    /// Marks the directory as in use until this is dropped or the process exits.
     _lock: File,
 }
 
@@ -52,14 +51,14 @@ struct Running {
 }
 
 impl Servers {
-    /// Starts what `plan` says, in this order, without waiting for anything. The plan is made for a loopback network and a
-    /// directory of its own.
+    /// Starts the servers that `plan` returns, in order, without waiting for them to be ready. `plan` receives a dedicated loopback network
+    /// and directory.
     ///
     /// # Errors
     ///
-    /// Something that is needed is not there.
+    /// Planning fails, or a directory or process cannot be created.
     pub fn start(plan: impl FnOnce(&Network, &Path) -> Result<Vec<Plan>>) -> Result<Self> {
-        remove_what_the_dead_left();
+        remove_orphaned_directories();
         let directory = tempfile::Builder::new().prefix(PREFIX).tempdir_in(crate::data_directory())?;
         let lock = File::create(directory.path().join(LOCK))?;
         lock.try_lock().context("somebody else locked a directory that was just made")?;
@@ -78,49 +77,49 @@ impl Servers {
         Ok(servers)
     }
 
-    /// How many there are.
+    /// Returns the number of servers.
     #[must_use]
     pub fn len(&self) -> usize {
         self.servers.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no servers.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.servers.is_empty()
     }
 
-    /// Where clients connect, server by server.
+    /// Returns the client address of each server.
     #[must_use]
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.servers.iter().map(|server| server.plan.address).collect()
     }
 
-    /// The same, as text.
+    /// Returns the client address of each server as a `host:port` string.
     #[must_use]
     pub fn hosts(&self) -> Vec<String> {
         self.servers.iter().map(|server| server.plan.address.to_string()).collect()
     }
 
-    /// The loopback network that they have to themselves.
+    /// Returns the loopback network reserved for these servers.
     #[must_use]
     pub const fn network(&self) -> &Network {
         &self.network
     }
 
-    /// Where everything is.
+    /// Returns the directory that contains all server directories.
     #[must_use]
     pub fn directory(&self) -> &Path {
         self.directory.path()
     }
 
-    /// How a server is started.
+    /// Returns the plan of the server at `index`.
     #[must_use]
     pub fn plan(&self, index: usize) -> &Plan {
         &self.servers[index].plan
     }
 
-    /// What a server has said since it was last started.
+    /// Returns a server's log output since its last start.
     #[must_use]
     pub fn log(&self, index: usize) -> String {
         let log = std::fs::read(self.servers[index].plan.log()).unwrap_or_default();
@@ -128,15 +127,15 @@ impl Servers {
         log.rsplit(STARTED).next().unwrap_or_default().to_owned()
     }
 
-    /// Waits until a server has said `words`.
+    /// Waits until a server's log contains any of `patterns`.
     ///
     /// # Panics
     ///
-    /// It does not say so in time.
-    pub async fn says(&self, index: usize, words: &[&str]) {
-        eventually(&format!("{} says {words:?}", self.servers[index].plan.name), Duration::from_secs(60), || async {
+    /// No pattern appears within 60 seconds.
+    pub async fn wait_for_log(&self, index: usize, patterns: &[&str]) {
+        eventually(&format!("{} says {patterns:?}", self.servers[index].plan.name), Duration::from_secs(60), || async {
             let log = self.log(index);
-            if words.iter().any(|word| log.contains(word)) {
+            if patterns.iter().any(|pattern| log.contains(pattern)) {
                 return Ok(());
             }
             Err(tail(&log, 5))
@@ -144,7 +143,7 @@ impl Servers {
         .await;
     }
 
-    /// Kills a server as if its machine had gone.
+    /// Kills a server with `SIGKILL`, to simulate a crash of its machine.
     pub fn kill(&self, index: usize) {
         if let Some(mut child) = self.servers[index].child().take() {
             let _ = child.kill();
@@ -152,17 +151,17 @@ impl Servers {
         }
     }
 
-    /// Starts a server again with its data; kills it first if it runs.
+    /// Restarts a server with its data, killing it first if it is running.
     ///
     /// # Panics
     ///
-    /// It cannot be started.
+    /// The server cannot be started.
     pub fn restart(&self, index: usize) {
         self.kill(index);
         self.servers[index].start().expect("a server that ran can be started again");
     }
 
-    /// Starts a server again without its data.
+    /// Restarts a server without its data.
     ///
     /// # Panics
     ///
@@ -212,14 +211,14 @@ impl Servers {
         self.servers.iter().try_for_each(Running::start)
     }
 
-    /// Stops a server without ending it: connections stay open and silent.
+    /// Suspends a server with `SIGSTOP`. Its connections stay open but get no responses.
     ///
     /// # Panics
     ///
-    /// It does not run, or does not stop.
+    /// The signal cannot be sent, or the server does not stop within five seconds.
     pub async fn freeze(&self, index: usize) {
         self.signal(index, Signal::SIGSTOP);
-        // The signal has to reach every thread.
+        // Waits until the signal has stopped every thread.
         eventually("the server stops", Duration::from_secs(5), || async {
             let states = self.states_of_threads(index);
             if states.iter().all(|state| *state == 'T') { Ok(()) } else { Err(format!("{states:?}")) }
@@ -227,11 +226,11 @@ impl Servers {
         .await;
     }
 
-    /// Lets a frozen server go on.
+    /// Resumes a frozen server.
     ///
     /// # Panics
     ///
-    /// It does not run.
+    /// The signal cannot be sent.
     pub fn thaw(&self, index: usize) {
         self.signal(index, Signal::SIGCONT);
     }
@@ -248,7 +247,7 @@ impl Servers {
     ///
     /// # Panics
     ///
-    /// It does not run.
+    /// The signal cannot be sent.
     pub fn signal(&self, index: usize, signal: Signal) {
         if let Some(child) = &*self.servers[index].child() {
             kill(Pid::from_raw(child.id().cast_signed()), signal).expect("the server runs");
@@ -322,8 +321,8 @@ fn tail(log: &str, lines: usize) -> String {
     lines.join("\n")
 }
 
-/// Removes directories whose owner was killed before it could do so.
-fn remove_what_the_dead_left() {
+/// Removes directories whose owning process was killed before it could clean up.
+fn remove_orphaned_directories() {
     for entry in std::fs::read_dir(crate::data_directory()).into_iter().flatten().flatten() {
         let ours = entry.file_name().to_str().is_some_and(|name| name.starts_with(PREFIX));
         let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();

@@ -1,4 +1,4 @@
-//! A TCP proxy that drops the events of open watches and passes everything else.
+//! A TCP proxy that drops the events of open watches and forwards all other traffic.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +18,7 @@ const DATA: u8 = 0;
 /// The frame flag `END_STREAM`.
 const END_STREAM: u8 = 1;
 
-/// How the proxy recognizes a watch. It cannot read TLS.
+/// How the proxy recognizes a watch. The proxy cannot inspect TLS traffic.
 #[derive(Clone, Copy, Debug)]
 pub enum Watch {
     /// An HTTP/1 request that contains this text.
@@ -64,7 +64,7 @@ impl Silencer {
         Ok(Self { address, watches, task })
     }
 
-    /// Where clients connect.
+    /// Returns the address that clients connect to.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
@@ -102,22 +102,22 @@ async fn relay(mut client: TcpStream, server: SocketAddr, watch: Watch, connecti
             tokio::io::copy(&mut (&mut from_client).take(PREFACE as u64), &mut to_server).await?;
         }
         loop {
-            let piece = Piece::read(&mut from_client, watch).await?;
-            if let Some(stream) = piece.stream {
-                if !piece.ends_stream && piece.bytes.windows(marker.len()).any(|window| window == marker.as_bytes()) {
+            let chunk = Chunk::read(&mut from_client, watch).await?;
+            if let Some(stream) = chunk.stream {
+                if !chunk.ends_stream && chunk.bytes.windows(marker.len()).any(|window| window == marker.as_bytes()) {
                     watches.lock().insert((connection, stream), false);
                 } else {
                     watches.lock().remove(&(connection, stream));
                 }
             }
-            to_server.write_all(&piece.bytes).await?;
+            to_server.write_all(&chunk.bytes).await?;
         }
     };
     let responses = async {
         loop {
-            let piece = Piece::read(&mut from_server, watch).await?;
-            if piece.stream.is_none_or(|stream| watches.lock().get(&(connection, stream)) != Some(&true)) {
-                to_client.write_all(&piece.bytes).await?;
+            let chunk = Chunk::read(&mut from_server, watch).await?;
+            if chunk.stream.is_none_or(|stream| watches.lock().get(&(connection, stream)) != Some(&true)) {
+                to_client.write_all(&chunk.bytes).await?;
             }
         }
     };
@@ -127,15 +127,15 @@ async fn relay(mut client: TcpStream, server: SocketAddr, watch: Watch, connecti
     }
 }
 
-/// One HTTP/2 frame, or what one read of an HTTP/1 connection returned.
-struct Piece {
+/// One HTTP/2 frame, or the bytes of one read from an HTTP/1 connection.
+struct Chunk {
     bytes: Vec<u8>,
-    /// The stream whose payload it carries; `None` for other HTTP/2 frames.
+    /// The stream that the payload belongs to, or `None` for HTTP/2 frames other than `DATA`.
     stream: Option<u32>,
     ends_stream: bool,
 }
 
-impl Piece {
+impl Chunk {
     async fn read(from: &mut (impl AsyncRead + Unpin), watch: Watch) -> io::Result<Self> {
         if matches!(watch, Watch::Http(_)) {
             let mut bytes = Vec::with_capacity(64 << 10);

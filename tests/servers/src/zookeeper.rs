@@ -1,4 +1,4 @@
-//! Servers of ZooKeeper: those of Debian 12 (3.8), as one `java` process each.
+//! ZooKeeper servers from Debian 12 (3.8), one `java` process each.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -10,40 +10,40 @@ use anyhow::{Context, Result, bail};
 use crate::certificates::Files;
 use crate::{Network, Plan, Servers, eventually, on_the_path};
 
-/// Where Debian keeps the libraries of Java.
+/// Debian's directory of Java libraries.
 const JARS: &str = "/usr/share/java";
 
-/// What a server needs of them. The first one names most of the others itself, but not those of netty that TLS needs.
-const CLASSES: [&str; 4] = ["zookeeper.jar", "slf4j-simple.jar", "netty-codec.jar", "netty-resolver.jar"];
+/// The JARs on a server's class path. The first references most of its dependencies, but not the Netty JARs that TLS needs.
+const CLASS_PATH: [&str; 4] = ["zookeeper.jar", "slf4j-simple.jar", "netty-codec.jar", "netty-resolver.jar"];
 
-/// What a server keeps, in its directory: ZooKeeper names it after the format.
+/// The server's data subdirectory, which ZooKeeper names after the format version.
 const DATA: &str = "version-2";
 
-/// Its certificate and key, in its directory. The ending tells ZooKeeper the format.
+/// The file with the server's certificate and key. ZooKeeper infers the format from the extension.
 const KEY_STORE: &str = "key.pem";
 
-/// Whom it trusts about clients.
+/// The file with the CAs that the server trusts for client certificates.
 const TRUST_STORE: &str = "trust.pem";
 
-/// How long a server may take to serve.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Maximum time for a server to become ready.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How servers are started.
+/// Options for starting ZooKeeper.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How many.
+    /// The number of servers.
     pub servers: u8,
-    /// Clients speak TLS, and nothing else.
+    /// Accepts only TLS connections from clients, with this server certificate and key.
     pub tls: Option<Files>,
-    /// Clients must present a certificate of this authority.
+    /// Requires clients to present a certificate signed by this CA.
     pub client_ca: Option<PathBuf>,
-    /// The address that clients connect to; one of the network's if absent.
+    /// The address that clients connect to. Defaults to an address in the test's network.
     pub address: Option<IpAddr>,
-    /// Half of the shortest session, and the grain in which sessions expire.
+    /// `tickTime`: half the minimum session timeout, and the granularity of session expiry.
     pub tick: Duration,
-    /// The longest session that is granted.
+    /// The maximum session timeout that the server grants.
     pub longest_session: Duration,
-    /// Further lines of the configuration.
+    /// Additional lines for `zoo.cfg`.
     pub more: Vec<String>,
 }
 
@@ -54,15 +54,15 @@ impl Default for Options {
     }
 }
 
-/// Why there can be no server here, and what to do about it; nothing if there can.
+/// Returns the missing prerequisite for running ZooKeeper, with a hint, or `None` if all are installed.
 #[must_use]
 pub fn missing() -> Option<String> {
     let install = "`apt-get install libzookeeper-java libslf4j-java openjdk-17-jre-headless` installs it";
     if on_the_path("java").is_none() {
         return Some(format!("no `java` on the PATH; {install}"));
     }
-    let lacking = CLASSES.iter().find(|jar| !Path::new(JARS).join(jar).exists())?;
-    Some(format!("there is no {JARS}/{lacking}; {install}"))
+    let absent = CLASS_PATH.iter().find(|jar| !Path::new(JARS).join(jar).exists())?;
+    Some(format!("there is no {JARS}/{absent}; {install}"))
 }
 
 impl Options {
@@ -72,17 +72,17 @@ impl Options {
         Self { servers: 3, ..Self::default() }
     }
 
-    /// One server that speaks TLS.
+    /// One server with TLS enabled.
     #[must_use]
     pub fn with_tls(files: &Files) -> Self {
         Self { tls: Some(files.clone()), ..Self::default() }
     }
 
-    /// The servers that form one store.
+    /// Returns the plans for the servers of one ensemble.
     ///
     /// # Errors
     ///
-    /// Something that is needed is not there, or no port is free.
+    /// A prerequisite is not installed, or no port is free.
     pub fn plan(&self, network: &Network, directory: &Path) -> Result<Vec<Plan>> {
         if let Some(missing) = missing() {
             bail!(missing);
@@ -103,16 +103,16 @@ impl Options {
             .enumerate()
             .map(|(index, [_, quorum, election])| format!("server.{}={}:{}:{}", index + 1, quorum.ip(), quorum.port(), election.port()))
             .collect();
-        let classes: Vec<String> = CLASSES.iter().map(|jar| format!("{JARS}/{jar}")).collect();
+        let classes: Vec<String> = CLASS_PATH.iter().map(|jar| format!("{JARS}/{jar}")).collect();
         let certificates = self.certificates()?;
         let plans = addresses.iter().enumerate().map(|(index, [client, ..])| {
             let home = directory.join(format!("zookeeper{}", index + 1));
-            let mut lines = self.lines(*client, &home);
+            let mut lines = self.config_lines(*client, &home);
             if self.servers > 1 {
                 lines.extend(ensemble.iter().cloned());
             }
             let arguments = [
-                // As little of the machine as it can do with.
+                // Minimizes the JVM's memory and CPU use.
                 "-Xms32m",
                 "-Xmx128m",
                 "-XX:+UseSerialGC",
@@ -141,7 +141,7 @@ impl Options {
         Ok(plans.collect())
     }
 
-    /// The certificates in the form in which a server wants them: one file with its own and the key, one with those to trust.
+    /// Returns the certificates in ZooKeeper's layout: a key store with the server's key and certificate, and a trust store.
     fn certificates(&self) -> Result<Vec<(&'static str, Vec<u8>)>> {
         let Some(files) = &self.tls else { return Ok(Vec::new()) };
         let mut own = std::fs::read(&files.key)?;
@@ -151,11 +151,11 @@ impl Options {
         Ok(vec![(KEY_STORE, own), (TRUST_STORE, trusted)])
     }
 
-    fn lines(&self, client: SocketAddr, home: &Path) -> Vec<String> {
+    fn config_lines(&self, client: SocketAddr, home: &Path) -> Vec<String> {
         let mut lines = vec![
             format!("tickTime={}", self.tick.as_millis()),
-            // A busy machine must not make three servers elect anew all the time; but when the leader freezes, the others have to
-            // notice within the time of one operation. `initLimit` applies if it freezes right after its election.
+            // High enough to avoid spurious elections on a busy machine, but low enough that followers detect a frozen leader within one
+            // operation's timeout. `initLimit` applies if the leader freezes right after its election.
             "initLimit=20".to_owned(),
             "syncLimit=10".to_owned(),
             format!("maxSessionTimeout={}", self.longest_session.as_millis()),
@@ -181,17 +181,17 @@ impl Options {
         lines
     }
 
-    /// Starts them and waits until all of them serve.
+    /// Starts the servers and waits until all are ready.
     ///
     /// # Errors
     ///
-    /// They cannot be started.
+    /// A server cannot be started.
     pub async fn start(&self) -> Result<Servers> {
         let servers = Servers::start(|network, directory| self.plan(network, directory))?;
         for index in 0..servers.len() {
             if self.tls.is_some() {
-                // Its commands would need TLS, too.
-                servers.says(index, &["bound to port"]).await;
+                // Reads the log, because four-letter commands would need TLS too.
+                servers.wait_for_log(index, &["bound to port"]).await;
             } else {
                 serves(&servers, index).await;
             }
@@ -200,30 +200,30 @@ impl Options {
     }
 }
 
-/// Waits until a server without TLS serves.
+/// Waits until a server without TLS is ready.
 pub async fn serves(servers: &Servers, index: usize) {
     let address = servers.addresses()[index];
-    eventually("ZooKeeper serves", PATIENCE, || async move {
-        let answer = tokio::task::spawn_blocking(move || word(address, "srvr")).await;
-        match answer.map_err(|error| error.to_string())? {
-            Ok(answer) if answer.contains("Mode:") => Ok(()),
-            Ok(answer) => Err(answer),
+    eventually("ZooKeeper serves", STARTUP_TIMEOUT, || async move {
+        let response = tokio::task::spawn_blocking(move || word(address, "srvr")).await;
+        match response.map_err(|error| error.to_string())? {
+            Ok(response) if response.contains("Mode:") => Ok(()),
+            Ok(response) => Err(response),
             Err(error) => Err(error.to_string()),
         }
     })
     .await;
 }
 
-/// Asks a server without TLS one of its four-letter words, e.g. `mntr`. While it starts, it accepts connections and does not
-/// answer, so this has a limit of its own.
+/// Sends a four-letter command such as `mntr` to a server without TLS. A starting server accepts connections but does not respond, so this
+/// uses its own short timeout.
 ///
 /// # Errors
 ///
-/// It does not answer.
+/// The server does not respond.
 pub fn word(server: SocketAddr, word: &str) -> Result<String> {
-    let patience = Duration::from_secs(2);
-    let mut stream = TcpStream::connect_timeout(&server, patience)?;
-    stream.set_read_timeout(Some(patience))?;
+    let timeout = Duration::from_secs(2);
+    let mut stream = TcpStream::connect_timeout(&server, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
     stream.write_all(word.as_bytes())?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
