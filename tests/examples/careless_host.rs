@@ -1,6 +1,7 @@
-//! A host that neglects its agent, for the scenarios in `host.rs`. It uses only the released API, and has no lease guard.
+//! A host application that mishandles its embedded agent, for the scenarios in `host.rs`. It uses only the released API, and has no lease
+//! guard.
 //!
-//! When the file `ending` appears beside the configuration file, the host removes it and does what it names.
+//! When the file `ending` appears next to the configuration file, the host removes it and performs the action that it names.
 
 use std::future::pending;
 use std::path::{Path, PathBuf};
@@ -28,9 +29,9 @@ async fn host(file: &Path) -> Result<bool> {
     loop {
         let agent = Agent::start(LocalConfig::load(Some(file), Environment::empty())?, pending()).await?.context("stopped")?;
         let handle = agent.handle().clone();
-        match order(file).await.as_str() {
+        match next_command(file).await.as_str() {
             "error" => bail!("the host has failed"),
-            // Without the message, which the harness would take for a bug of the agent.
+            // Unwinds without a panic message, which the harness would report as a bug in the agent.
             "panic" => std::panic::resume_unwind(Box::new(())),
             "exit" => std::process::exit(1),
             ending @ ("runtime" | "background") => {
@@ -47,12 +48,12 @@ async fn host(file: &Path) -> Result<bool> {
             "detach" => drop(agent),
             other => bail!("unknown ending `{other}`"),
         }
-        // The next order starts another agent.
-        order(file).await;
+        // The next command starts another agent.
+        next_command(file).await;
     }
 }
 
-async fn order(config: &Path) -> String {
+async fn next_command(config: &Path) -> String {
     let file = config.with_file_name("ending");
     loop {
         match tokio::fs::read_to_string(&file).await {

@@ -6,7 +6,7 @@ suite=trixie
 work=$(mktemp -d /var/tmp/quorate-package.XXXXXX)
 trap 'rm -rf --one-file-system "$work"' EXIT
 base=$cache/debootstrap-$suite.tar
-# Neither needs a container runtime or overlay mounts.
+# Chroot isolation and the vfs driver need no container runtime or overlay mounts.
 export BUILDAH_ISOLATION=chroot
 buildah=(buildah --root "$work/storage" --runroot "$work/run" --storage-driver vfs)
 

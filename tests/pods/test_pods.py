@@ -18,7 +18,7 @@ from harness import CHART, IMAGE, ROOT, Failed, Installation, frozen_api_server,
 
 # Each character has a meaning in YAML, SQL, a pgpass file or PgBouncer's user list.
 AWKWARD = "!a: #'b\" \\$(c)"
-# The limit of the preStop hook.
+# The timeout of the preStop hook.
 HANDOVER_SECONDS = 30
 
 
@@ -226,7 +226,7 @@ class Chart(unittest.TestCase):
             self.assertNotIn("failsafe_mode", demo.execute("demo-0", "quoratectl", "show-config"))
 
     def test_a_parent_chart_has_two_clusters(self):
-        """The check for a renamed cluster must not mistake one for the other."""
+        """The check for a renamed cluster must not mistake one cluster for the other."""
         with Installation("parent") as demo:
             parent = demo.directory / "shop"
             shutil.copytree(CHART, parent / "charts/quorate")
@@ -382,7 +382,7 @@ class Backups(unittest.TestCase):
 
 class Handover(unittest.TestCase):
     def test_a_rolling_update_prefers_an_updated_pod(self):
-        """Kubernetes replaces the highest ordinal first. If that leads, no updated pod exists yet."""
+        """Kubernetes replaces the highest ordinal first. If that pod is the leader, no updated pod exists yet."""
         with Installation("rolling") as demo:
             demo.helm()
             demo.make_leader("demo-0")

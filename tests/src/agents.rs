@@ -1,4 +1,4 @@
-//! The agent under test, and where its programs are.
+//! Selects the agent under test and locates its executables.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -7,36 +7,36 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use store_servers::on_the_path;
 
-/// Names the agent that scenarios run with: `quorate` (default) or `patroni`.
-pub const CHOICE: &str = "QUORATE_TEST_AGENT";
+/// The environment variable that selects the agent for scenarios: `quorate` (default) or `patroni`.
+pub const AGENT_VARIABLE: &str = "QUORATE_TEST_AGENT";
 
-/// The directory with `patroni` and `patronictl`, if they are not the ones that `scripts/install-servers` installs.
+/// The environment variable for a directory with `patroni` and `patronictl`, overriding those from `scripts/install-servers`.
 pub const PATRONI: &str = "QUORATE_TEST_PATRONI";
 
 /// Which agent runs the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Agent {
-    /// Ours.
+    /// This project's agent.
     Quorate,
-    /// The one whose place it takes.
+    /// Patroni, which Quorate replaces.
     Patroni,
 }
 
 impl Agent {
-    /// The agent that the environment asks for.
+    /// Returns the agent that the environment selects.
     ///
     /// # Errors
     ///
-    /// If it asks for one that does not exist.
+    /// If the variable names an unknown agent.
     pub fn from_environment() -> Result<Self> {
-        match std::env::var(CHOICE).as_deref() {
+        match std::env::var(AGENT_VARIABLE).as_deref() {
             Err(_) | Ok("" | "quorate") => Ok(Self::Quorate),
             Ok("patroni") => Ok(Self::Patroni),
-            Ok(other) => bail!("{CHOICE} is `{other}`, but the agents are `quorate` and `patroni`"),
+            Ok(other) => bail!("{AGENT_VARIABLE} is `{other}`, but the agents are `quorate` and `patroni`"),
         }
     }
 
-    /// What people call it.
+    /// Returns the display name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -45,11 +45,11 @@ impl Agent {
         }
     }
 
-    /// The program that runs on each node.
+    /// Returns the path of the daemon that runs on each node.
     ///
     /// # Errors
     ///
-    /// If it is not installed.
+    /// If the daemon is not built or installed.
     pub fn daemon(self) -> Result<PathBuf> {
         match self {
             Self::Quorate => beside_us("quorate"),
@@ -57,11 +57,11 @@ impl Agent {
         }
     }
 
-    /// The control tool.
+    /// Returns the path of the control tool.
     ///
     /// # Errors
     ///
-    /// If it is not installed.
+    /// If the control tool is not built or installed.
     pub fn control_tool(self) -> Result<PathBuf> {
         match self {
             Self::Quorate => beside_us("quoratectl"),
@@ -70,11 +70,11 @@ impl Agent {
     }
 }
 
-/// A program of the workspace: beside the running one, or beside the directory of test programs.
+/// Locates a workspace binary in the directory of the current executable or, for test binaries, in its parent.
 ///
 /// # Errors
 ///
-/// If it has not been built.
+/// If the binary has not been built.
 pub fn beside_us(name: &str) -> Result<PathBuf> {
     let this = std::env::current_exe().context("cannot tell where this program is")?;
     this.ancestors().skip(1).take(2).map(|directory| directory.join(name)).find(|path| path.is_file()).with_context(|| {
@@ -92,25 +92,25 @@ fn patroni(name: &str) -> Result<PathBuf> {
     store_servers::program(&format!("patroni-4.1.6/bin/{name}"), "patroni")
 }
 
-/// Whether any user can enter this directory, or run this program: a checkout below root's home is closed to the user that runs agents.
+/// Whether all users can enter this directory or run this executable. The user that runs agents cannot access a checkout in root's home.
 #[must_use]
-pub fn is_open_to_all(path: &Path) -> bool {
+pub fn is_world_accessible(path: &Path) -> bool {
     path.ancestors().all(|part| fs::metadata(part).is_ok_and(|found| found.permissions().mode() & 0o001 != 0))
 }
 
-/// The program itself if everybody can run it where it is, or else a copy in `directory`.
+/// Returns `program` if all users can run it in place, or otherwise a copy of it in `directory`.
 ///
 /// # Errors
 ///
-/// If it cannot be copied.
+/// If the executable cannot be copied.
 pub fn runnable_by_all(program: &Path, directory: &Path) -> Result<PathBuf> {
-    if is_open_to_all(program) {
+    if is_world_accessible(program) {
         return Ok(program.to_owned());
     }
     let name = program.file_name().context("a program has a name")?;
     let copy = directory.join(name);
     if !copy.exists() {
-        // A link costs nothing, but works only within one file system.
+        // A hard link is cheaper than a copy, but works only within one file system.
         if fs::hard_link(program, &copy).is_err() {
             fs::copy(program, &copy).with_context(|| format!("cannot copy {} to {}", program.display(), copy.display()))?;
         }
@@ -118,9 +118,9 @@ pub fn runnable_by_all(program: &Path, directory: &Path) -> Result<PathBuf> {
     Ok(copy)
 }
 
-/// A Python that every user can run, also those that root's own is closed to.
+/// Finds a Python interpreter that all users can run, which rules out one in root's home directory.
 #[must_use]
 pub fn python() -> Option<PathBuf> {
     let candidates = [Some(PathBuf::from("/usr/bin/python3")), on_the_path("python3")];
-    candidates.into_iter().flatten().find(|python| fs::canonicalize(python).is_ok_and(|program| is_open_to_all(&program)))
+    candidates.into_iter().flatten().find(|python| fs::canonicalize(python).is_ok_and(|program| is_world_accessible(&program)))
 }

@@ -1,4 +1,4 @@
-//! What runs beside every scenario: a client that writes numbered rows, and a sampler of every node.
+//! Background clients for every scenario: a writer that inserts numbered rows, and samplers that probe each node.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,33 +16,33 @@ use crate::history::{Accepted, History};
 use crate::node;
 use crate::postgres::{self, Server};
 
-/// The table of the writer, and that of the sampler.
+/// Creates the writer's table and the samplers' table.
 pub const TABLES: &str = "CREATE TABLE IF NOT EXISTS ledger (number bigint PRIMARY KEY, written timestamptz DEFAULT clock_timestamp()); \
      CREATE TABLE IF NOT EXISTS probes (at timestamptz DEFAULT clock_timestamp())";
 
-/// How long a client waits for one answer before it looks for another server.
-const PATIENCE: Duration = Duration::from_millis(1500);
+/// How long a client waits for a response before it treats the request as failed.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// How long the writer waits for a session on one node.
-const ATTEMPT: Duration = Duration::from_millis(500);
+/// The writer's timeout for opening a session on one node.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A node as clients know it.
+/// The addresses at which clients reach a node.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Its PostgreSQL.
+    /// The node's PostgreSQL server.
     pub postgres: Server,
-    /// Its REST API.
+    /// The address of the node's REST API.
     pub rest: SocketAddr,
 }
 
-/// How often clients come.
+/// The request intervals of the clients.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// Between two rows.
+    /// The delay between two inserted rows.
     pub rows: Duration,
-    /// Between two samples of a node; without it nothing is sampled.
+    /// The delay between two samples of a node. `None` disables sampling.
     pub samples: Option<Duration>,
 }
 
@@ -52,7 +52,7 @@ impl Default for Pace {
     }
 }
 
-/// The clients, until they are stopped or dropped.
+/// The background clients. They run until this is stopped or dropped.
 #[derive(Debug)]
 pub struct Checker {
     history: Arc<History>,
@@ -61,7 +61,7 @@ pub struct Checker {
 }
 
 impl Checker {
-    /// Starts writing and sampling. The tables must be there.
+    /// Starts writing and sampling. The [`TABLES`] must already exist.
     #[must_use]
     pub fn start(targets: &[Target], pace: Pace) -> Self {
         let history = Arc::new(History::default());
@@ -76,13 +76,13 @@ impl Checker {
         Self { history, stop, tasks }
     }
 
-    /// What was seen so far.
+    /// Returns the history recorded so far.
     #[must_use]
     pub fn history(&self) -> &History {
         &self.history
     }
 
-    /// Ends the clients after what they are doing, so that the history is complete.
+    /// Stops the clients after their in-flight requests, so that the history is complete.
     pub async fn stop(&mut self) {
         self.stop.send_replace(true);
         join_all(self.tasks.drain(..)).await;
@@ -97,7 +97,7 @@ impl Drop for Checker {
     }
 }
 
-/// Writes row after row to whichever node takes writes, like an application with a multi-host connection string.
+/// Inserts rows one at a time on whichever node accepts writes, like an application with a multi-host connection string.
 async fn write_rows(targets: Vec<Target>, history: Arc<History>, pace: Duration, stop: watch::Receiver<bool>) {
     let mut session: Option<(Client, String)> = None;
     let mut number = 0;
@@ -106,7 +106,7 @@ async fn write_rows(targets: Vec<Target>, history: Arc<History>, pace: Duration,
             session = connect_read_write(&targets, &stop).await;
             continue;
         };
-        // A number whose fate is unknown is not used again.
+        // A number is never reused, because a failed insert may still have committed.
         number += 1;
         let statement = format!("INSERT INTO ledger (number) VALUES ({number})");
         match write(client, node, &statement).await {
@@ -119,14 +119,14 @@ async fn write_rows(targets: Vec<Target>, history: Arc<History>, pace: Duration,
     }
 }
 
-/// A new session on the first node that accepts writes. `None` if the clients are stopped before there is one.
+/// Opens a session on the first node that accepts writes. Returns `None` if the clients are stopped first.
 ///
-/// It watches each standby through one session. A new backend for every attempt would use most of a processor during an outage.
+/// Each standby is polled over one persistent session. A new backend per attempt would use most of a CPU during an outage.
 async fn connect_read_write(targets: &[Target], stop: &watch::Receiver<bool>) -> Option<(Client, String)> {
     let mut standbys: Vec<Option<Client>> = targets.iter().map(|_| None).collect();
     while !*stop.borrow() {
         for (target, standby) in targets.iter().zip(&mut standbys) {
-            if let Ok(Ok(Some(client))) = timeout(ATTEMPT, try_read_write(target, standby)).await {
+            if let Ok(Ok(Some(client))) = timeout(CONNECT_TIMEOUT, try_read_write(target, standby)).await {
                 return Some((client, target.name.clone()));
             }
         }
@@ -135,7 +135,7 @@ async fn connect_read_write(targets: &[Target], stop: &watch::Receiver<bool>) ->
     None
 }
 
-/// A new session if the node accepts writes. A read-only session stays in `standby` while the node is in recovery. On a primary
+/// Returns a new session if the node accepts writes. A read-only session is kept in `standby` while the node is in recovery. On a primary
 /// it is replaced, because only a new session sees a changed role or database default.
 async fn try_read_write(target: &Target, standby: &mut Option<Client>) -> Result<Option<Client>> {
     if let Some(client) = standby.take()
@@ -144,7 +144,7 @@ async fn try_read_write(target: &Target, standby: &mut Option<Client>) -> Result
         *standby = Some(client);
         return Ok(None);
     }
-    let client = postgres::connect(&target.postgres, TargetSessionAttrs::Any, ATTEMPT).await?;
+    let client = postgres::connect(&target.postgres, TargetSessionAttrs::Any, CONNECT_TIMEOUT).await?;
     if is_true(&client, "SELECT current_setting('transaction_read_only')::bool").await? {
         *standby = Some(client);
         return Ok(None);
@@ -156,7 +156,7 @@ async fn is_true(client: &Client, query: &str) -> Result<bool> {
     Ok(postgres::first_value(&client.simple_query(query).await?) == Some("t"))
 }
 
-/// Tries to write to one node, whatever anybody says of it.
+/// Repeatedly tries to write to one node, regardless of the role that the agents report for it.
 async fn sample_writes(target: Target, history: Arc<History>, period: Duration, stop: watch::Receiver<bool>) {
     let mut session: Option<Client> = None;
     while !*stop.borrow() {
@@ -164,7 +164,7 @@ async fn sample_writes(target: Target, history: Arc<History>, period: Duration, 
             let statement = "INSERT INTO probes DEFAULT VALUES";
             match write(client, &target.name, statement).await {
                 Ok(write) => history.probe(write),
-                // A standby says no and keeps the session; everything else ends it.
+                // Keeps the session after a standby's read-only error, and reconnects after any other error.
                 Err(error) => {
                     let refused = error.downcast_ref::<tokio_postgres::Error>().and_then(tokio_postgres::Error::code);
                     if refused != Some(&tokio_postgres::error::SqlState::READ_ONLY_SQL_TRANSACTION) {
@@ -173,7 +173,7 @@ async fn sample_writes(target: Target, history: Arc<History>, period: Duration, 
                 }
             }
         } else {
-            session = postgres::connect(&target.postgres, TargetSessionAttrs::Any, PATIENCE).await.ok();
+            session = postgres::connect(&target.postgres, TargetSessionAttrs::Any, REQUEST_TIMEOUT).await.ok();
         }
         sleep(period).await;
     }
@@ -184,8 +184,8 @@ async fn sample_health(target: Target, history: Arc<History>, period: Duration, 
     let url = format!("http://{}/primary", target.rest);
     while !*stop.borrow() {
         let sent = Instant::now();
-        let answer = client.head(&url).timeout(PATIENCE).send().await;
-        history.health(&target.name, answer.is_ok_and(|answer| answer.status() == 200), sent);
+        let response = client.head(&url).timeout(REQUEST_TIMEOUT).send().await;
+        history.health(&target.name, response.is_ok_and(|response| response.status() == 200), sent);
         sleep(period).await;
     }
 }
@@ -194,9 +194,9 @@ async fn sample_health(target: Target, history: Arc<History>, period: Duration, 
 async fn write(client: &Client, node: &str, statement: &str) -> Result<Accepted> {
     let statement = format!("{statement} RETURNING pg_walfile_name(pg_current_wal_insert_lsn()) || current_setting('server_version_num')");
     let sent = Instant::now();
-    let answer = timeout(PATIENCE, client.simple_query(&statement)).await??;
+    let response = timeout(REQUEST_TIMEOUT, client.simple_query(&statement)).await??;
     let acknowledged = Instant::now();
-    let segment = postgres::first_value(&answer).context("an insert that returns nothing")?;
+    let segment = postgres::first_value(&response).context("an insert that returns nothing")?;
     let (timeline, major) = segment.get(..8).zip(segment.get(24..26)).context("a WAL file name that is too short")?;
     Ok(Accepted { node: node.to_owned(), major: major.parse()?, timeline: u32::from_str_radix(timeline, 16)?, sent, acknowledged })
 }

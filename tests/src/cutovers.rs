@@ -1,4 +1,4 @@
-//! Clusters for major upgrades and restores. The scenarios and the drills share these steps, each of which fails with its cause.
+//! Cluster setup and checks for major upgrades and restores, shared by the scenarios and the drills. Each error reports its cause.
 
 use std::io::{Read as _, Seek as _};
 use std::path::Path;
@@ -11,16 +11,16 @@ use crate::cluster::Builder;
 use crate::poll::{self, PATIENCE};
 use crate::{Cluster, Node, pgbackrest, postgres, settings};
 
-/// What the nodes have besides their data directories.
+/// Optional storage that the nodes have in addition to their data directories.
 #[derive(Clone, Copy, Debug)]
 pub struct Extras {
-    /// A tablespace and a WAL directory, at another path on each node.
+    /// A tablespace and a WAL directory, at a different path on each node.
     pub volumes: bool,
     /// An archive and a restore method with pgBackRest.
     pub archive: bool,
 }
 
-/// pgBackRest's command line. Debian's stable one does not know PostgreSQL 18, so a node that can be upgraded gets a newer one.
+/// Returns a pgBackRest command line. Debian stable's version does not support PostgreSQL 18, so upgradable nodes use a newer one.
 #[must_use]
 pub fn backrest(node: &Node, arguments: &str) -> String {
     let command = pgbackrest::command(node, arguments);
@@ -94,7 +94,7 @@ pub async fn back_up(cluster: &Cluster) -> Result<&Node> {
     .await
 }
 
-/// The major version of the running server.
+/// Returns the major version of the running server.
 pub async fn major(node: &Node) -> Result<u32> {
     Ok(node.ask("SHOW server_version_num").await?.parse::<u32>()? / 10_000)
 }
@@ -106,7 +106,7 @@ pub async fn amcheck(cluster: &Cluster) -> Result<()> {
         let programs = postgres::bin_dir_since(major(node).await?.max(14))?;
         let program = node.program(&programs.join("pg_amcheck"));
         let login = postgres::conninfo(node.postgres.address);
-        // Its extension checks only indexes.
+        // The `amcheck` extension of version 13 checks only indexes.
         let only_indexes = (major(node).await? == 13).then_some("--index=*");
         let done = program.arguments(["--heapallindexed", "--all", "--maintenance-db", &login]).arguments(only_indexes).run().await?;
         done.success().with_context(|| format!("pg_amcheck on {}", node.name))?;

@@ -1,7 +1,7 @@
-//! What happened, as clients saw it, and what follows from that.
+//! Records what clients observed, and checks the safety invariants against that record.
 //!
-//! Nothing here trusts an agent. A node was primary at some moment between sending a write to it and its acknowledgement; a row is safe when a
-//! client was told so.
+//! The write checks do not rely on the agents' reports. A node was primary at some instant between the sending of a write and its
+//! acknowledgement, and a row must be durable once a client has received the acknowledgement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,59 +13,59 @@ use tokio::time::Instant;
 /// A write that a node accepted.
 #[derive(Clone, Debug)]
 pub struct Accepted {
-    /// Who.
+    /// The name of the node.
     pub node: String,
-    /// On which major version of PostgreSQL.
+    /// The server's major PostgreSQL version.
     pub(crate) major: u32,
-    /// On which timeline.
+    /// The timeline of the write.
     pub timeline: u32,
-    /// When it was sent, which is before it was accepted.
+    /// When the client sent the write: a lower bound on the commit time.
     pub sent: Instant,
-    /// When the client learned of it, which is after.
+    /// When the client received the acknowledgement: an upper bound on the commit time.
     pub acknowledged: Instant,
 }
 
 impl Accepted {
-    /// A major upgrade begins again at timeline 1.
+    /// Orders timelines across major upgrades, which restart at timeline 1.
     fn epoch(&self) -> (u32, u32) {
         (self.major, self.timeline)
     }
 }
 
-/// A numbered row that the client was told is safe.
+/// A numbered row whose commit was acknowledged to the client.
 #[derive(Clone, Debug)]
 pub struct Row {
-    /// Its number; numbers grow with time and are never used twice.
+    /// The row number. Numbers increase over time and are never reused.
     pub number: i64,
-    /// The write that made it.
+    /// The write that inserted the row.
     pub write: Accepted,
 }
 
-/// One look at a node's `/primary`.
+/// One sample of a node's `/primary` endpoint.
 #[derive(Clone, Debug)]
 struct Health {
     node: String,
     is_primary: bool,
     sent: Instant,
-    answered: Instant,
+    received: Instant,
 }
 
 /// How many acknowledged rows a scenario may lose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// None: nothing died, or what died came back.
+    /// No row may be lost: no primary died, or the one that died came back as primary.
     None,
-    /// With asynchronous replication, the last rows that a primary acknowledged before it was torn away: a run without gaps at the end of its
-    /// timeline, and no longer than this.
+    /// With asynchronous replication, the last rows that a primary acknowledged before it failed may be lost. They must be a contiguous
+    /// suffix of its timeline that spans at most this duration.
     UnreplicatedTail(Duration),
 }
 
 impl Loss {
-    /// What a sudden death may cost on a machine where replication takes milliseconds.
+    /// The loss allowed for a crash of the primary on a machine where replication lag is milliseconds.
     pub const SUDDEN_DEATH: Self = Self::UnreplicatedTail(Duration::from_secs(2));
 }
 
-/// Everything that clients saw.
+/// All writes and health samples that the clients observed.
 #[derive(Debug)]
 pub struct History {
     began: Instant,
@@ -91,42 +91,42 @@ impl History {
         self.lock().rows.push(Row { number, write });
     }
 
-    /// Records a write that was sent to one node only to see whether it accepts any.
+    /// Records an accepted probe: a write sent to a specific node to test whether it accepts writes.
     pub fn probe(&self, write: Accepted) {
         self.lock().probes.push(write);
     }
 
-    /// Records an answer to `GET /primary`; no answer counts as no.
+    /// Records a sample of `/primary`. A failed request counts as not primary.
     pub fn health(&self, node: &str, is_primary: bool, sent: Instant) {
-        let health = Health { node: node.to_owned(), is_primary, sent, answered: Instant::now() };
+        let health = Health { node: node.to_owned(), is_primary, sent, received: Instant::now() };
         self.lock().health.push(health);
     }
 
-    /// The rows acknowledged so far.
+    /// Returns the rows acknowledged so far.
     #[must_use]
     pub fn rows(&self) -> Vec<Row> {
         self.lock().rows.clone()
     }
 
-    /// A history that ends here, with the rows alone.
+    /// Returns a snapshot of the history that contains only the rows.
     #[must_use]
     pub fn rows_so_far(&self) -> Self {
         Self { began: self.began, records: Mutex::new(Records { rows: self.rows(), ..Records::default() }) }
     }
 
-    /// How many rows were acknowledged so far.
+    /// Returns the number of rows acknowledged so far.
     #[must_use]
     pub fn count(&self) -> usize {
         self.lock().rows.len()
     }
 
-    /// The node that acknowledged the last row, and its timeline.
+    /// Returns the node that acknowledged the last row, and its timeline.
     #[must_use]
     pub fn last_writer(&self) -> Option<(String, u32)> {
         self.lock().rows.last().map(|row| (row.write.node.clone(), row.write.timeline))
     }
 
-    /// How many timelines were written.
+    /// Returns the number of timelines with accepted writes.
     #[must_use]
     pub fn timelines(&self) -> usize {
         let records = self.lock();
@@ -134,13 +134,13 @@ impl History {
         writes.map(|write| write.timeline).collect::<BTreeSet<_>>().len()
     }
 
-    /// How many acknowledged rows are not among those that are `present`.
+    /// Returns the number of acknowledged rows that are not in `present`.
     #[must_use]
     pub fn missing(&self, present: &BTreeSet<i64>) -> usize {
         self.lock().rows.iter().filter(|row| !present.contains(&row.number)).count()
     }
 
-    /// The longest time without an acknowledged row that ended after `since`.
+    /// Returns the longest interval between two acknowledged rows that ended after `since`.
     #[must_use]
     pub fn longest_gap_since(&self, since: Instant) -> Duration {
         let records = self.lock();
@@ -160,12 +160,12 @@ impl History {
 
     /// Fails if two nodes were primary at the same time.
     ///
-    /// Three things would show it: a timeline that two nodes wrote; a write on an older timeline that was sent after another node had already
-    /// acknowledged one on a newer; two nodes whose `/primary` was 200 over times that overlap.
+    /// It detects three violations: two nodes wrote the same timeline; a node accepted a write on an older timeline that was sent after a
+    /// write on a newer one was acknowledged; or `/primary` returned 200 on two nodes during overlapping intervals.
     ///
     /// # Errors
     ///
-    /// With the two events that cannot both be.
+    /// If there is a violation. The message describes the two conflicting events.
     pub fn assert_never_two_primaries(&self) -> Result<()> {
         let records = self.lock();
         let mut writes: Vec<&Accepted> = records.rows.iter().map(|row| &row.write).chain(&records.probes).collect();
@@ -175,12 +175,12 @@ impl History {
         self.one_primary_by_health(&records.health)
     }
 
-    /// Fails if two nodes said at the same time that their lease was valid, or wrote the same timeline. What is left of
-    /// [`History::assert_never_two_primaries`] while an agent is stopped or dead and its PostgreSQL goes on without a lease.
+    /// Fails if two nodes reported a valid lease at the same time, or wrote the same timeline. This is the subset of
+    /// [`History::assert_never_two_primaries`] that holds while PostgreSQL runs without a lease under a frozen or dead agent.
     ///
     /// # Errors
     ///
-    /// If they did.
+    /// If there is a violation. The message describes the two conflicting events.
     pub fn assert_never_two_leases(&self) -> Result<()> {
         let records = self.lock();
         let writes: Vec<&Accepted> = records.rows.iter().map(|row| &row.write).chain(&records.probes).collect();
@@ -188,7 +188,7 @@ impl History {
         self.one_primary_by_health(&records.health)
     }
 
-    /// The numbers of the rows that were acknowledged on a later timeline than `timeline`.
+    /// Returns the numbers of the rows acknowledged on timelines after `timeline`.
     pub fn acknowledged_after(&self, timeline: u32) -> BTreeSet<i64> {
         self.lock().rows.iter().filter(|row| row.write.timeline > timeline).map(|row| row.number).collect()
     }
@@ -198,15 +198,15 @@ impl History {
         for write in writes {
             let owner = owners.entry(write.epoch()).or_insert(write);
             if owner.node != write.node {
-                bail!("two nodes wrote the same timeline: {}, and {}", self.tell(owner), self.tell(write));
+                bail!("two nodes wrote the same timeline: {}, and {}", self.describe_write(owner), self.describe_write(write));
             }
         }
         Ok(())
     }
 
-    /// `writes` are in the order of their acknowledgement.
+    /// `writes` must be sorted by acknowledgement time.
     fn no_older_timeline_after_a_newer(&self, writes: &[&Accepted]) -> Result<()> {
-        // For each write, the newest timeline acknowledged before it was sent: both orders are walked once.
+        // For each write, finds the newest timeline acknowledged before it was sent, in one pass over both orderings.
         let mut by_sending = writes.to_vec();
         by_sending.sort_by_key(|write| write.sent);
         let mut earlier = writes.iter().peekable();
@@ -220,46 +220,54 @@ impl History {
             if let Some(newest) = newest
                 && newest.epoch() > write.epoch()
             {
-                bail!("a deposed primary accepted a write: {}, but before that {}", self.tell(write), self.tell(newest));
+                bail!(
+                    "a deposed primary accepted a write: {}, but before that {}",
+                    self.describe_write(write),
+                    self.describe_write(newest)
+                );
             }
         }
         Ok(())
     }
 
     fn one_primary_by_health(&self, samples: &[Health]) -> Result<()> {
-        let mut reigns: Vec<Reign<'_>> = Vec::new();
-        let mut current: BTreeMap<&str, Reign<'_>> = BTreeMap::new();
+        let mut intervals: Vec<PrimaryInterval<'_>> = Vec::new();
+        let mut current: BTreeMap<&str, PrimaryInterval<'_>> = BTreeMap::new();
         for sample in samples {
             if sample.is_primary {
-                current.entry(&sample.node).and_modify(|reign| reign.until = sample.sent).or_insert(Reign {
+                current.entry(&sample.node).and_modify(|interval| interval.until = sample.sent).or_insert(PrimaryInterval {
                     node: &sample.node,
-                    from: sample.answered,
+                    from: sample.received,
                     until: sample.sent,
                 });
-            } else if let Some(reign) = current.remove(sample.node.as_str()) {
-                reigns.push(reign);
+            } else if let Some(interval) = current.remove(sample.node.as_str()) {
+                intervals.push(interval);
             }
         }
-        reigns.extend(current.into_values());
-        // A reign of one sample has its beginning after its end, and overlaps with nothing: it proves one moment only.
-        for (index, one) in reigns.iter().enumerate() {
-            for other in &reigns[index + 1..] {
+        intervals.extend(current.into_values());
+        // An interval from a single sample starts after it ends, so it overlaps nothing: one sample proves only one instant.
+        for (index, one) in intervals.iter().enumerate() {
+            for other in &intervals[index + 1..] {
                 if one.node != other.node && one.from.max(other.from) < one.until.min(other.until) {
-                    bail!("`/primary` was 200 on two nodes at the same time: {}, and {}", self.tell_reign(one), self.tell_reign(other));
+                    bail!(
+                        "`/primary` was 200 on two nodes at the same time: {}, and {}",
+                        self.describe_interval(one),
+                        self.describe_interval(other)
+                    );
                 }
             }
         }
         Ok(())
     }
 
-    /// Fails if an acknowledged row is not among those that are `present`, unless `loss` allows for it.
+    /// Fails if an acknowledged row is not in `present`, unless `loss` allows it.
     ///
     /// # Errors
     ///
-    /// With the first row that is missing and may not be.
+    /// If such a row is missing. The message describes the first one.
     pub fn assert_no_acknowledged_row_missing(&self, present: &BTreeSet<i64>, loss: Loss) -> Result<()> {
         let records = self.lock();
-        // The last row of each timeline that is still there, and the last that was acknowledged.
+        // Per timeline: the last surviving row, and the time of the last acknowledgement.
         let mut kept: BTreeMap<u32, i64> = BTreeMap::new();
         let mut ends: BTreeMap<u32, Instant> = BTreeMap::new();
         for row in &records.rows {
@@ -270,32 +278,32 @@ impl History {
         }
         for row in records.rows.iter().filter(|row| !present.contains(&row.number)) {
             let timeline = row.write.timeline;
-            let forgiven = match loss {
+            let is_allowed = match loss {
                 Loss::None => false,
                 Loss::UnreplicatedTail(longest) => {
                     let is_tail = kept.get(&timeline).is_none_or(|last| *last < row.number);
                     is_tail && ends.get(&timeline).is_some_and(|end| *end - row.write.acknowledged <= longest)
                 }
             };
-            if !forgiven {
+            if !is_allowed {
                 let missing = records.rows.iter().filter(|row| !present.contains(&row.number)).count();
                 bail!(
                     "{missing} of {} acknowledged rows are missing; the first that may not be is number {}: {}",
                     records.rows.len(),
                     row.number,
-                    self.tell(&row.write)
+                    self.describe_write(&row.write)
                 );
             }
         }
         Ok(())
     }
 
-    fn tell(&self, write: &Accepted) -> String {
+    fn describe_write(&self, write: &Accepted) -> String {
         format!("{} wrote on timeline {} {}", write.node, write.timeline, self.between(write.sent, write.acknowledged))
     }
 
-    fn tell_reign(&self, reign: &Reign<'_>) -> String {
-        format!("{} {}", reign.node, self.between(reign.from, reign.until))
+    fn describe_interval(&self, interval: &PrimaryInterval<'_>) -> String {
+        format!("{} {}", interval.node, self.between(interval.from, interval.until))
     }
 
     fn between(&self, from: Instant, until: Instant) -> String {
@@ -307,9 +315,9 @@ impl History {
     }
 }
 
-/// A time over which every sample of a node said that it is primary.
+/// An interval during which every sample reported a node as primary.
 #[derive(Clone, Copy)]
-struct Reign<'a> {
+struct PrimaryInterval<'a> {
     node: &'a str,
     from: Instant,
     until: Instant,
@@ -330,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_handover_is_not_two_primaries() {
+    fn handover_is_not_reported_as_two_primaries() {
         let history = History::default();
         history.row(1, write(&history, "a", 1, 0, 10));
         history.row(2, write(&history, "a", 1, 20, 500));
@@ -339,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_on_the_old_timeline_after_one_on_the_new_is_found() {
+    fn late_write_on_old_timeline_is_detected() {
         let history = History::default();
         history.row(1, write(&history, "b", 2, 0, 10));
         history.probe(write(&history, "a", 1, 20, 30));
@@ -348,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn two_writers_of_one_timeline_are_found() {
+    fn two_writers_on_one_timeline_are_detected() {
         let history = History::default();
         history.row(1, write(&history, "a", 2, 0, 10));
         history.probe(write(&history, "b", 2, 20, 30));
@@ -356,11 +364,11 @@ mod tests {
     }
 
     #[test]
-    fn two_nodes_that_answer_as_primary_over_the_same_time_are_found() {
+    fn overlapping_primary_health_checks_are_detected() {
         let history = History::default();
         let at = |millis| history.began + Duration::from_millis(millis);
         let sample =
-            |node: &str, is_primary, sent, answered| Health { node: node.into(), is_primary, sent: at(sent), answered: at(answered) };
+            |node: &str, is_primary, sent, received| Health { node: node.into(), is_primary, sent: at(sent), received: at(received) };
         history.lock().health =
             vec![sample("a", true, 0, 1), sample("b", true, 10, 11), sample("a", true, 20, 21), sample("b", true, 30, 31)];
         assert!(history.assert_never_two_primaries().is_err());
@@ -375,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_end_of_a_timeline_may_be_lost_and_only_if_the_scenario_says_so() {
+    fn row_loss_is_limited_to_allowed_timeline_tail() {
         let history = History::default();
         history.row(1, write(&history, "a", 1, 0, 10));
         history.row(2, write(&history, "a", 1, 20, 30));

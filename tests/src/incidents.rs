@@ -1,4 +1,4 @@
-//! Incidents in which a cluster stops taking writes. The scenarios check that it recovers; `make bench` measures how soon.
+//! Incidents in which a cluster stops accepting writes. The scenarios check that it recovers, and `make bench` measures how quickly.
 //!
 //! In each of them `pg1` leads at first, and `pg2` is the preferred successor and synchronous standby.
 
@@ -19,12 +19,12 @@ use crate::poll::{self, PATIENCE};
 use crate::proxy::Condition;
 use crate::{Cluster, Node, postgres, process};
 
-/// What goes wrong.
+/// The fault that causes an incident.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Incident {
     /// Every process of the primary is frozen.
     ServerHangs,
-    /// Only its postmaster is frozen.
+    /// Only the primary's postmaster is frozen.
     PostmasterHangs,
     /// The primary stops, and its successor cannot create a file in its data directory.
     WinnerCannotPromote,
@@ -32,7 +32,7 @@ pub enum Incident {
     CheckpointerStuck,
     /// Every process of the synchronous standby is frozen.
     StandbyFrozen,
-    /// The synchronous standby's replication connection drops everything.
+    /// The synchronous standby's replication connection drops all traffic.
     StandbyLinkDrops,
     /// The primary stops in synchronous mode, with `default_transaction_read_only` on.
     ReadOnlyDefault,
@@ -45,9 +45,9 @@ impl Incident {
     ///
     /// # Errors
     ///
-    /// If it does not get ready.
+    /// If the cluster is not ready before the timeout.
     pub async fn prepare(self, builder: Builder) -> Result<Cluster> {
-        let (mode, duty) = match self {
+        let (mode, sync_path) = match self {
             Self::CheckpointerStuck => (json!("quorum"), Some("/quorum")),
             Self::StandbyFrozen | Self::StandbyLinkDrops | Self::ReadOnlyDefault => (json!(true), Some("/sync")),
             _ => (json!(false), None),
@@ -66,12 +66,13 @@ impl Incident {
         }
         first.execute("CREATE TABLE incident ()").await?;
         if self == Self::ReadOnlyDefault {
-            // Before the standbys are cloned.
+            // Must be set before the standbys are cloned.
             set_read_only(&cluster, "on").await?;
             cluster.start_all()?;
         }
         for standby in cluster.others(first) {
-            let paths = ["/replica"].into_iter().chain(duty.filter(|duty| standby.name == second.name || *duty == "/quorum"));
+            let paths =
+                ["/replica"].into_iter().chain(sync_path.filter(|sync_path| standby.name == second.name || *sync_path == "/quorum"));
             for path in paths {
                 eventually_answers(standby, path, 200).await?;
             }
@@ -80,11 +81,11 @@ impl Incident {
         Ok(cluster)
     }
 
-    /// Causes the incident, and returns when it began.
+    /// Injects the fault, and returns the start time of the incident.
     ///
     /// # Errors
     ///
-    /// If it cannot be caused.
+    /// If the fault cannot be injected.
     pub async fn strike(self, cluster: &Cluster) -> Result<Instant> {
         let (first, second) = (cluster.node("pg1")?, cluster.node("pg2")?);
         match self {
@@ -103,11 +104,11 @@ impl Incident {
         Ok(Instant::now())
     }
 
-    /// Removes the cause, and starts what was stopped.
+    /// Removes the fault, and restarts stopped agents.
     ///
     /// # Errors
     ///
-    /// If that fails.
+    /// If the fault cannot be removed, or an agent cannot be started.
     pub async fn heal(self, cluster: &Cluster) -> Result<()> {
         let (first, second) = (cluster.node("pg1")?, cluster.node("pg2")?);
         cluster.nodes().iter().for_each(|node| signal_server(node, Signal::SIGCONT));
@@ -121,11 +122,11 @@ impl Incident {
     }
 }
 
-/// Sets `default_transaction_read_only` for the whole cluster, and waits until `pg1` has it.
+/// Sets `default_transaction_read_only` for the whole cluster, and waits until every running node has applied it.
 ///
 /// # Errors
 ///
-/// If it does not take effect.
+/// If the setting does not take effect before the timeout.
 pub async fn set_read_only(cluster: &Cluster, value: &str) -> Result<()> {
     let (first, patch) = (cluster.node("pg1")?, json!({"postgresql": {"parameters": {"default_transaction_read_only": value}}}));
     ensure!(first.send("PATCH", "/config", &patch).await?.status == 200);
@@ -138,21 +139,21 @@ pub async fn set_read_only(cluster: &Cluster, value: &str) -> Result<()> {
     .await
 }
 
-/// Waits until `GET path` has this status.
+/// Waits until `GET path` returns `status`.
 ///
 /// # Errors
 ///
-/// If it does not in time.
+/// If the node does not return that status before the timeout.
 pub async fn eventually_answers(node: &Node, path: &str, status: u16) -> Result<()> {
     poll::until(&format!("{path} of {} is {status}", node.name), PATIENCE, async || {
-        let answer = node.get(path).await?;
-        ensure!(answer.status == status, "{answer:?}");
+        let response = node.get(path).await?;
+        ensure!(response.status == status, "{response:?}");
         Ok(())
     })
     .await
 }
 
-/// The first node on which a new session commits; nothing if there is none within `limit`.
+/// Returns the first node on which a new session commits, or `None` if no commit succeeds within `limit`.
 pub async fn first_commit(cluster: &Cluster, limit: Duration) -> Option<&Node> {
     async fn commit_on(node: &Node) -> &Node {
         loop {
@@ -167,9 +168,9 @@ pub async fn first_commit(cluster: &Cluster, limit: Duration) -> Option<&Node> {
     timeout(limit, select_all(cluster.nodes().iter().map(|node| Box::pin(commit_on(node))))).await.ok().map(|(node, ..)| node)
 }
 
-/// Signals the postmaster and everything that it has started.
+/// Signals the postmaster and all its child processes.
 pub fn signal_server(node: &Node, signal: Signal) {
-    // The postmaster first, so that it starts nothing new.
+    // Signals the postmaster first, so that it forks no new children.
     process::signal_all(node.postmaster().as_slice(), signal);
     process::signal_all(&process::working_in(&node.data_dir), signal);
 }
@@ -187,7 +188,7 @@ async fn block_checkpointer(primary: &Node, standby: &Node) -> Result<()> {
     fs::write(hang_file(standby), "")?;
     poll::until("the checkpointer runs archive_cleanup_command", PATIENCE, async || {
         primary.execute("INSERT INTO incident DEFAULT VALUES; CHECKPOINT").await?;
-        // It does not return once the command hangs.
+        // `CHECKPOINT` blocks once `archive_cleanup_command` hangs.
         let _ = timeout(Duration::from_secs(1), standby.execute("CHECKPOINT")).await;
         ensure!(process::working_in(&standby.data_dir).into_iter().any(|pid| process::command_line(pid).concat().contains("test -e hang")));
         Ok(())

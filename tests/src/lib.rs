@@ -1,18 +1,18 @@
-//! Real clusters under real faults.
+//! A test harness that runs real clusters and injects real faults.
 //!
-//! Everything here treats the agent as a black box: a program, a `patroni.yml`, a REST port. That is what an operator has, and it lets the
-//! same scenario run against Quorate and against Patroni.
+//! The harness treats the agent as a black box: an executable, a `patroni.yml` and a REST port. This is the operator's view, and it lets
+//! the same scenario run against Quorate and Patroni.
 //!
 //! ```text
-//!   Cluster ──► Node (agent, PostgreSQL)  ──► Sandbox (directory, processes, their end)
+//!   Cluster ──► Node (agent, PostgreSQL)  ──► Sandbox (directory, processes, cleanup)
 //!      │          │
 //!      │          └── Links (proxies that can be cut)
 //!      ├──► Store (etcd, or the agents themselves)
 //!      └──► Checker ──► Writer, Sampler ──► History ──► two primaries? a lost row?
 //! ```
 //!
-//! A scenario says what happens in a few lines, and ends with [`Cluster::finish`], which waits for one leader and its streaming standbys and
-//! then asks the [`history::History`] whether two nodes ever accepted writes at the same time and whether an acknowledged row is missing.
+//! A scenario describes its events in a few lines and ends with [`Cluster::finish`]. That waits for one leader with streaming standbys,
+//! then checks the [`history::History`] for two nodes accepting writes at the same time and for lost acknowledged rows.
 
 pub mod agents;
 pub mod checker;

@@ -1,16 +1,16 @@
-//! A machine of its own for each node, as far as the network is concerned.
+//! Gives each node its own network namespace.
 //!
 //! ```text
-//!   the machine ── enter ──► a network and mounts that only this program and what it starts can see
+//!   the machine ── enter ──► network and mount namespaces private to this program and its children
 //!                              │
 //!                              bridge ──┬── 10.77.0.1      pg1: agent, PostgreSQL
 //!                              │        ├── 10.77.0.2      pg2
-//!                              │        └── 10.77.0.101    a server of the store
+//!                              │        └── 10.77.0.101    a store server
 //!                              └── 10.77.0.254             this program
 //! ```
 //!
-//! Several runs go on beside each other with the same addresses, and the kernel removes all of it with the last process. What a host does
-//! not hear and what nobody hears of it are rules of nftables in its own namespace, which act on connections that are open as well.
+//! Concurrent runs can use the same addresses, and the kernel removes the namespaces when their last process exits. Inbound and outbound
+//! packet loss is injected with nftables rules in a host's own namespace, so it also affects established connections.
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -22,38 +22,38 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail, ensure};
 use store_servers::{Network, on_the_path};
 
-/// Set for what runs inside.
+/// The environment variable that is set for processes inside the namespaces.
 const INSIDE: &str = "QUORATE_TEST_NAMESPACES";
 
-/// The host number of the program that made the network.
-const OURSELVES: u8 = 254;
+/// The host number of the program that created the network.
+const HARNESS_HOST: u8 = 254;
 
-/// Begins the running program anew, with the same arguments, where it has a network and mounts of its own. Returns once that is so.
+/// Re-executes the current program with the same arguments in new network and mount namespaces. Returns immediately if already inside.
 ///
 /// # Errors
 ///
-/// If it cannot be begun, or a program is missing that all this needs.
+/// If the program cannot be re-executed, or a required tool is not installed.
 pub fn enter() -> Result<()> {
     if is_inside() {
         return Ok(());
     }
-    let failed = this_program_inside()?.args(std::env::args_os().skip(1)).exec();
+    let failed = reexec_command()?.args(std::env::args_os().skip(1)).exec();
     Err(failed).context("cannot run `unshare`")
 }
 
-/// Runs the test that calls this once more, where it has a network and mounts of its own. True there, where the test goes on; false outside,
-/// when it has passed.
+/// Reruns the calling test in new network and mount namespaces. Returns true in the inner run, where the test should continue, and false in
+/// the outer run once the inner one has passed.
 ///
 /// # Errors
 ///
-/// If it fails there, or cannot be begun.
+/// If the inner run fails or cannot be started.
 pub fn is_test_inside() -> Result<bool> {
     if is_inside() {
         return Ok(true);
     }
     let thread = std::thread::current();
     let test = thread.name().filter(|name| *name != "main").context("a test runs in a thread of its name")?;
-    let ended = this_program_inside()?.args(["--exact", test, "--nocapture"]).status().context("cannot run `unshare`")?;
+    let ended = reexec_command()?.args(["--exact", test, "--nocapture"]).status().context("cannot run `unshare`")?;
     ensure!(ended.success(), "{test} has failed in its own network: {ended}");
     Ok(false)
 }
@@ -62,31 +62,31 @@ fn is_inside() -> bool {
     std::env::var_os(INSIDE).is_some()
 }
 
-fn this_program_inside() -> Result<Command> {
+fn reexec_command() -> Result<Command> {
     for (program, package) in [("unshare", "util-linux"), ("nsenter", "util-linux"), ("ip", "iproute2"), ("nft", "nftables")] {
         ensure!(on_the_path(program).is_some(), "`{program}` is not installed\n\nhint: `apt-get install {package}`");
     }
     let program = std::env::current_exe().context("cannot tell where this program is")?;
-    // Networks are made by root: who is not becomes it in a user namespace, where that means nothing outside.
+    // Creating networks requires root. Other users become root in a user namespace, which grants no privileges outside it.
     let user: &[&str] = if nix::unistd::Uid::effective().is_root() { &[] } else { &["--user", "--map-root-user"] };
     let mut command = Command::new("unshare");
     command.args(user).args(["--net", "--mount", "--"]).arg(program).env(INSIDE, "1");
     Ok(command)
 }
 
-/// Makes a namespace for each of these hosts of a private network, and connects them. The addresses of the hosts `ours` belong to this program.
-/// To be called once, after [`enter`].
+/// Creates a namespace for each of `hosts` and connects them through a bridge. The addresses of `local_hosts` are assigned to this program.
+/// Call this once, after [`enter`].
 ///
 /// # Errors
 ///
-/// If the kernel refuses.
-pub fn connect(network: &Network, hosts: &[u8], ours: &[u8]) -> Result<()> {
-    // Names of namespaces are files there, and those of the machine are not ours.
+/// If a mount, namespace or interface cannot be created.
+pub fn connect(network: &Network, hosts: &[u8], local_hosts: &[u8]) -> Result<()> {
+    // Named namespaces are files in `/run`. A private tmpfs keeps them separate from the machine's.
     let hidden = Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/run"]).status()?;
     ensure!(hidden.success(), "cannot mount a file system at /run");
     let mut outside = "link set lo up\nlink add name bridge0 type bridge\nlink set bridge0 up\n".to_owned();
-    // The first one is where our own requests come from.
-    for host in [OURSELVES].iter().chain(ours) {
+    // The first address is the source address of this program's requests.
+    for host in [HARNESS_HOST].iter().chain(local_hosts) {
         outside += &format!("address add {}/24 dev bridge0\n", network.address(*host));
     }
     for host in hosts {
@@ -95,16 +95,16 @@ pub fn connect(network: &Network, hosts: &[u8], ours: &[u8]) -> Result<()> {
             "netns add {name}\nlink add name host{host} type veth peer name eth0 netns {name}\nlink set host{host} master bridge0 up\n"
         );
     }
-    tell(Command::new("ip").args(["-batch", "-"]), &outside)?;
+    run_with_stdin(Command::new("ip").args(["-batch", "-"]), &outside)?;
     for host in hosts {
         let address = network.address(*host);
         let inside = format!("link set lo up\naddress add {address}/24 dev eth0\nlink set eth0 up\n");
-        tell(Command::new("ip").args(["-netns", &name(address), "-batch", "-"]), &inside)?;
+        run_with_stdin(Command::new("ip").args(["-netns", &name(address), "-batch", "-"]), &inside)?;
     }
     Ok(())
 }
 
-/// Where the namespace of a host is.
+/// Returns the path of a host's network namespace.
 #[must_use]
 pub fn path(address: IpAddr) -> PathBuf {
     match address {
@@ -118,13 +118,13 @@ fn name(address: Ipv4Addr) -> String {
     format!("host{host}")
 }
 
-/// Replaces the rules by which a host's packets are dropped: those of the chain `incoming`, and those of `outgoing`.
+/// Replaces a host's packet drop rules in the `incoming` and `outgoing` chains.
 ///
 /// # Errors
 ///
-/// If nftables refuses.
+/// If nftables rejects the rules.
 pub fn filter(address: Ipv4Addr, incoming: &[String], outgoing: &[String]) -> Result<()> {
-    // All of it takes effect at once: the table is there, is removed, and is made anew.
+    // One atomic transaction: create the table if it is missing, delete it, and recreate it with the new rules.
     let rules = format!(
         "table inet faults\ndelete table inet faults\ntable inet faults {{\n\
          chain incoming {{\ntype filter hook input priority 0;\n{}\n}}\n\
@@ -133,20 +133,20 @@ pub fn filter(address: Ipv4Addr, incoming: &[String], outgoing: &[String]) -> Re
         outgoing.join("\n")
     );
     let namespace = OsString::from(format!("--net={}", path(address.into()).display()));
-    tell(Command::new("nsenter").arg(namespace).args(["nft", "-f", "-"]), &rules)
+    run_with_stdin(Command::new("nsenter").arg(namespace).args(["nft", "-f", "-"]), &rules)
 }
 
-/// Runs a program that reads its orders from standard input.
-fn tell(command: &mut Command, orders: &str) -> Result<()> {
+/// Runs a command with `script` on its standard input.
+fn run_with_stdin(command: &mut Command, script: &str) -> Result<()> {
     let name = command.get_program().to_owned();
     let mut child =
         command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().with_context(|| format!("cannot start {}", name.display()))?;
     if let Some(mut input) = child.stdin.take() {
-        input.write_all(orders.as_bytes())?;
+        input.write_all(script.as_bytes())?;
     }
     let ended = child.wait_with_output()?;
     if !ended.status.success() {
-        bail!("{} refuses: {}\n{orders}", name.display(), String::from_utf8_lossy(&ended.stderr).trim_end());
+        bail!("{} refuses: {}\n{script}", name.display(), String::from_utf8_lossy(&ended.stderr).trim_end());
     }
     Ok(())
 }

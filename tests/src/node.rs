@@ -1,4 +1,4 @@
-//! One node: an agent, the PostgreSQL it looks after, and what can be done to them.
+//! One cluster node: an agent, the PostgreSQL server it manages, and operations on both.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -24,47 +24,47 @@ use crate::proxy::Proxy;
 use crate::shared_memory;
 use crate::yaml;
 
-/// The answer to a request.
+/// A response from the REST API.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct Response {
     /// The HTTP status.
     pub status: u16,
-    /// The body, as it came.
+    /// The unparsed body.
     pub body: String,
 }
 
-impl Answer {
-    /// The body, which is JSON.
+impl Response {
+    /// Parses the body as JSON.
     ///
     /// # Errors
     ///
-    /// If it is not.
+    /// If the body is not valid JSON.
     pub fn json(&self) -> Result<Value> {
         serde_json::from_str(&self.body).with_context(|| format!("status {}, body {:?}", self.status, self.body))
     }
 }
 
-/// The proxies around a node whose links can be cut.
+/// The proxies through which a node's links can be cut.
 #[derive(Debug)]
 pub struct Links {
-    /// From the node to each server of the store, if it has servers.
+    /// From the node to each endpoint of an external store.
     pub store: Vec<Proxy>,
-    /// From others to the node's REST API and PostgreSQL.
+    /// From other nodes to this node's REST API and PostgreSQL.
     pub inbound: [Proxy; 2],
 }
 
 /// One member of a cluster.
 #[derive(Debug)]
 pub struct Node {
-    /// Its name.
+    /// The member name.
     pub name: String,
-    /// Everything it has.
+    /// The directory that holds all of the node's files.
     pub directory: PathBuf,
-    /// PostgreSQL's data.
+    /// PostgreSQL's data directory.
     pub data_dir: PathBuf,
-    /// PostgreSQL itself, without a proxy.
+    /// The direct address of PostgreSQL, bypassing any proxy.
     pub postgres: Server,
-    /// The REST API itself, without a proxy.
+    /// The direct address of the REST API, bypassing any proxy.
     pub rest: SocketAddr,
     /// The proxies, if the cluster was built with them.
     pub links: Option<Links>,
@@ -76,11 +76,11 @@ pub struct Node {
 }
 
 impl Node {
-    /// A node that does not run yet. The settings are written to its `patroni.yml`.
+    /// Creates a node without starting it, and writes `settings` to its `patroni.yml`.
     ///
     /// # Errors
     ///
-    /// If they cannot be written.
+    /// If the file cannot be written.
     pub fn prepare(
         name: &str,
         agent: &Path,
@@ -107,42 +107,42 @@ impl Node {
         Ok(node)
     }
 
-    /// The node's configuration file.
+    /// Returns the path of the node's configuration file.
     #[must_use]
     pub fn file(&self) -> PathBuf {
         self.directory.join("patroni.yml")
     }
 
-    /// The agent's output.
+    /// Returns the path of the agent's log.
     #[must_use]
     pub fn log(&self) -> PathBuf {
         self.directory.join("agent.log")
     }
 
-    /// Everything the agent has said.
+    /// Returns the contents of the agent's log.
     #[must_use]
     pub fn read_log(&self) -> String {
         fs::read(self.log()).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
     }
 
-    /// The content of the configuration file.
+    /// Returns the contents of the configuration file.
     #[must_use]
     pub fn settings(&self) -> Value {
         lock(&self.settings).clone()
     }
 
-    /// Changes the configuration file; the agent reads it when it is told to, or starts.
+    /// Modifies the configuration file. The agent reads it on its next reload or start.
     ///
     /// # Errors
     ///
-    /// If it cannot be written.
+    /// If the file cannot be written.
     pub fn change_file(&self, change: impl FnOnce(&mut Value)) -> Result<()> {
         let mut settings = lock(&self.settings);
         change(&mut settings);
         self.program.account.write(&self.file(), &yaml::render(&settings))
     }
 
-    /// A program that runs as this node's user, in its directory.
+    /// Returns a program that runs as this node's user, in the node's directory.
     #[must_use]
     pub fn program(&self, path: &Path) -> Program {
         Program { path: path.to_owned(), arguments: Vec::new(), ..self.program.clone() }
@@ -150,7 +150,7 @@ impl Node {
 
     // ---- the agent
 
-    /// Lets another program be the agent, from its next start on.
+    /// Sets the agent executable for the next start.
     pub fn set_agent(&self, daemon: &Path) {
         daemon.clone_into(&mut lock(&self.daemon));
     }
@@ -159,7 +159,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// If it runs already or cannot be started.
+    /// If the agent is already running or cannot be started.
     pub fn start(&self) -> Result<()> {
         ensure!(!self.is_agent_running(), "the agent of {} runs already", self.name);
         let daemon = self.program(&lock(&self.daemon)).arguments([self.file()]);
@@ -167,28 +167,28 @@ impl Node {
         Ok(())
     }
 
-    /// Whether the agent's process is there.
+    /// Whether the agent process is running.
     #[must_use]
     pub fn is_agent_running(&self) -> bool {
         lock(&self.agent).as_mut().is_some_and(|agent| matches!(agent.try_wait(), Ok(None)))
     }
 
-    /// Sends a signal to the agent alone.
+    /// Sends a signal to the agent process only.
     ///
     /// # Errors
     ///
-    /// If it does not run.
+    /// If the agent is not running.
     pub fn signal_agent(&self, signal: Signal) -> Result<()> {
         let pid = lock(&self.agent).as_ref().and_then(Child::id).with_context(|| format!("the agent of {} does not run", self.name))?;
         kill(Pid::from_raw(pid.cast_signed()), signal)?;
         Ok(())
     }
 
-    /// Kills the agent alone, so that it can do nothing more.
+    /// Kills only the agent with `SIGKILL`, and waits for it to exit.
     ///
     /// # Errors
     ///
-    /// If it does not run.
+    /// If the agent is not running.
     pub async fn kill_agent(&self) -> Result<()> {
         self.signal_agent(Signal::SIGKILL)?;
         self.eventually_ended(PATIENCE).await?;
@@ -199,17 +199,17 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// If it does not run, or does not end.
+    /// If the agent is not running, or does not exit before the timeout.
     pub async fn stop(&self) -> Result<Option<i32>> {
         self.signal_agent(Signal::SIGTERM)?;
         self.eventually_ended(PATIENCE).await
     }
 
-    /// Waits for the end of the agent's process, and returns its exit status if it was not a signal.
+    /// Waits for the agent to exit. Returns its exit code, or `None` if a signal terminated it.
     ///
     /// # Errors
     ///
-    /// If it goes on for longer than `limit`.
+    /// If the agent is still running after `limit`.
     pub async fn eventually_ended(&self, limit: Duration) -> Result<Option<i32>> {
         let Some(mut agent) = lock(&self.agent).take() else { return Ok(None) };
         let ended = timeout(limit, agent.wait()).await;
@@ -222,7 +222,7 @@ impl Node {
         }
     }
 
-    /// The process id of the agent, if it runs.
+    /// Returns the agent's PID, if it is running.
     #[must_use]
     pub fn agent_pid(&self) -> Option<Pid> {
         lock(&self.agent).as_ref().and_then(Child::id).map(|pid| Pid::from_raw(pid.cast_signed()))
@@ -230,7 +230,7 @@ impl Node {
 
     // ---- PostgreSQL's processes
 
-    /// The postmaster, if there is one.
+    /// Returns the postmaster's PID, if it is running.
     #[must_use]
     pub fn postmaster(&self) -> Option<Pid> {
         let file = fs::read_to_string(self.data_dir.join("postmaster.pid")).ok()?;
@@ -238,35 +238,35 @@ impl Node {
         process::is_alive(pid).then_some(pid)
     }
 
-    /// The server's processes of a kind, by the title that PostgreSQL gives them: `checkpointer`, `walsender` and so on.
+    /// Returns the PostgreSQL processes whose title contains `kind`, such as `checkpointer` or `walsender`.
     #[must_use]
     pub fn server_processes(&self, kind: &str) -> Vec<Pid> {
-        let is_one = |pid: &Pid| {
+        let has_kind = |pid: &Pid| {
             let title = process::command_line(*pid).concat();
             title.strip_prefix("postgres: ").is_some_and(|title| title.split(' ').any(|word| word == kind))
         };
-        process::working_in(&self.data_dir).into_iter().filter(is_one).collect()
+        process::working_in(&self.data_dir).into_iter().filter(has_kind).collect()
     }
 
-    /// The lease guards that run for this node.
+    /// Returns the PIDs of this node's running lease guards.
     #[must_use]
     pub fn guards(&self) -> Vec<Pid> {
         let is_guard = |pid: &Pid| process::command_line(*pid).get(1).is_some_and(|word| word == "lease-guard") && process::is_alive(*pid);
         process::working_in(&self.directory).into_iter().filter(is_guard).collect()
     }
 
-    /// Sends a signal to the postmaster alone.
+    /// Sends a signal to the postmaster process only.
     ///
     /// # Errors
     ///
-    /// If there is none.
+    /// If no postmaster is running.
     pub fn signal_postmaster(&self, signal: Signal) -> Result<()> {
         let postmaster = self.postmaster().with_context(|| format!("no postmaster runs on {}", self.name))?;
         kill(postmaster, signal)?;
         Ok(())
     }
 
-    /// Moves the start time in `postmaster.pid` by `seconds`. To an agent this is the same as a step of the wall clock.
+    /// Shifts the start time in `postmaster.pid` by `seconds`. The agent cannot distinguish this from a wall-clock step.
     ///
     /// # Errors
     ///
@@ -276,7 +276,7 @@ impl Node {
         let text = fs::read_to_string(&path)?;
         let offset: usize = text.split_inclusive('\n').take(2).map(str::len).sum();
         let started: i64 = text.lines().nth(2).context("the pid file has no start time")?.parse()?;
-        // In place, because the postmaster reads the file too.
+        // Overwrites in place, because the postmaster reads the file too.
         let file = fs::OpenOptions::new().write(true).open(path)?;
         Ok(file.write_all_at((started + seconds).to_string().as_bytes(), offset as u64)?)
     }
@@ -285,7 +285,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// If the backend does not get busy.
+    /// If the backend does not start the statement within five seconds.
     pub async fn busy_backend(&self, span: Duration) -> Result<JoinHandle<bool>> {
         let client = postgres::connect(&self.postgres, TargetSessionAttrs::ReadWrite, Duration::from_secs(5)).await?;
         client.batch_execute("SET synchronous_commit = local; CREATE TEMPORARY TABLE slow (i int)").await?;
@@ -300,13 +300,13 @@ impl Node {
         Ok(committed)
     }
 
-    /// Kills everything on the node at once, as losing power does: agent, its helpers, PostgreSQL.
+    /// Kills the agent, its helpers and PostgreSQL at once, to simulate a power loss.
     ///
     /// # Errors
     ///
-    /// If something survives.
+    /// If a process survives.
     pub async fn kill(&self) -> Result<()> {
-        // Stopped first, nothing reacts to the death of anything else.
+        // Freezes all processes first, so that none reacts to the death of another.
         process::signal_all(&process::working_in(&self.directory), Signal::SIGSTOP);
         poll::until(&format!("nothing runs on {}", self.name), PATIENCE, async || {
             let alive: Vec<_> = process::working_in(&self.directory).into_iter().filter(|pid| process::is_alive(*pid)).collect();
@@ -322,23 +322,23 @@ impl Node {
         Ok(())
     }
 
-    /// When the data directory came into being. Rewinding and restarting keep it; a base backup makes a new one.
+    /// Returns the creation time of the data directory. A rewind or restart preserves it, and a base backup changes it.
     ///
     /// # Errors
     ///
-    /// If there is none, or the file system does not know.
+    /// If the data directory does not exist, or the file system does not record creation times.
     pub fn data_born(&self) -> Result<SystemTime> {
-        // The directory itself may be emptied and filled again; its oldest file cannot.
+        // Checks `PG_VERSION`, because the directory itself survives being emptied and refilled.
         let file = self.data_dir.join("PG_VERSION");
         fs::metadata(&file).and_then(|found| found.created()).with_context(|| format!("when was {} created?", file.display()))
     }
 
-    /// Writes beside the data until nothing fits any more, and returns the file that is to be removed again. For nodes with a small file system
-    /// of their own only.
+    /// Fills the data volume with a ballast file, and returns its path for later removal. Use this only on nodes that have their own small
+    /// file system.
     ///
     /// # Errors
     ///
-    /// If no file can be made.
+    /// If the file cannot be created.
     pub fn fill_volume(&self) -> Result<PathBuf> {
         let path = self.data_dir.with_file_name("ballast");
         let mut file = File::create(&path).with_context(|| format!("cannot make {}", path.display()))?;
@@ -351,64 +351,64 @@ impl Node {
 
     // ---- the REST API
 
-    /// `GET path`.
+    /// Sends `GET path` to the REST API.
     ///
     /// # Errors
     ///
-    /// If there is no answer within five seconds.
-    pub async fn get(&self, path: &str) -> Result<Answer> {
+    /// If there is no response within five seconds.
+    pub async fn get(&self, path: &str) -> Result<Response> {
         let request = self.http.get(format!("http://{}{path}", self.rest)).timeout(Duration::from_secs(5));
-        answer(request).await.with_context(|| format!("GET {path} on {}", self.name))
+        send_request(request).await.with_context(|| format!("GET {path} on {}", self.name))
     }
 
-    /// `method path` with a JSON body; switchovers and restarts answer when they are done.
+    /// Sends `method path` with a JSON body. Switchovers and restarts respond only when they are complete.
     ///
     /// # Errors
     ///
-    /// If there is no answer within two minutes.
-    pub async fn send(&self, method: &str, path: &str, body: &Value) -> Result<Answer> {
+    /// If there is no response within two minutes.
+    pub async fn send(&self, method: &str, path: &str, body: &Value) -> Result<Response> {
         let method = method.parse::<reqwest::Method>()?;
         let what = format!("{method} {path} on {}", self.name);
         let request = self.http.request(method, format!("http://{}{path}", self.rest)).json(body).timeout(Duration::from_secs(120));
-        answer(request).await.with_context(|| what)
+        send_request(request).await.with_context(|| what)
     }
 
-    /// `GET /patroni`: what the agent says of itself.
+    /// Returns the agent's status from `GET /patroni`.
     ///
     /// # Errors
     ///
-    /// If there is no answer, or it is not JSON.
+    /// If there is no response, or the body is not JSON.
     pub async fn status(&self) -> Result<Value> {
         self.get("/patroni").await?.json()
     }
 
     // ---- SQL
 
-    /// One value from this node's PostgreSQL.
+    /// Runs a query on this node's PostgreSQL, and returns the first value as text.
     ///
     /// # Errors
     ///
-    /// If it cannot be reached or refuses.
+    /// If the server is unreachable or the query fails.
     pub async fn ask(&self, query: &str) -> Result<String> {
         postgres::ask(&self.postgres, query).await.with_context(|| format!("`{query}` on {}", self.name))
     }
 
-    /// Carries out statements on this node's PostgreSQL.
+    /// Executes statements on this node's PostgreSQL.
     ///
     /// # Errors
     ///
-    /// If it cannot be reached or refuses.
+    /// If the server is unreachable or a statement fails.
     pub async fn execute(&self, statements: &str) -> Result<()> {
         postgres::execute(&self.postgres, statements).await.with_context(|| format!("`{statements}` on {}", self.name))
     }
 
-    /// The timeline that the node writes, or last received or replayed.
+    /// Returns the timeline that the node is writing, or has last received or replayed.
     ///
     /// # Errors
     ///
     /// If PostgreSQL cannot be reached.
     pub async fn timeline(&self) -> Result<u32> {
-        // What a standby's control file says lags behind; what its WAL receiver says is current.
+        // A standby's control file lags behind, so the WAL receiver's timeline takes precedence.
         let query = "SELECT CASE WHEN pg_is_in_recovery() \
              THEN COALESCE((SELECT received_tli FROM pg_stat_wal_receiver), (SELECT timeline_id FROM pg_control_checkpoint())) \
              ELSE ('x' || substr(pg_walfile_name(pg_current_wal_insert_lsn()), 1, 8))::bit(32)::int END";
@@ -416,30 +416,30 @@ impl Node {
     }
 }
 
-/// Where a node is.
+/// The addresses and data directory of a node.
 #[derive(Clone, Debug)]
 pub struct Addresses {
-    /// Where PostgreSQL listens.
+    /// PostgreSQL's listen address.
     pub postgres: SocketAddr,
-    /// Where the REST API listens.
+    /// The REST API's listen address.
     pub rest: SocketAddr,
-    /// PostgreSQL's data.
+    /// PostgreSQL's data directory.
     pub data_dir: PathBuf,
 }
 
-/// A client for plain HTTP. It ignores the environment's proxy, and skips the slow parsing of the system's CAs.
+/// Builds a plain HTTP client. It ignores proxy environment variables, and skips the slow parsing of the system's CAs.
 pub(crate) fn client() -> Result<reqwest::Client> {
     Ok(reqwest::Client::builder().no_proxy().tls_certs_only([]).build()?)
 }
 
-/// Prints the end of a log, without the writes that the checker has tried on a standby.
+/// Prints the tail of a log, omitting the errors caused by the checker's write probes on standbys.
 pub(crate) fn report_tail(log: &Path, lines: usize) {
     let text = tail(log, usize::MAX);
     let kept: Vec<&str> = text.lines().filter(|line| !line.contains("INTO probes") && !line.contains("read-only transaction")).collect();
     eprintln!("---- the end of {}\n{}", log.display(), kept[kept.len().saturating_sub(lines)..].join("\n"));
 }
 
-/// The last lines of a file.
+/// Returns the last `lines` lines of a file.
 #[must_use]
 pub fn tail(path: &Path, lines: usize) -> String {
     let text = fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default();
@@ -447,12 +447,12 @@ pub fn tail(path: &Path, lines: usize) -> String {
     all[all.len().saturating_sub(lines)..].join("\n")
 }
 
-async fn answer(request: reqwest::RequestBuilder) -> Result<Answer> {
+async fn send_request(request: reqwest::RequestBuilder) -> Result<Response> {
     let response = request.send().await?;
-    Ok(Answer { status: response.status().as_u16(), body: response.text().await? })
+    Ok(Response { status: response.status().as_u16(), body: response.text().await? })
 }
 
-/// What a panicking test left behind is still good enough to be looked at.
+/// Locks a mutex and ignores poisoning: the state left by a panicking test is still useful for diagnostics.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

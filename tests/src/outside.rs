@@ -1,4 +1,4 @@
-//! Servers without an agent: a publisher, a subscriber or a restored backup.
+//! Standalone PostgreSQL servers without an agent: a publisher, a subscriber or a restored backup.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -12,17 +12,17 @@ use crate::{Cluster, Node};
 ///
 /// # Errors
 ///
-/// If it fails.
+/// If the program fails.
 pub async fn run(cluster: &Cluster, directory: &Path, program: &str, arguments: &[&str]) -> Result<()> {
     let program = cluster.sandbox().program(&postgres::bin_dir()?.join(program), directory, Ipv4Addr::LOCALHOST.into());
     program.arguments(arguments).run().await?.success().map(drop)
 }
 
-/// Starts a server on `directory/data`. It has only a Unix socket.
+/// Starts a server on `directory/data` that listens only on a Unix socket.
 ///
 /// # Errors
 ///
-/// If it does not start.
+/// If the server does not start.
 pub async fn start(cluster: &Cluster, directory: &Path) -> Result<Server> {
     let options = format!(
         "-F -h '' -p 5432 -k {0} --hba_file={0}/data/pg_hba.conf --ident_file={0}/data/pg_ident.conf --archive_mode=off \
@@ -37,20 +37,20 @@ pub async fn start(cluster: &Cluster, directory: &Path) -> Result<Server> {
 ///
 /// # Errors
 ///
-/// If it does not start.
+/// If `initdb` fails, or the server does not start.
 pub async fn create(cluster: &Cluster, name: &str) -> Result<Server> {
     let directory = cluster.sandbox().make(name)?;
     run(cluster, &directory, "initdb", &["-N", "-U", SUPERUSER.0, "data"]).await?;
     start(cluster, &directory).await
 }
 
-/// The libpq string with which a subscription reaches `server`.
+/// Returns the libpq connection string with which a subscription reaches `server`.
 #[must_use]
 pub fn conninfo(server: &Server) -> String {
     format!("host={} port={} user={} dbname=postgres", server.sockets.display(), server.address.port(), SUPERUSER.0)
 }
 
-/// The libpq string with which a subscription reaches the primary of `cluster`.
+/// Returns the libpq connection string with which a subscription reaches the primary of `cluster`.
 #[must_use]
 pub fn conninfo_of_primary(cluster: &Cluster) -> String {
     let list = |part: fn(&Node) -> String| cluster.nodes().iter().map(part).collect::<Vec<_>>().join(",");

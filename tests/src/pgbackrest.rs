@@ -1,4 +1,4 @@
-//! pgBackRest on the nodes of a cluster.
+//! Configures and runs pgBackRest on the nodes of a cluster.
 
 use std::path::Path;
 
@@ -6,20 +6,20 @@ use anyhow::Result;
 
 use crate::Node;
 
-/// The stanza of the test: what pgBackRest calls the backups of one cluster.
+/// The option that selects the test's stanza, which is pgBackRest's term for one cluster's backup configuration.
 const STANZA: &str = "--stanza=demo";
 
-/// pgBackRest's command line on `node`, with a configuration file of the node's own.
+/// Returns a pgBackRest command line that uses the configuration file of `node`.
 #[must_use]
 pub fn command(node: &Node, more: &str) -> String {
     format!("pgbackrest --config={} {STANZA} {more}", node.directory.join("pgbackrest.conf").display())
 }
 
-/// Writes the configuration file of pgBackRest.
+/// Writes the node's pgBackRest configuration file.
 ///
 /// # Errors
 ///
-/// If it cannot be written.
+/// If the file cannot be written.
 pub fn configure(node: &Node, repository: &Path) -> Result<()> {
     let directory = node.directory.display();
     let text = format!(
@@ -36,7 +36,7 @@ pub fn configure(node: &Node, repository: &Path) -> Result<()> {
 ///
 /// # Errors
 ///
-/// If it fails.
+/// If pgBackRest fails.
 pub async fn run(node: &Node, more: &str) -> Result<()> {
     node.program(Path::new("/bin/sh")).arguments(["-c", &command(node, more)]).run().await?.success().map(drop)
 }

@@ -1,4 +1,4 @@
-//! pgbench as a load, and what its per-transaction log says.
+//! Generates load with pgbench, and parses its per-transaction log.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -23,7 +23,7 @@ pub fn settings(scale: u32) -> Value {
     json!({"maximum_lag_on_failover": 1 << 30, "postgresql": {"parameters": parameters}})
 }
 
-/// pgbench with these arguments, against the server at `address`.
+/// Returns a pgbench invocation with `arguments` against the server at `address`.
 pub fn program(cluster: &Cluster, address: SocketAddr, arguments: &[&str]) -> Result<Program> {
     program_on(cluster, address, "postgres", arguments)
 }
@@ -44,14 +44,14 @@ pub async fn initialize(cluster: &Cluster, primary: &Node, scale: u32) -> Result
 pub struct Load {
     child: Child,
     pid: Pid,
-    /// One line for each transaction.
+    /// The transaction log, with one line per transaction.
     log: PathBuf,
     output: PathBuf,
 }
 
-/// What the clients of one pgbench saw.
+/// The results of one pgbench run.
 pub struct Outcome {
-    /// When each acknowledged transaction completed, in order.
+    /// The completion time of each acknowledged transaction, in ascending order.
     pub completed: Vec<SystemTime>,
     /// Transactions that ended with an error.
     pub failed: usize,
@@ -60,12 +60,12 @@ pub struct Outcome {
 }
 
 impl Load {
-    /// Starts it, and waits for its first transactions.
+    /// Starts pgbench, and waits for its first transactions.
     pub async fn start(cluster: &Cluster, address: SocketAddr, clients: usize) -> Result<Self> {
         Self::start_on(cluster, address, "postgres", &[&format!("--client={clients}")]).await
     }
 
-    /// The same on this database, with these options.
+    /// Like [`Load::start`], with an explicit database and options.
     pub async fn start_on(cluster: &Cluster, address: SocketAddr, database: &str, options: &[&str]) -> Result<Self> {
         // `--time` installs the handler for the SIGALRM that `finish` sends. `--no-vacuum` keeps the rows of `pgbench_history`.
         let pgbench = program_on(cluster, address, database, &[&["--no-vacuum", "--time=86400", "--log"], options].concat())?;
@@ -82,7 +82,7 @@ impl Load {
         process::is_alive(self.pid)
     }
 
-    /// Waits until more transactions have completed or pgbench has exited. The log is buffered, so this takes about a hundred.
+    /// Waits until more transactions have completed or pgbench has exited. The log is buffered, so this takes about 100 transactions.
     pub async fn eventually_progresses(&self) -> Result<()> {
         let size = || fs::metadata(&self.log).map_or(0, |log| log.len());
         let before = size();
@@ -115,7 +115,7 @@ impl Drop for Load {
     }
 }
 
-/// When the transaction in this line of the log completed, unless it failed.
+/// Parses the completion time from a log line. Returns `None` if the transaction failed.
 fn completion(line: &str) -> Result<Option<SystemTime>> {
     let fields: Vec<&str> = line.split(' ').collect();
     let [_client, _number, latency, _script, seconds, micros, ..] = fields[..] else { bail!("unexpected line in pgbench's log: {line:?}") };
@@ -124,7 +124,7 @@ fn completion(line: &str) -> Result<Option<SystemTime>> {
 }
 
 impl Outcome {
-    /// For each of the ascending `starts`, the longest time without a completed transaction that ended between it and the next.
+    /// For each of the ascending `starts`, returns the longest gap between completed transactions that ended before the next start.
     pub fn holds(&self, starts: &[SystemTime]) -> Vec<Duration> {
         let mut holds = vec![Duration::ZERO; starts.len()];
         for (before, after) in self.completed.iter().zip(self.completed.iter().skip(1)) {

@@ -1,6 +1,6 @@
-//! Waiting for something to become true.
+//! Polls until a condition holds.
 //!
-//! Level-triggered and bounded: the question is asked again until the answer is yes, and a wait that ends without it says what was seen last.
+//! Waits are level-triggered and bounded: the probe is repeated until it succeeds, and a timeout reports the last observed state.
 
 use std::time::Duration;
 
@@ -8,48 +8,48 @@ use anyhow::{Result, anyhow};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// How long a wait may take unless it says otherwise: long enough for a busy machine, since nothing that works comes near it.
+/// The default timeout for a wait. It is generous enough that a passing test never approaches it, even on a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(90);
 
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Asks `probe` until it answers, for at most `limit`.
+/// Calls `probe` until it succeeds, for at most `limit`.
 ///
-/// An error of the probe means "not yet", and its text is the state that was seen.
+/// An error from the probe means "not yet", and its message describes the observed state.
 ///
 /// # Errors
 ///
-/// When the time is over: what was awaited, and the last thing seen.
+/// On timeout. The message contains `what` and the probe's last error.
 pub async fn until<T>(what: &str, limit: Duration, probe: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    every(PAUSE, what, limit, probe).await
+    every(POLL_INTERVAL, what, limit, probe).await
 }
 
-/// As [`until`], with this pause between two probes: for waits that are timed.
+/// Like [`until`], with an explicit pause between probes, for waits whose duration is measured.
 ///
 /// # Errors
 ///
 /// As [`until`].
 pub async fn every<T>(pause: Duration, what: &str, limit: Duration, mut probe: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     let deadline = Instant::now() + limit;
-    let mut seen = anyhow!("nothing: the first look did not end");
+    let mut last_error = anyhow!("nothing: the first look did not end");
     loop {
         match timeout_at(deadline, probe()).await {
             Ok(Ok(value)) => return Ok(value),
-            Ok(Err(error)) => seen = error,
+            Ok(Err(error)) => last_error = error,
             Err(_) => {}
         }
         if Instant::now() + pause >= deadline {
-            return Err(anyhow!("waited {limit:?} in vain for this: {what}\n  last seen: {seen:#}"));
+            return Err(anyhow!("waited {limit:?} in vain for this: {what}\n  last seen: {last_error:#}"));
         }
         sleep(pause).await;
     }
 }
 
-/// Waits until somebody ends this program, with Ctrl+C or SIGTERM.
+/// Waits until this process receives Ctrl+C or SIGTERM.
 ///
 /// # Errors
 ///
-/// The signals cannot be waited for.
+/// If the signal handlers cannot be installed.
 pub async fn interrupted() -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {

@@ -24,13 +24,13 @@ use crate::postgres::SUPERUSER;
 use crate::process::Program;
 use crate::{settings, yaml};
 
-/// A pooler's host number is this plus its own number. Ten fit below the servers of the store.
+/// A pooler's host number is this plus its own number. Ten poolers fit below the store servers' numbers.
 const FIRST_HOST: u8 = 90;
 
-/// The time limit of a login, and of a console command.
-const ANSWER: Duration = Duration::from_secs(10);
+/// The timeout for a login or a console command.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The entry that is routed to the primary.
+/// The PgBouncer database entry that is routed to the primary.
 const PRIMARY: &str = "postgres";
 
 const ROUTER_FILE: &str = "router.yml";
@@ -38,9 +38,9 @@ const ROUTER_FILE: &str = "router.yml";
 /// A PgBouncer in transaction mode and its router. Both are killed when this is dropped.
 #[derive(Debug)]
 pub struct Pooler {
-    /// Where PgBouncer listens.
+    /// PgBouncer's listen address.
     pub address: SocketAddr,
-    /// The configuration files, the logs and the Unix socket.
+    /// The directory with the configuration files, the logs and the Unix socket.
     pub directory: PathBuf,
     /// The file that the router writes and PgBouncer includes.
     pub include: PathBuf,
@@ -76,7 +76,7 @@ impl Pooler {
         account.write(&ini, &pooler.ini())?;
         account.write(&pooler.directory.join("userlist.txt"), &format!("\"{}\" \"{}\"\n", SUPERUSER.0, SUPERUSER.1))?;
         account.write(&pooler.include, "")?;
-        // The address and the token of Kubernetes are in the home directory, not in the node's file.
+        // The Kubernetes address and token are in the kubeconfig in the home directory, not in the node's configuration file.
         if let Ok(kubeconfig) = fs::read_to_string(first.directory.join(".kube/config")) {
             account.write(&sandbox.make(&format!("{name}/.kube"))?.join("config"), &without_proxies(cluster, first, kubeconfig))?;
         }
@@ -87,21 +87,21 @@ impl Pooler {
         Ok(pooler)
     }
 
-    /// Starts PgBouncer and its router, and waits until it routes to the leader and every running agent knows the router.
+    /// Starts PgBouncer and its router. Waits until PgBouncer routes to the leader and the router has connected to every running agent.
     ///
     /// # Errors
     ///
-    /// If that does not happen in time.
+    /// If either program fails to start, or a wait times out.
     pub async fn start(cluster: &Cluster, number: u8) -> Result<Self> {
         let pooler = Self::prepare(cluster, number)?;
         pooler.start_both(cluster).await.map(|()| pooler)
     }
 
-    /// The same for a prepared pooler.
+    /// Like [`Pooler::start`], for a pooler that is already prepared.
     ///
     /// # Errors
     ///
-    /// If that does not happen in time.
+    /// If either program fails to start, or a wait times out.
     pub async fn start_both(&self, cluster: &Cluster) -> Result<()> {
         self.start_pgbouncer().await?;
         self.start_router()?;
@@ -112,7 +112,7 @@ impl Pooler {
         Ok(())
     }
 
-    // ---- the files
+    // ---- configuration files
 
     /// Appends `lines` to `pgbouncer.ini`.
     ///
@@ -154,7 +154,7 @@ impl Pooler {
         })
     }
 
-    /// Changes the router's file, which it reads when it starts.
+    /// Modifies the router's configuration file. The router reads it at startup.
     ///
     /// # Errors
     ///
@@ -167,22 +167,22 @@ impl Pooler {
 
     // ---- the processes
 
-    /// Starts PgBouncer, and waits until its console answers.
+    /// Starts PgBouncer, and waits until its console responds.
     ///
     /// # Errors
     ///
-    /// If it is already running, or does not answer in time.
+    /// If PgBouncer is already running, or does not respond before the timeout.
     pub async fn start_pgbouncer(&self) -> Result<()> {
         self.pgbouncer.start()?;
-        let answers = poll::until("PgBouncer's console answers", PATIENCE, async || self.console("SHOW VERSION").await).await;
-        answers.map(drop).with_context(|| self.ends_of_logs())
+        let ready = poll::until("PgBouncer's console answers", PATIENCE, async || self.console("SHOW VERSION").await).await;
+        ready.map(drop).with_context(|| self.log_tails())
     }
 
     /// Kills PgBouncer, and waits for its exit.
     ///
     /// # Errors
     ///
-    /// If it was not started.
+    /// If PgBouncer was not started.
     pub async fn kill_pgbouncer(&self) -> Result<()> {
         self.pgbouncer.kill().await
     }
@@ -191,7 +191,7 @@ impl Pooler {
     ///
     /// # Errors
     ///
-    /// If it is already running, or cannot be started.
+    /// If the router is already running, or cannot be started.
     pub fn start_router(&self) -> Result<()> {
         self.router.start()
     }
@@ -200,7 +200,7 @@ impl Pooler {
     ///
     /// # Errors
     ///
-    /// If it was not started.
+    /// If the router was not started.
     pub async fn kill_router(&self) -> Result<()> {
         self.router.kill().await
     }
@@ -209,34 +209,34 @@ impl Pooler {
     ///
     /// # Errors
     ///
-    /// If it is not running.
+    /// If the router is not running.
     pub fn signal_router(&self, signal: Signal) -> Result<()> {
         Ok(kill(self.router.pid().context("the router is not running")?, signal)?)
     }
 
-    /// The router's output, from all its starts.
+    /// Returns the router's log, across all restarts.
     #[must_use]
     pub fn router_log(&self) -> String {
         node::tail(&self.router.log(), usize::MAX)
     }
 
-    fn ends_of_logs(&self) -> String {
+    fn log_tails(&self) -> String {
         let end = |log: PathBuf| format!("---- the end of {}\n{}\n", log.display(), node::tail(&log, 30));
         end(self.pgbouncer.log()) + &end(self.router.log())
     }
 
     // ---- clients
 
-    /// Logs in to an entry of PgBouncer as the superuser, over its Unix socket, which needs no TLS.
+    /// Connects to a PgBouncer database as the superuser. This uses the Unix socket, which needs no TLS.
     ///
     /// # Errors
     ///
-    /// If PgBouncer refuses, or takes longer than ten seconds.
+    /// If PgBouncer rejects the login, or takes longer than ten seconds.
     pub async fn connect(&self, database: &str) -> Result<Client> {
         let mut config = Config::new();
         config.host_path(&self.directory).port(self.address.port()).user(SUPERUSER.0).password(SUPERUSER.1).dbname(database);
-        let login = timeout(ANSWER, config.connect(NoTls)).await;
-        let (client, link) = login.with_context(|| format!("no session on {} in {ANSWER:?}", self.address))??;
+        let login = timeout(REQUEST_TIMEOUT, config.connect(NoTls)).await;
+        let (client, link) = login.with_context(|| format!("no session on {} in {REQUEST_TIMEOUT:?}", self.address))??;
         tokio::spawn(link);
         Ok(client)
     }
@@ -245,11 +245,12 @@ impl Pooler {
     ///
     /// # Errors
     ///
-    /// If PgBouncer refuses, or takes longer than ten seconds.
+    /// If PgBouncer rejects the command, or takes longer than ten seconds.
     pub async fn console(&self, command: &str) -> Result<Vec<BTreeMap<String, String>>> {
         let client = self.connect("pgbouncer").await?;
-        let answer = timeout(ANSWER, client.simple_query(command)).await.with_context(|| format!("no answer to {command}"))??;
-        let rows = answer.iter().filter_map(|message| match message {
+        let response =
+            timeout(REQUEST_TIMEOUT, client.simple_query(command)).await.with_context(|| format!("no answer to {command}"))??;
+        let rows = response.iter().filter_map(|message| match message {
             SimpleQueryMessage::Row(row) => Some(by_column(row)),
             _ => None,
         });
@@ -260,7 +261,7 @@ impl Pooler {
     ///
     /// # Errors
     ///
-    /// If the console does not answer, or there is no such entry.
+    /// If the console does not respond, or there is no such entry.
     pub async fn is_paused(&self) -> Result<bool> {
         Ok(self.route().await?.paused)
     }
@@ -269,7 +270,7 @@ impl Pooler {
     ///
     /// # Errors
     ///
-    /// If it does not in time.
+    /// If the entry does not reach that state before the timeout.
     pub async fn eventually_routes_to(&self, node: &Node) -> Result<()> {
         let settings = node.settings();
         let published = settings["postgresql"]["connect_address"].as_str().context("the node has no connect_address")?;
@@ -280,14 +281,14 @@ impl Pooler {
             ensure!(!paused, "it is paused");
             Ok(())
         });
-        routed.await.with_context(|| self.ends_of_logs())
+        routed.await.with_context(|| self.log_tails())
     }
 
-    /// Waits until the log of `node` says that this router has connected. A line from an earlier start of either counts too.
+    /// Waits until `node` logs that this router has connected. A line from an earlier run of either process also counts.
     ///
     /// # Errors
     ///
-    /// If it does not in time.
+    /// If the line does not appear before the timeout.
     pub async fn eventually_known_to(&self, node: &Node) -> Result<()> {
         let line = format!(":{} connected", self.include.display());
         let what = format!("{} knows the router", node.name);
@@ -295,7 +296,7 @@ impl Pooler {
             ensure!(node.read_log().contains(&line), "its log has no {line:?}");
             Ok(())
         });
-        known.await.with_context(|| self.ends_of_logs())
+        known.await.with_context(|| self.log_tails())
     }
 
     async fn route(&self) -> Result<Route> {
@@ -318,7 +319,7 @@ fn by_column(row: &SimpleQueryRow) -> BTreeMap<String, String> {
     columns.map(|(index, column)| (column.name().to_owned(), row.get(index).unwrap_or_default().to_owned())).collect()
 }
 
-/// Replaces a node's proxies to the store by the store's own addresses in a JSON text, so that cutting its link does not cut the router.
+/// Replaces a node's store proxy addresses with the store's own in a JSON text, so that cutting the node's link spares the router.
 fn without_proxies(cluster: &Cluster, node: &Node, text: String) -> String {
     let proxies = node.links.iter().flat_map(|links| &links.store);
     // The closing quote keeps a port from matching the start of a longer one.
@@ -344,7 +345,7 @@ impl Daemon {
         self.program.directory.join(format!("{}.log", self.name))
     }
 
-    /// Its process, unless that has exited.
+    /// Returns the PID, unless the process has exited.
     fn pid(&self) -> Option<Pid> {
         let mut slot = lock(&self.child);
         let child = slot.as_mut()?;

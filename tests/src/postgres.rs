@@ -1,4 +1,4 @@
-//! PostgreSQL: where its programs are, and SQL on one server.
+//! Locates the PostgreSQL binaries, and runs SQL on one server.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -10,42 +10,42 @@ use tokio::time::timeout;
 use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
-/// Names the directory of PostgreSQL's programs, if it is not an obvious one.
+/// The environment variable that overrides the directory of the PostgreSQL binaries.
 pub const BIN_DIR: &str = "QUORATE_TEST_PG_BIN";
 
-/// The superuser of the clusters, and its password.
+/// The name and password of the test clusters' superuser.
 pub const SUPERUSER: (&str, &str) = ("postgres", "super-secret");
 
-/// A later version is a prerelease, and serves only the tests that ask for it.
+/// The newest stable major version. Later versions are prereleases, used only by tests that request them.
 const NEWEST_RELEASE: u32 = 18;
 
-/// How long a session may take to begin on a busy machine. A server that was stopped never begins one.
-const SESSION: Duration = Duration::from_secs(10);
+/// The connection timeout, sized for a busy machine. A frozen server never completes the handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long statements may take.
-const ANSWER: Duration = Duration::from_secs(30);
+/// The timeout for statements.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The directory with PostgreSQL's programs: the one that the environment names, the newest that Debian installed, or `pg_config`'s.
+/// Returns the PostgreSQL binary directory: from the environment, else Debian's newest version, else from `pg_config`.
 ///
 /// # Errors
 ///
-/// If there is none.
+/// If PostgreSQL is not installed.
 pub fn bin_dir() -> Result<PathBuf> {
     if let Some(directory) = std::env::var_os(BIN_DIR) {
         return Ok(directory.into());
     }
-    newest_of_debian().or_else(of_pg_config).context(
+    newest_debian_bin_dir().or_else(pg_config_bin_dir).context(
         "PostgreSQL's programs are not installed (looked for `initdb` in /usr/lib/postgresql/*/bin and with `pg_config`)\n\n\
          hint: `apt-get install postgresql`",
     )
 }
 
-/// The programs of a PostgreSQL of this major version or a newer one: the usual ones, or the newest that `scripts/install-servers` has
-/// unpacked.
+/// Returns the binary directory of PostgreSQL `major` or newer: the default one if it qualifies, else the newest that
+/// `scripts/install-servers` has unpacked.
 ///
 /// # Errors
 ///
-/// If there is none.
+/// If no such version is installed.
 pub fn bin_dir_since(major: u32) -> Result<PathBuf> {
     let usual = bin_dir()?;
     if major_in(&usual).is_some_and(|version| version >= major) {
@@ -60,7 +60,7 @@ pub fn bin_dir_since(major: u32) -> Result<PathBuf> {
         .with_context(|| format!("there is no PostgreSQL {major} or newer; `scripts/install-servers postgresql-18` installs one"))
 }
 
-/// The programs of these major versions, all from one source: the system's packages, or else `scripts/install-servers`.
+/// Returns the binary directories of these major versions, all from one source: the system's packages, or else `scripts/install-servers`.
 ///
 /// Two sources can be at different minor releases, and `pg_upgrade` fails if the old server has a catalog change that the new one lacks.
 ///
@@ -73,24 +73,24 @@ pub fn bin_dirs_of<const N: usize>(majors: [u32; N]) -> Result<[PathBuf; N]> {
 
 fn from_one_source<const N: usize>(system: &Path, installed: &Path, majors: [u32; N]) -> Result<[PathBuf; N]> {
     let names = majors.map(|major| format!("postgresql-{major}"));
-    let of_the_system = majors.map(|major| system.join(format!("{major}/bin")));
-    let of_the_script = names.clone().map(|name| installed.join(name).join("bin"));
-    let complete = [of_the_system, of_the_script].into_iter().find(|source| source.iter().all(|bin| has_server(bin)));
+    let system_dirs = majors.map(|major| system.join(format!("{major}/bin")));
+    let installed_dirs = names.clone().map(|name| installed.join(name).join("bin"));
+    let complete = [system_dirs, installed_dirs].into_iter().find(|source| source.iter().all(|bin| has_server(bin)));
     complete.with_context(|| format!("no source has all of PostgreSQL {majors:?} (hint: `scripts/install-servers {}`)", names.join(" ")))
 }
 
-/// The major version of the server in `bin_dir`.
+/// Returns the major version of the server in `bin_dir`.
 pub(crate) fn major_in(bin_dir: &Path) -> Option<u32> {
     let output = Command::new(bin_dir.join("postgres")).arg("--version").output().ok()?;
     String::from_utf8_lossy(&output.stdout).split_whitespace().nth(2).and_then(major_of)
 }
 
-/// The first number of `17.4` or `18beta1`.
+/// Parses the major version from a string such as `17.4` or `18beta1`.
 fn major_of(version: &str) -> Option<u32> {
     version.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
 }
 
-fn newest_of_debian() -> Option<PathBuf> {
+fn newest_debian_bin_dir() -> Option<PathBuf> {
     let versions = std::fs::read_dir("/usr/lib/postgresql").ok()?;
     versions
         .flatten()
@@ -100,7 +100,7 @@ fn newest_of_debian() -> Option<PathBuf> {
         .map(|(_, bin)| bin)
 }
 
-fn of_pg_config() -> Option<PathBuf> {
+fn pg_config_bin_dir() -> Option<PathBuf> {
     let output = Command::new(store_servers::on_the_path("pg_config")?).arg("--bindir").output().ok()?;
     let bin = PathBuf::from(String::from_utf8(output.stdout).ok()?.trim());
     has_server(&bin).then_some(bin)
@@ -110,18 +110,19 @@ fn has_server(bin: &Path) -> bool {
     bin.join("initdb").is_file() && bin.join("pg_basebackup").is_file()
 }
 
-/// The libpq string with which the superuser logs in over TCP.
+/// Returns the libpq connection string with which the superuser logs in over TCP.
 #[must_use]
 pub fn conninfo(address: SocketAddr) -> String {
     format!("host={} port={} user={} password={} dbname=postgres", address.ip(), address.port(), SUPERUSER.0, SUPERUSER.1)
 }
 
-/// A server as clients know it.
+/// The addresses of a PostgreSQL server.
 #[derive(Clone, Debug)]
 pub struct Server {
-    /// Where others find it.
+    /// The TCP address that other nodes connect to.
     pub address: SocketAddr,
-    /// The directory of its socket. The harness comes this way: thousands of its sessions would each cost a password's key derivation.
+    /// The Unix socket directory. The harness connects this way, because each of its thousands of sessions would otherwise pay for a SCRAM
+    /// key derivation.
     pub sockets: PathBuf,
 }
 
@@ -141,11 +142,11 @@ impl Server {
 
 /// Connects within `limit`.
 ///
-/// The limit covers the whole handshake: a stopped postmaster has its connections accepted by the kernel and then says nothing.
+/// The limit covers the whole handshake, because the kernel accepts connections for a frozen postmaster that never responds.
 ///
 /// # Errors
 ///
-/// If that fails or takes longer.
+/// If the connection fails or times out.
 pub async fn connect(server: &Server, sessions: TargetSessionAttrs, limit: Duration) -> Result<Client> {
     connect_with(&server.connection(sessions), server, limit).await
 }
@@ -153,57 +154,57 @@ pub async fn connect(server: &Server, sessions: TargetSessionAttrs, limit: Durat
 async fn connect_with(config: &tokio_postgres::Config, server: &Server, limit: Duration) -> Result<Client> {
     let (client, link) =
         timeout(limit, config.connect(NoTls)).await.with_context(|| format!("no session on {} in {limit:?}", server.address))??;
-    // It ends when the client is dropped, or with the connection.
+    // The task exits when the client is dropped or the connection closes.
     tokio::spawn(link);
     Ok(client)
 }
 
-/// One value of one row, in text form.
+/// Runs a query, and returns the first column of the first row as text.
 ///
 /// # Errors
 ///
-/// If the server cannot be reached or refuses.
+/// If the server is unreachable or the query fails.
 pub async fn ask(server: &Server, query: &str) -> Result<String> {
     ask_in(server, "postgres", query).await
 }
 
-/// The same in another database.
+/// Like [`ask`], in the given database.
 ///
 /// # Errors
 ///
 /// As for [`ask`].
 pub async fn ask_in(server: &Server, database: &str, query: &str) -> Result<String> {
-    let client = connect_with(server.connection(TargetSessionAttrs::Any).dbname(database), server, SESSION).await?;
-    let answer = timeout(ANSWER, client.simple_query(query)).await.with_context(|| format!("no answer to {query}"))??;
-    Ok(first_value(&answer).unwrap_or_default().to_owned())
+    let client = connect_with(server.connection(TargetSessionAttrs::Any).dbname(database), server, CONNECT_TIMEOUT).await?;
+    let messages = timeout(STATEMENT_TIMEOUT, client.simple_query(query)).await.with_context(|| format!("no answer to {query}"))??;
+    Ok(first_value(&messages).unwrap_or_default().to_owned())
 }
 
-/// The first column of the first row.
-pub(crate) fn first_value(answer: &[SimpleQueryMessage]) -> Option<&str> {
-    let row = answer.iter().find_map(|message| match message {
+/// Returns the first column of the first row.
+pub(crate) fn first_value(messages: &[SimpleQueryMessage]) -> Option<&str> {
+    let row = messages.iter().find_map(|message| match message {
         SimpleQueryMessage::Row(row) => Some(row),
         _ => None,
     });
     row?.get(0)
 }
 
-/// Carries out statements.
+/// Executes statements in the `postgres` database.
 ///
 /// # Errors
 ///
-/// If the server cannot be reached or refuses.
+/// If the server is unreachable or a statement fails.
 pub async fn execute(server: &Server, statements: &str) -> Result<()> {
     execute_in(server, "postgres", statements).await
 }
 
-/// The same in another database.
+/// Like [`execute`], in the given database.
 ///
 /// # Errors
 ///
 /// As for [`execute`].
 pub async fn execute_in(server: &Server, database: &str, statements: &str) -> Result<()> {
-    let client = connect_with(server.connection(TargetSessionAttrs::Any).dbname(database), server, SESSION).await?;
-    timeout(ANSWER, client.batch_execute(statements)).await.with_context(|| format!("no answer to {statements}"))??;
+    let client = connect_with(server.connection(TargetSessionAttrs::Any).dbname(database), server, CONNECT_TIMEOUT).await?;
+    timeout(STATEMENT_TIMEOUT, client.batch_execute(statements)).await.with_context(|| format!("no answer to {statements}"))??;
     Ok(())
 }
 
@@ -212,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_of_an_upgrade_come_from_one_source() {
+    fn upgrade_versions_come_from_one_source() {
         let root = tempfile::tempdir().unwrap();
         let install = |name: &str| {
             let bin = root.path().join(name).join("bin");

@@ -1,7 +1,7 @@
-//! Programs that a test starts: how they begin, how signals reach them, and how all of them are found again.
+//! Starts, signals and finds the processes of a test.
 //!
-//! PostgreSQL's postmaster leaves the process group and the session of whoever started it, so neither finds it. What it cannot leave are the
-//! environment it was started with and, since it works there, its data directory. Processes are therefore found by these two.
+//! The postmaster leaves its parent's process group and session, so neither can be used to find it. It does keep its inherited environment,
+//! and its working directory is its data directory. Processes are therefore identified by these two properties.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -16,93 +16,93 @@ use nix::unistd::{Gid, Pid, Uid, User};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-const LONGEST_RUN: Duration = Duration::from_secs(180);
+const RUN_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The environment variable that marks what was started for a directory; descendants inherit it.
+/// The environment variable that tags a process with the directory it was started for. Descendants inherit it.
 pub const MARK: &str = "QUORATE_TEST_DIRECTORY";
 
 /// The user that servers and agents run as.
 #[derive(Clone, Debug)]
 pub struct Account {
-    /// Its name, which is also the operating system's user in messages.
+    /// The operating system user name, as it appears in messages.
     pub name: String,
     uid: Uid,
     gid: Gid,
-    becoming: Becoming,
+    user_switch: UserSwitch,
 }
 
-/// How a program that we start becomes this user.
+/// How a child process switches to this user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Becoming {
-    /// We are this user.
-    Already,
-    /// We are root.
-    Switching,
-    /// We are this user, but root in a user namespace of our own, where nobody else exists: only one more namespace leads back.
-    Unmapping,
+enum UserSwitch {
+    /// The harness already runs as this user.
+    NotNeeded,
+    /// The harness runs as root, and the child sets its UID and GID.
+    SetUid,
+    /// The harness is this user mapped to root in a single-user namespace. The child needs a nested user namespace to map back.
+    NestedNamespace,
 }
 
 impl Account {
-    /// The user we are, or an unprivileged one if we are root, as PostgreSQL refuses to run as root.
+    /// Returns the current user or, when running as root, an unprivileged one, because PostgreSQL refuses to run as root.
     ///
     /// # Errors
     ///
-    /// If we are root and there is neither `postgres` nor `nobody`.
+    /// If the harness runs as root and neither the user `postgres` nor `nobody` exists.
     pub fn unprivileged() -> Result<Self> {
         let uid = Uid::effective();
-        let alone = alone_in_namespace("/proc/self/uid_map").map(Uid::from_raw);
-        if !uid.is_root() || alone.is_some() {
-            let uid = alone.unwrap_or(uid);
+        let outer_uid = id_mapped_to_root("/proc/self/uid_map").map(Uid::from_raw);
+        if !uid.is_root() || outer_uid.is_some() {
+            let uid = outer_uid.unwrap_or(uid);
             let user = User::from_uid(uid)?.context("the user that runs the tests has no entry in the user database")?;
-            let gid = alone_in_namespace("/proc/self/gid_map").map_or(user.gid, Gid::from_raw);
-            let becoming = if alone.is_some() { Becoming::Unmapping } else { Becoming::Already };
-            return Ok(Self { name: user.name, uid, gid, becoming });
+            let gid = id_mapped_to_root("/proc/self/gid_map").map_or(user.gid, Gid::from_raw);
+            let user_switch = if outer_uid.is_some() { UserSwitch::NestedNamespace } else { UserSwitch::NotNeeded };
+            return Ok(Self { name: user.name, uid, gid, user_switch });
         }
         for name in ["postgres", "nobody"] {
             if let Some(user) = User::from_name(name)? {
-                return Ok(Self { name: user.name, uid: user.uid, gid: user.gid, becoming: Becoming::Switching });
+                return Ok(Self { name: user.name, uid: user.uid, gid: user.gid, user_switch: UserSwitch::SetUid });
             }
         }
         bail!("PostgreSQL does not run as root, and there is no user `postgres` or `nobody` to run it as");
     }
 
-    /// Root, for what only root may do.
+    /// Returns the root account, for privileged operations.
     ///
     /// # Errors
     ///
-    /// If we are not root.
+    /// If the harness is not running as root.
     pub fn root() -> Result<Self> {
         let uid = Uid::effective();
         ensure!(uid.is_root(), "only root can become root");
-        Ok(Self { name: "root".to_owned(), uid, gid: Gid::effective(), becoming: Becoming::Already })
+        Ok(Self { name: "root".to_owned(), uid, gid: Gid::effective(), user_switch: UserSwitch::NotNeeded })
     }
 
-    /// Gives a file or directory to this user.
+    /// Makes this user the owner of a file or directory.
     ///
     /// # Errors
     ///
-    /// If that is refused.
+    /// If `chown` fails.
     pub fn own(&self, path: &Path) -> Result<()> {
-        if self.becoming == Becoming::Switching {
+        if self.user_switch == UserSwitch::SetUid {
             nix::unistd::chown(path, Some(self.uid), Some(self.gid))
                 .with_context(|| format!("cannot give {} to {}", path.display(), self.name))?;
         }
         Ok(())
     }
 
-    /// Writes a file and gives it to this user.
+    /// Writes a file and makes this user its owner.
     ///
     /// # Errors
     ///
-    /// If either is refused.
+    /// If the write or `chown` fails.
     pub fn write(&self, path: &Path, text: &str) -> Result<()> {
         fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))?;
         self.own(path)
     }
 }
 
-/// Who we are outside, if we are root in a user namespace that has nobody else.
-fn alone_in_namespace(map: &str) -> Option<u32> {
+/// Returns the outer ID if `map` describes a user namespace that maps only one non-root ID to root.
+fn id_mapped_to_root(map: &str) -> Option<u32> {
     let map = fs::read_to_string(map).ok()?;
     let fields: Vec<u32> = map.split_whitespace().map(str::parse).collect::<Result<_, _>>().ok()?;
     match fields[..] {
@@ -116,20 +116,20 @@ fn alone_in_namespace(map: &str) -> Option<u32> {
 pub struct Program {
     /// The executable.
     pub path: PathBuf,
-    /// Its arguments.
+    /// The command-line arguments.
     pub arguments: Vec<OsString>,
-    /// Further environment variables.
+    /// Additional environment variables.
     pub environment: Vec<(String, String)>,
-    /// Where it works, and what it is found by.
+    /// The working directory, which also identifies the process for [`working_in`].
     pub directory: PathBuf,
-    /// Who runs it.
+    /// The user that the program runs as.
     pub account: Account,
-    /// The network namespace that it runs in, if it is not ours.
+    /// The network namespace to run in, or `None` for the harness's own.
     pub namespace: Option<PathBuf>,
 }
 
 impl Program {
-    /// A program without arguments.
+    /// Creates a program without arguments.
     #[must_use]
     pub fn new(path: &Path, directory: &Path, account: &Account) -> Self {
         Self {
@@ -149,10 +149,10 @@ impl Program {
         self
     }
 
-    /// The command, with an environment that does not depend on who runs the tests.
+    /// Builds the command, with an environment that is independent of the user who runs the tests.
     #[must_use]
     pub fn command(&self) -> Command {
-        let mut command = self.entering();
+        let mut command = self.wrapped_command();
         command
             .args(&self.arguments)
             .current_dir(&self.directory)
@@ -167,34 +167,34 @@ impl Program {
         command
     }
 
-    /// What becomes the program, as the right user and in the right namespace. The process stays the same.
-    fn entering(&self) -> Command {
-        let Account { uid, gid, becoming, .. } = &self.account;
-        // Only root enters a network namespace, so the user comes after it.
-        let mut words: Vec<OsString> = Vec::new();
+    /// Builds a command that runs the program as the right user in the right namespace. The wrappers `exec`, so the PID stays the same.
+    fn wrapped_command(&self) -> Command {
+        let Account { uid, gid, user_switch, .. } = &self.account;
+        // Only root can enter a network namespace, so the user is switched afterwards.
+        let mut argv: Vec<OsString> = Vec::new();
         if let Some(namespace) = &self.namespace {
-            words.extend(["nsenter".into(), format!("--net={}", namespace.display()).into()]);
-            if *becoming == Becoming::Switching {
-                words.extend([format!("--setuid={uid}").into(), format!("--setgid={gid}").into()]);
+            argv.extend(["nsenter".into(), format!("--net={}", namespace.display()).into()]);
+            if *user_switch == UserSwitch::SetUid {
+                argv.extend([format!("--setuid={uid}").into(), format!("--setgid={gid}").into()]);
             }
-            words.push("--".into());
+            argv.push("--".into());
         }
-        if *becoming == Becoming::Unmapping {
+        if *user_switch == UserSwitch::NestedNamespace {
             let user = [format!("--map-user={uid}"), format!("--map-group={gid}")];
-            words.extend(["unshare".into(), "--user".into()]);
-            words.extend(user.map(Into::into));
-            words.push("--".into());
+            argv.extend(["unshare".into(), "--user".into()]);
+            argv.extend(user.map(Into::into));
+            argv.push("--".into());
         }
-        words.push(self.path.clone().into());
-        let mut command = Command::new(&words[0]);
-        command.args(&words[1..]);
-        if *becoming == Becoming::Switching && self.namespace.is_none() {
+        argv.push(self.path.clone().into());
+        let mut command = Command::new(&argv[0]);
+        command.args(&argv[1..]);
+        if *user_switch == UserSwitch::SetUid && self.namespace.is_none() {
             command.uid(uid.as_raw()).gid(gid.as_raw());
         }
         command
     }
 
-    /// Starts it, with its output appended to `log`.
+    /// Starts the program, with its output appended to `log`.
     ///
     /// # Errors
     ///
@@ -204,13 +204,13 @@ impl Program {
         self.command().stdout(output.try_clone()?).stderr(output).spawn().with_context(|| format!("cannot start {}", self.path.display()))
     }
 
-    /// Runs it to its end, for at most three minutes: a switchover or a copy takes its time.
+    /// Runs the program to completion. The timeout is three minutes, to allow for a switchover or a base backup.
     ///
     /// # Errors
     ///
-    /// If it cannot be started or does not end. Its own failure is in the result.
+    /// If the program cannot be started or times out. A nonzero exit status is reported in [`Finished`] instead.
     pub async fn run(&self) -> Result<Finished> {
-        let output = timeout(LONGEST_RUN, self.command().kill_on_drop(true).output())
+        let output = timeout(RUN_TIMEOUT, self.command().kill_on_drop(true).output())
             .await
             .with_context(|| format!("{} {:?} does not end", self.path.display(), self.arguments))?
             .with_context(|| format!("cannot start {}", self.path.display()))?;
@@ -222,23 +222,23 @@ impl Program {
     }
 }
 
-/// How a program ended and what it said.
+/// The exit status and output of a program.
 #[derive(Clone, Debug)]
 pub struct Finished {
-    /// The exit status, unless a signal ended it.
+    /// The exit code, or `None` if a signal terminated the program.
     pub code: Option<i32>,
-    /// Its standard output.
+    /// The captured standard output.
     pub stdout: String,
-    /// Its standard error.
+    /// The captured standard error.
     pub stderr: String,
 }
 
 impl Finished {
-    /// The standard output of a program that succeeded.
+    /// Returns the standard output if the program succeeded.
     ///
     /// # Errors
     ///
-    /// If it did not, with everything it said.
+    /// If the program failed. The message contains all its output.
     pub fn success(self) -> Result<String> {
         match self.code {
             Some(0) => Ok(self.stdout),
@@ -247,9 +247,9 @@ impl Finished {
     }
 }
 
-/// The processes that work in `directory` or were started for it, or for a directory below it.
+/// Returns the processes whose working directory or [`MARK`] is `directory` or a path below it.
 ///
-/// Processes that are over but not yet waited for do not count.
+/// Zombie processes are excluded.
 #[must_use]
 pub fn working_in(directory: &Path) -> Vec<Pid> {
     let own = std::process::id().cast_signed();
@@ -258,16 +258,16 @@ pub fn working_in(directory: &Path) -> Vec<Pid> {
         .flatten()
         .filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok().map(|pid| (pid, entry.path())))
         .filter(|(pid, path)| {
-            *pid != own && std::iter::once(path.clone()).chain(threads_left(path)).any(|path| belongs_to(&path, directory))
+            *pid != own && std::iter::once(path.clone()).chain(remaining_threads(path)).any(|path| belongs_to(&path, directory))
         })
         .map(|(pid, _)| Pid::from_raw(pid))
         .collect()
 }
 
-/// The threads of a process whose first one is over: the process has lost its directory and its environment with it, while the others finish
-/// what they are doing in the kernel, such as making a file.
-fn threads_left(process: &Path) -> Vec<PathBuf> {
-    if !is_over(process) {
+/// Returns the threads of a process whose main thread has exited. The process's own working directory and environment are then unreadable,
+/// but other threads may still be completing system calls, such as creating a file.
+fn remaining_threads(process: &Path) -> Vec<PathBuf> {
+    if !has_exited(process) {
         return Vec::new();
     }
     threads(process).collect()
@@ -282,7 +282,7 @@ fn belongs_to(process: &Path, directory: &Path) -> bool {
 }
 
 fn works_in(process: &Path, directory: &Path) -> bool {
-    // A directory that was removed reads as `path (deleted)`: below `directory` that changes nothing.
+    // A removed directory reads as `path (deleted)`, which still matches if it is below `directory`.
     fs::read_link(process.join("cwd")).is_ok_and(|cwd| cwd.starts_with(directory))
 }
 
@@ -296,29 +296,29 @@ fn is_marked(process: &Path, directory: &Path) -> bool {
     })
 }
 
-/// What a process was started with, or the title that it has given itself.
+/// Returns the command line of a process, or the title that it has set.
 #[must_use]
 pub fn command_line(process: Pid) -> Vec<String> {
     let line = fs::read(format!("/proc/{process}/cmdline")).unwrap_or_default();
     line.split(|byte| *byte == 0).map(|word| String::from_utf8_lossy(word).into_owned()).collect()
 }
 
-/// Sends a signal to each of the processes; one that is already gone is not an error.
+/// Sends a signal to each process, ignoring those that have already exited.
 pub fn signal_all(processes: &[Pid], signal: Signal) {
     for process in processes {
         let _ = kill(*process, signal);
     }
 }
 
-/// Whether there is such a process that has not ended, with all its threads.
+/// Whether the process exists and at least one of its threads has not exited.
 #[must_use]
 pub fn is_alive(process: Pid) -> bool {
-    threads(Path::new(&format!("/proc/{process}"))).any(|thread| !is_over(&thread))
+    threads(Path::new(&format!("/proc/{process}"))).any(|thread| !has_exited(&thread))
 }
 
-/// Whether a process or thread has ended, be it waited for or not.
-fn is_over(process: &Path) -> bool {
+/// Whether a process or thread has exited, regardless of whether it has been reaped.
+fn has_exited(process: &Path) -> bool {
     let Ok(stat) = fs::read_to_string(process.join("stat")) else { return true };
-    // pid (name) state ...; the name may contain anything, the last parenthesis ends it.
+    // The format is `pid (name) state ...`. The name may contain any character, so split at the last parenthesis.
     stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with(['Z', 'X']))
 }

@@ -1,7 +1,7 @@
-//! A TCP proxy in user space: one link that can be cut, slowed down or refused.
+//! A user-space TCP proxy for a link that can be cut, delayed or made to refuse connections.
 //!
-//! A cut link behaves like a network that loses everything: connections stay open and silent, new ones get no answer. What was on its way
-//! arrives when the link heals, as retransmission would see to.
+//! A cut link behaves like a network that drops all packets: open connections stall, and new ones get no response. Data in flight is
+//! delivered when the link heals, as TCP retransmission would do.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,37 +20,37 @@ use tokio::time::sleep;
 
 use crate::process;
 
-/// What a link does with what it is given.
+/// How a link treats traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// Passes it on.
+    /// Forwards traffic immediately.
     Healthy,
-    /// Passes it on, later.
+    /// Forwards traffic after this delay.
     Slow(Duration),
-    /// Keeps it, and says nothing.
+    /// Holds traffic until the link heals, without closing connections.
     Cut,
     /// Closes every connection.
     Refusing,
 }
 
-/// What a link does with whom.
+/// The condition of a link, for all callers and for individual ones.
 #[derive(Clone, Debug)]
 struct Conditions {
-    everybody: Condition,
-    /// For what runs in these directories, if it is not healthy.
-    of: BTreeMap<PathBuf, Condition>,
+    all_callers: Condition,
+    /// Conditions by the caller's directory. They apply only while the link as a whole is healthy.
+    by_caller: BTreeMap<PathBuf, Condition>,
 }
 
 impl Conditions {
     fn for_caller(&self, caller: Option<&PathBuf>) -> Condition {
-        match self.everybody {
-            Condition::Healthy => caller.and_then(|caller| self.of.get(caller)).copied().unwrap_or(Condition::Healthy),
+        match self.all_callers {
+            Condition::Healthy => caller.and_then(|caller| self.by_caller.get(caller)).copied().unwrap_or(Condition::Healthy),
             condition => condition,
         }
     }
 }
 
-/// One link, until it is dropped.
+/// A proxied link. It runs until it is dropped.
 #[derive(Debug)]
 pub struct Proxy {
     listener: Listener,
@@ -58,22 +58,22 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Listens at `listen` and passes connections on to `target`.
+    /// Listens on `listen` and forwards connections to `target`.
     ///
     /// # Errors
     ///
-    /// If it cannot listen there.
+    /// If `listen` cannot be bound.
     pub async fn start(listen: SocketAddr, target: SocketAddr) -> Result<Self> {
         Self::between(listen, target, &[]).await
     }
 
-    /// The same, for callers that can be told apart: each works in one of these directories.
+    /// Like [`Proxy::start`], but identifies each caller by which of the `callers` directories its process runs in.
     ///
     /// # Errors
     ///
-    /// If it cannot listen there.
+    /// If `listen` cannot be bound.
     pub async fn between(listen: SocketAddr, target: SocketAddr, callers: &[PathBuf]) -> Result<Self> {
-        let (conditions, observed) = watch::channel(Conditions { everybody: Condition::Healthy, of: BTreeMap::new() });
+        let (conditions, observed) = watch::channel(Conditions { all_callers: Condition::Healthy, by_caller: BTreeMap::new() });
         let callers = callers.to_vec();
         let handler = move |inbound: TcpStream| {
             let (callers, conditions) = (callers.clone(), observed.clone());
@@ -90,33 +90,34 @@ impl Proxy {
         Ok(Self { listener, conditions })
     }
 
-    /// Where to connect to.
+    /// Returns the address that clients connect to.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.listener.address()
     }
 
-    /// Changes what the link does, for what is under way as well.
+    /// Sets the link's condition, including for open connections.
     pub fn set(&self, condition: Condition) {
-        self.conditions.send_modify(|conditions| conditions.everybody = condition);
+        self.conditions.send_modify(|conditions| conditions.all_callers = condition);
     }
 
-    /// Changes what the link does with what comes from one of the callers, and goes back there.
+    /// Sets the condition of one caller's connections, in both directions.
     pub fn set_for(&self, caller: &Path, condition: Condition) {
         self.conditions.send_modify(|conditions| {
-            conditions.of.insert(caller.to_owned(), condition);
+            conditions.by_caller.insert(caller.to_owned(), condition);
         });
     }
 }
 
-/// The directory of the program that has opened this connection.
+/// Returns the directory of the process that opened this connection.
 fn caller(callers: &[PathBuf], from: SocketAddr, to: SocketAddr) -> Option<PathBuf> {
-    // The kernel lists the sockets page by page, and can skip one if others close meanwhile.
+    // Retries, because the kernel lists sockets page by page and can skip one if others close in between.
     let socket = format!("socket:[{}]", (0..3).find_map(|_| socket_inode(from, to))?);
     callers.iter().find(|directory| process::working_in(directory).into_iter().any(|pid| holds(pid, &socket))).cloned()
 }
 
-/// The inode of a connected socket. Its local address alone is ambiguous: connections to other servers share it, also in `TIME_WAIT`.
+/// Returns the inode of a connected socket. The local address alone is ambiguous, because connections to other servers can share it,
+/// including those in `TIME_WAIT`.
 fn socket_inode(local: SocketAddr, remote: SocketAddr) -> Option<String> {
     let as_listed = |address| match address {
         SocketAddr::V4(address) => Some(format!("{:08X}:{:04X}", u32::from(*address.ip()).swap_bytes(), address.port())),
@@ -133,7 +134,7 @@ fn holds(process: nix::unistd::Pid, socket: &str) -> bool {
     files.into_iter().any(|file| fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == socket))
 }
 
-/// What one connection must know.
+/// One connection's view of the link.
 #[derive(Clone, Debug)]
 struct Link {
     caller: Option<PathBuf>,
@@ -141,7 +142,7 @@ struct Link {
 }
 
 impl Link {
-    /// Waits while the link is cut. False: it refuses, or nobody is there to heal it.
+    /// Waits while the link is cut, then applies any delay. Returns false if the link refuses connections or the proxy was dropped.
     async fn passable(&mut self) -> bool {
         let caller = self.caller.as_ref();
         let found = self.conditions.wait_for(|conditions| conditions.for_caller(caller) != Condition::Cut).await;
@@ -162,7 +163,7 @@ impl Link {
     }
 }
 
-/// Connects from the address that the caller came to: so filters know these packets from others.
+/// Connects from the proxy's listen address, so that packet filters can identify the proxy's traffic.
 async fn connect(from: IpAddr, target: SocketAddr) -> std::io::Result<TcpStream> {
     let socket = if target.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.bind((from, 0).into())?;
@@ -224,21 +225,21 @@ mod tests {
         address
     }
 
-    async fn says(stream: &mut TcpStream, word: &[u8]) -> std::io::Result<Vec<u8>> {
-        stream.write_all(word).await?;
-        let mut answer = vec![0; word.len()];
-        stream.read_exact(&mut answer).await?;
-        Ok(answer)
+    async fn round_trip(stream: &mut TcpStream, message: &[u8]) -> std::io::Result<Vec<u8>> {
+        stream.write_all(message).await?;
+        let mut reply = vec![0; message.len()];
+        stream.read_exact(&mut reply).await?;
+        Ok(reply)
     }
 
     #[tokio::test]
-    async fn a_cut_link_keeps_what_it_was_given_until_it_heals() {
+    async fn cut_link_holds_data_until_healed() {
         let proxy = Proxy::start(([127, 0, 0, 1], 0).into(), echo().await).await.expect("a proxy");
         let mut stream = TcpStream::connect(proxy.address()).await.expect("a connection");
-        assert_eq!(says(&mut stream, b"one").await.expect("an echo"), b"one");
+        assert_eq!(round_trip(&mut stream, b"one").await.expect("an echo"), b"one");
 
         proxy.set(Condition::Cut);
-        let mut waiting = tokio::spawn(async move { says(&mut stream, b"two").await });
+        let mut waiting = tokio::spawn(async move { round_trip(&mut stream, b"two").await });
         assert!(tokio::time::timeout(Duration::from_millis(200), &mut waiting).await.is_err());
 
         proxy.set(Condition::Healthy);
@@ -246,17 +247,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusing_link_closes_what_was_open() {
+    async fn refusing_link_closes_open_connections() {
         let proxy = Proxy::start(([127, 0, 0, 1], 0).into(), echo().await).await.expect("a proxy");
         let mut stream = TcpStream::connect(proxy.address()).await.expect("a connection");
-        assert_eq!(says(&mut stream, b"one").await.expect("an echo"), b"one");
+        assert_eq!(round_trip(&mut stream, b"one").await.expect("an echo"), b"one");
 
         proxy.set(Condition::Refusing);
-        assert!(says(&mut stream, b"two").await.is_err());
+        assert!(round_trip(&mut stream, b"two").await.is_err());
     }
 
     #[tokio::test]
-    async fn connections_that_share_a_local_address_are_told_apart() {
+    async fn socket_lookup_distinguishes_connections_sharing_local_address() {
         let (mut local, mut streams) = (SocketAddr::from(([127, 0, 0, 1], 0)), Vec::new());
         for _ in 0..2 {
             let socket = TcpSocket::new_v4().expect("a socket");
@@ -273,7 +274,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_link_that_is_cut_for_one_caller_serves_the_others() {
+    async fn link_cut_for_one_caller_serves_others() {
         let directory = tempfile::tempdir().expect("a directory");
         let directory = directory.path();
         let proxy = Proxy::between(([127, 0, 0, 1], 0).into(), echo().await, &[directory.to_owned()]).await.expect("a proxy");
@@ -287,7 +288,7 @@ mod tests {
         assert!(tokio::time::timeout(Duration::from_millis(500), &mut caller).await.is_err());
 
         let mut stream = TcpStream::connect(proxy.address()).await.expect("a connection");
-        assert_eq!(says(&mut stream, b"one").await.expect("an echo"), b"one");
+        assert_eq!(round_trip(&mut stream, b"one").await.expect("an echo"), b"one");
         proxy.set_for(directory, Condition::Healthy);
         assert_eq!(caller.await.expect("an end").stdout, b"word\n");
     }

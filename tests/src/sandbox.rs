@@ -1,8 +1,8 @@
-//! A directory for one test, and the certainty that nothing outlives it.
+//! A per-test directory whose processes and files are cleaned up however the test ends.
 //!
-//! Beside each sandbox runs a *warden* (`src/bin/warden.rs`), which waits for the end of a pipe that only the test holds. When the test ends,
-//! by returning, by panic or by `SIGKILL`, the pipe ends, and the warden kills what still works in the directory, unmounts what was mounted
-//! there and removes it. `PR_SET_PDEATHSIG` would not do: it watches the thread that started a process, and PostgreSQL daemonises.
+//! Each sandbox has a cleanup process, the *warden* (`src/bin/warden.rs`), which waits for EOF on a pipe that only the test holds. When the
+//! test returns, panics or gets `SIGKILL`, the pipe closes. The warden then kills the remaining processes in the directory, unmounts its
+//! mounts and removes it. `PR_SET_PDEATHSIG` is not enough: it tracks the parent thread, and PostgreSQL daemonises.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -20,7 +20,7 @@ use store_servers::Network;
 use crate::process::{self, Account, Program};
 use crate::{agents, namespaces, shared_memory};
 
-/// Set to keep the directories of all tests, for looking at their logs.
+/// The environment variable that keeps the directories of all tests, for inspecting their logs.
 pub const KEEP: &str = "QUORATE_TEST_KEEP";
 
 /// A directory, a network and a user for one test.
@@ -34,7 +34,7 @@ pub struct Sandbox {
 }
 
 impl Sandbox {
-    /// Makes a fresh one, on a loopback network.
+    /// Creates a sandbox on a loopback network.
     ///
     /// # Errors
     ///
@@ -43,7 +43,7 @@ impl Sandbox {
         Self::on(Network::claim()?)
     }
 
-    /// Makes a fresh one on this network.
+    /// Creates a sandbox on `network`.
     ///
     /// # Errors
     ///
@@ -52,7 +52,7 @@ impl Sandbox {
         Self::below(store_servers::data_directory(), network)
     }
 
-    /// Makes a fresh one outside the tmpfs, which is usually mounted `nosuid`.
+    /// Creates a sandbox outside the tmpfs, which is usually mounted `nosuid`.
     ///
     /// # Errors
     ///
@@ -73,7 +73,7 @@ impl Sandbox {
             .arg(&directory)
             .current_dir("/")
             .stdin(Stdio::piped())
-            .process_group(0) // what kills the test's group must not kill the warden
+            .process_group(0) // the warden must survive a kill of the test's process group
             .spawn()
             .context("cannot start the warden")?;
         let sandbox = Self { directory, network, account, warden, keep: std::env::var_os(KEEP).is_some() };
@@ -83,41 +83,41 @@ impl Sandbox {
         Ok(sandbox)
     }
 
-    /// Where everything is.
+    /// Returns the sandbox's root directory.
     #[must_use]
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Who runs what is started here.
+    /// Returns the user that the sandbox's programs run as.
     #[must_use]
     pub const fn account(&self) -> &Account {
         &self.account
     }
 
-    /// The addresses of this test.
+    /// Returns the network reserved for this test.
     #[must_use]
     pub const fn network(&self) -> &Network {
         &self.network
     }
 
-    /// Leaves the directory when all else is removed: a person wants to read the logs.
+    /// Keeps the directory after cleanup, so that its logs can be inspected.
     pub const fn keep(&mut self) {
         self.keep = true;
     }
 
-    /// A program that runs in `directory`, on the host with this address.
+    /// Returns a program that runs in `directory`, on the host with address `host`.
     #[must_use]
     pub fn program(&self, path: &Path, directory: &Path, host: IpAddr) -> Program {
         let namespace = self.network.is_private().then(|| namespaces::path(host));
         Program { namespace, ..Program::new(path, directory, &self.account) }
     }
 
-    /// Makes a directory that belongs to the unprivileged user.
+    /// Creates a subdirectory owned by the unprivileged user.
     ///
     /// # Errors
     ///
-    /// If it cannot be made.
+    /// If the directory cannot be created.
     pub fn make(&self, name: &str) -> Result<PathBuf> {
         let path = self.directory.join(name);
         fs::create_dir_all(&path).with_context(|| format!("cannot make {}", path.display()))?;
@@ -125,11 +125,11 @@ impl Sandbox {
         Ok(path)
     }
 
-    /// Makes a small file system of its own, for filling it up. It needs root.
+    /// Mounts a small tmpfs for disk-full tests. Requires root.
     ///
     /// # Errors
     ///
-    /// If it cannot be mounted.
+    /// If the file system cannot be mounted.
     pub fn make_volume(&self, name: &str, size: &str) -> Result<PathBuf> {
         let path = self.make(name)?;
         let mounted = Command::new("mount").args(["-t", "tmpfs", "-o"]).arg(format!("size={size}")).arg("tmpfs").arg(&path).status()?;
@@ -140,7 +140,7 @@ impl Sandbox {
 }
 
 impl Drop for Sandbox {
-    /// Lets the warden do its work and waits for it, so that the next test finds the machine empty.
+    /// Triggers the warden's cleanup and waits for it, so that no process is left for the next test.
     fn drop(&mut self) {
         if let Some(mut pipe) = self.warden.stdin.take()
             && self.keep
@@ -151,26 +151,26 @@ impl Drop for Sandbox {
     }
 }
 
-/// A directory for temporary files whose every parent lets other users through.
+/// Returns a temporary directory that other users can traverse to, trying `preferred` first.
 fn reachable_base(preferred: PathBuf) -> Result<PathBuf> {
     let candidates = [preferred, "/tmp".into(), "/var/tmp".into()];
     for base in &candidates {
-        if agents::is_open_to_all(base) {
+        if agents::is_world_accessible(base) {
             return Ok(base.clone());
         }
     }
     bail!("an unprivileged user can reach none of {candidates:?}");
 }
 
-/// The warden's whole life: waits until standard input ends, then clears `directory`.
+/// The warden's main function: waits for EOF on standard input, then cleans up `directory`.
 ///
 /// # Errors
 ///
-/// If something could not be killed, unmounted or removed.
-pub fn watch_over(directory: &Path) -> Result<()> {
-    let mut word = String::new();
-    // A broken pipe is as good as its end.
-    let _ = std::io::stdin().read_to_string(&mut word);
+/// If a process cannot be killed, or the directory cannot be removed.
+pub fn run_warden(directory: &Path) -> Result<()> {
+    let mut instruction = String::new();
+    // A read error is treated like EOF.
+    let _ = std::io::stdin().read_to_string(&mut instruction);
 
     let mut alive = Vec::new();
     for _ in 0..200 {
@@ -189,7 +189,7 @@ pub fn watch_over(directory: &Path) -> Result<()> {
     for mount in mounts_in(directory) {
         let _ = Command::new("umount").arg(&mount).status();
     }
-    if word != "keep" {
+    if instruction != "keep" {
         fs::remove_dir_all(directory).with_context(|| format!("cannot remove {}", directory.display()))?;
     }
     Ok(())

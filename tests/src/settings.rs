@@ -1,4 +1,4 @@
-//! The `patroni.yml` of a node.
+//! Generates a node's `patroni.yml`.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -9,19 +9,19 @@ use serde_json::{Value, json};
 use crate::agents::Agent;
 use crate::postgres::{SUPERUSER, major_in};
 
-/// The three times that everything follows from.
+/// The three timing settings from which all other timeouts are derived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Times {
-    /// The life of the leader lock.
+    /// The time to live of the leader lock.
     pub ttl: Duration,
-    /// The period of the loop.
+    /// The interval of the HA loop.
     pub loop_wait: Duration,
-    /// How long an operation on the store may take.
+    /// The timeout for a store operation.
     pub retry_timeout: Duration,
 }
 
 impl Times {
-    /// Times for tests: as short as the agent allows and a busy machine bears.
+    /// Default timings for tests: the shortest that the agent accepts and that are reliable on a busy machine.
     ///
     /// Only Quorate accepts a ttl below 20 seconds.
     #[must_use]
@@ -33,27 +33,27 @@ impl Times {
         Self { ttl: Duration::from_secs(ttl), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(retry_timeout) }
     }
 
-    /// Times for scenarios in which one lock is to be kept while much else ends or hangs: a busy machine bears that, and who waits until a
-    /// lock has lived for long does not wait for minutes.
+    /// Timings for scenarios that must keep one lock while other components fail or hang. They are reliable on a busy machine, but short
+    /// enough that waiting for the lock to outlast its TTL does not take minutes.
     #[must_use]
     pub const fn steady() -> Self {
         Self { ttl: Duration::from_secs(15), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(6) }
     }
 
-    /// Times for scenarios in which no lock expires: a machine that is busy for seconds makes nobody lead who is not meant to.
+    /// Timings for scenarios in which no lock should expire. A machine that stalls for seconds causes no unintended failover.
     #[must_use]
     pub const fn unhurried() -> Self {
         Self { loop_wait: Duration::from_secs(1), ..Self::default_of_patroni() }
     }
 
-    /// What is in use everywhere.
+    /// Patroni's default timings, which most deployments use.
     #[must_use]
     pub const fn default_of_patroni() -> Self {
         Self { ttl: Duration::from_secs(30), loop_wait: Duration::from_secs(10), retry_timeout: Duration::from_secs(10) }
     }
 }
 
-/// The dynamic configuration that a cluster begins with.
+/// Returns the initial dynamic configuration of a cluster.
 #[must_use]
 pub fn dynamic(times: Times) -> Value {
     let mut dynamic = json!({
@@ -70,9 +70,9 @@ pub fn dynamic(times: Times) -> Value {
                 "wal_keep_size": "128MB",
                 "max_wal_size": "256MB",
                 "log_checkpoints": "on",
-                // In the data directory, so that a killed server leaves nothing outside of it.
+                // Keeps the segments in the data directory, so that a killed server leaks nothing outside it.
                 "dynamic_shared_memory_type": "mmap",
-                // A killed process loses nothing that the kernel has; only a dead machine does, and no test here kills that.
+                // Killing a process does not lose data in the page cache. Only a kernel crash would, and no test causes one.
                 "fsync": "off",
             },
         },
@@ -83,35 +83,35 @@ pub fn dynamic(times: Times) -> Value {
     dynamic
 }
 
-/// What a node's own file is made of.
+/// The inputs for a node's local configuration file.
 #[derive(Debug)]
 pub struct Local<'a> {
     /// The cluster's name.
     pub scope: &'a str,
     /// The node's name.
     pub name: &'a str,
-    /// Where the REST API listens, and where others are told that it does.
+    /// The REST API's listen address and advertised address.
     pub rest: (SocketAddr, SocketAddr),
-    /// Where PostgreSQL listens, and where others are told that it does.
+    /// PostgreSQL's listen address and advertised address.
     pub postgres: (SocketAddr, SocketAddr),
-    /// The section that says where the store is, and what is in it.
+    /// The name and contents of the store's configuration section.
     pub store: (&'a str, &'a Value),
     /// The node's directory.
     pub directory: &'a Path,
-    /// The directory of PostgreSQL's data.
+    /// PostgreSQL's data directory.
     pub data_dir: &'a Path,
-    /// The directory of PostgreSQL's programs.
+    /// The directory of the PostgreSQL binaries.
     pub bin_dir: &'a Path,
     /// The dynamic configuration to bootstrap with.
     pub dynamic: &'a Value,
 }
 
-/// A node's file, as somebody with a plain set-up would write it.
+/// Returns a node's configuration file for a typical minimal setup.
 #[must_use]
 pub fn local(node: &Local<'_>) -> Value {
     let mut initdb = vec![json!({"encoding": "UTF8"}), json!({"locale": "C.UTF-8"}), json!("data-checksums")];
     if major_in(node.bin_dir) == Some(13) {
-        // By default it stores MD5 passwords, which the SCRAM rules reject.
+        // PostgreSQL 13 stores MD5 passwords by default, which the SCRAM rules reject.
         initdb.push(json!({"auth-host": "scram-sha-256"}));
     }
     json!({
@@ -150,7 +150,7 @@ pub fn local(node: &Local<'_>) -> Value {
     })
 }
 
-/// Puts the section of a store in the place of whichever was there.
+/// Replaces any store section in `settings` with the given one.
 pub fn exchange_store(settings: &mut Value, section: &str, options: Value) {
     if let Value::Object(settings) = settings {
         for store in ["consul", "etcd", "etcd3", "kubernetes", "raft", "zookeeper"] {
@@ -160,7 +160,7 @@ pub fn exchange_store(settings: &mut Value, section: &str, options: Value) {
     }
 }
 
-/// Merges as `PATCH /config` does: objects into objects, `null` removes, everything else replaces.
+/// Merges like `PATCH /config`: objects merge recursively, `null` removes a key, and any other value replaces the old one.
 pub fn merge(into: &mut Value, patch: &Value) {
     let (Value::Object(target), Value::Object(changes)) = (&mut *into, patch) else {
         into.clone_from(patch);

@@ -1,7 +1,7 @@
-//! What a killed PostgreSQL leaves in the kernel.
+//! Removes the shared memory that killed PostgreSQL servers and agents leave behind.
 //!
-//! Each postmaster holds a small System V segment, by which the next one sees whether its predecessor's processes are gone. One that is killed
-//! cannot remove it, and the kernel has room for some thousands only. So whoever kills removes it, once nothing of that server runs.
+//! Each postmaster holds a small System V segment, which its successor uses to detect surviving backends. A killed postmaster cannot remove
+//! its segment, and the kernel allows only a few thousand. The harness therefore removes it once all the server's processes have exited.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -10,34 +10,34 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// The length of the record that an agent shares with its guard.
-const RECORD: usize = 48;
+const RECORD_LEN: usize = 48;
 
 /// Removes the segment that the data directory's `postmaster.pid` names, if there is one.
 ///
-/// To be called when nothing of that server runs any more: the segment is what keeps a second server out.
+/// Call this only after all the server's processes have exited, because the segment prevents a second server from starting.
 pub fn release(data_dir: &Path) {
     let Ok(file) = fs::read_to_string(data_dir.join("postmaster.pid")) else { return };
     // The seventh line holds the key and the identifier.
     let Some(identifier) = file.lines().nth(6).and_then(|line| line.split_whitespace().nth(1)) else { return };
-    // One that is gone already is as good.
+    // Ignores failure, because the segment may already be gone.
     let _ = Command::new("ipcrm").args(["-m", identifier]).stdout(Stdio::null()).stderr(Stdio::null()).status();
 }
 
-/// Removes what the agents of data directories below `directory`, and the guards beside them, have left in memory.
+/// Removes the lease guard records in `/dev/shm` that belong to data directories below `directory`.
 pub fn release_records_below(directory: &Path) {
     let Ok(entries) = fs::read_dir("/dev/shm") else { return };
     for entry in entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with("quorate-lease-guard.")) {
         let Ok(content) = fs::read(entry.path()) else { continue };
-        // Behind the record stands the data directory that it is about.
-        let about = content.get(RECORD..).unwrap_or_default();
-        if Path::new(OsStr::from_bytes(about)).starts_with(directory) {
+        // The path of the data directory follows the record.
+        let data_dir = content.get(RECORD_LEN..).unwrap_or_default();
+        if Path::new(OsStr::from_bytes(data_dir)).starts_with(directory) {
             let _ = fs::remove_file(entry.path());
             let _ = fs::remove_file(format!("{}.owner", entry.path().display()));
         }
     }
 }
 
-/// The same for every data directory below `directory`, not further down than harness and agents make them.
+/// Calls [`release`] for every data directory below `directory`, down to the depth at which the harness and agents create them.
 pub fn release_below(directory: &Path) {
     descend(directory, 4);
 }

@@ -1,15 +1,15 @@
-//! Tests that cannot run here.
+//! Skips tests whose prerequisites are missing, and reports why.
 
 use anyhow::Result;
 
 use crate::agents::Agent;
 use crate::stores::StoreKind;
 
-/// True for every agent but ours, and then it says that the test did not run: some promises are ours alone.
+/// Reports a skip and returns true if the selected agent is not Quorate. For tests of guarantees that only Quorate gives.
 ///
 /// # Errors
 ///
-/// If the environment asks for an agent that does not exist.
+/// If the environment selects an unknown agent.
 pub fn unless_quorate(reason: &str) -> Result<bool> {
     let other = Agent::from_environment()? != Agent::Quorate;
     if other {
@@ -18,33 +18,33 @@ pub fn unless_quorate(reason: &str) -> Result<bool> {
     Ok(other)
 }
 
-/// True if a cluster cannot have this store here, and then it says why the test did not run.
+/// Reports a skip and returns true if `store` is unavailable on this machine or with the selected agent.
 ///
 /// # Errors
 ///
-/// If the environment asks for an agent that does not exist.
+/// If the environment selects an unknown agent.
 pub fn unless_there(store: StoreKind) -> Result<bool> {
     if store == StoreKind::Raft {
         return unless_quorate("another agent does not have the embedded store");
     }
     let lacking = store.lacking();
-    if let Some(lacks) = &lacking {
-        report(lacks);
+    if let Some(reason) = &lacking {
+        report(reason);
     }
     Ok(lacking.is_some())
 }
 
-/// True if Patroni is not installed, and then it says so: tests beside it need it from PyPI.
+/// Reports a skip and returns true if Patroni is not installed. Interoperability tests need the release from PyPI.
 #[must_use]
 pub fn unless_patroni_is_there() -> bool {
     let found = Agent::Patroni.daemon();
-    if let Err(lacks) = &found {
-        report(&format!("{lacks:#}"));
+    if let Err(reason) = &found {
+        report(&format!("{reason:#}"));
     }
     found.is_err()
 }
 
-/// Says that the running test did not run, and what it lacks.
-pub fn report(lacks: &str) {
-    not_run::this_test(lacks);
+/// Reports that the current test was skipped, and why.
+pub fn report(reason: &str) {
+    not_run::this_test(reason);
 }

@@ -9,23 +9,23 @@ use store_servers::certificates::{Files, Workshop};
 
 use crate::process::Account;
 
-/// The files last until this is dropped.
+/// A certificate and key. The files are removed when this is dropped.
 #[derive(Debug)]
 pub struct ServerKeys {
     files: Files,
-    _workshop: Workshop,
+    _directory: Workshop,
 }
 
 impl ServerKeys {
-    /// Creates them for the user that runs the servers.
+    /// Generates the certificate and key, readable by the user that runs the servers.
     pub fn create() -> Result<Self> {
-        let workshop = Workshop::open().context("`openssl` is not installed")?;
-        let files = workshop.self_signed("server", "DNS:server");
+        let directory = Workshop::open().context("`openssl` is not installed")?;
+        let files = directory.self_signed("server", "DNS:server");
         Account::unprivileged()?.write(&files.key, &fs::read_to_string(&files.key)?)?;
-        for (path, mode) in [(workshop.path(), 0o755), (&files.cert, 0o644), (&files.key, 0o600)] {
+        for (path, mode) in [(directory.path(), 0o755), (&files.cert, 0o644), (&files.key, 0o600)] {
             fs::set_permissions(path, Permissions::from_mode(mode))?;
         }
-        Ok(Self { files, _workshop: workshop })
+        Ok(Self { files, _directory: directory })
     }
 
     /// The dynamic configuration that turns TLS on.

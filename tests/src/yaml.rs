@@ -1,10 +1,10 @@
-//! Writing a configuration as YAML that a person can read.
+//! Renders a configuration as human-readable YAML.
 
 use std::fmt::Write;
 
 use serde_json::Value;
 
-/// The block style of a value. Scalars are written as JSON, which YAML reads as they are meant.
+/// Renders `value` in block style. Scalars that need quoting are written as JSON, which is valid YAML.
 #[must_use]
 pub fn render(value: &Value) -> String {
     let mut out = String::new();
@@ -53,12 +53,12 @@ fn nested(value: &Value, indent: usize, out: &mut String) {
     }
 }
 
-/// Whether YAML takes this text for a string as it stands.
+/// Whether YAML parses `text` as a string without quotes.
 fn is_plain(text: &str) -> bool {
-    let word = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'/' | b'.');
+    let is_safe_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'/' | b'.');
     let ambiguous = ["true", "false", "yes", "no", "on", "off", "null", "y", "n"];
     text.starts_with(|first: char| first.is_ascii_alphabetic() || first == '/')
-        && text.bytes().all(word)
+        && text.bytes().all(is_safe_byte)
         && !ambiguous.contains(&text.to_ascii_lowercase().as_str())
 }
 
@@ -69,7 +69,7 @@ mod tests {
     use super::render;
 
     #[test]
-    fn nested_maps_and_lists_come_out_in_block_style() {
+    fn nested_maps_and_lists_render_in_block_style() {
         let value = json!({"name": "pg1", "tags": {}, "port": 5432, "hba": ["host all all", {"a": "on"}], "dcs": {"ttl": 30}});
         assert_eq!(render(&value), "name: pg1\ntags: {}\nport: 5432\nhba:\n  - \"host all all\"\n  -\n    a: \"on\"\ndcs:\n  ttl: 30\n");
     }

@@ -1,4 +1,4 @@
-//! Clears a test's directory when the test is gone; see `tests::sandbox`.
+//! Cleans up a test's directory and processes after the test exits. See `tests::sandbox`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -8,7 +8,7 @@ fn main() -> ExitCode {
         eprintln!("usage: warden DIRECTORY (and a pipe as standard input)");
         return ExitCode::from(2);
     };
-    match tests::sandbox::watch_over(&directory) {
+    match tests::sandbox::run_warden(&directory) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("warden: {error:#}");

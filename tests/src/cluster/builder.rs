@@ -1,4 +1,4 @@
-//! Describing a cluster before it exists.
+//! Configures and starts a test cluster.
 
 use std::path::{Path, PathBuf};
 
@@ -15,12 +15,12 @@ use crate::postgres;
 use crate::proxy::Proxy;
 use crate::sandbox::Sandbox;
 use crate::settings::{self, Local, Times};
-use crate::stores::{Guest, Server, Store, StoreKind};
+use crate::stores::{ClientNode, Server, Store, StoreKind};
 
-/// The name of the node without a PostgreSQL.
+/// The name of the witness node, which has no PostgreSQL.
 const WITNESS: &str = "witness";
 
-/// What a cluster shall be like.
+/// The configuration of a test cluster.
 #[derive(Clone, Debug)]
 pub struct Builder {
     agent: Option<Agent>,
@@ -73,35 +73,35 @@ impl Default for Builder {
 }
 
 impl Builder {
-    /// Which agent runs it, if not the one that the environment asks for.
+    /// Sets the agent, overriding the one that the environment selects.
     #[must_use]
     pub const fn agent(mut self, agent: Agent) -> Self {
         self.agent = Some(agent);
         self
     }
 
-    /// Which agent runs one node, counted from zero, if not the one of the others.
+    /// Overrides the agent for one node, by zero-based index.
     #[must_use]
     pub fn agent_of(mut self, node: u8, agent: Agent) -> Self {
         self.agent_of.push((node, agent));
         self
     }
 
-    /// Another program that is the agent of each node: it gets the configuration file as its argument.
+    /// Runs `program` as the agent on each node, with the configuration file as its argument.
     #[must_use]
     pub fn daemon(mut self, program: &Path) -> Self {
         self.daemon = Some(program.to_owned());
         self
     }
 
-    /// The directory of PostgreSQL's programs, if not the usual one.
+    /// Overrides the directory of the PostgreSQL binaries.
     #[must_use]
     pub fn postgres_in(mut self, directory: &Path) -> Self {
         self.postgres = Some(directory.to_owned());
         self
     }
 
-    /// The cluster's name, and what its nodes' names begin with: two clusters that know of each other have no name in common.
+    /// Sets the cluster name and the prefix of its node names. Two clusters that interact must not share any name.
     #[must_use]
     pub fn named(mut self, scope: &str, prefix: &'static str) -> Self {
         self.scope = scope.to_owned();
@@ -109,83 +109,83 @@ impl Builder {
         self
     }
 
-    /// How many nodes: `pg1`, `pg2` and so on.
+    /// Sets the number of nodes, which are named `pg1`, `pg2` and so on.
     #[must_use]
     pub const fn members(mut self, members: u8) -> Self {
         self.members = members;
         self
     }
 
-    /// Which store it has.
+    /// Sets the kind of store.
     #[must_use]
     pub const fn store(mut self, store: StoreKind) -> Self {
         self.store = store;
         self
     }
 
-    /// How many servers etcd has; the embedded store has one node in each agent.
+    /// Sets the number of servers of an external store. The embedded store always has one node per agent.
     #[must_use]
     pub const fn store_servers(mut self, servers: u8) -> Self {
         self.store_servers = servers;
         self
     }
 
-    /// Adds a node to the embedded store that has no PostgreSQL.
+    /// Adds a witness to the embedded store: a node without PostgreSQL.
     #[must_use]
     pub const fn with_witness(mut self) -> Self {
         self.witness = true;
         self
     }
 
-    /// The times, if not the short ones.
+    /// Overrides the default timings, [`Times::low`].
     #[must_use]
     pub const fn times(mut self, times: Times) -> Self {
         self.times = Some(times);
         self
     }
 
-    /// For a scenario in which no lock expires; see [`Times::unhurried`].
+    /// Uses [`Times::unhurried`], for scenarios in which no lock should expire.
     #[must_use]
     pub const fn unhurried(self) -> Self {
         self.times(Times::unhurried())
     }
 
-    /// Merges into the dynamic configuration that it is bootstrapped with.
+    /// Merges `patch` into the dynamic configuration that the cluster is bootstrapped with.
     #[must_use]
     pub fn dynamic(mut self, patch: &Value) -> Self {
         settings::merge(&mut self.dynamic, patch);
         self
     }
 
-    /// Merges into every node's file.
+    /// Merges `patch` into every node's configuration file.
     #[must_use]
     pub fn local(mut self, patch: &Value) -> Self {
         settings::merge(&mut self.local, patch);
         self
     }
 
-    /// Merges into the file of one node, counted from zero.
+    /// Merges `patch` into the configuration file of one node, by zero-based index.
     #[must_use]
     pub fn local_of(mut self, node: usize, patch: Value) -> Self {
         self.local_of.push((node, patch));
         self
     }
 
-    /// Puts proxies around every node, so that its links can be cut.
+    /// Routes every node's connections through proxies, so that its links can be cut.
     #[must_use]
     pub const fn with_links(mut self) -> Self {
         self.links = true;
         self
     }
 
-    /// Gives one node, counted from zero, a small file system of its own for its data. It needs root.
+    /// Puts the data of one node, by zero-based index, on its own small file system. Requires root.
     #[must_use]
     pub fn volume_of(mut self, node: u8, size: &'static str) -> Self {
         self.volumes.push((node, size));
         self
     }
 
-    /// Gives each node and each server of the store the network namespace that [`namespaces::connect`] has made for its host.
+    /// Runs each node and store server in the network namespace that [`namespaces::connect`] created for its host.
     ///
     /// [`namespaces::connect`]: crate::namespaces::connect
     #[must_use]
@@ -194,7 +194,7 @@ impl Builder {
         self
     }
 
-    /// Leaves the directory with all logs there if the cluster does not end well.
+    /// Keeps the sandbox directory and its logs if the test fails.
     #[must_use]
     pub const fn keep_if_failed(mut self) -> Self {
         self.keep_if_failed = true;
@@ -208,7 +208,7 @@ impl Builder {
         self
     }
 
-    /// How often clients come.
+    /// Sets the request intervals of the background clients.
     #[must_use]
     pub const fn pace(mut self, pace: Pace) -> Self {
         self.pace = pace;
@@ -219,10 +219,10 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// If something that is needed is not installed.
+    /// If a prerequisite is not installed.
     pub async fn assemble(self) -> Result<Cluster> {
         let agent = self.chosen_agent()?;
-        // Patroni bears the longer times only.
+        // Patroni does not accept Quorate's shorter timings.
         let mixed_with_patroni = self.agent_of.iter().any(|(_, agent)| *agent == Agent::Patroni);
         let times = self.times.unwrap_or_else(|| Times::low(if mixed_with_patroni { Agent::Patroni } else { agent }));
         let bin_dir = self.postgres.clone().map_or_else(postgres::bin_dir, Ok)?;
@@ -256,11 +256,11 @@ impl Builder {
         })
     }
 
-    /// Starts everything, and returns when one node leads, all others follow, and clients write.
+    /// Starts the cluster, and returns once one node leads, all others follow and clients can write.
     ///
     /// # Errors
     ///
-    /// If it does not come to that.
+    /// If the cluster does not reach that state in time.
     pub async fn start(self) -> Result<Cluster> {
         let mut cluster = self
             .launch(async |cluster| {
@@ -272,14 +272,14 @@ impl Builder {
         Ok(cluster)
     }
 
-    /// Starts everything so that the first node leads: it is alone when the cluster is made, or, as the embedded store needs a majority,
-    /// gets the lead by a switchover. No clients come yet.
+    /// Starts the cluster with the first node as leader, but no clients. That node bootstraps the cluster alone or, because the embedded
+    /// store needs a majority, takes over by switchover.
     ///
     /// # Errors
     ///
-    /// If it does not come to that.
+    /// If the cluster does not reach that state in time.
     pub async fn start_led_by_the_first(self) -> Result<Cluster> {
-        self.launch(start_with_the_first_as_leader).await
+        self.launch(start_agents_with_first_as_leader).await
     }
 
     /// Assembles the cluster and runs `start_agents`, with the template in place if the cluster can use it.
@@ -300,7 +300,7 @@ impl Builder {
         self.agent.map_or_else(Agent::from_environment, Ok)
     }
 
-    /// False if the scenario decides how the nodes get their data, or compares that with Patroni.
+    /// Returns false if the scenario customizes how nodes are provisioned, or involves Patroni.
     fn uses_template(&self) -> Result<bool> {
         if self.bootstrapped || self.chosen_agent()? == Agent::Patroni || !self.agent_of.is_empty() {
             return Ok(false);
@@ -319,7 +319,7 @@ impl Builder {
         self.store.start(sandbox, self.store_servers, &directories, self.links).await
     }
 
-    /// Starts the node without a PostgreSQL.
+    /// Starts the witness node.
     fn witness(&self, sandbox: &Sandbox, store: &dyn Store, daemon: &Path) -> Result<Server> {
         let witness = store.raft()?.witness(self.members.into(), &sandbox.make(WITNESS)?, daemon, sandbox)?;
         witness.start()?;
@@ -349,8 +349,9 @@ impl Builder {
             (rest.address(), postgres.address())
         });
         let through = links.as_ref().map(|links| links.store.iter().map(Proxy::address).collect::<Vec<_>>());
-        let guest = Guest { index: index.into(), name: &name, scope: &self.scope, directory: &directory, through: through.as_deref() };
-        let section = store.welcome(&guest).await?;
+        let client =
+            ClientNode { index: index.into(), name: &name, scope: &self.scope, directory: &directory, through: through.as_deref() };
+        let section = store.prepare_node(&client).await?;
         let mut settings = settings::local(&Local {
             scope: &self.scope,
             name: &name,
@@ -373,7 +374,7 @@ impl Builder {
     }
 }
 
-async fn start_with_the_first_as_leader(cluster: &Cluster) -> Result<()> {
+async fn start_agents_with_first_as_leader(cluster: &Cluster) -> Result<()> {
     let first = cluster.nodes().first().context("a cluster has nodes")?;
     first.start()?;
     if cluster.store.raft().is_ok() {

@@ -1,4 +1,4 @@
-//! A cluster: its store, its nodes, the clients that watch it, and the questions a scenario asks.
+//! A test cluster: its store, nodes and background clients, with the waits, faults and checks that scenarios use.
 
 mod builder;
 mod rollback;
@@ -15,45 +15,45 @@ use serde_json::{Value, json};
 use crate::agents::{self, Agent};
 use crate::checker::{self, Checker, Pace, Target};
 use crate::history::{History, Loss};
-use crate::node::{self, Answer, Node};
+use crate::node::{self, Node, Response};
 use crate::poll::{self, PATIENCE};
 use crate::postgres::SUPERUSER;
 use crate::process::{self, Finished};
 use crate::proxy::Condition;
 use crate::sandbox::Sandbox;
 use crate::settings::{self, Times};
-use crate::stores::{Guest, Server, Store, StoreKind};
+use crate::stores::{ClientNode, Server, Store, StoreKind};
 
 pub use builder::Builder;
 
-/// What connects a node with the rest of the world.
+/// The network links of a node that a fault can affect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Link {
-    /// Its way to the store.
+    /// The node's connections to the store.
     Store,
-    /// The others' way to its REST API and its PostgreSQL. Its own way to the others is not covered: a node that is cut from the store has no
-    /// use for them.
+    /// Inbound connections from other nodes to its REST API and PostgreSQL. Outbound connections to peers are not affected, because a node
+    /// that is cut off from the store has no use for them.
     Peers,
-    /// Both.
+    /// Both store and peer links.
     All,
 }
 
-/// A running cluster and everything that belongs to it.
+/// A running cluster and all resources that belong to it.
 ///
-/// The order of the fields is the order in which they end: clients, nodes and store, and last of all the sandbox, which kills what is left.
+/// Fields are dropped in declaration order: clients, nodes, store, and finally the sandbox, which kills any remaining process.
 #[derive(Debug)]
 pub struct Cluster {
     checker: Option<Checker>,
     nodes: Vec<Node>,
     /// The store.
     pub store: Box<dyn Store>,
-    /// A node of the embedded store without a PostgreSQL, if one was asked for.
+    /// The embedded store's witness node, if the builder requested one.
     pub witness: Option<Server>,
     /// The cluster's name.
     pub scope: String,
-    /// The times it was built with.
+    /// The timings that the cluster was built with.
     pub times: Times,
-    /// Which agent runs it.
+    /// The agent that runs the cluster.
     pub agent: Agent,
     pace: Pace,
     control_tool: PathBuf,
@@ -63,73 +63,73 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Describes a cluster of three nodes with short times; see [`Builder`] for what can be different.
+    /// Returns a [`Builder`] for a cluster that defaults to three nodes and short timings.
     #[must_use]
     pub fn builder() -> Builder {
         Builder::default()
     }
 
-    /// Its directory.
+    /// Returns the cluster's sandbox.
     #[must_use]
     pub const fn sandbox(&self) -> &Sandbox {
         &self.sandbox
     }
 
-    // ---- who is who
+    // ---- nodes and roles
 
-    /// All nodes, in the order of their names.
+    /// Returns all nodes, ordered by name.
     #[must_use]
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
 
-    /// The node of that name.
+    /// Returns the node called `name`.
     ///
     /// # Errors
     ///
-    /// If there is none.
+    /// If there is no such node.
     pub fn node(&self, name: &str) -> Result<&Node> {
         self.nodes.iter().find(|node| node.name == name).with_context(|| format!("there is no node {name}"))
     }
 
-    /// All nodes but one.
+    /// Returns all nodes except `node`.
     pub fn others<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = &'a Node> {
         self.nodes.iter().filter(|other| other.name != node.name)
     }
 
-    /// Some node but this one.
+    /// Returns the first node other than `node`.
     ///
     /// # Errors
     ///
-    /// If there is no other.
+    /// If the cluster has only one node.
     pub fn another<'a>(&'a self, node: &'a Node) -> Result<&'a Node> {
         self.others(node).next().context("the cluster has one node only")
     }
 
-    /// The leader, as soon as there is one.
+    /// Waits until there is a leader, and returns it.
     ///
     /// # Errors
     ///
-    /// If there is none in time.
+    /// If no leader appears before the timeout.
     pub async fn leader(&self) -> Result<&Node> {
         poll::until("there is one leader", PATIENCE, async || self.leader_now(None).await).await
     }
 
-    /// The leader, as soon as it is another than `former`.
+    /// Waits until a node other than `former` is the leader, and returns it.
     ///
     /// # Errors
     ///
-    /// If there is none in time.
+    /// If no other leader appears before the timeout.
     pub async fn eventually_leader_other_than(&self, former: &Node) -> Result<&Node> {
         let what = format!("there is one leader, and it is not {}", former.name);
         poll::until(&what, PATIENCE, async || self.leader_now(Some(former)).await).await
     }
 
-    /// Waits until `node` leads.
+    /// Waits until `node` is the leader.
     ///
     /// # Errors
     ///
-    /// If it does not in time.
+    /// If `node` is not the leader before the timeout.
     pub async fn eventually_leads(&self, node: &Node) -> Result<()> {
         poll::until(&format!("{} leads", node.name), PATIENCE, async || {
             let leader = self.leader_now(None).await?;
@@ -139,17 +139,17 @@ impl Cluster {
         .await
     }
 
-    /// The one node that answers as primary and whose PostgreSQL takes writes.
+    /// Returns the only node whose `/primary` is 200, provided that its PostgreSQL is out of recovery.
     async fn leader_now(&self, former: Option<&Node>) -> Result<&Node> {
         let mut found: Option<&Node> = None;
         let mut seen = Vec::new();
         for node in &self.nodes {
-            let answer = node.get("/primary").await;
-            seen.push(match &answer {
-                Ok(answer) => format!("{}: {} {}", node.name, answer.status, role_and_state(&answer.body)),
+            let response = node.get("/primary").await;
+            seen.push(match &response {
+                Ok(response) => format!("{}: {} {}", node.name, response.status, role_and_state(&response.body)),
                 Err(error) => format!("{}: {}", node.name, error.root_cause()),
             });
-            if answer.is_ok_and(|answer| answer.status == 200) {
+            if response.is_ok_and(|response| response.status == 200) {
                 ensure!(found.is_none(), "two nodes answer as primary");
                 found = Some(node);
             }
@@ -164,22 +164,22 @@ impl Cluster {
         Ok(leader)
     }
 
-    /// Waits until `node` streams from `leader` on its timeline.
+    /// Waits until `node` streams from `leader` on the leader's timeline.
     ///
     /// # Errors
     ///
-    /// If it does not in time.
+    /// If `node` does not stream before the timeout.
     pub async fn eventually_follows(&self, node: &Node, leader: &Node) -> Result<()> {
         let what = format!("{} follows {}", node.name, leader.name);
         poll::until(&what, PATIENCE, async || self.follows_now(node, leader).await).await
     }
 
-    /// Waits until `node` follows whoever leads, and returns that one: where locks are short, a busy machine may have changed the leader once
-    /// more.
+    /// Waits until `node` follows the current leader, and returns that leader. With a short TTL, the leader may have changed again on a
+    /// busy machine.
     ///
     /// # Errors
     ///
-    /// If it does not in time.
+    /// If `node` does not stream before the timeout.
     pub async fn eventually_returns(&self, node: &Node) -> Result<&Node> {
         poll::until(&format!("{} follows the leader", node.name), PATIENCE, async || {
             let leader = self.leader_now(Some(node)).await?;
@@ -195,25 +195,25 @@ impl Cluster {
         let query = format!("SELECT state FROM pg_stat_replication WHERE application_name = '{}'", node.name);
         let state = leader.ask(&query).await?;
         ensure!(state == "streaming", "{} sees {} as {state:?}", leader.name, node.name);
-        let (theirs, ours) = (leader.timeline().await?, node.timeline().await?);
-        ensure!(theirs == ours, "{} is on timeline {theirs}, {} on {ours}", leader.name, node.name);
+        let (leader_timeline, node_timeline) = (leader.timeline().await?, node.timeline().await?);
+        ensure!(leader_timeline == node_timeline, "{} is on timeline {leader_timeline}, {} on {node_timeline}", leader.name, node.name);
         Ok(())
     }
 
-    /// Waits until there is one leader and every other node whose agent runs follows it; returns the leader.
+    /// Waits until there is one leader and every other node with a running agent follows it. Returns the leader.
     ///
     /// # Errors
     ///
-    /// If that is not so in time.
+    /// If the cluster does not settle before the timeout.
     pub async fn eventually_settled(&self) -> Result<&Node> {
         self.settled_within(PATIENCE * 2).await
     }
 
-    /// The same, within a time that somebody has promised.
+    /// Like [`Cluster::eventually_settled`], with an explicit time limit.
     ///
     /// # Errors
     ///
-    /// If that is not so in time.
+    /// If the cluster does not settle within `limit`.
     pub async fn settled_within(&self, limit: Duration) -> Result<&Node> {
         poll::until("one node leads and the others follow", limit, async || {
             let leader = self.leader_now(None).await?;
@@ -225,13 +225,13 @@ impl Cluster {
         .await
     }
 
-    // ---- what can be done to it
+    // ---- operations and faults
 
-    /// Starts every agent that does not run.
+    /// Starts every agent that is not running.
     ///
     /// # Errors
     ///
-    /// If one cannot be started.
+    /// If an agent cannot be started.
     pub fn start_all(&self) -> Result<()> {
         self.nodes.iter().filter(|node| !node.is_agent_running()).try_for_each(Node::start)
     }
@@ -248,7 +248,7 @@ impl Cluster {
         Ok(node)
     }
 
-    /// Lets another agent run the node, from its next start on. File and data stay as they are.
+    /// Switches `node` to another agent from its next start. The configuration file and data are unchanged.
     ///
     /// # Errors
     ///
@@ -258,7 +258,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The control tool of an agent, for [`Cluster::converse`].
+    /// Returns the path of an agent's control tool, for [`Cluster::converse`].
     ///
     /// # Errors
     ///
@@ -267,11 +267,11 @@ impl Cluster {
         Ok(programs(agent, None, &self.sandbox)?.1)
     }
 
-    /// Kills every node at once, as a power cut does. The store goes on.
+    /// Kills all nodes at once, to simulate a power loss. An external store keeps running.
     ///
     /// # Errors
     ///
-    /// If something survives.
+    /// If a process survives.
     pub async fn kill_all(&self) -> Result<()> {
         let processes: Vec<_> = self.nodes.iter().flat_map(|node| process::working_in(&node.directory)).collect();
         process::signal_all(&processes, Signal::SIGKILL);
@@ -281,62 +281,62 @@ impl Cluster {
         Ok(())
     }
 
-    /// The node whose agent leads the embedded store, as soon as there is one.
+    /// Waits until the embedded store has a leader, and returns that agent's node.
     ///
     /// # Errors
     ///
-    /// If there is none in time, or the store is another one.
+    /// If no leader is elected before the timeout, or the store is not the embedded one.
     pub async fn raft_leader(&self) -> Result<&Node> {
         let raft = self.store.raft()?;
         let leader = poll::until("a node leads the Raft cluster", PATIENCE, async || raft.leader().await).await?;
         self.nodes.get(leader).context("the Raft leader is no node of the cluster")
     }
 
-    /// Lets the agent of this node lead the embedded store.
+    /// Transfers leadership of the embedded store to the agent of `node`.
     ///
     /// # Errors
     ///
-    /// If it does not get that far in time, or the store is another one.
+    /// If the transfer does not complete before the timeout, or the store is not the embedded one.
     pub async fn let_lead_raft(&self, node: &Node) -> Result<()> {
         let raft = self.store.raft()?;
         let index = self.nodes.iter().position(|other| other.name == node.name).context("a node of this cluster")?;
-        poll::until(&format!("{} leads the Raft cluster", node.name), PATIENCE, async || raft.hand_over_to(index).await).await
+        poll::until(&format!("{} leads the Raft cluster", node.name), PATIENCE, async || raft.transfer_leadership(index).await).await
     }
 
-    /// Waits until all nodes of the embedded store, the witness among them, have what its leader has.
+    /// Waits until all nodes of the embedded store, including the witness, are voters that have caught up with its leader.
     ///
     /// # Errors
     ///
-    /// If they do not in time, or the store is another one.
+    /// If a node does not catch up before the timeout, or the store is not the embedded one.
     pub async fn eventually_all_vote(&self) -> Result<()> {
         let raft = self.store.raft()?;
         poll::until("all nodes of the Raft cluster are up to date", PATIENCE, async || raft.all_healthy().await).await
     }
 
-    /// Asks `via` for a switchover, and returns its answer.
+    /// Sends a switchover request to `via`, and returns the response.
     ///
     /// # Errors
     ///
-    /// If it does not answer.
-    pub async fn switchover(&self, via: &Node, leader: &str, candidate: Option<&str>) -> Result<Answer> {
+    /// If `via` does not respond.
+    pub async fn switchover(&self, via: &Node, leader: &str, candidate: Option<&str>) -> Result<Response> {
         via.send("POST", "/switchover", &json!({"leader": leader, "candidate": candidate})).await
     }
 
-    /// Starts the clients that write and watch. Scenarios that begin with a running cluster have them already.
+    /// Creates the checker's tables and starts its clients. [`Builder::start`] already does this.
     ///
     /// # Errors
     ///
-    /// If their tables cannot be made.
+    /// If the tables cannot be created, or the clients cannot write.
     pub async fn begin_checking(&mut self) -> Result<()> {
         self.leader().await?.execute(checker::TABLES).await?;
         self.start_checker().await
     }
 
-    /// The same where [`checker::TABLES`] already exist. It needs no agent.
+    /// Starts the checker's clients when [`checker::TABLES`] already exist. No agent needs to be running.
     ///
     /// # Errors
     ///
-    /// If the clients cannot write in time.
+    /// If the clients cannot write before the timeout.
     pub async fn start_checker(&mut self) -> Result<()> {
         let targets: Vec<Target> =
             self.nodes.iter().map(|node| Target { name: node.name.clone(), postgres: node.postgres.clone(), rest: node.rest }).collect();
@@ -344,11 +344,11 @@ impl Cluster {
         self.eventually_writes().await
     }
 
-    /// Waits until clients that come now can write.
+    /// Waits until another row is acknowledged.
     ///
     /// # Errors
     ///
-    /// If they cannot in time.
+    /// If no row is acknowledged before the timeout.
     pub async fn eventually_writes(&self) -> Result<()> {
         let before = self.history()?.count();
         poll::until("clients can write", PATIENCE, async || {
@@ -358,16 +358,16 @@ impl Cluster {
         .await
     }
 
-    /// What the clients have seen.
+    /// Returns the history that the clients have recorded.
     ///
     /// # Errors
     ///
-    /// If there are none.
+    /// If the checker was not started.
     pub fn history(&self) -> Result<&History> {
         Ok(self.checker.as_ref().context("nobody checks this cluster: `begin_checking` was not called")?.history())
     }
 
-    /// Cuts a link of a node: everything on it hangs, nothing is refused.
+    /// Cuts a link of `node`. Connections on the link hang instead of being refused.
     ///
     /// # Errors
     ///
@@ -376,7 +376,7 @@ impl Cluster {
         self.set_links(node, link, Condition::Cut)
     }
 
-    /// Makes everything on a link of a node take longer.
+    /// Adds `delay` to all traffic on a link of `node`.
     ///
     /// # Errors
     ///
@@ -414,29 +414,29 @@ impl Cluster {
         Ok(())
     }
 
-    /// Merges into the dynamic configuration.
+    /// Merges `patch` into the dynamic configuration through the leader's REST API.
     ///
     /// # Errors
     ///
-    /// If the agent refuses.
+    /// If there is no leader, or it rejects the request.
     pub async fn patch_config(&self, patch: &Value) -> Result<()> {
-        let answer = self.leader().await?.send("PATCH", "/config", patch).await?;
-        ensure!(answer.status == 200, "PATCH /config: {} {}", answer.status, answer.body);
+        let response = self.leader().await?.send("PATCH", "/config", patch).await?;
+        ensure!(response.status == 200, "PATCH /config: {} {}", response.status, response.body);
         Ok(())
     }
 
-    /// Starts a store of another kind beside the one there is, writes it into every node's file, and returns the former. The agents know
-    /// nothing of it before they are started anew.
+    /// Starts a second store of another kind, points every node's configuration file at it, and returns the previous store. The agents use
+    /// the new store only after a restart.
     ///
     /// # Errors
     ///
-    /// If something that is needed is not installed.
+    /// If a prerequisite is not installed.
     pub async fn write_another_store_into_the_files(&mut self, kind: StoreKind) -> Result<Box<dyn Store>> {
         let directories: Vec<PathBuf> = self.nodes.iter().map(|node| node.directory.clone()).collect();
         let store = kind.start(&self.sandbox, 1, &directories, false).await?;
         for (index, node) in self.nodes.iter().enumerate() {
-            let guest = Guest { index, name: &node.name, scope: &self.scope, directory: &node.directory, through: None };
-            let (section, options) = store.welcome(&guest).await?;
+            let client = ClientNode { index, name: &node.name, scope: &self.scope, directory: &node.directory, through: None };
+            let (section, options) = store.prepare_node(&client).await?;
             node.change_file(|settings| settings::exchange_store(settings, section, options))?;
         }
         Ok(std::mem::replace(&mut self.store, store))
@@ -446,81 +446,81 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// If it cannot be started.
+    /// If the tool cannot be started.
     pub async fn ctl(&self, arguments: &[&str]) -> Result<Finished> {
         let node = self.nodes.first().context("a cluster has nodes")?;
         let program = node.program(&self.control_tool).arguments(["-c".into(), node.file().into_os_string()]);
         program.arguments(arguments).run().await
     }
 
-    /// Runs the control tool with another file, and answers its questions with these lines.
+    /// Runs the control tool with the configuration `file`, and answers its prompts with `answers`, one per line.
     ///
     /// # Errors
     ///
-    /// If it cannot be started.
+    /// If the tool cannot be started.
     pub async fn ctl_with(&self, file: &Path, arguments: &[&str], answers: &[&str]) -> Result<Finished> {
         self.converse(&self.control_tool, file, arguments, answers).await
     }
 
-    /// Runs any control tool with a file, and answers its questions with these lines.
+    /// Runs `tool` with the configuration `file`, and answers its prompts with `answers`, one per line.
     ///
     /// # Errors
     ///
-    /// If it cannot be started.
+    /// If the tool cannot be started.
     pub async fn converse(&self, tool: &Path, file: &Path, arguments: &[&str], answers: &[&str]) -> Result<Finished> {
         let node = self.nodes.first().context("a cluster has nodes")?;
         let script = r#"answers=$1; shift; printf '%s' "$answers" | "$@""#;
         let answers: String = answers.iter().map(|answer| format!("{answer}\n")).collect();
         let mut program = node.program(Path::new("/bin/sh")).arguments(["-c", script, "sh", &answers]);
-        // For the statements of `query`.
+        // The `query` command needs the password.
         program.environment.push(("PGPASSWORD".to_owned(), SUPERUSER.1.to_owned()));
         let program = program.arguments([tool.as_os_str().to_owned(), "-c".into(), file.as_os_str().to_owned()]);
         program.arguments(arguments).run().await
     }
 
-    /// The name of one of the cluster's keys in the store, for example of `leader`.
+    /// Returns the full path of one of the cluster's keys in the store, such as `leader`.
     #[must_use]
     pub fn key(&self, name: &str) -> String {
         format!("/service/{}/{name}", self.scope)
     }
 
-    // ---- the end
+    // ---- final checks
 
-    /// Checks what clients have seen so far, while they go on: never two primaries, and no row missing on the leader that should not be.
-    /// Returns how many are missing.
+    /// Checks the history so far without stopping the clients: there were never two primaries, and the leader has lost no acknowledged row
+    /// beyond what `loss` allows. Returns the number of lost rows.
     ///
     /// # Errors
     ///
-    /// If one of these is not so.
+    /// If a check fails.
     pub async fn check_so_far(&self, loss: Loss) -> Result<usize> {
         let history = self.history()?;
         history.assert_never_two_primaries()?;
-        // What is acknowledged from now on need not be among the rows that are read.
+        // Takes a snapshot first, because rows acknowledged later may be absent from the query result.
         let acknowledged = history.rows_so_far();
-        let present = self.rows_of_the_leader().await?;
+        let present = self.leader_rows().await?;
         acknowledged.assert_no_acknowledged_row_missing(&present, loss)?;
         Ok(acknowledged.missing(&present))
     }
 
-    async fn rows_of_the_leader(&self) -> Result<BTreeSet<i64>> {
-        // An operation on the store that failed long ago may still make the leader step down.
+    async fn leader_rows(&self) -> Result<BTreeSet<i64>> {
+        // Retries, because an earlier failed store operation may still make the leader step down.
         poll::until("the leader tells its rows", PATIENCE, async || rows_of(self.leader_now(None).await?).await).await
     }
 
-    /// Waits until one node leads and all running ones follow, and checks everything that clients saw: never two primaries, no row missing on
-    /// any node that should not be, and no agent that panicked.
+    /// Waits until the cluster settles, then runs the final checks: there were never two primaries, no node has lost an acknowledged row
+    /// beyond what `loss` allows, and no agent panicked.
     ///
     /// # Errors
     ///
-    /// If one of these is not so.
+    /// If a check fails.
     pub async fn finish(mut self, loss: Loss) -> Result<()> {
         self.eventually_settled().await?;
-        // Only a client that writes now shows that the cluster takes writes.
+        // Only a new write proves that the cluster currently accepts writes.
         self.eventually_writes().await?;
         self.checker.as_mut().context("nobody checked this cluster")?.stop().await;
         let history = self.history()?;
         history.assert_never_two_primaries()?;
-        let expected = self.rows_of_the_leader().await?;
+        let expected = self.leader_rows().await?;
         history.assert_no_acknowledged_row_missing(&expected, loss)?;
         for node in self.nodes.iter().filter(|node| node.is_agent_running()) {
             poll::until(&format!("{} has the rows that the leader has", node.name), PATIENCE, async || {
@@ -540,27 +540,27 @@ impl Cluster {
         Ok(())
     }
 
-    /// The general checks for a scenario in which an agent was stopped or dead for longer than its lock lives, while its PostgreSQL was on
-    /// `timeline`. Without a watchdog or a guard beside the agent nothing can stop that PostgreSQL (`docs/fencing.md`): it may take writes
-    /// that are lost. Never two valid leases, though, and nothing lost that the cluster acknowledged after it moved on.
+    /// Runs the final checks for a scenario in which an agent was frozen or dead for longer than the lock's TTL while its PostgreSQL was on
+    /// `timeline`. Without a watchdog or lease guard that server cannot be fenced (`docs/fencing.md`), so it may accept writes that are
+    /// later lost. There must still never be two valid leases, and no row acknowledged on a later timeline may be lost.
     ///
     /// # Errors
     ///
-    /// If one of these is not so.
+    /// If a check fails.
     pub async fn finish_after_an_unguarded_primary(mut self, timeline: u32) -> Result<()> {
         self.eventually_settled().await?;
         self.eventually_writes().await?;
         self.checker.as_mut().context("nobody checked this cluster")?.stop().await;
         let history = self.history()?;
         history.assert_never_two_leases()?;
-        let present = self.rows_of_the_leader().await?;
+        let present = self.leader_rows().await?;
         let missing: Vec<i64> = history.acknowledged_after(timeline).difference(&present).copied().take(5).collect();
         ensure!(missing.is_empty(), "rows that the new leader acknowledged are gone: {missing:?}");
         self.passed = true;
         Ok(())
     }
 
-    /// Ends a scenario whose assertions were all of its own, without the general ones.
+    /// Marks the scenario as passed without the final checks, for scenarios that make all their own assertions.
     pub fn finish_unchecked(mut self) {
         self.passed = true;
     }
@@ -589,14 +589,14 @@ async fn rows_of(node: &Node) -> Result<BTreeSet<i64>> {
     numbers.split_whitespace().map(|number| number.parse().context("a number")).collect()
 }
 
-/// What a person wants to know of the JSON of a health check.
+/// Extracts the role and state from a health check's JSON body, for error messages.
 fn role_and_state(body: &str) -> String {
     let status: Value = serde_json::from_str(body).unwrap_or_default();
     let field = |name: &str| status.get(name).and_then(Value::as_str).unwrap_or("?").to_owned();
     format!("{} {}", field("role"), field("state"))
 }
 
-/// The programs of an agent, made reachable for the user that runs them.
+/// Returns an agent's daemon and control tool, at paths that the unprivileged user can execute.
 fn programs(agent: Agent, daemon: Option<&Path>, sandbox: &Sandbox) -> Result<(PathBuf, PathBuf)> {
     let daemon = daemon.map_or_else(|| agent.daemon(), |program| Ok(program.to_owned()))?;
     let directory = sandbox.make("bin")?;

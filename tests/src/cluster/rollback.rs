@@ -31,20 +31,21 @@ impl Cluster {
         copied
     }
 
-    /// Kills the store and starts it on the last backup. With the embedded store this restarts every agent, and PostgreSQL keeps running.
+    /// Kills the store and restarts it from the last backup. With the embedded store this restarts every agent, while PostgreSQL keeps
+    /// running.
     ///
     /// # Errors
     ///
-    /// If there is no backup, or the store does not come back.
+    /// If there is no backup, or the store does not recover.
     pub async fn restore_store(&self) -> Result<()> {
         self.replace_store(true).await
     }
 
-    /// The same as [`Cluster::restore_store`], with empty directories.
+    /// Like [`Cluster::restore_store`], but restarts the store without any data.
     ///
     /// # Errors
     ///
-    /// If the store does not come back.
+    /// If the store does not recover.
     pub async fn wipe_store(&self) -> Result<()> {
         self.replace_store(false).await
     }
@@ -67,7 +68,7 @@ impl Cluster {
         for server in 0..self.store.servers().len() {
             self.store.resurrect(server).await?;
         }
-        // The agent of a new standby exits while the store lacks the cluster. It is restarted, as a service manager would do.
+        // A new standby's agent exits while the cluster is missing from the store. Restart it, as a service manager would.
         poll::until("the store knows the cluster again", PATIENCE, async || {
             agents.iter().filter(|node| !node.is_agent_running()).try_for_each(|node| node.start())?;
             ensure!(self.store.get(&self.key("initialize")).await?.is_some(), "it has no system identifier");

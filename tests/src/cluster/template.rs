@@ -1,8 +1,8 @@
 //! Starts the nodes of a cluster from copies of one cached data directory.
 //!
-//! Each node gets a stand-in for `initdb` and for `pg_basebackup`, which moves its copy into place. The agents therefore take their usual
-//! steps: any node can become the first leader, it starts its own server, and the cluster is on timeline 1. Once a node's copy is used
-//! up, its stand-ins run the real programs until the agent reads its file again.
+//! Each node gets stubs for `initdb` and `pg_basebackup` that move its copy into place. The agents therefore follow their usual steps: any
+//! node can become the first leader, it starts its own server, and the cluster is on timeline 1. Once a node's copy has been consumed, its
+//! stubs run the real programs until the agent reloads its configuration.
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -17,9 +17,10 @@ use crate::node::Node;
 use crate::postgres::SUPERUSER;
 use crate::{agents, settings};
 
-/// Makes the data in `template`. `$0` is the directory of the programs, `$1` the superuser's password, and the rest goes to `initdb`.
+/// The script that builds `template.tar`. `$0` is PostgreSQL's binary directory, `$1` is the superuser's password, and the remaining
+/// arguments go to `initdb`.
 ///
-/// A standby runs with at least the limits in its control file, so `postgres --single` lowers them below any scenario's.
+/// A standby's limits must be at least those in its control file, so `postgres --single` lowers them below those of any scenario.
 const BUILD: &str = r#"
 echo "$1" > password
 shift
@@ -30,7 +31,7 @@ tar --create --sparse --file template.tar template
 rm -r password template
 "#;
 
-/// Settings that change how a node gets its first data. A cluster with one of them cannot use the template.
+/// Settings that change how a node is provisioned. A cluster that sets any of them cannot use the template.
 const PROVISIONING: [&str; 7] = [
     "/bootstrap",
     "/standby_cluster",
@@ -41,31 +42,31 @@ const PROVISIONING: [&str; 7] = [
     "/postgresql/data_dir",
 ];
 
-/// Whether a cluster with this change to its files or its dynamic configuration can start from the template.
+/// Whether a cluster with this patch to its local or dynamic configuration can start from the template.
 pub(super) fn suits(patch: &Value) -> bool {
     PROVISIONING.iter().all(|setting| patch.pointer(setting).is_none())
 }
 
-/// Gives each node its copy and its stand-ins. No agent may have started yet.
+/// Installs a copy of the template and the stubs on each node. Must be called before any agent starts.
 pub(super) async fn install(nodes: &[Node]) -> Result<()> {
     let archive = cached_archive(nodes.first().context("a cluster has nodes")?).await?;
     for node in nodes {
-        // Through standard input, because the node's user may be unable to enter the build directory.
+        // Uses standard input, because the node's user may be unable to access the build directory.
         let tar = node.program(Path::new("tar")).arguments(["--extract", "--touch", "--file", "-"]);
         let status = tar.command().stdin(File::open(&archive)?).status().await?;
         ensure!(status.success(), "cannot unpack {}; remove it, and the next test builds it again", archive.display());
-        let stand_ins = json!({"initdb": stand_in(node, "initdb")?, "pg_basebackup": stand_in(node, "pg_basebackup")?});
-        node.change_file(|file| settings::merge(file, &json!({"postgresql": {"bin_name": stand_ins}})))?;
+        let stubs = json!({"initdb": write_stub(node, "initdb")?, "pg_basebackup": write_stub(node, "pg_basebackup")?});
+        node.change_file(|file| settings::merge(file, &json!({"postgresql": {"bin_name": stubs}})))?;
     }
     Ok(())
 }
 
-/// Takes the stand-ins out of the files once all nodes have data. They would override a later change of `bin_dir`.
+/// Removes the stubs from the configuration files once all nodes have data. They would override a later change of `bin_dir`.
 pub(super) fn uninstall(nodes: &[Node]) -> Result<()> {
     nodes.iter().try_for_each(|node| node.change_file(|file| settings::merge(file, &json!({"postgresql": {"bin_name": null}}))))
 }
 
-fn stand_in(node: &Node, program: &str) -> Result<PathBuf> {
+fn write_stub(node: &Node, program: &str) -> Result<PathBuf> {
     let copy = quoted(&node.directory.join("template"));
     let data_dir = quoted(&node.data_dir);
     let real = quoted(&bin_dir(node)?.join(program));
@@ -80,13 +81,14 @@ fn stand_in(node: &Node, program: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// The archive for this node's PostgreSQL and `initdb` options. The first test that needs it builds it, beside the agent's binary.
+/// Returns the archive for this node's PostgreSQL and `initdb` options. The first test that needs it builds and caches it next to the
+/// agent's binary.
 async fn cached_archive(node: &Node) -> Result<PathBuf> {
     let programs = bin_dir(node)?;
     let options = initdb_options(&node.settings());
     let mut key = DefaultHasher::new();
     (BUILD, SUPERUSER, &options, &programs).hash(&mut key);
-    // A package update changes it.
+    // The modification time invalidates the cache after a package update.
     programs.join("postgres").metadata()?.modified()?.hash(&mut key);
     let cache = agents::beside_us("warden")?.with_file_name("templates");
     let archive = cache.join(format!("{:016x}.tar", key.finish()));
@@ -101,7 +103,7 @@ async fn cached_archive(node: &Node) -> Result<PathBuf> {
     let built = node.directory.join("template.tar");
     fs::copy(&built, &staged)?;
     fs::remove_file(built)?;
-    // Several tests can get here at once. The first archive stays, or the nodes of one cluster could get different system identifiers.
+    // Several tests can get here at once. The first archive wins, so that all nodes of a cluster get the same system identifier.
     match staged.persist_noclobber(&archive) {
         Err(failed) if failed.error.kind() != ErrorKind::AlreadyExists => Err(failed.into()),
         _ => Ok(archive),
@@ -123,7 +125,7 @@ fn bin_dir(node: &Node) -> Result<PathBuf> {
     node.settings()["postgresql"]["bin_dir"].as_str().map(PathBuf::from).context("the node has no `bin_dir`")
 }
 
-/// The path as one word of a shell command.
+/// Quotes a path as a single shell word.
 fn quoted(path: &Path) -> String {
     format!("'{}'", path.display().to_string().replace('\'', r"'\''"))
 }

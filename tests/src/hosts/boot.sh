@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # boot.sh SITE REPOSITORY: turns the current directory into a host's /etc and /var/lib, and starts its systemd. It runs in a new mount
-# namespace. The first boot leaves what the packages of Quorate, PostgreSQL and PgBouncer would.
+# namespace. The first boot creates the files that the Quorate, PostgreSQL and PgBouncer packages would install.
 set -euo pipefail
 site=$1 repository=$2
 

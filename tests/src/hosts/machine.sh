@@ -1,5 +1,5 @@
-# Runs systemd as process 1 of a small machine: with its own processes, its own /run, and control groups that are gone afterwards.
-# $1 has its units.
+# Runs systemd as PID 1 with its own PID namespace, its own /run, and cgroups that are removed on exit.
+# $1 is the directory of its units.
 set -eu
 tree=/sys/fs/cgroup
 if [ -d $tree/systemd ]; then tree=$tree/systemd; fi

@@ -1,4 +1,4 @@
-//! Hosts as an administrator has them: each with its own network, processes, `/etc`, `/var/lib` and systemd. They need root.
+//! Simulated production hosts, each with its own network, PID namespace, `/etc`, `/var/lib` and systemd. They require root.
 //!
 //! Call [`namespaces::enter`] or [`namespaces::is_test_inside`] first.
 
@@ -22,30 +22,30 @@ use crate::{Agent, agents, namespaces, postgres};
 
 const SYSTEMD: &str = "/lib/systemd/systemd";
 
-/// `scp -rp DIRECTORY HOST:`, which copies into the home directory on that host.
+/// A stub for `scp -rp DIRECTORY HOST:` that copies into the home directory on that host.
 const SCP: &str = "#!/bin/sh\nexec cp -rp \"$2\" \"$(dirname \"$0\")/../${3%:}/home/\"\n";
 
-/// How much of each host's log a failed test prints.
+/// The number of lines of each host's log that a failed test prints.
 const LOG_LINES: usize = 30;
 
-/// Hosts on one private network. Each is known by the last byte of its address.
+/// Hosts on one private network. Each is identified by the last byte of its address.
 #[derive(Debug)]
 pub struct Hosts {
-    /// The systemd of each host that is switched on.
+    /// The systemd process of each host that is powered on.
     running: Mutex<BTreeMap<u8, Pid>>,
     numbers: Vec<u8>,
     sandbox: Sandbox,
 }
 
 impl Hosts {
-    /// What this machine lacks to run hosts, if anything.
+    /// Returns the prerequisite for running hosts that this machine lacks, if any.
     #[must_use]
     pub fn lacking() -> Option<&'static str> {
         let is_possible = Uid::effective().is_root() && Path::new(SYSTEMD).exists();
         (!is_possible).then_some("systemd, installed and not necessarily running, which only root can start")
     }
 
-    /// Connects the hosts. They are switched off.
+    /// Creates the hosts and their network. The hosts are powered off.
     pub fn new(numbers: &[u8]) -> Result<Self> {
         let sandbox = Sandbox::on(Network::private())?;
         namespaces::connect(sandbox.network(), numbers, &[])?;
@@ -65,7 +65,7 @@ impl Hosts {
         Ok(hosts)
     }
 
-    /// Connects the hosts, and switches them on.
+    /// Creates the hosts and their network, and powers them on.
     pub async fn start(numbers: &[u8]) -> Result<Self> {
         let hosts = Self::new(numbers)?;
         for &host in numbers {
@@ -119,13 +119,13 @@ impl Hosts {
         Ok(kill(manager, Signal::SIGKILL)?)
     }
 
-    /// Whether a host is switched on.
+    /// Whether a host is powered on.
     #[must_use]
     pub fn is_on(&self, host: u8) -> bool {
         self.running().contains_key(&host)
     }
 
-    /// A root shell on a separate machine of the network, which takes a script as its next argument. `$H1` is the address of host 1.
+    /// Returns a root shell on the administrator's machine, which takes a script as its next argument. `$H1` is the address of host 1.
     pub fn shell(&self) -> Result<Program> {
         let mut shell = Program::new(Path::new("bash"), self.sandbox.directory(), &Account::root()?).arguments(["-ec"]);
         let path = format!("{}/bin:{}:/usr/sbin:/usr/bin:/sbin:/bin", self.sandbox.directory().display(), postgres::bin_dir()?.display());
@@ -134,7 +134,7 @@ impl Hosts {
         Ok(shell)
     }
 
-    /// Such a shell on a host, in the home directory that `scp` writes to.
+    /// Like [`Hosts::shell`], but as `user` on a host, in the home directory that `scp` writes to.
     pub fn shell_on(&self, host: u8, user: &str) -> Result<Program> {
         let manager = *self.running().get(&host).with_context(|| format!("host {host} is off"))?;
         let home = self.directory(host).join("home");
@@ -146,7 +146,7 @@ impl Hosts {
             .arguments(["bash", "-ec"]))
     }
 
-    /// Runs a script on the separate machine, and returns its output.
+    /// Runs a script on the administrator's machine, and returns its output.
     pub async fn run(&self, script: &str) -> Result<String> {
         run_in(self.shell()?, script).await
     }
@@ -156,7 +156,7 @@ impl Hosts {
         run_in(self.shell_on(host, "root")?, script).await
     }
 
-    /// Repeats a script on the separate machine until it succeeds.
+    /// Retries a script on the administrator's machine until it succeeds.
     pub async fn until(&self, script: &str) -> Result<String> {
         poll::until(script, PATIENCE, async || self.run(script).await).await
     }
@@ -180,7 +180,7 @@ impl Hosts {
         Ok(format!("etcd3://{}", Vec::from_iter(numbers.iter().map(|&host| self.address(host))).join(",")))
     }
 
-    /// Switches the hosts off, and waits until they have removed their control groups. Otherwise a drop prints their logs.
+    /// Powers the hosts off, and waits until their cgroups are removed. Dropping the hosts without this call prints their logs.
     pub async fn finish(mut self) -> Result<()> {
         self.kill_all();
         for host in std::mem::take(&mut self.numbers) {

@@ -1,4 +1,4 @@
-//! Carries out the steps that `quorate init` prints, as printed.
+//! Runs the steps that `quorate init` prints, verbatim.
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -47,7 +47,7 @@ impl Hosts {
     }
 }
 
-/// Runs `quoratectl check`. It may report only what its step announces, and that a single node has no standby.
+/// Runs `quoratectl check`. The only allowed findings are those that the step announces and those inherent to a single node.
 async fn check(shell: &Program, heading: &str, script: &str) -> Result<()> {
     let finished = shell.clone().arguments([script]).run().await?;
     let report = &finished.stdout;

@@ -1,4 +1,4 @@
-//! One client of a store, with connections of its own.
+//! A benchmark client for a store, with its own connections.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use dcs_core::Deadline;
 use dcs_raft::RemoteCluster;
 use dcs_raft::command::{Operation, Transaction};
 
-/// How long a put may take: the clients are there to measure it.
-const PUT: Duration = Duration::from_secs(10);
+/// The timeout for a put. It is generous, because the benchmark measures put latency.
+const PUT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// One client.
+/// A client for etcd or the embedded store.
 pub struct Client(Kind);
 
 enum Kind {
@@ -31,7 +31,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// If the store does not acknowledge it.
+    /// If the store does not acknowledge the write.
     pub async fn put(&mut self, key: &str, value: &str) -> Result<()> {
         match &mut self.0 {
             Kind::Etcd(client) => {
@@ -40,7 +40,7 @@ impl Client {
             Kind::Raft(client) => {
                 let put = Operation::Put { key: key.to_owned(), value: value.as_bytes().to_vec(), handle: None };
                 let transaction = Transaction { then: vec![put], ..Transaction::default() };
-                client.cluster().propose(transaction, Deadline::after(PUT)).await?;
+                client.cluster().propose(transaction, Deadline::after(PUT_TIMEOUT)).await?;
             }
         }
         Ok(())

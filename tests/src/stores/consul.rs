@@ -1,4 +1,4 @@
-//! Consul: one server, or three with an agent of Consul beside them, which is what clients talk to.
+//! Consul as the store: one server, or three servers plus a Consul agent that clients connect to.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,25 +11,25 @@ use serde_json::{Value, json};
 use store_servers::consul::Options;
 
 use super::server::Server;
-use super::{Guest, Store};
+use super::{ClientNode, Store};
 use crate::node::client;
 use crate::poll;
 use crate::sandbox::Sandbox;
 
-const ANSWER: Duration = Duration::from_secs(8);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The servers of one store.
+/// The Consul servers of one store.
 #[derive(Debug)]
 pub struct Consul {
     servers: Vec<Server>,
-    /// The one beside three servers; it is never disturbed.
+    /// The client-mode agent of a three-server store. No fault is injected into it.
     _agent: Option<Server>,
-    /// Where clients connect: the agent, or the only server.
+    /// The address that clients connect to: that of the agent, or of the only server.
     endpoint: SocketAddr,
 }
 
 impl Consul {
-    /// Starts `count` servers that form one store, and waits until it takes sessions.
+    /// Starts `count` servers that form one store, and waits until sessions can be created.
     ///
     /// # Errors
     ///
@@ -41,8 +41,8 @@ impl Consul {
         let (_, mut servers) = Server::start_all(plans, sandbox)?;
         poll::until("Consul takes sessions", poll::PATIENCE, async || {
             for server in &servers {
-                let said = fs::read_to_string(server.log())?;
-                ensure!(said.contains("Synced node info"), "{} is not there", server.log().display());
+                let log = fs::read_to_string(server.log())?;
+                ensure!(log.contains("Synced node info"), "{} is not there", server.log().display());
             }
             Ok(())
         })
@@ -51,8 +51,8 @@ impl Consul {
         Ok(Self { servers, _agent: agent, endpoint })
     }
 
-    async fn ask(&self, path: &str) -> Result<reqwest::Response> {
-        Ok(client()?.get(format!("http://{}/v1/{path}", self.endpoint)).timeout(ANSWER).send().await?)
+    async fn http_get(&self, path: &str) -> Result<reqwest::Response> {
+        Ok(client()?.get(format!("http://{}/v1/{path}", self.endpoint)).timeout(REQUEST_TIMEOUT).send().await?)
     }
 }
 
@@ -66,34 +66,34 @@ impl Store for Consul {
         vec![self.endpoint]
     }
 
-    async fn welcome(&self, node: &Guest<'_>) -> Result<(&'static str, Value)> {
+    async fn prepare_node(&self, node: &ClientNode<'_>) -> Result<(&'static str, Value)> {
         Ok(("consul", json!({"host": node.hosts(&[self.endpoint]).first()})))
     }
 
     async fn get(&self, key: &str) -> Result<Option<String>> {
-        let answer = self.ask(&format!("kv{key}?raw&consistent")).await?;
-        if answer.status() == reqwest::StatusCode::NOT_FOUND {
+        let response = self.http_get(&format!("kv{key}?raw&consistent")).await?;
+        if response.status() == reqwest::StatusCode::NOT_FOUND {
             return Ok(None);
         }
-        Ok(Some(answer.error_for_status()?.text().await?))
+        Ok(Some(response.error_for_status()?.text().await?))
     }
 
     async fn keys(&self, prefix: &str) -> Result<BTreeSet<String>> {
-        let names: Vec<String> = self.ask(&format!("kv{prefix}?keys&consistent")).await?.error_for_status()?.json().await?;
+        let names: Vec<String> = self.http_get(&format!("kv{prefix}?keys&consistent")).await?.error_for_status()?.json().await?;
         Ok(names.into_iter().map(|name| format!("/{name}")).collect())
     }
 
     async fn all_healthy(&self) -> Result<()> {
-        let health: Value = self.ask("operator/autopilot/health").await?.json().await?;
+        let health: Value = self.http_get("operator/autopilot/health").await?.json().await?;
         let servers = health["Servers"].as_array().map(Vec::as_slice).unwrap_or_default();
         let voters = servers.iter().filter(|server| server["Healthy"] == true && server["Voter"] == true).count();
         ensure!(voters == self.servers.len(), "{voters} healthy voters: {health}");
         Ok(())
     }
 
-    /// Of HTTP, without those for counting them; long polls when they end.
+    /// Counts HTTP requests, excluding those for the metrics. Blocking queries are counted when they complete.
     async fn requests(&self) -> Result<u64> {
-        let metrics = self.ask("agent/metrics?format=prometheus").await?.error_for_status()?.text().await?;
+        let metrics = self.http_get("agent/metrics?format=prometheus").await?.error_for_status()?.text().await?;
         let counts = metrics.lines().filter_map(|line| line.strip_prefix("consul_http_")?.split_once("_count "));
         Ok(counts.filter(|(path, _)| !path.contains("agent_metrics")).filter_map(|(_, count)| count.parse::<u64>().ok()).sum())
     }

@@ -13,26 +13,26 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::server::Server;
-use super::{Guest, Store};
+use super::{ClientNode, Store};
 use crate::node::client;
 use crate::poll;
 use crate::sandbox::Sandbox;
 
-const ANSWER: Duration = Duration::from_secs(8);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Who may manage users.
+/// The name and password of etcd's root user, which manages other users.
 const ROOT: (&str, &str) = ("root", "root-secret");
 
-/// What agents speak with etcd.
+/// The etcd API version that agents use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Api {
-    /// Of old; keys of the other cannot be seen.
+    /// The legacy HTTP API. Its key space is separate from that of v3.
     V2,
-    /// gRPC.
+    /// The gRPC API.
     V3,
 }
 
-/// The servers of one store.
+/// The etcd servers of one store.
 #[derive(Debug)]
 pub struct Etcd {
     api: Api,
@@ -41,7 +41,7 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Starts `count` servers that form one store, and waits until it takes writes.
+    /// Starts `count` servers that form one store, and waits until it accepts writes.
     ///
     /// # Errors
     ///
@@ -50,7 +50,7 @@ impl Etcd {
         let more = if api == Api::V2 { vec!["--enable-v2".to_owned()] } else { Vec::new() };
         let options = Options { servers: count, more, ..Options::default() };
         let mut plans = options.plan(sandbox.network(), sandbox.directory())?;
-        // A cluster that moves from one API to the other has both in its sandbox.
+        // Uses distinct directories, because a cluster that migrates between the APIs has both stores in its sandbox.
         for plan in plans.iter_mut().filter(|_| api == Api::V2) {
             plan.name.push_str("-v2");
             plan.directory.set_file_name(&plan.name);
@@ -61,13 +61,13 @@ impl Etcd {
         Ok(store)
     }
 
-    /// Waits until a key is removed, by anybody or by the end of its lease, and returns the moment. The watch is set up when this returns.
+    /// Starts a watch on `key`. The returned task yields the time at which the key is deleted or its lease expires.
     ///
     /// # Errors
     ///
-    /// If no server answers.
+    /// If no server responds.
     pub async fn watch_removal(&self, key: &str) -> Result<JoinHandle<Result<Instant>>> {
-        // Its answers have no limit: this one may come late.
+        // No request timeout, because the event may take long to arrive.
         let mut client = Client::connect(self.hosts(), None).await?;
         let mut changes = client.watch(key, None).await?;
         Ok(tokio::spawn(async move {
@@ -81,11 +81,11 @@ impl Etcd {
         }))
     }
 
-    /// Lets nobody in from now on but this user, who may do everything, and `root`.
+    /// Enables authentication with two users: `root`, and `user` with full permissions.
     ///
     /// # Errors
     ///
-    /// If no server answers.
+    /// If no server responds.
     pub async fn admit_only(&self, user: &str, password: &str) -> Result<()> {
         let mut client = self.connect(&self.hosts()).await?;
         client.role_add("root").await?;
@@ -97,13 +97,13 @@ impl Etcd {
         Ok(())
     }
 
-    /// Gives a user another password, after [`Etcd::admit_only`].
+    /// Changes a user's password. Requires a previous call to [`Etcd::admit_only`].
     ///
     /// # Errors
     ///
-    /// If no server answers, or there is no such user.
+    /// If no server responds, or there is no such user.
     pub async fn change_password(&self, user: &str, password: &str) -> Result<()> {
-        let options = ConnectOptions::new().with_connect_timeout(ANSWER).with_timeout(ANSWER).with_user(ROOT.0, ROOT.1);
+        let options = ConnectOptions::new().with_connect_timeout(REQUEST_TIMEOUT).with_timeout(REQUEST_TIMEOUT).with_user(ROOT.0, ROOT.1);
         Client::connect(self.hosts(), Some(options)).await?.user_change_password(user, password).await?;
         Ok(())
     }
@@ -112,9 +112,9 @@ impl Etcd {
         self.endpoints.iter().map(ToString::to_string).collect()
     }
 
-    /// A client whose every question is answered soon or not at all.
+    /// Connects a client with connect and request timeouts.
     async fn connect(&self, hosts: &[String]) -> Result<Client> {
-        let options = ConnectOptions::new().with_connect_timeout(ANSWER).with_timeout(ANSWER);
+        let options = ConnectOptions::new().with_connect_timeout(REQUEST_TIMEOUT).with_timeout(REQUEST_TIMEOUT);
         Ok(Client::connect(hosts, Some(options)).await?)
     }
 }
@@ -129,10 +129,10 @@ impl Store for Etcd {
         self.endpoints.clone()
     }
 
-    async fn welcome(&self, node: &Guest<'_>) -> Result<(&'static str, Value)> {
+    async fn prepare_node(&self, node: &ClientNode<'_>) -> Result<(&'static str, Value)> {
         let mut section = json!({"hosts": node.hosts(&self.endpoints)});
         if node.through.is_some() {
-            // Or the agent asks the store for its servers, and finds the way around the proxies.
+            // Otherwise the agent would discover the servers' own addresses and bypass the proxies.
             section["use_proxies"] = json!(true);
         }
         Ok((if self.api == Api::V2 { "etcd" } else { "etcd3" }, section))
@@ -141,11 +141,11 @@ impl Store for Etcd {
     async fn get(&self, key: &str) -> Result<Option<String>> {
         if self.api == Api::V2 {
             let url = format!("http://{}/v2/keys{key}?quorum=true", self.endpoints.first().context("a server")?);
-            let answer: Value = client()?.get(url).timeout(ANSWER).send().await?.json().await?;
-            return Ok(answer["node"]["value"].as_str().map(str::to_owned));
+            let response: Value = client()?.get(url).timeout(REQUEST_TIMEOUT).send().await?.json().await?;
+            return Ok(response["node"]["value"].as_str().map(str::to_owned));
         }
-        let answer = self.connect(&self.hosts()).await?.get(key, None).await?;
-        Ok(answer.kvs().first().map(|entry| String::from_utf8_lossy(entry.value()).into_owned()))
+        let response = self.connect(&self.hosts()).await?.get(key, None).await?;
+        Ok(response.kvs().first().map(|entry| String::from_utf8_lossy(entry.value()).into_owned()))
     }
 
     async fn put(&self, key: &str, value: &str) -> Result<()> {
@@ -158,8 +158,8 @@ impl Store for Etcd {
 
     async fn keys(&self, prefix: &str) -> Result<BTreeSet<String>> {
         let options = GetOptions::new().with_prefix().with_keys_only();
-        let answer = self.connect(&self.hosts()).await?.get(prefix, Some(options)).await?;
-        Ok(answer.kvs().iter().map(|entry| String::from_utf8_lossy(entry.key()).into_owned()).collect())
+        let response = self.connect(&self.hosts()).await?.get(prefix, Some(options)).await?;
+        Ok(response.kvs().iter().map(|entry| String::from_utf8_lossy(entry.key()).into_owned()).collect())
     }
 
     async fn delete_all(&self, prefix: &str) -> Result<()> {
@@ -177,7 +177,7 @@ impl Store for Etcd {
 
     async fn client(&self, nodes: &[usize]) -> Result<super::Client> {
         let hosts: Vec<String> = nodes.iter().map(|node| self.endpoints[*node].to_string()).collect();
-        let options = ConnectOptions::new().with_connect_timeout(ANSWER);
+        let options = ConnectOptions::new().with_connect_timeout(REQUEST_TIMEOUT);
         Ok(super::Client::etcd(Client::connect(hosts, Some(options)).await?))
     }
 
@@ -191,12 +191,12 @@ impl Store for Etcd {
         bail!("no server of etcd leads")
     }
 
-    /// Messages of gRPC: one for each request, also for each that comes through the HTTP gateway, and one for each renewal of a lease. And the
-    /// requests of the API of old.
+    /// Counts v2 API requests and received gRPC messages: one per request, including those through the HTTP gateway, and one per lease
+    /// renewal.
     async fn requests(&self) -> Result<u64> {
         let mut sum = 0;
         for host in self.hosts() {
-            let metrics = client()?.get(format!("http://{host}/metrics")).timeout(ANSWER).send().await?.text().await?;
+            let metrics = client()?.get(format!("http://{host}/metrics")).timeout(REQUEST_TIMEOUT).send().await?.text().await?;
             let counters = ["grpc_server_msg_received_total{", "etcd_http_received_total{"];
             let received = metrics.lines().filter(|line| counters.iter().any(|counter| line.starts_with(counter)));
             let counts = received.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok());

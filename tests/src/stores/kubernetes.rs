@@ -1,5 +1,5 @@
-//! API servers of Kubernetes, and pods that are nothing but entries in them: agents run beside, each with a kubeconfig of
-//! the service account that is shipped.
+//! Kubernetes API servers as the store. Pods exist only as API objects. The agents run as local processes, each with a kubeconfig for the
+//! shipped service account.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -11,23 +11,23 @@ use store_servers::apiserver::{self, ADMIN, Api, Options};
 use store_servers::{Plan, manifest};
 
 use super::server::Server;
-use super::{Guest, Store};
+use super::{ClientNode, Store};
 use crate::process::Account;
 use crate::sandbox::Sandbox;
 
-/// Where the clusters are.
+/// The namespace of the test clusters.
 const NAMESPACE: &str = "default";
 
-/// Where the state of a cluster is.
+/// The kind of object that stores a cluster's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Objects {
-    /// In Endpoints.
+    /// Endpoints objects.
     Endpoints,
-    /// In ConfigMaps.
+    /// ConfigMap objects.
     ConfigMaps,
 }
 
-/// How `count` API servers are started: three are asked without a Service before them, as `bypass_api_service` has it.
+/// Returns the options for `count` API servers. With more than one, agents connect directly, using `bypass_api_service`.
 const fn options(count: u8) -> Options {
     Options { servers: count, listed: count > 1 }
 }
@@ -38,17 +38,17 @@ pub struct Kubernetes {
     objects: Objects,
     plans: Vec<Plan>,
     servers: Vec<Server>,
-    /// Where they keep everything; it is never disturbed.
+    /// The etcd behind the API servers. No fault is injected into it.
     _etcd: Vec<Server>,
     account: Account,
 }
 
 impl Kubernetes {
-    /// Starts `count` API servers, waits until all of them serve, and gives agents the rights that the manifest for these objects does.
+    /// Starts `count` API servers, waits until all are ready, and applies the RBAC rules of the manifest for `objects`.
     ///
     /// # Errors
     ///
-    /// If they are not installed or do not start.
+    /// If the servers are not installed or do not start.
     pub async fn start(sandbox: &Sandbox, count: u8, objects: Objects) -> Result<Self> {
         let options = options(count);
         let mut plans = options.plan(sandbox.network(), sandbox.directory())?;
@@ -83,11 +83,11 @@ impl Store for Kubernetes {
         self.plans.iter().take(1).map(|plan| plan.address).collect()
     }
 
-    /// Makes the pod of the node, and writes where the API is into its home directory.
-    async fn welcome(&self, node: &Guest<'_>) -> Result<(&'static str, Value)> {
+    /// Creates the node's pod, and writes a kubeconfig into the node's home directory.
+    async fn prepare_node(&self, node: &ClientNode<'_>) -> Result<(&'static str, Value)> {
         let labels = json!({"application": "quorate"});
         let pod = json!({"application": "quorate", "cluster-name": node.scope});
-        // Loopback is no address that Endpoints may have; nobody connects to this one.
+        // Endpoints reject loopback addresses. No client connects to this placeholder.
         let ip = format!("10.0.0.{}", node.index + 1);
         self.api()?.make_pod(NAMESPACE, node.name, &pod, &ip).await?;
 
@@ -95,7 +95,7 @@ impl Store for Kubernetes {
         let address = node.through.and_then(|through| through.first()).copied().unwrap_or(plan.address);
         let token = self.api()?.account_token(NAMESPACE, manifest::ACCOUNT).await?;
         let mut kubeconfig = apiserver::kubeconfig_for(plan, address, &json!({"token": token}));
-        // The certificate does not know the proxy.
+        // The server certificate does not cover the proxy's address.
         kubeconfig["clusters"][0]["cluster"]["tls-server-name"] = json!(plan.address.ip().to_string());
         let directory = node.directory.join(".kube");
         fs::create_dir_all(&directory)?;
@@ -130,21 +130,21 @@ impl Store for Kubernetes {
 
     async fn all_healthy(&self) -> Result<()> {
         for plan in &self.plans {
-            let (code, answer) = Api::at(plan, ADMIN)?.ask("GET", "/readyz", "", None).await?;
-            ensure!(code == 200, "{}: {code} {answer}", plan.name);
+            let (code, body) = Api::at(plan, ADMIN)?.ask("GET", "/readyz", "", None).await?;
+            ensure!(code == 200, "{}: {code} {body}", plan.name);
         }
         Ok(())
     }
 
-    /// Of the objects that a cluster consists of, as the servers count them; watches when they end.
+    /// Counts requests for the resource types that a cluster uses. Watches are counted when they end.
     async fn requests(&self) -> Result<u64> {
         let mut sum = 0;
         for plan in &self.plans {
             let (_, metrics) = Api::at(plan, ADMIN)?.ask("GET", "/metrics", "", None).await?;
             let lines = metrics.as_str().context("text")?.lines().filter(|line| line.starts_with("apiserver_request_total{"));
             let objects = ["configmaps", "endpoints", "pods", "services"].map(|resource| format!("resource=\"{resource}\""));
-            let ours = lines.filter(|line| objects.iter().any(|resource| line.contains(resource)));
-            sum += ours.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum::<u64>();
+            let relevant = lines.filter(|line| objects.iter().any(|resource| line.contains(resource)));
+            sum += relevant.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum::<u64>();
         }
         Ok(sum)
     }

@@ -1,4 +1,4 @@
-//! The stores that a cluster can have: real servers, or the one that its agents are.
+//! The stores that a test cluster can use: external servers, or the Raft store embedded in the agents.
 
 mod client;
 mod consul;
@@ -29,31 +29,31 @@ pub use raft::Raft;
 pub use server::Server;
 pub use zookeeper::ZooKeeper;
 
-/// Which store a cluster has.
+/// The kind of store that a cluster uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StoreKind {
-    /// Servers of etcd.
+    /// etcd, through the v3 API.
     #[default]
     Etcd,
-    /// Servers of etcd, through their API of old.
+    /// etcd, through the legacy v2 API.
     EtcdV2,
-    /// The agents themselves.
+    /// The Raft store embedded in the agents.
     Raft,
-    /// Servers of Consul.
+    /// Consul servers.
     Consul,
-    /// Servers of ZooKeeper.
+    /// ZooKeeper servers.
     ZooKeeper,
-    /// Kubernetes, in Endpoints.
+    /// Kubernetes, with the state in Endpoints.
     Kubernetes,
-    /// Kubernetes, in ConfigMaps.
+    /// Kubernetes, with the state in ConfigMaps.
     ConfigMaps,
 }
 
 impl StoreKind {
-    /// Those with servers of their own.
-    pub const OUTSIDE: [Self; 6] = [Self::Etcd, Self::EtcdV2, Self::Consul, Self::ZooKeeper, Self::Kubernetes, Self::ConfigMaps];
+    /// The stores that run on external servers.
+    pub const EXTERNAL: [Self; 6] = [Self::Etcd, Self::EtcdV2, Self::Consul, Self::ZooKeeper, Self::Kubernetes, Self::ConfigMaps];
 
-    /// What people call it.
+    /// Returns the display name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -67,7 +67,7 @@ impl StoreKind {
         }
     }
 
-    /// What its servers need and do not find here, and what to do about it.
+    /// Returns the missing prerequisite for this store's servers, with a hint, or `None` if all are installed.
     #[must_use]
     pub fn lacking(self) -> Option<String> {
         let found = match self {
@@ -80,12 +80,12 @@ impl StoreKind {
         found.err().map(|error| format!("{error:#}"))
     }
 
-    /// Starts a store of this kind for the nodes that will work in `directories`, and waits until it takes writes. The embedded one has
-    /// no servers to be started: it is there when the agents are.
+    /// Starts a store of this kind for the nodes in `directories`, and waits until it accepts writes. The embedded store has no servers to
+    /// start, and becomes available once the agents run.
     ///
     /// # Errors
     ///
-    /// If something that is needed is not installed.
+    /// If a prerequisite is not installed.
     pub async fn start(self, sandbox: &Sandbox, servers: u8, directories: &[PathBuf], links: bool) -> Result<Box<dyn Store>> {
         Ok(match self {
             Self::Etcd => Box::new(Etcd::start(sandbox, servers, Api::V3).await?),
@@ -99,143 +99,143 @@ impl StoreKind {
     }
 }
 
-/// A node that a store shall serve.
+/// A cluster node, as a client of the store.
 #[derive(Clone, Copy, Debug)]
-pub struct Guest<'a> {
-    /// Which it is, counted from zero.
+pub struct ClientNode<'a> {
+    /// The node's zero-based index.
     pub index: usize,
-    /// Its name.
+    /// The node's name.
     pub name: &'a str,
-    /// The cluster it belongs to.
+    /// The name of the node's cluster.
     pub scope: &'a str,
-    /// Where it works.
+    /// The node's working directory.
     pub directory: &'a Path,
-    /// The addresses at which it must reach the endpoints of the store, if not their own.
+    /// Proxy addresses that the node must use instead of the store's own endpoints.
     pub through: Option<&'a [SocketAddr]>,
 }
 
-impl Guest<'_> {
-    /// Where it reaches the endpoints of the store.
+impl ClientNode<'_> {
+    /// Returns the addresses at which this node reaches the store.
     fn hosts(&self, endpoints: &[SocketAddr]) -> Vec<String> {
         self.through.unwrap_or(endpoints).iter().map(ToString::to_string).collect()
     }
 }
 
-/// The store of a cluster, from outside.
+/// The harness's direct access to a cluster's store.
 #[async_trait]
 pub trait Store: fmt::Debug + Send + Sync {
-    /// Its servers, which can be killed and frozen. The embedded one has none of its own.
+    /// Returns the store's servers, which can be killed and frozen. The embedded store has none.
     fn servers(&self) -> &[Server];
 
-    /// Where agents connect.
+    /// Returns the addresses that agents connect to.
     fn endpoints(&self) -> Vec<SocketAddr>;
 
-    /// Makes ready what a node needs for using the store, and returns the section of its file.
+    /// Creates the resources that a node needs to use the store, and returns the store section of its configuration file.
     ///
     /// # Errors
     ///
-    /// If something cannot be made.
-    async fn welcome(&self, node: &Guest<'_>) -> Result<(&'static str, Value)>;
+    /// If a resource cannot be created.
+    async fn prepare_node(&self, node: &ClientNode<'_>) -> Result<(&'static str, Value)>;
 
-    /// What a key holds.
+    /// Returns the value of `key`, if it exists.
     ///
     /// # Errors
     ///
-    /// If the store does not answer.
+    /// If the store does not respond.
     async fn get(&self, key: &str) -> Result<Option<String>>;
 
-    /// Writes a key as nobody in particular; what is bound to a lease stays bound to it.
+    /// Writes `key` as an external client. A key that is attached to a lease stays attached.
     ///
     /// # Errors
     ///
-    /// If the store does not answer.
+    /// If the store does not respond.
     async fn put(&self, key: &str, _value: &str) -> Result<()> {
         bail!("no scenario has written {key} into this store from outside yet");
     }
 
-    /// The names of all keys below a prefix.
+    /// Returns the names of all keys under `prefix`.
     ///
     /// # Errors
     ///
-    /// If the store does not answer.
+    /// If the store does not respond.
     async fn keys(&self, prefix: &str) -> Result<BTreeSet<String>> {
         bail!("no scenario has listed what is below {prefix} in this store yet");
     }
 
-    /// Removes every key below a prefix.
+    /// Deletes every key under `prefix`.
     ///
     /// # Errors
     ///
-    /// If the store does not answer.
+    /// If the store does not respond.
     async fn delete_all(&self, prefix: &str) -> Result<()> {
         bail!("no scenario has emptied {prefix} in this store from outside yet");
     }
 
-    /// Whether every server answers for the whole store.
+    /// Checks that every server is a healthy member of the store.
     ///
     /// # Errors
     ///
-    /// If one does not.
+    /// If a server is unhealthy or unreachable.
     async fn all_healthy(&self) -> Result<()>;
 
-    /// A client that asks only these of the store's nodes, counted from zero.
+    /// Creates a client that connects only to the store nodes with these zero-based indexes.
     ///
     /// # Errors
     ///
-    /// If it cannot be made.
+    /// If the client cannot be created.
     async fn client(&self, _nodes: &[usize]) -> Result<Client> {
         bail!("this store is not measured");
     }
 
-    /// Which of the store's nodes leads it, counted from zero.
+    /// Returns the zero-based index of the store's leader.
     ///
     /// # Errors
     ///
-    /// If none does now.
+    /// If the store currently has no leader.
     async fn leader(&self) -> Result<usize> {
         bail!("this store does not say who leads it");
     }
 
-    /// How many requests of clients its servers have received since they were started.
+    /// Returns the number of client requests that the servers have received since they started.
     ///
     /// # Errors
     ///
-    /// If the store does not say so.
+    /// If the store does not report this number.
     async fn requests(&self) -> Result<u64> {
         bail!("this store does not count its requests");
     }
 
-    /// The servers of etcd.
+    /// Returns this store as [`Etcd`].
     ///
     /// # Errors
     ///
-    /// If the store is another one.
+    /// If the store is not etcd.
     fn etcd(&self) -> Result<&Etcd> {
         bail!("the store of this cluster is not etcd");
     }
 
-    /// The nodes of the embedded store.
+    /// Returns this store as [`Raft`].
     ///
     /// # Errors
     ///
-    /// If the store is another one.
+    /// If the store is not the embedded one.
     fn raft(&self) -> Result<&Raft> {
         bail!("the store of this cluster is not its agents");
     }
 }
 
 impl dyn Store {
-    /// The logs of its servers; what the embedded one says is in those of the agents.
+    /// Returns the paths of the servers' logs. The embedded store writes to the agents' logs instead.
     #[must_use]
     pub fn logs(&self) -> Vec<PathBuf> {
         self.servers().iter().map(|server| server.log().to_owned()).collect()
     }
 
-    /// Starts a server that was killed.
+    /// Restarts a server that was killed.
     ///
     /// # Errors
     ///
-    /// If it cannot be started.
+    /// If the server cannot be started.
     pub async fn resurrect(&self, server: usize) -> Result<()> {
         self.server(server)?.resurrect().await
     }
@@ -244,25 +244,25 @@ impl dyn Store {
     ///
     /// # Errors
     ///
-    /// If it does not run.
+    /// If the server is not running.
     pub fn signal(&self, server: usize, signal: Signal) -> Result<()> {
         self.server(server)?.signal(signal)
     }
 
-    /// Sends a signal to all servers: `SIGSTOP` makes the store silent, `SIGCONT` brings it back.
+    /// Sends a signal to all servers. `SIGSTOP` makes the store unresponsive, and `SIGCONT` resumes it.
     ///
     /// # Errors
     ///
-    /// If one does not run.
+    /// If a server is not running.
     pub fn signal_all(&self, signal: Signal) -> Result<()> {
         self.servers().iter().try_for_each(|server| server.signal(signal))
     }
 
-    /// Waits until every server answers for the whole store.
+    /// Waits until every server is a healthy member of the store.
     ///
     /// # Errors
     ///
-    /// If one does not in time.
+    /// If a server is still unhealthy at the timeout.
     pub async fn eventually_all_healthy(&self) -> Result<()> {
         poll::until("all servers of the store are there", poll::PATIENCE, async || self.all_healthy().await).await
     }

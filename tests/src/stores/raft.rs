@@ -1,4 +1,4 @@
-//! The store that is in the agents themselves: where its nodes are, and what they say to somebody who asks from outside.
+//! The Raft store embedded in the agents: the addresses of its nodes, and an external client for querying them.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -16,138 +16,140 @@ use dcs_raft::{Config, RemoteCluster};
 use serde_json::{Value, json};
 
 use super::server::Server;
-use super::{Client, Guest, Store};
+use super::{Client, ClientNode, Store};
 use crate::proxy::Proxy;
 use crate::sandbox::Sandbox;
 use crate::yaml;
 
-const ANSWER: Duration = Duration::from_secs(8);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// What all nodes know, and whoever asks them.
+/// The password shared by all nodes and clients.
 const PASSWORD: &str = "raft-secret";
 
-/// The nodes of one store.
+/// The nodes of one embedded store.
 #[derive(Debug)]
 pub struct Raft {
-    nodes: Vec<Place>,
+    nodes: Vec<NodeAddresses>,
     client: RemoteCluster,
 }
 
-/// Where one node is.
+/// The addresses of one node.
 #[derive(Debug)]
-struct Place {
-    listens: SocketAddr,
-    /// Where the others reach it.
-    reached: SocketAddr,
+struct NodeAddresses {
+    bind: SocketAddr,
+    /// The address that peers connect to: the proxy's, if there is one.
+    advertised: SocketAddr,
     proxy: Option<Proxy>,
 }
 
 impl Raft {
-    /// Chooses the addresses of the nodes in these directories, which are those of the agents. With proxies between them each can be cut off
-    /// from all others. Nothing is started but the proxies.
+    /// Allocates addresses for the nodes in `directories`, which are the agents' directories. With `proxies`, each node can be partitioned
+    /// from all others. Only the proxies are started.
     ///
     /// # Errors
     ///
-    /// If there is no address left.
+    /// If no address is free.
     pub async fn plan(sandbox: &Sandbox, directories: &[PathBuf], proxies: bool) -> Result<Self> {
         let mut nodes = Vec::new();
         for host in (1..).take(directories.len()) {
-            let listens = sandbox.network().free(host, 2222)?;
+            let bind = sandbox.network().free(host, 2222)?;
             let proxy = if proxies {
                 let outside = sandbox.network().address(150 + host);
-                Some(Proxy::between((outside, 0).into(), listens, directories).await?)
+                Some(Proxy::between((outside, 0).into(), bind, directories).await?)
             } else {
                 None
             };
-            let reached = proxy.as_ref().map_or(listens, Proxy::address);
-            nodes.push(Place { listens, reached, proxy });
+            let advertised = proxy.as_ref().map_or(bind, Proxy::address);
+            nodes.push(NodeAddresses { bind, advertised, proxy });
         }
-        let client = client_of(nodes.iter().map(|node| node.reached))?;
+        let client = client_of(nodes.iter().map(|node| node.advertised))?;
         Ok(Self { nodes, client })
     }
 
-    /// A node without a PostgreSQL, counted from zero, that does not run yet.
+    /// Prepares a witness, a node without PostgreSQL, at zero-based index `node`. It is not started.
     ///
     /// # Errors
     ///
-    /// If its file cannot be written.
+    /// If its configuration file cannot be written.
     pub fn witness(&self, node: usize, directory: &Path, daemon: &Path, sandbox: &Sandbox) -> Result<Server> {
         let file = directory.join("raft.yml");
         fs::write(&file, yaml::render(&json!({"raft": self.section(node, &directory.join("raft"))})))?;
         sandbox.account().own(&file)?;
-        let host = self.nodes[node].listens.ip();
+        let host = self.nodes[node].bind.ip();
         let program = sandbox.program(daemon, directory, host).arguments(["raft-controller".into(), file.into_os_string()]);
         Ok(Server::new(&format!("the witness in {}", directory.display()), program))
     }
 
-    /// The section of one node's file, counted from zero. The node keeps its data in `directory`.
+    /// Returns the `raft` configuration section for the node at this zero-based index, with its data in `directory`.
     #[must_use]
     pub fn section(&self, node: usize, directory: &Path) -> Value {
-        let Place { listens, reached, .. } = &self.nodes[node];
+        let NodeAddresses { bind, advertised, .. } = &self.nodes[node];
         let partners: Vec<String> =
-            self.nodes.iter().map(|other| other.reached.to_string()).filter(|other| *other != reached.to_string()).collect();
+            self.nodes.iter().map(|other| other.advertised.to_string()).filter(|other| *other != advertised.to_string()).collect();
         let mut section = json!({
-            "self_addr": reached.to_string(),
+            "self_addr": advertised.to_string(),
             "partner_addrs": partners,
             "data_dir": directory,
             "password": PASSWORD,
         });
-        if listens != reached {
-            section["bind_addr"] = json!(listens.to_string());
+        if bind != advertised {
+            section["bind_addr"] = json!(bind.to_string());
         }
         section
     }
 
-    /// The proxies in front of the nodes, in their order, if there are any.
+    /// Returns the proxies in front of the nodes, if any, in node order.
     pub fn proxies(&self) -> impl Iterator<Item = &Proxy> {
         self.nodes.iter().filter_map(|node| node.proxy.as_ref())
     }
 
-    /// What a node, counted from zero, says of itself.
+    /// Returns the status of the node at this zero-based index.
     ///
     /// # Errors
     ///
-    /// If it does not answer, or is not part of a cluster yet.
+    /// If the node does not respond, or has not joined a cluster yet.
     pub async fn status(&self, node: usize) -> Result<Status> {
-        let address = self.nodes[node].listens.to_string().parse()?;
-        match self.prepared().await?.request_of(&address, &Request::Status, Deadline::after(ANSWER)).await? {
+        let address = self.nodes[node].bind.to_string().parse()?;
+        match self.prepared().await?.request_of(&address, &Request::Status, Deadline::after(REQUEST_TIMEOUT)).await? {
             Response::Status(status) => Ok(*status),
             other => bail!("{address} answers {other:?}"),
         }
     }
 
-    /// Hands the leadership to a node, counted from zero.
+    /// Transfers leadership to the node at this zero-based index.
     ///
     /// # Errors
     ///
-    /// If it does not get it now.
-    pub async fn hand_over_to(&self, node: usize) -> Result<()> {
+    /// If that node is not the leader after one attempt.
+    pub async fn transfer_leadership(&self, node: usize) -> Result<()> {
         let leader = self.leader().await?;
         if leader != node {
             let to = self.status(node).await?.id;
-            let address = self.nodes[leader].listens.to_string().parse()?;
-            let answer = self.prepared().await?.request_of(&address, &Request::Transfer { to: Some(to) }, Deadline::after(ANSWER)).await?;
-            ensure!(matches!(answer, Response::Done), "{answer:?}");
+            let address = self.nodes[leader].bind.to_string().parse()?;
+            let response =
+                self.prepared().await?.request_of(&address, &Request::Transfer { to: Some(to) }, Deadline::after(REQUEST_TIMEOUT)).await?;
+            ensure!(matches!(response, Response::Done), "{response:?}");
         }
         let leader = self.leader().await?;
         ensure!(leader == node, "node {leader} leads");
         Ok(())
     }
 
-    /// The client, with its key derived from the password. Unoptimized and on a busy machine, that can take longer than a request may.
+    /// Returns the client once it has derived its key from the password. In a debug build on a busy machine, the derivation can exceed the
+    /// request timeout.
     async fn prepared(&self) -> Result<&RemoteCluster> {
         self.client.prepare().await?;
         Ok(&self.client)
     }
 
     async fn stored(&self, key: &str) -> Result<Option<StoredKey>> {
-        let Keys { keys, .. } = self.prepared().await?.cluster().read(key, Deadline::after(ANSWER)).await?;
+        let Keys { keys, .. } = self.prepared().await?.cluster().read(key, Deadline::after(REQUEST_TIMEOUT)).await?;
         Ok(keys.into_iter().find(|found| found.key == key))
     }
 
     async fn apply(&self, operation: Operation) -> Result<()> {
         let transaction = Transaction { then: vec![operation], ..Transaction::default() };
-        self.prepared().await?.cluster().propose(transaction, Deadline::after(ANSWER)).await?;
+        self.prepared().await?.cluster().propose(transaction, Deadline::after(REQUEST_TIMEOUT)).await?;
         Ok(())
     }
 }
@@ -159,11 +161,11 @@ impl Store for Raft {
     }
 
     fn endpoints(&self) -> Vec<SocketAddr> {
-        // Its proxies stand between all nodes, and are its own.
+        // This store manages its own proxies between the nodes, so the builder must not add any.
         Vec::new()
     }
 
-    async fn welcome(&self, node: &Guest<'_>) -> Result<(&'static str, Value)> {
+    async fn prepare_node(&self, node: &ClientNode<'_>) -> Result<(&'static str, Value)> {
         Ok(("raft", self.section(node.index, &node.directory.join("raft"))))
     }
 
@@ -181,22 +183,22 @@ impl Store for Raft {
         self.apply(Operation::DeletePrefix { prefix: prefix.to_owned() }).await
     }
 
-    /// Whether every node has what the leader has.
+    /// Checks that every node is a voter and has all entries that the leader has committed.
     async fn all_healthy(&self) -> Result<()> {
         let leader = self.status(self.leader().await?).await?;
         for peer in &leader.peers {
-            let reached = peer.match_index >= Some(leader.commit);
-            ensure!(peer.voter && reached, "{} has {:?} of {} entries", peer.address, peer.match_index, leader.commit);
+            let caught_up = peer.match_index >= Some(leader.commit);
+            ensure!(peer.voter && caught_up, "{} has {:?} of {} entries", peer.address, peer.match_index, leader.commit);
         }
         ensure!(leader.peers.len() + 1 == self.nodes.len(), "{} nodes of {}", leader.peers.len() + 1, self.nodes.len());
         Ok(())
     }
 
     async fn client(&self, nodes: &[usize]) -> Result<Client> {
-        client_of(nodes.iter().map(|node| self.nodes[*node].reached)).map(Client::raft)
+        client_of(nodes.iter().map(|node| self.nodes[*node].advertised)).map(Client::raft)
     }
 
-    /// The node that leads and is followed by a majority.
+    /// Returns the index of the node that is leader and has a quorum.
     async fn leader(&self) -> Result<usize> {
         let mut seen = Vec::new();
         for node in 0..self.nodes.len() {

@@ -1,4 +1,4 @@
-//! A program of a store that can be killed and started again: a server of etcd, or a witness of the embedded store.
+//! A store process that can be killed and restarted: an external server, or a witness of the embedded store.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -24,16 +24,16 @@ pub struct Server {
 }
 
 impl Server {
-    /// One that does not run yet. Its log goes where it works.
+    /// Creates a server without starting it. It logs to a file in its working directory.
     pub(super) fn new(name: &str, program: Program) -> Self {
         Self { name: name.to_owned(), log: program.directory.join("log"), program, child: Mutex::new(None) }
     }
 
-    /// Starts what is planned, in a sandbox. Returns the addresses for clients, and the servers.
+    /// Starts the planned servers in `sandbox`. Returns their client addresses and the servers.
     ///
     /// # Errors
     ///
-    /// If a directory cannot be made, or a server not be started.
+    /// If a directory cannot be created, or a server cannot be started.
     pub(super) fn start_all(plans: Vec<Plan>, sandbox: &Sandbox) -> Result<(Vec<SocketAddr>, Vec<Self>)> {
         let addresses = plans.iter().map(|plan| plan.address).collect();
         let servers = plans.into_iter().map(|plan| Self::planned(plan, sandbox)).collect::<Result<Vec<_>>>()?;
@@ -41,11 +41,11 @@ impl Server {
         Ok((addresses, servers))
     }
 
-    /// A planned one that does not run yet, in a sandbox.
+    /// Prepares the directory and files of a planned server in `sandbox`, without starting it.
     ///
     /// # Errors
     ///
-    /// If its directory cannot be made.
+    /// If the directory or a file cannot be created.
     fn planned(plan: Plan, sandbox: &Sandbox) -> Result<Self> {
         std::fs::create_dir_all(&plan.directory).with_context(|| format!("cannot make {}", plan.directory.display()))?;
         sandbox.account().own(&plan.directory)?;
@@ -59,21 +59,21 @@ impl Server {
         Ok(Self::new(&plan.name, program))
     }
 
-    /// Its working directory.
+    /// Returns the server's working directory.
     pub(crate) fn directory(&self) -> &Path {
         &self.program.directory
     }
 
-    /// What it says.
+    /// Returns the path of the server's log.
     pub(crate) fn log(&self) -> &Path {
         &self.log
     }
 
-    /// Starts it again after it was killed. A process that was killed has its addresses until it has ended.
+    /// Restarts a killed server. Waits for the old process first, because it holds its ports until it has exited.
     ///
     /// # Errors
     ///
-    /// If the former one does not end, or this one cannot be started.
+    /// If the old process does not exit, or the new one cannot be started.
     pub(super) async fn resurrect(&self) -> Result<()> {
         if let Some(former) = self.pid() {
             poll::until(&format!("{} has ended", self.name), PATIENCE, async || {
@@ -85,29 +85,29 @@ impl Server {
         self.start()
     }
 
-    /// Starts it, for the first time.
+    /// Starts the server process.
     ///
     /// # Errors
     ///
-    /// If it cannot be started.
+    /// If the process cannot be spawned.
     pub fn start(&self) -> Result<()> {
         let child = self.program.spawn(&self.log)?;
         *self.child.lock().unwrap_or_else(PoisonError::into_inner) = Some(child);
         Ok(())
     }
 
-    /// Its process, if it runs.
+    /// Returns the PID of the most recently started process, if any.
     #[must_use]
     pub fn pid(&self) -> Option<Pid> {
         let child = self.child.lock().unwrap_or_else(PoisonError::into_inner);
         child.as_ref().and_then(Child::id).map(|pid| Pid::from_raw(pid.cast_signed()))
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the server.
     ///
     /// # Errors
     ///
-    /// If it does not run.
+    /// If the server is not running.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         kill(self.pid().with_context(|| format!("{} does not run", self.name))?, signal)?;
         Ok(())

@@ -1,4 +1,4 @@
-//! One or three servers of ZooKeeper.
+//! One or three ZooKeeper servers as the store.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::server::Server;
-use super::{Guest, Store};
+use super::{ClientNode, Store};
 use crate::poll;
 use crate::sandbox::Sandbox;
 
-const ANSWER: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The servers of one store.
+/// The ZooKeeper servers of one store.
 #[derive(Debug)]
 pub struct ZooKeeper {
     endpoints: Vec<SocketAddr>,
@@ -28,7 +28,7 @@ pub struct ZooKeeper {
 }
 
 impl ZooKeeper {
-    /// Starts `count` servers that form one store, and waits until all of them serve.
+    /// Starts `count` servers that form one ensemble, and waits until all are ready.
     ///
     /// # Errors
     ///
@@ -41,23 +41,23 @@ impl ZooKeeper {
         Ok(store)
     }
 
-    /// What each server says about itself.
-    async fn tell(&self) -> Result<Vec<String>> {
-        let mut told = Vec::new();
+    /// Returns each server's output for the `srvr` command.
+    async fn all_server_stats(&self) -> Result<Vec<String>> {
+        let mut stats = Vec::new();
         for server in &self.endpoints {
-            let answer = timeout(ANSWER, tell(*server)).await.with_context(|| format!("{server} does not answer"))?;
-            told.push(answer.with_context(|| format!("{server} does not answer"))?);
+            let response = timeout(REQUEST_TIMEOUT, server_stats(*server)).await.with_context(|| format!("{server} does not answer"))?;
+            stats.push(response.with_context(|| format!("{server} does not answer"))?);
         }
-        Ok(told)
+        Ok(stats)
     }
 }
 
-async fn tell(server: SocketAddr) -> Result<String> {
+async fn server_stats(server: SocketAddr) -> Result<String> {
     let mut connection = TcpStream::connect(server).await?;
     connection.write_all(b"srvr").await?;
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).await?;
-    Ok(answer)
+    let mut response = String::new();
+    connection.read_to_string(&mut response).await?;
+    Ok(response)
 }
 
 #[async_trait]
@@ -70,7 +70,7 @@ impl Store for ZooKeeper {
         self.endpoints.clone()
     }
 
-    async fn welcome(&self, node: &Guest<'_>) -> Result<(&'static str, Value)> {
+    async fn prepare_node(&self, node: &ClientNode<'_>) -> Result<(&'static str, Value)> {
         Ok(("zookeeper", json!({"hosts": node.hosts(&self.endpoints)})))
     }
 
@@ -78,24 +78,24 @@ impl Store for ZooKeeper {
         let hosts: Vec<String> = self.endpoints.iter().map(ToString::to_string).collect();
         let section = json!({"hosts": hosts});
         let config = dcs_zookeeper::Config::from_section(section.as_object().context("a section is an object")?)?;
-        let timing = Timing { ttl: ANSWER, loop_wait: ANSWER, retry_timeout: ANSWER };
+        let timing = Timing { ttl: REQUEST_TIMEOUT, loop_wait: REQUEST_TIMEOUT, retry_timeout: REQUEST_TIMEOUT };
         let store = dcs_zookeeper::ZooKeeper::new(config, timing, Arc::new(BootClock));
-        let found = store.get(key, Deadline::after(ANSWER)).await?;
+        let found = store.get(key, Deadline::after(REQUEST_TIMEOUT)).await?;
         Ok(found.map(|found| String::from_utf8_lossy(&found.value).into_owned()))
     }
 
     async fn all_healthy(&self) -> Result<()> {
-        for told in self.tell().await? {
-            ensure!(told.contains("\nMode: "), "a server does not serve: {told}");
+        for stats in self.all_server_stats().await? {
+            ensure!(stats.contains("\nMode: "), "a server does not serve: {stats}");
         }
         Ok(())
     }
 
-    /// Packets, also those that only say that a session lives.
+    /// Counts received packets, including session heartbeats.
     async fn requests(&self) -> Result<u64> {
         let mut sum = 0;
-        for told in self.tell().await? {
-            let count = told.lines().find_map(|line| line.strip_prefix("Received: ")).context("a server does not count")?;
+        for stats in self.all_server_stats().await? {
+            let count = stats.lines().find_map(|line| line.strip_prefix("Received: ")).context("a server does not count")?;
             sum += count.trim().parse::<u64>()?;
         }
         Ok(sum)

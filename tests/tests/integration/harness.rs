@@ -1,4 +1,4 @@
-//! The harness itself: what a test starts ends with it, whatever it does to get away.
+//! Tests of the harness: every process that a test starts is killed with its sandbox, even if it detaches.
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
@@ -10,12 +10,13 @@ use tests::sandbox::Sandbox;
 use tests::skip;
 
 #[tokio::test]
-async fn a_daemon_in_a_session_of_its_own_ends_with_the_sandbox() -> Result<()> {
+async fn sandbox_drop_kills_detached_daemon() -> Result<()> {
     let sandbox = Sandbox::create()?;
     let directory = sandbox.directory().to_owned();
     let home = sandbox.make("daemon")?;
     let Some(setsid) = store_servers::on_the_path("setsid") else { anyhow::bail!("there is no `setsid` on the search path") };
-    // As a postmaster does: its parent ends, and the session is its own. This one even works elsewhere, and only its environment tells.
+    // Detaches like a postmaster: the parent exits and the child gets its own session. It also changes directory, so only its environment
+    // identifies it.
     let program = Program::new(&setsid, &home, sandbox.account()).arguments(["--fork", "sh", "-c", "cd /; exec sleep 600 >/dev/null 2>&1"]);
     program.run().await?.success()?;
     poll::until("the daemon runs", PATIENCE, async || {
@@ -32,7 +33,7 @@ async fn a_daemon_in_a_session_of_its_own_ends_with_the_sandbox() -> Result<()> 
 }
 
 #[tokio::test]
-async fn a_frozen_process_ends_with_the_sandbox() -> Result<()> {
+async fn sandbox_drop_kills_frozen_process() -> Result<()> {
     let sandbox = Sandbox::create()?;
     let home = sandbox.make("frozen")?;
     let Some(sleep) = store_servers::on_the_path("sleep") else { anyhow::bail!("there is no `sleep` on the search path") };
@@ -49,7 +50,7 @@ async fn a_frozen_process_ends_with_the_sandbox() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_process_whose_first_thread_is_over_still_works_in_its_directory() -> Result<()> {
+async fn process_is_found_after_main_thread_exits() -> Result<()> {
     let Some(python) = agents::python() else {
         skip::report("no `python3` that every user can run; `apt-get install python3` installs it");
         return Ok(());
@@ -57,7 +58,7 @@ async fn a_process_whose_first_thread_is_over_still_works_in_its_directory() -> 
     let sandbox = Sandbox::create()?;
     let directory = sandbox.directory().to_owned();
     let home = sandbox.make("threads")?;
-    // What a killed process looks like while one of its threads waits for the disk. The system call ends the calling thread alone.
+    // Mimics a killed process with one thread still blocked on disk I/O. The system call exits only the calling thread.
     let end_of_first_thread = "import ctypes, platform, threading, time\n\
          threading.Thread(target=time.sleep, args=(600,)).start()\n\
          ctypes.CDLL(None).syscall({'x86_64': 60}.get(platform.machine(), 93), 0)";

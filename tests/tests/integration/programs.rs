@@ -1,4 +1,4 @@
-//! The programs as people and packagers call them: under which name, what they say of themselves, what shells and `man` get from them.
+//! Tests of the executables as users and packagers invoke them: program names, help and version output, shell completions and man pages.
 
 use std::io::{ErrorKind, Write};
 use std::net::TcpListener;
@@ -12,34 +12,34 @@ use nix::unistd::Pid;
 use store_servers::etcd;
 use tests::{Agent, StoreKind, skip};
 
-/// What a program left behind.
+/// The exit code and output of a program.
 #[derive(Debug)]
-struct Said {
+struct Output {
     code: Option<i32>,
     out: String,
     err: String,
 }
 
-/// Calls `quorate` or `quoratectl`, whichever has this name or replaces a program of this name.
-fn call(name: &str, arguments: &[&str]) -> Result<Said> {
+/// Runs `quorate` or `quoratectl` with `name` as `argv[0]`. Names that end in `ctl` select the control tool.
+fn call(name: &str, arguments: &[&str]) -> Result<Output> {
     let program = if name.ends_with("ctl") { Agent::Quorate.control_tool()? } else { Agent::Quorate.daemon()? };
-    said(Command::new(program).arg0(name).args(arguments))
+    capture_output(Command::new(program).arg0(name).args(arguments))
 }
 
-fn said(command: &mut Command) -> Result<Said> {
+fn capture_output(command: &mut Command) -> Result<Output> {
     for variable in ["PATRONI_CONFIGURATION", "PATRONICTL_CONFIG_FILE", "DCS_URL"] {
         command.env_remove(variable);
     }
     let output = command.output().with_context(|| format!("{command:?}"))?;
-    Ok(Said { code: output.status.code(), out: String::from_utf8(output.stdout)?, err: String::from_utf8(output.stderr)? })
+    Ok(Output { code: output.status.code(), out: String::from_utf8(output.stdout)?, err: String::from_utf8(output.stderr)? })
 }
 
 /// Must hold: ctl names, `--version`, `--help`
 #[test]
-fn programs_call_themselves_as_they_were_called() -> Result<()> {
+fn help_and_version_use_invoked_program_name() -> Result<()> {
     for (name, version) in [("quorate", "0."), ("quoratectl", "0."), ("patroni", "4.1.6\n"), ("patronictl", "4.1.6\n")] {
-        let told = call(name, &["--version"])?;
-        ensure!(told.code == Some(0) && told.out.starts_with(&format!("{name} {version}")), "{told:?}");
+        let output = call(name, &["--version"])?;
+        ensure!(output.code == Some(0) && output.out.starts_with(&format!("{name} {version}")), "{output:?}");
         let help = call(name, &["--help"])?;
         ensure!(help.code == Some(0) && help.out.contains(&format!("Usage: {name} ")), "{help:?}");
         let others = ["quorate ", "quoratectl ", "patroni ", "patronictl "].into_iter().filter(|other| other.trim() != name);
@@ -54,41 +54,41 @@ fn programs_call_themselves_as_they_were_called() -> Result<()> {
 
 /// Must hold: ctl usage
 #[test]
-fn a_control_tool_without_anything_to_do_says_what_it_can_do_and_fails() -> Result<()> {
-    let told = call("patronictl", &[])?;
-    ensure!(told.code == Some(2) && told.out.is_empty() && told.err.contains("switchover"), "{told:?}");
+fn ctl_without_arguments_prints_usage_and_fails() -> Result<()> {
+    let output = call("patronictl", &[])?;
+    ensure!(output.code == Some(2) && output.out.is_empty() && output.err.contains("switchover"), "{output:?}");
     Ok(())
 }
 
 /// Must hold: T1-1, `--config-file`
 #[test]
-fn a_configuration_that_is_not_there_is_an_error_of_the_tool() -> Result<()> {
-    let told = call("patronictl", &["-c", "/nosuch/patronictl.yml", "list"])?;
+fn ctl_reports_missing_config_file() -> Result<()> {
+    let output = call("patronictl", &["-c", "/nosuch/patronictl.yml", "list"])?;
     let message =
         "Error: Provided config file /nosuch/patronictl.yml not existing or no read rights. Check the -c/--config-file parameter\n";
-    ensure!(told.code == Some(1) && told.err == message, "{told:?}");
+    ensure!(output.code == Some(1) && output.err == message, "{output:?}");
     Ok(())
 }
 
 /// Must hold: T1-2, `--config-file`, `--dcs-url`
 #[test]
-fn the_environment_names_configuration_and_store_as_options_do() -> Result<()> {
+fn ctl_reads_config_file_and_dcs_url_from_environment() -> Result<()> {
     let program = Agent::Quorate.control_tool()?;
     for (variable, value, message) in [
         ("DCS_URL", "redis://here", "Error: Unknown dcs scheme: redis\n"),
         ("PATRONICTL_CONFIG_FILE", "/nosuch.yml", "Error: Provided config file /nosuch.yml not existing"),
     ] {
-        let told = Command::new(&program).arg("list").env(variable, value).output()?;
-        let err = String::from_utf8(told.stderr)?;
-        ensure!(told.status.code() == Some(1) && err.starts_with(message), "{variable}: {err}");
+        let output = Command::new(&program).arg("list").env(variable, value).output()?;
+        let err = String::from_utf8(output.stderr)?;
+        ensure!(output.status.code() == Some(1) && err.starts_with(message), "{variable}: {err}");
     }
     Ok(())
 }
 
 /// Must hold: T4-3
 #[test]
-fn an_interrupt_ends_the_control_tool_with_one_word() -> Result<()> {
-    // A store that takes connections and says nothing: whoever connects is at work, and would go on for long.
+fn interrupted_ctl_prints_aborted_and_exits() -> Result<()> {
+    // The store accepts connections but never responds. Once the tool has connected, it is running and would block for a long time.
     let store = TcpListener::bind("127.0.0.1:0")?;
     let url = format!("etcd3://{}", store.local_addr()?);
     let mut tool = Command::new(Agent::Quorate.control_tool()?);
@@ -103,28 +103,28 @@ fn an_interrupt_ends_the_control_tool_with_one_word() -> Result<()> {
         ensure!(tool.try_wait()?.is_none(), "the tool ends by itself");
     };
     kill(Pid::from_raw(tool.id().try_into()?), Signal::SIGINT)?;
-    let left = tool.wait_with_output()?;
-    let said = (left.status.code(), String::from_utf8(left.stdout)?, String::from_utf8(left.stderr)?);
-    ensure!(said == (Some(1), String::new(), "Aborted!\n".to_owned()), "{said:?}");
+    let finished = tool.wait_with_output()?;
+    let output = (finished.status.code(), String::from_utf8(finished.stdout)?, String::from_utf8(finished.stderr)?);
+    ensure!(output == (Some(1), String::new(), "Aborted!\n".to_owned()), "{output:?}");
     Ok(())
 }
 
 /// Must hold: silent store
 #[test]
-fn a_store_that_says_nothing_is_an_error_with_its_address() -> Result<()> {
+fn unresponsive_store_error_includes_its_address() -> Result<()> {
     let store = TcpListener::bind("127.0.0.1:0")?;
     let address = store.local_addr()?;
     let mut file = tempfile::NamedTempFile::new()?;
     writeln!(file, "retry_timeout: 1\netcd3: {{host: '{address}'}}")?;
-    let told = said(Command::new(Agent::Quorate.control_tool()?).arg("-c").arg(file.path()).args(["list", "demo"]))?;
-    ensure!(told.code == Some(1) && told.out.is_empty(), "{told:?}");
-    ensure!(told.err.starts_with("Error: cluster demo: ") && told.err.contains(&address.to_string()), "{told:?}");
+    let output = capture_output(Command::new(Agent::Quorate.control_tool()?).arg("-c").arg(file.path()).args(["list", "demo"]))?;
+    ensure!(output.code == Some(1) && output.out.is_empty(), "{output:?}");
+    ensure!(output.err.starts_with("Error: cluster demo: ") && output.err.contains(&address.to_string()), "{output:?}");
     Ok(())
 }
 
 /// Must hold: T1-3
 #[tokio::test(flavor = "multi_thread")]
-async fn looking_leaves_no_key_and_no_lease_in_a_store() -> Result<()> {
+async fn read_only_commands_create_no_keys_or_leases() -> Result<()> {
     if skip::unless_there(StoreKind::Etcd)? {
         return Ok(());
     }
@@ -136,8 +136,9 @@ async fn looking_leaves_no_key_and_no_lease_in_a_store() -> Result<()> {
     };
     let before = revision(&mut client).await?;
     for command in ["list", "topology", "history", "show-config", "version"] {
-        let looked = said(Command::new(Agent::Quorate.control_tool()?).args(["-d", &format!("etcd3://{address}"), command, "demo"]))?;
-        ensure!(looked.code == Some(0), "{command}: {looked:?}");
+        let output =
+            capture_output(Command::new(Agent::Quorate.control_tool()?).args(["-d", &format!("etcd3://{address}"), command, "demo"]))?;
+        ensure!(output.code == Some(0), "{command}: {output:?}");
     }
     ensure!(revision(&mut client).await? == before, "something was written");
     let leases = client.leases().await?;
@@ -145,9 +146,9 @@ async fn looking_leaves_no_key_and_no_lease_in_a_store() -> Result<()> {
     Ok(())
 }
 
-/// What bash offers at the end of this line, after it has read the script of the program.
+/// Returns the completions that bash offers at the end of `line`, after loading the program's completion script.
 fn completed(line: &[&str]) -> Result<Vec<String>> {
-    const ASK: &str = r#"
+    const COMPLETE: &str = r#"
         eval "$1"; shift
         COMP_WORDS=("$@"); COMP_CWORD=$(($# - 1))
         registered=$(complete -p "$1"); registered=${registered#*-F }
@@ -156,7 +157,7 @@ fn completed(line: &[&str]) -> Result<Vec<String>> {
     let name = line.first().context("a program")?;
     let script = call(name, &["completion", "bash"])?;
     ensure!(script.code == Some(0), "{script:?}");
-    let offered = said(Command::new("bash").args(["--norc", "-c", ASK, "bash", &script.out]).args(line))?;
+    let offered = capture_output(Command::new("bash").args(["--norc", "-c", COMPLETE, "bash", &script.out]).args(line))?;
     ensure!(offered.code == Some(0), "{offered:?}");
     Ok(offered.out.lines().map(str::to_owned).collect())
 }
@@ -182,7 +183,7 @@ fn bash_completes_commands_options_and_values() -> Result<()> {
 
 /// Must hold: `completion`
 #[test]
-fn zsh_and_fish_get_scripts_of_their_own() -> Result<()> {
+fn zsh_and_fish_completion_scripts_are_valid() -> Result<()> {
     for name in ["quorate", "quoratectl"] {
         let (zsh, fish) = (call(name, &["completion", "zsh"])?, call(name, &["completion", "fish"])?);
         ensure!(zsh.out.starts_with(&format!("#compdef {name}\n")), "{zsh:?}");
@@ -192,7 +193,7 @@ fn zsh_and_fish_get_scripts_of_their_own() -> Result<()> {
                 skip::report(&format!("there is no `{shell}` to read its script"));
                 continue;
             };
-            let read = said(Command::new(shell).args(["-n", "-c", script]))?;
+            let read = capture_output(Command::new(shell).args(["-n", "-c", script]))?;
             ensure!(read.code == Some(0) && read.err.is_empty(), "{read:?}");
         }
     }
@@ -201,7 +202,7 @@ fn zsh_and_fish_get_scripts_of_their_own() -> Result<()> {
 
 /// Must hold: `man`
 #[test]
-fn every_command_has_a_manual_page_without_mistakes() -> Result<()> {
+fn every_command_has_valid_man_page() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let path = directory.path().to_str().context("a path of letters")?;
     for name in ["quorate", "quoratectl"] {
@@ -216,7 +217,7 @@ fn every_command_has_a_manual_page_without_mistakes() -> Result<()> {
         return Ok(());
     };
     for page in std::fs::read_dir(directory.path())? {
-        let read = said(Command::new(&groff).args(["-man", "-Tutf8", "-ww", "-z"]).arg(page?.path()))?;
+        let read = capture_output(Command::new(&groff).args(["-man", "-Tutf8", "-ww", "-z"]).arg(page?.path()))?;
         ensure!(read.code == Some(0) && read.err.is_empty(), "{read:?}");
     }
     let missing = call("quoratectl", &["man", "/nosuch/directory"])?;
@@ -225,7 +226,7 @@ fn every_command_has_a_manual_page_without_mistakes() -> Result<()> {
 }
 
 #[test]
-fn the_file_of_a_witness_is_validated_as_such() -> Result<()> {
+fn validate_config_checks_witness_configuration() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let file = directory.path().join("witness.yml");
     for (text, finding) in [
@@ -234,14 +235,14 @@ fn the_file_of_a_witness_is_validated_as_such() -> Result<()> {
         ("raft: {self_addr: '127.0.0.1:1', min_timeout: soon}", "min_timeout"),
     ] {
         std::fs::write(&file, text)?;
-        let said = call("quorate", &["--validate-config", &file.to_string_lossy()])?;
-        ensure!((said.code == Some(0)) == finding.is_empty() && said.err.contains(finding), "{text}: {said:?}");
+        let output = call("quorate", &["--validate-config", &file.to_string_lossy()])?;
+        ensure!((output.code == Some(0)) == finding.is_empty() && output.err.contains(finding), "{text}: {output:?}");
     }
     Ok(())
 }
 
 #[test]
-fn a_kubeconfig_is_used_directly_whatever_the_proxy_variables_say() -> Result<()> {
+fn kubeconfig_connection_ignores_proxy_variables() -> Result<()> {
     let server = TcpListener::bind("127.0.0.1:0")?;
     let directory = tempfile::tempdir()?;
     let kubeconfig = serde_json::json!({
@@ -253,8 +254,8 @@ fn a_kubeconfig_is_used_directly_whatever_the_proxy_variables_say() -> Result<()
     std::fs::write(directory.path().join("ctl.yml"), "kubernetes: {context: c, labels: {a: b}}")?;
     let mut tool = Command::new(Agent::Quorate.control_tool()?);
     tool.current_dir(directory.path()).args(["-c", "ctl.yml", "list", "demo"]).env_clear();
-    let said = said(tool.env("KUBECONFIG", "kubeconfig").env("HTTPS_PROXY", "http://127.0.0.1:1"))?;
+    let output = capture_output(tool.env("KUBECONFIG", "kubeconfig").env("HTTPS_PROXY", "http://127.0.0.1:1"))?;
     server.set_nonblocking(true)?;
-    ensure!(server.accept().is_ok(), "the tool did not connect to the API server: {said:?}");
+    ensure!(server.accept().is_ok(), "the tool did not connect to the API server: {output:?}");
     Ok(())
 }

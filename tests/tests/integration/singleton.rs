@@ -1,4 +1,4 @@
-//! The example that keeps a command running on one node, as it is.
+//! Runs the unmodified `singleton` example, which keeps a command running on one node.
 
 use std::fs;
 use std::process::{Child, Command};
@@ -23,7 +23,7 @@ impl Drop for Node {
 }
 
 #[tokio::test]
-async fn the_command_moves_to_another_node_and_never_runs_twice() -> Result<()> {
+async fn singleton_command_fails_over_without_overlap() -> Result<()> {
     let (directory, program) = (tempfile::tempdir()?, beside_us("examples/singleton")?);
     let network = Network::claim()?;
     let addresses = (1..=3).map(|host| Ok(network.free(host, 5010)?.to_string())).collect::<Result<Vec<_>>>()?;

@@ -1,4 +1,4 @@
-//! A campaign on a store whose TLS settings differ from those of its servers.
+//! Tests of election campaigns when the client's TLS or authentication settings differ from the servers'.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use store_servers::{Servers, consul, etcd, zookeeper};
 use tests::poll::PATIENCE;
 use tokio::time::timeout;
 
-/// `None` if the campaign still waits after `limit`.
+/// Runs a campaign. Returns `None` if it is still pending after `limit`.
 async fn campaign(url: &str, limit: Duration) -> Result<Option<Result<Leadership, Error>>> {
     let election = agent::builtin_stores().open_url(url).await?.election("reports", "a").ttl(Duration::from_secs(6)).start()?;
     Ok(timeout(limit, election.campaign()).await.ok())
@@ -34,10 +34,10 @@ async fn mismatches(scheme: &str, switch: &str, plain: &Servers, tls: &Servers) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_ends_a_campaign_on_the_external_stores() -> Result<()> {
-    let workshop = Workshop::open().context("`openssl` is not installed")?;
-    let authority = workshop.self_signed("authority", "DNS:authority");
-    let files = workshop.signed_by(&authority, "server", "DNS:localhost,IP:127.0.0.1", "10");
+async fn tls_mismatch_fails_campaign_on_external_stores() -> Result<()> {
+    let certificates = Workshop::open().context("`openssl` is not installed")?;
+    let authority = certificates.self_signed("authority", "DNS:authority");
+    let files = certificates.signed_by(&authority, "server", "DNS:localhost,IP:127.0.0.1", "10");
     let address = Some(Ipv4Addr::LOCALHOST.into());
     {
         let (plain, tls) =
@@ -52,7 +52,7 @@ async fn it_ends_a_campaign_on_the_external_stores() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_raft_node_or_client_that_all_nodes_refuse_ends_its_campaign() -> Result<()> {
+async fn campaign_fails_when_all_raft_nodes_reject_it() -> Result<()> {
     let (network, directory) = (Network::claim()?, tempfile::tempdir()?);
     let (a, b, down) = (network.free(1, 5010)?, network.free(2, 5010)?, network.free(3, 5010)?);
     let data_dir = directory.path().display();
@@ -66,7 +66,7 @@ async fn a_raft_node_or_client_that_all_nodes_refuse_ends_its_campaign() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_proxy_without_servers_is_an_outage() -> Result<()> {
+async fn proxy_without_backends_is_treated_as_outage() -> Result<()> {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;
     tokio::spawn(async move { while listener.accept().await.is_ok() {} });

@@ -24,28 +24,28 @@ use crate::table;
 
 const POOLERS: u8 = 2;
 const CLIENTS_PER_POOLER: usize = 8;
-/// The readers of each PgBouncer.
+/// The pgbench options for the read-only clients of each PgBouncer.
 const READERS: [&str; 3] = ["--select-only", "--client=4", "--rate=200"];
 const SCALE: u32 = 10;
 
-/// The most switchovers by hand. The floor needs only a median.
+/// Maximum number of manual switchovers. The floor needs only a median.
 const FLOOR_ROUNDS: usize = 15;
 
-/// What the clients of all PgBouncers saw in one run.
-struct Seen {
+/// The combined results of all PgBouncers' clients in one run.
+struct ClientResults {
     switchovers: usize,
     acknowledged: usize,
     reads: usize,
     failed: usize,
     /// The rows of `pgbench_history`: one for each committed transaction.
     rows: usize,
-    /// One for each switchover and PgBouncer.
+    /// One hold per switchover and PgBouncer.
     holds: Vec<Duration>,
     /// The output of each pgbench that aborted.
     aborted: Vec<String>,
 }
 
-impl Seen {
+impl ClientResults {
     fn median_hold(&self) -> Duration {
         measure::median(self.holds.clone())
     }
@@ -66,26 +66,26 @@ impl Seen {
     }
 }
 
-/// Prints the results. A client error or a lost row is an error; a missed aim is not.
+/// Runs the benchmark and prints the results. A client error or a lost row fails the run, but a missed target does not.
 pub(crate) async fn run(plan: &Plan) -> Result<()> {
     println!("pgbench at scale {SCALE} without retries, {CLIENTS_PER_POOLER} clients on each of {POOLERS} PgBouncers in transaction mode.");
     println!("TLS on both sides of PgBouncer. Each also has readers: {}.", READERS.join(" "));
     println!("Three nodes, ttl 30, loop_wait 1, one etcd, loopback, fsync on. The floors are asynchronous.\n");
     let (mut modes, keys) = (Vec::new(), ServerKeys::create()?);
     for (mode, synchronous) in [("asynchronous", false), ("synchronous", true)] {
-        let seen = with_routers(&keys, synchronous, plan.through_poolers).await?;
-        seen.print(mode);
-        modes.push((mode, seen));
+        let results = with_routers(&keys, synchronous, plan.through_poolers).await?;
+        results.print(mode);
+        modes.push((mode, results));
     }
-    let by_hand = by_hand(&keys, plan.through_poolers.min(FLOOR_ROUNDS)).await?;
-    by_hand.print("floor, by hand under the same load");
+    let manual = manual(&keys, plan.through_poolers.min(FLOOR_ROUNDS)).await?;
+    manual.print("floor, by hand under the same load");
 
-    let holds: Vec<_> = modes.iter().map(|(mode, seen)| (*mode, seen.median_hold())).collect();
-    print!("\n{}", table::holds(&holds, by_hand.median_hold()));
-    for (mode, seen) in &modes {
-        ensure!(seen.is_clean(), "clients saw errors or lost rows in {mode} mode");
+    let holds: Vec<_> = modes.iter().map(|(mode, results)| (*mode, results.median_hold())).collect();
+    print!("\n{}", table::holds(&holds, manual.median_hold()));
+    for (mode, results) in &modes {
+        ensure!(results.is_clean(), "clients saw errors or lost rows in {mode} mode");
     }
-    ensure!(by_hand.is_clean(), "clients saw errors or lost rows in the switchovers by hand");
+    ensure!(manual.is_clean(), "clients saw errors or lost rows in the switchovers by hand");
     Ok(())
 }
 
@@ -99,7 +99,7 @@ fn poolers(cluster: &Cluster, keys: &ServerKeys) -> Result<Vec<Pooler>> {
     (1..=POOLERS).map(|number| with_tls(Pooler::prepare(cluster, number)?)).collect()
 }
 
-async fn with_routers(keys: &ServerKeys, synchronous: bool, switchovers: usize) -> Result<Seen> {
+async fn with_routers(keys: &ServerKeys, synchronous: bool, switchovers: usize) -> Result<ClientResults> {
     let cluster = measure::with_tables(builder(keys).dynamic(&json!({"synchronous_mode": synchronous})), SCALE).await?;
     let poolers = poolers(&cluster, keys)?;
     try_join_all(poolers.iter().map(|pooler| pooler.start_both(&cluster))).await?;
@@ -112,8 +112,8 @@ async fn with_routers(keys: &ServerKeys, synchronous: bool, switchovers: usize) 
         leader = eventually_has_candidate(&cluster, synchronous).await?;
         ensure!(leader.name != old.name, "{} still leads after the switchover", old.name);
     }
-    let seen = clients.finish(leader).await?;
-    if seen.is_clean() {
+    let results = clients.finish(leader).await?;
+    if results.is_clean() {
         cluster.finish_unchecked();
     } else {
         // The cluster prints the logs of its agents when it is dropped.
@@ -121,7 +121,7 @@ async fn with_routers(keys: &ServerKeys, synchronous: bool, switchovers: usize) 
             eprintln!("---- the router in {}\n{}", pooler.directory.display(), pooler.router_log());
         }
     }
-    Ok(seen)
+    Ok(results)
 }
 
 /// Waits until both standbys stream and, in synchronous mode, one of them is synchronous. Returns the leader.
@@ -137,9 +137,9 @@ pub(crate) async fn eventually_has_candidate(cluster: &Cluster, synchronous: boo
     Ok(leader)
 }
 
-/// CHECKPOINT, PAUSE, stop, promote, RELOAD and RESUME, on plain servers and over console sessions that are already open. The readers
-/// follow the primary, which needs no second reload.
-async fn by_hand(keys: &ServerKeys, switchovers: usize) -> Result<Seen> {
+/// Switches over manually with CHECKPOINT, PAUSE, stop, promote, RELOAD and RESUME, on plain servers and over console sessions that are
+/// already open. The readers are routed to the primary, which avoids a second reload.
+async fn manual(keys: &ServerKeys, switchovers: usize) -> Result<ClientResults> {
     let mut servers = Servers::with_tables(builder(keys), SCALE).await?;
     let poolers = poolers(&servers.cluster, keys)?;
     write_routes(&poolers, servers.primary())?;
@@ -159,9 +159,9 @@ async fn by_hand(keys: &ServerKeys, switchovers: usize) -> Result<Seen> {
         clients.eventually_progress().await?;
         servers.rejoin().await?;
     }
-    let seen = clients.finish(servers.primary()).await?;
+    let results = clients.finish(servers.primary()).await?;
     servers.cluster.finish_unchecked();
-    Ok(seen)
+    Ok(results)
 }
 
 pub(crate) fn write_routes(poolers: &[Pooler], primary: &Node) -> Result<()> {
@@ -178,7 +178,7 @@ pub(crate) async fn on_all(consoles: &[Client], command: &str) -> Result<()> {
     Ok(())
 }
 
-/// A writing and a reading pgbench on each PgBouncer, and the start of each switchover.
+/// A read-write and a read-only pgbench on each PgBouncer, and the start time of each switchover.
 struct Clients {
     loads: Vec<Load>,
     readers: Vec<Load>,
@@ -206,11 +206,11 @@ impl Clients {
         Ok(())
     }
 
-    async fn finish(self, primary: &Node) -> Result<Seen> {
+    async fn finish(self, primary: &Node) -> Result<ClientResults> {
         let Self { loads, readers, starts } = self;
         let reads = try_join_all(readers.into_iter().map(Load::finish)).await?;
         let outcomes = try_join_all(loads.into_iter().map(Load::finish)).await?;
-        Ok(Seen {
+        Ok(ClientResults {
             switchovers: starts.len(),
             acknowledged: outcomes.iter().map(|outcome| outcome.completed.len()).sum(),
             reads: reads.iter().map(|outcome| outcome.completed.len()).sum(),

@@ -1,4 +1,4 @@
-//! How the router's drain grows with the number of databases.
+//! Measures how the router's drain time grows with the number of databases.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::{measure, table};
 
 const ROUNDS: usize = 7;
 
-/// Prints the median drain that the primary logs, for 100 and for 1,000 idle entries.
+/// Prints the median drain time that the primary logs, for 100 and for 1,000 idle databases.
 pub(crate) async fn run() -> Result<()> {
     let (few, many) = (drain(100).await?, drain(1000).await?);
     let ratio = many.as_secs_f64() / few.as_secs_f64();

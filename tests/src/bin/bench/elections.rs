@@ -1,4 +1,4 @@
-//! Many elections on one client: what each costs, and whether hand-overs stay prompt.
+//! Measures many elections on one client: the cost of each, and whether handovers stay fast.
 //!
 //! Each election has a leader on one client and a waiting candidate on another, both in this process, at ttl 30.
 
@@ -16,12 +16,12 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 const COUNTS: [usize; 2] = [100, 1_000];
-/// Three renewals of each lock.
-const WATCHED: Duration = Duration::from_secs(30);
+/// The measurement window, which covers three renewals of each lock.
+const MEASUREMENT_WINDOW: Duration = Duration::from_secs(30);
 const HAND_OVERS: usize = 9;
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Measures one store in this process, or each in a process of its own: memory that one has freed would hide the growth of the next.
+/// Measures one store in this process, or each store in a separate process, because memory freed by one would hide the growth of the next.
 pub(crate) async fn run(store: Option<&str>) -> Result<()> {
     let Some(store) = store else {
         println!(
@@ -59,7 +59,7 @@ pub(crate) async fn run(store: Option<&str>) -> Result<()> {
     measure(store, &registry.open_url(&format!("{url}{own_node}")).await?, &registry.open_url(&url).await?).await
 }
 
-/// One election: its leader, and the candidate that waits.
+/// One election, with its leader and a waiting candidate.
 struct Pair {
     _leader: Election,
     leadership: Leadership,
@@ -67,7 +67,7 @@ struct Pair {
 }
 
 async fn measure(name: &str, first: &Store, second: &Store) -> Result<()> {
-    let calls = Plan::new(PATIENCE);
+    let calls = Plan::new(TIMEOUT);
     let counted = |store: &Store| -> Result<Arc<dyn KeyValueStore>> {
         let client = store.dcs(&Participant::new("bench", "", Timing::default())).key_value_store();
         Ok(FaultyStore::new(client.context("a key-value store")?, calls.clone()))
@@ -81,16 +81,16 @@ async fn measure(name: &str, first: &Store, second: &Store) -> Result<()> {
         pairs.extend(futures::future::try_join_all(numbers.map(|number| pair(&clients, number))).await?);
         sleep(Timing::default().loop_wait).await;
         let called = calls.calls();
-        sleep(WATCHED).await;
-        let (rate, memory) = ((calls.calls() - called) / WATCHED.as_secs(), resident_mib()? - before);
+        sleep(MEASUREMENT_WINDOW).await;
+        let (rate, memory) = ((calls.calls() - called) / MEASUREMENT_WINDOW.as_secs(), resident_mib()? - before);
         let lost = pairs.iter().filter(|pair| pair.leadership.lease().is_err()).count();
         let mut took = Vec::new();
         for pair in pairs.drain(..HAND_OVERS) {
-            // Consul's watch answers at most ten times a second.
+            // Consul's watch delivers at most ten responses per second.
             sleep(Duration::from_millis(300)).await;
             let begun = Instant::now();
             pair.leadership.resign().await?;
-            let leadership = timeout(PATIENCE, pair.waiting).await???;
+            let leadership = timeout(TIMEOUT, pair.waiting).await???;
             took.push(begun.elapsed());
             leadership.resign().await?;
         }
@@ -107,7 +107,7 @@ async fn pair(clients: &[Arc<dyn KeyValueStore>; 2], number: usize) -> Result<Pa
         Election::builder(Arc::new(dcs), name).start()
     };
     let leader = join(&clients[0], "first")?;
-    let leadership = timeout(PATIENCE, leader.campaign()).await??;
+    let leadership = timeout(TIMEOUT, leader.campaign()).await??;
     let candidate = join(&clients[1], "second")?;
     Ok(Pair { _leader: leader, leadership, waiting: tokio::spawn(async move { Ok(candidate.campaign().await?) }) })
 }

@@ -16,14 +16,14 @@ const TARGET: Duration = Duration::from_secs(11);
 const DISK_STALL: Duration = Duration::from_secs(5);
 /// Longer than `ttl`.
 const FREEZE: Duration = Duration::from_secs(15);
-/// How long a session goes on after a fault. A lease that the fault has broken ends within it.
+/// How long a session continues after a fault. A lease that the fault has broken expires within this time.
 const AFTERMATH: Duration = Duration::from_secs(8);
 
 pub(crate) async fn run(rounds: usize, ttl: Option<Duration>) -> Result<()> {
     println!("Clusters from `quorate init` on three hosts each, with fsync on. etcd has three hosts of its own.\n");
     let hosts = Hosts::new(&Generated::HOSTS)?;
     for host in Generated::HOSTS {
-        // Only a file system of its own can be frozen.
+        // `fsfreeze` acts on a whole file system, so each host needs its own.
         let disk = hosts.disk(host).display().to_string();
         hosts.run(&format!("truncate -s 2G {disk}.img; mkfs.ext4 -q {disk}.img; mount -o loop {disk}.img {disk}")).await?;
         hosts.power_on(host).await?;
@@ -42,7 +42,7 @@ async fn measure(hosts: &Hosts, store: StoreKind, rounds: usize, ttl: Option<Dur
     let mut freezes = 0;
     for round in 0..rounds {
         stalls += usize::from(survives(&cluster, stall_all_disks(&cluster)).await?);
-        let leader = store_leader_beside_the_primary(&cluster).await?;
+        let leader = non_primary_store_leader(&cluster).await?;
         freezes += usize::from(survives(&cluster, freeze(hosts, leader)).await?);
         outages.push(power_loss(&cluster, round).await?);
     }
@@ -55,7 +55,8 @@ async fn measure(hosts: &Hosts, store: StoreKind, rounds: usize, ttl: Option<Dur
     Ok(stalls == rounds && freezes == rounds)
 }
 
-/// The time from the primary's power loss to a commit on another node. On Raft, that host leads the store in every other round.
+/// Returns the time from the primary's power loss to a commit on another node. On Raft, the primary's host also leads the store in every
+/// other round.
 async fn power_loss(cluster: &Generated<'_>, round: usize) -> Result<Duration> {
     let hosts = cluster.hosts;
     let primary = cluster.eventually_healthy().await?;
@@ -89,14 +90,14 @@ async fn survives(cluster: &Generated<'_>, fault: impl Future<Output = Result<()
     let stop = format!("{}.stop", cluster.name);
     let statements = format!("until [ -e {stop} ]; do echo 'INSERT INTO t DEFAULT VALUES;'; sleep 0.2; done");
     let script = format!("rm -f {stop}; {statements} | ({})", cluster.client("psql -q -v ON_ERROR_STOP=1", ""));
-    let strike = async {
+    let inject = async {
         sleep(Duration::from_millis(fastrand::u64(1000..3000))).await;
         let outcome = fault.await;
         sleep(AFTERMATH).await;
         cluster.hosts.run(&format!("touch {stop}")).await.and(outcome)
     };
-    let (session, struck) = tokio::join!(cluster.hosts.run(&script), strike);
-    struck.map(|()| session.is_ok())
+    let (session, injected) = tokio::join!(cluster.hosts.run(&script), inject);
+    injected.map(|()| session.is_ok())
 }
 
 async fn stall_all_disks(cluster: &Generated<'_>) -> Result<()> {
@@ -111,8 +112,9 @@ async fn stall_all_disks(cluster: &Generated<'_>) -> Result<()> {
     cluster.hosts.run(&script).await.map(drop)
 }
 
-/// The host that leads the store. On Raft it is made the synchronous standby's, which is the worst case besides the primary's own.
-async fn store_leader_beside_the_primary(cluster: &Generated<'_>) -> Result<u8> {
+/// Returns the host that leads the store. On Raft, leadership is first moved to the synchronous standby's host, which is the worst case
+/// apart from the primary's.
+async fn non_primary_store_leader(cluster: &Generated<'_>) -> Result<u8> {
     let hosts = cluster.hosts;
     cluster.eventually_healthy().await?;
     if cluster.store_nodes == cluster.nodes {
@@ -124,7 +126,7 @@ async fn store_leader_beside_the_primary(cluster: &Generated<'_>) -> Result<u8> 
     Ok(hosts.until(&format!("({}) | grep .", String::from_iter(cluster.store_nodes.map(leads)))).await?.parse()?)
 }
 
-/// Stops every process of a host for a while.
+/// Suspends every process of a host for [`FREEZE`].
 async fn freeze(hosts: &Hosts, host: u8) -> Result<()> {
     hosts.run_on(host, &format!("kill -STOP -1; sleep {}; kill -CONT -1", FREEZE.as_secs())).await.map(drop)
 }

@@ -1,4 +1,4 @@
-//! The floor: the same steps by hand, on plain PostgreSQL servers with the same settings and no agent.
+//! Measures the floor, the baseline without an agent: the same steps run manually on plain PostgreSQL servers with the same settings.
 //!
 //! The servers run in the nodes of a cluster whose agents are never started. Nothing goes through `pg_ctl`, which polls every 100 ms.
 
@@ -18,29 +18,29 @@ use tokio_postgres::config::TargetSessionAttrs;
 
 use crate::measure::{self, median};
 
-/// The pause between two probes of a step that is timed.
-const TIGHT: Duration = Duration::from_millis(2);
+/// The polling interval for a step that is being timed.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The pause between two wake-ups of a candidate that is being promoted.
-const WAKE: Duration = Duration::from_millis(20);
+/// The interval between wake-up signals to a candidate that is being promoted.
+const WAKE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The floor of an idle cluster.
+/// The baseline timings for an idle cluster.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Measured {
     /// From an empty machine to one streaming replica: initdb, one base backup and two starts.
     pub(crate) first_replica: Duration,
-    /// The medians of the switchovers.
+    /// The median of each switchover phase.
     pub(crate) switchover: Switchover,
 }
 
-/// One switchover.
+/// The timings of one switchover.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Switchover {
     /// The longest time without an acknowledged write.
     pub(crate) gap: Duration,
     /// From the signal for a fast shutdown to the exit of the postmaster.
     pub(crate) stop: Duration,
-    /// From there to the end of the candidate's recovery.
+    /// From the exit of the postmaster to the end of the candidate's recovery.
     pub(crate) promotion: Duration,
 }
 
@@ -54,7 +54,7 @@ impl Switchover {
     }
 }
 
-/// Measures the start-up, and so many switchovers without a load.
+/// Measures the startup and the given number of switchovers, without load.
 pub(crate) async fn unloaded(switchovers: usize) -> Result<Measured> {
     let mut servers = Servers::assemble(measure::builder(Agent::Quorate)).await?;
     let began = Instant::now();
@@ -71,11 +71,11 @@ pub(crate) async fn unloaded(switchovers: usize) -> Result<Measured> {
     Ok(Measured { first_replica, switchover: Switchover::summarize(&rounds) })
 }
 
-/// Plain servers. They take turns as the primary.
+/// Plain PostgreSQL servers without agents. The primary role rotates among them.
 pub(crate) struct Servers {
     postmasters: Vec<Option<Child>>,
     primary: usize,
-    /// Their directories, addresses and settings.
+    /// Provides the servers' directories, addresses and settings.
     pub(crate) cluster: Cluster,
 }
 
@@ -107,7 +107,7 @@ impl Servers {
         self.cluster.start_checker().await
     }
 
-    /// One whole switchover. It returns when both standbys stream again.
+    /// Performs one complete switchover, and returns once both standbys are streaming again.
     pub(crate) async fn switch_over(&mut self) -> Result<Switchover> {
         let began = Instant::now();
         self.primary().execute("CHECKPOINT").await?;
@@ -129,12 +129,12 @@ impl Servers {
         let stop = began.elapsed();
 
         candidate.batch_execute("SELECT pg_promote(wait => false)").await?;
-        let mut wake_at = Instant::now() + TIGHT;
-        poll::every(TIGHT, "the candidate is promoted", PATIENCE, async || {
+        let mut wake_at = Instant::now() + POLL_INTERVAL;
+        poll::every(POLL_INTERVAL, "the candidate is promoted", PATIENCE, async || {
             let recovering: bool = candidate.query_one("SELECT pg_is_in_recovery()", &[]).await?.try_get(0)?;
             // A startup process that has just begun to wait for WAL would see the request only after five seconds.
             if recovering && wake_at <= Instant::now() {
-                wake_at = Instant::now() + WAKE;
+                wake_at = Instant::now() + WAKE_INTERVAL;
                 self.cluster.nodes()[next].signal_postmaster(Signal::SIGHUP)?;
             }
             ensure!(!recovering, "it is in recovery");
@@ -181,13 +181,13 @@ impl Servers {
         initdb.run().await?.success().map(drop)
     }
 
-    /// Creates the primary's data, unless it has some.
+    /// Starts the primary, running `initdb` first if it has no data.
     pub(crate) async fn start_primary(&mut self) -> Result<()> {
         if !self.primary().data_dir.join("PG_VERSION").exists() {
             self.initdb(&bin_dir(self.primary())?, &self.primary().data_dir).await?;
         }
         self.start(self.primary)?;
-        poll::every(TIGHT * 5, "the primary answers", PATIENCE, async || self.primary().execute("SELECT").await).await
+        poll::every(POLL_INTERVAL * 5, "the primary answers", PATIENCE, async || self.primary().execute("SELECT").await).await
     }
 
     async fn add_standby(&mut self, index: usize) -> Result<()> {
@@ -208,7 +208,7 @@ impl Servers {
         if self.postmasters[index].is_some() { node.signal_postmaster(Signal::SIGHUP) } else { self.start(index) }
     }
 
-    /// Starts a postmaster with the parameters that an agent would give it. Its output goes where the agent's would.
+    /// Starts a postmaster with the parameters that an agent would give it. Its output goes to the agent's log file.
     fn start(&mut self, index: usize) -> Result<()> {
         let node = &self.cluster.nodes()[index];
         let (settings, address) = (node.settings(), node.postgres.address);
@@ -229,7 +229,7 @@ impl Servers {
         let name = &self.cluster.nodes()[index].name;
         let primary = postgres::connect(&self.primary().postgres, TargetSessionAttrs::Any, PATIENCE).await?;
         let query = "SELECT FROM pg_stat_replication WHERE application_name = $1 AND state = 'streaming'";
-        poll::every(TIGHT * 5, &format!("{name} streams"), PATIENCE, async || {
+        poll::every(POLL_INTERVAL * 5, &format!("{name} streams"), PATIENCE, async || {
             ensure!(primary.execute(query, &[name]).await? > 0, "it does not");
             Ok(())
         })
@@ -241,7 +241,7 @@ fn bin_dir(node: &Node) -> Result<PathBuf> {
     node.settings()["postgresql"]["bin_dir"].as_str().map(PathBuf::from).context("the node has no `bin_dir`")
 }
 
-/// One of PostgreSQL's programs, for the data directory of this node.
+/// Returns an invocation of a PostgreSQL program on this node's data directory.
 fn program(node: &Node, name: &str) -> Result<Program> {
     Ok(node.program(&bin_dir(node)?.join(name)).arguments(["-D"]).arguments([&node.data_dir]))
 }

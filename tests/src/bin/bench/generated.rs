@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail};
 use tests::hosts::Hosts;
 use tests::{StoreKind, namespaces};
 
-/// Starts this program again in its own namespaces, unless it is there already.
+/// Re-executes this program in its own namespaces, unless it is already inside them.
 pub(crate) fn enter() -> Result<()> {
     if let Some(lacks) = Hosts::lacking() {
         bail!("this part needs {lacks}");
@@ -16,7 +16,7 @@ pub(crate) fn enter() -> Result<()> {
 
 pub(crate) struct Generated<'a> {
     pub(crate) hosts: &'a Hosts,
-    /// The cluster's name, and its directory.
+    /// The name of the cluster and of its directory.
     pub(crate) name: &'static str,
     pub(crate) nodes: [u8; 3],
     /// The hosts that run the store.
@@ -26,10 +26,10 @@ pub(crate) struct Generated<'a> {
 }
 
 impl<'a> Generated<'a> {
-    /// The hosts of a cluster on Raft and of one on etcd, which has three hosts of its own.
+    /// The hosts for one cluster on Raft and one on etcd, plus three for etcd itself.
     pub(crate) const HOSTS: [u8; 9] = [1, 2, 3, 4, 5, 6, 101, 102, 103];
 
-    /// Without `ttl`, the cluster has that of `quorate init`.
+    /// Installs and starts the cluster. Without `ttl`, it uses the default of `quorate init`.
     pub(crate) async fn start(hosts: &'a Hosts, store: StoreKind, ttl: Option<Duration>) -> Result<Self> {
         let (name, nodes, store_nodes) = match store {
             StoreKind::Raft => ("raft", [1, 2, 3], [1, 2, 3]),

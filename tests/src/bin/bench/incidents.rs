@@ -1,4 +1,4 @@
-//! How long a cluster takes no writes in each incident, beside Patroni.
+//! Measures the write outage in each incident, for Quorate and for Patroni.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const LIMIT: Duration = Duration::from_secs(65);
 /// Which timings each agent runs with.
 #[derive(Clone, Copy)]
 enum Profile {
-    /// For Quorate those of `quorate init`, with failsafe mode; for Patroni its defaults.
+    /// For Quorate, the timings of `quorate init` with failsafe mode. For Patroni, its defaults.
     Recommended,
     /// The lowest `ttl` that the agent accepts.
     Lowest,
@@ -33,7 +33,7 @@ impl Profile {
     }
 }
 
-/// Each incident with its timings, Quorate's target in seconds and the number of runs. The README shows those with three.
+/// Each incident with its timings, Quorate's target in seconds and the number of runs. The README shows the rows with three runs.
 const ROWS: [(&str, Incident, Profile, u64, usize); 9] = [
     ("all of PostgreSQL hangs", Incident::ServerHangs, Profile::Recommended, 20, 3),
     ("only the postmaster hangs", Incident::PostmasterHangs, Profile::Recommended, 22, 1),
@@ -46,7 +46,7 @@ const ROWS: [(&str, Incident, Profile, u64, usize); 9] = [
     ("node dies, lowest ttl (5 and 20)", Incident::NodeDies, Profile::Lowest, 6, 3),
 ];
 
-/// Prints the table. The two clusters of a run exist at the same time: they mostly wait.
+/// Prints the table. The two agents' clusters run concurrently, because they are mostly idle.
 pub(crate) async fn compare(version: &str) -> Result<()> {
     println!("Seconds until a new session commits, for each run. Three nodes, etcd, fsync off.");
     println!("Quorate has the timings of `quorate init` (ttl 10) and failsafe mode, and Patroni its defaults (ttl 30).\n");

@@ -1,6 +1,6 @@
-//! How many requests a REST API answers: a few connections that ask as fast as they are answered, for a few seconds.
+//! Measures REST API throughput: a few connections send requests back to back for a few seconds.
 //!
-//! A connection is kept as long as the server keeps it. Patroni closes after each answer, as HTTP/1.0 does, and is asked again on a new one.
+//! Connections are reused while the server keeps them open. Patroni closes after each response, as in HTTP/1.0, so the client reconnects.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,37 +13,38 @@ use tokio::time::{Instant, timeout};
 
 const CONNECTIONS: usize = 8;
 
-/// Answers per second to `GET /primary`, all of which must be 200.
+/// Returns the responses per second for `GET /primary`. Every response must have status 200.
 pub(crate) async fn requests_per_second(server: SocketAddr, span: Duration) -> Result<f64> {
     let began = Instant::now();
     let until = began + span;
     let mut clients = JoinSet::new();
     for _ in 0..CONNECTIONS {
-        clients.spawn(ask_until(server, until));
+        clients.spawn(send_requests_until(server, until));
     }
-    let mut answered = 0_u32;
+    let mut responses = 0_u32;
     while let Some(client) = clients.join_next().await {
-        answered += client??;
+        responses += client??;
     }
-    Ok(f64::from(answered) / began.elapsed().as_secs_f64())
+    Ok(f64::from(responses) / began.elapsed().as_secs_f64())
 }
 
-async fn ask_until(server: SocketAddr, until: Instant) -> Result<u32> {
-    let mut answered = 0;
+async fn send_requests_until(server: SocketAddr, until: Instant) -> Result<u32> {
+    let mut responses = 0;
     let mut connection = None;
     while Instant::now() < until {
         let mut stream = match connection.take() {
             Some(stream) => stream,
             None => connect(server).await?,
         };
-        // A server that does not answer must not keep the benchmark from ending.
-        let keeps = timeout(Duration::from_secs(10), ask(&mut stream, server)).await.context("no answer to GET /primary")??;
-        answered += 1;
-        if keeps {
+        // The timeout keeps an unresponsive server from hanging the benchmark.
+        let keep_alive =
+            timeout(Duration::from_secs(10), send_request(&mut stream, server)).await.context("no answer to GET /primary")??;
+        responses += 1;
+        if keep_alive {
             connection = Some(stream);
         }
     }
-    Ok(answered)
+    Ok(responses)
 }
 
 async fn connect(server: SocketAddr) -> Result<BufReader<TcpStream>> {
@@ -52,13 +53,13 @@ async fn connect(server: SocketAddr) -> Result<BufReader<TcpStream>> {
     Ok(BufReader::new(stream))
 }
 
-/// Asks once and reads the whole answer. True: the connection can be used again.
-async fn ask(stream: &mut BufReader<TcpStream>, server: SocketAddr) -> Result<bool> {
+/// Sends one request and reads the whole response. Returns whether the connection can be reused.
+async fn send_request(stream: &mut BufReader<TcpStream>, server: SocketAddr) -> Result<bool> {
     stream.get_mut().write_all(format!("GET /primary HTTP/1.1\r\nHost: {server}\r\n\r\n").as_bytes()).await?;
     let mut line = String::new();
     stream.read_line(&mut line).await?;
     ensure!(line.contains(" 200 "), "GET /primary was answered by {line:?}");
-    let mut keeps = line.starts_with("HTTP/1.1");
+    let mut keep_alive = line.starts_with("HTTP/1.1");
     let mut length = None;
     loop {
         line.clear();
@@ -72,7 +73,7 @@ async fn ask(stream: &mut BufReader<TcpStream>, server: SocketAddr) -> Result<bo
         if let Some(value) = header.strip_prefix("content-length:") {
             length = Some(value.trim().parse::<usize>()?);
         }
-        keeps &= header != "connection: close";
+        keep_alive &= header != "connection: close";
     }
     match length {
         Some(length) => {
@@ -81,8 +82,8 @@ async fn ask(stream: &mut BufReader<TcpStream>, server: SocketAddr) -> Result<bo
         }
         None => {
             stream.read_to_end(&mut Vec::new()).await?;
-            keeps = false;
+            keep_alive = false;
         }
     }
-    Ok(keeps)
+    Ok(keep_alive)
 }

@@ -22,15 +22,15 @@ pub(crate) async fn compare(plan: &Plan, version: &str) -> Result<()> {
     println!("Rounds: {rounds} switchovers, each after {} s of load; medians.", DIRTYING.as_secs());
     for &scale in scales {
         println!("\nScale {scale}");
-        let ours = of_agent(Agent::Quorate, scale, rounds).await?;
-        let theirs = of_agent(Agent::Patroni, scale, rounds).await?;
-        let floor = of_floor(scale, rounds).await?;
+        let ours = measure_agent(Agent::Quorate, scale, rounds).await?;
+        let theirs = measure_agent(Agent::Patroni, scale, rounds).await?;
+        let floor = measure_floor(scale, rounds).await?;
         print!("\n{}", table::loaded(ours, theirs, &floor, version));
     }
     Ok(())
 }
 
-async fn of_agent(agent: Agent, scale: u32, rounds: usize) -> Result<Duration> {
+async fn measure_agent(agent: Agent, scale: u32, rounds: usize) -> Result<Duration> {
     let mut cluster = measure::with_tables(measure::builder(agent).dynamic(&pgbench::settings(scale)), scale).await?;
     cluster.begin_checking().await?;
     let mut gaps = Vec::new();
@@ -39,12 +39,12 @@ async fn of_agent(agent: Agent, scale: u32, rounds: usize) -> Result<Duration> {
         let _load = dirty_buffers(&cluster, old).await?;
         gaps.push(measure::switch_over(&cluster, old).await?);
     }
-    measure::tell(agent, &format!("switchovers: {}", measure::in_millis(&gaps)));
+    measure::print_progress(agent, &format!("switchovers: {}", measure::in_millis(&gaps)));
     cluster.finish(Loss::None).await?;
     Ok(measure::median(gaps))
 }
 
-async fn of_floor(scale: u32, rounds: usize) -> Result<Switchover> {
+async fn measure_floor(scale: u32, rounds: usize) -> Result<Switchover> {
     let mut servers = Servers::with_tables(measure::builder(Agent::Quorate).dynamic(&pgbench::settings(scale)), scale).await?;
     servers.begin_writing().await?;
     let mut switchovers = Vec::new();
@@ -56,10 +56,10 @@ async fn of_floor(scale: u32, rounds: usize) -> Result<Switchover> {
     Ok(Switchover::summarize(&switchovers))
 }
 
-/// Starts pgbench on the primary and lets it run for a while. It goes on until the switchover disconnects it.
+/// Starts pgbench on the primary and waits for [`DIRTYING`]. pgbench continues until the switchover disconnects it.
 async fn dirty_buffers(cluster: &Cluster, primary: &Node) -> Result<Load> {
     let load = Load::start(cluster, primary.postgres.address, CLIENTS).await?;
-    // The span sets how much there is to write.
+    // The duration determines how many buffers the switchover must flush.
     sleep(DIRTYING).await;
     ensure!(load.is_running(), "pgbench exited before the switchover");
     Ok(load)

@@ -1,9 +1,9 @@
-//! `make bench`: our agent beside Patroni from PyPI, with the same `patroni.yml` and the same store, in one run; before that the embedded
-//! store beside etcd, and after it what idle agents ask of each store. With `--only stores`, `agents` or `requests` one of these alone.
-//! `--only switchover` is the short form of `agents`. It and the other parts run only on request.
+//! `make bench`: compares the embedded store with etcd, then Quorate with Patroni from PyPI on the same `patroni.yml` and store, then the
+//! request rates of idle agents on each store. `--only stores`, `agents` or `requests` selects one of these parts. `--only switchover` is a
+//! shorter version of `agents`. It and the remaining parts run only when selected.
 //!
-//! What is measured is what a client sees: for how long nobody took its writes. Everything happens on loopback and is bounded in count and
-//! time. One agent's cluster runs after the other's, so that neither takes the processor from the other.
+//! The main metric is client-visible: how long writes were unavailable. All traffic is local, and every run is bounded in count and time.
+//! The two agents' clusters run one after the other, so that they do not compete for CPU.
 
 mod clients;
 mod databases;
@@ -31,21 +31,21 @@ use tokio::process::Command;
 use crate::measure::Plan;
 use crate::table::StoreResult;
 
-/// What can be measured alone.
+/// The parts that `--only` can select.
 const PARTS: [&str; 11] =
     ["stores", "agents", "requests", "switchover", "loaded", "clients", "incidents", "faults", "overload", "elections", "upgrade"];
-/// So many of them run by default.
-const USUAL_PARTS: usize = 3;
+/// The number of leading `PARTS` that run by default.
+const DEFAULT_PARTS: usize = 3;
 
 #[tokio::main]
 async fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let Some(wanted) = read(&arguments) else {
-        let stores = StoreKind::OUTSIDE.map(StoreKind::name).join("|");
+    let Some(options) = parse_options(&arguments) else {
+        let stores = StoreKind::EXTERNAL.map(StoreKind::name).join("|");
         eprintln!("usage: bench [--quick] [--only {}] [--store {stores}] [--ttl SECONDS] [--switchovers N]", PARTS.join("|"));
         return ExitCode::from(2);
     };
-    match compare(&wanted).await {
+    match compare(&options).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {error:#}");
@@ -54,11 +54,11 @@ async fn main() -> ExitCode {
     }
 }
 
-/// What is to be measured.
-struct Wanted {
+/// The parsed command-line options.
+struct Options {
     plan: Plan,
     parts: Vec<&'static str>,
-    /// Whose requests.
+    /// The stores whose request rates are measured.
     stores: Vec<StoreKind>,
     /// The `--ttl` for `quorate init`.
     ttl: Option<Duration>,
@@ -66,15 +66,15 @@ struct Wanted {
     overload: Duration,
     /// How often each fault is injected.
     faults: usize,
-    /// The one store of the elections, in the child process that measures it.
+    /// The store for the election benchmark. Set only in the child process that measures it.
     elections_on: Option<String>,
 }
 
-fn read(arguments: &[String]) -> Option<Wanted> {
-    let mut wanted = Wanted {
+fn parse_options(arguments: &[String]) -> Option<Options> {
+    let mut options = Options {
         plan: Plan::FULL,
-        parts: PARTS[..USUAL_PARTS].to_vec(),
-        stores: StoreKind::OUTSIDE.to_vec(),
+        parts: PARTS[..DEFAULT_PARTS].to_vec(),
+        stores: StoreKind::EXTERNAL.to_vec(),
         ttl: None,
         overload: Duration::from_secs(20 * 60),
         faults: 6,
@@ -84,32 +84,32 @@ fn read(arguments: &[String]) -> Option<Wanted> {
     let mut arguments = arguments.iter().map(String::as_str);
     while let Some(argument) = arguments.next() {
         match argument {
-            "--quick" => wanted = Wanted { plan: Plan::QUICK, overload: Duration::from_secs(2 * 60), faults: 2, ..wanted },
-            "--ttl" => wanted.ttl = Some(Duration::from_secs(arguments.next()?.parse().ok().filter(|ttl| *ttl >= 5)?)),
+            "--quick" => options = Options { plan: Plan::QUICK, overload: Duration::from_secs(2 * 60), faults: 2, ..options },
+            "--ttl" => options.ttl = Some(Duration::from_secs(arguments.next()?.parse().ok().filter(|ttl| *ttl >= 5)?)),
             "--switchovers" => switchovers = Some(arguments.next()?.parse().ok().filter(|count| *count > 0)?),
             "--only" => {
                 let only = arguments.next()?;
-                wanted.parts = PARTS.into_iter().filter(|part| *part == only).collect();
+                options.parts = PARTS.into_iter().filter(|part| *part == only).collect();
             }
-            "--elections-on" => (wanted.parts, wanted.elections_on) = (vec!["elections"], Some(arguments.next()?.to_owned())),
+            "--elections-on" => (options.parts, options.elections_on) = (vec!["elections"], Some(arguments.next()?.to_owned())),
             "--store" => {
                 let only = arguments.next()?;
-                wanted.stores.retain(|store| store.name().eq_ignore_ascii_case(only));
+                options.stores.retain(|store| store.name().eq_ignore_ascii_case(only));
             }
             _ => return None,
         }
     }
-    wanted.plan.through_poolers = switchovers.unwrap_or(wanted.plan.through_poolers);
-    (!wanted.parts.is_empty() && !wanted.stores.is_empty()).then_some(wanted)
+    options.plan.through_poolers = switchovers.unwrap_or(options.plan.through_poolers);
+    (!options.parts.is_empty() && !options.stores.is_empty()).then_some(options)
 }
 
-async fn compare(wanted: &Wanted) -> Result<()> {
-    let Wanted { plan, parts, stores, ttl, overload, faults, elections_on } = wanted;
+async fn compare(options: &Options) -> Result<()> {
+    let Options { plan, parts, stores, ttl, overload, faults, elections_on } = options;
     if parts.contains(&"elections") {
         elections::run(elections_on.as_deref()).await?;
     }
     if parts.contains(&"incidents") {
-        incidents::compare(&version_of_patroni().await?).await?;
+        incidents::compare(&patroni_version().await?).await?;
     }
     if parts.contains(&"overload") {
         generated::enter()?;
@@ -123,7 +123,7 @@ async fn compare(wanted: &Wanted) -> Result<()> {
         compare_agents(plan, false).await?;
     }
     if parts.contains(&"loaded") {
-        loaded::compare(plan, &version_of_patroni().await?).await?;
+        loaded::compare(plan, &patroni_version().await?).await?;
     }
     if parts.contains(&"clients") {
         clients::run(plan).await?;
@@ -146,17 +146,17 @@ async fn compare(wanted: &Wanted) -> Result<()> {
     Ok(())
 }
 
-/// The one read with which a leader confirms its lock in each loop, six in a minute, as a share of each of three members.
+/// The leader's extra reads per minute and member: it confirms its lock once per loop, six times a minute, averaged over three members.
 const CONFIRMATIONS: f64 = 6.0 / 3.0;
 
 async fn compare_requests(plan: &Plan, stores: &[StoreKind]) -> Result<()> {
-    let version = version_of_patroni().await?;
+    let version = patroni_version().await?;
     println!("Idle clusters of Quorate and of {version}: three nodes, ttl 30, loop_wait 10, watched for {} s.\n", plan.watched.as_secs());
     let mut rates = Vec::new();
     for &store in stores {
         match store.lacking() {
-            None => rates.push(requests::beside_each_other(store, plan.watched).await?),
-            Some(lacks) => println!("{:>10}: not measured: {lacks}", store.name()),
+            None => rates.push(requests::compare_request_rates(store, plan.watched).await?),
+            Some(reason) => println!("{:>10}: not measured: {reason}", store.name()),
         }
     }
     println!();
@@ -164,8 +164,8 @@ async fn compare_requests(plan: &Plan, stores: &[StoreKind]) -> Result<()> {
     Ok(())
 }
 
-/// What the other agent calls itself.
-async fn version_of_patroni() -> Result<String> {
+/// Returns the name and version that Patroni reports.
+async fn patroni_version() -> Result<String> {
     let output = Command::new(Agent::Patroni.daemon()?).arg("--version").output().await?;
     Ok(String::from_utf8_lossy(&output.stdout).trim().replace("patroni", "Patroni"))
 }
@@ -192,7 +192,7 @@ async fn one_store(kind: StoreKind, plan: &Plan) -> Result<StoreResult> {
 
 /// With `stressed`, faults and the request rate are measured too.
 async fn compare_agents(plan: &Plan, stressed: bool) -> Result<()> {
-    let version = version_of_patroni().await?;
+    let version = patroni_version().await?;
     println!("Quorate beside {version}: three nodes each, ttl 30, loop_wait 10, retry_timeout 10, one etcd, loopback, fsync on.");
     println!("The floor is the same steps by hand, without an agent.");
     let faults = if stressed { format!(", {} dead postmasters, {} dead nodes", plan.postmasters, plan.nodes) } else { String::new() };

@@ -1,4 +1,4 @@
-//! Measuring one agent.
+//! Benchmarks one agent.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,31 +18,31 @@ use tokio::time::{Instant, sleep};
 
 use crate::{load, store};
 
-/// How much is measured.
+/// The number of rounds and the duration of each benchmark.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
-    /// Rounds of switching over.
+    /// The number of switchovers.
     pub(crate) switchovers: usize,
-    /// Rounds of killing the postmaster.
+    /// The number of times the postmaster is killed.
     pub(crate) postmasters: usize,
-    /// Rounds of killing the primary's node.
+    /// The number of times the primary's node is killed.
     pub(crate) nodes: usize,
-    /// How long idle agents are watched.
+    /// How long the resource usage of idle agents is measured.
     idle: Duration,
-    /// How long requests are sent, and how often.
+    /// The duration and number of the REST throughput rounds.
     load: (Duration, usize),
-    /// What is asked of the stores.
+    /// The plan for the store benchmark.
     pub(crate) stores: store::Plan,
-    /// For how long the requests of idle agents are counted.
+    /// How long the store requests of idle agents are counted.
     pub(crate) watched: Duration,
     /// The scales of pgbench for switchovers under load, and the rounds at each.
     pub(crate) loaded: (&'static [u32], usize),
-    /// Rounds of switching over behind PgBouncer, in each replication mode.
+    /// The number of switchovers behind PgBouncer, per replication mode.
     pub(crate) through_poolers: usize,
 }
 
 impl Plan {
-    /// What `make bench` does: about half an hour.
+    /// The plan for `make bench`, which takes about half an hour.
     pub(crate) const FULL: Self = Self {
         switchovers: 15,
         postmasters: 5,
@@ -55,7 +55,7 @@ impl Plan {
         through_poolers: 100,
     };
 
-    /// One round of each, for trying it out.
+    /// A short plan for smoke tests, with one round of most benchmarks.
     pub(crate) const QUICK: Self = Self {
         switchovers: 1,
         postmasters: 1,
@@ -74,31 +74,31 @@ impl Plan {
 pub(crate) struct Measured {
     /// From starting three agents without data to two streaming replicas.
     pub(crate) start: Duration,
-    /// What the idle leader uses.
+    /// The resource usage of the idle leader.
     pub(crate) leader: Usage,
     /// The longest time without an acknowledged write around a switchover, median of the rounds.
     pub(crate) switchover: Duration,
-    /// What `--only switchover` leaves out.
+    /// The fault and throughput results. `None` with `--only switchover`.
     pub(crate) stress: Option<Stress>,
 }
 
-/// The medians under faults and requests.
+/// The median results of the fault and throughput benchmarks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stress {
-    /// The longest time without an acknowledged write around the death of the postmaster.
+    /// The longest time without an acknowledged write after the postmaster is killed.
     pub(crate) postmaster: Duration,
-    /// From the moment the lock vanished from the store to the next acknowledged write, after the death of the primary's node.
+    /// The time from the lock's expiry to the next acknowledged write, after the primary's node is killed.
     pub(crate) node: Duration,
-    /// Answers per second to `GET /primary`.
+    /// Responses per second for `GET /primary`.
     pub(crate) requests: f64,
 }
 
-/// What an idle agent uses together with its helpers, the lease guard among them.
+/// The resource usage of an idle agent and its helper processes, including the lease guard.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Usage {
     /// Resident memory in MiB.
     pub(crate) memory: f64,
-    /// Processor time in milliseconds per second.
+    /// CPU time in milliseconds per second.
     pub(crate) processor: f64,
 }
 
@@ -107,16 +107,16 @@ pub(crate) fn fsync_on() -> Value {
     json!({"postgresql": {"parameters": {"fsync": "on"}}})
 }
 
-/// Three nodes on etcd, with the default times and fsync on.
+/// Returns a builder for three nodes on etcd, with Patroni's default timings and fsync on.
 pub(crate) fn builder(agent: Agent) -> Builder {
     Cluster::builder()
         .agent(agent)
         .store(StoreKind::Etcd)
         .times(Times::default_of_patroni())
         .dynamic(&fsync_on())
-        // The tests ask for a fast checkpoint, which would hide what each agent does by default.
+        // The tests request a fast checkpoint, which would hide each agent's default behavior.
         .local(&json!({"postgresql": {"basebackup": []}}))
-        // A row every few milliseconds, and nobody who disturbs the agents by asking them.
+        // Writes a row every few milliseconds. Sampling is off, because it would add load on the agents.
         .pace(Pace { rows: Duration::from_millis(3), samples: None })
 }
 
@@ -134,14 +134,14 @@ pub(crate) async fn with_tables(builder: Builder, scale: u32) -> Result<Cluster>
 pub(crate) async fn all(agent: Agent, plan: &Plan, stressed: bool) -> Result<Measured> {
     let mut cluster = builder(agent).assemble().await?;
     let start = start_up(&cluster).await?;
-    tell(agent, &format!("two replicas stream after {}", in_millis(&[start])));
+    print_progress(agent, &format!("two replicas stream after {}", in_millis(&[start])));
 
     let first = cluster.eventually_settled().await?;
     let leader = idle(std::slice::from_ref(first), plan.idle).await?;
     let (processes, guards) = (agent_processes(first)?.len(), first.guards().len());
     let used = format!("{:.1} MiB, {:.1} ms/min", leader.memory, leader.processor * 60.0);
-    tell(agent, &format!("idle leader: {used}; processes: {processes}, lease guards among them: {guards}"));
-    // Before the writer starts, which would compete for the processor.
+    print_progress(agent, &format!("idle leader: {used}; processes: {processes}, lease guards among them: {guards}"));
+    // Runs before the writer starts, which would compete for CPU.
     let requests = if stressed { Some(requests(&cluster, plan).await?) } else { None };
 
     cluster.begin_checking().await?;
@@ -149,7 +149,7 @@ pub(crate) async fn all(agent: Agent, plan: &Plan, stressed: bool) -> Result<Mea
     for _ in 0..plan.switchovers {
         switchovers.push(switch_over(&cluster, cluster.eventually_settled().await?).await?);
     }
-    tell(agent, &format!("switchovers: {}", in_millis(&switchovers)));
+    print_progress(agent, &format!("switchovers: {}", in_millis(&switchovers)));
     let stress = match requests {
         Some(requests) => Some(faults(&cluster, plan, requests).await?),
         None => None,
@@ -163,16 +163,16 @@ async fn faults(cluster: &Cluster, plan: &Plan, requests: f64) -> Result<Stress>
     for _ in 0..plan.postmasters {
         postmasters.push(kill_postmaster(cluster).await?);
     }
-    tell(cluster.agent, &format!("dead postmasters: {}", in_millis(&postmasters)));
+    print_progress(cluster.agent, &format!("dead postmasters: {}", in_millis(&postmasters)));
     let mut nodes = Vec::new();
     for _ in 0..plan.nodes {
         nodes.push(kill_node(cluster).await?);
     }
-    tell(cluster.agent, &format!("dead nodes, after the lock expired: {}", in_millis(&nodes)));
+    print_progress(cluster.agent, &format!("dead nodes, after the lock expired: {}", in_millis(&nodes)));
     Ok(Stress { postmaster: median(postmasters), node: median(nodes), requests })
 }
 
-/// What our idle agent uses with this store, for the mean of three nodes.
+/// Returns the resource usage of an idle Quorate agent on this store, averaged over three nodes.
 pub(crate) async fn idle_with(store: StoreKind, plan: &Plan) -> Result<Usage> {
     let cluster = builder(Agent::Quorate).store(store).assemble().await?;
     cluster.start_all()?;
@@ -182,7 +182,7 @@ pub(crate) async fn idle_with(store: StoreKind, plan: &Plan) -> Result<Usage> {
     Ok(measured)
 }
 
-pub(crate) fn tell(agent: Agent, what: &str) {
+pub(crate) fn print_progress(agent: Agent, what: &str) {
     println!("{:>8}: {what}", agent.name());
 }
 
@@ -203,15 +203,15 @@ async fn start_up(cluster: &Cluster) -> Result<Duration> {
     Ok(began.elapsed())
 }
 
-/// Has the leader hand over to a candidate of its choice. It is asked again while it knows of no candidate.
+/// Requests a switchover to a candidate of the leader's choice. Retries while the leader has no candidate.
 pub(crate) async fn request_switchover(cluster: &Cluster, old: &Node) -> Result<()> {
-    let answer = poll::until("the leader accepts a switchover", PATIENCE, async || {
-        let answer = cluster.switchover(old, &old.name, None).await?;
-        ensure!(answer.status != 412, "{answer:?}");
-        Ok(answer)
+    let response = poll::until("the leader accepts a switchover", PATIENCE, async || {
+        let response = cluster.switchover(old, &old.name, None).await?;
+        ensure!(response.status != 412, "{response:?}");
+        Ok(response)
     })
     .await?;
-    ensure!(answer.status == 200, "{answer:?}");
+    ensure!(response.status == 200, "{response:?}");
     Ok(())
 }
 
@@ -265,17 +265,17 @@ async fn requests(cluster: &Cluster, plan: &Plan) -> Result<f64> {
     }
     rates.sort_by(f64::total_cmp);
     let rate = rates[rates.len() / 2];
-    tell(cluster.agent, &format!("GET /primary: {rate:.0} req/s"));
+    print_progress(cluster.agent, &format!("GET /primary: {rate:.0} req/s"));
     Ok(rate)
 }
 
-/// The mean of these nodes.
+/// Returns the mean resource usage of `nodes` over `span`.
 async fn idle(nodes: &[Node], span: Duration) -> Result<Usage> {
     let count = f64::from(u32::try_from(nodes.len())?);
     let times = || nodes.iter().map(processor_times).collect::<Result<Vec<_>>>();
     let before = times()?;
     let began = Instant::now();
-    // Nothing is awaited here: the span itself is what is measured.
+    // This sleep is the measurement window, not a wait for a condition.
     sleep(span).await;
     let used: Duration = times()?.iter().zip(&before).map(|(after, before)| spent_between(before, after)).sum();
     let processor = used.as_secs_f64() * 1000.0 / began.elapsed().as_secs_f64() / count;
@@ -283,7 +283,7 @@ async fn idle(nodes: &[Node], span: Duration) -> Result<Usage> {
     Ok(Usage { memory: memory / count, processor })
 }
 
-/// The agent, its lease guard and whatever else it started, but not PostgreSQL.
+/// Returns the agent, its lease guard and its other child processes, excluding PostgreSQL.
 fn agent_processes(node: &Node) -> Result<Vec<Pid>> {
     let (server, guards) = (postgres::bin_dir()?, node.guards());
     let is_not_postgres = |pid: Pid| fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|program| !program.starts_with(&server));
@@ -300,14 +300,14 @@ fn resident_memory(node: &Node) -> Result<f64> {
     Ok(f64::from(kibibytes) / 1024.0)
 }
 
-/// The CPU clock of each process. Unlike `schedstat` it includes threads that have exited, and unlike `stat` it is finer than a tick.
+/// Reads the CPU clock of each process. Unlike `schedstat` it includes exited threads, and unlike `stat` it is finer than a tick.
 fn processor_times(node: &Node) -> Result<BTreeMap<Pid, Duration>> {
     // A process may exit between being listed and being read.
     let spent = |pid: Pid| Some((pid, Duration::from(clock_getcpuclockid(pid).ok()?.now().ok()?)));
     Ok(agent_processes(node)?.into_iter().filter_map(spent).collect())
 }
 
-/// The time used by the processes that exist at the end.
+/// Returns the CPU time used between two samples by the processes in `after`.
 fn spent_between(before: &BTreeMap<Pid, Duration>, after: &BTreeMap<Pid, Duration>) -> Duration {
     after.iter().map(|(pid, spent)| spent.saturating_sub(before.get(pid).copied().unwrap_or_default())).sum()
 }
@@ -317,7 +317,7 @@ pub(crate) fn in_millis(durations: &[Duration]) -> String {
     format!("{} ms", texts.join(", "))
 }
 
-/// Zero if there are no values.
+/// Returns the median, or zero if there are no values.
 pub(crate) fn median(mut values: Vec<Duration>) -> Duration {
     values.sort();
     values.get(values.len() / 2).copied().unwrap_or_default()

@@ -1,4 +1,4 @@
-//! Whether the timings of `quorate init` hold on a saturated machine: pgbench on a Raft and an etcd cluster, beside CPU and disk hogs.
+//! Checks that the timings of `quorate init` hold on a saturated machine: pgbench on a Raft and an etcd cluster, with CPU and disk hogs.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -12,7 +12,7 @@ use tests::hosts::Hosts;
 
 use crate::generated::Generated;
 
-/// The disk hog writes so many MiB between two calls of fsync, over and over in a file of [`FILE_MIB`].
+/// The MiB that the disk hog writes between two fsyncs. It repeatedly overwrites a file of [`FILE_MIB`].
 const BURST_MIB: u64 = 64;
 const FILE_MIB: u64 = 2048;
 
@@ -48,7 +48,7 @@ async fn start(hosts: &Hosts, store: StoreKind, ttl: Option<Duration>) -> Result
     Ok(cluster)
 }
 
-/// What pgbench saw.
+/// The result of one pgbench run.
 struct Outcome {
     primary: u8,
     /// Whether every client ran to the end.
@@ -57,7 +57,7 @@ struct Outcome {
 }
 
 async fn load(cluster: &Generated<'_>, primary: u8, span: Duration) -> Result<Outcome> {
-    // A login on this machine can take longer than the printed connection string allows.
+    // A login on the saturated machine can exceed the timeout in the printed connection string.
     let pgbench = cluster.client(&format!("pgbench --client=8 --time={}", span.as_secs()), "connect_timeout=60");
     let output = cluster.hosts.shell()?.arguments([pgbench]).command().kill_on_drop(true).output().await?;
     Ok(Outcome { primary, is_complete: output.status.success(), output: String::from_utf8_lossy(&output.stdout).into_owned() })

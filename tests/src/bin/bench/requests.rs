@@ -1,11 +1,10 @@
-//! What an idle cluster asks of its store: requests per minute and member, as the store itself counts them.
+//! Measures an idle cluster's load on its store, in requests per minute and member, from the store's own counters.
 //!
-//! Everything is as it is after an installation: ttl 30, loop_wait 10, three members. What servers ask themselves without any agent is counted
-//! first, and left out.
+//! The cluster has the default settings: ttl 30, loop_wait 10 and three members. The servers' background requests are measured first,
+//! without agents, and subtracted.
 //!
-//! A member that has come further in the log says so in the store, with either agent. How often PostgreSQL writes by itself soon after its
-//! first start is chance, and would be counted for one agent and not for the other: so everything is written before the counting begins, and
-//! what was counted while the log moved does not count.
+//! Both agents write to the store when a member's WAL position advances. PostgreSQL writes WAL unpredictably soon after its first start,
+//! which could skew one agent's count. Counting therefore starts once the WAL is idle, and is repeated if the WAL advanced meanwhile.
 
 use std::time::Duration;
 
@@ -15,39 +14,39 @@ use tests::settings::Times;
 use tests::{Agent, Cluster, Node, StoreKind};
 use tokio::time::{Instant, sleep};
 
-/// What one kind of store was asked.
+/// The request rates on one kind of store.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rates {
     /// The store.
     pub(crate) store: StoreKind,
-    /// Requests per minute and member of our agents.
+    /// Quorate's requests per minute and member.
     pub(crate) ours: f64,
-    /// The same of Patroni's.
+    /// Patroni's requests per minute and member.
     pub(crate) theirs: f64,
 }
 
 /// Measures one store with both agents.
-pub(crate) async fn beside_each_other(store: StoreKind, span: Duration) -> Result<Rates> {
-    let ours = of_idle(Agent::Quorate, store, span).await?;
+pub(crate) async fn compare_request_rates(store: StoreKind, span: Duration) -> Result<Rates> {
+    let ours = idle_request_rate(Agent::Quorate, store, span).await?;
     println!("{:>10}: Quorate {ours:.1} requests per minute and member", store.name());
-    let theirs = of_idle(Agent::Patroni, store, span).await?;
+    let theirs = idle_request_rate(Agent::Patroni, store, span).await?;
     println!("{:>10}: Patroni {theirs:.1} requests per minute and member", store.name());
     Ok(Rates { store, ours, theirs })
 }
 
-async fn of_idle(agent: Agent, store: StoreKind, span: Duration) -> Result<f64> {
+async fn idle_request_rate(agent: Agent, store: StoreKind, span: Duration) -> Result<f64> {
     let times = Times::default_of_patroni();
     let cluster = Cluster::builder().agent(agent).store(store).times(times).assemble().await?;
     let background = per_minute(&cluster, span / 2).await?;
     cluster.start_all()?;
     let primary = cluster.eventually_settled().await?;
     let mut rate = None;
-    for _ in 0..MOST_ATTEMPTS {
-        let position = comes_to_rest(primary).await?;
-        // And everybody has told how far it is.
+    for _ in 0..MAX_ATTEMPTS {
+        let position = wait_until_wal_idle(primary).await?;
+        // Lets every member publish its final WAL position.
         sleep(times.loop_wait * 2).await;
         let counted = per_minute(&cluster, span).await?;
-        if written(primary).await? == position {
+        if wal_position(primary).await? == position {
             rate = Some(counted);
             break;
         }
@@ -58,32 +57,32 @@ async fn of_idle(agent: Agent, store: StoreKind, span: Duration) -> Result<f64> 
     Ok((rate - background) / f64::from(members))
 }
 
-/// How often the requests are counted until nothing was written meanwhile.
-const MOST_ATTEMPTS: usize = 3;
+/// Maximum number of attempts to count requests while no WAL is written.
+const MAX_ATTEMPTS: usize = 3;
 
-/// PostgreSQL notes which transactions run this long after the last time it did, if anything was written since.
-const BETWEEN_SNAPSHOTS: Duration = Duration::from_secs(15);
+/// The interval at which PostgreSQL logs a snapshot of running transactions, if WAL was written since the last one.
+const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Lets the primary write what it has to write sooner or later, and waits until the end of its log stays where it is.
-async fn comes_to_rest(primary: &Node) -> Result<String> {
+/// Forces pending WAL writes with a checkpoint, then waits until the WAL position stops advancing. Returns that position.
+async fn wait_until_wal_idle(primary: &Node) -> Result<String> {
     primary.execute("CHECKPOINT").await?;
     poll::until("nothing is written any more", PATIENCE, async || {
-        let before = written(primary).await?;
-        sleep(BETWEEN_SNAPSHOTS + Duration::from_secs(1)).await;
-        ensure!(written(primary).await? == before, "more than {before}");
+        let before = wal_position(primary).await?;
+        sleep(SNAPSHOT_INTERVAL + Duration::from_secs(1)).await;
+        ensure!(wal_position(primary).await? == before, "more than {before}");
         Ok(before)
     })
     .await
 }
 
-/// The end of the log.
-async fn written(primary: &Node) -> Result<String> {
+/// Returns the current WAL insert position.
+async fn wal_position(primary: &Node) -> Result<String> {
     primary.ask("SELECT pg_current_wal_insert_lsn()").await
 }
 
 async fn per_minute(cluster: &Cluster, span: Duration) -> Result<f64> {
     let (before, began) = (cluster.store.requests().await?, Instant::now());
-    // Nothing is awaited here: the span itself is what is measured.
+    // This sleep is the measurement window, not a wait for a condition.
     sleep(span).await;
     let counted = u32::try_from(cluster.store.requests().await? - before)?;
     Ok(f64::from(counted) * 60.0 / began.elapsed().as_secs_f64())

@@ -1,7 +1,7 @@
-//! Measuring the stores themselves, without agents: three nodes of each, on the same disk, which they wait for.
+//! Benchmarks the stores without agents. Each has three nodes that sync their writes to the same disk.
 //!
-//! The embedded store runs as three witnesses, so that both are three programs of their own, asked by clients over the network. An agent that
-//! is a node itself is spared that way, but not the one from its node to the leader.
+//! The embedded store runs as three witnesses, so that both stores are three separate processes with clients on the network. An agent that
+//! hosts a node avoids that network hop, but not the one from its node to the leader.
 
 use std::time::Duration;
 
@@ -16,35 +16,35 @@ use tokio::time::{Instant, timeout};
 
 const NODES: u8 = 3;
 
-/// How many clients write at once where throughput is measured.
+/// The number of concurrent clients in the throughput benchmark.
 pub(crate) const CLIENTS: usize = 16;
 
-/// The size of what is written, about that of a member's key.
-const VALUE: usize = 400;
+/// The value size in bytes, about that of a member key.
+const VALUE_SIZE: usize = 400;
 
-/// How much is measured.
+/// The duration and number of rounds of the store benchmark.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
-    /// For how long one client writes, and then all of them.
+    /// The duration of the single-client phase, and of the concurrent phase.
     pub(crate) span: Duration,
-    /// How often the leader is killed.
+    /// The number of times the leader is killed.
     pub(crate) elections: usize,
 }
 
-/// What one store did.
+/// The results for one store.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Measured {
-    /// The median time until one client's put is acknowledged, when nobody else writes.
+    /// The median put latency of a single client, without concurrent writers.
     pub(crate) median: Duration,
-    /// What 99 of 100 of these puts do not exceed.
-    pub(crate) slowest: Duration,
-    /// Puts per second, of all clients together.
+    /// The 99th percentile of that latency.
+    pub(crate) p99: Duration,
+    /// Puts per second, summed over all clients.
     pub(crate) throughput: f64,
-    /// From the death of the leader to the next acknowledged put, median of the rounds.
+    /// The median time from killing the leader to the next acknowledged put.
     pub(crate) election: Duration,
 }
 
-/// Three nodes.
+/// A running three-node store.
 struct Nodes {
     store: Box<dyn Store>,
     witnesses: Vec<Server>,
@@ -70,21 +70,21 @@ impl Nodes {
         Ok(nodes)
     }
 
-    /// The program of one node.
+    /// Returns the process of one node.
     fn server(&self, node: usize) -> Result<&Server> {
         self.witnesses.get(node).or_else(|| self.store.servers().get(node)).with_context(|| format!("there is no node {node}"))
     }
 }
 
-/// Starts three nodes of this store, and measures everything there is.
+/// Starts three nodes of this store, and runs all measurements.
 pub(crate) async fn all(kind: StoreKind, plan: &Plan) -> Result<Measured> {
     let nodes = Nodes::start(kind).await?;
     let everywhere: Vec<usize> = (0..usize::from(NODES)).collect();
     let alone = connected(&*nodes.store, &everywhere).await?;
-    let mut alone = acknowledged(alone, "/bench/alone".to_owned(), Instant::now() + plan.span).await?;
+    let mut alone = put_latencies(alone, "/bench/alone".to_owned(), Instant::now() + plan.span).await?;
     alone.sort();
     ensure!(!alone.is_empty(), "nothing was written");
-    let (median, slowest) = (alone[alone.len() / 2], alone[alone.len() * 99 / 100]);
+    let (median, p99) = (alone[alone.len() / 2], alone[alone.len() * 99 / 100]);
 
     let mut ready = Vec::new();
     for _ in 0..CLIENTS {
@@ -93,7 +93,7 @@ pub(crate) async fn all(kind: StoreKind, plan: &Plan) -> Result<Measured> {
     let began = Instant::now();
     let mut clients = JoinSet::new();
     for (number, client) in ready.into_iter().enumerate() {
-        clients.spawn(acknowledged(client, format!("/bench/{number}"), began + plan.span));
+        clients.spawn(put_latencies(client, format!("/bench/{number}"), began + plan.span));
     }
     let mut count = 0_u32;
     while let Some(written) = clients.join_next().await {
@@ -107,29 +107,29 @@ pub(crate) async fn all(kind: StoreKind, plan: &Plan) -> Result<Measured> {
     }
     elections.sort();
     let election = *elections.get(elections.len() / 2).context("no election was held")?;
-    Ok(Measured { median, slowest, throughput, election })
+    Ok(Measured { median, p99, throughput, election })
 }
 
-/// A client of these nodes that has its connections: making them may take longer than a thousand puts.
+/// Returns a client that is already connected to `nodes`. Connecting can take longer than a thousand puts.
 async fn connected(store: &dyn Store, nodes: &[usize]) -> Result<Client> {
     let mut client = store.client(nodes).await?;
     client.put("/bench/connected", "yes").await?;
     Ok(client)
 }
 
-/// Writes one key after the other, and returns how long each took.
-async fn acknowledged(mut client: Client, key: String, until: Instant) -> Result<Vec<Duration>> {
-    let value = "x".repeat(VALUE);
-    let mut spent = Vec::new();
+/// Puts `key` repeatedly until `until`, and returns the latency of each put.
+async fn put_latencies(mut client: Client, key: String, until: Instant) -> Result<Vec<Duration>> {
+    let value = "x".repeat(VALUE_SIZE);
+    let mut latencies = Vec::new();
     while Instant::now() < until {
         let began = Instant::now();
         client.put(&key, &value).await?;
-        spent.push(began.elapsed());
+        latencies.push(began.elapsed());
     }
-    Ok(spent)
+    Ok(latencies)
 }
 
-/// Kills the leader, and waits until a client of one that is left has written.
+/// Kills the leader, and returns the time until a put succeeds on a surviving node.
 async fn kill_leader(nodes: &Nodes) -> Result<Duration> {
     nodes.store.eventually_all_healthy().await?;
     let leader = poll::until("somebody leads the store", PATIENCE, async || nodes.store.leader().await).await?;
@@ -139,7 +139,7 @@ async fn kill_leader(nodes: &Nodes) -> Result<Duration> {
     let died = Instant::now();
     nodes.server(leader)?.signal(Signal::SIGKILL)?;
     loop {
-        // A put that was on its way to the old leader may never be answered: whoever waits for it would measure its own patience.
+        // A put in flight to the old leader may never get a response. Waiting for it would measure the client's timeout.
         let put = timeout(Duration::from_millis(100), client.put("/bench/after", "it is led")).await;
         if matches!(put, Ok(Ok(()))) {
             break;

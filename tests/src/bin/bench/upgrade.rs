@@ -1,4 +1,4 @@
-//! The hold of a major upgrade from PostgreSQL 15 to 18, beside that of the same steps by hand.
+//! Measures how long clients are held during a major upgrade from PostgreSQL 15 to 18, compared with the same steps run manually.
 
 use std::collections::HashMap;
 use std::fs;
@@ -21,7 +21,7 @@ use crate::table;
 
 const LOAD: [&str; 2] = ["--client=4", "--rate=100"];
 
-/// Prints the results. A client error or a lost row is an error; a missed aim is not.
+/// Runs the benchmark and prints the results. A client error or a lost row fails the run, but a missed target does not.
 pub(crate) async fn run(plan: &Plan) -> Result<()> {
     let (scales, rounds) = plan.loaded;
     let [old, new] = postgres::bin_dirs_of([15, 18])?;
@@ -30,12 +30,12 @@ pub(crate) async fn run(plan: &Plan) -> Result<()> {
     println!("The floor is the same steps by hand. It copies the new files locally, and resumes when the standbys stream.");
     for &scale in scales {
         let builder = measure::builder(Agent::Quorate).postgres_in(&old).dynamic(&pgbench::settings(scale));
-        // The floor's new control file has the default, and a standby does not start with less.
+        // The floor's new control file records the default `max_connections`, and a standby does not start with a lower value.
         let builder = builder.dynamic(&json!({"postgresql": {"parameters": {"max_connections": 100}}}));
         let (mut ours, mut floor) = (Vec::new(), Vec::new());
         for _ in 0..rounds {
             ours.push(with_agents(builder.clone(), scale, &new).await?);
-            floor.push(by_hand(builder.clone(), scale, [&old, &new]).await?);
+            floor.push(manual(builder.clone(), scale, [&old, &new]).await?);
         }
         println!("\nscale {scale}: Quorate {}; floor {}", measure::in_millis(&ours), measure::in_millis(&floor));
         print!("{}", table::holds(&[(&format!("scale {scale}"), measure::median(ours))], measure::median(floor)));
@@ -53,7 +53,7 @@ async fn with_agents(builder: Builder, scale: u32, new: &Path) -> Result<Duratio
     hold_of(load, cluster).await
 }
 
-async fn by_hand(builder: Builder, scale: u32, [old, new]: [&Path; 2]) -> Result<Duration> {
+async fn manual(builder: Builder, scale: u32, [old, new]: [&Path; 2]) -> Result<Duration> {
     let mut servers = Servers::with_tables(builder, scale).await?;
     let poolers = [Pooler::prepare(&servers.cluster, 1)?];
     write_routes(&poolers, servers.primary())?;
@@ -109,7 +109,7 @@ fn link([source, upgraded]: &[PathBuf; 2], [old, new]: &[PathBuf; 2]) -> Result<
     Ok(())
 }
 
-/// The relative paths in `root`, parents first.
+/// Returns the relative paths under `root` with their metadata, parents first.
 fn walk(root: &Path) -> Result<Vec<(PathBuf, fs::Metadata)>> {
     let (mut open, mut found) = (vec![PathBuf::new()], Vec::new());
     while let Some(path) = open.pop() {

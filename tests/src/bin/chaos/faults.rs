@@ -1,4 +1,4 @@
-//! What goes wrong, and when: the seed says it.
+//! Generates the fault schedule from a seed.
 
 use std::fmt;
 use std::time::Duration;
@@ -6,29 +6,29 @@ use std::time::Duration;
 use ::tests::StoreKind;
 use fastrand::Rng;
 
-/// Whom a fault hits. Who that is turns out when it begins.
+/// The node that a fault targets. It is resolved when the fault starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Whom {
+pub(crate) enum Target {
     /// The node that acknowledged the last row.
     Leader,
-    /// One of the others, counted from zero.
+    /// One of the other nodes, by zero-based index.
     Follower(usize),
 }
 
-/// Whom a node does not hear, or who does not hear it.
+/// The hosts that a network fault separates a node from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
     /// The agents and servers of the other nodes.
     Peers,
-    /// The store. If the agents are the store, what they say to each other as such.
+    /// The store. For the embedded store, this is the Raft traffic between the agents.
     Store,
-    /// Both.
-    Everybody,
+    /// Both peers and store.
+    PeersAndStore,
 }
 
-/// Which packets are lost, seen from the node.
+/// The direction of the dropped packets, relative to the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum Direction {
     Both,
     In,
     Out,
@@ -40,106 +40,106 @@ pub(crate) enum Role {
     Agent,
     LeaseGuard,
     Postmaster,
-    /// One of PostgreSQL's own, by its title.
+    /// A PostgreSQL child process, identified by its title.
     Server(&'static str),
 }
 
-/// What becomes of a process.
+/// How a fault disrupts a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
-    /// `SIGKILL`. An agent and a server of the store are started again when the fault is over.
+pub(crate) enum Disruption {
+    /// `SIGKILL`. Agents and store servers are restarted when the fault ends.
     Killed,
-    /// `SIGSTOP`, and `SIGCONT` when the fault is over.
+    /// `SIGSTOP`, followed by `SIGCONT` when the fault ends.
     Frozen,
 }
 
-/// What goes wrong.
+/// The kind of fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum What {
-    /// Packets between a node and others are lost, so many of a hundred.
+pub(crate) enum FaultKind {
+    /// `percent` of the packets between a node and other hosts are dropped.
     Loss {
-        whom: Whom,
+        victim: Target,
         side: Side,
-        way: Way,
+        direction: Direction,
         percent: u8,
     },
-    /// Everything that a node says and hears takes this many milliseconds more.
+    /// All traffic to and from a node is delayed by `millis` milliseconds.
     Delay {
-        whom: Whom,
+        victim: Target,
         millis: u64,
     },
     Process {
-        whom: Whom,
+        victim: Target,
         role: Role,
-        fate: Fate,
+        disruption: Disruption,
     },
-    /// Everything on a node is killed at once.
+    /// All processes of a node are killed at once.
     PowerLoss {
-        whom: Whom,
+        victim: Target,
     },
-    /// The file system of a node's data has no room.
+    /// The file system that holds a node's data is full.
     DiskFull {
-        whom: Whom,
+        victim: Target,
     },
-    /// The node's open connections to the store go silent, its watch among them. New connections work.
+    /// The node's open connections to the store, including its watch, drop all packets. New connections work.
     SilentConnections {
-        whom: Whom,
+        victim: Target,
     },
     /// The leader's postmaster is killed while a backend is busy with a transaction.
     OrphanedBackend,
     /// The agent is restarted after a step of the wall clock by this many seconds.
     ClockStep {
-        whom: Whom,
+        victim: Target,
         seconds: i64,
     },
     /// A switchover to this node. Its WAL receiver may be frozen first.
     Switchover {
-        whom: Whom,
+        victim: Target,
         stalled: bool,
     },
-    /// The agent is frozen again and again for milliseconds, so that PostgreSQL changes between two of its reads.
+    /// The agent is repeatedly frozen for milliseconds, so that PostgreSQL's state changes between two of its reads.
     Stutter {
-        whom: Whom,
+        victim: Target,
     },
-    /// The store is backed up, and restored when the fault is over.
+    /// The store is backed up, and restored when the fault ends.
     StoreRestored,
     StoreWiped,
-    /// A server of the store, counted from zero.
+    /// A store server, by zero-based index, is killed or frozen.
     StoreServer {
         server: usize,
-        fate: Fate,
+        disruption: Disruption,
     },
-    /// A server of the store is heard by nobody, and hears nobody.
+    /// A store server is partitioned from all other hosts in both directions.
     StoreServerCut {
         server: usize,
     },
 }
 
-/// Something that goes wrong for a while.
+/// A scheduled fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fault {
-    /// After the beginning of the round.
+    /// The start time, relative to the start of the round.
     pub(crate) at: Duration,
     pub(crate) lasts: Duration,
-    pub(crate) what: What,
+    pub(crate) what: FaultKind,
 }
 
-/// The servers of an external store.
+/// The number of servers of an external store.
 pub(crate) const STORE_SERVERS: u8 = 3;
 
-/// Whether the links of the cluster are slowed down as well in the run of this seed. That takes proxies in front of all of them, which
-/// keep connections open that a network would break: so every other run goes without.
+/// Whether this seed's run includes link delays. Delays need a proxy on every link, and proxies keep connections open that a real network
+/// would break, so every other seed runs without them.
 pub(crate) const fn has_delays(seed: u64) -> bool {
     seed.is_multiple_of(2)
 }
 
-/// PostgreSQL's processes that are worth hitting: those that replicate, the one that tells others of a changed configuration, and the one
-/// that replays.
+/// The PostgreSQL processes that faults target: those for replication, WAL writing and replay, and the checkpointer, which publishes
+/// configuration changes to the others.
 const SERVER_PROCESSES: [&str; 5] = ["walsender", "walreceiver", "checkpointer", "startup", "walwriter"];
 
-/// The faults of one round, in the order in which they begin. After them the cluster is left alone until it has recovered.
+/// Returns the faults of one round, ordered by start time. No further fault is injected until the cluster has recovered.
 pub(crate) fn round(seed: u64, number: u64, store: StoreKind) -> Vec<Fault> {
-    // Neighbouring seeds and rounds have nothing in common.
+    // Mixes the inputs, so that adjacent seeds and rounds are uncorrelated.
     let mut rng = Rng::with_seed(Rng::with_seed(seed).u64(..) ^ number.wrapping_mul(0x9E37_79B9_7F4A_7C15));
     if rng.u8(0..5) == 0 {
         return incident(&mut rng);
@@ -152,8 +152,8 @@ pub(crate) fn round(seed: u64, number: u64, store: StoreKind) -> Vec<Fault> {
             1 | 2 => Duration::from_millis(rng.u64(3_000..15_000)),
             _ => Duration::from_millis(rng.u64(15_000..30_000)),
         };
-        let what = what(&mut rng, store, has_delays(seed));
-        // Without both nothing is left that could stop PostgreSQL in time, and no promise is given.
+        let what = random_fault_kind(&mut rng, store, has_delays(seed));
+        // With both agent and lease guard disabled, nothing can fence PostgreSQL in time, so no guarantee applies.
         if !faults.iter().any(|other| unguarded(other.what, what)) {
             faults.push(Fault { at, lasts, what });
         }
@@ -162,71 +162,71 @@ pub(crate) fn round(seed: u64, number: u64, store: StoreKind) -> Vec<Fault> {
     faults
 }
 
-/// A round that no random fault overlaps. A rollback can be survived without a loss only if some node notices it.
+/// Returns a scripted round with no overlapping random faults. A store rollback is lossless only if some node detects it.
 fn incident(rng: &mut Rng) -> Vec<Fault> {
     let fault = |at, lasts, what| Fault { at: Duration::from_secs(at), lasts: Duration::from_secs(lasts), what };
-    let mut switchover = |at| fault(at, 0, What::Switchover { whom: Whom::Follower(rng.usize(0..2)), stalled: false });
+    let mut switchover = |at| fault(at, 0, FaultKind::Switchover { victim: Target::Follower(rng.usize(0..2)), stalled: false });
     // Each former leader compares its history while its replay crosses the switch point.
     let back_to_back = [1, 5, 9, 13].map(&mut switchover);
-    let stutters = [Whom::Leader, Whom::Follower(0), Whom::Follower(1)].map(|whom| fault(0, 18, What::Stutter { whom }));
+    let stutters = [Target::Leader, Target::Follower(0), Target::Follower(1)].map(|victim| fault(0, 18, FaultKind::Stutter { victim }));
     match rng.u8(0..4) {
-        0 => vec![fault(0, 0, What::StoreWiped)],
+        0 => vec![fault(0, 0, FaultKind::StoreWiped)],
         1 => stutters.into_iter().chain(back_to_back).collect(),
-        _ => vec![fault(0, 12, What::StoreRestored), back_to_back[0]],
+        _ => vec![fault(0, 12, FaultKind::StoreRestored), back_to_back[0]],
     }
 }
 
-/// Whether these two could take agent and lease guard from the same node.
-fn unguarded(one: What, other: What) -> bool {
-    let takes = |what, role| matches!(what, What::Process { role: taken, .. } if taken == role);
-    let both = |one, other| (takes(one, Role::Agent) || matches!(one, What::ClockStep { .. })) && takes(other, Role::LeaseGuard);
+/// Whether these two faults could disable both the agent and the lease guard of one node.
+fn unguarded(one: FaultKind, other: FaultKind) -> bool {
+    let targets = |what, role| matches!(what, FaultKind::Process { role: targeted, .. } if targeted == role);
+    let both = |one, other| (targets(one, Role::Agent) || matches!(one, FaultKind::ClockStep { .. })) && targets(other, Role::LeaseGuard);
     both(one, other) || both(other, one)
 }
 
-fn what(rng: &mut Rng, store: StoreKind, delays: bool) -> What {
-    let whom = if rng.bool() { Whom::Leader } else { Whom::Follower(rng.usize(0..2)) };
-    let side = [Side::Peers, Side::Store, Side::Everybody][rng.usize(0..3)];
-    let fate = if rng.bool() { Fate::Killed } else { Fate::Frozen };
+fn random_fault_kind(rng: &mut Rng, store: StoreKind, delays: bool) -> FaultKind {
+    let victim = if rng.bool() { Target::Leader } else { Target::Follower(rng.usize(0..2)) };
+    let side = [Side::Peers, Side::Store, Side::PeersAndStore][rng.usize(0..3)];
+    let disruption = if rng.bool() { Disruption::Killed } else { Disruption::Frozen };
     let server = rng.usize(0..STORE_SERVERS.into());
     match rng.u8(0..40) {
-        32..=33 => What::SilentConnections { whom },
-        34..=35 => What::OrphanedBackend,
-        36..=37 => What::ClockStep { whom, seconds: rng.i64(-7_200..=7_200) },
-        38..=39 => What::Switchover { whom: Whom::Follower(rng.usize(0..2)), stalled: true },
-        0..=4 => What::Loss { whom, side, way: Way::Both, percent: 100 },
-        5..=8 => What::Loss { whom, side, way: if rng.bool() { Way::In } else { Way::Out }, percent: 100 },
-        9..=11 => What::Loss { whom, side, way: Way::Both, percent: rng.u8(10..60) },
-        12..=13 if delays => What::Delay { whom, millis: rng.u64(20..1_500) },
-        12..=13 => What::Process { whom, role: Role::Postmaster, fate },
-        14..=17 => What::Process { whom, role: Role::Agent, fate },
-        18..=19 => What::Process { whom, role: Role::LeaseGuard, fate },
-        20..=22 => What::Process { whom, role: Role::Postmaster, fate },
-        23..=25 => What::Process { whom, role: Role::Server(SERVER_PROCESSES[rng.usize(0..SERVER_PROCESSES.len())]), fate },
-        26 => What::PowerLoss { whom },
-        27 => What::DiskFull { whom },
-        // The embedded store has no servers but the agents.
-        _ if store == StoreKind::Raft => What::Process { whom, role: Role::Agent, fate },
-        28 => What::StoreServerCut { server },
-        _ => What::StoreServer { server, fate },
+        32..=33 => FaultKind::SilentConnections { victim },
+        34..=35 => FaultKind::OrphanedBackend,
+        36..=37 => FaultKind::ClockStep { victim, seconds: rng.i64(-7_200..=7_200) },
+        38..=39 => FaultKind::Switchover { victim: Target::Follower(rng.usize(0..2)), stalled: true },
+        0..=4 => FaultKind::Loss { victim, side, direction: Direction::Both, percent: 100 },
+        5..=8 => FaultKind::Loss { victim, side, direction: if rng.bool() { Direction::In } else { Direction::Out }, percent: 100 },
+        9..=11 => FaultKind::Loss { victim, side, direction: Direction::Both, percent: rng.u8(10..60) },
+        12..=13 if delays => FaultKind::Delay { victim, millis: rng.u64(20..1_500) },
+        12..=13 => FaultKind::Process { victim, role: Role::Postmaster, disruption },
+        14..=17 => FaultKind::Process { victim, role: Role::Agent, disruption },
+        18..=19 => FaultKind::Process { victim, role: Role::LeaseGuard, disruption },
+        20..=22 => FaultKind::Process { victim, role: Role::Postmaster, disruption },
+        23..=25 => FaultKind::Process { victim, role: Role::Server(SERVER_PROCESSES[rng.usize(0..SERVER_PROCESSES.len())]), disruption },
+        26 => FaultKind::PowerLoss { victim },
+        27 => FaultKind::DiskFull { victim },
+        // The embedded store has no servers other than the agents.
+        _ if store == StoreKind::Raft => FaultKind::Process { victim, role: Role::Agent, disruption },
+        28 => FaultKind::StoreServerCut { server },
+        _ => FaultKind::StoreServer { server, disruption },
     }
 }
 
-impl What {
-    /// What it is counted as.
+impl FaultKind {
+    /// Returns the label under which the report counts this fault.
     pub(crate) const fn kind(self) -> &'static str {
         match self {
-            Self::Loss { way: Way::Both, percent: 100, .. } => "partition, both ways",
+            Self::Loss { direction: Direction::Both, percent: 100, .. } => "partition, both ways",
             Self::Loss { percent: 100, .. } => "partition, one way",
             Self::Loss { .. } => "packet loss",
             Self::Delay { .. } => "delay",
-            Self::Process { role: Role::Agent, fate: Fate::Killed, .. } => "agent killed",
-            Self::Process { role: Role::Agent, fate: Fate::Frozen, .. } => "agent frozen",
-            Self::Process { role: Role::LeaseGuard, fate: Fate::Killed, .. } => "lease guard killed",
-            Self::Process { role: Role::LeaseGuard, fate: Fate::Frozen, .. } => "lease guard frozen",
-            Self::Process { role: Role::Postmaster, fate: Fate::Killed, .. } => "postmaster killed",
-            Self::Process { role: Role::Postmaster, fate: Fate::Frozen, .. } => "postmaster frozen",
-            Self::Process { role: Role::Server(_), fate: Fate::Killed, .. } => "process of PostgreSQL killed",
-            Self::Process { role: Role::Server(_), fate: Fate::Frozen, .. } => "process of PostgreSQL frozen",
+            Self::Process { role: Role::Agent, disruption: Disruption::Killed, .. } => "agent killed",
+            Self::Process { role: Role::Agent, disruption: Disruption::Frozen, .. } => "agent frozen",
+            Self::Process { role: Role::LeaseGuard, disruption: Disruption::Killed, .. } => "lease guard killed",
+            Self::Process { role: Role::LeaseGuard, disruption: Disruption::Frozen, .. } => "lease guard frozen",
+            Self::Process { role: Role::Postmaster, disruption: Disruption::Killed, .. } => "postmaster killed",
+            Self::Process { role: Role::Postmaster, disruption: Disruption::Frozen, .. } => "postmaster frozen",
+            Self::Process { role: Role::Server(_), disruption: Disruption::Killed, .. } => "process of PostgreSQL killed",
+            Self::Process { role: Role::Server(_), disruption: Disruption::Frozen, .. } => "process of PostgreSQL frozen",
             Self::PowerLoss { .. } => "node killed",
             Self::DiskFull { .. } => "disk full",
             Self::SilentConnections { .. } => "silent store connections",
@@ -237,42 +237,42 @@ impl What {
             Self::Stutter { .. } => "agent stutters",
             Self::StoreRestored => "store restored",
             Self::StoreWiped => "store wiped",
-            Self::StoreServer { fate: Fate::Killed, .. } => "store server killed",
-            Self::StoreServer { fate: Fate::Frozen, .. } => "store server frozen",
+            Self::StoreServer { disruption: Disruption::Killed, .. } => "store server killed",
+            Self::StoreServer { disruption: Disruption::Frozen, .. } => "store server frozen",
             Self::StoreServerCut { .. } => "store server cut off",
         }
     }
 
-    /// The node that it hits, if it hits one.
-    pub(crate) const fn whom(self) -> Option<Whom> {
+    /// Returns the targeted node, if the fault targets one.
+    pub(crate) const fn victim(self) -> Option<Target> {
         match self {
-            Self::Loss { whom, .. }
-            | Self::Delay { whom, .. }
-            | Self::Process { whom, .. }
-            | Self::PowerLoss { whom }
-            | Self::SilentConnections { whom }
-            | Self::ClockStep { whom, .. }
-            | Self::Switchover { whom, .. }
-            | Self::Stutter { whom }
-            | Self::DiskFull { whom } => Some(whom),
-            Self::OrphanedBackend => Some(Whom::Leader),
+            Self::Loss { victim, .. }
+            | Self::Delay { victim, .. }
+            | Self::Process { victim, .. }
+            | Self::PowerLoss { victim }
+            | Self::SilentConnections { victim }
+            | Self::ClockStep { victim, .. }
+            | Self::Switchover { victim, .. }
+            | Self::Stutter { victim }
+            | Self::DiskFull { victim } => Some(victim),
+            Self::OrphanedBackend => Some(Target::Leader),
             Self::StoreServer { .. } | Self::StoreServerCut { .. } | Self::StoreRestored | Self::StoreWiped => None,
         }
     }
 }
 
-impl fmt::Display for What {
-    /// What happens to it, as the end of a sentence that begins with the node.
+impl fmt::Display for FaultKind {
+    /// Describes the fault. For a fault on a node, the text follows the node's name.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Loss { side, way, percent, .. } => match (way, percent) {
-                (Way::Both, 100) => write!(f, "is cut off from {side}"),
-                (Way::In, 100) => write!(f, "does not hear {side}"),
-                (Way::Out, 100) => write!(f, "is not heard by {side}"),
+            Self::Loss { side, direction, percent, .. } => match (direction, percent) {
+                (Direction::Both, 100) => write!(f, "is cut off from {side}"),
+                (Direction::In, 100) => write!(f, "does not hear {side}"),
+                (Direction::Out, 100) => write!(f, "is not heard by {side}"),
                 (_, percent) => write!(f, "loses {percent} % of the packets to and from {side}"),
             },
             Self::Delay { millis, .. } => write!(f, "has links that take {millis} ms more"),
-            Self::Process { role, fate, .. } => write!(f, "has its {role} {fate}"),
+            Self::Process { role, disruption, .. } => write!(f, "has its {role} {disruption}"),
             Self::PowerLoss { .. } => write!(f, "has everything killed"),
             Self::DiskFull { .. } => write!(f, "has no room on its disk"),
             Self::SilentConnections { .. } => write!(f, "hears nothing on its open connections to the store"),
@@ -283,7 +283,7 @@ impl fmt::Display for What {
             Self::Stutter { .. } => write!(f, "has its agent frozen for milliseconds at a time"),
             Self::StoreRestored => write!(f, "a backup of the store waits to be restored"),
             Self::StoreWiped => write!(f, "the store is wiped"),
-            Self::StoreServer { server, fate } => write!(f, "server {} of the store is {fate}", server + 1),
+            Self::StoreServer { server, disruption } => write!(f, "server {} of the store is {disruption}", server + 1),
             Self::StoreServerCut { server } => write!(f, "server {} of the store is cut off from everybody", server + 1),
         }
     }
@@ -294,7 +294,7 @@ impl fmt::Display for Side {
         f.write_str(match self {
             Self::Peers => "its peers",
             Self::Store => "the store",
-            Self::Everybody => "peers and store",
+            Self::PeersAndStore => "peers and store",
         })
     }
 }
@@ -310,7 +310,7 @@ impl fmt::Display for Role {
     }
 }
 
-impl fmt::Display for Fate {
+impl fmt::Display for Disruption {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Killed => "killed",
@@ -326,20 +326,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_always_has_the_same_faults_and_another_seed_has_others() {
+    fn seed_and_round_determine_the_faults() {
         assert_eq!(round(7, 3, StoreKind::Etcd), round(7, 3, StoreKind::Etcd));
         assert_ne!(round(7, 3, StoreKind::Etcd), round(7, 4, StoreKind::Etcd));
         assert_ne!(round(7, 3, StoreKind::Etcd), round(8, 3, StoreKind::Etcd));
     }
 
     #[test]
-    fn every_kind_of_fault_comes_and_agent_and_guard_are_never_out_in_one_round() {
+    fn rounds_cover_all_faults_without_disabling_agent_and_guard() {
         let rounds: Vec<_> = (0..500).map(|number| round(2, number, StoreKind::Etcd)).collect();
         let kinds: BTreeSet<&str> = rounds.iter().flatten().map(|fault| fault.what.kind()).collect();
         assert_eq!(kinds.len(), 25, "{kinds:?}");
         for faults in &rounds {
             assert!(!faults.is_empty());
-            let hit = |role| faults.iter().any(|fault| matches!(fault.what, What::Process { role: taken, .. } if taken == role));
+            let hit = |role| faults.iter().any(|fault| matches!(fault.what, FaultKind::Process { role: targeted, .. } if targeted == role));
             assert!(!(hit(Role::Agent) && hit(Role::LeaseGuard)), "{faults:?}");
         }
     }

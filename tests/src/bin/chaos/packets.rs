@@ -1,27 +1,27 @@
-//! Which packets are lost, as rules of nftables.
+//! Builds the nftables rules that inject packet loss.
 
 use std::net::Ipv4Addr;
 
-use crate::faults::Way;
+use crate::faults::Direction;
 
-/// Some of what a host says to others, and hears from them, is lost.
+/// Packet loss between a host and `others`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Loss {
     pub(crate) others: Vec<Ipv4Addr>,
-    /// Only connections to these ports, at either end; all if there are none.
+    /// Restricts the loss to connections with one of these ports at either end. Empty means all traffic.
     pub(crate) ports: Vec<u16>,
-    pub(crate) way: Way,
+    pub(crate) direction: Direction,
     pub(crate) percent: u8,
 }
 
-/// The rules for what comes in and for what goes out.
+/// Returns the rules for incoming and for outgoing packets.
 pub(crate) fn rules<'a>(losses: impl IntoIterator<Item = &'a Loss>) -> (Vec<String>, Vec<String>) {
     let (mut incoming, mut outgoing) = (Vec::new(), Vec::new());
     for loss in losses {
-        if loss.way != Way::Out {
+        if loss.direction != Direction::Out {
             incoming.extend(loss.rules("saddr"));
         }
-        if loss.way != Way::In {
+        if loss.direction != Direction::In {
             outgoing.extend(loss.rules("daddr"));
         }
     }
@@ -51,15 +51,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_way_out_that_is_cut_leaves_the_way_in_open() {
-        let loss = Loss { others: vec![Ipv4Addr::new(10, 0, 0, 2)], ports: vec![], way: Way::Out, percent: 100 };
+    fn outbound_loss_adds_no_inbound_rule() {
+        let loss = Loss { others: vec![Ipv4Addr::new(10, 0, 0, 2)], ports: vec![], direction: Direction::Out, percent: 100 };
         assert_eq!(rules([&loss]), (vec![], vec!["ip daddr { 10.0.0.2 } drop".to_owned()]));
     }
 
     #[test]
-    fn connections_are_hit_whoever_has_opened_them() {
+    fn port_rules_match_source_and_destination_ports() {
         let others = vec![Ipv4Addr::new(10, 0, 0, 2), Ipv4Addr::new(10, 0, 0, 3)];
-        let loss = Loss { others, ports: vec![2222], way: Way::In, percent: 30 };
+        let loss = Loss { others, ports: vec![2222], direction: Direction::In, percent: 30 };
         let expected = ["dport", "sport"]
             .map(|port| format!("ip saddr {{ 10.0.0.2, 10.0.0.3 }} tcp {port} {{ 2222 }} numgen random mod 100 < 30 drop"));
         assert_eq!(rules([&loss]), (expected.into(), vec![]));

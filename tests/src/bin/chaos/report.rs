@@ -1,18 +1,18 @@
-//! What came of a run.
+//! The summary of a chaos run.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-/// What was done, and what clients saw.
+/// The injected faults, and their effects as observed by clients.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Report {
-    /// How long clients wrote.
+    /// How long the clients were writing.
     pub(crate) span: Duration,
     pub(crate) rounds: u64,
     pub(crate) faults: BTreeMap<&'static str, u32>,
     pub(crate) promotions: usize,
-    /// The longest time without an acknowledged row, faults included.
+    /// The longest time without an acknowledged row, including time during faults.
     pub(crate) without_writes: Duration,
     /// The longest time from the end of the faults to the next acknowledged row.
     pub(crate) until_writes: Duration,

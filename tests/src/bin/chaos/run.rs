@@ -1,4 +1,4 @@
-//! One run: a cluster, its clients, and round after round of faults.
+//! One chaos run: a cluster, its clients and repeated rounds of faults.
 
 use std::time::Duration;
 
@@ -10,19 +10,19 @@ use tests::settings::Times;
 use tests::{Agent, Cluster, Loss, StoreKind, namespaces, poll};
 use tokio::time::{Instant, sleep};
 
-use crate::Wanted;
-use crate::faults::{self, Fault, What};
+use crate::Options;
+use crate::faults::{self, Fault, FaultKind};
+use crate::inject::{self, Injector, Revert};
 use crate::report::Report;
-use crate::strike::{self, Cure, Faults};
 
-/// How the run ended, if nothing went wrong that should not.
+/// How a run ended when no check failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ended {
     Clean,
     Interrupted,
 }
 
-/// How the cluster replicates.
+/// The cluster's replication mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
     Async,
@@ -56,39 +56,40 @@ impl Mode {
         }
     }
 
-    /// What may be lost.
+    /// Returns the loss of acknowledged rows that this mode allows.
     const fn loss(self) -> Loss {
         match self {
-            // A primary may be cut off from its standbys for long before it dies; what it acknowledged meanwhile is gone. But nothing before that.
+            // A primary may be partitioned from its standbys for a long time before it dies. The rows that it acknowledged in that time may
+            // be lost, but no earlier ones.
             Self::Async => Loss::UnreplicatedTail(Duration::MAX),
             Self::On | Self::Strict | Self::Quorum => Loss::None,
         }
     }
 }
 
-/// What the time of a recovery is made of: `docs/safety.md` says why.
-fn bound(times: Times) -> Duration {
-    times.ttl + times.retry_timeout + times.loop_wait * 6 + SILENCE + OF_POSTGRESQL
+/// Returns the time limit for recovery. `docs/safety.md` explains each term.
+fn recovery_limit(times: Times) -> Duration {
+    times.ttl + times.retry_timeout + times.loop_wait * 6 + REPLICATION_TIMEOUT + POSTGRES_RECOVERY_TIME
 }
 
-/// After this time without a word replication connections are given up.
-const SILENCE: Duration = Duration::from_secs(5);
+/// The time after which an unresponsive replication connection is closed.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What PostgreSQL needs on a busy machine for being stopped, recovered, rewound or copied, and promoted.
-const OF_POSTGRESQL: Duration = Duration::from_secs(30);
+/// The time that PostgreSQL needs on a busy machine to stop, recover, rewind or clone, and promote.
+const POSTGRES_RECOVERY_TIME: Duration = Duration::from_secs(30);
 
-/// Runs until the time is over, something is wrong, or somebody has seen enough.
-pub(crate) async fn run(wanted: Wanted) -> Result<Ended> {
-    let Wanted { seed, store, mode, span } = wanted;
+/// Runs until the requested time has elapsed, a check fails or the user interrupts.
+pub(crate) async fn run(options: Options) -> Result<Ended> {
+    let Options { seed, store, mode, span } = options;
     let store_name = if store == StoreKind::Raft { "raft" } else { "etcd3" };
-    let again = format!("make chaos SEED={seed} MINUTES={} STORE={store_name} MODE={}", span.as_secs_f64() / 60.0, mode.name());
-    println!("{again}\n");
-    namespaces::connect(&Network::private(), &strike::hosts(store), &strike::proxies())?;
-    let mut cluster = builder(wanted).assemble().await?;
+    let replay_command = format!("make chaos SEED={seed} MINUTES={} STORE={store_name} MODE={}", span.as_secs_f64() / 60.0, mode.name());
+    println!("{replay_command}\n");
+    namespaces::connect(&Network::private(), &inject::hosts(store), &inject::proxies())?;
+    let mut cluster = builder(options).assemble().await?;
     println!("everything is in {}", cluster.sandbox().directory().display());
     let mut report = Report::default();
     let ended = tokio::select! {
-        ended = rounds(&mut cluster, wanted, &mut report) => Some(ended),
+        ended = rounds(&mut cluster, options, &mut report) => Some(ended),
         interrupted = poll::interrupted() => {
             interrupted?;
             None
@@ -110,38 +111,38 @@ pub(crate) async fn run(wanted: Wanted) -> Result<Ended> {
     println!("\n{report}");
     match ended {
         Ok(()) => {
-            println!("clean: {again}");
+            println!("clean: {replay_command}");
             Ok(Ended::Clean)
         }
         Err(error) => {
-            println!("FAILED: {again}\nThe logs are in {directory}");
+            println!("FAILED: {replay_command}\nThe logs are in {directory}");
             Err(error)
         }
     }
 }
 
-fn builder(wanted: Wanted) -> tests::cluster::Builder {
+fn builder(options: Options) -> tests::cluster::Builder {
     let subnet = format!("{}/24", Network::private().address(0));
-    let servers = if wanted.store == StoreKind::Raft { 1 } else { faults::STORE_SERVERS };
+    let servers = if options.store == StoreKind::Raft { 1 } else { faults::STORE_SERVERS };
     let mut builder = Cluster::builder()
         .agent(Agent::Quorate)
-        .store(wanted.store)
+        .store(options.store)
         .store_servers(servers)
-        .members(strike::NODES)
+        .members(inject::NODES)
         .in_namespaces()
         .keep_if_failed()
         .pace(Pace { rows: Duration::from_millis(50), samples: Some(Duration::from_millis(300)) })
-        .dynamic(&wanted.mode.settings())
+        .dynamic(&options.mode.settings())
         .dynamic(&json!({"postgresql": {
-            // A node that was hit while it was rewound is built anew, as nobody is there who could do it.
+            // Reinitializes a node whose rewind was interrupted by a fault, because no operator is available to do it.
             "remove_data_directory_on_rewind_failure": true,
             "remove_data_directory_on_diverged_timelines": true,
             "parameters": {
-                // Clients that have given up still wait in the server for their synchronous standbys.
+                // Backends of clients that have timed out keep waiting for their synchronous standbys.
                 "max_connections": 200,
-                // Whoever wants to go on soon after a partition must notice soon that a connection is dead: the default is a minute.
-                "wal_sender_timeout": SILENCE.as_secs().to_string() + "s",
-                "wal_receiver_timeout": SILENCE.as_secs().to_string() + "s",
+                // Fast recovery from a partition requires fast detection of dead connections. The default is one minute.
+                "wal_sender_timeout": REPLICATION_TIMEOUT.as_secs().to_string() + "s",
+                "wal_receiver_timeout": REPLICATION_TIMEOUT.as_secs().to_string() + "s",
                 "wal_keep_size": "48MB",
                 "min_wal_size": "32MB",
                 "max_wal_size": "64MB",
@@ -152,29 +153,29 @@ fn builder(wanted: Wanted) -> tests::cluster::Builder {
             format!("host all all {subnet} scram-sha-256"),
             format!("host replication replicator {subnet} scram-sha-256"),
         ]}}));
-    for node in 0..strike::NODES {
+    for node in 0..inject::NODES {
         builder = builder.volume_of(node, "500m");
     }
-    if faults::has_delays(wanted.seed) { builder.with_links() } else { builder }
+    if faults::has_delays(options.seed) { builder.with_links() } else { builder }
 }
 
-/// Tells what happens, with the time since the first row.
-struct Story {
+/// Prints events with the time elapsed since the first row.
+struct EventLog {
     began: Instant,
     writer: Option<(String, u32)>,
 }
 
-impl Story {
-    fn tell(&self, what: &str) {
+impl EventLog {
+    fn log(&self, what: &str) {
         println!("[{:>7.1} s] {what}", self.began.elapsed().as_secs_f64());
     }
 
-    /// Goes on until `moment`, and tells meanwhile who takes writes.
+    /// Waits until `moment`, and logs each change of the node that accepts writes.
     async fn watch_until(&mut self, moment: Instant, cluster: &Cluster) -> Result<()> {
         loop {
             let writer = cluster.history()?.last_writer();
             if let Some((name, timeline)) = writer.as_ref().filter(|_| writer != self.writer) {
-                self.tell(&format!("{name} takes writes on timeline {timeline}"));
+                self.log(&format!("{name} takes writes on timeline {timeline}"));
                 self.writer.clone_from(&writer);
             }
             let left = moment.saturating_duration_since(Instant::now());
@@ -186,91 +187,92 @@ impl Story {
     }
 }
 
-async fn rounds(cluster: &mut Cluster, wanted: Wanted, report: &mut Report) -> Result<()> {
+async fn rounds(cluster: &mut Cluster, options: Options, report: &mut Report) -> Result<()> {
     cluster.start_all()?;
     cluster.eventually_settled().await?;
     cluster.begin_checking().await?;
     let cluster = &*cluster;
-    let mut story = Story { began: Instant::now(), writer: None };
-    while story.began.elapsed() < wanted.span {
-        let faults = faults::round(wanted.seed, report.rounds, wanted.store);
-        let ended = one_round(cluster, wanted, &faults, &mut story, report).await;
-        // Also of a round that fails.
+    let mut events = EventLog { began: Instant::now(), writer: None };
+    while events.began.elapsed() < options.span {
+        let faults = faults::round(options.seed, report.rounds, options.store);
+        let ended = one_round(cluster, options, &faults, &mut events, report).await;
+        // Updates the report even if the round failed.
         report.rounds += 1;
-        report.span = story.began.elapsed();
-        report.without_writes = cluster.history()?.longest_gap_since(story.began);
+        report.span = events.began.elapsed();
+        report.without_writes = cluster.history()?.longest_gap_since(events.began);
         report.promotions = cluster.history()?.timelines().saturating_sub(1);
         report.acknowledged = cluster.history()?.count();
         ended?;
     }
-    // What the last faults have left under way ends by its deadline. After that nobody steps down any more.
+    // Lets operations still in flight from the last faults reach their deadlines. After that, no leader steps down.
     sleep(cluster.times.ttl + cluster.times.retry_timeout).await;
     Ok(())
 }
 
-async fn one_round(cluster: &Cluster, wanted: Wanted, faults: &[Fault], story: &mut Story, report: &mut Report) -> Result<()> {
+async fn one_round(cluster: &Cluster, options: Options, faults: &[Fault], events: &mut EventLog, report: &mut Report) -> Result<()> {
     let began = Instant::now();
-    let mut trouble = Faults::of(cluster, wanted.store);
-    let only_switchovers = faults.iter().all(|fault| matches!(fault.what, What::Switchover { stalled: false, .. } | What::Stutter { .. }));
+    let mut injector = Injector::of(cluster, options.store);
+    let only_switchovers =
+        faults.iter().all(|fault| matches!(fault.what, FaultKind::Switchover { stalled: false, .. } | FaultKind::Stutter { .. }));
     let discarded = discards(cluster);
-    let mut to_come = faults.iter().peekable();
-    let mut cures: Vec<(Instant, String, Cure)> = Vec::new();
+    let mut pending = faults.iter().peekable();
+    let mut reverts: Vec<(Instant, String, Revert)> = Vec::new();
     loop {
-        let next = to_come.peek().map(|fault| began + fault.at);
-        let over = cures.iter().map(|(due, ..)| *due).min();
+        let next = pending.peek().map(|fault| began + fault.at);
+        let over = reverts.iter().map(|(due, ..)| *due).min();
         let Some(due) = next.into_iter().chain(over).min() else { break };
-        story.watch_until(due, cluster).await?;
-        if let Some(index) = cures.iter().position(|(moment, ..)| *moment == due) {
-            let (_, what, cure) = cures.swap_remove(index);
-            story.tell(&format!("over: {what}"));
-            trouble.end(cure).await?;
-        } else if let Some(fault) = to_come.next()
-            && let Some((what, cure)) = begin(&mut trouble, cluster, fault, story).await?
+        events.watch_until(due, cluster).await?;
+        if let Some(index) = reverts.iter().position(|(moment, ..)| *moment == due) {
+            let (_, what, revert) = reverts.swap_remove(index);
+            events.log(&format!("over: {what}"));
+            injector.end(revert).await?;
+        } else if let Some(fault) = pending.next()
+            && let Some((what, revert)) = begin(&mut injector, cluster, fault, events).await?
         {
             *report.faults.entry(fault.what.kind()).or_default() += 1;
-            cures.push((Instant::now() + fault.lasts, what, cure));
+            reverts.push((Instant::now() + fault.lasts, what, revert));
         }
     }
-    // Who was killed runs again. Whoever does not has ended by itself, and is started as an init system would.
+    // Killed agents have been restarted by now. Any agent that is still down exited by itself, so restart it as an init system would.
     for node in cluster.nodes().iter().filter(|node| !node.is_agent_running()) {
-        story.tell(&format!("the agent of {} has ended by itself", node.name));
+        events.log(&format!("the agent of {} has ended by itself", node.name));
         node.start()?;
     }
-    recover(cluster, wanted.mode, story, report).await?;
+    recover(cluster, options.mode, events, report).await?;
     if only_switchovers {
         let now = discards(cluster);
         ensure!(now == discarded, "a node was rewound or reinitialized after a clean switchover");
     }
-    trouble.check_orphans().await
+    injector.check_orphans().await
 }
 
-/// How often nodes have been rewound or reinitialized.
+/// Counts the rewinds and reinitializations on all nodes.
 fn discards(cluster: &Cluster) -> usize {
     let count = |log: String| ["pg_rewind exit code", "Removing data directory"].map(|line| log.matches(line).count());
     cluster.nodes().iter().flat_map(|node| count(node.read_log())).sum()
 }
 
-/// Lets a fault begin, and says what it is, unless there is nothing to hit.
-async fn begin(trouble: &mut Faults<'_>, cluster: &Cluster, fault: &Fault, story: &Story) -> Result<Option<(String, Cure)>> {
-    let (node, what) = match fault.what.whom() {
+/// Injects and logs a fault. Returns `None` if its target does not exist.
+async fn begin(injector: &mut Injector<'_>, cluster: &Cluster, fault: &Fault, events: &EventLog) -> Result<Option<(String, Revert)>> {
+    let (node, what) = match fault.what.victim() {
         None => (0, fault.what.to_string()),
-        Some(whom) => {
-            let node = trouble.find(whom)?;
-            let role = if whom == faults::Whom::Leader { ", which leads," } else { "" };
+        Some(victim) => {
+            let node = injector.find(victim)?;
+            let role = if victim == faults::Target::Leader { ", which leads," } else { "" };
             (node, format!("{}{role} {}", cluster.nodes()[node].name, fault.what))
         }
     };
-    let begun = trouble.begin(fault.what, node).await?;
+    let begun = injector.begin(fault.what, node).await?;
     if begun.is_some() {
-        story.tell(&format!("{what}, for {:.1} s", fault.lasts.as_secs_f64()));
+        events.log(&format!("{what}, for {:.1} s", fault.lasts.as_secs_f64()));
     }
-    Ok(begun.map(|cure| (what, cure)))
+    Ok(begun.map(|revert| (what, revert)))
 }
 
-/// Waits until the cluster works again, and checks what has happened so far.
-async fn recover(cluster: &Cluster, mode: Mode, story: &mut Story, report: &mut Report) -> Result<()> {
+/// Waits until the cluster has recovered, and checks the history so far.
+async fn recover(cluster: &Cluster, mode: Mode, events: &mut EventLog, report: &mut Report) -> Result<()> {
     let healed = Instant::now();
-    let limit = bound(cluster.times);
+    let limit = recovery_limit(cluster.times);
     let before = cluster.history()?.count();
     poll::until("clients can write after the faults", limit, async || {
         let now = cluster.history()?.count();
@@ -278,7 +280,7 @@ async fn recover(cluster: &Cluster, mode: Mode, story: &mut Story, report: &mut 
     })
     .await?;
     let writes = healed.elapsed();
-    story.watch_until(Instant::now(), cluster).await?;
+    events.watch_until(Instant::now(), cluster).await?;
     let left = limit.saturating_sub(writes);
     // A switchover that waited for its candidate may stop the leader only now.
     poll::until("the cluster has settled", left, async || {
@@ -287,7 +289,7 @@ async fn recover(cluster: &Cluster, mode: Mode, story: &mut Story, report: &mut 
     })
     .await?;
     let complete = healed.elapsed();
-    story.tell(&format!("recovered: writes after {:.1} s, complete after {:.1} s", writes.as_secs_f64(), complete.as_secs_f64()));
+    events.log(&format!("recovered: writes after {:.1} s, complete after {:.1} s", writes.as_secs_f64(), complete.as_secs_f64()));
     report.until_writes = report.until_writes.max(writes);
     report.until_complete = report.until_complete.max(complete);
     report.lost = cluster.check_so_far(mode.loss()).await?;

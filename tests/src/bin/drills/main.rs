@@ -1,5 +1,5 @@
-//! `make drills`: seeded sequences of routine operations on a cluster like a production one, and of switchovers and failovers.
-//! The only fault is the loss of the primary's node in a failover, so any other lost row, failover or crash is the agent's doing.
+//! `make drills`: runs seeded sequences of routine operations, switchovers and failovers on a production-like cluster. The only injected
+//! fault is the loss of the primary's node in a failover, so any other lost row, failover or crash is caused by the agent.
 //! [`cutovers`] drills major upgrades and restores.
 
 mod cutovers;
@@ -22,19 +22,19 @@ use crate::verify::Baseline;
 const USAGE: &str = "usage: drills [--minutes N] [--runs N] [--seed N] [--store raft|etcd3] [--agent quorate|patroni] \
     [--profile defaults|sample|failovers|upgrades|restores]";
 
-/// The length of the profile `failovers`.
+/// The number of operations in the `failovers` profile.
 const CHANGES_OF_PRIMARY: usize = 20;
 
 #[derive(Debug)]
 struct Options {
-    /// The profiles of routine operations share this time.
+    /// The total duration, divided among the profiles of routine operations.
     span: Duration,
     seed: u64,
     store: StoreKind,
     agent: Agent,
     profiles: Vec<Profile>,
     cutovers: Vec<Kind>,
-    /// How many of each kind of cutover there are. They get consecutive seeds.
+    /// The number of runs of each kind of cutover. They use consecutive seeds.
     runs: u64,
 }
 
@@ -59,7 +59,7 @@ impl Options {
                 _ => return None,
             }
         }
-        // Patroni has no such operations.
+        // Patroni has no upgrade or restore operation.
         options.cutovers.retain(|_| options.agent == Agent::Quorate);
         (!options.profiles.is_empty() || !options.cutovers.is_empty()).then_some(options)
     }
@@ -101,14 +101,14 @@ async fn report(title: &str, drill: impl Future<Output = Result<String>>) -> boo
     outcome.is_ok()
 }
 
-/// Returns the numbers of operations and of acknowledged rows.
+/// Runs one profile. Returns a summary with the numbers of operations and acknowledged rows.
 async fn drill(options: &Options, profile: Profile) -> Result<String> {
     let mut site = Production::start(options.agent, options.store, profile).await.context("setup")?;
     let routine = options.profiles.iter().filter(|profile| **profile != Profile::Failovers).count();
     let (began, span) = (Instant::now(), options.span / u32::try_from(routine.max(1))?);
-    let goes_on = |count| if profile == Profile::Failovers { count < CHANGES_OF_PRIMARY } else { began.elapsed() < span };
+    let should_continue = |count| if profile == Profile::Failovers { count < CHANGES_OF_PRIMARY } else { began.elapsed() < span };
     let mut count = 0;
-    for (_, step) in Steps::new(options.seed, profile).enumerate().take_while(|(count, _)| goes_on(*count)) {
+    for (_, step) in Steps::new(options.seed, profile).enumerate().take_while(|(count, _)| should_continue(*count)) {
         let (baseline, started) = (Baseline::take(&site.cluster).await?, Instant::now());
         let run = async {
             let successor = step.run(&mut site).await?;

@@ -1,4 +1,4 @@
-//! The operations, and the order in which a seed draws them.
+//! The drill operations, and their seeded order.
 
 use std::time::Duration;
 use std::{fmt, fs};
@@ -20,7 +20,7 @@ pub(crate) enum Operation {
     /// Pauses, restarts the leader's agent and resumes.
     Pause,
     Switchover,
-    /// Kills the primary's node while its archiver is behind. It returns after the failover, with its data or without.
+    /// Kills the primary's node while its archiver is behind. The node rejoins after the failover, with or without its data.
     Failover,
     Reinitialize,
     /// Removes a standby, or adds one if the cluster has only three members.
@@ -32,7 +32,7 @@ pub(crate) enum Operation {
     Publish,
 }
 
-/// One round. Operations that stop the primary come twice.
+/// The operations of one round. Those that stop the primary appear twice.
 const ROUND: [Operation; 14] = {
     use Operation::{
         Backup, Pause, Publish, Reinitialize, Reload, RemoveOrAdd, RenameStandby, RestartPrimary, RestartStandby, Restore, Switchover,
@@ -55,7 +55,7 @@ const ROUND: [Operation; 14] = {
     ]
 };
 
-/// What is slow, but works, during an operation.
+/// The component that is slow, but still working, during an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Slow {
     Archiver,
@@ -69,11 +69,11 @@ enum Slow {
 pub(crate) struct Step {
     pub(crate) operation: Operation,
     slow: Option<Slow>,
-    /// Chooses the standby, and makes names unique.
+    /// A random number that selects the standby and makes names unique.
     draw: usize,
 }
 
-/// Endless rounds, each in another order. They depend on the seed alone.
+/// An endless sequence of rounds, each shuffled differently. It depends only on the seed.
 #[derive(Debug)]
 pub(crate) struct Steps {
     rng: Rng,
@@ -112,12 +112,12 @@ impl fmt::Display for Step {
 }
 
 impl Step {
-    /// Returns the member that is meant to have become the leader, if any.
+    /// Runs the step. Returns the member that is expected to be the new leader, if any.
     pub(crate) async fn run(self, site: &mut Production) -> Result<Option<String>> {
         site.members().try_for_each(|node| self.slow_down(node))?;
         let successor = self.operate(site).await?;
         for flag in site.cluster.nodes().iter().flat_map(|node| ["archiver", "hook"].map(|command| slow_flag(node, command))) {
-            // A command that has run has removed its flag.
+            // The flag may be gone already, because a command removes it when it runs.
             let _ = fs::remove_file(flag);
         }
         Ok(successor)
@@ -169,12 +169,12 @@ impl Step {
 async fn post(node: &Node, path: &str) -> Result<()> {
     let what = format!("{} accepts {path}", node.name);
     let accepted = poll::every(Duration::from_secs(1), &what, PATIENCE * 2, async || {
-        let answer = node.send("POST", path, &json!({})).await;
-        ensure!(!answer.as_ref().is_ok_and(|answer| answer.body.contains("already in progress")), "{answer:?}");
-        Ok(answer)
+        let response = node.send("POST", path, &json!({})).await;
+        ensure!(!response.as_ref().is_ok_and(|response| response.body.contains("already in progress")), "{response:?}");
+        Ok(response)
     });
-    let answer = accepted.await??;
-    ensure!(answer.status < 300, "{path} on {}: {answer:?}", node.name);
+    let response = accepted.await??;
+    ensure!(response.status < 300, "{path} on {}: {response:?}", node.name);
     Ok(())
 }
 
@@ -244,18 +244,18 @@ async fn fail_over(site: &Production, leader: &Node, loses_data: bool) -> Result
 
 async fn switch_over(site: &Production, leader: &Node, standby: &Node) -> Result<String> {
     let name = candidate(site, leader, Some(standby)).await?;
-    let answer = site.cluster.switchover(leader, &leader.name, Some(&name)).await?;
+    let response = site.cluster.switchover(leader, &leader.name, Some(&name)).await?;
     // The API stops waiting for a slow switchover.
-    ensure!(answer.status == 200 || answer.body.contains("status unknown"), "{answer:?}");
+    ensure!(response.status == 200 || response.body.contains("status unknown"), "{response:?}");
     site.cluster.eventually_leads(site.cluster.node(&name)?).await?;
     Ok(name)
 }
 
 async fn reinitialize(standby: &Node) -> Result<()> {
-    let born = standby.data_born()?;
+    let created = standby.data_born()?;
     post(standby, "/reinitialize").await?;
     poll::until("the data directory is new", PATIENCE, async || {
-        ensure!(standby.data_born()? != born);
+        ensure!(standby.data_born()? != created);
         Ok(())
     })
     .await

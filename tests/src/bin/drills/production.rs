@@ -19,9 +19,9 @@ pub(crate) const SLOW: u64 = 22;
 pub(crate) enum Profile {
     /// Asynchronous, without `pg_rewind` or `restore_command`.
     Defaults,
-    /// That of the shipped `patroni.yml`, with `restore_command`.
+    /// The settings of the shipped `patroni.yml`, with `restore_command`.
     Sample,
-    /// The same with shorter timings, for switchovers and failovers alone.
+    /// `Sample` with shorter timings, for a drill of only switchovers and failovers.
     Failovers,
 }
 
@@ -144,7 +144,7 @@ impl Production {
         self.cluster.nodes().iter().filter(|node| node.is_agent_running())
     }
 
-    /// Waits as a careful operator does: until every member streams and has the subscriber's slot, and clients write.
+    /// Waits, as a careful operator would, until every member streams and has the subscriber's slot, and clients can write.
     pub(crate) async fn settle(&self) -> Result<()> {
         for node in self.members() {
             poll::every(Duration::from_secs(1), &format!("{} has the logical slot", node.name), PATIENCE * 2, async || {

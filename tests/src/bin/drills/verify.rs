@@ -1,4 +1,4 @@
-//! What must hold after every operation.
+//! The checks that run after every operation.
 
 use std::fs;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tests::{Cluster, Loss, Node, outside, pgbackrest};
 use crate::operations::Operation;
 use crate::production::Production;
 
-/// PostgreSQL's log lines about a crash.
+/// PostgreSQL log messages that indicate a crash.
 const CRASHES: [&str; 3] = ["received immediate shutdown request", "was not properly shut down", "terminating any other active server"];
 
 /// The state before an operation.
@@ -28,14 +28,14 @@ fn crashes(node: &Node) -> usize {
 }
 
 impl Baseline {
-    /// Also fills the unlogged table.
+    /// Records the current state, and refills the unlogged table.
     pub(crate) async fn take(cluster: &Cluster) -> Result<Self> {
         let leader = cluster.leader().await?;
         leader.execute("DELETE FROM staging; INSERT INTO staging SELECT generate_series(1, 1000)").await?;
         Ok(Self { leader: leader.name.clone(), timeline: leader.timeline().await?, crashes: cluster.nodes().iter().map(crashes).collect() })
     }
 
-    /// `successor` is the expected leader.
+    /// Checks the cluster against this baseline. `successor` is the expected new leader, if any.
     pub(crate) async fn compare(&self, cluster: &Cluster, successor: Option<String>, operation: Operation) -> Result<()> {
         let discards_a_server = matches!(operation, Operation::Reinitialize | Operation::Failover);
         cluster.check_so_far(Loss::None).await?;
@@ -56,7 +56,7 @@ impl Baseline {
     }
 }
 
-/// A query for the count and checksum of the rows that the leader has now, and its result there.
+/// Returns a query for the count and checksum of the leader's current rows, and its result on the leader.
 async fn fingerprint(leader: &Node) -> Result<(String, String)> {
     let last = leader.ask("SELECT max(number) FROM ledger").await?;
     let query = format!("SELECT count(*) || ' rows, sum ' || sum(number) FROM ledger WHERE number <= {last}");

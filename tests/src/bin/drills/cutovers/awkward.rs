@@ -36,7 +36,7 @@ const APPLICATION: &str = "CREATE EXTENSION amcheck; CREATE EXTENSION pg_stat_st
     CREATE UNLOGGED TABLE staging AS SELECT generate_series(1, 1000) AS n; \
     SELECT lo_from_bytea(0, repeat(md5(n::text), 200)::bytea) FROM generate_series(1, 50) n";
 
-/// The drill's own sessions leave no rows, so that it can compare the nodes.
+/// A login trigger that ignores the harness's own sessions, so that the drill can compare the nodes.
 const LOGIN_TRIGGER: &str = "CREATE TABLE logins (id serial PRIMARY KEY); \
     CREATE FUNCTION record_login() RETURNS event_trigger LANGUAGE plpgsql SET synchronous_commit = local AS $$ BEGIN \
     IF NOT pg_is_in_recovery() AND current_setting('application_name') <> 'harness' THEN INSERT INTO public.logins DEFAULT VALUES; END IF; \
@@ -45,14 +45,14 @@ const LOGIN_TRIGGER: &str = "CREATE TABLE logins (id serial PRIMARY KEY); \
 #[derive(Debug)]
 pub(super) struct Awkward {
     pub(super) cluster: Cluster,
-    /// It publishes `stock`, and subscribes to `ledger`.
+    /// A standalone server that publishes `stock` and subscribes to `ledger`.
     pub(super) partner: Server,
     updates: JoinSet<()>,
 }
 
 impl Awkward {
     pub(super) async fn start(store: StoreKind, choices: &Choices) -> Result<Self> {
-        // Only these have the background worker.
+        // Only the builds from `scripts/install-servers` have the background worker.
         let [old, new] = [choices.from, choices.to].map(|major| store_servers::directory().join(format!("postgresql-{major}/bin")));
         let local = json!({"bootstrap": {"initdb": choices.initdb()}, "quorate": {"bin_dirs": {(choices.to.to_string()): new}}});
         let pace = Pace { rows: Duration::from_millis(50), samples: Some(Duration::from_millis(500)) };
@@ -85,7 +85,7 @@ impl Awkward {
             eventually_returns(&node.postgres, "the slot is on every node", slot, "1").await?;
         }
         let primary = &self.cluster.eventually_settled().await?.postgres;
-        // The slot is older than the publication, which decoding needs.
+        // Advances the slot past the creation of the publication, which decoding needs and the slot predates.
         postgres::execute(primary, "SELECT pg_replication_slot_advance('outbound', pg_current_wal_lsn())").await?;
         let inbound = format!("CREATE SUBSCRIPTION inbound CONNECTION '{}' PUBLICATION inbound", outside::conninfo(&self.partner));
         let source = outside::conninfo_of_primary(&self.cluster);

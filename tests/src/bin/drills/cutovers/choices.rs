@@ -1,4 +1,4 @@
-//! What the seed chooses for one upgrade or restore.
+//! The seeded parameters of one upgrade or restore.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use super::Kind;
 
 const VERSIONS: [u32; 7] = [13, 14, 15, 16, 17, 18, 19];
 
-/// The beginnings of the steps that the agents log, on the primary and on a standby.
+/// The prefixes of the step names that the agents log, on the primary and on a standby.
 const UPGRADE_STEPS: [&str; 6] =
     ["stopping the primary", "running pg_upgrade", "installing", "committing", "updating the store", "admitting"];
 const UPGRADE_STANDBY_STEPS: [&str; 3] = ["stopping this standby", "linking", "adopting"];
@@ -19,7 +19,7 @@ const RESTORE_STANDBY_STEPS: [&str; 3] = ["stopping this standby", "keeping the 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Kill {
     pub(super) is_of_primary: bool,
-    /// Otherwise only the agent dies.
+    /// Whether the whole node is killed, rather than only the agent.
     pub(super) is_of_node: bool,
     pub(super) step: &'static str,
 }
@@ -27,7 +27,7 @@ pub(super) struct Kill {
 #[derive(Clone, Debug)]
 pub(super) struct Choices {
     pub(super) from: u32,
-    /// The same as `from` for a restore.
+    /// The target major version. Equals `from` for a restore.
     pub(super) to: u32,
     pub(super) has_checksums: bool,
     segment_megabytes: u32,

@@ -21,7 +21,7 @@ pub(crate) enum Kind {
 impl Kind {
     pub(crate) const ALL: [Self; 2] = [Self::Upgrade, Self::Restore];
 
-    /// That of its profile.
+    /// Returns the name that `--profile` selects.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Upgrade => "upgrades",
@@ -30,7 +30,7 @@ impl Kind {
     }
 }
 
-/// Returns what has happened. An operation that a kill has rolled back is judged, and then run again.
+/// Runs one drill and returns a summary. If a kill rolls the operation back, the cluster is verified and the operation is run again.
 pub(crate) async fn drill(kind: Kind, store: StoreKind, seed: u64) -> Result<String> {
     let choices = Choices::of(seed, kind);
     println!("{choices}");
@@ -51,14 +51,14 @@ pub(crate) async fn drill(kind: Kind, store: StoreKind, seed: u64) -> Result<Str
     };
     let present = verdict::checksums(primary).await?;
 
-    let mut story = Vec::new();
+    let mut summary = Vec::new();
     let is_done = match choices.kill {
-        Some(kill) => strike(&site.cluster, &command, kill).await?,
+        Some(kill) => run_and_kill(&site.cluster, &command, kill).await?,
         None => false,
     };
     if !is_done {
         if choices.kill.is_some() {
-            story.push("rolled back, then".to_owned());
+            summary.push("rolled back, then".to_owned());
             site.cluster.eventually_settled().await?;
             site.cluster.check_so_far(Loss::None).await?;
             verdict::amcheck(&site.cluster).await.context("after the rollback")?;
@@ -83,7 +83,7 @@ pub(crate) async fn drill(kind: Kind, store: StoreKind, seed: u64) -> Result<Str
     let primary = site.cluster.leader().await?;
     ensure!(cutovers::major(primary).await? == choices.to);
     ensure!(primary.ask(&ledger).await? == ledger_at_target, "the checker's earlier rows have changed");
-    story.push(format!("succeeded; {}", verdict::no_consumer_skips(&site).await?));
+    summary.push(format!("succeeded; {}", verdict::no_consumer_skips(&site).await?));
 
     primary.kill().await?;
     site.cluster.eventually_leader_other_than(primary).await?;
@@ -94,7 +94,7 @@ pub(crate) async fn drill(kind: Kind, store: StoreKind, seed: u64) -> Result<Str
     }
     site.cluster.history()?.assert_never_two_primaries()?;
     site.cluster.finish_unchecked();
-    Ok(story.join(" "))
+    Ok(summary.join(" "))
 }
 
 /// An upgrade from version 17 on refuses a slot whose consumer has not reconnected yet.
@@ -103,8 +103,8 @@ async fn await_consumer(site: &Awkward) -> Result<()> {
     crate::verify::eventually_returns(&site.cluster.leader().await?.postgres, "the subscriber reconnects", idle, "0").await
 }
 
-/// Runs `command`, and kills it and the victim at the step. Returns whether the operation has succeeded all the same.
-async fn strike(cluster: &Cluster, command: &[&str], kill: Kill) -> Result<bool> {
+/// Runs `command`, and kills both it and the victim at the chosen step. Returns whether the operation still succeeded.
+async fn run_and_kill(cluster: &Cluster, command: &[&str], kill: Kill) -> Result<bool> {
     let primary = cluster.leader().await?;
     let standby = cluster.another(primary)?;
     let (victim, witness) = if kill.is_of_primary { (primary, standby) } else { (standby, primary) };

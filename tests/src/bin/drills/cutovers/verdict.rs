@@ -1,4 +1,4 @@
-//! Judges a cutover by the data alone.
+//! Verifies a cutover by inspecting only the data.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,14 +11,14 @@ use tests::{Cluster, cutovers};
 use super::awkward::{Awkward, DATABASES};
 use crate::verify::eventually_returns;
 
-/// A standby cannot read an unlogged table, and the checker keeps writing to its own.
+/// Lists the tables to compare. It omits unlogged tables, which a standby cannot read, and the checker's, which keep changing.
 const TABLES: &str = "SELECT string_agg(oid::regclass::text, ' ') FROM pg_class WHERE relkind IN ('r', 'm') AND relpersistence = 'p' \
     AND (relnamespace = 'public'::regnamespace AND relname NOT IN ('ledger', 'probes') OR relname = 'pg_largeobject')";
 
-/// The tables to which something writes during a drill.
+/// The tables that receive writes during a drill.
 const BUSY: [&str; 5] = ["postgres.stock", "postgres.ticks", "postgres.ticking", "app.logins", "app.changes"];
 
-/// The number and the checksum of the rows, by table.
+/// The row count and checksum of each table.
 pub(super) type Checksums = BTreeMap<String, String>;
 
 fn checksum_of(rows: &str) -> String {
@@ -35,13 +35,13 @@ pub(super) async fn checksums(server: &Server) -> Result<Checksums> {
     Ok(found)
 }
 
-/// The checker's rows up to the latest one on `server`.
+/// Returns a checksum query over the checker's rows, up to the latest one on `server`.
 pub(super) async fn ledger_so_far(server: &Server) -> Result<String> {
     let last = postgres::ask(server, "SELECT max(number) FROM ledger").await?;
     Ok(checksum_of(&format!("(SELECT number FROM ledger WHERE number <= {last})")))
 }
 
-/// Every node has the rows of the leader and sound indexes, and the tables without writes are as `expected`.
+/// Checks that every node has the leader's rows and valid indexes, and that the tables without writes match `expected`.
 pub(super) async fn every_node_is_sound(cluster: &Cluster, expected: &Checksums) -> Result<()> {
     let leader = &cluster.eventually_settled().await?.postgres;
     cluster.eventually_writes().await?;
@@ -62,7 +62,7 @@ pub(super) async fn every_node_is_sound(cluster: &Cluster, expected: &Checksums)
     amcheck(cluster).await
 }
 
-/// A standby that has rejoined restarts once more, to copy the logical slot. Only that is a reason to check again.
+/// Runs `pg_amcheck`. It retries only after a server restart, because a rejoined standby restarts once more to copy the logical slot.
 pub(super) async fn amcheck(cluster: &Cluster) -> Result<()> {
     const RESTART: [&str; 3] =
         ["terminating connection due to administrator command", "the database system is", "No such file or directory (os"];
@@ -76,7 +76,7 @@ pub(super) async fn amcheck(cluster: &Cluster) -> Result<()> {
     .await?
 }
 
-/// Both subscribers have every change, or have stopped for all to see. Returns which.
+/// Checks that each of the two subscribers either has every change or has visibly stopped. Returns the state of both.
 pub(super) async fn no_consumer_skips(site: &Awkward) -> Result<String> {
     let primary = &site.cluster.leader().await?.postgres;
     let is_subscribed = postgres::ask(primary, "SELECT subenabled FROM pg_subscription").await? == "t";

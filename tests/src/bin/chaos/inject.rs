@@ -1,4 +1,4 @@
-//! Letting things go wrong, and setting them right again.
+//! Injects faults and reverts them.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -13,16 +13,16 @@ use tests::{Cluster, Link, Node, StoreKind, namespaces, process};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::faults::{Fate, Role, STORE_SERVERS, Side, Way, What, Whom};
+use crate::faults::{Direction, Disruption, FaultKind, Role, STORE_SERVERS, Side, Target};
 use crate::packets::{self, Loss};
 
-/// The nodes of a cluster have the host numbers from one on.
+/// The number of cluster nodes. Their host numbers start at 1.
 pub(crate) const NODES: u8 = 3;
 
-/// The first host number of the proxies in front of the nodes, and of those between the nodes and the store.
+/// The first host numbers of the proxies in front of the nodes, and of the proxies between the nodes and the store.
 const PROXIES: [u8; 2] = [51, 151];
 
-/// PostgreSQL and the REST API; and the embedded store.
+/// The ports of PostgreSQL and the REST API.
 const PEER_PORTS: [u16; 2] = [5432, 8008];
 const RAFT_PORT: u16 = 2222;
 const ETCD_PORT: u16 = 2379;
@@ -53,7 +53,7 @@ fn client_ports(agent: Pid, store: StoreKind) -> Vec<u16> {
     table.lines().filter_map(client).collect::<BTreeSet<u16>>().into_iter().collect()
 }
 
-/// Freezes and resumes `agent` at random intervals, for as long as it lives.
+/// Freezes and resumes `agent` at random intervals until it exits.
 async fn stutter(agent: Pid) {
     while process::is_alive(agent) {
         for (signal, millis) in [(Signal::SIGSTOP, 10..50), (Signal::SIGCONT, 10..30)] {
@@ -63,8 +63,8 @@ async fn stutter(agent: Pid) {
     }
 }
 
-/// What goes wrong at the moment.
-pub(crate) struct Faults<'a> {
+/// Injects faults into a cluster, and tracks the active ones.
+pub(crate) struct Injector<'a> {
     cluster: &'a Cluster,
     store: StoreKind,
     losses: Vec<(u8, Vec<Loss>)>,
@@ -72,29 +72,29 @@ pub(crate) struct Faults<'a> {
     orphans: Vec<JoinHandle<bool>>,
 }
 
-/// What sets it right again.
-pub(crate) enum Cure {
-    /// It ends by itself.
+/// The action that reverts a fault.
+pub(crate) enum Revert {
+    /// The fault needs no cleanup.
     None,
-    /// The packets of a host pass again.
+    /// Removes these packet loss rules from a host.
     Packets(u8, Vec<Loss>),
-    /// The links of a node are fast again.
+    /// Removes the delay from a node's links.
     Links(usize),
-    /// Frozen processes go on.
+    /// Resumes the frozen processes.
     Continue(Vec<Pid>),
-    /// The task that freezes this agent ends.
-    Steady(JoinHandle<()>, Pid),
-    /// The agent of a node is started.
+    /// Stops the task that repeatedly freezes this agent.
+    StopStutter(JoinHandle<()>, Pid),
+    /// Starts the agent of a node.
     Start(usize),
-    /// A server of the store is started.
-    Resurrect(usize),
-    /// What took the room on the disk is removed.
+    /// Restarts a store server.
+    RestartServer(usize),
+    /// Removes the file that fills the disk.
     Remove(PathBuf),
-    /// The store is restored from its backup.
+    /// Restores the store from its backup.
     Restore,
 }
 
-impl<'a> Faults<'a> {
+impl<'a> Injector<'a> {
     pub(crate) const fn of(cluster: &'a Cluster, store: StoreKind) -> Self {
         Self { cluster, store, losses: Vec::new(), orphans: Vec::new() }
     }
@@ -107,105 +107,105 @@ impl<'a> Faults<'a> {
         Ok(())
     }
 
-    /// Who it is now.
-    pub(crate) fn find(&self, whom: Whom) -> Result<usize> {
+    /// Resolves a fault's target to a node index.
+    pub(crate) fn find(&self, victim: Target) -> Result<usize> {
         let leader = self.cluster.history()?.last_writer().map(|(name, _)| name);
         let (leaders, others): (Vec<usize>, Vec<usize>) =
             (0..self.cluster.nodes().len()).partition(|index| Some(&self.cluster.nodes()[*index].name) == leader.as_ref());
-        let found = match whom {
-            Whom::Leader => leaders.first(),
-            Whom::Follower(which) => others.get(which),
+        let found = match victim {
+            Target::Leader => leaders.first(),
+            Target::Follower(which) => others.get(which),
         };
         found.copied().context("a cluster has a leader and two others")
     }
 
-    /// Lets it go wrong. `None`: there is nothing that it could hit now.
-    pub(crate) async fn begin(&mut self, what: What, node: usize) -> Result<Option<Cure>> {
+    /// Injects a fault. Returns `None` if its target does not currently exist.
+    pub(crate) async fn begin(&mut self, what: FaultKind, node: usize) -> Result<Option<Revert>> {
         let target = &self.cluster.nodes()[node];
         let host = u8::try_from(node)? + 1;
         Ok(match what {
-            What::Loss { side, way, percent, .. } => {
-                let losses = self.losses_of(host, side, way, percent);
-                Some(self.lose(host, losses)?)
+            FaultKind::Loss { side, direction, percent, .. } => {
+                let losses = self.losses_of(host, side, direction, percent);
+                Some(self.drop_packets(host, losses)?)
             }
-            What::Delay { millis, .. } => {
+            FaultKind::Delay { millis, .. } => {
                 self.cluster.slow_down(target, Link::All, Duration::from_millis(millis))?;
-                Some(Cure::Links(node))
+                Some(Revert::Links(node))
             }
-            What::Process { role: Role::Agent, fate: Fate::Killed, .. } if target.is_agent_running() => {
+            FaultKind::Process { role: Role::Agent, disruption: Disruption::Killed, .. } if target.is_agent_running() => {
                 target.kill_agent().await?;
-                Some(Cure::Start(node))
+                Some(Revert::Start(node))
             }
-            What::Process { role: Role::Agent, fate: Fate::Killed, .. } => None,
-            What::Process { role, fate, .. } => Self::hit(target, role, fate),
-            What::PowerLoss { .. } => {
+            FaultKind::Process { role: Role::Agent, disruption: Disruption::Killed, .. } => None,
+            FaultKind::Process { role, disruption, .. } => Self::hit(target, role, disruption),
+            FaultKind::PowerLoss { .. } => {
                 target.kill().await?;
-                Some(Cure::Start(node))
+                Some(Revert::Start(node))
             }
-            What::DiskFull { .. } => {
+            FaultKind::DiskFull { .. } => {
                 let ballast = target.fill_volume()?;
-                // What is preallocated is used up soon, without megabytes of rows.
-                let leader = &self.cluster.nodes()[self.find(Whom::Leader)?];
+                // Switching segments uses up the preallocated WAL without writing megabytes of rows.
+                let leader = &self.cluster.nodes()[self.find(Target::Leader)?];
                 for _ in 0..4 {
                     let _ = leader.ask("SELECT pg_logical_emit_message(false, 'filler', 'x'), pg_switch_wal()").await;
                 }
-                Some(Cure::Remove(ballast))
+                Some(Revert::Remove(ballast))
             }
-            What::SilentConnections { .. } => {
+            FaultKind::SilentConnections { .. } => {
                 let ports = target.agent_pid().map(|agent| client_ports(agent, self.store)).unwrap_or_default();
                 if ports.is_empty() {
                     return Ok(None);
                 }
                 let others = hosts(self.store).into_iter().chain(proxies()).map(|other| self.cluster.sandbox().network().address(other));
-                Some(self.lose(host, vec![Loss { others: others.collect(), ports, way: Way::Both, percent: 100 }])?)
+                Some(self.drop_packets(host, vec![Loss { others: others.collect(), ports, direction: Direction::Both, percent: 100 }])?)
             }
-            What::OrphanedBackend => {
+            FaultKind::OrphanedBackend => {
                 // Other faults may have left no writable server here.
                 let busy = timeout(Duration::from_secs(3), target.busy_backend(self.cluster.times.ttl * 3)).await;
                 let Ok(Ok(committed)) = busy else { return Ok(None) };
                 self.orphans.push(committed);
-                Self::hit(target, Role::Postmaster, Fate::Killed)
+                Self::hit(target, Role::Postmaster, Disruption::Killed)
             }
-            What::ClockStep { seconds, .. } if target.is_agent_running() && target.shift_start_time(seconds).is_ok() => {
+            FaultKind::ClockStep { seconds, .. } if target.is_agent_running() && target.shift_start_time(seconds).is_ok() => {
                 target.kill_agent().await?;
                 target.start()?;
-                Some(Cure::None)
+                Some(Revert::None)
             }
-            What::ClockStep { .. } => None,
-            What::Switchover { stalled, .. } => {
-                let cure = if stalled { Self::hit(target, Role::Server("walreceiver"), Fate::Frozen) } else { None };
-                let leader = &self.cluster.nodes()[self.find(Whom::Leader)?];
-                // The request stays in the store if nobody waits for the answer, and a refusal is as good as a success.
+            FaultKind::ClockStep { .. } => None,
+            FaultKind::Switchover { stalled, .. } => {
+                let revert = if stalled { Self::hit(target, Role::Server("walreceiver"), Disruption::Frozen) } else { None };
+                let leader = &self.cluster.nodes()[self.find(Target::Leader)?];
+                // The request stays in the store even if the client stops waiting, and a rejected switchover is also acceptable.
                 let _ = timeout(Duration::from_secs(1), self.cluster.switchover(leader, &leader.name, Some(&target.name))).await;
-                cure.or(Some(Cure::None))
+                revert.or(Some(Revert::None))
             }
-            What::Stutter { .. } => target.agent_pid().map(|agent| Cure::Steady(tokio::spawn(stutter(agent)), agent)),
-            What::StoreRestored => {
+            FaultKind::Stutter { .. } => target.agent_pid().map(|agent| Revert::StopStutter(tokio::spawn(stutter(agent)), agent)),
+            FaultKind::StoreRestored => {
                 self.cluster.back_up_store().await?;
-                Some(Cure::Restore)
+                Some(Revert::Restore)
             }
-            What::StoreWiped => {
+            FaultKind::StoreWiped => {
                 self.cluster.wipe_store().await?;
-                Some(Cure::None)
+                Some(Revert::None)
             }
-            What::StoreServer { server, fate } => {
-                let signal = if fate == Fate::Killed { Signal::SIGKILL } else { Signal::SIGSTOP };
+            FaultKind::StoreServer { server, disruption } => {
+                let signal = if disruption == Disruption::Killed { Signal::SIGKILL } else { Signal::SIGSTOP };
                 let pid = self.cluster.store.servers().get(server).and_then(tests::stores::Server::pid);
                 let Some(pid) = pid.filter(|pid| process::is_alive(*pid)) else { return Ok(None) };
                 process::signal_all(&[pid], signal);
-                Some(if fate == Fate::Killed { Cure::Resurrect(server) } else { Cure::Continue(vec![pid]) })
+                Some(if disruption == Disruption::Killed { Revert::RestartServer(server) } else { Revert::Continue(vec![pid]) })
             }
-            What::StoreServerCut { server } => {
+            FaultKind::StoreServerCut { server } => {
                 let host = SERVERS + u8::try_from(server)?;
                 let others = hosts(self.store).into_iter().chain(proxies()).filter(|other| *other != host);
                 let others = others.map(|other| self.cluster.sandbox().network().address(other)).collect();
-                Some(self.lose(host, vec![Loss { others, ports: Vec::new(), way: Way::Both, percent: 100 }])?)
+                Some(self.drop_packets(host, vec![Loss { others, ports: Vec::new(), direction: Direction::Both, percent: 100 }])?)
             }
         })
     }
 
     /// Sends a signal to all processes of a role.
-    fn hit(node: &Node, role: Role, fate: Fate) -> Option<Cure> {
+    fn hit(node: &Node, role: Role, disruption: Disruption) -> Option<Revert> {
         let found = match role {
             Role::Agent => node.agent_pid().into_iter().collect(),
             Role::LeaseGuard => node.guards(),
@@ -215,46 +215,46 @@ impl<'a> Faults<'a> {
         if found.is_empty() {
             return None;
         }
-        Some(match fate {
-            Fate::Killed => {
+        Some(match disruption {
+            Disruption::Killed => {
                 process::signal_all(&found, Signal::SIGKILL);
-                Cure::None
+                Revert::None
             }
-            Fate::Frozen => {
+            Disruption::Frozen => {
                 process::signal_all(&found, Signal::SIGSTOP);
-                Cure::Continue(found)
+                Revert::Continue(found)
             }
         })
     }
 
-    /// Sets it right again.
-    pub(crate) async fn end(&mut self, cure: Cure) -> Result<()> {
-        match cure {
-            Cure::None => {}
-            Cure::Packets(host, losses) => {
+    /// Reverts a fault.
+    pub(crate) async fn end(&mut self, revert: Revert) -> Result<()> {
+        match revert {
+            Revert::None => {}
+            Revert::Packets(host, losses) => {
                 if let Some(index) = self.losses.iter().position(|lost| *lost == (host, losses.clone())) {
                     self.losses.remove(index);
                 }
                 self.filter(host)?;
             }
-            Cure::Links(node) => self.cluster.heal(&self.cluster.nodes()[node])?,
-            Cure::Continue(processes) => process::signal_all(&processes, Signal::SIGCONT),
-            Cure::Steady(task, agent) => {
+            Revert::Links(node) => self.cluster.heal(&self.cluster.nodes()[node])?,
+            Revert::Continue(processes) => process::signal_all(&processes, Signal::SIGCONT),
+            Revert::StopStutter(task, agent) => {
                 task.abort();
-                // It must not send another signal after this one.
+                // Waits for the task, so that it cannot send `SIGSTOP` after the `SIGCONT` below.
                 let _ = task.await;
                 process::signal_all(&[agent], Signal::SIGCONT);
             }
-            Cure::Start(node) => {
+            Revert::Start(node) => {
                 let node = &self.cluster.nodes()[node];
                 if !node.is_agent_running() {
                     node.start()?;
                 }
             }
-            Cure::Restore => self.cluster.restore_store().await?,
-            Cure::Resurrect(server) => self.cluster.store.resurrect(server).await?,
-            Cure::Remove(ballast) => match std::fs::remove_file(&ballast) {
-                // It was filled twice, and has had room since the first time was over.
+            Revert::Restore => self.cluster.restore_store().await?,
+            Revert::RestartServer(server) => self.cluster.store.resurrect(server).await?,
+            Revert::Remove(ballast) => match std::fs::remove_file(&ballast) {
+                // Two disk-full faults overlapped, and the first to end has already removed the file.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 removed => removed.with_context(|| format!("cannot remove {}", ballast.display()))?,
             },
@@ -262,10 +262,10 @@ impl<'a> Faults<'a> {
         Ok(())
     }
 
-    fn lose(&mut self, host: u8, losses: Vec<Loss>) -> Result<Cure> {
+    fn drop_packets(&mut self, host: u8, losses: Vec<Loss>) -> Result<Revert> {
         self.losses.push((host, losses.clone()));
         self.filter(host)?;
-        Ok(Cure::Packets(host, losses))
+        Ok(Revert::Packets(host, losses))
     }
 
     fn filter(&self, host: u8) -> Result<()> {
@@ -274,13 +274,13 @@ impl<'a> Faults<'a> {
         namespaces::filter(self.cluster.sandbox().network().address(host), &incoming, &outgoing)
     }
 
-    /// What a node loses with the others on one side of it. Where proxies stand between, they are the others.
-    fn losses_of(&self, host: u8, side: Side, way: Way, percent: u8) -> Vec<Loss> {
+    /// Returns the packet losses between a node and the hosts on one `side`, including any proxies in between.
+    fn losses_of(&self, host: u8, side: Side, direction: Direction, percent: u8) -> Vec<Loss> {
         let network = self.cluster.sandbox().network();
         let loss = |hosts: &mut dyn Iterator<Item = u8>, ports: &[u16]| Loss {
             others: hosts.map(|host| network.address(host)).collect(),
             ports: ports.to_vec(),
-            way,
+            direction,
             percent,
         };
         let [peers, store] = PROXIES.map(|first| first..first + NODES);
