@@ -17,14 +17,14 @@ use dcs_core::{Deadline, Entry};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 
-use crate::client::{Client, Request, Response, part, without_slash};
+use crate::client::{Client, Request, Response, encode_segment, without_slash};
 use crate::config::Mode;
 use crate::error::{Class, Failure};
 
-/// What Consul takes as the body of a transaction by default (`limits.txn_max_req_len`).
-const LARGEST_TRANSACTION: usize = 512 << 10;
+/// Consul's default size limit for a transaction body (`limits.txn_max_req_len`).
+const MAX_TRANSACTION_BYTES: usize = 512 << 10;
 
-/// One key, as Consul shows it.
+/// A key-value pair in a Consul response.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Pair {
@@ -47,13 +47,13 @@ impl Pair {
     }
 }
 
-/// Everything under a prefix.
+/// The keys under a prefix, with the index of the response.
 #[derive(Debug)]
 pub(crate) struct Listing {
     pub(crate) entries: Vec<Entry>,
-    /// Zero if Consul did not tell.
+    /// The value of `X-Consul-Index`, or zero if the header is missing.
     pub(crate) index: u64,
-    /// The server that answered does not know the leader.
+    /// Whether the responding server has no known Raft leader.
     pub(crate) leaderless: bool,
 }
 
@@ -66,12 +66,12 @@ pub(crate) enum Step<'a> {
     Unchanged(&'a str, u64),
     /// Requires that the key exists.
     Exists(&'a str),
-    /// Writes a key, whatever is there.
+    /// Writes a key unconditionally.
     Set(&'a str, &'a [u8]),
     /// Writes a key that has this index. Consul keeps the index if nothing changes, so the write always changes the key's otherwise unused
     /// flags. A second write for the same index is then rejected.
     Replace(&'a str, &'a [u8], u64),
-    /// Deletes a key, if it is there.
+    /// Deletes a key if it exists.
     Delete(&'a str),
     /// Writes a key bound to a session, unless another session holds it.
     Lock(&'a str, &'a [u8], &'a str),
@@ -115,16 +115,16 @@ impl<'a> From<&Step<'a>> for Operation<'a> {
     }
 }
 
-/// What Consul shows of a step that was carried out.
+/// The result that Consul must return for an applied step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Proof {
+struct ExpectedResult {
     key: String,
-    /// The session that must hold the key then, if the step was to bind it.
+    /// For a lock step, the session that must hold the key afterwards.
     session: Option<String>,
 }
 
-impl Proof {
-    /// Nothing for the steps of which Consul shows no result, because no key is there when they were carried out.
+impl ExpectedResult {
+    /// Returns `None` for steps that leave no key, because Consul returns no result for them.
     fn of(step: &Step<'_>) -> Option<Self> {
         let (key, session) = match *step {
             Step::Absent(_) | Step::Delete(_) => return None,
@@ -134,54 +134,54 @@ impl Proof {
         Some(Self { key: without_slash(key).to_owned(), session })
     }
 
-    fn is_given_by(&self, shown: &Pair) -> bool {
-        let bound = self.session.is_none() || self.session == shown.session;
-        bound && self.key == shown.key && shown.modify_index > 0
+    fn matches(&self, pair: &Pair) -> bool {
+        let bound = self.session.is_none() || self.session == pair.session;
+        bound && self.key == pair.key && pair.modify_index > 0
     }
 }
 
-/// Steps of which all are carried out or none, as they are sent.
+/// A serialized transaction. Consul applies its steps atomically.
 #[derive(Clone, Debug)]
 pub(crate) struct Transaction {
     body: Vec<u8>,
     deletes: bool,
-    /// In the order of the steps.
-    proofs: Vec<Proof>,
+    /// The expected results, in step order.
+    expected_results: Vec<ExpectedResult>,
 }
 
 impl Transaction {
     pub(crate) fn of(steps: &[Step<'_>]) -> Result<Self, Failure> {
         let operations: Vec<Operation<'_>> = steps.iter().map(Operation::from).collect();
         let body = serde_json::to_vec(&operations).map_err(Failure::settings)?;
-        let proofs = steps.iter().filter_map(Proof::of).collect();
-        Ok(Self { body, deletes: matches!(steps.last(), Some(Step::Delete(_))), proofs })
+        let expected_results = steps.iter().filter_map(ExpectedResult::of).collect();
+        Ok(Self { body, deletes: matches!(steps.last(), Some(Step::Delete(_))), expected_results })
     }
 
-    /// Whether it deletes a key in the end.
+    /// Whether the last step deletes a key.
     pub(crate) fn deletes(&self) -> bool {
         self.deletes
     }
 
-    /// Values travel as base64 in it, so that not every value that Consul takes fits.
+    /// Whether the body exceeds Consul's limit. Values are base64-encoded, so a value that is valid for a plain write may not fit.
     pub(crate) fn is_too_large(&self) -> bool {
-        self.body.len() > LARGEST_TRANSACTION
+        self.body.len() > MAX_TRANSACTION_BYTES
     }
 }
 
-/// What became of a transaction.
+/// The outcome of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Transacted {
-    /// All of it was carried out. The index of the key that was written; before a deletion, the one that it had.
+pub(crate) enum TxnOutcome {
+    /// Every step was applied. Holds the new index of the written key or, for a deletion, the key's last index.
     Applied(u64),
-    /// A key was there that must not be, or differed, or is held by another session. Nothing was carried out.
+    /// Rolled back: a key unexpectedly existed, had another index, or was held by another session.
     Differs,
-    /// A key was not there. Nothing was carried out.
+    /// Rolled back: a required key did not exist.
     Missing,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct TransactionAnswer {
+struct TransactionResponse {
     results: Option<Vec<TransactionResult>>,
     errors: Option<Vec<TransactionError>>,
 }
@@ -192,13 +192,14 @@ struct TransactionResult {
     kv: Option<Pair>,
 }
 
-impl TransactionAnswer {
-    /// Whether the results are those of the steps in `proofs`, and no others; the index that the last of them shows.
-    fn proven(&self, proofs: &[Proof]) -> Option<u64> {
+impl TransactionResponse {
+    /// Returns the index of the last result, or `None` if there are errors or the results do not match `expected_results` exactly.
+    fn verified_index(&self, expected_results: &[ExpectedResult]) -> Option<u64> {
         let results = self.results.as_deref().unwrap_or_default();
         let errors = self.errors.as_deref().unwrap_or_default();
-        let proven = |(proof, result): (&Proof, &TransactionResult)| result.kv.as_ref().is_some_and(|shown| proof.is_given_by(shown));
-        if !errors.is_empty() || results.len() != proofs.len() || !proofs.iter().zip(results).all(proven) {
+        let is_match =
+            |(expected, result): (&ExpectedResult, &TransactionResult)| result.kv.as_ref().is_some_and(|pair| expected.matches(pair));
+        if !errors.is_empty() || results.len() != expected_results.len() || !expected_results.iter().zip(results).all(is_match) {
             return None;
         }
         Some(results.last()?.kv.as_ref()?.modify_index)
@@ -212,50 +213,50 @@ struct TransactionError {
 }
 
 /// Consul's messages for a failed condition, unchanged since 0.7.
-const CONDITIONS: &[(&str, Transacted)] = &[
-    ("failed index check for key", Transacted::Differs),
-    ("lock is already held", Transacted::Differs),
-    ("doesn't exist", Transacted::Missing),
-    ("exists", Transacted::Differs),
+const CONDITIONS: &[(&str, TxnOutcome)] = &[
+    ("failed index check for key", TxnOutcome::Differs),
+    ("lock is already held", TxnOutcome::Differs),
+    ("doesn't exist", TxnOutcome::Missing),
+    ("exists", TxnOutcome::Differs),
 ];
 
-fn judge_refusal(what: &str) -> Result<Transacted, Failure> {
-    // Everything that follows a key's name is Consul's; the name itself may be anything.
+fn classify_rejection(what: &str) -> Result<TxnOutcome, Failure> {
+    // Match only the text after the quoted key name, because the name can contain anything.
     let tail = what.rsplit('"').next().unwrap_or_default();
-    let condition = CONDITIONS.iter().find(|(words, _)| tail.contains(words) || what.starts_with(words));
-    condition.map_or_else(|| Err(Failure::undone(what)), |(_, outcome)| Ok(*outcome))
+    let condition = CONDITIONS.iter().find(|(pattern, _)| tail.contains(pattern) || what.starts_with(pattern));
+    condition.map_or_else(|| Err(Failure::rolled_back(what)), |(_, outcome)| Ok(*outcome))
 }
 
-/// What became of the transaction whose steps, had they been carried out, would have given `proofs`.
-fn judge_transaction(answer: &Response, proofs: &[Proof]) -> Result<Transacted, Failure> {
-    match answer.status {
+/// Parses a transaction response. A 200 counts as applied only if its results match `expected_results`.
+fn parse_outcome(response: &Response, expected_results: &[ExpectedResult]) -> Result<TxnOutcome, Failure> {
+    match response.status {
         200 => {
-            let proven = answer.json::<TransactionAnswer>()?.proven(proofs);
-            let unproven = || Failure::malformed(format!("the response does not list the transaction's results: `{}`", answer.excerpt()));
-            proven.map(Transacted::Applied).ok_or_else(unproven)
+            let index = response.json::<TransactionResponse>()?.verified_index(expected_results);
+            let mismatch = || Failure::malformed(format!("the response does not list the transaction's results: `{}`", response.excerpt()));
+            index.map(TxnOutcome::Applied).ok_or_else(mismatch)
         }
         409 => {
-            let refused = answer.json::<TransactionAnswer>().ok().and_then(|answer| answer.errors).unwrap_or_default();
-            // Consul names every step that it could not carry out. Conditions stand in front, so that the first tells why.
-            refused.first().map_or_else(|| Err(answer.failure()), |error| judge_refusal(&error.what))
+            let refused = response.json::<TransactionResponse>().ok().and_then(|response| response.errors).unwrap_or_default();
+            // Consul lists every failed step. Conditions come first in a transaction, so the first error is the cause.
+            refused.first().map_or_else(|| Err(response.failure()), |error| classify_rejection(&error.what))
         }
-        _ => Err(answer.failure()),
+        _ => Err(response.failure()),
     }
 }
 
-/// What the session endpoint said about a session.
+/// The result of a session renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KeepaliveResult {
     Alive,
     Gone,
 }
 
-/// A session to be made.
+/// The body of a session creation request.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct NewSession<'a> {
     pub(crate) name: &'a str,
-    /// Always sent: without it the session would hang on the health of the node.
+    /// Always sent, because Consul otherwise ties the session to the node's health check.
     pub(crate) checks: &'a [String],
     pub(crate) lock_delay: &'static str,
     pub(crate) behavior: &'static str,
@@ -269,7 +270,7 @@ struct SessionId {
     id: String,
 }
 
-/// A service to be registered.
+/// The body of a service registration request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Service {
@@ -283,7 +284,7 @@ pub(crate) struct Service {
     pub(crate) check: HealthCheck,
 }
 
-/// How Consul finds out whether a service is well.
+/// The HTTP health check that Consul runs for a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct HealthCheck {
@@ -295,27 +296,27 @@ pub(crate) struct HealthCheck {
     pub(crate) tls_server_name: Option<String>,
 }
 
-fn ok(answer: Response) -> Result<Response, Failure> {
-    if answer.status == 200 { Ok(answer) } else { Err(answer.failure()) }
+fn ok(response: Response) -> Result<Response, Failure> {
+    if response.status == 200 { Ok(response) } else { Err(response.failure()) }
 }
 
-/// The pairs in an answer; none if the key or prefix is absent.
-fn pairs(answer: &Response) -> Result<Vec<Entry>, Failure> {
-    match answer.status {
-        200 => answer.json::<Vec<Pair>>()?.into_iter().map(Pair::entry).collect(),
-        404 if answer.index.is_some() => Ok(Vec::new()),
-        _ => Err(answer.failure()),
+/// Parses the key-value pairs in a response. The list is empty if the key or prefix does not exist.
+fn pairs(response: &Response) -> Result<Vec<Entry>, Failure> {
+    match response.status {
+        200 => response.json::<Vec<Pair>>()?.into_iter().map(Pair::entry).collect(),
+        404 if response.index.is_some() => Ok(Vec::new()),
+        _ => Err(response.failure()),
     }
 }
 
 impl Client {
-    /// Reads everything under `prefix`.
+    /// Reads all keys under `prefix`.
     pub(crate) async fn list(&self, prefix: &str, mode: Mode, deadline: Deadline) -> Result<Listing, Failure> {
         let request = Request::of_key(Method::GET, prefix).flag("recurse").mode(mode);
         self.listing(request, deadline).await
     }
 
-    /// The same once something under `prefix` has changed after `index`, or after `wait`.
+    /// Reads all keys under `prefix` with a blocking query, which returns on a change after `index` or when `wait` has elapsed.
     pub(crate) async fn list_after(
         &self,
         prefix: &str,
@@ -329,95 +330,95 @@ impl Client {
     }
 
     async fn listing(&self, request: Request, deadline: Deadline) -> Result<Listing, Failure> {
-        let answer = self.ask(request, deadline).await?;
-        let entries = pairs(&answer)?;
-        Ok(Listing { entries, index: answer.index.unwrap_or_default(), leaderless: answer.leaderless })
+        let response = self.call(request, deadline).await?;
+        let entries = pairs(&response)?;
+        Ok(Listing { entries, index: response.index.unwrap_or_default(), leaderless: response.leaderless })
     }
 
     /// Reads one key.
     pub(crate) async fn key(&self, key: &str, mode: Mode, deadline: Deadline) -> Result<Option<Entry>, Failure> {
-        let answer = self.ask(Request::of_key(Method::GET, key).mode(mode), deadline).await?;
-        Ok(pairs(&answer)?.into_iter().next())
+        let response = self.call(Request::of_key(Method::GET, key).mode(mode), deadline).await?;
+        Ok(pairs(&response)?.into_iter().next())
     }
 
-    /// The index of the last change to any key, which Consul reports for a key that does not exist. `None` if it does not.
+    /// Returns the index of the last change to any key, which Consul reports when a missing key is read. `None` if it reports none.
     pub(crate) async fn table_index(&self, prefix: &str, deadline: Deadline) -> Result<Option<u64>, Failure> {
         let request = Request::of_key(Method::GET, &format!("{prefix}no-such-key")).mode(Mode::Consistent);
-        let answer = self.ask(request, deadline).await?;
-        Ok(if pairs(&answer)?.is_empty() { answer.index } else { None })
+        let response = self.call(request, deadline).await?;
+        Ok(if pairs(&response)?.is_empty() { response.index } else { None })
     }
 
-    /// Carries out all steps or none.
-    pub(crate) async fn transact(&self, transaction: Transaction, deadline: Deadline) -> Result<Transacted, Failure> {
-        let answer = self.ask(Request::put("txn").with_body(transaction.body), deadline).await?;
-        judge_transaction(&answer, &transaction.proofs)
+    /// Executes a transaction atomically.
+    pub(crate) async fn transact(&self, transaction: Transaction, deadline: Deadline) -> Result<TxnOutcome, Failure> {
+        let response = self.call(Request::put("txn").with_body(transaction.body), deadline).await?;
+        parse_outcome(&response, &transaction.expected_results)
     }
 
-    /// Writes a key too large for a transaction. With `expected` only if it has that index; zero means that it must not exist.
+    /// Writes a value too large for a transaction. `expected` makes the write conditional on that index; zero requires an absent key.
     pub(crate) async fn put(&self, key: &str, value: &[u8], expected: Option<u64>, deadline: Deadline) -> Result<bool, Failure> {
         let request = Request::of_key(Method::PUT, key).with_body(value.to_vec());
         let request = match expected.map(|index| index.to_string()) {
             Some(index) => request.parameter("cas", &index).parameter("flags", &index),
             None => request,
         };
-        ok(self.ask(request, deadline).await?)?.json()
+        ok(self.call(request, deadline).await?)?.json()
     }
 
-    /// Deletes everything under `prefix`.
+    /// Deletes all keys under `prefix`.
     pub(crate) async fn delete_under(&self, prefix: &str, deadline: Deadline) -> Result<(), Failure> {
-        let answer = ok(self.ask(Request::of_key(Method::DELETE, prefix).flag("recurse"), deadline).await?)?;
-        match answer.json()? {
+        let response = ok(self.call(Request::of_key(Method::DELETE, prefix).flag("recurse"), deadline).await?)?;
+        match response.json()? {
             true => Ok(()),
-            false => Err(answer.failure()),
+            false => Err(response.failure()),
         }
     }
 
-    /// Makes a session; its id.
+    /// Creates a session and returns its ID.
     pub(crate) async fn create_session(&self, session: &NewSession<'_>, deadline: Deadline) -> Result<String, Failure> {
         let body = serde_json::to_vec(session).map_err(Failure::settings)?;
-        let answer = ok(self.ask(Request::put("session/create").with_body(body), deadline).await?)?;
-        Ok(answer.json::<SessionId>()?.id)
+        let response = ok(self.call(Request::put("session/create").with_body(body), deadline).await?)?;
+        Ok(response.json::<SessionId>()?.id)
     }
 
-    /// Refreshes a session.
+    /// Renews a session.
     pub(crate) async fn renew_session(&self, id: &str, deadline: Deadline) -> Result<KeepaliveResult, Failure> {
-        let answer = self.ask(Request::put(&format!("session/renew/{}", part(id))), deadline).await?;
-        match answer.status {
-            200 => match answer.json::<Vec<SessionId>>()?.first() {
+        let response = self.call(Request::put(&format!("session/renew/{}", encode_segment(id))), deadline).await?;
+        match response.status {
+            200 => match response.json::<Vec<SessionId>>()?.first() {
                 Some(session) if session.id == id => Ok(KeepaliveResult::Alive),
                 _ => Err(Failure::malformed(format!("the renewal response does not contain session {id}"))),
             },
-            404 if answer.text().contains(&format!("Session id '{id}' not found")) => Ok(KeepaliveResult::Gone),
-            _ => Err(answer.failure()),
+            404 if response.text().contains(&format!("Session id '{id}' not found")) => Ok(KeepaliveResult::Gone),
+            _ => Err(response.failure()),
         }
     }
 
-    /// The smallest time to live of a session that the agent knows of, as text or nanoseconds.
-    pub(crate) async fn least_session_ttl(&self, deadline: Deadline) -> Result<serde_json::Value, Failure> {
-        let answer = ok(self.ask_agent(Request::get("agent/self"), deadline).await?)?.json::<serde_json::Value>()?;
-        let of = |section: &str| answer.get(section)?.get("SessionTTLMin").cloned();
+    /// Returns the Consul agent's configured minimum session TTL, as a string or in nanoseconds.
+    pub(crate) async fn min_session_ttl(&self, deadline: Deadline) -> Result<serde_json::Value, Failure> {
+        let response = ok(self.call_agent(Request::get("agent/self"), deadline).await?)?.json::<serde_json::Value>()?;
+        let of = |section: &str| response.get(section)?.get("SessionTTLMin").cloned();
         Ok(of("Config").or_else(|| of("DebugConfig")).unwrap_or_default())
     }
 
     /// Registers a service with the agent, or updates it.
     pub(crate) async fn register(&self, service: &Service, deadline: Deadline) -> Result<(), Failure> {
         let body = serde_json::to_vec(service).map_err(Failure::settings)?;
-        ok(self.ask_agent(Request::put("agent/service/register").with_body(body), deadline).await?).map(drop)
+        ok(self.call_agent(Request::put("agent/service/register").with_body(body), deadline).await?).map(drop)
     }
 
-    /// Removes a service from the agent, if it is there.
+    /// Deregisters a service from the Consul agent. An unknown service is not an error.
     pub(crate) async fn deregister(&self, id: &str, deadline: Deadline) -> Result<(), Failure> {
-        let answer = self.ask_agent(Request::put(&format!("agent/service/deregister/{}", part(id))), deadline).await?;
-        // With ACLs switched on the agent has to know the service to tell whether we may.
-        if answer.status != 200 && answer.text().contains("Unknown service") {
+        let response = self.call_agent(Request::put(&format!("agent/service/deregister/{}", encode_segment(id))), deadline).await?;
+        // With ACLs enabled, the agent looks up the service to check permissions, and rejects an unknown ID.
+        if response.status != 200 && response.text().contains("Unknown service") {
             return Ok(());
         }
-        ok(answer).map(drop)
+        ok(response).map(drop)
     }
 }
 
-/// Whether a session turned out to be gone.
-pub(crate) fn says_gone(failure: &Failure) -> bool {
+/// Whether the request failed because the session no longer exists.
+pub(crate) fn is_session_gone(failure: &Failure) -> bool {
     failure.class == Class::SessionGone
 }
 
@@ -427,22 +428,22 @@ mod tests {
 
     use super::*;
 
-    /// Answers of Consul 1.8.7.
+    /// The messages are those of Consul 1.8.7.
     #[test]
-    fn a_condition_that_does_not_hold_is_told_from_other_reasons() {
+    fn failed_conditions_are_distinguished_from_other_rejections() {
         let cases = [
-            (r#"key "service/demo/leader" exists"#, Some(Transacted::Differs)),
-            (r#"failed index check for key "service/demo/leader", current modify index 8 != 5"#, Some(Transacted::Differs)),
-            (r#"failed to lock key "service/demo/leader", lock is already held"#, Some(Transacted::Differs)),
-            (r#"failed to check index, key "service/demo/leader" doesn't exist"#, Some(Transacted::Missing)),
-            (r#"key "service/demo/leader" doesn't exist"#, Some(Transacted::Missing)),
+            (r#"key "service/demo/leader" exists"#, Some(TxnOutcome::Differs)),
+            (r#"failed index check for key "service/demo/leader", current modify index 8 != 5"#, Some(TxnOutcome::Differs)),
+            (r#"failed to lock key "service/demo/leader", lock is already held"#, Some(TxnOutcome::Differs)),
+            (r#"failed to check index, key "service/demo/leader" doesn't exist"#, Some(TxnOutcome::Missing)),
+            (r#"key "service/demo/leader" doesn't exist"#, Some(TxnOutcome::Missing)),
             (r#"failed to lock key "service/demo/leader" due to lock delay"#, None),
             (r#"invalid session "aaaaaaaa-0000-0000-0000-000000000000""#, None),
             ("Permission denied", None),
             (r#"failed to write key "what exists", disk full"#, None),
         ];
         for (what, expected) in cases {
-            match (judge_refusal(what), expected) {
+            match (classify_rejection(what), expected) {
                 (Ok(outcome), Some(expected)) => assert_eq!(outcome, expected, "{what}"),
                 (Err(failure), None) => assert_eq!(failure.fate, Fate::NotApplied, "{what}"),
                 (outcome, _) => panic!("{what}: {outcome:?}"),
@@ -451,85 +452,85 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_is_written_as_consul_reads_it() {
+    fn transaction_serializes_to_consul_json_format() {
         let steps = [Step::Unchanged("/a/leader", 7), Step::Delete("/a/leader"), Step::Lock("/a/leader", b"x", "id")];
         let text = String::from_utf8(Transaction::of(&steps).unwrap().body).unwrap();
         let expected = r#"[{"KV":{"Verb":"check-index","Key":"a/leader","Index":7}},{"KV":{"Verb":"delete","Key":"a/leader"}},{"KV":{"Verb":"lock","Key":"a/leader","Value":"eA==","Session":"id"}}]"#;
         assert_eq!(text, expected);
     }
 
-    fn answer(status: u16, index: Option<u64>, body: &str) -> Response {
+    fn response(status: u16, index: Option<u64>, body: &str) -> Response {
         Response { status, index, leaderless: false, body: body.into() }
     }
 
-    /// The result of a step, as Consul 1.8.7 shows it.
-    fn shown(key: &str, index: u64, session: &str) -> String {
+    /// Formats a step result in the same way as Consul 1.8.7.
+    fn step_result(key: &str, index: u64, session: &str) -> String {
         let session = if session.is_empty() { String::new() } else { format!(r#""Session":"{session}","#) };
         format!(r#"{{"KV":{{"LockIndex":1,"Key":"{key}","Flags":0,"Value":null,{session}"CreateIndex":3,"ModifyIndex":{index}}}}}"#)
     }
 
-    fn judge(steps: &[Step<'_>], results: &[String]) -> Result<Transacted, Failure> {
+    fn parse_results(steps: &[Step<'_>], results: &[String]) -> Result<TxnOutcome, Failure> {
         let body = format!(r#"{{"Results":[{}],"Errors":null}}"#, results.join(","));
-        judge_transaction(&answer(200, None, &body), &Transaction::of(steps).unwrap().proofs)
+        parse_outcome(&response(200, None, &body), &Transaction::of(steps).unwrap().expected_results)
     }
 
     #[test]
-    fn a_transaction_was_carried_out_if_the_result_of_every_step_is_there() {
+    fn applied_transaction_requires_every_step_result() {
         const KEY: &str = "/a/leader";
         let lock = Step::Lock(KEY, b"x", "ours");
-        let (plain, bound) = (|index| shown("a/leader", index, ""), |index| shown("a/leader", index, "ours"));
+        let (plain, bound) = (|index| step_result("a/leader", index, ""), |index| step_result("a/leader", index, "ours"));
         let cases: [(&[Step<'_>], Vec<String>, u64); 8] = [
             (&[Step::Set(KEY, b"x")], vec![plain(9)], 9),
             (&[Step::Absent(KEY), Step::Set(KEY, b"x")], vec![plain(9)], 9),
             (&[Step::Unchanged(KEY, 7), Step::Set(KEY, b"x")], vec![plain(7), plain(9)], 9),
             (&[Step::Absent(KEY), lock], vec![bound(9)], 9),
             (&[Step::Unchanged(KEY, 7), lock], vec![bound(7), bound(7)], 7),
-            (&[Step::Unchanged(KEY, 7), Step::Delete(KEY), lock], vec![shown("a/leader", 7, "theirs"), bound(9)], 9),
+            (&[Step::Unchanged(KEY, 7), Step::Delete(KEY), lock], vec![step_result("a/leader", 7, "theirs"), bound(9)], 9),
             (&[Step::Unchanged(KEY, 7), Step::Delete(KEY)], vec![plain(7)], 7),
             (&[Step::Exists(KEY), Step::Delete(KEY)], vec![plain(7)], 7),
         ];
         for (steps, results, index) in cases {
-            assert_eq!(judge(steps, &results).unwrap(), Transacted::Applied(index), "{steps:?}");
+            assert_eq!(parse_results(steps, &results).unwrap(), TxnOutcome::Applied(index), "{steps:?}");
             for fewer in 0..results.len() {
-                let failure = judge(steps, &results[..fewer]).unwrap_err();
+                let failure = parse_results(steps, &results[..fewer]).unwrap_err();
                 assert_eq!((failure.class, failure.fate), (Class::Malformed, Fate::Unknown), "{steps:?}, {fewer} results");
             }
         }
     }
 
-    /// It used to be one that was carried out.
+    /// A 200 response whose results do not match the steps must not count as an applied transaction.
     #[test]
-    fn an_answer_with_status_200_that_proves_nothing_is_malformed() {
+    fn status_200_without_matching_results_is_malformed() {
         let steps = [Step::Unchanged("/a/leader", 7), Step::Lock("/a/leader", b"x", "ours")];
-        let ours = shown("a/leader", 7, "ours");
-        let answers = [
+        let ours = step_result("a/leader", 7, "ours");
+        let bodies = [
             "{}".to_owned(),
             r#"{"error":"blocked"}"#.to_owned(),
             r#"{"Results":null,"Errors":null}"#.to_owned(),
             r#"{"Results":[{},{}],"Errors":null}"#.to_owned(),
-            format!(r#"{{"Results":[{ours},{}],"Errors":null}}"#, shown("a/leader", 7, "theirs")),
-            format!(r#"{{"Results":[{ours},{}],"Errors":null}}"#, shown("a/leader", 7, "")),
-            format!(r#"{{"Results":[{ours},{}],"Errors":null}}"#, shown("a/other", 7, "ours")),
-            format!(r#"{{"Results":[{ours},{}],"Errors":null}}"#, shown("a/leader", 0, "ours")),
+            format!(r#"{{"Results":[{ours},{}],"Errors":null}}"#, step_result("a/leader", 7, "theirs")),
+            format!(r#"{{"Results":[{ours},{}],"Errors":null}}"#, step_result("a/leader", 7, "")),
+            format!(r#"{{"Results":[{ours},{}],"Errors":null}}"#, step_result("a/other", 7, "ours")),
+            format!(r#"{{"Results":[{ours},{}],"Errors":null}}"#, step_result("a/leader", 0, "ours")),
             format!(r#"{{"Results":[{ours},{ours},{ours}],"Errors":null}}"#),
             format!(r#"{{"Results":[{ours},{ours}],"Errors":[{{"OpIndex":0,"What":"something new"}}]}}"#),
         ];
-        let proofs = Transaction::of(&steps).unwrap().proofs;
-        for body in answers {
-            let failure = judge_transaction(&answer(200, Some(9), &body), &proofs).unwrap_err();
+        let expected_results = Transaction::of(&steps).unwrap().expected_results;
+        for body in bodies {
+            let failure = parse_outcome(&response(200, Some(9), &body), &expected_results).unwrap_err();
             assert_eq!((failure.class, failure.fate), (Class::Malformed, Fate::Unknown), "{body}");
             assert!(failure.cause.to_string().contains("does not list"), "{body}: {}", failure.cause);
         }
-        assert!(judge(&[Step::Delete("/a/leader")], &[]).is_err(), "nothing shows that it was carried out");
+        assert!(parse_results(&[Step::Delete("/a/leader")], &[]).is_err(), "nothing shows that it was carried out");
     }
 
     #[test]
-    fn an_error_page_is_no_absent_key() {
-        assert_eq!(pairs(&answer(404, Some(9), "")).unwrap(), []);
-        assert!(pairs(&answer(404, None, "<html>Not Found</html>")).is_err());
-        assert!(pairs(&answer(200, None, "<html>Log in</html>")).is_err());
+    fn error_page_is_not_treated_as_absent_key() {
+        assert_eq!(pairs(&response(404, Some(9), "")).unwrap(), []);
+        assert!(pairs(&response(404, None, "<html>Not Found</html>")).is_err());
+        assert!(pairs(&response(200, None, "<html>Log in</html>")).is_err());
         let body = r#"[{"LockIndex":0,"Key":"t/a","Flags":0,"Value":null,"CreateIndex":26,"ModifyIndex":26}]"#;
         let entry = Entry { key: "/t/a".to_owned(), value: Vec::new(), revision: 26_u64.into(), handle: None };
-        assert_eq!(pairs(&answer(200, Some(26), body)).unwrap(), [entry]);
+        assert_eq!(pairs(&response(200, Some(26), body)).unwrap(), [entry]);
     }
 }

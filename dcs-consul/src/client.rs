@@ -13,19 +13,19 @@ use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use crate::config::{Access, Config, Mode};
 use crate::error::{Failure, in_one_line};
 
-/// Everything but what may stand in a path as it is. Slashes separate the parts of a key.
-const IN_PATHS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'/');
+/// The characters to percent-encode in a path. Slashes are kept, because they separate the segments of a key.
+const PATH_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'/');
 
-/// Everything but what may stand in a value of a query, or in one part of a path.
-const IN_PARTS: &AsciiSet = &IN_PATHS.add(b'/');
+/// The characters to percent-encode in a query value or a single path segment.
+const SEGMENT_ENCODE_SET: &AsciiSet = &PATH_ENCODE_SET.add(b'/');
 
-/// The least that one attempt gets, if there is as much.
-const LEAST_SHARE: Duration = Duration::from_secs(1);
+/// Minimum timeout for one attempt, if the deadline allows it.
+const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A whole cluster has to fit into one answer.
-const LARGEST_ANSWER: usize = 64 << 20;
+/// Maximum response size. One response must be able to hold all keys of a cluster.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// A handle to the endpoint; clones share everything.
+/// A client for one Consul endpoint. Clones share connections and settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Client(Arc<Shared>);
 
@@ -36,69 +36,69 @@ struct Shared {
     timing: Mutex<Timing>,
     access: Mutex<Access>,
     token_changes: AtomicU64,
-    /// Made when it is needed, out of the access and the timing of then.
+    /// Built lazily from the current `access` and `timing`.
     http: Mutex<Option<reqwest::Client>>,
 }
 
-/// One question.
+/// An HTTP request to Consul.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     method: Method,
-    /// Behind `/v1/`, with a query if it ends with one.
+    /// The path after `/v1/`, including any query string.
     path: String,
     body: Option<Vec<u8>>,
-    limit: Limit,
+    limit: Timeout,
 }
 
-/// How long an answer is awaited, at most.
+/// The timeout of a request.
 #[derive(Clone, Copy, Debug)]
-enum Limit {
-    /// A share of the time that an operation has.
-    Share,
-    /// Consul answers no sooner than something happens, or this much later.
-    Long(Duration),
+enum Timeout {
+    /// The per-attempt timeout, a fraction of `retry_timeout`.
+    Attempt,
+    /// The timeout of a blocking query, which Consul holds open until a change occurs or its wait time elapses.
+    Blocking(Duration),
 }
 
-/// One answer, whatever its status.
+/// An HTTP response with any status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Response {
     pub(crate) status: u16,
-    /// `X-Consul-Index`; nothing if it is not there, which means that something other than Consul may have answered.
+    /// The `X-Consul-Index` header. If it is missing, the response may not have come from Consul.
     pub(crate) index: Option<u64>,
-    /// `X-Consul-KnownLeader: false`: the server has lost its leader and may be behind.
+    /// `X-Consul-KnownLeader: false`: the server has no Raft leader, so its data may be stale.
     pub(crate) leaderless: bool,
     pub(crate) body: Vec<u8>,
 }
 
 impl Response {
-    /// The text of an answer that was not hoped for, as a failure.
+    /// Converts an unexpected response into a failure, classified by status and body.
     pub(crate) fn failure(&self) -> Failure {
-        Failure::answered(self.status, &self.text())
+        Failure::from_response(self.status, &self.text())
     }
 
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// The body as JSON.
+    /// Parses the body as JSON.
     pub(crate) fn json<T: serde::de::DeserializeOwned>(&self) -> Result<T, Failure> {
         serde_json::from_slice(&self.body).map_err(|problem| Failure::malformed(format!("{problem} in `{}`", self.excerpt())))
     }
 
-    /// The beginning of the body, in one line, for errors.
+    /// Returns the first 100 characters of the body on one line, for error messages.
     pub(crate) fn excerpt(&self) -> String {
         self.text().split_whitespace().collect::<Vec<_>>().join(" ").chars().take(100).collect()
     }
 }
 
-/// A key or prefix as Consul spells it: without a slash in front.
+/// Strips the leading slash, which Consul's keys and prefixes do not have.
 pub(crate) fn without_slash(key: &str) -> &str {
     key.strip_prefix('/').unwrap_or(key)
 }
 
-/// One part of a path.
-pub(crate) fn part(text: &str) -> String {
-    utf8_percent_encode(text, IN_PARTS).to_string()
+/// Percent-encodes one path segment.
+pub(crate) fn encode_segment(text: &str) -> String {
+    utf8_percent_encode(text, SEGMENT_ENCODE_SET).to_string()
 }
 
 impl Request {
@@ -110,14 +110,14 @@ impl Request {
         Self::new(Method::PUT, path)
     }
 
-    /// `path` is written already as it stands in a URL.
+    /// Creates a request. `path` must already be percent-encoded.
     pub(crate) fn new(method: Method, path: &str) -> Self {
-        Self { method, path: path.to_owned(), body: None, limit: Limit::Share }
+        Self { method, path: path.to_owned(), body: None, limit: Timeout::Attempt }
     }
 
-    /// A request about a key, which is encoded.
+    /// Creates a request to the key-value API, percent-encoding `key`.
     pub(crate) fn of_key(method: Method, key: &str) -> Self {
-        Self::new(method, &format!("kv/{}", utf8_percent_encode(without_slash(key), IN_PATHS)))
+        Self::new(method, &format!("kv/{}", utf8_percent_encode(without_slash(key), PATH_ENCODE_SET)))
     }
 
     pub(crate) fn with_body(mut self, body: Vec<u8>) -> Self {
@@ -125,7 +125,7 @@ impl Request {
         self
     }
 
-    /// Adds `name` to the query. For Consul such a thing is true by being there, whatever its value.
+    /// Appends `name` to the query string. Consul treats a flag as true if it is present, regardless of its value.
     pub(crate) fn flag(mut self, name: &str) -> Self {
         self.path.push(if self.path.contains('?') { '&' } else { '?' });
         self.path.push_str(name);
@@ -133,7 +133,7 @@ impl Request {
     }
 
     pub(crate) fn parameter(self, name: &str, value: &str) -> Self {
-        self.flag(&format!("{name}={}", utf8_percent_encode(value, IN_PARTS)))
+        self.flag(&format!("{name}={}", utf8_percent_encode(value, SEGMENT_ENCODE_SET)))
     }
 
     pub(crate) fn mode(self, mode: Mode) -> Self {
@@ -147,7 +147,7 @@ impl Request {
     /// Waits up to `wait` for a change after `index`. Consul adds up to a sixteenth as jitter.
     pub(crate) fn blocking(self, index: u64, wait: Duration) -> Self {
         let request = self.parameter("index", &index.to_string()).parameter("wait", &format!("{}ms", wait.as_millis()));
-        Self { limit: Limit::Long(wait + (wait / 15).max(Duration::from_secs(1))), ..request }
+        Self { limit: Timeout::Blocking(wait + (wait / 15).max(Duration::from_secs(1))), ..request }
     }
 }
 
@@ -174,7 +174,7 @@ impl Client {
     pub(crate) fn set_timing(&self, timing: Timing) {
         let before = std::mem::replace(&mut *lock(&self.0.timing), timing);
         if before != timing {
-            // The library takes its limits once and for all.
+            // reqwest fixes its timeouts when a client is built, so the client must be rebuilt.
             lock(&self.0.http).take();
         }
     }
@@ -184,7 +184,7 @@ impl Client {
         lock(&self.0.access).mode
     }
 
-    /// How often the token was exchanged for another.
+    /// Returns how many times the ACL token has changed.
     pub(crate) fn token_changes(&self) -> u64 {
         self.0.token_changes.load(Ordering::Relaxed)
     }
@@ -196,8 +196,8 @@ impl Client {
         }
         if !self.is_plain() {
             let settings = access.tls.clone();
-            let made = tokio::task::spawn_blocking(move || settings.config()).await;
-            made.map_or(Ok(()), |made| made.map(drop))?;
+            let built = tokio::task::spawn_blocking(move || settings.config()).await;
+            built.map_or(Ok(()), |built| built.map(drop))?;
         }
         let token = access.token.clone();
         let before = std::mem::replace(&mut *lock(&self.0.access), access);
@@ -212,41 +212,41 @@ impl Client {
         self.0.endpoint.starts_with("http:")
     }
 
-    /// The time for one attempt: a third of what an operation may take, but at least a second. There is one endpoint, so an
-    /// operation has three attempts.
-    pub(crate) fn share(&self, deadline: Deadline) -> Deadline {
-        deadline.at_most((self.timing().retry_timeout / 3).max(LEAST_SHARE))
+    /// Returns the deadline for one attempt: a third of `retry_timeout`, but at least a second. There is only one endpoint, so an
+    /// operation gets three attempts against it.
+    pub(crate) fn attempt_deadline(&self, deadline: Deadline) -> Deadline {
+        deadline.at_most((self.timing().retry_timeout / 3).max(MIN_ATTEMPT_TIMEOUT))
     }
 
-    /// Asks once, in the datacenter of the configuration. Any status is an answer.
+    /// Sends one request to the configured datacenter, without retrying. Returns `Ok` for any HTTP status.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future closes the connection if an answer was outstanding.
-    pub(crate) async fn ask(&self, request: Request, deadline: Deadline) -> Result<Response, Failure> {
+    /// Dropping the future closes the connection if a response is outstanding.
+    pub(crate) async fn call(&self, request: Request, deadline: Deadline) -> Result<Response, Failure> {
         let request = match &self.0.dc {
             Some(dc) => request.parameter("dc", dc),
             None => request,
         };
-        self.ask_agent(request, deadline).await
+        self.call_agent(request, deadline).await
     }
 
-    /// The same, of the endpoint itself: agents have no datacenter to choose.
-    pub(crate) async fn ask_agent(&self, request: Request, deadline: Deadline) -> Result<Response, Failure> {
+    /// Like [`Self::call`], but without the `dc` parameter, which does not apply to the agent API.
+    pub(crate) async fn call_agent(&self, request: Request, deadline: Deadline) -> Result<Response, Failure> {
         let limit = match request.limit {
-            Limit::Share => self.share(deadline),
-            Limit::Long(limit) => deadline.at_most(limit),
+            Timeout::Attempt => self.attempt_deadline(deadline),
+            Timeout::Blocking(limit) => deadline.at_most(limit),
         };
-        let answer = limit.bound("Consul", async {
+        let response = limit.bound("Consul", async {
             let http = self.http().await?;
-            let answer = self.send(&http, request).await;
-            if answer.is_err() && !self.is_plain() {
+            let response = self.send(&http, request).await;
+            if response.is_err() && !self.is_plain() {
                 // The certificates may have been replaced on disk: the next connection rereads them.
                 lock(&self.0.http).take();
             }
-            answer
+            response
         });
-        answer.await.map_err(Failure::late)?
+        response.await.map_err(Failure::timeout)?
     }
 
     async fn send(&self, http: &reqwest::Client, request: Request) -> Result<Response, Failure> {
@@ -270,7 +270,7 @@ impl Client {
         let status = response.status().as_u16();
         let mut body = Vec::new();
         while let Some(piece) = response.chunk().await.map_err(Failure::transport)? {
-            answer::extend(&mut body, &piece, LARGEST_ANSWER).map_err(Failure::malformed)?;
+            answer::extend(&mut body, &piece, MAX_RESPONSE_BYTES).map_err(Failure::malformed)?;
         }
         Ok(Response { status, index, leaderless, body })
     }
@@ -282,14 +282,14 @@ impl Client {
         let tls =
             if self.is_plain() { ClientTls { verify: Verify::Nothing, ..ClientTls::default() } } else { lock(&self.0.access).tls.clone() };
         let timing = self.timing();
-        let made = tokio::task::spawn_blocking(move || make(&tls, timing)).await.map_err(Failure::late)??;
-        *lock(&self.0.http) = Some(made.clone());
-        Ok(made)
+        let built = tokio::task::spawn_blocking(move || build_client(&tls, timing)).await.map_err(Failure::timeout)??;
+        *lock(&self.0.http) = Some(built.clone());
+        Ok(built)
     }
 }
 
-/// Makes the library's client. Reads files, and blocks while it does.
-fn make(tls: &ClientTls, timing: Timing) -> Result<reqwest::Client, Failure> {
+/// Builds the reqwest client. Blocks while it reads the certificate files.
+fn build_client(tls: &ClientTls, timing: Timing) -> Result<reqwest::Client, Failure> {
     let config = tls.config().map_err(|error| Failure::settings(in_one_line(&error)))?;
     // Detect a dead peer before the keys expire, even if only a blocking query uses the connection.
     let idle = timing.loop_wait + timing.retry_timeout;
@@ -299,8 +299,8 @@ fn make(tls: &ClientTls, timing: Timing) -> Result<reqwest::Client, Failure> {
         .tls_backend_preconfigured(config)
         .redirect(reqwest::redirect::Policy::none())
         .no_proxy()
-        // A name may have several addresses, of which the first is dead.
-        .connect_timeout((timing.retry_timeout / 6).max(LEAST_SHARE))
+        // Leave time to try another address if the host name resolves to several and the first is unreachable.
+        .connect_timeout((timing.retry_timeout / 6).max(MIN_ATTEMPT_TIMEOUT))
         .tcp_keepalive(idle)
         .tcp_keepalive_interval(interval)
         .tcp_keepalive_retries(3)
@@ -326,9 +326,9 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_is_no_json_is_shown_in_the_error() {
-        let answer = Response { status: 200, index: None, leaderless: false, body: b"<html>\n<title>Log in</title>".to_vec() };
-        let failure = answer.json::<Vec<u64>>().unwrap_err();
+    fn non_json_response_is_quoted_in_the_error() {
+        let response = Response { status: 200, index: None, leaderless: false, body: b"<html>\n<title>Log in</title>".to_vec() };
+        let failure = response.json::<Vec<u64>>().unwrap_err();
         let text = failure.into_error("load the cluster").chain();
         assert!(text.contains("invalid response") && text.contains("`<html> <title>Log in</title>`"), "{text}");
     }

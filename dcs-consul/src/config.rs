@@ -6,18 +6,18 @@
 //! | `url` | – | `http(s)://host[:port]` instead of `scheme`, `host` and `port` |
 //! | `scheme` | `http` | `http` or `https` |
 //! | `token` | – | the ACL token |
-//! | `verify` | true | whether the server's certificate is checked; it always is if there is a `cacert` |
-//! | `cacert` | the system's | whom to trust |
-//! | `cert`, `key` | – | our certificate; the key may be in the same file |
+//! | `verify` | true | whether to verify the server's certificate; always on if `cacert` is set |
+//! | `cacert` | system trust store | the trusted CA certificates |
+//! | `cert`, `key` | – | the client certificate; the key may be in the same file |
 //! | `dc` | the agent's | the datacenter |
 //! | `consistency` | `default` | `default`, `consistent` or `stale`, for loading the cluster |
-//! | `checks` | none | health checks that the session ends with |
+//! | `checks` | none | health checks whose failure invalidates the session |
 //! | `register_service` | false | whether the member is registered as a service |
-//! | `service_tags` | – | further tags of the service |
-//! | `service_check_interval` | `5s` | how often Consul asks the REST API |
+//! | `service_tags` | – | additional service tags |
+//! | `service_check_interval` | `5s` | how often Consul checks the REST API |
 //! | `service_check_tls_server_name` | – | the name in the REST API's certificate |
 //!
-//! Values from the environment are text: numbers and truth values are read from text too.
+//! Numbers and booleans are also accepted as strings, because environment variables supply only strings.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -27,16 +27,16 @@ use dcs_core::options::{OptionError, Options};
 use dcs_core::tls::{ClientTls, Verify};
 use serde_json::{Map, Value};
 
-/// The section that these options stand in.
+/// The name of the configuration section.
 const SECTION: &str = "consul";
 
 const DEFAULT_HOST: &str = "127.0.0.1";
 const DEFAULT_PORT: u16 = 8500;
 
-/// Where Consul's agent is, how to be let in, and what to tell it.
+/// The Consul agent's address, the credentials, and the session and service settings.
 #[derive(Clone)]
 pub struct Config {
-    /// Scheme, host and port, as a URL without a slash at its end.
+    /// Scheme, host and port, as a URL without a trailing slash.
     pub(crate) endpoint: String,
     pub(crate) dc: Option<String>,
     pub(crate) checks: Vec<String>,
@@ -44,7 +44,7 @@ pub struct Config {
     pub(crate) registration: Registration,
 }
 
-/// How Consul lets us in and what we ask of its answers. This part of a [`Config`] can be exchanged while the store is in use.
+/// Credentials and read consistency. This part of a [`Config`] can be reloaded while the store is in use.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Access {
     pub(crate) token: Option<String>,
@@ -52,34 +52,34 @@ pub(crate) struct Access {
     pub(crate) mode: Mode,
 }
 
-/// How fresh relaxed reads are.
+/// Consul's consistency mode for relaxed reads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// The leader answers from what it has.
+    /// The Raft leader responds from its local state.
     #[default]
     Default,
-    /// The leader makes sure that it still is one.
+    /// The Raft leader confirms its leadership with a quorum before it responds.
     Consistent,
-    /// Any server answers from what it has.
+    /// Any server responds from its local state.
     Stale,
 }
 
-/// How the member is registered as a service. This part, too, can be exchanged.
+/// Service registration settings. Like [`Access`], they can be reloaded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Registration {
     pub(crate) enabled: bool,
-    /// Sorted.
+    /// Additional service tags, sorted.
     pub(crate) tags: Vec<String>,
     pub(crate) check_interval: String,
     pub(crate) check_tls_server_name: Option<String>,
 }
 
 impl Config {
-    /// Reads the section. Unknown options are left to whoever reads the file; nothing is looked up or opened.
+    /// Parses the section. Unknown options are ignored and left to the caller to report. Resolves no names and opens no files.
     ///
     /// # Errors
     ///
-    /// An option has a wrong form.
+    /// Returns an error if an option has an invalid value.
     ///
     /// # Example
     ///
@@ -112,7 +112,7 @@ impl Config {
         })
     }
 
-    /// Whether `other` names the same address and data centre. If not, its token and certificates are probably of no use here.
+    /// Whether `other` has the same endpoint and datacenter. If not, its token and certificates are unlikely to be valid for this one.
     #[must_use]
     pub fn shares_servers_with(&self, other: &Self) -> bool {
         self.endpoint == other.endpoint && self.dc == other.dc
@@ -140,7 +140,7 @@ impl fmt::Debug for Access {
     }
 }
 
-/// What only this section has.
+/// Parsers for the options specific to Consul.
 struct Section<'a>(Options<'a>);
 
 impl Section<'_> {
@@ -154,7 +154,7 @@ impl Section<'_> {
         }
         let host = self.0.text("host")?.unwrap_or_else(|| DEFAULT_HOST.to_owned());
         let (name, port) = split_port(host.trim()).map_err(|problem| self.0.error("host", problem))?;
-        // As before, `port` counts more than the port in `host`.
+        // As in Patroni, `port` overrides the port in `host`.
         let port = match self.0.number("port", 1)? {
             None => port.unwrap_or(DEFAULT_PORT),
             Some(port) => u16::try_from(port).map_err(|_| self.0.error("port", "it must be at most 65535"))?,
@@ -189,13 +189,13 @@ fn parse_url(text: &str) -> Result<String, String> {
         return Err("it must begin with `http://` or `https://`".to_owned());
     }
     let Some(host) = url.host_str() else { return Err("it names no host".to_owned()) };
-    // A library's idea of a default port is not Consul's; what is written counts.
+    // `Url` drops an explicit port 80 or 443, and Consul's default is neither, so read the port from the original text.
     let written = text.split_once("://").map_or("", |(_, rest)| rest).split(['/', '?', '#']).next().unwrap_or_default();
     let (_, port) = split_port(written.rsplit('@').next().unwrap_or_default())?;
     Ok(format!("{}://{host}:{}", url.scheme(), port.unwrap_or(DEFAULT_PORT)))
 }
 
-/// A host as it stands in a URL, and the port behind it, if any.
+/// Splits `text` into a host in URL form (an IPv6 address in brackets) and an optional port.
 fn split_port(text: &str) -> Result<(String, Option<u16>), String> {
     let (host, port) = host_port::split_or_ipv6(text)?;
     let lacks_brackets = port.is_some() && host.contains(':') && !text.starts_with('[');
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn the_agent_is_on_this_machine_unless_told_otherwise() {
+    fn endpoint_defaults_to_the_local_agent() {
         assert_eq!(endpoint(json!({})), "http://127.0.0.1:8500");
         assert_eq!(endpoint(json!({"host": "c", "scheme": "https"})), "https://c:8500");
         assert_eq!(endpoint(json!({"host": "c:7"})), "http://c:7");
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_counts_more_than_the_rest() {
+    fn url_overrides_scheme_host_and_port() {
         let rest = |url: &str| json!({"url": url, "host": "x", "port": 1, "scheme": "http"});
         assert_eq!(endpoint(rest("https://c:7/")), "https://c:7");
         assert_eq!(endpoint(rest("https://c")), "https://c:8500");
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_are_verified_unless_that_is_turned_off_and_nobody_is_named_to_trust() {
+    fn verification_can_be_disabled_only_without_cacert() {
         let verify = |section| read(section).unwrap().access.tls.verify;
         assert_eq!(verify(json!({})), Verify::Full);
         assert_eq!(verify(json!({"verify": "off"})), Verify::Nothing);
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_may_be_lists_or_text() {
+    fn list_options_accept_arrays_and_comma_separated_strings() {
         let config = read(json!({"checks": "serfHealth, service:x", "service_tags": ["b", "a"]})).unwrap();
         assert_eq!(config.checks, ["serfHealth", "service:x"]);
         assert_eq!(config.registration.tags, ["a", "b"]);
@@ -258,14 +258,14 @@ mod tests {
     }
 
     #[test]
-    fn the_token_is_never_shown() {
+    fn debug_output_redacts_the_token() {
         let config = read(json!({"token": "secret"})).unwrap();
         assert_eq!(config.access.token.as_deref(), Some("secret"));
         assert!(!format!("{config:?}").contains("secret"));
     }
 
     #[test]
-    fn every_complaint_names_its_key() {
+    fn validation_errors_name_the_option() {
         let cases = [
             (json!({"url": "c:8500"}), "`consul.url`: it must begin with `http://` or `https://`"),
             (json!({"url": "http://c:x"}), "`consul.url`: invalid port number"),

@@ -1,6 +1,6 @@
 //! Classifies Consul's error responses and transport failures.
 //!
-//! One table maps HTTP status and message to a [`Class`] (what happened) and a [`Fate`] (whether a write was applied). Consul uses 500 for
+//! One table maps HTTP status and message to a [`Class`] (the cause) and a [`Fate`] (whether a write was applied). Consul uses 500 for
 //! unrelated failures and 409 for every rejected transaction, so the message is matched too. These messages are unchanged since 0.7.
 
 use dcs_core::{BoxError, Error, ErrorKind, Fate, chain};
@@ -8,24 +8,24 @@ use dcs_core::{BoxError, Error, ErrorKind, Fate, chain};
 /// The store's name in the configuration, in errors and in logs.
 pub(crate) const STORE: &str = "consul";
 
-/// What happened.
+/// The cause of a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Class {
-    /// Consul, or the way to it, is of no use now.
+    /// Consul is temporarily unavailable or unreachable.
     Unavailable,
     /// The session does not exist.
     SessionGone,
-    /// The session's time to live is below or above Consul's limits.
+    /// The requested session TTL is outside Consul's limits.
     TtlRefused,
-    /// The token does not allow it, or does not exist.
+    /// The ACL token lacks the permission or does not exist.
     Denied,
-    /// The answer has not the form that it must have.
+    /// The response has an unexpected format.
     Malformed,
-    /// Consul will never take this request, or this is no Consul.
+    /// Consul will never accept this request, or the endpoint is not Consul.
     Misconfigured,
 }
 
-/// A request failed.
+/// A failed request, with its classification.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) class: Class,
@@ -33,10 +33,10 @@ pub(crate) struct Failure {
     pub(crate) cause: BoxError,
 }
 
-/// Status (any if absent), a part of the text in lower case, what happened, what became of a write.
+/// HTTP status (`None` matches any), lowercase substring of the message, failure class, and whether a write was applied.
 type Row = (Option<u16>, &'static str, Class, Fate);
 
-/// The first row that fits counts.
+/// The classification rules. The first matching row wins.
 const TABLE: &[Row] = &[
     // Consul's messages, sent with 500, with 4xx since 1.14, or in a transaction response. The trailing quote is matched too, so that a
     // proxy's message about its own sessions does not count.
@@ -44,7 +44,7 @@ const TABLE: &[Row] = &[
     (None, "invalid session \"", Class::SessionGone, Fate::NotApplied),
     (None, "acl not found", Class::Denied, Fate::NotApplied),
     (None, "permission denied", Class::Denied, Fate::NotApplied),
-    // These stand in front of every write.
+    // Consul checks these conditions before it applies a write.
     (Some(500), "no cluster leader", Class::Unavailable, Fate::NotApplied),
     (Some(500), "no path to datacenter", Class::Misconfigured, Fate::NotApplied),
     (Some(500), "missing check", Class::Unavailable, Fate::NotApplied),
@@ -62,7 +62,7 @@ const TABLE: &[Row] = &[
     (None, "", Class::Unavailable, Fate::Unknown),
 ];
 
-fn look_up(status: u16, text: &str) -> (Class, Fate) {
+fn classify(status: u16, text: &str) -> (Class, Fate) {
     let text = text.to_ascii_lowercase();
     TABLE
         .iter()
@@ -70,34 +70,34 @@ fn look_up(status: u16, text: &str) -> (Class, Fate) {
         .map_or((Class::Unavailable, Fate::Unknown), |(_, _, class, fate)| (*class, *fate))
 }
 
-/// The most of an answer's text that an error repeats.
-const LONGEST_TEXT: usize = 300;
+/// Maximum number of characters of a response body quoted in an error.
+const MAX_EXCERPT_CHARS: usize = 300;
 
 impl Failure {
-    /// An answer that is none of those that were hoped for.
-    pub(crate) fn answered(status: u16, text: &str) -> Self {
-        let (class, fate) = look_up(status, text);
-        let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
-        let words: String = words.chars().take(LONGEST_TEXT).collect();
+    /// Classifies an unexpected response by its status and body.
+    pub(crate) fn from_response(status: u16, text: &str) -> Self {
+        let (class, fate) = classify(status, text);
+        let excerpt = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        let excerpt: String = excerpt.chars().take(MAX_EXCERPT_CHARS).collect();
         let hint = match status {
             300..=399 => "; check `consul.url` and `consul.scheme`",
             401 | 403 => "; check `consul.token`",
             404 => "; perhaps this is not Consul",
             _ => "",
         };
-        let separator = if words.is_empty() { "" } else { ": " };
-        Self { class, fate, cause: format!("HTTP status {status}{separator}{words}{hint}").into() }
+        let separator = if excerpt.is_empty() { "" } else { ": " };
+        Self { class, fate, cause: format!("HTTP status {status}{separator}{excerpt}{hint}").into() }
     }
 
-    /// A transaction was undone for this reason.
-    pub(crate) fn undone(text: &str) -> Self {
-        let (class, _) = look_up(409, text);
+    /// Classifies a transaction that Consul rolled back with the message `text`.
+    pub(crate) fn rolled_back(text: &str) -> Self {
+        let (class, _) = classify(409, text);
         Self { class, fate: Fate::NotApplied, cause: format!("the transaction was rolled back: {text}").into() }
     }
 
-    /// There was no answer, or only a part of one.
+    /// Classifies a transport error: the response is missing or incomplete.
     pub(crate) fn transport(error: reqwest::Error) -> Self {
-        // A request that found no connection certainly did nothing.
+        // If the connection could not be established, the request was never sent.
         let (class, fate) = match (error.is_connect(), error.is_builder()) {
             (true, _) => (Class::Unavailable, Fate::NotApplied),
             (_, true) => (Class::Misconfigured, Fate::NotApplied),
@@ -113,27 +113,27 @@ impl Failure {
         Self { class, fate, cause: format!("{text}{hint}").into() }
     }
 
-    /// No answer in time.
-    pub(crate) fn late(cause: impl Into<BoxError>) -> Self {
+    /// The request timed out, so its outcome is unknown.
+    pub(crate) fn timeout(cause: impl Into<BoxError>) -> Self {
         Self { class: Class::Unavailable, fate: Fate::Unknown, cause: cause.into() }
     }
 
-    /// Nothing was asked.
+    /// The request failed before it was sent.
     pub(crate) fn never_sent(cause: impl Into<BoxError>) -> Self {
         Self { class: Class::Unavailable, fate: Fate::NotApplied, cause: cause.into() }
     }
 
-    /// Local settings cannot be used.
+    /// The local configuration is invalid.
     pub(crate) fn settings(cause: impl Into<BoxError>) -> Self {
         Self { class: Class::Misconfigured, fate: Fate::NotApplied, cause: cause.into() }
     }
 
-    /// An answer that does not have the form it must have.
+    /// The response has an unexpected format.
     pub(crate) fn malformed(cause: impl Into<BoxError>) -> Self {
         Self { class: Class::Malformed, fate: Fate::Unknown, cause: cause.into() }
     }
 
-    /// The failure as the contract's error.
+    /// Converts the failure into a [`dcs_core::Error`].
     pub(crate) fn into_error(self, operation: &'static str) -> Error {
         let kind = match self.class {
             Class::Unavailable => ErrorKind::Unavailable,
@@ -147,7 +147,7 @@ impl Failure {
     }
 }
 
-/// A local error with its causes, as the cause of a failure.
+/// Flattens a local error and its sources into one line, for use as a failure's cause.
 pub(crate) fn in_one_line(error: &(dyn std::error::Error + 'static)) -> BoxError {
     chain(error).into()
 }
@@ -156,9 +156,9 @@ pub(crate) fn in_one_line(error: &(dyn std::error::Error + 'static)) -> BoxError
 mod tests {
     use super::*;
 
-    /// Status and body as Consul sends them (1.8.7 where nothing else is said), and what they mean.
+    /// The statuses and bodies are those of Consul 1.8.7, unless noted otherwise.
     #[test]
-    fn the_answers_of_consul_mean_what_the_table_says() {
+    fn error_responses_map_to_expected_class_and_fate() {
         use Fate::{NotApplied, Unknown};
         let cases = [
             (500, "Invalid Session TTL '5000000000', must be between [10s=24h0m0s]", Class::TtlRefused, NotApplied),
@@ -201,14 +201,14 @@ mod tests {
             (301, "", Class::Unavailable, Unknown),
         ];
         for (status, text, class, fate) in cases {
-            let failure = Failure::answered(status, text);
+            let failure = Failure::from_response(status, text);
             assert_eq!((failure.class, failure.fate), (class, fate), "{status} {text}");
         }
     }
 
-    /// Reasons for which transactions were undone, other than a condition that did not hold.
+    /// Covers the rollback reasons other than a failed condition.
     #[test]
-    fn an_undone_transaction_did_nothing_whatever_the_reason() {
+    fn rolled_back_transaction_is_never_reported_as_applied() {
         let cases = [
             ("invalid session \"aaaaaaaa-0000-0000-0000-000000000000\"", Class::SessionGone),
             ("Permission denied", Class::Denied),
@@ -216,13 +216,13 @@ mod tests {
             ("something new", Class::Unavailable),
         ];
         for (text, class) in cases {
-            let failure = Failure::undone(text);
+            let failure = Failure::rolled_back(text);
             assert_eq!((failure.class, failure.fate), (class, Fate::NotApplied), "{text}");
         }
     }
 
     #[test]
-    fn the_kind_tells_the_caller_what_to_do() {
+    fn failure_class_maps_to_error_kind() {
         let kinds = [
             (Class::Unavailable, ErrorKind::Unavailable),
             (Class::SessionGone, ErrorKind::HandleGone),
@@ -239,9 +239,9 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_a_proxy_is_repeated_in_one_short_line() {
+    fn proxy_error_page_is_truncated_to_one_line() {
         let page = format!("<html>\n  <h1>502 Bad Gateway</h1>\n{}</html>", "x".repeat(5000));
-        let text = Failure::answered(502, &page).into_error("load the cluster").chain();
+        let text = Failure::from_response(502, &page).into_error("load the cluster").chain();
         assert!(text.contains("HTTP status 502: <html> <h1>502 Bad Gateway</h1>") && text.len() < 500, "{text}");
     }
 }

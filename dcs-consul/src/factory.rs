@@ -1,4 +1,4 @@
-//! The section `consul`.
+//! The registry factory for the `consul` configuration section.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::{Config, Consul};
 pub struct ConsulFactory;
 
 impl ConsulFactory {
-    /// The factory, for [`Registry::with`](dcs_core::registry::Registry::with).
+    /// Creates the factory, to be passed to [`Registry::with`](dcs_core::registry::Registry::with).
     pub const fn new() -> Self {
         Self
     }
@@ -55,7 +55,7 @@ impl Factory for ConsulFactory {
 
     async fn open(&self, config: &StoreConfig) -> Result<Box<dyn Backend>, OpenError> {
         let client = Arc::new(Consul::new(Config::from_section(&config.options)?, config.timing, Arc::clone(&config.clock)));
-        Ok(Box::new(Open { clusters: KeyValueBackend::new(Arc::clone(&client) as _, config), client, purpose: config.purpose }))
+        Ok(Box::new(ConsulBackend { clusters: KeyValueBackend::new(Arc::clone(&client) as _, config), client, purpose: config.purpose }))
     }
 
     fn is_same_store(&self, former: &StoreConfig, now: &StoreConfig) -> Result<bool, OpenError> {
@@ -71,14 +71,14 @@ impl Factory for ConsulFactory {
 }
 
 #[derive(Debug)]
-struct Open {
+struct ConsulBackend {
     clusters: KeyValueBackend,
     client: Arc<Consul>,
     purpose: Purpose,
 }
 
 #[async_trait]
-impl Backend for Open {
+impl Backend for ConsulBackend {
     fn dcs(&self, participant: &Participant) -> Arc<dyn Dcs> {
         match self.purpose {
             Purpose::Member => register(&self.client, self.clusters.adapter(participant), &participant.scope),

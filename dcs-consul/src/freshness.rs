@@ -10,14 +10,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 #[derive(Debug, Default)]
 pub(crate) struct Freshness(Mutex<HashMap<String, Mark>>);
 
-/// What an answer must at least show.
+/// The minimum state that a response must reflect to be accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Mark {
     index: u64,
-    /// Counts own changes without an index.
+    /// The number of this client's changes whose index is unknown.
     changes: u64,
-    /// Those that a consistent answer has shown.
-    shown: u64,
+    /// How many of those changes a consistent response has reflected.
+    confirmed: u64,
 }
 
 impl Mark {
@@ -26,12 +26,12 @@ impl Mark {
         self.index
     }
 
-    /// Whether a relaxed answer can show that at all.
+    /// Whether a relaxed response can satisfy this mark. It cannot while a change with an unknown index is unconfirmed.
     pub(crate) fn may_be_met(&self) -> bool {
-        self.changes == self.shown
+        self.changes == self.confirmed
     }
 
-    /// Whether a relaxed answer with this index shows everything that we know to have happened.
+    /// Whether a relaxed response with this index reflects every known change.
     pub(crate) fn is_met_by(&self, index: u64) -> bool {
         self.may_be_met() && index >= self.index
     }
@@ -42,20 +42,20 @@ impl Freshness {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What an answer about `prefix` that is asked for now must show. From now on our own writes count, also while the very
-    /// first answer is under way; nothing is known about those before, so that answer has to be a consistent one.
+    /// Returns the mark that a read of `prefix` sent now must satisfy. The first call starts tracking this client's writes, including
+    /// those made while the first read is in flight. Earlier writes are unknown, so the first read must be consistent.
     pub(crate) fn mark(&self, prefix: &str) -> Mark {
-        *self.marks().entry(prefix.to_owned()).or_insert(Mark { index: 0, changes: 1, shown: 0 })
+        *self.marks().entry(prefix.to_owned()).or_insert(Mark { index: 0, changes: 1, confirmed: 0 })
     }
 
-    /// A key was written at `index`.
-    pub(crate) fn wrote(&self, key: &str, index: u64) {
+    /// Records that this client wrote `key` at `index`.
+    pub(crate) fn record_write(&self, key: &str, index: u64) {
         for (_, mark) in self.marks().iter_mut().filter(|(prefix, _)| key.starts_with(prefix.as_str())) {
             mark.index = mark.index.max(index);
         }
     }
 
-    /// We have deleted a key, or may have written it: no index tells.
+    /// Records a change whose index is unknown: this client deleted `key` or may have written it.
     pub(crate) fn may_have_changed(&self, key: &str) {
         for (_, mark) in self.marks().iter_mut().filter(|(prefix, _)| key.starts_with(prefix.as_str())) {
             mark.changes += 1;
@@ -63,17 +63,17 @@ impl Freshness {
     }
 
     /// Records an accepted relaxed response.
-    pub(crate) fn saw(&self, prefix: &str, index: u64) {
+    pub(crate) fn record_relaxed(&self, prefix: &str, index: u64) {
         if let Some(mark) = self.marks().get_mut(prefix) {
             mark.index = mark.index.max(index);
         }
     }
 
-    /// A consistent answer, asked for when the mark was `before`. It is the truth of then, even if its index is lower.
-    pub(crate) fn saw_truth(&self, prefix: &str, before: Mark, index: u64) {
+    /// Records a consistent response to a read sent when the mark was `before`. It is authoritative even if its index is lower.
+    pub(crate) fn record_consistent(&self, prefix: &str, before: Mark, index: u64) {
         let mut marks = self.marks();
         let Some(mark) = marks.get_mut(prefix) else { return };
-        mark.shown = mark.shown.max(before.changes);
+        mark.confirmed = mark.confirmed.max(before.changes);
         mark.index = if mark.index == before.index { index } else { mark.index.max(index) };
     }
 }
@@ -88,7 +88,7 @@ mod tests {
         let freshness = Freshness::default();
         let before = freshness.mark(PREFIX);
         assert!(!before.is_met_by(u64::MAX), "the first answer is a consistent one");
-        freshness.saw_truth(PREFIX, before, index);
+        freshness.record_consistent(PREFIX, before, index);
         freshness
     }
 
@@ -97,56 +97,56 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_from_before_our_own_write_is_not_believed() {
+    fn response_older_than_own_write_is_rejected() {
         let freshness = seen(10);
-        freshness.wrote("/service/demo/status", 12);
-        freshness.wrote("/service/demo2/status", 99);
+        freshness.record_write("/service/demo/status", 12);
+        freshness.record_write("/service/demo2/status", 99);
         assert!(!meets(&freshness, 11));
         assert!(meets(&freshness, 12));
-        freshness.saw(PREFIX, 20);
+        freshness.record_relaxed(PREFIX, 20);
         assert!(!meets(&freshness, 19));
     }
 
     #[test]
-    fn what_we_write_while_the_first_answer_is_under_way_is_not_hidden_by_the_next() {
+    fn writes_during_the_first_read_are_tracked() {
         let freshness = Freshness::default();
         let before = freshness.mark(PREFIX);
-        freshness.wrote("/service/demo/status", 12);
-        freshness.saw_truth(PREFIX, before, 10);
+        freshness.record_write("/service/demo/status", 12);
+        freshness.record_consistent(PREFIX, before, 10);
         assert!(!meets(&freshness, 11));
         assert!(meets(&freshness, 12));
 
         let freshness = Freshness::default();
         let before = freshness.mark(PREFIX);
         freshness.may_have_changed("/service/demo/sync");
-        freshness.saw_truth(PREFIX, before, 10);
+        freshness.record_consistent(PREFIX, before, 10);
         assert!(!meets(&freshness, 1000), "it was deleted after the answer was asked for");
-        freshness.saw_truth(PREFIX, freshness.mark(PREFIX), 12);
+        freshness.record_consistent(PREFIX, freshness.mark(PREFIX), 12);
         assert!(meets(&freshness, 12));
     }
 
     #[test]
-    fn after_a_deletion_of_our_own_only_a_consistent_answer_is_believed() {
+    fn own_deletion_forces_a_consistent_read() {
         let freshness = seen(10);
         let before = freshness.mark(PREFIX);
         freshness.may_have_changed("/service/demo/sync");
         assert!(!meets(&freshness, 1000));
-        // It was asked before the deletion, and need not show it.
-        freshness.saw_truth(PREFIX, before, 11);
+        // This read was sent before the deletion, so it may not reflect the deletion.
+        freshness.record_consistent(PREFIX, before, 11);
         assert!(!meets(&freshness, 1000));
-        freshness.saw_truth(PREFIX, freshness.mark(PREFIX), 12);
+        freshness.record_consistent(PREFIX, freshness.mark(PREFIX), 12);
         assert!(meets(&freshness, 12));
     }
 
     #[test]
-    fn an_index_that_really_went_down_is_accepted_after_one_question() {
+    fn lower_index_is_accepted_after_one_consistent_read() {
         let freshness = seen(9000);
         assert!(!meets(&freshness, 100));
-        freshness.saw_truth(PREFIX, freshness.mark(PREFIX), 100);
+        freshness.record_consistent(PREFIX, freshness.mark(PREFIX), 100);
         assert!(meets(&freshness, 100));
         let before = freshness.mark(PREFIX);
-        freshness.wrote("/service/demo/leader", 130);
-        freshness.saw_truth(PREFIX, before, 110);
+        freshness.record_write("/service/demo/leader", 130);
+        freshness.record_consistent(PREFIX, before, 110);
         assert!(!meets(&freshness, 120), "the write happened while the question was under way");
     }
 }

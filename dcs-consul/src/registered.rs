@@ -18,16 +18,16 @@ use serde_json::{Map, Value};
 
 use crate::api::Service;
 use crate::error::Failure;
-use crate::service::{Wanted, service_id, service_name, wanted};
+use crate::service::{Desired, desired, service_id, service_name};
 use crate::{Config, Consul};
 
-/// The most that registration takes of the time for publishing a member.
-const MOST_TIME: Duration = Duration::from_secs(1);
+/// Maximum time that registration may add to publishing the member key.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A cluster in Consul, for an agent: the store, to exchange tokens and certificates while it is in use, and the cluster itself
-/// as the member `name` of `scope` sees it, which is registered as a service while `register_service` is on.
+/// Opens a cluster in Consul for the member `name` of `scope`. Returns the client, for reloading the token and certificates, and the
+/// member's [`Dcs`], which registers the member as a service while `register_service` is on.
 ///
-/// Nothing is sent yet.
+/// Sends no request.
 pub fn open(
     config: Config,
     timing: Timing,
@@ -41,52 +41,52 @@ pub fn open(
     (store, dcs)
 }
 
-/// `cluster`, whose member is registered as a service while `register_service` is on.
+/// Wraps `cluster` so that its member is registered as a service while `register_service` is on.
 pub(crate) fn register(store: &Arc<Consul>, cluster: KeyValueDcs, scope: &str) -> Arc<dyn Dcs> {
     store.set_session_name(&format!("{scope}-{}", cluster.name()));
-    Arc::new(Registered { cluster, store: Arc::clone(store), scope: scope.to_owned(), memory: Mutex::default() })
+    Arc::new(Registered { cluster, store: Arc::clone(store), scope: scope.to_owned(), state: Mutex::default() })
 }
 
-/// The decorated cluster.
+/// A [`Dcs`] wrapper that updates the service registration whenever the member key is published.
 #[derive(Debug)]
 struct Registered {
     cluster: KeyValueDcs,
     store: Arc<Consul>,
     scope: String,
-    memory: Mutex<Memory>,
+    state: Mutex<State>,
 }
 
-/// What was done last.
+/// The outcome of earlier registration attempts.
 #[derive(Debug, Default)]
-struct Memory {
+struct State {
     catalogue: Catalogue,
-    /// Why the last attempt did not work; the same is not told again.
-    complaint: Option<String>,
-    /// Registration was on at some time, so that something may have to be removed.
+    /// The error of the last attempt, kept so that the same error is not logged again.
+    last_error: Option<String>,
+    /// Whether registration has ever been enabled, in which case a service may need to be deregistered.
     was_enabled: bool,
 }
 
-/// What is in the catalogue, as far as we know.
+/// The last known state of the service in Consul's catalog.
 #[derive(Debug, Default, PartialEq)]
 enum Catalogue {
-    /// Perhaps something of an earlier process.
+    /// The catalog may hold a registration, for example from an earlier process.
     #[default]
     Unknown,
     Absent,
     Present(Box<Entry>),
 }
 
-/// A registration, with everything whose change makes another one necessary.
+/// A registration. A change to any field requires registering again.
 #[derive(Clone, Debug, PartialEq)]
 struct Entry {
     service: Service,
-    /// Counts tokens instead of keeping one: this is shown in logs.
+    /// The number of token changes. The token itself is not stored, because this struct appears in logs.
     token: u64,
     /// After a session change, the Consul agent may have restarted and lost the registration.
     session: Option<HandleId>,
 }
 
-/// What is to be done about the catalogue.
+/// A pending change to the catalog.
 #[derive(Debug, PartialEq)]
 enum Task {
     Register(Box<Entry>),
@@ -94,35 +94,35 @@ enum Task {
 }
 
 impl Registered {
-    fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn task(&self, record: &MemberRecord) -> Option<Task> {
         let settings = self.store.registration();
-        let mut memory = self.memory();
-        if settings.enabled && !memory.was_enabled {
-            memory.was_enabled = true;
+        let mut state = self.state();
+        if settings.enabled && !state.was_enabled {
+            state.was_enabled = true;
             self.warn_about_name();
         }
-        let wanted = if settings.enabled {
-            wanted(&self.scope, self.cluster.name().as_str(), record, &settings, self.store.sessions.session_ttl())
-        } else if memory.was_enabled {
-            Wanted::Absent
+        let desired = if settings.enabled {
+            desired(&self.scope, self.cluster.name().as_str(), record, &settings, self.store.sessions.session_ttl())
+        } else if state.was_enabled {
+            Desired::Absent
         } else {
-            Wanted::Unchanged
+            Desired::Unchanged
         };
-        match wanted {
-            Wanted::Unchanged => None,
-            Wanted::Unclear(what) => {
-                complain(&mut memory, format!("its member record lacks {what}"));
+        match desired {
+            Desired::Unchanged => None,
+            Desired::Undetermined(what) => {
+                warn_once(&mut state, format!("its member record lacks {what}"));
                 None
             }
-            Wanted::Absent => (memory.catalogue != Catalogue::Absent).then_some(Task::Deregister),
-            Wanted::Registered(service) => {
+            Desired::Absent => (state.catalogue != Catalogue::Absent).then_some(Task::Deregister),
+            Desired::Registered(service) => {
                 let session = self.store.handle().map(|handle| handle.id);
                 let entry = Box::new(Entry { service: *service, token: self.store.client.token_changes(), session });
-                (!matches!(&memory.catalogue, Catalogue::Present(there) if *there == entry)).then_some(Task::Register(entry))
+                (!matches!(&state.catalogue, Catalogue::Present(current) if *current == entry)).then_some(Task::Register(entry))
             }
         }
     }
@@ -136,25 +136,25 @@ impl Registered {
 
     async fn update(&self, record: &MemberRecord, deadline: Deadline) {
         let Some(task) = self.task(record) else { return };
-        let deadline = deadline.at_most(MOST_TIME);
+        let deadline = deadline.at_most(REGISTRATION_TIMEOUT);
         let id = service_id(&self.scope, self.cluster.name().as_str());
         let outcome = match &task {
             Task::Register(entry) => self.store.client.register(&entry.service, deadline).await,
             Task::Deregister => self.store.client.deregister(&id, deadline).await,
         };
-        self.note(task, &id, outcome);
+        self.record_outcome(task, &id, outcome);
     }
 
-    fn note(&self, task: Task, id: &str, outcome: Result<(), Failure>) {
-        let mut memory = self.memory();
+    fn record_outcome(&self, task: Task, id: &str, outcome: Result<(), Failure>) {
+        let mut state = self.state();
         if let Err(failure) = outcome {
-            // What the agent knows now cannot be told; the next time it is told again.
-            memory.catalogue = Catalogue::Unknown;
-            complain(&mut memory, failure.cause.to_string());
+            // The Consul agent's state is now unknown, so the next update sends the request again.
+            state.catalogue = Catalogue::Unknown;
+            warn_once(&mut state, failure.cause.to_string());
             return;
         }
-        memory.complaint = None;
-        memory.catalogue = match task {
+        state.last_error = None;
+        state.catalogue = match task {
             Task::Register(entry) => {
                 tracing::info!(service = entry.service.name, id, tags = ?entry.service.tags, "registered in Consul as a service");
                 Catalogue::Present(entry)
@@ -167,11 +167,11 @@ impl Registered {
     }
 }
 
-/// Tells each reason once, until something has worked again.
-fn complain(memory: &mut Memory, reason: String) {
-    if memory.complaint.as_ref() != Some(&reason) {
+/// Logs a warning, unless it repeats the previous one and no attempt has succeeded since.
+fn warn_once(state: &mut State, reason: String) {
+    if state.last_error.as_ref() != Some(&reason) {
         tracing::warn!(reason, "the member cannot be registered in Consul as a service");
-        memory.complaint = Some(reason);
+        state.last_error = Some(reason);
     }
 }
 

@@ -8,23 +8,23 @@ use reqwest::Url;
 use crate::api::{HealthCheck, Service};
 use crate::config::Registration;
 
-/// DNS allows 253 characters, of which `standby-leader.` and `.service.consul` are taken; as before, those of `replica.` count.
-const LONGEST_NAME: usize = 230;
+/// The DNS limit of 253 characters, minus `replica.` and `.service.consul`. As in Patroni, the longer `standby-leader.` is ignored.
+const MAX_NAME_LEN: usize = 230;
 
-/// What should be in the catalogue.
+/// The desired state of the service in Consul's catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Wanted {
-    /// This service.
+pub(crate) enum Desired {
+    /// Register this service.
     Registered(Box<Service>),
-    /// None.
+    /// Deregister the service.
     Absent,
-    /// Whatever is there now.
+    /// Leave the catalog as it is.
     Unchanged,
-    /// It cannot be said: this is missing in the record, or of no use.
-    Unclear(&'static str),
+    /// The state cannot be determined, because the named field of the member record is missing or invalid.
+    Undetermined(&'static str),
 }
 
-/// The service's name in DNS: the scope, without what DNS cannot have.
+/// Derives the service name from the scope, replacing characters that are invalid in DNS.
 pub(crate) fn service_name(scope: &str) -> String {
     let mut name = String::new();
     for character in scope.to_lowercase().chars() {
@@ -34,40 +34,40 @@ pub(crate) fn service_name(scope: &str) -> String {
             other => name.push_str(&format!("u{:04}", u32::from(other))),
         }
     }
-    name.truncate(LONGEST_NAME);
+    name.truncate(MAX_NAME_LEN);
     name
 }
 
-/// The id under which the agent knows it.
+/// Returns the ID under which the service is registered with the Consul agent.
 pub(crate) fn service_id(scope: &str, member: &str) -> String {
     format!("{scope}/{member}")
 }
 
-/// What should be registered for the member that publishes `record`, whose session has `session_ttl`.
-pub(crate) fn wanted(scope: &str, member: &str, record: &MemberRecord, settings: &Registration, session_ttl: Duration) -> Wanted {
+/// Returns the desired registration for a member, given its published `record` and the TTL of its session.
+pub(crate) fn desired(scope: &str, member: &str, record: &MemberRecord, settings: &Registration, session_ttl: Duration) -> Desired {
     if record.state.as_deref() == Some(ServerState::Stopped.as_str()) {
-        return Wanted::Absent;
+        return Desired::Absent;
     }
-    let Some(role) = record.role() else { return Wanted::Unclear("its role") };
+    let Some(role) = record.role() else { return Desired::Undetermined("its role") };
     if !record.is_running() || !matches!(role, Role::Primary | Role::Replica | Role::StandbyLeader) {
-        return Wanted::Unchanged;
+        return Desired::Unchanged;
     }
     let role_name = role.as_str().replace('_', "-");
     let Some(mut check) = record.api_url.as_deref().and_then(|url| Url::parse(url).ok()) else {
-        return Wanted::Unclear("a usable `api_url`");
+        return Desired::Undetermined("a usable `api_url`");
     };
     check.set_path(&role_name);
     let connection = record.conn_url.as_deref().and_then(|url| Url::parse(url).ok());
     let Some((Some(host), port)) = connection.as_ref().map(|url| (url.host_str(), url.port())) else {
-        return Wanted::Unclear("a usable `conn_url`");
+        return Desired::Undetermined("a usable `conn_url`");
     };
     let mut tags = settings.tags.clone();
     tags.push(role_name);
     if role == Role::Primary {
-        // What it was called before; people's queries name it so.
+        // The former name of the role, which existing DNS queries still use.
         tags.push("master".to_owned());
     }
-    Wanted::Registered(Box::new(Service {
+    Desired::Registered(Box::new(Service {
         id: service_id(scope, member),
         name: service_name(scope),
         address: host.trim_matches(['[', ']']).to_owned(),
@@ -102,19 +102,19 @@ mod tests {
         }
     }
 
-    fn of(record: &MemberRecord) -> Wanted {
-        wanted("demo", "n1", record, &settings(), SESSION_TTL)
+    fn of(record: &MemberRecord) -> Desired {
+        desired("demo", "n1", record, &settings(), SESSION_TTL)
     }
 
     fn registered(record: &MemberRecord) -> Service {
         match of(record) {
-            Wanted::Registered(service) => *service,
+            Desired::Registered(service) => *service,
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn a_scope_becomes_a_name_that_dns_can_have() {
+    fn scope_is_converted_to_a_valid_dns_name() {
         let cases = [("demo", "demo"), ("My_Cluster.1", "my-cluster-1"), ("a b", "a-b"), ("ö/x", "u0246u0047x"), ("日", "u26085")];
         for (scope, name) in cases {
             assert_eq!(service_name(scope), name);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn the_role_decides_about_tags_and_check() {
+    fn role_determines_tags_and_health_check() {
         let cases = [
             (Role::Primary, vec!["a", "primary", "master"], "https://10.0.0.1:8008/primary"),
             (Role::Replica, vec!["a", "replica"], "https://10.0.0.1:8008/replica"),
@@ -140,22 +140,22 @@ mod tests {
     }
 
     #[test]
-    fn a_literal_ipv6_address_stands_without_brackets() {
+    fn ipv6_address_is_registered_without_brackets() {
         let conn_url = Some("postgres://[fd00::1]:5433/postgres".to_owned());
         let service = registered(&MemberRecord { conn_url, ..record(Role::Replica, "running") });
         assert_eq!((service.address.as_str(), service.port), ("fd00::1", Some(5433)));
     }
 
     #[test]
-    fn only_a_running_member_with_a_role_for_clients_is_registered() {
-        assert_eq!(of(&record(Role::Primary, "stopped")), Wanted::Absent);
-        assert_eq!(of(&record(Role::Replica, "starting")), Wanted::Unchanged);
-        assert_eq!(of(&record(Role::Demoted, "running")), Wanted::Unchanged);
-        assert_eq!(of(&record(Role::Uninitialized, "initdb failed")), Wanted::Unchanged);
-        assert_eq!(of(&MemberRecord { role: None, ..record(Role::Replica, "running") }), Wanted::Unclear("its role"));
+    fn registration_requires_running_state_and_serving_role() {
+        assert_eq!(of(&record(Role::Primary, "stopped")), Desired::Absent);
+        assert_eq!(of(&record(Role::Replica, "starting")), Desired::Unchanged);
+        assert_eq!(of(&record(Role::Demoted, "running")), Desired::Unchanged);
+        assert_eq!(of(&record(Role::Uninitialized, "initdb failed")), Desired::Unchanged);
+        assert_eq!(of(&MemberRecord { role: None, ..record(Role::Replica, "running") }), Desired::Undetermined("its role"));
         let no_urls = MemberRecord { api_url: None, ..record(Role::Replica, "running") };
-        assert_eq!(of(&no_urls), Wanted::Unclear("a usable `api_url`"));
+        assert_eq!(of(&no_urls), Desired::Undetermined("a usable `api_url`"));
         let damaged = MemberRecord { conn_url: Some("nonsense".to_owned()), ..record(Role::Replica, "running") };
-        assert_eq!(of(&damaged), Wanted::Unclear("a usable `conn_url`"));
+        assert_eq!(of(&damaged), Desired::Undetermined("a usable `conn_url`"));
     }
 }

@@ -1,4 +1,4 @@
-//! Consul as a [`KeyValueStore`]: one request, mostly one transaction, for each operation.
+//! Implements [`KeyValueStore`] for Consul. Most operations are a single request, usually a transaction.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,40 +15,40 @@ use dcs_core::{
     KeyValueStore, LockAttempt, LockRenewal, Snapshot, Timing, WatchScope, Write,
 };
 
-use crate::api::{Listing, Step, Transacted, Transaction, says_gone};
+use crate::api::{Listing, Step, Transaction, TxnOutcome, is_session_gone};
 use crate::client::Client;
 use crate::config::{Config, Mode, Registration};
 use crate::error::{Failure, STORE};
 use crate::freshness::{Freshness, Mark};
-use crate::session::{Held, Keeper};
-use crate::turns::Turns;
+use crate::session::{Held, SessionManager};
 use crate::views::Views;
 use crate::watch::Watcher;
+use crate::write_locks::WriteLocks;
 
-/// A further step of one operation is not begun with less than this.
-const LEAST_TIME_FOR_A_STEP: Duration = Duration::from_secs(1);
+/// Minimum remaining time needed to start another request within an operation.
+const MIN_STEP_TIME: Duration = Duration::from_secs(1);
 
-/// The same for reading what became of a write.
-const LEAST_TIME_FOR_READING_BACK: Duration = Duration::from_millis(500);
+/// Minimum remaining time needed to read back a write.
+const MIN_READ_BACK_TIME: Duration = Duration::from_millis(500);
 
-/// What Consul takes as a value by default (`limits.kv_max_value_size`).
-const LARGEST_VALUE: usize = 512 << 10;
+/// Consul's default value size limit (`limits.kv_max_value_size`).
+const MAX_VALUE_BYTES: usize = 512 << 10;
 
-/// How often a renewal looks again at a key that changes under its hands.
-const RENEWAL_ROUNDS: usize = 5;
+/// Maximum compare-and-set attempts per renewal.
+const MAX_RENEWAL_ATTEMPTS: usize = 5;
 
-/// Consul, as one agent or control tool sees it.
+/// A Consul client for one agent or control tool.
 ///
-/// Connects when it is first asked for something. Needs a tokio runtime then.
+/// Connects on the first request, which must be made within a tokio runtime.
 pub struct Consul {
     pub(crate) client: Client,
-    pub(crate) sessions: Keeper,
+    pub(crate) sessions: SessionManager,
     registration: Mutex<Registration>,
     views: Arc<Views>,
     watcher: Watcher,
     freshness: Arc<Freshness>,
     detector: Detector,
-    turns: Turns,
+    write_locks: WriteLocks,
     own_writes: OwnWrites,
     clock: Arc<dyn Clock>,
     forks: Forks<Self, Config>,
@@ -61,13 +61,13 @@ impl fmt::Debug for Consul {
 }
 
 impl Consul {
-    /// A store at the endpoint of `config`. Nothing is sent yet.
+    /// Creates a client for the endpoint in `config`. Sends no request.
     pub fn new(config: Config, timing: Timing, clock: Arc<dyn Clock>) -> Self {
         let client = Client::new(&config, timing);
         let views = Arc::new(Views::default());
         Self {
             forks: Forks::new(config.clone()),
-            sessions: Keeper::new(client.clone(), Arc::clone(&clock), config.checks),
+            sessions: SessionManager::new(client.clone(), Arc::clone(&clock), config.checks),
             clock,
             registration: Mutex::new(config.registration),
             watcher: Watcher::new(client.clone(), Arc::clone(&views)),
@@ -75,26 +75,26 @@ impl Consul {
             views,
             freshness: Arc::default(),
             detector: Detector::new(STORE),
-            turns: Turns::default(),
+            write_locks: WriteLocks::default(),
             own_writes: OwnWrites::default(),
         }
     }
 
-    /// What sessions made from now on are called, for people who ask Consul for them.
+    /// Sets the name of future sessions, which operators see when they list sessions in Consul.
     pub fn set_session_name(&self, name: &str) {
         self.sessions.set_name(name);
     }
 
     /// Applies the token, the certificates, the consistency and the service registration of `config`, without losing the session. Endpoint,
-    /// datacenter and checks stay those that the store was made with.
+    /// datacenter and checks keep their initial values.
     ///
     /// # Errors
     ///
-    /// The certificates cannot be used; then nothing changes.
+    /// Returns an error, and changes nothing, if the certificates cannot be loaded.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future means that nothing changes.
+    /// Dropping the future leaves the settings unchanged.
     pub async fn set_access(&self, config: &Config) -> Result<(), TlsError> {
         self.client.set_access(config.access.clone()).await?;
         self.registration_slot().clone_from(&config.registration);
@@ -104,7 +104,7 @@ impl Consul {
         Ok(())
     }
 
-    /// The endpoint, as a URL, for logs and tests.
+    /// Returns the endpoint URL, for logs and tests.
     pub fn endpoint(&self) -> &str {
         self.client.endpoint()
     }
@@ -129,7 +129,7 @@ impl Consul {
         if mark.may_be_met() && consistency == Consistency::Relaxed && mode != Mode::Consistent {
             let listing = self.client.list(prefix, mode, deadline).await?;
             if mark.is_met_by(listing.index) && !listing.leaderless && baseline.contradiction(revisions(&listing.entries)).is_none() {
-                self.freshness.saw(prefix, listing.index);
+                self.freshness.record_relaxed(prefix, listing.index);
                 self.record(&baseline, &listing);
                 return Ok(listing);
             }
@@ -139,7 +139,7 @@ impl Consul {
             None if listing.index != 0 && listing.index < mark.index() => self.lower_index(prefix, mark, deadline).await?,
             evidence => evidence,
         };
-        self.freshness.saw_truth(prefix, mark, listing.index);
+        self.freshness.record_consistent(prefix, mark, listing.index);
         if let Some(evidence) = evidence {
             self.detector.report(baseline.rollbacks(), &evidence);
         }
@@ -148,7 +148,7 @@ impl Consul {
     }
 
     fn record(&self, baseline: &Baseline, listing: &Listing) {
-        // An empty listing may only mean that the token may not read the keys.
+        // Skip an empty listing: the token may merely lack read access to the keys.
         if !listing.entries.is_empty() {
             self.detector.record(baseline, listing.index, revisions(&listing.entries));
         }
@@ -161,40 +161,40 @@ impl Consul {
         Ok(index.map(|index| format!("the index went back from {} to {index}", mark.index())))
     }
 
-    /// One transaction that writes `key`.
-    async fn write(&self, key: &str, steps: &[Step<'_>], deadline: Deadline) -> Result<Transacted, Failure> {
-        self.carry_out(key, Transaction::of(steps)?, deadline).await
+    /// Executes `steps` as one transaction that writes `key`.
+    async fn write(&self, key: &str, steps: &[Step<'_>], deadline: Deadline) -> Result<TxnOutcome, Failure> {
+        self.execute(key, Transaction::of(steps)?, deadline).await
     }
 
-    async fn carry_out(&self, key: &str, transaction: Transaction, deadline: Deadline) -> Result<Transacted, Failure> {
+    async fn execute(&self, key: &str, transaction: Transaction, deadline: Deadline) -> Result<TxnOutcome, Failure> {
         let _writing = self.own_writes.begin(key);
         let (client, freshness, written) = (self.client.clone(), Arc::clone(&self.freshness), key.to_owned());
         let (deletes, rollbacks) = (transaction.deletes(), self.detector.count());
         let write = async move {
             let outcome = client.transact(transaction, deadline).await;
             match &outcome {
-                Ok(Transacted::Applied(_)) if deletes => freshness.may_have_changed(&written),
-                Ok(Transacted::Applied(index)) => freshness.wrote(&written, *index),
-                Ok(Transacted::Differs | Transacted::Missing) => {}
+                Ok(TxnOutcome::Applied(_)) if deletes => freshness.may_have_changed(&written),
+                Ok(TxnOutcome::Applied(index)) => freshness.record_write(&written, *index),
+                Ok(TxnOutcome::Differs | TxnOutcome::Missing) => {}
                 Err(failure) if failure.fate == Fate::NotApplied => {}
                 Err(_) => freshness.may_have_changed(&written),
             }
             outcome
         };
-        let outcome = self.turns.write(key, deadline, write).await?;
-        if let Transacted::Applied(index) = outcome {
+        let outcome = self.write_locks.write(key, deadline, write).await?;
+        if let TxnOutcome::Applied(index) = outcome {
             self.detector.record_change(rollbacks, key, index);
         }
         Ok(outcome)
     }
 
-    /// Reads one key as it is now, after everything that we have done to it.
-    async fn look(&self, key: &str, deadline: Deadline) -> Result<Option<Entry>, Failure> {
-        drop(self.turns.wait(key, deadline).await?);
+    /// Reads one key consistently, after this client's in-flight write to that key has finished.
+    async fn read_key(&self, key: &str, deadline: Deadline) -> Result<Option<Entry>, Failure> {
+        drop(self.write_locks.wait(key, deadline).await?);
         self.client.key(key, Mode::Consistent, deadline).await
     }
 
-    /// Writes a value that does not fit into a transaction: two requests, of which the second finds out the revision.
+    /// Writes a value too large for a transaction, then reads the key back to obtain its revision.
     async fn put_large(
         &self,
         operation: &'static str,
@@ -210,15 +210,15 @@ impl Consul {
             freshness.may_have_changed(&name);
             written
         };
-        if !self.turns.write(key, deadline, write).await.map_err(|failure| failure.into_error(operation))? {
+        if !self.write_locks.write(key, deadline, write).await.map_err(|failure| failure.into_error(operation))? {
             return Ok(Write::Refused);
         }
         let unknown = || Error::new(STORE, operation, ErrorKind::Unavailable, Fate::Unknown);
-        if deadline.remaining() < LEAST_TIME_FOR_READING_BACK {
+        if deadline.remaining() < MIN_READ_BACK_TIME {
             return Err(unknown().because("the deadline expired before the new revision could be read"));
         }
-        let there = self.look(key, deadline).await.map_err(|failure| unknown().because(failure.cause))?;
-        match there.filter(|entry| entry.value == value) {
+        let stored = self.read_key(key, deadline).await.map_err(|failure| unknown().because(failure.cause))?;
+        match stored.filter(|entry| entry.value == value) {
             Some(entry) => Ok(Write::Applied(entry.revision)),
             None => Err(unknown().because("another client changed the key immediately after the write")),
         }
@@ -232,14 +232,14 @@ impl Consul {
             Expect::Absent => None,
         };
         let Some(condition) = condition else {
-            let found = self.look(key, deadline).await.map_err(fail)?;
+            let found = self.read_key(key, deadline).await.map_err(fail)?;
             return Ok(if found.is_some() { Deletion::Refused } else { Deletion::Absent });
         };
         let outcome = self.write(key, &[condition, Step::Delete(key)], deadline).await.map_err(fail)?;
         Ok(match outcome {
-            Transacted::Applied(_) => Deletion::Deleted(None),
-            Transacted::Differs => Deletion::Refused,
-            Transacted::Missing => Deletion::Absent,
+            TxnOutcome::Applied(_) => Deletion::Deleted(None),
+            TxnOutcome::Differs => Deletion::Refused,
+            TxnOutcome::Missing => Deletion::Absent,
         })
     }
 
@@ -247,17 +247,17 @@ impl Consul {
     async fn create_lock(&self, key: &str, owner: &str, held: &Held, deadline: Deadline) -> Result<LockAttempt, Failure> {
         let steps = [Step::Absent(key), Step::Lock(key, owner.as_bytes(), &held.id)];
         Ok(match self.write(key, &steps, deadline).await? {
-            Transacted::Applied(index) => LockAttempt::Won(HeldLock { lease: held.lease, written: Some(Revision::from(index)) }),
-            Transacted::Differs | Transacted::Missing => LockAttempt::Held(None),
+            TxnOutcome::Applied(index) => LockAttempt::Won(HeldLock { lease: held.lease, written: Some(Revision::from(index)) }),
+            TxnOutcome::Differs | TxnOutcome::Missing => LockAttempt::Held(None),
         })
     }
 
     async fn acquire(&self, operation: &'static str, key: &str, owner: &str, deadline: Deadline) -> Result<LockAttempt, Error> {
         let held = self.sessions.ensure(deadline).await?;
         match self.create_lock(key, owner, &held, deadline).await {
-            Err(failure) if says_gone(&failure) => {
+            Err(failure) if is_session_gone(&failure) => {
                 self.sessions.forget(&held.id);
-                if deadline.remaining() < LEAST_TIME_FOR_A_STEP {
+                if deadline.remaining() < MIN_STEP_TIME {
                     return Err(failure.into_error(operation));
                 }
                 let held = self.sessions.ensure(deadline).await?;
@@ -279,7 +279,7 @@ impl KeyValueStore for Consul {
         Capabilities {
             watch: WatchScope::Prefix,
             expiry_granularity: Duration::from_secs(2),
-            max_value: Some(LARGEST_VALUE),
+            max_value: Some(MAX_VALUE_BYTES),
             ..Capabilities::default()
         }
     }
@@ -311,15 +311,15 @@ impl KeyValueStore for Consul {
     }
 
     async fn get(&self, key: &str, deadline: Deadline) -> Result<Option<Entry>, Error> {
-        self.look(key, deadline).await.map_err(|failure| failure.into_error("read a key"))
+        self.read_key(key, deadline).await.map_err(|failure| failure.into_error("read a key"))
     }
 
     async fn put(&self, key: &str, value: &[u8], expect: Expect<'_>, deadline: Deadline) -> Result<Write, Error> {
         const OPERATION: &str = "write a key";
-        if value.len() > LARGEST_VALUE {
+        if value.len() > MAX_VALUE_BYTES {
             let error = Error::new(STORE, OPERATION, ErrorKind::Misconfigured, Fate::NotApplied);
             let length = value.len();
-            return Err(error.because(format!("the value has {length} bytes; Consul's limit is {LARGEST_VALUE}")));
+            return Err(error.because(format!("the value has {length} bytes; Consul's limit is {MAX_VALUE_BYTES}")));
         }
         let (steps, expected) = match expect {
             Expect::Any => (vec![Step::Set(key, value)], None),
@@ -333,9 +333,9 @@ impl KeyValueStore for Consul {
         if transaction.is_too_large() {
             return self.put_large(OPERATION, key, value, expected, deadline).await;
         }
-        match self.carry_out(key, transaction, deadline).await.map_err(|failure| failure.into_error(OPERATION))? {
-            Transacted::Applied(index) => Ok(Write::Applied(Revision::from(index))),
-            Transacted::Differs | Transacted::Missing => Ok(Write::Refused),
+        match self.execute(key, transaction, deadline).await.map_err(|failure| failure.into_error(OPERATION))? {
+            TxnOutcome::Applied(index) => Ok(Write::Applied(Revision::from(index))),
+            TxnOutcome::Differs | TxnOutcome::Missing => Ok(Write::Refused),
         }
     }
 
@@ -365,19 +365,19 @@ impl KeyValueStore for Consul {
             return Err(Error::new(STORE, OPERATION, ErrorKind::HandleGone, Fate::NotApplied));
         };
         let fail = |failure: Failure| {
-            if says_gone(&failure) {
+            if is_session_gone(&failure) {
                 self.sessions.forget(&held.id);
             }
             failure.into_error(OPERATION)
         };
         let lock = Step::Lock(key, value, &held.id);
-        if let Transacted::Applied(index) = self.write(key, &[lock], deadline).await.map_err(fail)? {
+        if let TxnOutcome::Applied(index) = self.write(key, &[lock], deadline).await.map_err(fail)? {
             return Ok(Revision::from(index));
         }
-        // It hangs on a session of an earlier process, or of an earlier ttl.
+        // The key is bound to the session of an earlier process, or to one created with an earlier `ttl`.
         match self.write(key, &[Step::Delete(key), lock], deadline).await.map_err(fail)? {
-            Transacted::Applied(index) => Ok(Revision::from(index)),
-            Transacted::Differs | Transacted::Missing => {
+            TxnOutcome::Applied(index) => Ok(Revision::from(index)),
+            TxnOutcome::Differs | TxnOutcome::Missing => {
                 let error = Error::new(STORE, OPERATION, ErrorKind::Unavailable, Fate::NotApplied);
                 Err(error.because("the key is held by another session although it was just deleted"))
             }
@@ -396,13 +396,13 @@ impl KeyValueStore for Consul {
         let fail = |failure: Failure| failure.into_error(RENEW);
         let mut held = self.sessions.refresh(deadline).await?;
         // The assumed state of the key. Each step verifies it in the transaction that writes.
-        let mut basis = if seen.value == owner.as_bytes() && index_of(&seen.revision).is_some() {
+        let mut assumed = if seen.value == owner.as_bytes() && index_of(&seen.revision).is_some() {
             Some(seen.clone())
         } else {
-            self.look(key, deadline).await.map_err(fail)?
+            self.read_key(key, deadline).await.map_err(fail)?
         };
-        for _ in 0..RENEWAL_ROUNDS {
-            let index = match &basis {
+        for _ in 0..MAX_RENEWAL_ATTEMPTS {
+            let index = match &assumed {
                 None => None,
                 Some(entry) if entry.value != owner.as_bytes() => return Ok(LockRenewal::Lost),
                 Some(entry) if !held.binds(entry.handle.as_ref()) && entry.revision != seen.revision => {
@@ -410,20 +410,20 @@ impl KeyValueStore for Consul {
                 }
                 Some(entry) => index_of(&entry.revision),
             };
-            match self.write(key, &renewal(key, owner, &held, basis.as_ref(), index), deadline).await {
-                Ok(Transacted::Applied(written)) => {
-                    // A lock that was ours already keeps its revision.
+            match self.write(key, &renewal(key, owner, &held, assumed.as_ref(), index), deadline).await {
+                Ok(TxnOutcome::Applied(written)) => {
+                    // A lock that is already bound to this session keeps its revision.
                     let written = (index != Some(written)).then(|| Revision::from(written));
                     return Ok(LockRenewal::Kept(HeldLock { lease: held.lease, written }));
                 }
-                Ok(Transacted::Differs | Transacted::Missing) => {}
-                Err(failure) if says_gone(&failure) => {
+                Ok(TxnOutcome::Differs | TxnOutcome::Missing) => {}
+                Err(failure) if is_session_gone(&failure) => {
                     self.sessions.forget(&held.id);
                     held = self.sessions.refresh(deadline).await?;
                 }
                 Err(failure) => return Err(fail(failure)),
             }
-            basis = self.look(key, deadline).await.map_err(fail)?;
+            assumed = self.read_key(key, deadline).await.map_err(fail)?;
         }
         let error = Error::new(STORE, RENEW, ErrorKind::Unavailable, Fate::Unknown);
         Err(error.because("the key was modified concurrently on every attempt"))
@@ -435,31 +435,31 @@ impl KeyValueStore for Consul {
 
     async fn wait_for_changes(&self, prefix: &str, after: Cursor, deadline: Deadline) -> Result<Changes, Error> {
         let changes = self.watcher.wait(prefix, after, deadline).await?;
-        if !self.own_writes.settle(&changes, self.client.share(deadline)).await {
+        if !self.own_writes.settle(&changes, self.client.attempt_deadline(deadline)).await {
             return Ok(changes);
         }
-        // Own writes have received their responses by now, before the caller is woken.
+        // This client's in-flight writes have now completed. Collect the changes again before waking the caller.
         self.watcher.wait(prefix, after, deadline).await
     }
 }
 
 const RENEW: &str = "renew the leader lock";
 
-/// The transaction that proves that the lock is ours: created if it is absent, bound to `held` if it hangs on another session,
-/// and otherwise written as it is, which changes nothing.
+/// Builds the transaction that confirms lock ownership. It creates a missing key, rebinds a key held by another session to `held`,
+/// and otherwise rewrites the key unchanged.
 ///
-/// It is a write also when it changes nothing. A session that Consul has decided to end may be seen alive, by a renewal and by
-/// a consistent read, until that decision is carried out; a write comes behind it in Consul's log, and finds the key gone.
-fn renewal<'a>(key: &'a str, owner: &'a str, held: &'a Held, basis: Option<&Entry>, index: Option<u64>) -> Vec<Step<'a>> {
+/// This must be a write even if it changes nothing. After Consul decides to expire a session, renewals and consistent reads still see
+/// the session until that decision is applied. A write is ordered after the decision in the Raft log, and finds the key deleted.
+fn renewal<'a>(key: &'a str, owner: &'a str, held: &'a Held, assumed: Option<&Entry>, index: Option<u64>) -> Vec<Step<'a>> {
     let lock = Step::Lock(key, owner.as_bytes(), &held.id);
-    match (basis, index) {
+    match (assumed, index) {
         (Some(entry), Some(index)) if held.binds(entry.handle.as_ref()) => vec![Step::Unchanged(key, index), lock],
         (Some(_), Some(index)) => vec![Step::Unchanged(key, index), Step::Delete(key), lock],
         _ => vec![Step::Absent(key), lock],
     }
 }
 
-/// Consul's index of a revision; nothing if no key can have it. Zero is what Consul takes for an absent key.
+/// Converts a revision to a Consul index. Returns `None` if no key can have it, including zero, which Consul uses for an absent key.
 fn index_of(revision: &Revision) -> Option<u64> {
     revision.as_str().parse().ok().filter(|&index| index > 0)
 }

@@ -10,20 +10,20 @@ use dcs_core::{Change, ChangeKind, Cursor, Entry};
 
 use crate::api::Listing;
 
-/// How many views of one prefix are remembered. A cursor that is older gets "something changed".
-const REMEMBERED: usize = 8;
+/// The number of views retained per prefix. An older cursor yields [`Since::Unknown`].
+const MAX_VIEWS: usize = 8;
 
-/// By key. Views share what did not change between them.
+/// The entries of a view, by key. Views share unchanged entries.
 type Content = BTreeMap<String, Arc<Entry>>;
 
-/// The latest views, of all prefixes.
+/// The most recent views of each prefix.
 #[derive(Debug, Default)]
 pub(crate) struct Views(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
     last: u64,
-    /// By prefix, oldest first.
+    /// The views of each prefix, oldest first.
     views: HashMap<String, VecDeque<View>>,
 }
 
@@ -42,7 +42,7 @@ pub(crate) enum Since {
     Nothing(u64),
     /// These keys differ in the newest view.
     Changed(Vec<Change>, Cursor),
-    /// That view is not remembered.
+    /// The given view is no longer retained, so any key may have changed.
     Unknown(Cursor),
 }
 
@@ -51,7 +51,7 @@ impl Views {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes in an answer. The same content as before is the same view.
+    /// Records a listing and returns its cursor. Content identical to the newest view reuses that view's cursor.
     pub(crate) fn record(&self, prefix: &str, listing: &Listing) -> Cursor {
         let Inner { last, views } = &mut *self.inner();
         let views = views.entry(prefix.to_owned()).or_default();
@@ -68,13 +68,13 @@ impl Views {
         *last += 1;
         let cursor = Cursor(*last);
         views.push_back(View { cursor, index: listing.index, content: Arc::new(content) });
-        if views.len() > REMEMBERED {
+        if views.len() > MAX_VIEWS {
             views.pop_front();
         }
         cursor
     }
 
-    /// What has changed since the view `known`.
+    /// Returns the changes since the view `known`.
     pub(crate) fn since(&self, prefix: &str, known: Cursor) -> Since {
         let (before, newest) = {
             let inner = self.inner();
@@ -90,7 +90,7 @@ impl Views {
     }
 }
 
-/// Deleted keys first, whose time is not known; then the others in the order of their last change.
+/// Lists deleted keys first, because their revision is unknown, then written keys in revision order.
 fn differences(before: &Content, after: &Content) -> Vec<Change> {
     let deleted = before.keys().filter(|key| !after.contains_key(*key)).map(|key| Change {
         key: key.clone(),
@@ -129,25 +129,25 @@ mod tests {
     }
 
     #[test]
-    fn the_same_content_is_the_same_view_whatever_the_index() {
+    fn identical_content_keeps_its_cursor_at_any_index() {
         let views = Views::default();
         let first = views.record(PREFIX, &listing(10, &[("a", 3)]));
         assert_eq!(views.record(PREFIX, &listing(25, &[("a", 3)])), first);
         assert_eq!(views.since(PREFIX, first), Since::Nothing(25));
-        // Consul has forgotten a deletion.
+        // The index drops when Consul reaps a tombstone.
         assert_eq!(views.record(PREFIX, &listing(3, &[("a", 3)])), first);
         assert_eq!(views.since(PREFIX, first), Since::Nothing(3));
     }
 
     #[test]
-    fn changes_are_named_in_their_order() {
+    fn changes_are_reported_in_revision_order() {
         let views = Views::default();
         let first = views.record(PREFIX, &listing(10, &[("a", 3), ("b", 4), ("c", 5)]));
         let second = views.record(PREFIX, &listing(20, &[("b", 20), ("c", 5), ("d", 19)]));
         let Since::Changed(changes, cursor) = views.since(PREFIX, first) else { panic!("it changed") };
-        let told: Vec<_> = changes.iter().map(|change| (change.key.as_str(), change.kind)).collect();
+        let reported: Vec<_> = changes.iter().map(|change| (change.key.as_str(), change.kind)).collect();
         assert_eq!(
-            told,
+            reported,
             [("/service/demo/a", ChangeKind::Deleted), ("/service/demo/d", ChangeKind::Created), ("/service/demo/b", ChangeKind::Changed)]
         );
         let holds: Vec<_> = changes.iter().map(|change| change.entry.as_ref().map(|entry| entry.revision.as_str())).collect();
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_consul_with_lower_indexes_hides_no_change() {
+    fn change_is_detected_when_restore_lowers_the_index() {
         let views = Views::default();
         let first = views.record(PREFIX, &listing(9000, &[("leader", 8999)]));
         let second = views.record(PREFIX, &listing(120, &[("leader", 100)]));
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_remembered_may_have_changed() {
+    fn evicted_or_foreign_cursor_is_unknown() {
         let views = Views::default();
         let first = views.record(PREFIX, &listing(1, &[]));
         let other = views.record("/service/other/", &listing(1, &[]));

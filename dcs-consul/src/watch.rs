@@ -23,18 +23,18 @@ use crate::config::Mode;
 use crate::error::STORE;
 use crate::views::{Since, Views};
 
-/// What Consul is told to wait at most. It allows ten minutes. Proxies allow less, and end it with an error; so be it.
-const LONGEST_WAIT: Duration = Duration::from_secs(300);
+/// The wait time of a blocking query. Consul allows ten minutes. A proxy with a shorter limit fails the query, which is acceptable.
+const QUERY_WAIT: Duration = Duration::from_secs(300);
 
-/// Polls do not begin sooner after each other than this, so that a busy cluster costs ten answers a second at most.
-const LEAST_BETWEEN: Duration = Duration::from_millis(100);
+/// Minimum interval between the starts of two queries, which limits a busy cluster to ten responses per second.
+const MIN_QUERY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The same after one that ended without a change: writes of strangers end polls of a prefix without keys.
-const LEAST_AFTER_NOTHING: Duration = Duration::from_millis(500);
+/// Minimum interval after a query that returned no change. Writes to unrelated keys wake a query on an empty prefix.
+const MIN_IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
 const OPERATION: &str = "wait for a change";
 
-/// Runs the poll.
+/// Runs the blocking query in a background task.
 #[derive(Debug)]
 pub(crate) struct Watcher {
     client: Client,
@@ -45,11 +45,11 @@ pub(crate) struct Watcher {
 #[derive(Debug, Default)]
 struct Slot {
     running: Option<Running>,
-    /// When the last poll began.
-    begun: Option<Instant>,
+    /// The start time of the last query.
+    started: Option<Instant>,
 }
 
-/// A poll. Ends when this is dropped.
+/// A running blocking query. Dropping this value aborts the query.
 #[derive(Debug)]
 struct Running {
     prefix: String,
@@ -66,7 +66,7 @@ impl Drop for Running {
 
 #[derive(Clone, Debug)]
 enum Outcome {
-    /// There is a view other than that from which it began.
+    /// The query recorded a view that differs from the one it started from.
     Changed,
     Failed(String),
 }
@@ -80,11 +80,11 @@ impl Watcher {
         self.slot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until something under `prefix` differs from the view `after`, or the deadline passes.
+    /// Waits until the keys under `prefix` differ from the view `after`, or the deadline passes.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future leaves the poll to the next wait.
+    /// Dropping the future leaves the query running for the next wait.
     pub(crate) async fn wait(&self, prefix: &str, after: Cursor, deadline: Deadline) -> Result<Changes, Error> {
         loop {
             let index = match self.views.since(prefix, after) {
@@ -109,7 +109,7 @@ impl Watcher {
         }
     }
 
-    /// The poll for a change of the view `from`: the one that runs, if it began there and has not ended.
+    /// Subscribes to the query for changes to the view `from`. Starts a new query unless one from that view is pending or has failed.
     fn poll(&self, prefix: &str, from: Cursor, index: u64) -> watch::Receiver<Option<Outcome>> {
         let mut slot = self.slot();
         if let Some(running) = &slot.running
@@ -120,8 +120,8 @@ impl Watcher {
             return running.outcome.clone();
         }
         let now = Instant::now();
-        let start = slot.begun.map_or(now, |begun| (begun + LEAST_BETWEEN).max(now));
-        slot.begun = Some(start);
+        let start = slot.started.map_or(now, |started| (started + MIN_QUERY_INTERVAL).max(now));
+        slot.started = Some(start);
         let (sender, outcome) = watch::channel(None);
         let poll = Poll { client: self.client.clone(), views: Arc::clone(&self.views), prefix: prefix.to_owned(), from, index };
         let task = tokio::spawn(async move {
@@ -145,11 +145,11 @@ struct Poll {
 impl Poll {
     async fn run(mut self) -> Outcome {
         loop {
-            let begun = Instant::now();
+            let started = Instant::now();
             // A woken caller reads again, so this query need not be consistent.
             let mode = if self.client.mode() == Mode::Stale { Mode::Stale } else { Mode::Default };
-            let limit = Deadline::after(LONGEST_WAIT * 2);
-            let listing = match self.client.list_after(&self.prefix, mode, self.index, LONGEST_WAIT, limit).await {
+            let limit = Deadline::after(QUERY_WAIT * 2);
+            let listing = match self.client.list_after(&self.prefix, mode, self.index, QUERY_WAIT, limit).await {
                 Ok(listing) => listing,
                 Err(failure) => return Outcome::Failed(failure.into_error(OPERATION).chain()),
             };
@@ -159,11 +159,11 @@ impl Poll {
             if listing.index == 0 {
                 return Outcome::Failed("the response has no `X-Consul-Index` header, which blocking queries require".to_owned());
             }
-            // The same index again: the time is over, or Consul is being restored from a backup, and this answer is still that of
-            // before. Indexes may be lower now, and a poll from here would sleep through all that comes: the next asks what is
-            // there at once.
+            // An unchanged index means that the wait timed out, or that Consul is being restored and this response predates the restore.
+            // Indexes may be lower after a restore, and a query from the old index would miss later changes. Restart from index zero,
+            // which returns the current state immediately.
             self.index = if listing.index == self.index { 0 } else { listing.index };
-            sleep_until(begun + LEAST_AFTER_NOTHING).await;
+            sleep_until(started + MIN_IDLE_INTERVAL).await;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The conformance suite on real Consul: one server, and three with an agent in front of them.
+//! Runs the conformance suite against real Consul: a single server, and three servers behind a client agent.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,32 +17,32 @@ use store_servers::silencer::Watch;
 
 fn main() {
     store_servers::conformance::main([
-        (Tier::Ci, Box::new(On { name: "Consul", options: Options::default() })),
-        (Tier::Extended, Box::new(On { name: "three Consul", options: Options::three() })),
+        (Tier::Ci, Box::new(Deployment { name: "Consul", options: Options::default() })),
+        (Tier::Extended, Box::new(Deployment { name: "three Consul", options: Options::three() })),
     ])
 }
 
-struct On {
+struct Deployment {
     name: &'static str,
     options: Options,
 }
 
-impl On {
-    /// Where clients connect: the agent, which stands behind the servers, or the only server.
+impl Deployment {
+    /// The address that clients connect to: the client agent, which is listed after the servers, or the only server.
     fn endpoint(&self, servers: &Servers) -> SocketAddr {
         servers.plan(servers.len() - 1).address
     }
 }
 
-/// Patience for servers that write everything to disk, and elect a leader anew when a busy machine keeps them from doing so.
-const PATIENT: Timing = Timing { ttl: Duration::from_secs(8), retry_timeout: Duration::from_secs(7), ..TIMING };
+/// Generous timeouts, because the servers sync every write to disk and hold a new election when a busy machine delays them.
+const SLOW_TIMING: Timing = Timing { ttl: Duration::from_secs(8), retry_timeout: Duration::from_secs(7), ..TIMING };
 
 fn config(endpoint: SocketAddr) -> Result<Config, BoxError> {
     Ok(Config::from_section(json!({"host": endpoint.to_string()}).as_object().ok_or("it is an object")?)?)
 }
 
 #[async_trait]
-impl Subject for On {
+impl Subject for Deployment {
     fn name(&self) -> &'static str {
         self.name
     }
@@ -52,11 +52,11 @@ impl Subject for On {
     }
 
     fn timing(&self) -> Timing {
-        PATIENT
+        SLOW_TIMING
     }
 
     fn profile(&self) -> Profile {
-        // Consul writes everything of one transaction at one index, but nothing here writes two keys at once.
+        // All writes in a Consul transaction share one index, but this backend never writes two keys in one transaction.
         Profile { largest_config: 512 << 10, too_large: Some(1 << 20), ..Profile::default() }
     }
 
@@ -65,7 +65,7 @@ impl Subject for On {
     }
 
     fn lacks(&self, need: Need) -> Option<String> {
-        // The trial allows three, one of them for the status. A renewal proves the session and the key each with a request of its own.
+        // The trial allows three requests, including the status write. Here a renewal takes two: one for the session, one for the key.
         (need == Need::RequestCount)
             .then(|| "a leader's cycle needs three requests here before it writes anything; tests/specific counts them".to_owned())
     }
@@ -92,18 +92,18 @@ impl Subject for On {
         let endpoint = through.and_then(|links| links.first().copied()).unwrap_or_else(|| self.endpoint(servers));
         let path = ClusterPath::new(None, &who.scope);
         let (_, dcs) = dcs_consul::open(config(endpoint)?, who.timing, clock, path, &who.scope, who.name.as_str().into());
-        // An agent does not tell which server it asks, and whichever that is asks the leader: losing that one is the hardest.
+        // The agent does not reveal which server it uses. Every server forwards to the leader, so losing the leader is the worst case.
         Ok(Client { dcs, server_in_use: Box::new(leader_finder(servers)) })
     }
 
     async fn outside(&self, servers: &Servers, scope: &str, clock: Arc<dyn Clock>) -> Result<Arc<dyn Outside>, BoxError> {
         let endpoint = self.endpoint(servers);
-        let store = Arc::new(Consul::new(config(endpoint)?, PATIENT, clock));
+        let store = Arc::new(Consul::new(config(endpoint)?, SLOW_TIMING, clock));
         Ok(Arc::new(KeyValueOutside { store, path: ClusterPath::new(None, scope), revoke: Revoke(endpoint) }))
     }
 }
 
-/// Ends sessions at this endpoint.
+/// Destroys sessions through this endpoint.
 struct Revoke(SocketAddr);
 
 #[async_trait]

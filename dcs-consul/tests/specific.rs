@@ -1,4 +1,4 @@
-//! What only Consul can do or get wrong: sessions, transactions, long polls, tokens, TLS, the catalogue.
+//! Consul-specific tests: sessions, transactions, blocking queries, ACL tokens, TLS and the service catalog.
 
 mod support;
 
@@ -29,15 +29,15 @@ const MEMBER: &str = "/service/demo/members/a";
 
 const TIMING: Timing = Timing { ttl: Duration::from_secs(20), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(5) };
 
-/// How long something may take that is awaited and not measured: nothing that works comes near it.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for conditions whose latency is not under test. A passing run stays far below it.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Long enough for anything that works.
+/// Returns a deadline that any healthy request meets.
 fn soon() -> Deadline {
     Deadline::after(TIMING.retry_timeout)
 }
 
-/// A section for a server, with more options.
+/// Builds a configuration section for server `index`, with the extra options in `more`.
 fn section(servers: &Servers, index: usize, more: Value) -> Map<String, Value> {
     let mut section = more.as_object().cloned().unwrap_or_default();
     section.insert("host".to_owned(), servers.plan(index).address.to_string().into());
@@ -52,12 +52,12 @@ fn store_with(section: &Map<String, Value>, timing: Timing) -> Consul {
     Consul::new(config(section), timing, Arc::new(BootClock))
 }
 
-/// A client of the first server.
+/// Creates a client for the first server.
 fn store(servers: &Servers) -> Consul {
     store_with(&section(servers, 0, json!({})), TIMING)
 }
 
-async fn wins(store: &Consul, owner: &str) {
+async fn assert_acquires(store: &Consul, owner: &str) {
     match store.acquire_lock(LEADER, owner, soon()).await {
         Ok(LockAttempt::Won(_)) => {}
         Ok(other) => panic!("{owner} did not win: {other:?}"),
@@ -73,8 +73,8 @@ async fn existing(store: &Consul, key: &str) -> Entry {
     entry(store, key).await.unwrap_or_else(|| panic!("{key} does not exist"))
 }
 
-/// Renews what is stored, as a cycle does.
-async fn renews(store: &Consul, owner: &str) -> Result<LockRenewal, Error> {
+/// Reads the leader key and renews it, like one cycle of the agent.
+async fn renew(store: &Consul, owner: &str) -> Result<LockRenewal, Error> {
     let seen = match entry(store, LEADER).await {
         Some(seen) => seen,
         None => Entry { key: LEADER.to_owned(), value: owner.into(), revision: 1_u64.into(), handle: None },
@@ -82,14 +82,14 @@ async fn renews(store: &Consul, owner: &str) -> Result<LockRenewal, Error> {
     store.renew_lock(LEADER, owner, &seen, soon()).await
 }
 
-async fn keeps(store: &Consul, owner: &str) {
-    match renews(store, owner).await {
+async fn assert_renews(store: &Consul, owner: &str) {
+    match renew(store, owner).await {
         Ok(LockRenewal::Kept(_)) => {}
         Ok(other) => panic!("{other:?}"),
         Err(error) => panic!("{}", error.chain()),
     }
 }
 
-async fn loads(store: &Consul) -> Result<usize, Error> {
+async fn load(store: &Consul) -> Result<usize, Error> {
     store.read(PREFIX, Consistency::Relaxed, soon()).await.map(|snapshot| snapshot.entries.len())
 }

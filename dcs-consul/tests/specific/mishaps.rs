@@ -1,7 +1,7 @@
-//! Everything bad that can happen to each request of each operation.
+//! Injects every fault into each request of each operation.
 //!
-//! Whatever it is: an error never becomes a lost lock, a session that lives is never taken for gone, and what an error says
-//! about the fate of a write is true.
+//! For every fault, an error must not be reported as a lost lock, a live session must not be treated as expired, and an error's
+//! `Fate` must be accurate.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,50 +21,50 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::support::can_run;
-use crate::support::fault_proxy::{FaultProxy, Mishap};
+use crate::support::fault_proxy::{Fault, FaultProxy};
 use crate::{config, soon};
 
 const HTML: &str = "<html><head><title>Error</title></head><body>Invalid session. Please log in. Key exists.</body></html>";
 
-const MISHAPS: &[Mishap] = &[
-    Mishap::Answer(200, HTML),
-    Mishap::Answer(200, ""),
-    Mishap::Answer(200, "{}"),
-    Mishap::Answer(200, r#"{"error":"blocked"}"#),
-    Mishap::Answer(200, r#"{"Results":null,"Errors":null}"#),
-    Mishap::Answer(301, ""),
-    Mishap::Answer(400, "Bad request"),
-    Mishap::Answer(401, HTML),
-    Mishap::Answer(403, "Permission denied"),
-    Mishap::Answer(403, "ACL not found"),
-    Mishap::Answer(404, ""),
-    Mishap::Answer(404, HTML),
-    Mishap::Answer(405, "method PUT not allowed"),
-    Mishap::Answer(409, HTML),
-    Mishap::Answer(409, r#"{"Results":null,"Errors":[{"OpIndex":0,"What":"Permission denied"}]}"#),
-    Mishap::Answer(409, r#"{"Results":null,"Errors":[{"OpIndex":0,"What":"something new"}]}"#),
-    Mishap::Answer(413, "Request body(600000 bytes) too large, max size: 524288 bytes."),
-    Mishap::Answer(429, "rate limit exceeded"),
-    Mishap::Answer(500, "No cluster leader"),
-    Mishap::Answer(500, "rpc error making call: EOF"),
-    Mishap::Answer(500, HTML),
-    Mishap::Answer(502, HTML),
-    Mishap::Answer(503, HTML),
-    Mishap::Answer(504, HTML),
-    Mishap::Truncated,
-    Mishap::Reset,
-    Mishap::Silence,
-    Mishap::AnswerLost,
-    Mishap::HeadersLost,
+const FAULTS: &[Fault] = &[
+    Fault::Respond(200, HTML),
+    Fault::Respond(200, ""),
+    Fault::Respond(200, "{}"),
+    Fault::Respond(200, r#"{"error":"blocked"}"#),
+    Fault::Respond(200, r#"{"Results":null,"Errors":null}"#),
+    Fault::Respond(301, ""),
+    Fault::Respond(400, "Bad request"),
+    Fault::Respond(401, HTML),
+    Fault::Respond(403, "Permission denied"),
+    Fault::Respond(403, "ACL not found"),
+    Fault::Respond(404, ""),
+    Fault::Respond(404, HTML),
+    Fault::Respond(405, "method PUT not allowed"),
+    Fault::Respond(409, HTML),
+    Fault::Respond(409, r#"{"Results":null,"Errors":[{"OpIndex":0,"What":"Permission denied"}]}"#),
+    Fault::Respond(409, r#"{"Results":null,"Errors":[{"OpIndex":0,"What":"something new"}]}"#),
+    Fault::Respond(413, "Request body(600000 bytes) too large, max size: 524288 bytes."),
+    Fault::Respond(429, "rate limit exceeded"),
+    Fault::Respond(500, "No cluster leader"),
+    Fault::Respond(500, "rpc error making call: EOF"),
+    Fault::Respond(500, HTML),
+    Fault::Respond(502, HTML),
+    Fault::Respond(503, HTML),
+    Fault::Respond(504, HTML),
+    Fault::Truncated,
+    Fault::Reset,
+    Fault::Stall,
+    Fault::ResponseLost,
+    Fault::HeadersLost,
 ];
 
-/// A share is two seconds: silence costs no more, and a busy machine answers within it.
+/// Gives a per-attempt timeout of two seconds: short enough for requests that get no response, long enough for a busy machine.
 const TIMING: Timing = Timing { ttl: Duration::from_secs(60), loop_wait: Duration::from_secs(10), retry_timeout: Duration::from_secs(6) };
 
-/// Checks that run beside each other.
-const AT_ONCE: usize = 8;
+/// The number of checks that run concurrently.
+const CONCURRENCY: usize = 8;
 
-/// What is done while something goes wrong.
+/// The operation into which a fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Operation {
     LoadEmpty,
@@ -109,13 +109,13 @@ const OPERATIONS: &[Operation] = &[
     Release,
 ];
 
-/// One cluster, a client of it behind a proxy, and one that sees the truth.
+/// One cluster with two clients: `a` connects through the fault proxy, and `direct` observes the real state.
 struct Case {
     proxy: FaultProxy,
     a: Consul,
-    truth: Consul,
+    direct: Consul,
     prefix: String,
-    /// The lock as the caller has seen it.
+    /// The leader key as the caller last read it.
     seen: Option<Entry>,
 }
 
@@ -127,8 +127,8 @@ fn client(address: SocketAddr) -> Consul {
 impl Case {
     async fn prepare(server: SocketAddr, scope: &str, operation: Operation) -> Self {
         let proxy = FaultProxy::before(server).await;
-        let (a, truth) = (client(proxy.address()), client(server));
-        let mut case = Self { proxy, a, truth, prefix: format!("/service/{scope}/"), seen: None };
+        let (a, direct) = (client(proxy.address()), client(server));
+        let mut case = Self { proxy, a, direct, prefix: format!("/service/{scope}/"), seen: None };
         let key = |name| case.key(name);
         match operation {
             LoadEmpty | Create | PutLarge | Session => {}
@@ -139,20 +139,20 @@ impl Case {
             Touch | Acquire => {
                 case.a.ensure_handle(soon()).await.expect("Consul answers");
             }
-            Renew | Release => case.wins(&case.a).await,
+            Renew | Release => case.assert_acquires(&case.a).await,
             RenewMissing => {
-                case.wins(&case.a).await;
+                case.assert_acquires(&case.a).await;
                 let seen = case.lock().await;
-                case.truth.delete(&key("leader"), Expect::Any, soon()).await.expect("Consul answers");
+                case.direct.delete(&key("leader"), Expect::Any, soon()).await.expect("Consul answers");
                 case.seen = seen;
             }
             RenewMoved => {
                 case.a.ensure_handle(soon()).await.expect("Consul answers");
-                case.wins(&client(server)).await;
+                case.assert_acquires(&client(server)).await;
             }
             RenewTaken => {
                 case.a.ensure_handle(soon()).await.expect("Consul answers");
-                case.truth.acquire_lock(&key("leader"), "b", soon()).await.expect("Consul answers");
+                case.direct.acquire_lock(&key("leader"), "b", soon()).await.expect("Consul answers");
             }
         }
         if case.seen.is_none() {
@@ -166,17 +166,17 @@ impl Case {
         format!("{}{name}", self.prefix)
     }
 
-    async fn wins(&self, store: &Consul) {
+    async fn assert_acquires(&self, store: &Consul) {
         let attempt = store.acquire_lock(&self.key("leader"), "a", soon()).await.expect("Consul answers");
         assert!(matches!(attempt, LockAttempt::Won(_)), "{attempt:?}");
     }
 
     async fn lock(&self) -> Option<Entry> {
-        self.truth.get(&self.key("leader"), soon()).await.expect("Consul answers")
+        self.direct.get(&self.key("leader"), soon()).await.expect("Consul answers")
     }
 
     async fn content(&self) -> BTreeMap<String, Entry> {
-        let snapshot = self.truth.read(&self.prefix, Consistency::Linearizable, soon()).await.expect("Consul answers");
+        let snapshot = self.direct.read(&self.prefix, Consistency::Linearizable, soon()).await.expect("Consul answers");
         snapshot.entries.into_iter().map(|entry| (entry.key.clone(), entry)).collect()
     }
 
@@ -185,7 +185,7 @@ impl Case {
         self.a.renew_lock(&self.key("leader"), "a", &seen, soon()).await
     }
 
-    /// Does it, and tells what came of it.
+    /// Runs the operation and returns a summary of its result.
     async fn run(&self, operation: Operation) -> Result<String, Error> {
         let (a, deadline) = (&self.a, soon());
         let config = self.key("config");
@@ -194,7 +194,7 @@ impl Case {
             Get => format!("{}", a.get(&config, deadline).await?.is_some()),
             Create => format!("{}", a.put(&config, b"{}", Expect::Absent, deadline).await?.is_applied()),
             CompareAndSet => {
-                let revision = self.truth.get(&config, soon()).await?.expect("it was written").revision;
+                let revision = self.direct.get(&config, soon()).await?.expect("it was written").revision;
                 format!("{}", a.put(&config, b"{\"x\":1}", Expect::Revision(&revision), deadline).await?.is_applied())
             }
             PutLarge => format!("{}", a.put(&config, &vec![b'x'; 500_000], Expect::Absent, deadline).await?.is_applied()),
@@ -218,18 +218,18 @@ impl Case {
     }
 }
 
-/// Checks one operation with one mishap to one of its requests.
-async fn check(server: SocketAddr, scope: String, operation: Operation, number: usize, mishap: Mishap, good: &str) {
+/// Injects `fault` into request `number` of the operation and checks the outcome.
+async fn check(server: SocketAddr, scope: String, operation: Operation, number: usize, fault: Fault, expected: &str) {
     let case = Case::prepare(server, &scope, operation).await;
     let (before, session) = (case.content().await, case.a.handle().map(|handle| handle.id));
-    case.proxy.plan(Some((number, mishap)));
+    case.proxy.plan(Some((number, fault)));
     let outcome = case.run(operation).await;
-    let what = format!("{operation:?}, request {number} of {:?}, {mishap:?}", case.proxy.seen());
+    let what = format!("{operation:?}, request {number} of {:?}, {fault:?}", case.proxy.seen());
     match &outcome {
-        // The client may have found another way, but not another outcome, and not without an answer of Consul's.
+        // A success must match the fault-free result, and must be based on a real response from Consul.
         Ok(outcome) => {
-            assert_eq!(outcome, good, "{what}");
-            assert!(mishap.gets_through() || case.proxy.seen().len() > number + 1, "{what}: nothing proves that it was done");
+            assert_eq!(outcome, expected, "{what}");
+            assert!(fault.reaches_server() || case.proxy.seen().len() > number + 1, "{what}: nothing proves that it was done");
         }
         Err(error) => {
             assert_ne!(error.kind, ErrorKind::HandleGone, "{what}: {}", error.chain());
@@ -241,11 +241,11 @@ async fn check(server: SocketAddr, scope: String, operation: Operation, number: 
     if let Some(session) = session {
         assert_eq!(case.a.handle().map(|handle| handle.id), Some(session), "{what}: the session lives");
     }
-    // The client goes on, and the lock is whose it was.
+    // The client remains usable, and the lock has the same owner.
     match operation {
         Renew | RenewMoved | RenewMissing => {
             let renewal = match case.renew().await.unwrap_or_else(|error| panic!("{what}: {}", error.chain())) {
-                // It was moved without our knowing.
+                // The lock was rebound without this client noticing.
                 LockRenewal::Moved(entry) => panic!("{what}: {entry:?}"),
                 renewal => renewal,
             };
@@ -268,29 +268,29 @@ async fn no_mishap_to_any_request_becomes_a_wrong_answer() {
     let mut checks = 0;
     for &operation in OPERATIONS {
         // Decoding a large value is CPU-bound in a debug build, and concurrent checks would delay each other past the request timeout.
-        let turns = Arc::new(Semaphore::new(if operation == PutLarge { 1 } else { AT_ONCE }));
+        let permits = Arc::new(Semaphore::new(if operation == PutLarge { 1 } else { CONCURRENCY }));
         let case = Case::prepare(server, &format!("good-{operation:?}"), operation).await;
-        let good = case.run(operation).await.unwrap_or_else(|error| panic!("{operation:?}: {}", error.chain()));
+        let expected = case.run(operation).await.unwrap_or_else(|error| panic!("{operation:?}: {}", error.chain()));
         let requests = case.proxy.seen().len();
         assert!((1..=4).contains(&requests), "{operation:?}: {:?}", case.proxy.seen());
         let mut running = JoinSet::new();
         for number in 0..requests {
-            for (index, &mishap) in MISHAPS.iter().enumerate() {
-                let (scope, good) = (format!("{operation:?}-{number}-{index}"), good.clone());
-                let turns = Arc::clone(&turns);
+            for (index, &fault) in FAULTS.iter().enumerate() {
+                let (scope, expected) = (format!("{operation:?}-{number}-{index}"), expected.clone());
+                let permits = Arc::clone(&permits);
                 running.spawn(async move {
-                    let _turn = turns.acquire().await;
-                    check(server, scope, operation, number, mishap, &good).await;
+                    let _permit = permits.acquire().await;
+                    check(server, scope, operation, number, fault, &expected).await;
                 });
                 checks += 1;
             }
         }
-        all_end(running).await;
+        join_all(running).await;
     }
-    assert!(checks > 20 * MISHAPS.len(), "{checks}");
+    assert!(checks > 20 * FAULTS.len(), "{checks}");
 }
 
-/// The same, one layer up, where a failed attempt is followed by others.
+/// Injects the same faults below `KeyValueDcs`, which retries failed attempts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_survives_every_mishap() {
     if !can_run("a_leader_survives_every_mishap") {
@@ -299,11 +299,11 @@ async fn a_leader_survives_every_mishap() {
     let servers = Options::default().start().await.expect("Consul starts");
     let server = servers.plan(0).address;
     let mut running = JoinSet::new();
-    let turns = Arc::new(Semaphore::new(AT_ONCE));
-    for (index, &mishap) in MISHAPS.iter().enumerate() {
-        let turns = Arc::clone(&turns);
+    let permits = Arc::new(Semaphore::new(CONCURRENCY));
+    for (index, &fault) in FAULTS.iter().enumerate() {
+        let permits = Arc::clone(&permits);
         running.spawn(async move {
-            let _turn = turns.acquire().await;
+            let _permit = permits.acquire().await;
             let proxy = FaultProxy::before(server).await;
             let (clock, scope) = (Arc::new(BootClock), format!("leader-{index}"));
             let store = Arc::new(client(proxy.address()));
@@ -314,25 +314,25 @@ async fn a_leader_survives_every_mishap() {
             for number in 0..2 {
                 proxy.plan(None);
                 let seen = a.load(deadline()).await.expect("Consul answers").leader.expect("a leads");
-                proxy.plan(Some((number, mishap)));
+                proxy.plan(Some((number, fault)));
                 match a.renew_leader(&seen, deadline()).await {
                     Ok(Renewal::Renewed(_)) => {}
-                    Ok(Renewal::Lost) => panic!("request {number}, {mishap:?}: the lock was never lost"),
+                    Ok(Renewal::Lost) => panic!("request {number}, {fault:?}: the lock was never lost"),
                     Err(error) => {
                         let given_up = matches!(error.kind, ErrorKind::Denied | ErrorKind::Malformed | ErrorKind::Misconfigured);
-                        assert!(given_up, "request {number}, {mishap:?}: {}", error.chain());
+                        assert!(given_up, "request {number}, {fault:?}: {}", error.chain());
                     }
                 }
                 proxy.plan(None);
-                let renewal = a.renew_leader(&seen, deadline()).await.unwrap_or_else(|error| panic!("{mishap:?}: {}", error.chain()));
-                assert!(matches!(renewal, Renewal::Renewed(_)), "{mishap:?}");
+                let renewal = a.renew_leader(&seen, deadline()).await.unwrap_or_else(|error| panic!("{fault:?}: {}", error.chain()));
+                assert!(matches!(renewal, Renewal::Renewed(_)), "{fault:?}");
             }
         });
     }
-    all_end(running).await;
+    join_all(running).await;
 }
 
-async fn all_end(mut running: JoinSet<()>) {
+async fn join_all(mut running: JoinSet<()>) {
     while let Some(ended) = running.join_next().await {
         ended.unwrap_or_else(|failed| std::panic::resume_unwind(failed.into_panic()));
     }

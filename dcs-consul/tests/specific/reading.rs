@@ -1,4 +1,4 @@
-//! How reads are asked for, and which answers are believed.
+//! The consistency mode of reads, and the detection of stale responses.
 
 use dcs_consul::Consul;
 use dcs_core::{Consistency, Expect, KeyValueStore, LockRenewal};
@@ -8,14 +8,14 @@ use store_servers::eventually;
 
 use crate::support::can_run;
 use crate::support::fault_proxy::FaultProxy;
-use crate::{LEADER, MEMBER, PATIENCE, PREFIX, TIMING, existing, soon, store, store_with, wins};
+use crate::{LEADER, MEMBER, PREFIX, TIMING, WAIT_TIMEOUT, assert_acquires, existing, soon, store, store_with};
 
-fn gated(proxy: &FaultProxy, mut options: Value) -> Consul {
+fn proxied(proxy: &FaultProxy, mut options: Value) -> Consul {
     options["host"] = proxy.address().to_string().into();
     store_with(options.as_object().expect("it is one"), TIMING)
 }
 
-async fn reads(store: &Consul, consistency: Consistency) -> usize {
+async fn read_count(store: &Consul, consistency: Consistency) -> usize {
     store.read(PREFIX, consistency, soon()).await.unwrap_or_else(|error| panic!("{}", error.chain())).entries.len()
 }
 
@@ -28,25 +28,25 @@ async fn the_configured_consistency_is_asked_for_and_the_control_tools_is_always
     store(&servers).put("/service/demo/config", b"{}", Expect::Any, soon()).await.expect("Consul answers");
     let proxy = FaultProxy::before(servers.plan(0).address).await;
     for (mode, query) in [("default", "?recurse"), ("consistent", "?recurse&consistent"), ("stale", "?recurse&stale")] {
-        let a = gated(&proxy, json!({"consistency": mode}));
-        // Of what this client may have written before nothing is known.
+        let a = proxied(&proxy, json!({"consistency": mode}));
+        // The first read is always consistent, because the client's earlier writes are unknown.
         proxy.plan(None);
-        assert_eq!(reads(&a, Consistency::Relaxed).await, 1);
+        assert_eq!(read_count(&a, Consistency::Relaxed).await, 1);
         assert_eq!(proxy.seen(), ["GET /v1/kv/service/demo/?recurse&consistent"]);
         proxy.plan(None);
-        assert_eq!(reads(&a, Consistency::Relaxed).await, 1);
+        assert_eq!(read_count(&a, Consistency::Relaxed).await, 1);
         assert_eq!(proxy.seen(), [format!("GET /v1/kv/service/demo/{query}")]);
         proxy.plan(None);
-        assert_eq!(reads(&a, Consistency::Linearizable).await, 1);
+        assert_eq!(read_count(&a, Consistency::Linearizable).await, 1);
         assert_eq!(existing(&a, "/service/demo/config").await.value, b"{}");
         assert_eq!(proxy.seen(), ["GET /v1/kv/service/demo/?recurse&consistent", "GET /v1/kv/service/demo/config?consistent"]);
     }
-    let a = gated(&proxy, json!({"dc": "dc1"}));
+    let a = proxied(&proxy, json!({"dc": "dc1"}));
     proxy.plan(None);
-    reads(&a, Consistency::Relaxed).await;
-    wins(&a, "a").await;
+    read_count(&a, Consistency::Relaxed).await;
+    assert_acquires(&a, "a").await;
     assert_eq!(proxy.seen(), ["GET /v1/kv/service/demo/?recurse&consistent&dc=dc1", "PUT /v1/session/create?dc=dc1", "PUT /v1/txn?dc=dc1"]);
-    let elsewhere = gated(&proxy, json!({"dc": "mars"}));
+    let elsewhere = proxied(&proxy, json!({"dc": "mars"}));
     let error = elsewhere.read(PREFIX, Consistency::Relaxed, soon()).await.expect_err("there is none");
     assert_eq!(error.kind, dcs_core::ErrorKind::Misconfigured);
     assert!(error.chain().contains("No path to datacenter"), "{}", error.chain());
@@ -58,29 +58,29 @@ async fn a_stale_answer_never_hides_an_own_write() {
         return;
     }
     let servers = Options::three().start().await.expect("Consul starts");
-    // Whichever server leads, two of these three ask one that follows.
+    // Two of the three servers are followers, whichever one is the leader.
     for index in 0..3 {
         let address = servers.plan(index).address.to_string();
         let a = store_with(json!({"host": address, "consistency": "stale"}).as_object().expect("it is one"), TIMING);
-        reads(&a, Consistency::Relaxed).await;
+        read_count(&a, Consistency::Relaxed).await;
         for number in 0..100_u64 {
             let text = number.to_string();
-            // On a busy machine the three may elect a leader anew: then what was asked for is asked for again.
-            eventually("it is written", PATIENCE, || async {
+            // Retry each request, because a busy machine can trigger a new Raft election.
+            eventually("it is written", WAIT_TIMEOUT, || async {
                 let write = a.put("/service/demo/status", text.as_bytes(), Expect::Any, soon()).await;
                 write.map_err(|error| error.chain())
             })
             .await;
-            let snapshot = eventually("it is read", PATIENCE, || async {
+            let snapshot = eventually("it is read", WAIT_TIMEOUT, || async {
                 a.read(PREFIX, Consistency::Relaxed, soon()).await.map_err(|error| error.chain())
             });
             let entries = snapshot.await.entries;
             assert_eq!(entries.iter().map(|entry| entry.value.as_slice()).collect::<Vec<_>>(), [text.as_bytes()]);
-            eventually("it is deleted", PATIENCE, || async {
+            eventually("it is deleted", WAIT_TIMEOUT, || async {
                 a.delete("/service/demo/status", Expect::Any, soon()).await.map_err(|error| error.chain())
             })
             .await;
-            let snapshot = eventually("it is read", PATIENCE, || async {
+            let snapshot = eventually("it is read", WAIT_TIMEOUT, || async {
                 a.read(PREFIX, Consistency::Relaxed, soon()).await.map_err(|error| error.chain())
             });
             assert_eq!(snapshot.await.entries, [], "a deletion is a write, too");
@@ -88,8 +88,8 @@ async fn a_stale_answer_never_hides_an_own_write() {
     }
 }
 
-/// What a member asks of Consul when nothing happens. Its predecessor sends a long poll more as a follower, and does not
-/// confirm the key as a leader.
+/// Counts the requests of an idle member. Patroni sends one more blocking query as a follower, and does not confirm the
+/// key as a leader.
 #[tokio::test]
 async fn an_idle_leader_needs_three_requests_a_cycle_and_a_follower_two() {
     if !can_run("an_idle_leader_needs_three_requests_a_cycle_and_a_follower_two") {
@@ -97,8 +97,8 @@ async fn an_idle_leader_needs_three_requests_a_cycle_and_a_follower_two() {
     }
     let servers = Options::default().start().await.expect("Consul starts");
     let proxy = FaultProxy::before(servers.plan(0).address).await;
-    let a = gated(&proxy, json!({}));
-    wins(&a, "a").await;
+    let a = proxied(&proxy, json!({}));
+    assert_acquires(&a, "a").await;
     a.put_bound(MEMBER, b"{}", soon()).await.expect("it can be written");
     let mut seen = existing(&a, LEADER).await;
     for cycle in 0..4 {
@@ -115,7 +115,7 @@ async fn an_idle_leader_needs_three_requests_a_cycle_and_a_follower_two() {
         assert_eq!(proxy.polls().len(), usize::from(cycle == 0), "one long poll serves all cycles");
     }
 
-    // A follower leaves out the proof of the lock.
+    // A follower skips the transaction that confirms the lock.
     for _ in 0..2 {
         proxy.plan(None);
         let cursor = a.read(PREFIX, Consistency::Relaxed, soon()).await.expect("Consul answers").cursor;

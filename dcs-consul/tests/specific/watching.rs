@@ -1,4 +1,4 @@
-//! The long poll: what it costs, and what it must not miss.
+//! The blocking query: how many requests it takes, and which changes it must report.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use dcs_core::{BootClock, Changes, Consistency, Cursor, Dcs, Deadline, Expect, I
 use serde_json::json;
 use store_servers::consul::Options;
 
-use crate::support::fault_proxy::{FaultProxy, Mishap};
-use crate::support::{Hand, can_run};
-use crate::{LEADER, MEMBER, PREFIX, TIMING, existing, keeps, soon, store, store_with, wins};
+use crate::support::fault_proxy::{Fault, FaultProxy};
+use crate::support::{AdminClient, can_run};
+use crate::{LEADER, MEMBER, PREFIX, TIMING, assert_acquires, assert_renews, existing, soon, store, store_with};
 
-fn gated(proxy: &FaultProxy) -> dcs_consul::Consul {
+fn proxied(proxy: &FaultProxy) -> dcs_consul::Consul {
     let section = json!({"host": proxy.address().to_string()});
     store_with(section.as_object().expect("it is one"), TIMING)
 }
@@ -38,27 +38,27 @@ async fn one_poll_serves_all_waits_until_something_changes() {
     }
     let servers = Options::default().start().await.expect("Consul starts");
     let proxy = FaultProxy::before(servers.plan(0).address).await;
-    let (a, hand) = (gated(&proxy), Hand::at(&servers, 0));
-    hand.put("kv/service/demo/config", "{}").await;
+    let (a, admin) = (proxied(&proxy), AdminClient::at(&servers, 0));
+    admin.put("kv/service/demo/config", "{}").await;
     for _ in 0..5 {
-        // A cycle loads and waits; what it loads is what the poll waits for a change of.
+        // Each cycle loads and then waits for a change to the loaded view.
         let cursor = cursor_of(&a).await;
         let quiet = changes(&a, cursor, Deadline::after(Duration::from_millis(200))).await;
         assert_eq!(quiet, Changes { cursor, ..Changes::default() });
     }
     assert_eq!(proxy.polls().len(), 1, "{:?}", proxy.polls());
 
-    // A change between two waits is there for the next, at once.
+    // A change made between two waits is returned immediately by the second.
     let cursor = cursor_of(&a).await;
-    hand.put("kv/service/demo/config", "{\"ttl\": 30}").await;
-    hand.put("kv/service/other/config", "{}").await;
-    let told = changes(&a, cursor, soon()).await;
-    assert_eq!(names(&told), ["/service/demo/config"]);
+    admin.put("kv/service/demo/config", "{\"ttl\": 30}").await;
+    admin.put("kv/service/other/config", "{}").await;
+    let reported = changes(&a, cursor, soon()).await;
+    assert_eq!(names(&reported), ["/service/demo/config"]);
     assert_eq!(proxy.polls().len(), 1, "{:?}", proxy.polls());
-    // Nobody has to load to be told of the next.
-    hand.delete("kv/service/demo/config").await;
-    let told = changes(&a, told.cursor, soon()).await;
-    assert_eq!(told.keys.first().map(|change| change.kind), Some(dcs_core::ChangeKind::Deleted));
+    // The next change is reported without a load in between.
+    admin.delete("kv/service/demo/config").await;
+    let reported = changes(&a, reported.cursor, soon()).await;
+    assert_eq!(reported.keys.first().map(|change| change.kind), Some(dcs_core::ChangeKind::Deleted));
 }
 
 #[tokio::test]
@@ -68,20 +68,20 @@ async fn a_leader_is_told_which_changes_are_its_own_and_a_renewal_is_none() {
     }
     let servers = Options::default().start().await.expect("Consul starts");
     let (a, b) = (store(&servers), store(&servers));
-    wins(&a, "a").await;
+    assert_acquires(&a, "a").await;
     a.put_bound(MEMBER, b"{}", soon()).await.expect("it can be written");
     let (of_a, of_b) = (cursor_of(&a).await, cursor_of(&b).await);
     for _ in 0..3 {
-        keeps(&a, "a").await;
+        assert_renews(&a, "a").await;
     }
     let short = || Deadline::after(Duration::from_millis(500));
     assert_eq!(changes(&b, of_b, short()).await.keys, [], "a renewal wakes nobody");
     let write = a.put("/service/demo/status", b"1", Expect::Any, soon()).await.expect("Consul answers");
     let dcs_core::Write::Applied(revision) = write else { panic!("it was unconditional") };
     for (store, cursor) in [(&a, of_a), (&b, of_b)] {
-        let told = changes(store, cursor, soon()).await;
-        assert_eq!(names(&told), ["/service/demo/status"]);
-        assert_eq!(told.keys[0].revision.as_ref(), Some(&revision), "the revision that the writer was told");
+        let reported = changes(store, cursor, soon()).await;
+        assert_eq!(names(&reported), ["/service/demo/status"]);
+        assert_eq!(reported.keys[0].revision.as_ref(), Some(&revision), "the revision that the writer was told");
     }
 }
 
@@ -91,22 +91,22 @@ async fn a_consul_restored_from_a_backup_hides_no_change() {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
-    let (a, hand) = (store(&servers), Hand::at(&servers, 0));
-    hand.put("kv/service/demo/config", "1").await;
-    let backup = hand.save().await;
+    let (a, admin) = (store(&servers), AdminClient::at(&servers, 0));
+    admin.put("kv/service/demo/config", "1").await;
+    let backup = admin.save().await;
     for number in 0..50 {
-        hand.put("kv/service/demo/status", number.to_string()).await;
+        admin.put("kv/service/demo/status", number.to_string()).await;
     }
     let before = cursor_of(&a).await;
     let waits = async { changes(&a, before, soon()).await };
     let restores = async {
         tokio::task::yield_now().await;
-        hand.put("snapshot", backup).await;
+        admin.put("snapshot", backup).await;
     };
-    let (told, ()) = tokio::join!(waits, restores);
-    assert!(names(&told).contains(&"/service/demo/status"), "{told:?}");
+    let (reported, ()) = tokio::join!(waits, restores);
+    assert!(names(&reported).contains(&"/service/demo/status"), "{reported:?}");
 
-    // Its indexes are lower than those of before.
+    // The indexes are lower than before the restore.
     let after = cursor_of(&a).await;
     assert!(after > before);
     assert_eq!(a.rollbacks(), 1);
@@ -115,10 +115,10 @@ async fn a_consul_restored_from_a_backup_hides_no_change() {
     let waits = async { changes(&a, after, soon()).await };
     let writes = async {
         tokio::time::sleep(Duration::from_millis(300)).await;
-        hand.put("kv/service/demo/leader", "x").await;
+        admin.put("kv/service/demo/leader", "x").await;
     };
-    let (told, ()) = tokio::join!(waits, writes);
-    assert_eq!(names(&told), [LEADER]);
+    let (reported, ()) = tokio::join!(waits, writes);
+    assert_eq!(names(&reported), [LEADER]);
     assert_eq!(existing(&a, LEADER).await.value, b"x");
     cursor_of(&a).await;
     assert_eq!(a.rollbacks(), 1, "one restore is counted once");
@@ -131,19 +131,19 @@ async fn answers_without_an_index_are_an_error_and_do_not_make_the_watch_spin() 
     }
     let servers = Options::default().start().await.expect("Consul starts");
     let proxy = FaultProxy::before(servers.plan(0).address).await;
-    let (a, hand) = (gated(&proxy), Hand::at(&servers, 0));
-    hand.put("kv/service/demo/config", "{}").await;
-    proxy.plan(Some((0, Mishap::HeadersLost)));
+    let (a, admin) = (proxied(&proxy), AdminClient::at(&servers, 0));
+    admin.put("kv/service/demo/config", "{}").await;
+    proxy.plan(Some((0, Fault::HeadersLost)));
     let cursor = cursor_of(&a).await;
-    // From index zero Consul answers at once; that answer tells the index, and the watch goes on from there.
+    // A query from index zero returns immediately with the current index, and the watch continues from there.
     let quiet = changes(&a, cursor, Deadline::after(Duration::from_secs(1))).await;
     assert_eq!(quiet.keys, []);
     assert!(proxy.polls().len() <= 2, "{:?}", proxy.polls());
 
-    // A proxy that never tells it would have us ask all the time.
+    // A proxy that always strips the index would cause a busy loop, so the wait must fail instead.
     let nothing = "/service/nothing/";
     let cursor = a.read(nothing, Consistency::Relaxed, soon()).await.unwrap_or_else(|error| panic!("{}", error.chain())).cursor;
-    proxy.plan(Some((0, Mishap::Answer(200, "[]"))));
+    proxy.plan(Some((0, Fault::Respond(200, "[]"))));
     let error = a.wait_for_changes(nothing, cursor, soon()).await.expect_err("nothing can be waited for");
     assert!(error.chain().contains("no `X-Consul-Index`"), "{}", error.chain());
     assert_eq!(proxy.polls().len(), 1, "{:?}", proxy.polls());
@@ -156,17 +156,17 @@ async fn a_broken_poll_is_an_error_and_the_next_wait_loses_nothing() {
     }
     let servers = Options::default().start().await.expect("Consul starts");
     let proxy = FaultProxy::before(servers.plan(0).address).await;
-    let (a, hand) = (gated(&proxy), Hand::at(&servers, 0));
-    hand.put("kv/service/demo/config", "1").await;
-    let mishaps = [Mishap::Answer(500, "No cluster leader"), Mishap::Answer(502, "<html>"), Mishap::Truncated, Mishap::Reset];
-    for (number, mishap) in (2..).zip(mishaps) {
+    let (a, admin) = (proxied(&proxy), AdminClient::at(&servers, 0));
+    admin.put("kv/service/demo/config", "1").await;
+    let mishaps = [Fault::Respond(500, "No cluster leader"), Fault::Respond(502, "<html>"), Fault::Truncated, Fault::Reset];
+    for (number, fault) in (2..).zip(mishaps) {
         let cursor = cursor_of(&a).await;
-        proxy.plan(Some((0, mishap)));
+        proxy.plan(Some((0, fault)));
         let error = a.wait_for_changes(PREFIX, cursor, soon()).await.expect_err("the poll broke");
         assert_eq!(error.kind, dcs_core::ErrorKind::Unavailable, "{}", error.chain());
-        hand.put("kv/service/demo/config", number.to_string()).await;
-        let told = changes(&a, cursor, soon()).await;
-        assert_eq!(names(&told), ["/service/demo/config"]);
+        admin.put("kv/service/demo/config", number.to_string()).await;
+        let reported = changes(&a, cursor, soon()).await;
+        assert_eq!(names(&reported), ["/service/demo/config"]);
     }
 }
 
@@ -177,22 +177,22 @@ async fn a_poll_whose_connection_is_dead_is_given_up_once_a_load_shows_more() {
     }
     let servers = Options::default().start().await.expect("Consul starts");
     let proxy = FaultProxy::before(servers.plan(0).address).await;
-    let (a, hand) = (gated(&proxy), Hand::at(&servers, 0));
-    hand.put("kv/service/demo/config", "1").await;
+    let (a, admin) = (proxied(&proxy), AdminClient::at(&servers, 0));
+    admin.put("kv/service/demo/config", "1").await;
     let cursor = cursor_of(&a).await;
-    proxy.plan(Some((0, Mishap::Silence)));
+    proxy.plan(Some((0, Fault::Stall)));
     let quiet = changes(&a, cursor, Deadline::after(Duration::from_millis(300))).await;
     assert_eq!(quiet.keys, []);
-    // Missed by the poll, seen by the load.
-    hand.put("kv/service/demo/config", "2").await;
+    // The stalled query misses this write, but the load sees it.
+    admin.put("kv/service/demo/config", "2").await;
     let cursor = cursor_of(&a).await;
     let waits = async { changes(&a, cursor, soon()).await };
     let writes = async {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        hand.put("kv/service/demo/config", "3").await;
+        admin.put("kv/service/demo/config", "3").await;
     };
-    let (told, ()) = tokio::join!(waits, writes);
-    assert_eq!(names(&told), ["/service/demo/config"]);
+    let (reported, ()) = tokio::join!(waits, writes);
+    assert_eq!(names(&reported), ["/service/demo/config"]);
     assert_eq!(proxy.polls().len(), 2, "{:?}", proxy.polls());
 }
 
@@ -206,7 +206,7 @@ async fn a_position_that_a_member_publishes_costs_the_others_no_request_and_its_
     let agent = |store: dcs_consul::Consul, name: &str| {
         KeyValueDcs::new(Arc::new(store), Arc::new(BootClock), ClusterPath::new(None, "demo"), name.into(), TIMING)
     };
-    let (a, b) = (agent(store(&servers), "a"), agent(gated(&proxy), "b"));
+    let (a, b) = (agent(store(&servers), "a"), agent(proxied(&proxy), "b"));
     let publish = async |state: &str, lsn: u64| {
         let record = MemberRecord { state: Some(state.to_owned()), xlog_location: Some(Lsn(lsn)), ..MemberRecord::default() };
         a.touch_member(&record, soon()).await.unwrap_or_else(|error| panic!("{}", error.chain()));

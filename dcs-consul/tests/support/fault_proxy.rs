@@ -8,26 +8,26 @@ use dcs_core::conformance::proxy::Listener;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// What happens to a request instead of the usual.
+/// A fault to inject into one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mishap {
-    /// It does not get through, and this is the answer.
-    Answer(u16, &'static str),
-    /// It does not get through, and the answer ends in its middle.
+pub(crate) enum Fault {
+    /// Drops the request and responds with this status and body.
+    Respond(u16, &'static str),
+    /// Drops the request and sends a truncated response.
     Truncated,
-    /// It does not get through, and the connection is reset.
+    /// Drops the request and resets the connection.
     Reset,
-    /// It does not get through, and there is no answer.
-    Silence,
-    /// It gets through, and the connection ends without an answer.
-    AnswerLost,
-    /// It gets through, and the answer comes without Consul's headers, as through a proxy that does not know them.
+    /// Drops the request and never responds.
+    Stall,
+    /// Forwards the request, then closes the connection without a response.
+    ResponseLost,
+    /// Forwards the request and strips Consul's headers from the response, as a misconfigured proxy would.
     HeadersLost,
 }
 
-impl Mishap {
-    pub(crate) fn gets_through(self) -> bool {
-        matches!(self, Self::AnswerLost | Self::HeadersLost)
+impl Fault {
+    pub(crate) fn reaches_server(self) -> bool {
+        matches!(self, Self::ResponseLost | Self::HeadersLost)
     }
 }
 
@@ -35,7 +35,7 @@ impl Mishap {
 struct State {
     /// Method and path of every request, in order.
     seen: Vec<String>,
-    mishap: Option<(usize, Mishap)>,
+    fault: Option<(usize, Fault)>,
 }
 
 #[derive(Debug)]
@@ -60,17 +60,17 @@ impl FaultProxy {
         lock(&self.state)
     }
 
-    /// Forgets what was seen, and lets `mishap` happen to the request with this number from now on.
-    pub(crate) fn plan(&self, mishap: Option<(usize, Mishap)>) {
-        *self.state() = State { seen: Vec::new(), mishap };
+    /// Clears the request log and schedules a fault for the request with the given number, counted from zero.
+    pub(crate) fn plan(&self, fault: Option<(usize, Fault)>) {
+        *self.state() = State { seen: Vec::new(), fault };
     }
 
-    /// Method and path of every request since, long polls left out.
+    /// Returns the method and path of every logged request, except blocking queries.
     pub(crate) fn seen(&self) -> Vec<String> {
         self.state().seen.iter().filter(|line| !line.contains("index=")).cloned().collect()
     }
 
-    /// The long polls.
+    /// Returns the logged blocking queries.
     pub(crate) fn polls(&self) -> Vec<String> {
         self.state().seen.iter().filter(|line| line.contains("index=")).cloned().collect()
     }
@@ -84,50 +84,50 @@ async fn serve(mut client: TcpStream, server: SocketAddr, state: Arc<Mutex<State
     loop {
         let request = read_message(&mut client).await?;
         let line = request.head.lines().next().unwrap_or_default().replace(" HTTP/1.1", "");
-        let mishap = {
+        let fault = {
             let mut state = lock(&state);
             let number = state.seen.len();
             state.seen.push(line);
-            state.mishap.filter(|(wanted, _)| *wanted == number).map(|(_, mishap)| mishap)
+            state.fault.filter(|(wanted, _)| *wanted == number).map(|(_, fault)| fault)
         };
-        match mishap {
-            Some(Mishap::Answer(status, body)) => {
+        match fault {
+            Some(Fault::Respond(status, body)) => {
                 let length = body.len();
                 let head = format!("HTTP/1.1 {status} X\r\nContent-Type: text/html\r\nContent-Length: {length}\r\n\r\n");
                 client.write_all(format!("{head}{body}").as_bytes()).await?;
             }
-            Some(Mishap::Truncated) => {
+            Some(Fault::Truncated) => {
                 client.write_all(b"HTTP/1.1 200 OK\r\nX-Consul-Index: 1\r\nContent-Length: 500\r\n\r\n[{\"Key\":").await?;
                 return client.shutdown().await;
             }
-            Some(Mishap::Reset) => return client.set_zero_linger(),
-            Some(Mishap::Silence) => {
-                // Until the client gives up.
+            Some(Fault::Reset) => return client.set_zero_linger(),
+            Some(Fault::Stall) => {
+                // Block until the client closes the connection.
                 let _ = client.read(&mut [0; 1]).await?;
                 return Ok(());
             }
-            Some(Mishap::AnswerLost) => {
+            Some(Fault::ResponseLost) => {
                 forward(server, &request).await?;
                 return Ok(());
             }
-            Some(Mishap::HeadersLost) => {
-                let answer = forward(server, &request).await?;
-                let kept = answer.head.split("\r\n").filter(|line| !line.starts_with("X-Consul"));
+            Some(Fault::HeadersLost) => {
+                let response = forward(server, &request).await?;
+                let kept = response.head.split("\r\n").filter(|line| !line.starts_with("X-Consul"));
                 let head = kept.collect::<Vec<_>>().join("\r\n");
                 client.write_all(head.as_bytes()).await?;
-                client.write_all(&answer.body).await?;
+                client.write_all(&response.body).await?;
             }
             None => {
-                let answer = forward(server, &request).await?;
-                client.write_all(answer.head.as_bytes()).await?;
-                client.write_all(&answer.body).await?;
+                let response = forward(server, &request).await?;
+                client.write_all(response.head.as_bytes()).await?;
+                client.write_all(&response.body).await?;
             }
         }
     }
 }
 
 struct Message {
-    /// With the empty line behind it.
+    /// The start line and headers, including the terminating blank line.
     head: String,
     body: Vec<u8>,
 }
@@ -155,7 +155,7 @@ async fn read_message(stream: &mut TcpStream) -> io::Result<Message> {
         head.lines().find_map(|line| line.split_once(": ").filter(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value))
     };
     if header("Transfer-Encoding").is_some() {
-        // Long answers of Consul come in chunks; they are passed on as they are.
+        // Consul sends long responses with chunked encoding, which is forwarded unchanged.
         while !body.ends_with(b"0\r\n\r\n") {
             if stream.read_buf(&mut body).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());

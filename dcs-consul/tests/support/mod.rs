@@ -1,4 +1,4 @@
-//! What the tests on real Consul share.
+//! Shared helpers for the tests against real Consul.
 
 pub(crate) mod fault_proxy;
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 use store_servers::consul::{MASTER_TOKEN, consul};
 use store_servers::{Servers, report_not_run};
 
-/// Whether there is a Consul to run `test` on; says so if not.
+/// Whether Consul is installed. If not, reports `test` as not run.
 pub(crate) fn can_run(test: &str) -> bool {
     match consul() {
         Ok(_) => true,
@@ -19,14 +19,14 @@ pub(crate) fn can_run(test: &str) -> bool {
     }
 }
 
-/// Somebody else's requests, past the crate under test, with the token that may do everything.
+/// An HTTP client that bypasses the crate under test and uses the master token.
 #[derive(Clone, Debug)]
-pub(crate) struct Hand {
+pub(crate) struct AdminClient {
     http: reqwest::Client,
     endpoint: SocketAddr,
 }
 
-impl Hand {
+impl AdminClient {
     pub(crate) fn at(servers: &Servers, index: usize) -> Self {
         Self { http: reqwest::Client::new(), endpoint: servers.plan(index).address }
     }
@@ -34,11 +34,11 @@ impl Hand {
     async fn send(&self, method: reqwest::Method, path: &str, body: Vec<u8>) -> (u16, String) {
         let url = format!("http://{}/v1/{path}", self.endpoint);
         let request = self.http.request(method, url).header("X-Consul-Token", MASTER_TOKEN).body(body);
-        let answer = request.send().await.expect("Consul answers");
-        (answer.status().as_u16(), answer.text().await.expect("all of the answer comes"))
+        let response = request.send().await.expect("Consul answers");
+        (response.status().as_u16(), response.text().await.expect("all of the answer comes"))
     }
 
-    /// The answer as JSON; null if it is an error.
+    /// Returns the response as JSON, or null for an error status.
     pub(crate) async fn get(&self, path: &str) -> Value {
         match self.send(reqwest::Method::GET, path, Vec::new()).await {
             (200, text) => serde_json::from_str(&text).expect("JSON"),
@@ -57,11 +57,11 @@ impl Hand {
         assert_eq!(status, 200, "{path}: {text}");
     }
 
-    /// A backup of everything.
+    /// Takes a snapshot of Consul's state.
     pub(crate) async fn save(&self) -> Vec<u8> {
         let url = format!("http://{}/v1/snapshot", self.endpoint);
-        let answer = self.http.get(url).header("X-Consul-Token", MASTER_TOKEN).send().await.expect("Consul answers");
-        assert_eq!(answer.status().as_u16(), 200);
-        answer.bytes().await.expect("all of it comes").to_vec()
+        let response = self.http.get(url).header("X-Consul-Token", MASTER_TOKEN).send().await.expect("Consul answers");
+        assert_eq!(response.status().as_u16(), 200);
+        response.bytes().await.expect("all of it comes").to_vec()
     }
 }

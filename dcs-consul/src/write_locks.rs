@@ -12,39 +12,39 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::Failure;
 
-/// One turn for each key that was ever written: the dozen keys of a cluster that one member writes.
+/// A write lock for each key that was ever written. Entries are never removed, because a member writes only about a dozen keys.
 #[derive(Debug, Default)]
-pub(crate) struct Turns(Mutex<HashMap<String, Arc<Semaphore>>>);
+pub(crate) struct WriteLocks(Mutex<HashMap<String, Arc<Semaphore>>>);
 
-impl Turns {
-    /// Waits until no write of `key` is under way.
+impl WriteLocks {
+    /// Waits until no write of `key` is in flight, and returns the key's lock.
     pub(crate) async fn wait(&self, key: &str, deadline: Deadline) -> Result<OwnedSemaphorePermit, Failure> {
-        let turn = {
-            let mut turns = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            Arc::clone(turns.entry(key.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(1))))
+        let semaphore = {
+            let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            Arc::clone(locks.entry(key.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(1))))
         };
-        let taken = deadline.bound("an earlier write of the same key", turn.acquire_owned()).await;
-        let taken = taken.map_err(Failure::never_sent)?;
-        taken.map_err(Failure::never_sent)
+        let permit = deadline.bound("an earlier write of the same key", semaphore.acquire_owned()).await;
+        let permit = permit.map_err(Failure::never_sent)?;
+        permit.map_err(Failure::never_sent)
     }
 
-    /// Writes `key` when it is its turn.
+    /// Runs `write` while holding the lock for `key`.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future before its turn cancels the write; after that, the write continues in the background.
+    /// Dropping the future before the lock is acquired cancels the write; after that, the write continues in the background.
     pub(crate) async fn write<T, F>(&self, key: &str, deadline: Deadline, write: F) -> Result<T, Failure>
     where
         F: Future<Output = Result<T, Failure>> + Send + 'static,
         T: Send + 'static,
     {
-        let turn = self.wait(key, deadline).await?;
+        let permit = self.wait(key, deadline).await?;
         let writing = tokio::spawn(async move {
             let outcome = write.await;
-            drop(turn);
+            drop(permit);
             outcome
         });
-        writing.await.map_err(Failure::late)?
+        writing.await.map_err(Failure::timeout)?
     }
 }
 
@@ -62,19 +62,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_write_whose_caller_is_gone_is_awaited_by_the_next() {
-        let turns = Turns::default();
-        let (sender, answer) = oneshot::channel();
-        let first = turns.write("/a", soon(), async { answer.await.map_err(Failure::late) });
+    async fn cancelled_write_blocks_the_key_until_it_completes() {
+        let locks = WriteLocks::default();
+        let (sender, response) = oneshot::channel();
+        let first = locks.write("/a", soon(), async { response.await.map_err(Failure::timeout) });
         let gone = tokio::time::timeout(Duration::from_millis(10), first).await;
         assert!(gone.is_err(), "it has no answer yet");
 
-        drop(turns.wait("/b", soon()).await.unwrap());
+        drop(locks.wait("/b", soon()).await.unwrap());
         let short = Deadline::after(Duration::from_millis(10));
-        let failure = turns.write("/a", short, async { Ok(()) }).await.unwrap_err();
+        let failure = locks.write("/a", short, async { Ok(()) }).await.unwrap_err();
         assert_eq!(failure.fate, Fate::NotApplied);
         sender.send(()).unwrap();
-        drop(turns.wait("/a", soon()).await.unwrap());
-        turns.write("/a", soon(), async { Ok(()) }).await.unwrap();
+        drop(locks.wait("/a", soon()).await.unwrap());
+        locks.write("/a", soon(), async { Ok(()) }).await.unwrap();
     }
 }
