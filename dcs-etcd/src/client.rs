@@ -1,10 +1,10 @@
 //! Server selection, per-attempt timeouts and failover between etcd servers.
 //!
 //! ```text
-//!   run(request) ─► the connection in use ──ok──► note the header ─► answer
+//!   run(request) ─► the current connection ──ok──► check the header ─► response
 //!                        │ none, or broken
 //!                        ▼
-//!                   next server in order, within this attempt's share of the deadline
+//!                   next server in order, within the per-attempt timeout
 //! ```
 //!
 //! The client uses one server at a time and keeps it while it works (`servers.rs` defines the order). A connection that missed its deadline
@@ -25,56 +25,56 @@ use tokio::time::Instant;
 
 use crate::config::{Access, Config};
 use crate::failure::{Class, Failure};
-use crate::history::{Header, Memory, Proof, Standing};
-use crate::servers::{Occasion, Servers};
+use crate::history::{Header, Origin, Recency, Tracker};
+use crate::servers::{Servers, Trigger};
 use crate::target::Target;
 use crate::tries::Tries;
-use crate::wire::{Headed, Wire};
+use crate::wire::{HasHeader, Wire};
 
-/// No attempt gets less than this, unless the deadline is nearer.
-const LEAST_SHARE: Duration = Duration::from_secs(1);
+/// Minimum timeout for one attempt, unless the deadline is sooner.
+const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A single server gets this many attempts, as do all of up to that many together.
-const LEAST_ATTEMPTS: u32 = 3;
+/// Minimum number of attempts that `retry_timeout` is divided into, even if there are fewer servers.
+const MIN_ATTEMPTS: u32 = 3;
 
-/// What may be done about a request whose answer was lost.
+/// The retry policy for a request whose response was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Repeat {
-    /// Ask again, elsewhere: asking twice is the same as asking once.
+    /// The request is idempotent, so it can be retried on another server.
     Freely,
-    /// Ask again only if it certainly had no effect; otherwise tell the caller.
+    /// Retry only if the request is known to have had no effect. Otherwise return the error to the caller.
     IfNotApplied,
 }
 
-/// How a request is to be treated.
+/// The options of one call to [`Client::run`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Call {
-    /// For errors, e.g. `renew the leader lock`.
+    /// The operation's name in errors, e.g. `renew the leader lock`.
     pub(crate) operation: &'static str,
     pub(crate) repeat: Repeat,
-    pub(crate) backing: Backing,
+    pub(crate) guarantee: Guarantee,
 }
 
-/// Who stands behind the answer.
+/// The consistency guarantee of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Backing {
-    /// A majority of the servers.
+pub(crate) enum Guarantee {
+    /// A quorum of the servers confirms the response.
     Majority,
-    /// The server alone, which must know what we know.
+    /// A single server responds, and must be at least as current as every earlier response.
     OneServer,
-    /// The server alone, whose view of the keys does not matter.
+    /// A single server responds, and its revision does not matter.
     OneServerAnyRevision,
 }
 
-/// An answer, and what it came with.
+/// A successful response, with its header and the result of the staleness check.
 #[derive(Debug)]
-pub(crate) struct Answer<T> {
+pub(crate) struct Response<T> {
     pub(crate) value: T,
     pub(crate) header: Header,
-    pub(crate) standing: Standing,
+    pub(crate) recency: Recency,
 }
 
-/// The way to the servers.
+/// A client that sends requests to one server at a time and fails over to the others.
 #[derive(Debug)]
 pub(crate) struct Client<W> {
     shared: Arc<Shared<W>>,
@@ -90,9 +90,9 @@ impl<W> Clone for Client<W> {
 struct Shared<W> {
     config: Config,
     state: Mutex<State<W>>,
-    /// The serial of the connection in use; zero if there is none.
+    /// The serial number of the current connection, or zero if there is none.
     in_use: watch::Sender<u64>,
-    /// Its count changes only while `state` is locked, together with the cursors.
+    /// The rollback count changes only while `state` is locked, so that it stays consistent with the cursors.
     detector: Detector,
 }
 
@@ -103,8 +103,8 @@ struct State<W> {
     servers: Servers,
     connection: Option<Arc<W>>,
     last_serial: u64,
-    memory: Memory,
-    asked_for_members: Option<Instant>,
+    tracker: Tracker,
+    members_listed_at: Option<Instant>,
     discovery: Option<AbortHandle>,
 }
 
@@ -124,8 +124,8 @@ impl<W: Wire> Client<W> {
             servers: Servers::new(&config),
             connection: None,
             last_serial: 0,
-            memory: Memory::default(),
-            asked_for_members: None,
+            tracker: Tracker::default(),
+            members_listed_at: None,
             discovery: None,
         };
         let (in_use, detector) = (watch::Sender::new(0), Detector::new(W::STORE));
@@ -140,13 +140,13 @@ impl<W: Wire> Client<W> {
         self.shared.lock().timing = timing;
     }
 
-    /// From now on this user and these certificates. The connection in use has the former ones and is given up.
+    /// Switches to new credentials and certificates. If they changed, closes the current connection, which uses the old ones.
     pub(crate) async fn set_access(&self, access: &Access) -> Result<(), TlsError> {
         if self.shared.lock().access.tls != access.tls {
             let settings = access.tls.clone();
-            // A broken file must not cost a connection that works. What cannot be judged now shows at the next connection.
-            let made = tokio::task::spawn_blocking(move || settings.config()).await;
-            made.map_or(Ok(()), |made| made.map(drop))?;
+            // Validate first, so that a bad file does not break a working connection. Other errors surface on the next connect.
+            let loaded = tokio::task::spawn_blocking(move || settings.config()).await;
+            loaded.map_or(Ok(()), |loaded| loaded.map(drop))?;
         }
         let mut state = self.shared.lock();
         if state.access != *access {
@@ -157,74 +157,74 @@ impl<W: Wire> Client<W> {
         Ok(())
     }
 
-    /// The server in use.
+    /// Returns the address of the current server.
     pub(crate) fn server(&self) -> Option<String> {
         self.shared.lock().connection.as_ref().map(|connection| connection.target().address.to_string())
     }
 
-    /// The serial of the connection in use, whenever it changes.
+    /// Subscribes to changes of the current connection's serial number.
     pub(crate) fn in_use(&self) -> watch::Receiver<u64> {
         self.shared.in_use.subscribe()
     }
 
-    /// The serial of the connection in use, if there is one.
+    /// Returns the serial number of the current connection, if any.
     pub(crate) fn serial_in_use(&self) -> Option<u64> {
         self.shared.lock().connection.as_ref().map(|connection| connection.serial())
     }
 
-    /// The newest raft term that an answer has told.
+    /// Returns the latest Raft term seen in a response.
     pub(crate) fn term(&self) -> u64 {
-        self.shared.lock().memory.term()
+        self.shared.lock().tracker.term()
     }
 
-    /// How long one server may take: a fair part of `retry_timeout`.
-    pub(crate) fn share(&self) -> Duration {
+    /// Returns the per-attempt timeout: `retry_timeout` divided by the number of servers (at least three), and at least one second.
+    pub(crate) fn attempt_timeout(&self) -> Duration {
         let state = self.shared.lock();
-        let attempts = u32::try_from(state.servers.count()).unwrap_or(u32::MAX).max(LEAST_ATTEMPTS);
-        (state.timing.retry_timeout / attempts).max(LEAST_SHARE)
+        let attempts = u32::try_from(state.servers.count()).unwrap_or(u32::MAX).max(MIN_ATTEMPTS);
+        (state.timing.retry_timeout / attempts).max(MIN_ATTEMPT_TIMEOUT)
     }
 
-    /// Where `revision` stands in the stream of changes.
+    /// Converts a revision to a cursor.
     pub(crate) fn cursor(&self, revision: u64) -> Cursor {
-        self.shared.lock().memory.cursor(revision)
+        self.shared.lock().tracker.cursor(revision)
     }
 
-    /// The revision at `cursor`; nothing if that history is over.
+    /// Converts a cursor to a revision. Returns `None` if the cursor predates the last rollback.
     pub(crate) fn revision(&self, cursor: Cursor) -> Option<u64> {
-        self.shared.lock().memory.revision(cursor)
+        self.shared.lock().tracker.revision(cursor)
     }
 
     pub(crate) fn detector(&self) -> &Detector {
         &self.shared.detector
     }
 
-    /// The rollback count, and what is known of the history since the last rollback.
-    pub(crate) fn history(&self) -> (u64, Memory) {
+    /// Returns the rollback count and the cluster state observed since the last rollback.
+    pub(crate) fn history(&self) -> (u64, Tracker) {
         let state = self.shared.lock();
-        (self.detector().count(), state.memory)
+        (self.detector().count(), state.tracker)
     }
 
-    /// Takes note of the answer to a request that was sent at the rollback count `rollbacks`. Returns `None` if another request has
-    /// detected a rollback since: the answer may be from either side of it.
-    pub(crate) fn observe(&self, rollbacks: u64, header: Header, proof: Proof) -> Option<Standing> {
+    /// Checks and records the header of a response. `rollbacks` is the rollback count when the request was sent. Returns `None` if
+    /// another request has detected a rollback since then, because the response may be from before or after it.
+    pub(crate) fn observe(&self, rollbacks: u64, header: Header, origin: Origin) -> Option<Recency> {
         let mut state = self.shared.lock();
         if self.detector().count() != rollbacks {
             return None;
         }
-        let Some(evidence) = state.memory.contradiction(header, proof) else { return Some(state.memory.observe(header, proof)) };
+        let Some(evidence) = state.tracker.contradiction(header, origin) else { return Some(state.tracker.observe(header, origin)) };
         self.roll_back(&mut state, rollbacks, header, &evidence);
-        Some(Standing::Current)
+        Some(Recency::Current)
     }
 
     /// Checks the keys of a read against `baseline`, and records them. Returns `false` if a majority must confirm the read.
-    pub(crate) fn accept_read<T>(&self, baseline: &Baseline, backing: Backing, answer: &Answer<T>, entries: &[Entry]) -> bool {
-        if answer.standing == Standing::Behind {
+    pub(crate) fn accept_read<T>(&self, baseline: &Baseline, guarantee: Guarantee, response: &Response<T>, entries: &[Entry]) -> bool {
+        if response.recency == Recency::Behind {
             return false;
         }
         match baseline.contradiction(revisions(entries)) {
-            None => self.detector().record(baseline, answer.header.revision, revisions(entries)),
-            Some(_) if backing != Backing::Majority => return false,
-            Some(evidence) => self.roll_back(&mut self.shared.lock(), baseline.rollbacks(), answer.header, &evidence),
+            None => self.detector().record(baseline, response.header.revision, revisions(entries)),
+            Some(_) if guarantee != Guarantee::Majority => return false,
+            Some(evidence) => self.roll_back(&mut self.shared.lock(), baseline.rollbacks(), response.header, &evidence),
         }
         true
     }
@@ -232,57 +232,57 @@ impl<W: Wire> Client<W> {
     /// Reports a rollback and drops the connection, which restarts the watch and the keepalive stream.
     fn roll_back(&self, state: &mut State<W>, rollbacks: u64, header: Header, evidence: &str) {
         if self.detector().report(rollbacks, evidence) {
-            state.memory.begin_anew(header);
+            state.tracker.restart_from(header);
             state.connection = None;
             self.shared.in_use.send_replace(0);
         }
     }
 
-    /// Does `request`, with as many servers as the deadline allows.
+    /// Executes `request`, trying further servers until it succeeds, fails permanently, or the deadline passes.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future drops the request; the connection stays usable.
-    pub(crate) async fn run<T, E, F, Fut>(&self, call: Call, deadline: Deadline, request: F) -> Result<Answer<T>, Error>
+    pub(crate) async fn run<T, E, F, Fut>(&self, call: Call, deadline: Deadline, request: F) -> Result<Response<T>, Error>
     where
-        T: Headed,
+        T: HasHeader,
         E: Into<Failure>,
         F: Fn(Arc<W>) -> Fut,
         Fut: Future<Output = Result<T, E>>,
     {
         let mut tries = Tries::new(W::STORE, call.operation, deadline);
         while !deadline.has_passed() {
-            let (rollbacks, memory) = self.history();
-            let floor = memory.floor();
-            let proof = match call.backing {
-                Backing::Majority => Proof::Majority { floor },
-                Backing::OneServer => Proof::OneServer { floor },
-                Backing::OneServerAnyRevision => Proof::OneServer { floor: 0 },
+            let (rollbacks, tracker) = self.history();
+            let floor = tracker.floor();
+            let origin = match call.guarantee {
+                Guarantee::Majority => Origin::Majority { floor },
+                Guarantee::OneServer => Origin::OneServer { floor },
+                Guarantee::OneServerAnyRevision => Origin::OneServer { floor: 0 },
             };
-            let attempt = deadline.at_most(self.share());
+            let attempt = deadline.at_most(self.attempt_timeout());
             let (connection, failure) = match self.connection(attempt).await {
                 Err((target, failure)) => {
-                    tries.note(target.as_ref(), failure.fate, &failure.cause);
+                    tries.record(target.as_ref(), failure.fate, &failure.cause);
                     (None, failure)
                 }
                 Ok(connection) => match attempt.bound("etcd request", request(Arc::clone(&connection))).await {
                     Ok(Ok(value)) => {
-                        connection.has_answered();
+                        connection.mark_responded();
                         let header = value.header().unwrap_or_default();
-                        let standing = match self.observe(rollbacks, header, proof) {
-                            Some(standing) => standing,
+                        let recency = match self.observe(rollbacks, header, origin) {
+                            Some(recency) => recency,
                             None if call.repeat == Repeat::Freely => continue,
-                            None => Standing::Current,
+                            None => Recency::Current,
                         };
                         self.find_members_if_due(&connection);
-                        return Ok(Answer { value, header, standing });
+                        return Ok(Response { value, header, recency });
                     }
                     outcome => {
                         let failure = match outcome {
                             Ok(Err(error)) => connection.explain(error.into()),
                             _ => Failure::lost("the server timed out"),
                         };
-                        tries.note(Some(connection.target()), failure.fate, &failure.cause);
+                        tries.record(Some(connection.target()), failure.fate, &failure.cause);
                         (Some(connection), failure)
                     }
                 },
@@ -290,12 +290,12 @@ impl<W: Wire> Client<W> {
             let pause = match failure.class {
                 Class::NextServer | Class::Broken => {
                     if let Some(connection) = &connection {
-                        self.set_aside(&**connection, &failure);
+                        self.fail_over(&**connection, &failure);
                     }
                     tries.pause_after_round(self.shared.lock().servers.targets())
                 }
                 Class::Busy => Some(tries.pause()),
-                // A new connection gets a new token, or goes on without one.
+                // Reconnect, which obtains a new token or continues without one.
                 Class::Token | Class::AuthOff => {
                     let retry = self.renew_token(connection.as_ref());
                     if !retry || tries.tokens_used_up() {
@@ -304,9 +304,9 @@ impl<W: Wire> Client<W> {
                     None
                 }
                 Class::Misconfigured | Class::Malformed => {
-                    // Whatever answers there is no etcd: the next request goes elsewhere.
+                    // The peer is not a usable etcd server, so send the next request to another one.
                     if let Some(connection) = &connection {
-                        self.set_aside(&**connection, &failure);
+                        self.fail_over(&**connection, &failure);
                     }
                     return Err(failure.into_error(W::STORE, call.operation));
                 }
@@ -319,18 +319,18 @@ impl<W: Wire> Client<W> {
                 if deadline.remaining() <= pause {
                     break;
                 }
-                // Everything known has failed: addresses may have changed. If they cannot be told, the old ones stay.
-                let _ = self.shared.look_up(Occasion::AllFailed, deadline.at_most(self.share())).await;
+                // Every known server has failed, so the addresses may have changed. A failed lookup keeps the old ones.
+                let _ = self.shared.look_up(Trigger::AllFailed, deadline.at_most(self.attempt_timeout())).await;
                 tokio::time::sleep(pause).await;
             }
         }
         Err(tries.into_error())
     }
 
-    /// The connection in use, or a new one to the next server.
+    /// Returns the current connection, or connects to the next server.
     pub(crate) async fn connection(&self, deadline: Deadline) -> Result<Arc<W>, (Option<Target>, Failure)> {
         if self.shared.lock().servers.targets() == 0 {
-            self.shared.look_up(Occasion::First, deadline).await.map_err(|failure| (None, failure))?;
+            self.shared.look_up(Trigger::First, deadline).await.map_err(|failure| (None, failure))?;
         }
         let (target, serial, access, timing) = {
             let mut state = self.shared.lock();
@@ -343,14 +343,14 @@ impl<W: Wire> Client<W> {
             state.last_serial += 1;
             (target, state.last_serial, state.access.clone(), state.timing)
         };
-        let patience = (self.share() / 2).max(LEAST_SHARE);
+        let timeout = (self.attempt_timeout() / 2).max(MIN_ATTEMPT_TIMEOUT);
         let opening = W::open(target.clone(), serial, access.clone(), timing);
-        let opened = match deadline.at_most(patience).bound("connect", opening).await {
+        let opened = match deadline.at_most(timeout).bound("connect", opening).await {
             Ok(opened) => opened,
             Err(_) => Err(Failure::unreachable("connect to etcd")),
         };
         match opened {
-            Ok(connection) => Ok(self.put_to_use(connection, &access)),
+            Ok(connection) => Ok(self.activate(connection, &access)),
             Err(failure) => {
                 self.shared.lock().servers.skip(&target);
                 tracing::debug!(server = %target, cause = %failure.cause, "cannot connect to etcd");
@@ -359,8 +359,8 @@ impl<W: Wire> Client<W> {
         }
     }
 
-    /// Makes `connection` the one in use, unless another task was faster.
-    fn put_to_use(&self, connection: W, access: &Access) -> Arc<W> {
+    /// Installs `connection` as the current one, unless another task has connected first.
+    fn activate(&self, connection: W, access: &Access) -> Arc<W> {
         let connection = {
             let mut state = self.shared.lock();
             if let Some(other) = &state.connection {
@@ -368,11 +368,11 @@ impl<W: Wire> Client<W> {
             }
             let connection = Arc::new(connection);
             if state.access != *access {
-                // Exchanged in the meantime: this one serves its first request and nothing more.
+                // The credentials were reloaded while connecting, so use this connection for one request only.
                 return connection;
             }
             state.connection = Some(Arc::clone(&connection));
-            state.asked_for_members = None;
+            state.members_listed_at = None;
             self.shared.in_use.send_replace(connection.serial());
             connection
         };
@@ -381,7 +381,7 @@ impl<W: Wire> Client<W> {
     }
 
     /// Discards `connection` and moves to the next server.
-    pub(crate) fn set_aside(&self, connection: &W, failure: &Failure) {
+    pub(crate) fn fail_over(&self, connection: &W, failure: &Failure) {
         let mut state = self.shared.lock();
         if state.connection.as_ref().is_some_and(|current| current.serial() == connection.serial()) {
             state.connection = None;
@@ -391,7 +391,7 @@ impl<W: Wire> Client<W> {
         }
     }
 
-    /// Gives `connection` up to get a new token from the same server. `false` if we have nothing to get one with.
+    /// Closes `connection`, so that reconnecting to the same server obtains a new token. Returns `false` if there are no credentials.
     fn renew_token(&self, connection: Option<&Arc<W>>) -> bool {
         let mut state = self.shared.lock();
         if let (Some(ours), Some(current)) = (connection, &state.connection)
@@ -403,17 +403,17 @@ impl<W: Wire> Client<W> {
         state.access.credentials.is_some()
     }
 
-    /// Asks for the list of members if that was not done on this connection, or long ago.
+    /// Fetches the member list in the background, once per connection and then every ten `ttl`.
     fn find_members_if_due(&self, connection: &Arc<W>) {
         if !self.shared.config.discover {
             return;
         }
         let mut state = self.shared.lock();
         let interval = state.timing.ttl * 10;
-        if state.asked_for_members.is_some_and(|asked| asked.elapsed() < interval) {
+        if state.members_listed_at.is_some_and(|at| at.elapsed() < interval) {
             return;
         }
-        state.asked_for_members = Some(Instant::now());
+        state.members_listed_at = Some(Instant::now());
         let task = find_members(Arc::downgrade(&self.shared), Arc::clone(connection));
         if let Some(old) = state.discovery.replace(tokio::spawn(task).abort_handle()) {
             old.abort();
@@ -430,23 +430,23 @@ async fn find_members<W: Wire>(shared: Weak<Shared<W>>, connection: Arc<W>) {
         Err(cause) => return tracing::debug!(%cause, "cannot list the etcd members"),
     };
     if let Some(shared) = shared.upgrade() {
-        // Members whose names cannot be resolved are left out; the configured servers are known already.
-        let _ = shared.look_up(Occasion::Members(members), deadline).await;
+        // Ignore failures: members whose names do not resolve are skipped, and the configured servers are already known.
+        let _ = shared.look_up(Trigger::Members(members), deadline).await;
     }
 }
 
 impl<W: Wire> Shared<W> {
-    /// State changes are complete before the guard is dropped, so that a poisoned lock is still a good one.
+    /// Locks the state. Poisoning is ignored, because no update leaves the state inconsistent.
     fn lock(&self) -> MutexGuard<'_, State<W>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Looks servers up. Fails if none has an address.
-    async fn look_up(&self, occasion: Occasion, deadline: Deadline) -> Result<(), Failure> {
+    /// Refreshes the server list. Fails if no server has an address.
+    async fn look_up(&self, trigger: Trigger, deadline: Deadline) -> Result<(), Failure> {
         let servers = self.lock().servers.clone();
-        // Peers that DNS names are asked with the certificates of the last reload.
+        // Peers found through SRV records are queried with the certificates of the latest reload.
         let config = Config { access: self.lock().access.clone(), ..self.config.clone() };
-        let (servers, outcome) = servers.look_up(&config, occasion, deadline).await;
+        let (servers, outcome) = servers.look_up(&config, trigger, deadline).await;
         let mut state = self.lock();
         let in_use = state.connection.as_ref().map(|connection| connection.target().clone());
         state.servers.replace(servers, in_use.as_ref());

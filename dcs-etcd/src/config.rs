@@ -1,18 +1,18 @@
-//! The options of the `etcd3:` and `etcd:` sections, which are the same.
+//! The options of the `etcd3:` and `etcd:` sections. Both accept the same options.
 //!
 //! | option | meaning |
 //! | --- | --- |
-//! | `host` | `host[:port]`, port 2379 unless `port` says otherwise |
-//! | `hosts` | a list, or a comma-separated string, of the same |
-//! | `port` | the port of hosts that have none |
+//! | `host` | `host[:port]`; the default port is `port`, or 2379 |
+//! | `hosts` | a list or comma-separated string of `host[:port]` |
+//! | `port` | the port for hosts that specify none |
 //! | `protocol` | `http` (default) or `https` |
 //! | `url` | `http(s)://[user:password@]host[:port]` |
 //! | `proxy` | like `url`; implies `use_proxies` |
-//! | `use_proxies` | use the servers as they are written, without asking them for others |
-//! | `username`, `password` | authentication of etcd |
+//! | `use_proxies` | use only the configured servers, without discovering other members |
+//! | `username`, `password` | credentials for etcd's authentication |
 //! | `cacert` | the CA file; by default the system trust store |
-//! | `cert`, `key` | the client's certificate; the key may be in the file of the certificate |
-//! | `srv`, `srv_suffix` | the domain whose DNS SRV records name the servers, and a suffix for the record names |
+//! | `cert`, `key` | the client certificate; the key may be in the same file |
+//! | `srv`, `srv_suffix` | the domain whose DNS SRV records list the servers, and a suffix for the record names |
 //! | `discovery_srv`, `srv_domain` | older names of `srv` |
 //!
 //! The first of `proxy`, `srv`, `hosts`, `url`, `host` takes precedence; if DNS returns no server, the others are used. Numbers and
@@ -27,37 +27,37 @@ use serde_json::{Map, Value};
 
 use crate::endpoint::{DEFAULT_PORT, Endpoint, Scheme, parse_port};
 
-/// Where the servers are and how to be let in.
+/// The addresses of the etcd servers and the credentials for them.
 #[derive(Clone)]
 pub struct Config {
-    /// As they are written. Empty only if there is `srv`.
+    /// The configured endpoints. Empty only if `srv` is set.
     pub(crate) endpoints: Vec<Endpoint>,
     pub(crate) srv: Option<Srv>,
-    /// Whether servers are asked for the others.
+    /// Whether to discover other servers from etcd's member list.
     pub(crate) discover: bool,
     pub(crate) access: Access,
 }
 
-/// How servers let us in. This part of a [`Config`] can be exchanged while the store is in use.
+/// Credentials and TLS settings. This part of a [`Config`] can be reloaded while the store is in use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Access {
     pub(crate) credentials: Option<Credentials>,
     pub(crate) tls: ClientTls,
 }
 
-/// Where DNS names the servers.
+/// The settings for server discovery through DNS SRV records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Srv {
     pub(crate) domain: String,
     pub(crate) suffix: Option<String>,
     /// The configured protocol. With HTTPS, records of unencrypted services are not used.
     pub(crate) scheme: Scheme,
-    /// Whom to ask instead of the system's name servers.
+    /// A name server to use instead of the system's resolver configuration.
     #[cfg(test)]
     pub(crate) name_server: Option<std::net::SocketAddr>,
 }
 
-/// User name and password of etcd's own authentication.
+/// The user name and password for etcd's built-in authentication.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Credentials {
     pub(crate) username: String,
@@ -65,11 +65,11 @@ pub(crate) struct Credentials {
 }
 
 impl Config {
-    /// Reads the section. Ignores unknown options and does no I/O.
+    /// Parses the section. Ignores unknown options and does no I/O.
     ///
     /// # Errors
     ///
-    /// An option has a wrong form, or no server is named.
+    /// Returns an error if an option has an invalid value or no server is configured.
     ///
     /// # Example
     ///
@@ -83,7 +83,7 @@ impl Config {
         Self::from_section_named("etcd3", section)
     }
 
-    /// Reads a section of the same form under another name.
+    /// Parses a section with the same options, using `name` in error messages.
     pub(crate) fn from_section_named(name: &'static str, section: &Map<String, Value>) -> Result<Self, OptionError> {
         let section = Section(Options::new(name, section));
         let proxy = section.0.text("proxy")?;
@@ -94,26 +94,26 @@ impl Config {
             Some(proxy) => Some(("proxy", proxy.clone())),
             None => section.0.text("url")?.map(|url| ("url", url)),
         };
-        let mut of_url = None;
+        let mut from_url = None;
         if let Some((key, url)) = url {
             let (endpoint, user) = Endpoint::parse_url(&url).map_err(|problem| section.0.error(key, problem))?;
             if let Some(user) = user {
                 let password = user.password.unwrap_or_default();
                 credentials = Some(Credentials { username: user.username, password });
             }
-            of_url = Some(endpoint);
+            from_url = Some(endpoint);
         }
-        let srv = if proxy.is_some() { None } else { section.srv(of_url.as_ref().map(|endpoint| endpoint.scheme))? };
-        let endpoints = match of_url {
+        let srv = if proxy.is_some() { None } else { section.srv(from_url.as_ref().map(|endpoint| endpoint.scheme))? };
+        let endpoints = match from_url {
             Some(endpoint) if proxy.is_some() || section.0.value("hosts").is_none() => vec![endpoint],
-            // A URL tells the protocol of servers that do not.
-            of_url => section.hosts(of_url.map(|endpoint| endpoint.scheme), srv.is_none())?,
+            // The scheme of `url` applies to hosts that do not specify one.
+            from_url => section.hosts(from_url.map(|endpoint| endpoint.scheme), srv.is_none())?,
         };
 
         Ok(Self { endpoints, srv, discover: !proxies, access: Access { credentials, tls: section.tls()? } })
     }
 
-    /// Whether `other` names one of these servers too, by the same protocol. If not, its user and certificates are probably of no use here.
+    /// Whether `other` has a server in common with this one, over the same protocol. If not, its credentials are unlikely to be valid here.
     #[must_use]
     pub fn shares_servers_with(&self, other: &Self) -> bool {
         self.srv.is_some() && self.srv == other.srv || self.endpoints.iter().any(|endpoint| other.endpoints.contains(endpoint))
@@ -139,7 +139,7 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// What only this section has.
+/// Parsers for the options specific to etcd.
 struct Section<'a>(Options<'a>);
 
 impl Section<'_> {
@@ -185,7 +185,7 @@ impl Section<'_> {
             let domain = domain.trim().trim_end_matches('.').to_owned();
             let suffix = self.0.text("srv_suffix")?.map(|suffix| suffix.trim().to_owned());
             for (key, part) in [(key, Some(&domain)), ("srv_suffix", suffix.as_ref())] {
-                if part.is_some_and(|part| !is_part_of_a_name(part)) {
+                if part.is_some_and(|part| !is_dns_name(part)) {
                     return Err(self.0.error(key, "it is not valid in a DNS name"));
                 }
             }
@@ -219,7 +219,7 @@ impl Section<'_> {
     }
 }
 
-fn is_part_of_a_name(text: &str) -> bool {
+fn is_dns_name(text: &str) -> bool {
     !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) && !text.contains("..")
 }
 
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_may_be_a_list_or_text() {
+    fn hosts_accepts_list_or_comma_separated_string() {
         let both = ["http://a:2379", "http://b:4001"];
         assert_eq!(endpoints(serde_json::json!({"hosts": ["a", "b:4001", "a:2379"]})), both);
         assert_eq!(endpoints(serde_json::json!({"hosts": "a:2379, b:4001,"})), both);
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_of_proxy_hosts_url_and_host_counts() {
+    fn precedence_is_proxy_hosts_url_then_host() {
         let mut section = serde_json::json!({
             "proxy": "https://p:1", "url": "http://u:2", "hosts": "h:3", "host": "x:4",
         });
@@ -258,7 +258,7 @@ mod tests {
 
     #[cfg(feature = "srv")]
     #[test]
-    fn service_records_need_no_other_servers_and_have_older_names() {
+    fn srv_and_its_aliases_work_without_hosts() {
         for key in ["srv", "discovery_srv", "srv_domain"] {
             let config = read(serde_json::json!({(key): "example.com.", "srv_suffix": "db"})).unwrap();
             let srv = config.srv.unwrap();
@@ -271,21 +271,21 @@ mod tests {
     }
 
     #[test]
-    fn a_url_tells_the_protocol_and_the_user_of_hosts() {
+    fn url_supplies_scheme_and_credentials_for_hosts() {
         let config = read(serde_json::json!({"url": "https://u:p@x", "hosts": "a,b"})).unwrap();
         assert_eq!(config.endpoints.iter().map(Endpoint::url).collect::<Vec<_>>(), ["https://a:2379", "https://b:2379"]);
         assert!(config.access.credentials.is_some());
     }
 
     #[test]
-    fn proxies_are_not_asked_for_other_servers() {
+    fn proxy_options_disable_member_discovery() {
         assert!(!read(serde_json::json!({"proxy": "http://p"})).unwrap().discover);
         assert!(!read(serde_json::json!({"host": "a", "use_proxies": "on"})).unwrap().discover);
         assert!(read(serde_json::json!({"host": "a", "use_proxies": false})).unwrap().discover);
     }
 
     #[test]
-    fn credentials_come_from_the_url_or_from_options_and_are_never_shown() {
+    fn credentials_are_parsed_and_password_is_redacted() {
         let config = read(serde_json::json!({"url": "http://u:secret@a", "username": "x", "password": "y"})).unwrap();
         assert_eq!(config.access.credentials.as_ref().unwrap().username, "u");
         let text = format!("{config:?}");
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_are_verified_with_and_without_a_ca() {
+    fn servers_are_verified_with_or_without_cacert() {
         let config = read(serde_json::json!({"host": "a", "protocol": "https", "cacert": "/ca.crt"})).unwrap();
         assert_eq!(config.access.tls.verify, Verify::Full);
         let config = read(serde_json::json!({"host": "a", "protocol": "https", "cert": "/c.pem"})).unwrap();
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn every_complaint_names_its_key() {
+    fn validation_errors_name_the_option() {
         let cases = [
             (serde_json::json!({}), "`etcd3`: no server is configured; set `hosts` to a list of `host:port`"),
             (serde_json::json!({"hosts": []}), "`etcd3.hosts`: no server is configured; set `hosts` to a list of `host:port`"),

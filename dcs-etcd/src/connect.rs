@@ -1,4 +1,4 @@
-//! One connection to one server.
+//! A gRPC connection to one etcd server.
 //!
 //! This module opens TCP and TLS itself and gives the client library a single connection that is never re-established. The library's own
 //! balancing and reconnecting would bypass the rotation, hide the difference between a failed connect and a lost response, and not apply
@@ -28,22 +28,22 @@ use crate::members;
 use crate::target::Target;
 use crate::wire::Wire;
 
-/// A whole cluster has to fit into one answer, and gRPC's default of 4 MiB is less than two large values.
-const LARGEST_ANSWER: usize = 64 << 20;
+/// Maximum response size. One response must hold all keys of a cluster, which can exceed gRPC's default of 4 MiB.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// How often an idle watch asks whether the server is still there. etcd counts pings closer than 5 s as an attack.
+/// The HTTP/2 ping interval for an idle watch. etcd treats pings less than 5 s apart as abuse.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Patroni uses etcd's HTTP gateway, so its configuration may name a port that serves nothing else.
 const HTTP_ONLY: &str = "a port of etcd's `--listen-client-http-urls` serves no gRPC: use the port of `--listen-client-urls`";
 
-/// The clients of one live connection.
+/// The gRPC service clients that share one connection.
 pub(crate) struct Connection {
     target: Target,
     serial: u64,
-    answered: AtomicBool,
-    /// Whether we present a certificate.
-    certified: bool,
+    responded: AtomicBool,
+    /// Whether the client presents a certificate.
+    has_cert: bool,
     kv: KvClient,
     lease: LeaseClient,
     watch: WatchClient,
@@ -51,9 +51,9 @@ pub(crate) struct Connection {
     maintenance: MaintenanceClient,
 }
 
-/// Why there is no connection.
+/// A failure to establish or keep a connection.
 #[derive(Debug, thiserror::Error)]
-enum Problem {
+enum ConnectionError {
     #[error("cannot connect to {0}")]
     Tcp(Target, #[source] io::Error),
     #[error("cannot establish TLS with {0}")]
@@ -78,8 +78,9 @@ impl Wire for Connection {
 
     async fn open(target: Target, serial: u64, access: Access, timing: Timing) -> Result<Self, Failure> {
         let Access { credentials, tls } = access;
-        let certified = tls.cert.is_some();
-        let stream = TcpStream::connect(target.address).await.map_err(|error| Failure::unreachable(Problem::Tcp(target.clone(), error)))?;
+        let has_cert = tls.cert.is_some();
+        let stream =
+            TcpStream::connect(target.address).await.map_err(|error| Failure::unreachable(ConnectionError::Tcp(target.clone(), error)))?;
         tune(&stream, timing);
         let channel = match target.endpoint.scheme {
             Scheme::Http => channel(&target, stream, timing).await?,
@@ -87,15 +88,15 @@ impl Wire for Connection {
         };
         let client = authenticate(channel, &target, credentials)
             .await
-            .map_err(|failure| usual_reason(failure, target.endpoint.scheme, certified))?;
+            .map_err(|failure| add_likely_cause(failure, target.endpoint.scheme, has_cert))?;
         Ok(Self {
             target,
             serial,
-            answered: AtomicBool::new(false),
-            certified,
-            kv: client.kv_client().max_decoding_message_size(LARGEST_ANSWER),
+            responded: AtomicBool::new(false),
+            has_cert,
+            kv: client.kv_client().max_decoding_message_size(MAX_RESPONSE_BYTES),
             lease: client.lease_client(),
-            watch: client.watch_client().max_decoding_message_size(LARGEST_ANSWER),
+            watch: client.watch_client().max_decoding_message_size(MAX_RESPONSE_BYTES),
             cluster: client.cluster_client(),
             maintenance: client.maintenance_client(),
         })
@@ -109,17 +110,17 @@ impl Wire for Connection {
         self.serial
     }
 
-    fn has_answered(&self) {
-        self.answered.store(true, Ordering::Relaxed);
+    fn mark_responded(&self) {
+        self.responded.store(true, Ordering::Relaxed);
     }
 
-    /// Adds the usual reasons to a connection that broke before the first answer: what the server had to say about it is
-    /// mostly lost with the connection.
+    /// Adds the likely causes if the connection broke before its first response. The server's own error message is usually lost
+    /// with the connection.
     fn explain(&self, failure: Failure) -> Failure {
-        if self.answered.load(Ordering::Relaxed) {
+        if self.responded.load(Ordering::Relaxed) {
             return failure;
         }
-        usual_reason(failure, self.target.endpoint.scheme, self.certified)
+        add_likely_cause(failure, self.target.endpoint.scheme, self.has_cert)
     }
 
     async fn members(&self) -> Result<Vec<Endpoint>, BoxError> {
@@ -147,18 +148,18 @@ impl Connection {
     }
 }
 
-fn usual_reason(failure: Failure, scheme: Scheme, certified: bool) -> Failure {
+fn add_likely_cause(failure: Failure, scheme: Scheme, has_cert: bool) -> Failure {
     if failure.class != Class::Broken {
-        // With TLS, etcd's HTTP port negotiates HTTP/2 and then does not know the gRPC path.
-        let is_plain_http = ["status: 404", "status code 404"].iter().any(|words| failure.cause.to_string().contains(words));
-        return if is_plain_http { failure.perhaps(HTTP_ONLY) } else { failure };
+        // With TLS, etcd's HTTP-only port negotiates HTTP/2 and then returns 404 for gRPC paths.
+        let is_plain_http = ["status: 404", "status code 404"].iter().any(|pattern| failure.cause.to_string().contains(pattern));
+        return if is_plain_http { failure.with_hint(HTTP_ONLY) } else { failure };
     }
-    let reason = match (scheme, certified) {
+    let reason = match (scheme, has_cert) {
         (Scheme::Http, _) => "the server may require TLS, or may not support HTTP/2, which gRPC requires",
         (Scheme::Https, true) => "the server may have rejected the client certificate",
         (Scheme::Https, false) => "the server may require a client certificate (`cert` and `key`)",
     };
-    failure.perhaps(&format!("{reason}; {HTTP_ONLY}"))
+    failure.with_hint(&format!("{reason}; {HTTP_ONLY}"))
 }
 
 async fn authenticate(
@@ -166,7 +167,7 @@ async fn authenticate(
     target: &Target,
     credentials: Option<Credentials>,
 ) -> Result<etcd_client::Client, Failure> {
-    // A server that has lost its leader says so at once instead of letting us wait.
+    // Make a server without a Raft leader fail requests immediately instead of blocking them.
     let options = ConnectOptions::new().with_require_leader(true);
     let without_user = |channel| etcd_client::Client::from_channel(Channel::Tonic(channel), Some(options.clone()));
     let Some(Credentials { username, password }) = credentials else { return Ok(without_user(channel).await?) };
@@ -178,13 +179,13 @@ async fn authenticate(
                 tracing::debug!(server = %target, "etcd authentication is disabled; continuing without credentials");
                 Ok(without_user(channel).await?)
             }
-            // Nothing but the question for a token was sent.
+            // Only the authentication request was sent, so the caller's request was not applied.
             failure => Err(Failure { fate: Fate::NotApplied, ..failure }),
         },
     }
 }
 
-/// Detects a dead peer within the ttl. A failure to set this is not fatal.
+/// Sets TCP options that detect a dead peer within the ttl. A failure to set them is not fatal.
 fn tune(stream: &TcpStream, timing: Timing) {
     let idle = timing.loop_wait + timing.retry_timeout;
     let interval = (timing.ttl.saturating_sub(idle) / 3).max(Duration::from_secs(1));
@@ -210,29 +211,29 @@ async fn encrypt(target: &Target, stream: TcpStream, settings: ClientTls) -> Res
     };
     tls.alpn_protocols = vec![b"h2".to_vec()];
     let name = ServerName::try_from(target.endpoint.host.clone())
-        .map_err(|_| Failure::unreachable(Problem::Name(target.endpoint.host.clone())))?;
+        .map_err(|_| Failure::unreachable(ConnectionError::Name(target.endpoint.host.clone())))?;
     let stream = TlsConnector::from(Arc::new(tls))
         .connect(name, stream)
         .await
-        .map_err(|error| Failure::unreachable(Problem::Tls(target.clone(), error)))?;
+        .map_err(|error| Failure::unreachable(ConnectionError::Tls(target.clone(), error)))?;
     if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
-        return Err(Failure::unreachable(Problem::NotHttp2(target.clone())));
+        return Err(Failure::unreachable(ConnectionError::NotHttp2(target.clone())));
     }
     Ok(stream)
 }
 
-/// Speaks HTTP/2 over `io`, once: when it breaks, requests fail without having been sent.
+/// Runs HTTP/2 over `io` and never reconnects. After the connection breaks, requests fail without being sent.
 async fn channel<S>(target: &Target, io: S, timing: Timing) -> Result<tonic::transport::Channel, Failure>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let invalid = |error: BoxError| Failure::unreachable(Problem::Tcp(target.clone(), io::Error::other(error)));
+    let invalid = |error: BoxError| Failure::unreachable(ConnectionError::Tcp(target.clone(), io::Error::other(error)));
     let origin = target.endpoint.url().parse::<tonic::transport::Uri>().map_err(|error| invalid(error.into()))?;
     let mut io = Some(TokioIo::new(io));
     let server = target.clone();
-    let connector = tower::service_fn(move |_| std::future::ready(io.take().ok_or_else(|| Problem::Broken(server.clone()))));
-    // The scheme of the address says "no TLS" to the library; the origin says to etcd what it really is, without which it
-    // would not look at the client's certificate.
+    let connector = tower::service_fn(move |_| std::future::ready(io.take().ok_or_else(|| ConnectionError::Broken(server.clone()))));
+    // The `http` scheme stops tonic from adding its own TLS. The origin gives etcd the real scheme, without which etcd would ignore the
+    // client certificate.
     tonic::transport::Endpoint::from_shared(format!("http://{}", target.endpoint))
         .map_err(|error| invalid(error.into()))?
         .origin(origin)

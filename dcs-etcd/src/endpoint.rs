@@ -6,7 +6,7 @@ use std::net::IpAddr;
 pub(crate) use dcs_core::host_port::port as parse_port;
 use dcs_core::host_port::{self, Bracketed};
 
-/// The port if none is given.
+/// etcd's default client port.
 pub(crate) const DEFAULT_PORT: u16 = 2379;
 
 /// Whether the connection is encrypted.
@@ -16,16 +16,16 @@ pub(crate) enum Scheme {
     Https,
 }
 
-/// One server by name or address.
+/// The scheme, host and port of one server.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Endpoint {
     pub(crate) scheme: Scheme,
-    /// Without brackets.
+    /// A host name or an IP address. An IPv6 address has no brackets.
     pub(crate) host: String,
     pub(crate) port: u16,
 }
 
-/// User name and password as part of a URL.
+/// The user name and password in a URL.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct UserInfo {
     pub(crate) username: String,
@@ -50,8 +50,8 @@ impl Scheme {
 }
 
 impl Endpoint {
-    /// Reads `host`, `host:port`, `[::1]`, `[::1]:port` or a bare IPv6 address; also a whole URL, because people write
-    /// those in lists of hosts.
+    /// Parses `host`, `host:port`, `[::1]`, `[::1]:port` or a bare IPv6 address. Also accepts a full URL, because host lists often
+    /// contain URLs.
     pub(crate) fn parse(text: &str, scheme: Scheme, default_port: u16) -> Result<Self, String> {
         let text = text.trim();
         if text.contains("://") {
@@ -66,8 +66,8 @@ impl Endpoint {
         Ok(Self { scheme, host: checked_host(host)?, port })
     }
 
-    /// Reads `http(s)://[user[:password]@]host[:port][/]`. What is in front of the `@` is taken as it stands, without
-    /// decoding: so do the agents that these files were written for.
+    /// Parses `http(s)://[user[:password]@]host[:port][/]`. The credentials are not percent-decoded, for compatibility with
+    /// configuration files written for Patroni.
     pub(crate) fn parse_url(text: &str) -> Result<(Self, Option<UserInfo>), String> {
         let (scheme, rest) = text.trim().split_once("://").ok_or("it must begin with `http://` or `https://`")?;
         let scheme = Scheme::parse(scheme).ok_or_else(|| format!("the scheme is `{scheme}`, not `http` or `https`"))?;
@@ -88,12 +88,12 @@ impl Endpoint {
         Ok((Self { scheme, host: checked_host(host)?, port }, user))
     }
 
-    /// The address, if the host is one.
+    /// Returns the host as an IP address, or `None` if it is a name.
     pub(crate) fn address(&self) -> Option<IpAddr> {
         self.host.parse().ok()
     }
 
-    /// `scheme://host:port`, with brackets where an IPv6 address needs them.
+    /// Formats the endpoint as `scheme://host:port`, with brackets around an IPv6 address.
     pub(crate) fn url(&self) -> String {
         format!("{}://{self}", self.scheme.as_str())
     }
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_are_read_as_people_write_them() {
+    fn parse_accepts_common_host_formats_and_rejects_others() {
         let cases = [
             ("localhost", "http://localhost:2379"),
             (" etcd-1.example.com:4001 ", "http://etcd-1.example.com:4001"),
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_may_carry_credentials() {
+    fn url_credentials_are_parsed_without_decoding() {
         let (endpoint, user) = Endpoint::parse_url("https://root:p@ss:w%20d@[::1]:4001/v3?x#y").unwrap();
         assert_eq!(endpoint.url(), "https://[::1]:4001");
         let user = user.unwrap();

@@ -14,18 +14,18 @@ use crate::failure::{Chain, Class, Failure};
 /// The store's name in the configuration, in errors and in logs.
 pub(crate) const STORE: &str = "etcd3";
 
-/// An error response of the server.
+/// An error status returned by the server.
 #[derive(Debug, thiserror::Error)]
 #[error("{code}: {message}")]
-struct Answer {
+struct ServerError {
     code: &'static str,
     message: String,
 }
 
-/// Code (any if absent), a part of the message in lower case, what to do, what became of a write.
+/// gRPC code (`None` matches any), lowercase substring of the message, failure class, and whether a write was applied.
 type Row = (Option<Code>, &'static str, Class, Fate);
 
-/// The first row that fits counts.
+/// The classification rules. The first matching row wins.
 const TABLE: &[Row] = &[
     // Authentication. All of these are checked before anything is proposed to the cluster.
     (None, "invalid auth token", Class::Token, Fate::NotApplied),
@@ -45,7 +45,7 @@ const TABLE: &[Row] = &[
     (None, "message length too large", Class::TooLarge, Fate::Unknown),
     (None, "database space exceeded", Class::Refused, Fate::NotApplied),
     (None, "too many requests", Class::Busy, Fate::NotApplied),
-    // The cluster's state. "no leader" comes from a check in front of the request.
+    // Cluster state. etcd checks for "no leader" before it processes the request.
     (None, "no leader", Class::NextServer, Fate::NotApplied),
     (None, "not capable", Class::NextServer, Fate::NotApplied),
     (None, "not supported for learner", Class::NextServer, Fate::NotApplied),
@@ -53,9 +53,9 @@ const TABLE: &[Row] = &[
     (Some(Code::DeadlineExceeded), "", Class::Busy, Fate::Unknown),
     (Some(Code::FailedPrecondition), "", Class::Busy, Fate::NotApplied),
     (Some(Code::ResourceExhausted), "", Class::Busy, Fate::Unknown),
-    // Something else listens there.
+    // The peer is not an etcd v3 server.
     (Some(Code::Unimplemented), "", Class::Misconfigured, Fate::NotApplied),
-    // Definite answers
+    // Definite rejections
     (Some(Code::InvalidArgument), "", Class::Refused, Fate::NotApplied),
     (Some(Code::NotFound), "", Class::Refused, Fate::NotApplied),
     (Some(Code::AlreadyExists), "", Class::Refused, Fate::NotApplied),
@@ -64,7 +64,7 @@ const TABLE: &[Row] = &[
     (None, "", Class::NextServer, Fate::Unknown),
 ];
 
-fn look_up(code: Code, message: &str) -> (Class, Fate) {
+fn classify(code: Code, message: &str) -> (Class, Fate) {
     let message = message.to_ascii_lowercase();
     TABLE
         .iter()
@@ -72,7 +72,7 @@ fn look_up(code: Code, message: &str) -> (Class, Fate) {
         .map_or((Class::NextServer, Fate::Unknown), |(_, _, class, fate)| (*class, *fate))
 }
 
-/// The meaning of an error of the client library. A request that found no connection certainly did nothing.
+/// Classifies an error from the client library. If no connection could be established, the request was not applied.
 impl From<etcd_client::Error> for Failure {
     fn from(error: etcd_client::Error) -> Self {
         use etcd_client::Error as E;
@@ -82,14 +82,14 @@ impl From<etcd_client::Error> for Failure {
                     let cause = Box::new(Chain(chain(never_sent)));
                     return Self { class: Class::Broken, fate: Fate::NotApplied, cause };
                 }
-                let (class, fate) = look_up(status.code(), status.message());
+                let (class, fate) = classify(status.code(), status.message());
                 let cause: BoxError = match status.source() {
-                    // What the server says has no source.
+                    // A status sent by the server has no source, so this is a transport error.
                     Some(source) => {
                         let class = if class == Class::NextServer { Class::Broken } else { class };
                         return Self { class, fate, cause: Box::new(Chain(chain(source))) };
                     }
-                    None => Box::new(Answer { code: name_of(status.code()), message: status.message().to_owned() }),
+                    None => Box::new(ServerError { code: name_of(status.code()), message: status.message().to_owned() }),
                 };
                 Self { class, fate, cause }
             }
@@ -102,7 +102,7 @@ impl From<etcd_client::Error> for Failure {
     }
 }
 
-/// An answer that does not have the form it must have.
+/// Builds the error for a response with an unexpected format.
 pub(crate) fn malformed(operation: &'static str, problem: &'static str) -> Error {
     Error::new(STORE, operation, ErrorKind::Malformed, Fate::Unknown).because(problem)
 }
@@ -144,18 +144,18 @@ fn name_of(code: Code) -> &'static str {
 mod tests {
     use super::*;
 
-    /// Code and message as etcd 3.4 to 3.6 send them (`api/v3rpc/rpctypes/error.go`), and what they mean.
+    /// The codes and messages are those of etcd 3.4 to 3.6 (`api/v3rpc/rpctypes/error.go`). Every table row must have an example.
     #[test]
-    fn the_answers_of_etcd_mean_what_the_table_says() {
+    fn grpc_errors_map_to_expected_class_and_fate() {
         use Fate::{NotApplied, Unknown};
         let cases = [
-            // Users
+            // Authentication
             (Code::Unauthenticated, "etcdserver: invalid auth token", Class::Token, NotApplied, ErrorKind::Denied),
             (Code::Unauthenticated, "a message of the future", Class::Token, NotApplied, ErrorKind::Denied),
             (Code::InvalidArgument, "etcdserver: revision of auth store is old", Class::Token, NotApplied, ErrorKind::Denied),
             (Code::InvalidArgument, "etcdserver: user name is empty", Class::Token, NotApplied, ErrorKind::Denied),
             (Code::PermissionDenied, "etcdserver: permission denied", Class::Token, NotApplied, ErrorKind::Denied),
-            // A watch tells it in the text of its end.
+            // A watch reports the error in its cancel reason.
             (
                 Code::Unknown,
                 "rpc error: code = PermissionDenied desc = etcdserver: permission denied",
@@ -195,7 +195,7 @@ mod tests {
             (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded", Class::Refused, NotApplied, ErrorKind::Unavailable),
             (Code::ResourceExhausted, "etcdserver: too many requests", Class::Busy, NotApplied, ErrorKind::Unavailable),
             (Code::ResourceExhausted, "a message of the future", Class::Busy, Unknown, ErrorKind::Unavailable),
-            // The cluster
+            // Cluster state
             (Code::Unavailable, "etcdserver: no leader", Class::NextServer, NotApplied, ErrorKind::Unavailable),
             (Code::Unavailable, "etcdserver: leader changed", Class::NextServer, Unknown, ErrorKind::Unavailable),
             (Code::FailedPrecondition, "etcdserver: not leader", Class::Busy, NotApplied, ErrorKind::Unavailable),
@@ -227,9 +227,9 @@ mod tests {
             (Code::Unavailable, "etcdserver: rpc not supported for learner", Class::NextServer, NotApplied, ErrorKind::Unavailable),
             (Code::DataLoss, "etcdserver: corrupt cluster", Class::NextServer, Unknown, ErrorKind::Unavailable),
             (Code::DeadlineExceeded, "context deadline exceeded", Class::Busy, Unknown, ErrorKind::Unavailable),
-            // Not etcd, or none of these APIs
+            // The peer is not etcd, or does not serve this API
             (Code::Unimplemented, "unknown service etcdserverpb.KV", Class::Misconfigured, NotApplied, ErrorKind::Misconfigured),
-            // What we should never ask for
+            // Requests that this client should never send
             (Code::InvalidArgument, "etcdserver: key is not provided", Class::Refused, NotApplied, ErrorKind::Unavailable),
             (Code::NotFound, "etcdserver: member not found", Class::Refused, NotApplied, ErrorKind::Unavailable),
             (Code::AlreadyExists, "a message of the future", Class::Refused, NotApplied, ErrorKind::Unavailable),
@@ -255,13 +255,13 @@ mod tests {
                 let message = message.to_ascii_lowercase();
                 TABLE.iter().position(|(row, part, ..)| row.is_none_or(|row| row == code) && message.contains(part))
             };
-            let is_shown = cases.iter().any(|(code, message, ..)| found(*code, message) == Some(index));
-            assert!(is_shown, "no answer is an example of the row {row:?} `{part}`");
+            let is_covered = cases.iter().any(|(code, message, ..)| found(*code, message) == Some(index));
+            assert!(is_covered, "no answer is an example of the row {row:?} `{part}`");
         }
     }
 
     #[test]
-    fn a_request_that_found_no_connection_did_nothing() {
+    fn connect_failure_is_classified_as_not_applied() {
         let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
         let status = tonic::Status::from_error(Box::new(tonic::ConnectError(Box::new(refused))));
         let failure = Failure::from(etcd_client::Error::GRpcStatus(status));

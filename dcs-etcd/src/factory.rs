@@ -1,4 +1,4 @@
-//! The sections `etcd3` and `etcd`: the two APIs of etcd, which do not see each other's keys.
+//! Registry factories for the `etcd3` and `etcd` sections. The two etcd APIs have separate key spaces.
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ const OPTIONS: &[&str] = &[
 pub struct EtcdFactory;
 
 impl EtcdFactory {
-    /// The factory, for [`Registry::with`](dcs_core::registry::Registry::with).
+    /// Creates the factory, to be passed to [`Registry::with`](dcs_core::registry::Registry::with).
     pub const fn new() -> Self {
         Self
     }
@@ -60,7 +60,7 @@ impl Factory for EtcdFactory {
 
     async fn open(&self, config: &StoreConfig) -> Result<Box<dyn Backend>, OpenError> {
         let client = Arc::new(Etcd::new(Config::from_section(&config.options)?, config.timing, Arc::clone(&config.clock)));
-        Ok(Box::new(Open { clusters: KeyValueBackend::new(Arc::clone(&client) as _, config), client }))
+        Ok(Box::new(EtcdBackend { clusters: KeyValueBackend::new(Arc::clone(&client) as _, config), client }))
     }
 
     fn is_same_store(&self, former: &StoreConfig, now: &StoreConfig) -> Result<bool, OpenError> {
@@ -78,7 +78,7 @@ impl Factory for EtcdFactory {
 pub struct EtcdV2Factory;
 
 impl EtcdV2Factory {
-    /// The factory, for [`Registry::with`](dcs_core::registry::Registry::with).
+    /// Creates the factory, to be passed to [`Registry::with`](dcs_core::registry::Registry::with).
     pub const fn new() -> Self {
         Self
     }
@@ -101,7 +101,7 @@ impl Factory for EtcdV2Factory {
 
     async fn open(&self, config: &StoreConfig) -> Result<Box<dyn Backend>, OpenError> {
         let client = Arc::new(EtcdV2::new(v2::Config::from_section(&config.options)?, config.timing, Arc::clone(&config.clock)));
-        Ok(Box::new(Open { clusters: KeyValueBackend::new(Arc::clone(&client) as _, config), client }))
+        Ok(Box::new(EtcdBackend { clusters: KeyValueBackend::new(Arc::clone(&client) as _, config), client }))
     }
 
     fn is_same_store(&self, former: &StoreConfig, now: &StoreConfig) -> Result<bool, OpenError> {
@@ -127,13 +127,13 @@ async fn tls_mismatch(config: &StoreConfig) -> Option<String> {
 }
 
 #[derive(Debug)]
-struct Open<C> {
+struct EtcdBackend<C> {
     clusters: KeyValueBackend,
     client: Arc<C>,
 }
 
 #[async_trait]
-impl Backend for Open<Etcd> {
+impl Backend for EtcdBackend<Etcd> {
     fn dcs(&self, participant: &Participant) -> Arc<dyn Dcs> {
         self.clusters.dcs(participant)
     }
@@ -148,7 +148,7 @@ impl Backend for Open<Etcd> {
 }
 
 #[async_trait]
-impl Backend for Open<EtcdV2> {
+impl Backend for EtcdBackend<EtcdV2> {
     fn dcs(&self, participant: &Participant) -> Arc<dyn Dcs> {
         self.clusters.dcs(participant)
     }

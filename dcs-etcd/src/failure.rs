@@ -4,35 +4,35 @@ use std::fmt;
 
 use dcs_core::{BoxError, Error, ErrorKind, Fate};
 
-/// What to do about a failure.
+/// The category of a failure, which determines how the client retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Class {
-    /// This server is of no use now: ask another.
+    /// This server is currently unusable: try another one.
     NextServer,
-    /// The same, because the connection broke.
+    /// The connection broke: try another server.
     Broken,
-    /// The cluster is busy or has no leader yet: pause, ask again.
+    /// The cluster is busy or has no leader yet: back off and retry.
     Busy,
-    /// Our token is not (or no longer) valid: get a new one, ask again.
+    /// The auth token is missing, invalid or expired: get a new one and retry.
     Token,
     /// Authentication is disabled: continue without a token.
     AuthOff,
     /// The lease does not exist.
     LeaseGone,
-    /// A permanent rejection.
+    /// The credentials were rejected permanently.
     Denied,
-    /// Too large for etcd.
+    /// The request or response exceeds a size limit.
     TooLarge,
-    /// Cannot be done, and asking again will not help within this call.
+    /// etcd rejected the request, and retrying within this call will not help.
     Refused,
-    /// Local settings are wrong, or what listens there does not speak this protocol.
+    /// The local configuration is wrong, or the peer does not speak this protocol.
     Misconfigured,
-    /// The answer does not have the form it must have.
+    /// The response has an unexpected format.
     Malformed,
 }
 
 impl Class {
-    /// What the caller of the store should do.
+    /// Returns the error kind that the store's caller sees.
     pub(crate) const fn kind(self) -> ErrorKind {
         match self {
             Self::NextServer | Self::Broken | Self::Busy | Self::Refused | Self::AuthOff => ErrorKind::Unavailable,
@@ -44,7 +44,7 @@ impl Class {
     }
 }
 
-/// A request, or the attempt to connect, failed.
+/// A failed request or connection attempt, with its classification.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) class: Class,
@@ -52,7 +52,7 @@ pub(crate) struct Failure {
     pub(crate) cause: BoxError,
 }
 
-/// The whole chain of an error as one text, without repetitions.
+/// An error and its sources, flattened into one message without duplicates.
 #[derive(Debug)]
 pub(crate) struct Chain(pub(crate) String);
 
@@ -65,23 +65,23 @@ impl fmt::Display for Chain {
 impl std::error::Error for Chain {}
 
 impl Failure {
-    /// No connection could be had.
+    /// No connection could be established, so the request was not sent.
     pub(crate) fn unreachable(cause: impl Into<BoxError>) -> Self {
         Self { class: Class::NextServer, fate: Fate::NotApplied, cause: cause.into() }
     }
 
-    /// The same failure with what may be the reason.
-    pub(crate) fn perhaps(self, reason: &str) -> Self {
+    /// Appends a likely cause to the message.
+    pub(crate) fn with_hint(self, reason: &str) -> Self {
         let cause = Box::new(Chain(format!("{}; {reason}", self.cause)));
         Self { cause, ..self }
     }
 
-    /// A connection broke, or did not answer, with a request on it.
+    /// The connection broke or timed out with a request in flight, so the outcome is unknown.
     pub(crate) fn lost(cause: impl Into<BoxError>) -> Self {
         Self { class: Class::NextServer, fate: Fate::Unknown, cause: cause.into() }
     }
 
-    /// The failure as the contract's error.
+    /// Converts the failure into a [`dcs_core::Error`].
     pub(crate) fn into_error(self, store: &'static str, operation: &'static str) -> Error {
         let Self { class, fate, cause } = self;
         Error { kind: class.kind(), fate, operation, store, source: Some(cause) }
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kind_tells_the_caller_what_to_do() {
+    fn failure_class_maps_to_error_kind() {
         let kinds = [
             (Class::NextServer, ErrorKind::Unavailable),
             (Class::Broken, ErrorKind::Unavailable),

@@ -5,7 +5,7 @@
 
 use dcs_core::Cursor;
 
-/// What an answer says about the server it came from. A term of zero is one that it did not tell (errors of the v2 API).
+/// The server state reported in a response. A term of zero means unknown, as in error responses of the v2 API.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) cluster: u64,
@@ -19,85 +19,85 @@ impl From<&etcd_client::ResponseHeader> for Header {
     }
 }
 
-/// Who stands behind an answer.
+/// Whether a response was confirmed by a quorum or came from a single server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Proof {
-    /// A majority: the request was part of the log, or of a linearizable read, and was sent when `floor` was the newest
-    /// revision that we had seen.
+pub(crate) enum Origin {
+    /// The request went through the Raft log or was a linearizable read. `floor` was the newest revision seen when the request was
+    /// sent.
     Majority {
-        /// See [`Memory::floor`].
+        /// See [`Tracker::floor`].
         floor: u64,
     },
-    /// The server alone; it must not show less than `floor`.
+    /// A single server responded. Its revision must be at least `floor`.
     OneServer {
-        /// See [`Memory::floor`]; zero if the revision does not matter.
+        /// See [`Tracker::floor`]; zero if the revision does not matter.
         floor: u64,
     },
 }
 
-/// Whether an answer can be used.
+/// Whether a response is recent enough to be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
-    /// It fits what we know.
+pub(crate) enum Recency {
+    /// The response is at least as recent as earlier ones.
     Current,
-    /// The server is behind what we have seen.
+    /// The server's term or revision is older than one already seen.
     Behind,
 }
 
-/// What we know.
+/// Tracks the cluster ID and the newest term and revision seen, and maps revisions to cursors.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Memory {
+pub(crate) struct Tracker {
     newest: Header,
-    /// Added to revisions to make cursors, so that those never go back, even if the store's history does.
+    /// The offset from revisions to cursors. It keeps cursors monotonic when the store is rolled back.
     base: u64,
 }
 
-impl Memory {
-    /// The newest revision seen. To be asked *before* a request is sent.
+impl Tracker {
+    /// Returns the newest revision seen. Call this *before* sending a request.
     pub(crate) const fn floor(&self) -> u64 {
         self.newest.revision
     }
 
-    /// The newest term seen.
+    /// Returns the newest Raft term seen.
     pub(crate) const fn term(&self) -> u64 {
         self.newest.term
     }
 
     /// Describes why `header` proves a rollback, if it does. A lower revision counts only if a majority confirms it.
-    pub(crate) fn contradiction(&self, header: Header, proof: Proof) -> Option<String> {
+    pub(crate) fn contradiction(&self, header: Header, origin: Origin) -> Option<String> {
         let (old, new) = (self.newest.cluster, header.cluster);
-        match proof {
+        match origin {
             _ if old == 0 || new == 0 => None,
             _ if old != new => Some(format!("the cluster id changed from {old:x} to {new:x}")),
-            Proof::Majority { floor } if header.revision < floor => {
+            Origin::Majority { floor } if header.revision < floor => {
                 Some(format!("the revision went back from {floor} to {}", header.revision))
             }
-            Proof::Majority { .. } | Proof::OneServer { .. } => None,
+            Origin::Majority { .. } | Origin::OneServer { .. } => None,
         }
     }
 
-    /// Takes note of an answer that is no [contradiction](Self::contradiction).
-    pub(crate) fn observe(&mut self, header: Header, proof: Proof) -> Standing {
+    /// Records a header that is not a [contradiction](Self::contradiction), and returns whether it is current.
+    pub(crate) fn observe(&mut self, header: Header, origin: Origin) -> Recency {
         if header == Header::default() {
-            // Some intermediaries leave it out. Nothing can be said then.
-            return Standing::Current;
+            // Some proxies omit the header, so staleness cannot be checked.
+            return Recency::Current;
         }
         if self.newest.cluster == 0 {
             self.newest = header;
-            return Standing::Current;
+            return Recency::Current;
         }
-        match proof {
-            Proof::OneServer { floor } if self.is_older(header.term) || header.revision < floor => {
+        match origin {
+            Origin::OneServer { floor } if self.is_older(header.term) || header.revision < floor => {
                 tracing::debug!(?header, newest = ?self.newest, "an etcd server is behind");
-                Standing::Behind
+                Recency::Behind
             }
             // A quorum may also lower the term: the higher one came from a partitioned server.
-            Proof::Majority { .. } | Proof::OneServer { .. } => {
+            Origin::Majority { .. } | Origin::OneServer { .. } => {
                 if header.term != 0 {
                     self.newest.term = header.term;
                 }
                 self.newest.revision = self.newest.revision.max(header.revision);
-                Standing::Current
+                Recency::Current
             }
         }
     }
@@ -107,17 +107,17 @@ impl Memory {
     }
 
     /// Continues from `header` after a rollback. All earlier cursors become invalid.
-    pub(crate) fn begin_anew(&mut self, header: Header) {
+    pub(crate) fn restart_from(&mut self, header: Header) {
         self.base = self.cursor(self.newest.revision).0 + 1;
         self.newest = header;
     }
 
-    /// The position of `revision` in the stream of changes.
+    /// Converts a revision to a cursor.
     pub(crate) const fn cursor(&self, revision: u64) -> Cursor {
         Cursor(self.base + revision)
     }
 
-    /// The revision at `cursor`; nothing if it belongs to a history that is over.
+    /// Converts a cursor to a revision. Returns `None` if the cursor predates the last rollback.
     pub(crate) const fn revision(&self, cursor: Cursor) -> Option<u64> {
         cursor.0.checked_sub(self.base)
     }
@@ -127,75 +127,75 @@ impl Memory {
 mod tests {
     use super::*;
 
-    const ONE: Proof = Proof::OneServer { floor: 0 };
+    const ONE: Origin = Origin::OneServer { floor: 0 };
 
     fn header(cluster: u64, term: u64, revision: u64) -> Header {
         Header { cluster, term, revision }
     }
 
     #[test]
-    fn hard_case_10_a_server_with_an_older_term_is_behind() {
-        let mut memory = Memory::default();
-        assert_eq!(memory.observe(header(1, 5, 10), ONE), Standing::Current);
-        assert_eq!(memory.observe(header(1, 6, 10), ONE), Standing::Current);
-        assert_eq!(memory.observe(header(1, 5, 99), ONE), Standing::Behind);
-        assert_eq!(memory.floor(), 10, "what it says does not count");
+    fn hard_case_10_server_with_older_term_is_stale() {
+        let mut tracker = Tracker::default();
+        assert_eq!(tracker.observe(header(1, 5, 10), ONE), Recency::Current);
+        assert_eq!(tracker.observe(header(1, 6, 10), ONE), Recency::Current);
+        assert_eq!(tracker.observe(header(1, 5, 99), ONE), Recency::Behind);
+        assert_eq!(tracker.floor(), 10, "what it says does not count");
     }
 
     #[test]
-    fn a_read_from_one_server_must_show_what_was_seen_before_it_was_sent() {
-        let mut memory = Memory::default();
-        memory.observe(header(1, 5, 10), Proof::Majority { floor: 0 });
-        let floor = memory.floor();
-        assert_eq!(memory.observe(header(1, 5, 9), Proof::OneServer { floor }), Standing::Behind);
-        assert_eq!(memory.observe(header(1, 5, 9), ONE), Standing::Current, "a keepalive may come from a slower server");
+    fn serializable_read_below_known_revision_is_stale() {
+        let mut tracker = Tracker::default();
+        tracker.observe(header(1, 5, 10), Origin::Majority { floor: 0 });
+        let floor = tracker.floor();
+        assert_eq!(tracker.observe(header(1, 5, 9), Origin::OneServer { floor }), Recency::Behind);
+        assert_eq!(tracker.observe(header(1, 5, 9), ONE), Recency::Current, "a keepalive may come from a slower server");
     }
 
     #[test]
-    fn a_majority_overrules_a_term_seen_on_a_server_that_was_cut_off() {
-        let mut memory = Memory::default();
-        memory.observe(header(1, 5, 10), ONE);
-        memory.observe(header(1, 50, 10), ONE);
-        assert_eq!(memory.observe(header(1, 5, 11), Proof::Majority { floor: 10 }), Standing::Current);
-        assert_eq!(memory.observe(header(1, 5, 12), ONE), Standing::Current);
+    fn quorum_overrides_term_of_a_partitioned_server() {
+        let mut tracker = Tracker::default();
+        tracker.observe(header(1, 5, 10), ONE);
+        tracker.observe(header(1, 50, 10), ONE);
+        assert_eq!(tracker.observe(header(1, 5, 11), Origin::Majority { floor: 10 }), Recency::Current);
+        assert_eq!(tracker.observe(header(1, 5, 12), ONE), Recency::Current);
     }
 
     /// Must hold: case 10
     #[test]
-    fn cursors_never_go_back_even_if_history_does() {
-        let mut memory = Memory::default();
-        memory.observe(header(1, 5, 100), ONE);
-        let old = memory.cursor(100);
-        // Restored under the same id: term and revision are lower, and a majority says so.
-        assert_eq!(memory.contradiction(header(1, 2, 7), Proof::OneServer { floor: 100 }), None, "it may only lag");
-        assert!(memory.contradiction(header(1, 2, 7), Proof::Majority { floor: 100 }).is_some());
-        memory.begin_anew(header(1, 2, 7));
-        assert!(memory.cursor(7) > old);
-        assert_eq!(memory.revision(old), None);
-        assert_eq!(memory.revision(memory.cursor(7)), Some(7));
-        // Another cluster at the same addresses.
-        let old = memory.cursor(7);
-        assert!(memory.contradiction(header(2, 2, 3), ONE).is_some());
-        memory.begin_anew(header(2, 2, 3));
-        assert!(memory.cursor(3) > old);
+    fn cursors_stay_monotonic_across_rollbacks() {
+        let mut tracker = Tracker::default();
+        tracker.observe(header(1, 5, 100), ONE);
+        let old = tracker.cursor(100);
+        // A restore with the same cluster ID: term and revision are lower, and a quorum confirms them.
+        assert_eq!(tracker.contradiction(header(1, 2, 7), Origin::OneServer { floor: 100 }), None, "it may only lag");
+        assert!(tracker.contradiction(header(1, 2, 7), Origin::Majority { floor: 100 }).is_some());
+        tracker.restart_from(header(1, 2, 7));
+        assert!(tracker.cursor(7) > old);
+        assert_eq!(tracker.revision(old), None);
+        assert_eq!(tracker.revision(tracker.cursor(7)), Some(7));
+        // A different cluster now runs at the same addresses.
+        let old = tracker.cursor(7);
+        assert!(tracker.contradiction(header(2, 2, 3), ONE).is_some());
+        tracker.restart_from(header(2, 2, 3));
+        assert!(tracker.cursor(3) > old);
     }
 
     #[test]
-    fn an_answer_without_a_term_is_judged_by_its_revision() {
-        let mut memory = Memory::default();
-        memory.observe(header(1, 5, 10), ONE);
-        assert_eq!(memory.observe(header(1, 0, 10), Proof::OneServer { floor: 10 }), Standing::Current);
-        assert_eq!(memory.observe(header(1, 0, 9), Proof::OneServer { floor: 10 }), Standing::Behind);
-        assert_eq!(memory.observe(header(1, 4, 11), ONE), Standing::Behind, "the term is still known");
+    fn response_without_term_is_checked_by_revision() {
+        let mut tracker = Tracker::default();
+        tracker.observe(header(1, 5, 10), ONE);
+        assert_eq!(tracker.observe(header(1, 0, 10), Origin::OneServer { floor: 10 }), Recency::Current);
+        assert_eq!(tracker.observe(header(1, 0, 9), Origin::OneServer { floor: 10 }), Recency::Behind);
+        assert_eq!(tracker.observe(header(1, 4, 11), ONE), Recency::Behind, "the term is still known");
     }
 
     #[test]
-    fn answers_may_overtake_each_other() {
-        let mut memory = Memory::default();
-        let floor = memory.floor();
-        memory.observe(header(1, 5, 11), Proof::Majority { floor });
-        assert_eq!(memory.contradiction(header(1, 5, 10), Proof::Majority { floor }), None);
-        assert_eq!(memory.observe(header(1, 5, 10), Proof::Majority { floor }), Standing::Current);
-        assert_eq!(memory.floor(), 11);
+    fn reordered_responses_are_not_a_rollback() {
+        let mut tracker = Tracker::default();
+        let floor = tracker.floor();
+        tracker.observe(header(1, 5, 11), Origin::Majority { floor });
+        assert_eq!(tracker.contradiction(header(1, 5, 10), Origin::Majority { floor }), None);
+        assert_eq!(tracker.observe(header(1, 5, 10), Origin::Majority { floor }), Recency::Current);
+        assert_eq!(tracker.floor(), 11);
     }
 }

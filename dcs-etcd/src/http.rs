@@ -1,15 +1,15 @@
-//! The HTTP requests that this crate sends.
+//! HTTP helpers for the v2 API and for querying peers.
 
 use dcs_core::tls::{ClientTls, TlsError};
 use dcs_core::{Fate, answer};
 
 use crate::failure::{Class, Failure};
 
-/// A whole cluster has to fit into one answer.
-const LARGEST_ANSWER: usize = 64 << 20;
+/// Maximum response size. One response must be able to hold all keys of a cluster.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// A client that goes where it is told and nowhere else: no proxies of the environment, no redirects, no attempts of its own
-/// that would hide what became of a request. Reads the files of `tls`, and blocks while it does.
+/// Returns a client builder with environment proxies, redirects and automatic retries disabled. A retry would hide whether a request
+/// was applied. Blocks while it reads the certificate files of `tls`.
 pub(crate) fn builder(tls: &ClientTls) -> Result<reqwest::ClientBuilder, TlsError> {
     Ok(reqwest::Client::builder()
         .tls_backend_preconfigured(tls.config()?)
@@ -20,11 +20,11 @@ pub(crate) fn builder(tls: &ClientTls) -> Result<reqwest::ClientBuilder, TlsErro
         .user_agent(concat!("quorate/", env!("CARGO_PKG_VERSION"))))
 }
 
-/// The whole body of an answer.
+/// Reads the complete response body, up to the size limit.
 pub(crate) async fn body(mut response: reqwest::Response) -> Result<Vec<u8>, Failure> {
     let mut body = Vec::new();
     while let Some(piece) = response.chunk().await? {
-        answer::extend(&mut body, &piece, LARGEST_ANSWER).map_err(|error| Failure {
+        answer::extend(&mut body, &piece, MAX_RESPONSE_BYTES).map_err(|error| Failure {
             class: Class::Malformed,
             fate: Fate::Unknown,
             cause: Box::new(error),

@@ -18,65 +18,65 @@ use dcs_core::model::HandleId;
 use dcs_core::{Clock, Deadline, Error, ErrorKind, Fate, Handle, LeaderLease, Moment};
 use etcd_client::{GetOptions, LeaseGrantResponse, LeaseKeepAliveResponse, LeaseKeepAliveStream, LeaseKeeper};
 
-use crate::client::{Backing, Call, Client, Repeat};
+use crate::client::{Call, Client, Guarantee, Repeat};
 use crate::connect::Connection;
 use crate::error::{STORE, malformed};
 use crate::failure::Failure;
-use crate::history::{Header, Standing};
-use crate::wire::{Headed, Wire};
+use crate::history::{Header, Recency};
+use crate::wire::{HasHeader, Wire};
 
-/// Grants the lease when it is needed and keeps it alive.
+/// Requests the lease on demand and keeps it alive.
 #[derive(Debug)]
-pub(crate) struct Keeper {
+pub(crate) struct LeaseManager {
     client: Client<Connection>,
     clock: Arc<dyn Clock>,
     slot: Mutex<Slot>,
-    /// Refreshes take turns, because there is one stream of keepalives.
-    turn: tokio::sync::Mutex<()>,
+    /// Serializes refreshes, because they share one keepalive stream.
+    refresh_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
 struct Slot {
     held: Option<Held>,
-    /// No response is pending on it.
+    /// The idle keepalive stream. A request takes it out of the slot until the response has arrived.
     stream: Option<Stream>,
 }
 
-/// A lease that was alive.
+/// A lease that was alive when it was last granted or refreshed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Held {
     pub(crate) id: i64,
-    /// The ttl that was asked for when it was granted.
-    asked: Duration,
-    /// The ttl that etcd gave it.
+    /// The ttl that the client requested for this lease.
+    requested: Duration,
+    /// The ttl that etcd granted.
     granted: Duration,
-    /// Until when it certainly lives.
+    /// The period during which the lease is guaranteed to be alive.
     pub(crate) lease: LeaderLease,
-    /// The raft term of the server that said so; nothing if the library kept it to itself.
+    /// The Raft term of the confirming response, or `None` if the client library did not expose that response.
     pub(crate) term: Option<u64>,
 }
 
-/// A stream of keepalives on which every question had its answer.
+/// A keepalive stream with no outstanding request.
 #[derive(Debug)]
 struct Stream {
-    /// The serial of its connection.
+    /// The serial number of the stream's connection.
     connection: u64,
     keeper: LeaseKeeper,
-    answers: LeaseKeepAliveStream,
+    responses: LeaseKeepAliveStream,
 }
 
-/// What a keepalive found.
+/// The result of one keepalive.
 enum KeepaliveResult {
     Alive(LeaseKeepAliveResponse, Moment),
-    /// It lives; but opening the stream is all that was done, and the library looked at the answer itself.
+    /// The lease is alive. This keepalive opened the stream, and the client library consumed the response.
     Opened(Moment),
     Gone,
 }
 
-/// A grant, and when it was asked for.
+/// A grant response and the time at which its request was sent.
 struct Grant(LeaseGrantResponse, Moment);
 
-impl Headed for KeepaliveResult {
+impl HasHeader for KeepaliveResult {
     fn header(&self) -> Option<Header> {
         match self {
             Self::Alive(response, _) => response.header().map(Header::from),
@@ -85,7 +85,7 @@ impl Headed for KeepaliveResult {
     }
 }
 
-impl Headed for Grant {
+impl HasHeader for Grant {
     fn header(&self) -> Option<Header> {
         self.0.header().map(Header::from)
     }
@@ -97,26 +97,26 @@ impl Held {
     }
 }
 
-/// A lease as the contract names it.
+/// Converts a lease ID to a [`HandleId`].
 pub(crate) fn handle_id(lease: i64) -> HandleId {
     HandleId::new(lease.to_string())
 }
 
-impl Keeper {
+impl LeaseManager {
     pub(crate) fn new(client: Client<Connection>, clock: Arc<dyn Clock>) -> Self {
-        Self { client, clock, slot: Mutex::default(), turn: tokio::sync::Mutex::default() }
+        Self { client, clock, slot: Mutex::default(), refresh_lock: tokio::sync::Mutex::default() }
     }
 
     fn slot(&self) -> MutexGuard<'_, Slot> {
         self.slot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The lease, as last proved.
+    /// Returns the current lease as of its last refresh.
     pub(crate) fn held(&self) -> Option<Held> {
         self.slot().held
     }
 
-    /// The server said that lease `id` does not exist.
+    /// Discards lease `id` after etcd has reported that it does not exist.
     pub(crate) fn forget(&self, id: i64) {
         let mut slot = self.slot();
         if slot.held.is_some_and(|held| held.id == id) {
@@ -125,30 +125,31 @@ impl Keeper {
         }
     }
 
-    /// A lease that was proved less than `loop_wait` ago.
+    /// Returns a lease that was refreshed less than `loop_wait` ago, refreshing or requesting one if necessary.
     pub(crate) async fn ensure(&self, deadline: Deadline) -> Result<Held, Error> {
         let timing = self.client.timing();
         match self.held() {
-            Some(held) if held.asked == timing.ttl && self.clock.now().saturating_since(held.lease.sent_at()) < timing.loop_wait => {
+            Some(held) if held.requested == timing.ttl && self.clock.now().saturating_since(held.lease.sent_at()) < timing.loop_wait => {
                 Ok(held)
             }
             _ => self.refresh(deadline).await,
         }
     }
 
-    /// A lease that is proved now; a new one if there was none, if it is gone, or if the ttl has changed.
+    /// Refreshes the lease. Requests a new one if there is none, if it has expired, or if `ttl` has changed.
     ///
     /// # Cancel safety
     ///
-    /// A question without an answer takes its stream with it, so that no later answer can be mistaken for its own.
+    /// Cancelling a keepalive drops its stream, so that a late response cannot be matched to a later request.
     pub(crate) async fn refresh(&self, deadline: Deadline) -> Result<Held, Error> {
         let called_at = self.clock.now();
-        let turn = deadline.bound("an earlier refresh", self.turn.lock()).await;
-        let _turn = turn.map_err(|late| Error::new(STORE, "refresh the lease", ErrorKind::Unavailable, Fate::NotApplied).because(late))?;
+        let guard = deadline.bound("an earlier refresh", self.refresh_lock.lock()).await;
+        let _guard =
+            guard.map_err(|expired| Error::new(STORE, "refresh the lease", ErrorKind::Unavailable, Fate::NotApplied).because(expired))?;
         if let Some(held) = self.held()
-            && held.asked == self.client.timing().ttl
+            && held.requested == self.client.timing().ttl
         {
-            // Another caller's refresh was sent after this call began, so it proves as much.
+            // Another caller's refresh was sent after this call began, so its result can be reused.
             if held.lease.sent_at() > called_at && held.term.is_some() {
                 return Ok(held);
             }
@@ -163,10 +164,10 @@ impl Keeper {
 
     async fn grant(&self, deadline: Deadline) -> Result<Held, Error> {
         const OPERATION: &str = "get a lease";
-        let asked = self.client.timing().ttl;
-        let seconds = i64::try_from(asked.as_millis().div_ceil(1000).max(1)).unwrap_or(i64::MAX);
-        let call = Call { operation: OPERATION, repeat: Repeat::Freely, backing: Backing::Majority };
-        let answer = self
+        let requested = self.client.timing().ttl;
+        let seconds = i64::try_from(requested.as_millis().div_ceil(1000).max(1)).unwrap_or(i64::MAX);
+        let call = Call { operation: OPERATION, repeat: Repeat::Freely, guarantee: Guarantee::Majority };
+        let reply = self
             .client
             .run(call, deadline, |connection| {
                 let sent_at = self.clock.now();
@@ -174,62 +175,63 @@ impl Keeper {
                 async move { lease.grant(seconds, None).await.map(|response| Grant(response, sent_at)) }
             })
             .await?;
-        let Grant(response, sent_at) = answer.value;
+        let Grant(response, sent_at) = reply.value;
         let granted = lifetime(response.ttl()).ok_or_else(|| malformed(OPERATION, "the lease has no ttl"))?;
         let lease = LeaderLease::granted(sent_at, granted);
-        let new = Held { id: response.id(), asked, granted, lease, term: Some(answer.header.term) };
+        let new = Held { id: response.id(), requested, granted, lease, term: Some(reply.header.term) };
         *self.slot() = Slot { held: Some(new), stream: None };
         tracing::debug!(lease = new.id, ttl = ?granted, "etcd granted a lease");
         Ok(new)
     }
 
-    /// Refreshes `held`; nothing if it does not exist any more.
+    /// Refreshes `held`. Returns `None` if the lease no longer exists.
     async fn keep_alive(&self, held: Held, deadline: Deadline) -> Result<Option<Held>, Error> {
         const OPERATION: &str = "refresh the lease";
-        let call = Call { operation: OPERATION, repeat: Repeat::Freely, backing: Backing::OneServerAnyRevision };
+        let call = Call { operation: OPERATION, repeat: Repeat::Freely, guarantee: Guarantee::OneServerAnyRevision };
         loop {
-            let ask = |connection| self.pulse(connection, held.id);
-            let answer = self.client.run(call, deadline, ask).await?;
-            if answer.standing == Standing::Behind {
-                // Either this server is, or the newer term was never that of a majority. A majority can tell.
-                self.ask_majority(deadline).await?;
+            let request = |connection| self.send_keepalive(connection, held.id);
+            let reply = self.client.run(call, deadline, request).await?;
+            if reply.recency == Recency::Behind {
+                // Either this server is stale, or the newer term came from a partitioned server. A quorum read settles which.
+                self.read_from_quorum(deadline).await?;
                 continue;
             }
-            let (sent_at, granted, term) = match answer.value {
+            let (sent_at, granted, term) = match reply.value {
                 KeepaliveResult::Gone => return Ok(None),
                 KeepaliveResult::Opened(sent_at) => (sent_at, held.granted, None),
                 KeepaliveResult::Alive(response, sent_at) => match lifetime(response.ttl()) {
-                    Some(granted) => (sent_at, granted, Some(answer.header.term)),
+                    Some(granted) => (sent_at, granted, Some(reply.header.term)),
                     None => return Ok(None),
                 },
             };
-            let proved = Held { granted, lease: LeaderLease::granted(sent_at, granted), term, ..held };
+            let refreshed = Held { granted, lease: LeaderLease::granted(sent_at, granted), term, ..held };
             let mut slot = self.slot();
             if let Some(current) = &mut slot.held
                 && current.id == held.id
                 && current.lease.sent_at() <= sent_at
             {
-                *current = proved;
+                *current = refreshed;
             }
-            return Ok(Some(proved));
+            return Ok(Some(refreshed));
         }
     }
 
-    /// Learns from a majority of the servers what term and revision they are at.
-    async fn ask_majority(&self, deadline: Deadline) -> Result<(), Error> {
-        let call = Call { operation: "confirm with a quorum", repeat: Repeat::Freely, backing: Backing::Majority };
-        let ask = |connection: Arc<Connection>| async move { connection.kv().get("/", Some(GetOptions::new().with_count_only())).await };
-        self.client.run(call, deadline, ask).await.map(drop)
+    /// Performs a quorum read to learn the cluster's current term and revision.
+    async fn read_from_quorum(&self, deadline: Deadline) -> Result<(), Error> {
+        let call = Call { operation: "confirm with a quorum", repeat: Repeat::Freely, guarantee: Guarantee::Majority };
+        let request =
+            |connection: Arc<Connection>| async move { connection.kv().get("/", Some(GetOptions::new().with_count_only())).await };
+        self.client.run(call, deadline, request).await.map(drop)
     }
 
-    /// One question and its answer, on the stream of `connection`.
-    async fn pulse(&self, connection: Arc<Connection>, id: i64) -> Result<KeepaliveResult, Failure> {
+    /// Sends one keepalive on `connection` and waits for the response, opening the stream if necessary.
+    async fn send_keepalive(&self, connection: Arc<Connection>, id: i64) -> Result<KeepaliveResult, Failure> {
         let kept = self.slot().stream.take();
         let sent_at = self.clock.now();
         let Some(mut stream) = kept.filter(|s| s.connection == connection.serial() && s.keeper.id() == id) else {
             return match connection.lease().keep_alive(id).await {
-                Ok((keeper, answers)) => {
-                    self.slot().stream = Some(Stream { connection: connection.serial(), keeper, answers });
+                Ok((keeper, responses)) => {
+                    self.slot().stream = Some(Stream { connection: connection.serial(), keeper, responses });
                     Ok(KeepaliveResult::Opened(sent_at))
                 }
                 // The library reports a response with ttl 0 this way.
@@ -238,7 +240,7 @@ impl Keeper {
             };
         };
         stream.keeper.keep_alive().await.map_err(|_| Failure::lost("the keepalive stream was closed"))?;
-        let Some(response) = stream.answers.message().await? else {
+        let Some(response) = stream.responses.message().await? else {
             return Err(Failure::lost("the keepalive stream was closed"));
         };
         if response.id() != id {
@@ -252,7 +254,7 @@ impl Keeper {
     }
 }
 
-/// The lifetime in an answer. Zero, negative or absent means that the lease does not exist.
+/// Converts the ttl in a response. A zero, negative or missing ttl means that the lease does not exist.
 fn lifetime(seconds: i64) -> Option<Duration> {
     u64::try_from(seconds).ok().filter(|&seconds| seconds > 0).map(Duration::from_secs)
 }
@@ -262,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_without_time_to_live_is_no_renewal() {
+    fn non_positive_ttl_means_lease_is_gone() {
         assert_eq!(lifetime(0), None);
         assert_eq!(lifetime(-1), None);
         assert_eq!(lifetime(20), Some(Duration::from_secs(20)));

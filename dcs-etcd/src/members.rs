@@ -2,7 +2,7 @@
 
 use crate::endpoint::{Endpoint, Scheme};
 
-/// The client addresses in a list of members that a server reached by `scheme` gave.
+/// Returns the usable client URLs from a member list that was fetched over `scheme`.
 ///
 /// Wildcard addresses and Unix sockets are skipped. A client configured for TLS never gets a plaintext address.
 pub(crate) fn usable<'a>(urls: impl Iterator<Item = &'a str>, scheme: Scheme) -> Vec<Endpoint> {
@@ -22,7 +22,7 @@ mod tests {
     }
 
     #[test]
-    fn only_addresses_that_can_be_meant_for_us_are_used() {
+    fn wildcard_socket_and_downgraded_urls_are_skipped() {
         let urls = ["http://10.0.0.1:2379", "http://0.0.0.0:2379", "unix://localhost:7", "https://[::]:1", "https://b:2379"];
         assert_eq!(found(&urls, Scheme::Http), ["http://10.0.0.1:2379", "https://b:2379"]);
         assert_eq!(found(&urls, Scheme::Https), ["https://b:2379"], "never from TLS to none");

@@ -1,9 +1,9 @@
 //! A cache of the watched prefix, updated by the watch, that serves relaxed reads.
 //!
 //! ```text
-//!   a read at revision R ──► all entries, as of R
-//!   the watch, after R   ──► one entry after the other
-//!   a new stream, a gap in the watch, a refused write ──► forgotten until the next read
+//!   a read at revision R ──► loads all entries as of R
+//!   watch events after R ──► update one entry each
+//!   a new stream, a gap in the watch, a refused write ──► invalid until the next read
 //! ```
 //!
 //! The cache always shows a state that the store had: a complete read, or all events up to one revision. Own writes are not inserted; until
@@ -13,18 +13,18 @@ use std::collections::BTreeMap;
 
 use dcs_core::{Change, Cursor, Entry, Snapshot};
 
-/// See the module.
+/// The cached entries of one prefix. See the module documentation.
 #[derive(Debug, Default)]
 pub(crate) struct Mirror {
     entries: BTreeMap<String, Entry>,
-    /// Where the read was that `entries` began with; nothing if they are not complete.
+    /// The position of the read that loaded `entries`, or `None` if the mirror is invalid.
     read_at: Option<Cursor>,
-    /// The newest change that we know of by other ways than the watch.
+    /// The position of the newest change that this client has written or read outside the watch.
     known: Cursor,
 }
 
 impl Mirror {
-    /// Everything was read while the watch had seen what happened up to `seen`. Ignores an older read, and then returns `false`.
+    /// Loads a full read. Ignores it and returns `false` if it is older than the previous read or the watch position `seen`.
     pub(crate) fn replace(&mut self, snapshot: &Snapshot, seen: Cursor) -> bool {
         let is_current = snapshot.cursor >= seen.max(self.read_at.unwrap_or_default());
         if is_current {
@@ -35,13 +35,13 @@ impl Mirror {
     }
 
     /// Whether `snapshot` shows a change that the watch, which has reached `seen`, has yet to deliver.
-    pub(crate) fn lacks_a_change_in(&self, snapshot: &Snapshot, seen: Cursor) -> bool {
+    pub(crate) fn is_missing_changes_in(&self, snapshot: &Snapshot, seen: Cursor) -> bool {
         let is_known = |entry: &Entry| self.entries.get(&entry.key) == Some(entry);
         self.read_at.is_some_and(|read_at| snapshot.cursor > read_at.max(seen))
             && !(snapshot.entries.len() == self.entries.len() && snapshot.entries.iter().all(is_known))
     }
 
-    /// The watch has seen `change` at `at`. What a key that is not ours to read holds is in no snapshot either.
+    /// Applies a watch event at position `at`. A change without an entry removes the key: snapshots also omit keys that are not UTF-8.
     pub(crate) fn apply(&mut self, at: Cursor, change: &Change) {
         if self.read_at.is_none_or(|read_at| at <= read_at) {
             return;
@@ -52,26 +52,26 @@ impl Mirror {
         }
     }
 
-    /// The watch did not see everything that happened up to `at`.
+    /// Records a gap in the watch up to `at`, which invalidates the mirror unless a read already covers the gap.
     pub(crate) fn missed(&mut self, at: Cursor) {
         if self.read_at.is_some_and(|read_at| read_at < at) {
-            self.forget();
+            self.invalidate();
         }
     }
 
-    /// Something shows that the entries are not what the store has.
-    pub(crate) fn forget(&mut self) {
+    /// Discards the entries until the next full read.
+    pub(crate) fn invalidate(&mut self) {
         self.entries.clear();
         self.read_at = None;
     }
 
     /// Records a change at `at` that later reads must include.
-    pub(crate) fn must_show(&mut self, at: Cursor) {
+    pub(crate) fn require_change(&mut self, at: Cursor) {
         self.known = self.known.max(at);
     }
 
-    /// Everything, now that the watch has seen what happened up to `seen`; nothing if that is incomplete, or less than we
-    /// know.
+    /// Returns all entries, given the watch position `seen`. Returns `None` if the mirror is invalid or lacks a change that this client
+    /// knows about.
     pub(crate) fn snapshot(&self, seen: Cursor) -> Option<Snapshot> {
         let cursor = self.read_at?.max(seen);
         (cursor >= self.known).then(|| Snapshot { entries: self.entries.values().cloned().collect(), cursor })
@@ -98,58 +98,58 @@ mod tests {
         Snapshot { entries: entries.iter().map(|(key, revision)| entry(key, *revision)).collect(), cursor: Cursor(at) }
     }
 
-    fn shown(mirror: &Mirror, seen: u64) -> Option<Vec<String>> {
+    fn contents(mirror: &Mirror, seen: u64) -> Option<Vec<String>> {
         let snapshot = mirror.snapshot(Cursor(seen))?;
         Some(snapshot.entries.iter().map(|entry| format!("{}{}", entry.key, entry.revision)).collect())
     }
 
     #[test]
-    fn nothing_is_shown_before_everything_was_read() {
+    fn mirror_is_invalid_until_the_first_full_read() {
         let mut mirror = Mirror::default();
         mirror.apply(Cursor(3), &change("a", Some(entry("a", 3))));
-        assert_eq!(shown(&mirror, 3), None);
+        assert_eq!(contents(&mirror, 3), None);
         mirror.replace(&read(&[("a", 3)], 4), Cursor(3));
-        assert_eq!(shown(&mirror, 3), Some(vec!["a3".to_owned()]));
+        assert_eq!(contents(&mirror, 3), Some(vec!["a3".to_owned()]));
     }
 
     #[test]
-    fn a_reading_from_before_what_the_watch_has_seen_is_left_aside() {
+    fn read_older_than_the_watch_is_ignored() {
         let mut mirror = Mirror::default();
         mirror.replace(&read(&[("a", 3)], 4), Cursor(5));
-        assert_eq!(shown(&mirror, 5), None);
+        assert_eq!(contents(&mirror, 5), None);
         mirror.replace(&read(&[("a", 5)], 6), Cursor(5));
         mirror.replace(&read(&[("a", 3)], 4), Cursor(2));
-        assert_eq!(shown(&mirror, 6), Some(vec!["a5".to_owned()]));
+        assert_eq!(contents(&mirror, 6), Some(vec!["a5".to_owned()]));
     }
 
     #[test]
-    fn what_the_watch_missed_makes_it_forget_unless_it_was_read_since() {
+    fn watch_gap_after_last_read_invalidates_mirror() {
         let mut mirror = Mirror::default();
         mirror.replace(&read(&[("a", 3)], 10), Cursor(5));
         mirror.missed(Cursor(10));
-        assert!(shown(&mirror, 10).is_some());
+        assert!(contents(&mirror, 10).is_some());
         mirror.missed(Cursor(11));
-        assert_eq!(shown(&mirror, 11), None);
+        assert_eq!(contents(&mirror, 11), None);
     }
 
     #[test]
-    fn a_write_of_our_own_is_shown_or_nothing_is() {
+    fn snapshot_is_withheld_until_own_write_arrives() {
         let mut mirror = Mirror::default();
         mirror.replace(&read(&[("a", 3)], 4), Cursor(0));
-        mirror.must_show(Cursor(5));
-        assert_eq!(shown(&mirror, 4), None);
+        mirror.require_change(Cursor(5));
+        assert_eq!(contents(&mirror, 4), None);
         mirror.apply(Cursor(5), &change("a", Some(entry("a", 5))));
-        assert_eq!(shown(&mirror, 5), Some(vec!["a5".to_owned()]));
+        assert_eq!(contents(&mirror, 5), Some(vec!["a5".to_owned()]));
     }
 
     proptest! {
-        /// However reads and events follow each other, what is shown is what the store had at that position.
+        /// For any interleaving of reads and events, a snapshot equals the store's state at the snapshot's cursor.
         #[test]
-        fn what_is_shown_is_a_state_that_the_store_had(
+        fn snapshot_always_matches_a_past_store_state(
             writes in prop::collection::vec((0_u8..4, any::<bool>()), 1..40),
             steps in prop::collection::vec((0_u8..4, 0_usize..40), 1..60),
         ) {
-            // The state of the store at each revision, and the event that led there.
+            // The state of the store at each revision, and the event that produced it.
             let mut states = vec![BTreeMap::new()];
             let mut events = vec![None];
             for (number, (key, deleted)) in writes.iter().enumerate() {
@@ -167,7 +167,7 @@ mod tests {
             let (mut mirror, mut seen) = (Mirror::default(), 0_usize);
             for (step, number) in steps {
                 match step {
-                    // A server that is perhaps behind is read.
+                    // Read from a server that may be lagging.
                     0 => {
                         let at = number.min(newest);
                         let snapshot = Snapshot { entries: states[at].values().cloned().collect(), cursor: Cursor(at as u64) };
@@ -184,7 +184,7 @@ mod tests {
                             mirror.apply(Cursor(seen as u64), &change(key, now.clone()));
                         }
                     }
-                    _ => mirror.must_show(Cursor(number.min(newest) as u64)),
+                    _ => mirror.require_change(Cursor(number.min(newest) as u64)),
                 }
                 if let Some(snapshot) = mirror.snapshot(Cursor(seen as u64)) {
                     let expected: Vec<Entry> = states[snapshot.cursor.0 as usize].values().cloned().collect();

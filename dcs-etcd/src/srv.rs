@@ -1,11 +1,11 @@
 //! Server discovery from DNS SRV records.
 //!
-//! | asked for | scheme | what the records name |
+//! | service | scheme | record targets |
 //! | --- | --- | --- |
 //! | `_etcd-client-ssl`, `_etcd-ssl` | https | servers |
 //! | `_etcd-client`, `_etcd` | http | servers |
-//! | `_etcd-server-ssl` | https | peers, whose `/members` names the servers |
-//! | `_etcd-server` | http | the same |
+//! | `_etcd-server-ssl` | https | peers, whose `/members` endpoint lists the servers |
+//! | `_etcd-server` | http | peers, as above |
 //!
 //! The first name that yields a server is used. The order is Patroni's. `protocol: https` skips the `http` names.
 
@@ -22,49 +22,49 @@ use crate::endpoint::{Endpoint, Scheme};
 use crate::http;
 use crate::members;
 
-/// What stands in front of the suffix and `._tcp.<domain>`, in order.
-const SERVICES: [(&str, Scheme, Names); 6] = [
-    ("_etcd-client-ssl", Scheme::Https, Names::Servers),
-    ("_etcd-client", Scheme::Http, Names::Servers),
-    ("_etcd-ssl", Scheme::Https, Names::Servers),
-    ("_etcd", Scheme::Http, Names::Servers),
-    ("_etcd-server-ssl", Scheme::Https, Names::Peers),
-    ("_etcd-server", Scheme::Http, Names::Peers),
+/// The service labels in lookup order. The optional suffix and `._tcp.<domain>` are appended to each.
+const SERVICES: [(&str, Scheme, RecordKind); 6] = [
+    ("_etcd-client-ssl", Scheme::Https, RecordKind::Servers),
+    ("_etcd-client", Scheme::Http, RecordKind::Servers),
+    ("_etcd-ssl", Scheme::Https, RecordKind::Servers),
+    ("_etcd", Scheme::Http, RecordKind::Servers),
+    ("_etcd-server-ssl", Scheme::Https, RecordKind::Peers),
+    ("_etcd-server", Scheme::Http, RecordKind::Peers),
 ];
 
-/// A peer that is silent must not use up the time of the others.
-const PATIENCE_WITH_A_PEER: Duration = Duration::from_secs(2);
+/// Timeout per peer, so that an unresponsive peer leaves time to query the others.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the records of a service name.
+/// The kind of endpoint that a service's records point to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Names {
+enum RecordKind {
     Servers,
     Peers,
 }
 
-/// The servers that DNS names under the domain. Fails if it names none, or cannot be asked.
+/// Discovers servers from the domain's SRV records. Fails if no record yields a server or DNS is unavailable.
 pub(crate) async fn find(srv: &Srv, tls: &ClientTls, deadline: Deadline) -> Result<Vec<Endpoint>, String> {
     let resolver = resolver(srv).await?;
     let mut problems = Vec::new();
-    for (service, scheme, names) in SERVICES {
+    for (service, scheme, kind) in SERVICES {
         if srv.scheme == Scheme::Https && scheme == Scheme::Http {
             continue;
         }
         let name = service_name(service, srv);
         let hosts = match deadline.bound("the name server did not answer", resolver.srv_lookup(name.as_str())).await {
             Err(expired) => return Err(format!("cannot look up `{name}`: {expired}")),
-            Ok(Ok(answer)) => targets(answer.answers().iter().map(|record| &record.data)),
+            Ok(Ok(response)) => targets(response.answers().iter().map(|record| &record.data)),
             Ok(Err(error)) => {
-                // "No such name" is the usual answer to all but one of them.
+                // NXDOMAIN is the normal response for all but one of the service names.
                 tracing::debug!(name, error = chain(&error), "no SRV records");
                 problems.push(format!("`{name}`: {}", chain(&error)));
                 continue;
             }
         };
         let endpoints: Vec<Endpoint> = hosts.into_iter().map(|(host, port)| Endpoint { scheme, host, port }).collect();
-        let found = match names {
-            Names::Servers => endpoints,
-            Names::Peers => of_peers(&endpoints, scheme, tls, deadline).await,
+        let found = match kind {
+            RecordKind::Servers => endpoints,
+            RecordKind::Peers => query_peers(&endpoints, scheme, tls, deadline).await,
         };
         if !found.is_empty() {
             if scheme == Scheme::Http && (tls.ca.is_some() || tls.cert.is_some()) {
@@ -80,11 +80,11 @@ pub(crate) async fn find(srv: &Srv, tls: &ClientTls, deadline: Deadline) -> Resu
 
 fn service_name(service: &str, srv: &Srv) -> String {
     let suffix = srv.suffix.as_ref().map(|suffix| format!("-{suffix}")).unwrap_or_default();
-    // The dot at the end keeps the search list of this machine out of it.
+    // The trailing dot makes the name absolute, so the resolver's search list does not apply.
     format!("{service}{suffix}._tcp.{}.", srv.domain.trim_end_matches('.'))
 }
 
-/// Host and port of each record, best first. A record with the root as its target says that there is no such service.
+/// Returns each record's host and port, ordered by priority and weight. A target of `.` means that the service is not available.
 fn targets<'a>(records: impl Iterator<Item = &'a RData>) -> Vec<(String, u16)> {
     let mut found: Vec<_> = records
         .filter_map(|data| match data {
@@ -103,12 +103,12 @@ async fn resolver(srv: &Srv) -> Result<TokioResolver, String> {
     }
     let _ = srv;
     let build = || TokioResolver::builder_tokio().and_then(|builder| builder.build()).map_err(|error| chain(&error));
-    // The system's configuration is a file, and may change.
+    // Reading the system's resolver configuration blocks. It is reread on every lookup, because it may change.
     tokio::task::spawn_blocking(build).await.map_err(|error| error.to_string())?
 }
 
-/// The servers that the first peer to answer names.
-async fn of_peers(peers: &[Endpoint], scheme: Scheme, tls: &ClientTls, deadline: Deadline) -> Vec<Endpoint> {
+/// Queries the peers in order, and returns the first usable member list.
+async fn query_peers(peers: &[Endpoint], scheme: Scheme, tls: &ClientTls, deadline: Deadline) -> Vec<Endpoint> {
     // Peers use separate certificates. They only supply addresses; the servers there are verified with the configured settings.
     let tls = ClientTls { verify: Verify::Nothing, ..tls.clone() };
     let client = tokio::task::spawn_blocking(move || http::builder(&tls)).await;
@@ -126,12 +126,12 @@ async fn of_peers(peers: &[Endpoint], scheme: Scheme, tls: &ClientTls, deadline:
     };
     for peer in peers {
         let url = format!("{}/members", peer.url());
-        let ask = async {
-            let answer = client.get(&url).send().await?.error_for_status()?;
-            let body = http::body(answer).await.map_err(|failure| failure.cause)?;
+        let request = async {
+            let response = client.get(&url).send().await?.error_for_status()?;
+            let body = http::body(response).await.map_err(|failure| failure.cause)?;
             Ok::<Value, BoxError>(serde_json::from_slice(&body)?)
         };
-        match deadline.at_most(PATIENCE_WITH_A_PEER).bound("the peer did not answer", ask).await {
+        match deadline.at_most(PEER_TIMEOUT).bound("the peer did not answer", request).await {
             Ok(Ok(list)) => {
                 let found = members::usable(client_urls(&list), scheme);
                 if !found.is_empty() {

@@ -1,4 +1,4 @@
-//! etcd as a [`KeyValueStore`]: one request, or one transaction, for each operation.
+//! Implements [`KeyValueStore`] over etcd's gRPC API. Each operation is one request or one transaction.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,21 +17,21 @@ use dcs_core::{
 };
 use etcd_client::{Compare, CompareOp, DeleteOptions, GetOptions, KeyValue, PutOptions, Txn, TxnOp, TxnOpResponse, TxnResponse};
 
-use crate::client::{Answer, Backing, Call, Client, Repeat};
+use crate::client::{Call, Client, Guarantee, Repeat, Response};
 use crate::config::Config;
 use crate::connect::Connection;
 use crate::error::{STORE, malformed};
 use crate::history::Header;
-use crate::lease::{Held, Keeper, handle_id};
+use crate::lease::{Held, LeaseManager, handle_id};
 use crate::watcher::Watcher;
-use crate::wire::Headed;
+use crate::wire::HasHeader;
 
-/// A new lease and another try are not begun with less than this.
-const LEAST_TIME_FOR_A_NEW_LEASE: Duration = Duration::from_secs(1);
+/// Minimum remaining time needed to get a new lease and retry.
+const MIN_LEASE_RETRY_TIME: Duration = Duration::from_secs(1);
 
-macro_rules! headed {
+macro_rules! impl_has_header {
     ($($response:ident),+) => {
-        $(impl Headed for etcd_client::$response {
+        $(impl HasHeader for etcd_client::$response {
             fn header(&self) -> Option<Header> {
                 self.header().map(Header::from)
             }
@@ -39,22 +39,22 @@ macro_rules! headed {
     };
 }
 
-headed!(GetResponse, PutResponse, DeleteResponse, TxnResponse, StatusResponse);
+impl_has_header!(GetResponse, PutResponse, DeleteResponse, TxnResponse, StatusResponse);
 
-/// What etcd takes by default (`--max-request-bytes` is 1.5 MiB), less what a request needs around the value.
-const LARGEST_VALUE: usize = (3 << 19) - (8 << 10);
+/// etcd's default request size limit (`--max-request-bytes`, 1.5 MiB), minus room for the rest of the request.
+const MAX_VALUE_BYTES: usize = (3 << 19) - (8 << 10);
 
-/// A cluster of etcd servers, as one agent or control tool sees it.
+/// An etcd v3 client for one agent or control tool.
 ///
-/// Connects when it is first asked for something. Needs a tokio runtime then.
+/// Connects on the first request, which must be made within a tokio runtime.
 pub struct Etcd {
     client: Client<Connection>,
-    leases: Keeper,
+    leases: LeaseManager,
     watcher: Watcher<Connection>,
     own_writes: OwnWrites,
     clock: Arc<dyn Clock>,
     forks: Forks<Self, Config>,
-    /// Some versions show their status only to root. Each denial replaces the connection, so it is not requested again.
+    /// Some versions allow only root to read the status. Each denial replaces the connection, so the status is not requested again.
     status_denied: AtomicBool,
 }
 
@@ -65,25 +65,25 @@ impl fmt::Debug for Etcd {
 }
 
 impl Etcd {
-    /// A store at the servers of `config`. Nothing is sent yet.
+    /// Creates a client for the servers in `config`. Sends no request.
     pub fn new(config: Config, timing: Timing, clock: Arc<dyn Clock>) -> Self {
         let forks = Forks::new(config.clone());
         let client = Client::new(config, timing);
-        let leases = Keeper::new(client.clone(), Arc::clone(&clock));
+        let leases = LeaseManager::new(client.clone(), Arc::clone(&clock));
         let watcher = Watcher::new(client.clone());
         Self { client, leases, watcher, own_writes: OwnWrites::default(), clock, forks, status_denied: AtomicBool::new(false) }
     }
 
-    /// Applies the user, the password and the certificates of `config`, without losing the lease. The servers stay those that the store was
-    /// made with.
+    /// Applies the user, the password and the certificates of `config`, without losing the lease. The server list keeps its initial
+    /// value.
     ///
     /// # Errors
     ///
-    /// The certificates cannot be used; then nothing changes.
+    /// Returns an error, and changes nothing, if the certificates cannot be loaded.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future means that nothing changes.
+    /// Dropping the future leaves the settings unchanged.
     pub async fn set_access(&self, config: &Config) -> Result<(), TlsError> {
         self.client.set_access(&config.access).await?;
         for fork in self.forks.reconfigure(|next| next.access = config.access.clone()) {
@@ -92,40 +92,40 @@ impl Etcd {
         Ok(())
     }
 
-    /// The server in use, as `host:port`, for logs and tests. Nothing before the first request and after a failure.
+    /// Returns the current server as `host:port`, for logs and tests. Returns `None` before the first request and after a failure.
     pub fn server(&self) -> Option<String> {
         self.client.server()
     }
 
-    async fn transact(&self, call: Call, key: &str, txn: Txn, deadline: Deadline) -> Result<Answer<TxnResponse>, Error> {
+    async fn transact(&self, call: Call, key: &str, txn: Txn, deadline: Deadline) -> Result<Response<TxnResponse>, Error> {
         let _writing = (call.repeat == Repeat::IfNotApplied).then(|| self.own_writes.begin(key));
         let rollbacks = self.rollbacks();
-        let answer = self
+        let response = self
             .client
             .run(call, deadline, |connection: Arc<Connection>| {
                 let (mut kv, txn) = (connection.kv(), txn.clone());
                 async move { kv.txn(txn).await }
             })
             .await?;
-        match (call.repeat, answer.value.succeeded()) {
-            (Repeat::IfNotApplied, true) => self.changed(rollbacks, key, answer.header.revision),
-            // Whatever the condition was made of is out of date.
-            (_, false) => self.watcher.forget_entries(),
+        match (call.repeat, response.value.succeeded()) {
+            (Repeat::IfNotApplied, true) => self.changed(rollbacks, key, response.header.revision),
+            // The condition failed, so the view that it was based on is stale.
+            (_, false) => self.watcher.invalidate_mirror(),
             (Repeat::Freely, true) => {}
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    /// A transaction on the lock. If the branch that ran ends with [`list_op`], checks that list for a rollback, which saves the request
-    /// of [`KeyValueStore::check_for_rollback`].
-    async fn transact_lock(&self, call: Call, key: &str, txn: Txn, deadline: Deadline) -> Result<Answer<TxnResponse>, Error> {
+    /// Runs a transaction on the leader key. If the executed branch ends with [`list_op`], checks that listing for a rollback, which
+    /// saves the separate request of [`KeyValueStore::check_for_rollback`].
+    async fn transact_lock(&self, call: Call, key: &str, txn: Txn, deadline: Deadline) -> Result<Response<TxnResponse>, Error> {
         let baseline = self.client.detector().baseline(directory(key));
-        let answer = self.transact(call, key, txn, deadline).await?;
-        if let [_, TxnOpResponse::Get(list)] = answer.value.op_responses().as_slice() {
+        let response = self.transact(call, key, txn, deadline).await?;
+        if let [_, TxnOpResponse::Get(list)] = response.value.op_responses().as_slice() {
             let entries: Vec<_> = list.kvs().iter().filter_map(entry).collect();
-            self.client.accept_read(&baseline, Backing::Majority, &answer, &entries);
+            self.client.accept_read(&baseline, Guarantee::Majority, &response, &entries);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn range(
@@ -134,7 +134,7 @@ impl Etcd {
         key: &str,
         options: GetOptions,
         deadline: Deadline,
-    ) -> Result<Answer<etcd_client::GetResponse>, Error> {
+    ) -> Result<Response<etcd_client::GetResponse>, Error> {
         self.client
             .run(call, deadline, |connection: Arc<Connection>| {
                 let (mut kv, key, options) = (connection.kv(), key.to_owned(), options.clone());
@@ -150,27 +150,27 @@ impl Etcd {
         value: &[u8],
         options: PutOptions,
         deadline: Deadline,
-    ) -> Result<Answer<etcd_client::PutResponse>, Error> {
+    ) -> Result<Response<etcd_client::PutResponse>, Error> {
         let _writing = self.own_writes.begin(key);
         let rollbacks = self.rollbacks();
-        let answer = self
+        let response = self
             .client
             .run(write(operation), deadline, |connection: Arc<Connection>| {
                 let (mut kv, key, value, options) = (connection.kv(), key.to_owned(), value.to_vec(), options.clone());
                 async move { kv.put(key, value, Some(options)).await }
             })
             .await?;
-        self.changed(rollbacks, key, answer.header.revision);
-        Ok(answer)
+        self.changed(rollbacks, key, response.header.revision);
+        Ok(response)
     }
 
-    /// Records an own write that was sent at the rollback count `rollbacks`.
+    /// Records a write by this client. `rollbacks` is the rollback count at the time the write was sent.
     fn changed(&self, rollbacks: u64, key: &str, revision: u64) {
         self.client.detector().record_change(rollbacks, key, revision);
-        self.watcher.must_show(revision);
+        self.watcher.require_change(revision);
     }
 
-    /// Everything under `prefix` from the mirror, if that is usable. A client without a lease is no member, and always reads.
+    /// Reads `prefix` from the mirror, if the mirror is valid. A client without a lease is not a member, and always reads from etcd.
     fn mirrored(&self, prefix: &str) -> Option<Snapshot> {
         self.leases.held()?;
         let baseline = self.client.detector().baseline(prefix);
@@ -179,48 +179,48 @@ impl Etcd {
         Some(snapshot)
     }
 
-    /// Reads everything under `prefix` from a server. Falls back to a linearizable read if one server's answer looks too old.
-    async fn read_through(&self, prefix: &str, mut backing: Backing, deadline: Deadline) -> Result<Snapshot, Error> {
+    /// Reads all keys under `prefix` from a server. Falls back to a linearizable read if a single server's response is stale.
+    async fn read_through(&self, prefix: &str, mut guarantee: Guarantee, deadline: Deadline) -> Result<Snapshot, Error> {
         loop {
             let (baseline, sent_at) = (self.client.detector().baseline(prefix), self.clock.now());
             let options = GetOptions::new().with_prefix();
-            let options = if backing == Backing::Majority { options } else { options.with_serializable() };
-            let answer = self.range(read("load the cluster", backing), prefix, options, deadline).await?;
-            let entries: Vec<_> = answer.value.kvs().iter().filter_map(entry).collect();
-            if self.client.accept_read(&baseline, backing, &answer, &entries) {
-                let snapshot = Snapshot { entries, cursor: self.client.cursor(answer.header.revision) };
+            let options = if guarantee == Guarantee::Majority { options } else { options.with_serializable() };
+            let response = self.range(read("load the cluster", guarantee), prefix, options, deadline).await?;
+            let entries: Vec<_> = response.value.kvs().iter().filter_map(entry).collect();
+            if self.client.accept_read(&baseline, guarantee, &response, &entries) {
+                let snapshot = Snapshot { entries, cursor: self.client.cursor(response.header.revision) };
                 if self.rollbacks() == baseline.rollbacks() {
-                    self.watcher.has_read(prefix, &snapshot, sent_at);
+                    self.watcher.record_read(prefix, &snapshot, sent_at);
                 }
                 return Ok(snapshot);
             }
-            backing = Backing::Majority;
+            guarantee = Guarantee::Majority;
         }
     }
 
-    /// The lease of a lock that a transaction under `term` has just shown to be bound to `held`; nothing if that lease
-    /// is gone.
+    /// Returns the lease of a lock that a transaction in Raft term `term` has just shown to be bound to `held`, or `None` if that lease
+    /// has expired.
     ///
-    /// If etcd has elected a leader since the lease was proved, the proof may be that of the deposed one, and is had
-    /// again. The first refresh on a connection tells no term, because it opens the stream of keepalives.
-    async fn grip(&self, held: Held, term: u64, deadline: Deadline) -> Result<Option<LeaderLease>, Error> {
+    /// If the lease was last confirmed in an earlier term, the confirmation may have come from a deposed etcd leader, so the lease is
+    /// refreshed. This can take two refreshes: the first on a connection only opens the keepalive stream and reports no term.
+    async fn confirm_lease(&self, held: Held, term: u64, deadline: Deadline) -> Result<Option<LeaderLease>, Error> {
         const OPERATION: &str = "prove that the lease is alive";
-        let mut proof = held;
+        let mut latest = held;
         for _ in 0..2 {
-            if proof.term >= Some(term) {
-                return Ok(Some(proof.lease));
+            if latest.term >= Some(term) {
+                return Ok(Some(latest.lease));
             }
-            tracing::debug!(proved = proof.term, now = term, "refreshing the lease under the term of the transaction");
-            proof = self.leases.refresh(deadline).await.map_err(unknown)?;
-            if proof.id != held.id {
+            tracing::debug!(proved = latest.term, now = term, "refreshing the lease under the term of the transaction");
+            latest = self.leases.refresh(deadline).await.map_err(unknown)?;
+            if latest.id != held.id {
                 return Ok(None);
             }
         }
-        if proof.term >= Some(term) {
-            return Ok(Some(proof.lease));
+        if latest.term >= Some(term) {
+            return Ok(Some(latest.lease));
         }
         let error = Error::new(STORE, OPERATION, ErrorKind::Unavailable, Fate::Unknown);
-        Err(error.because(match proof.term {
+        Err(error.because(match latest.term {
             Some(_) => "the lease was confirmed only by a former etcd leader",
             None => {
                 "only the first keepalive of a stream is answered in time; if this is `etcd grpc-proxy`, use `etcd gateway` or the servers"
@@ -228,7 +228,7 @@ impl Etcd {
         }))
     }
 
-    /// Writes the lock with `operation`, once more with a new lease if the lease turns out to be gone.
+    /// Runs `attempt` with the current lease, and retries once with a new lease if etcd reports that the lease has expired.
     async fn with_lease<'a, T, F>(&self, operation: &'static str, deadline: Deadline, attempt: F) -> Result<T, Error>
     where
         F: Fn(Held) -> futures::future::BoxFuture<'a, Result<T, Error>>,
@@ -237,7 +237,7 @@ impl Etcd {
         match attempt(held).await {
             Err(error) if error.kind == ErrorKind::HandleGone => {
                 self.leases.forget(held.id);
-                if deadline.remaining() < LEAST_TIME_FOR_A_NEW_LEASE {
+                if deadline.remaining() < MIN_LEASE_RETRY_TIME {
                     return Err(Error { operation, ..error });
                 }
                 let held = self.leases.ensure(deadline).await?;
@@ -253,22 +253,22 @@ impl Etcd {
             .when([is_absent(key)])
             .and_then([put_op(key, owner, Some(held.id)), list_op(key)])
             .or_else([TxnOp::get(key, None), list_op(key)]);
-        let answer = self.transact_lock(write(OPERATION), key, txn, deadline).await?;
-        if !answer.value.succeeded() {
-            return Ok(LockAttempt::Held(found(&answer.value, OPERATION)?));
+        let response = self.transact_lock(write(OPERATION), key, txn, deadline).await?;
+        if !response.value.succeeded() {
+            return Ok(LockAttempt::Held(found(&response.value, OPERATION)?));
         }
-        let lease = self.grip(held, answer.header.term, deadline).await?;
-        let lease = lease.ok_or_else(|| gone_after_all(OPERATION))?;
-        Ok(LockAttempt::Won(HeldLock { lease, written: Some(revision(answer.header.revision)) }))
+        let lease = self.confirm_lease(held, response.header.term, deadline).await?;
+        let lease = lease.ok_or_else(|| lease_expired(OPERATION))?;
+        Ok(LockAttempt::Won(HeldLock { lease, written: Some(revision(response.header.revision)) }))
     }
 
     async fn attempt_to_take(&self, key: &str, owner: &str, held: Held, deadline: Deadline) -> Result<LockAttempt, Error> {
         const OPERATION: &str = "take the leader lock";
         let txn = Txn::new().and_then([put_op(key, owner, Some(held.id)), list_op(key)]);
-        let answer = self.transact_lock(write(OPERATION), key, txn, deadline).await?;
-        let lease = self.grip(held, answer.header.term, deadline).await?;
-        let lease = lease.ok_or_else(|| gone_after_all(OPERATION))?;
-        Ok(LockAttempt::Won(HeldLock { lease, written: Some(revision(answer.header.revision)) }))
+        let response = self.transact_lock(write(OPERATION), key, txn, deadline).await?;
+        let lease = self.confirm_lease(held, response.header.term, deadline).await?;
+        let lease = lease.ok_or_else(|| lease_expired(OPERATION))?;
+        Ok(LockAttempt::Won(HeldLock { lease, written: Some(revision(response.header.revision)) }))
     }
 }
 
@@ -284,7 +284,7 @@ impl KeyValueStore for Etcd {
             empties_sync: false,
             follower_delay: Duration::from_millis(500),
             expiry_granularity: Duration::from_secs(2),
-            max_value: Some(LARGEST_VALUE),
+            max_value: Some(MAX_VALUE_BYTES),
             liveness_per_key: false,
         }
     }
@@ -303,9 +303,9 @@ impl KeyValueStore for Etcd {
         }
         // The status includes the alarms of all members.
         let status = |connection: Arc<Connection>| async move { connection.maintenance().status().await };
-        let answer = self.client.run(read("read the alarms", Backing::OneServerAnyRevision), deadline, status).await;
-        let answer = answer.inspect_err(|error| self.status_denied.store(error.kind == ErrorKind::Denied, Ordering::Relaxed))?;
-        Ok(answer.value.errors().iter().map(|alarm| alarm.trim().to_owned()).collect())
+        let response = self.client.run(read("read the alarms", Guarantee::OneServerAnyRevision), deadline, status).await;
+        let response = response.inspect_err(|error| self.status_denied.store(error.kind == ErrorKind::Denied, Ordering::Relaxed))?;
+        Ok(response.value.errors().iter().map(|alarm| alarm.trim().to_owned()).collect())
     }
 
     fn rollbacks(&self) -> u64 {
@@ -314,20 +314,20 @@ impl KeyValueStore for Etcd {
 
     async fn read(&self, prefix: &str, consistency: Consistency, deadline: Deadline) -> Result<Snapshot, Error> {
         if consistency == Consistency::Linearizable {
-            return self.read_through(prefix, Backing::Majority, deadline).await;
+            return self.read_through(prefix, Guarantee::Majority, deadline).await;
         }
         match self.mirrored(prefix) {
             Some(snapshot) => Ok(snapshot),
-            None => self.read_through(prefix, Backing::OneServer, deadline).await,
+            None => self.read_through(prefix, Guarantee::OneServer, deadline).await,
         }
     }
 
     async fn get(&self, key: &str, deadline: Deadline) -> Result<Option<Entry>, Error> {
-        let call = read("read a key", Backing::Majority);
-        let answer = self.range(call, key, GetOptions::new(), deadline).await?;
-        let found = answer.value.kvs().first();
+        let call = read("read a key", Guarantee::Majority);
+        let response = self.range(call, key, GetOptions::new(), deadline).await?;
+        let found = response.value.kvs().first();
         if let Some(kv) = found {
-            self.watcher.must_show(u64::try_from(kv.mod_revision()).unwrap_or_default());
+            self.watcher.require_change(u64::try_from(kv.mod_revision()).unwrap_or_default());
         }
         Ok(found.and_then(entry))
     }
@@ -336,8 +336,8 @@ impl KeyValueStore for Etcd {
         const OPERATION: &str = "write a key";
         let condition = match expect {
             Expect::Any => {
-                let answer = self.put_with(OPERATION, key, value, PutOptions::new(), deadline).await?;
-                return Ok(Write::Applied(revision(answer.header.revision)));
+                let response = self.put_with(OPERATION, key, value, PutOptions::new(), deadline).await?;
+                return Ok(Write::Applied(revision(response.header.revision)));
             }
             Expect::Absent => is_absent(key),
             Expect::Revision(expected) => match has_revision(key, expected) {
@@ -346,8 +346,8 @@ impl KeyValueStore for Etcd {
             },
         };
         let txn = Txn::new().when([condition]).and_then([put_op(key, value, None)]);
-        let answer = self.transact(write(OPERATION), key, txn, deadline).await?;
-        Ok(if answer.value.succeeded() { Write::Applied(revision(answer.header.revision)) } else { Write::Refused })
+        let response = self.transact(write(OPERATION), key, txn, deadline).await?;
+        Ok(if response.value.succeeded() { Write::Applied(revision(response.header.revision)) } else { Write::Refused })
     }
 
     async fn delete(&self, key: &str, expect: Expect<'_>, deadline: Deadline) -> Result<Deletion, Error> {
@@ -355,14 +355,14 @@ impl KeyValueStore for Etcd {
     }
 
     async fn delete_prefix(&self, prefix: &str, deadline: Deadline) -> Result<(), Error> {
-        let answer = self
+        let response = self
             .client
             .run(write("delete the cluster"), deadline, |connection: Arc<Connection>| {
                 let (mut kv, prefix) = (connection.kv(), prefix.to_owned());
                 async move { kv.delete(prefix, Some(DeleteOptions::new().with_prefix())).await }
             })
             .await?;
-        self.watcher.must_show(answer.header.revision);
+        self.watcher.require_change(response.header.revision);
         Ok(())
     }
 
@@ -381,7 +381,7 @@ impl KeyValueStore for Etcd {
         };
         let options = PutOptions::new().with_lease(held.id);
         match self.put_with(OPERATION, key, value, options, deadline).await {
-            Ok(answer) => Ok(revision(answer.header.revision)),
+            Ok(response) => Ok(revision(response.header.revision)),
             Err(error) => {
                 if error.kind == ErrorKind::HandleGone {
                     self.leases.forget(held.id);
@@ -408,19 +408,19 @@ impl KeyValueStore for Etcd {
         let mut held = self.leases.refresh(deadline).await?;
         let mut step = Step::first(owner, seen, held);
         loop {
-            let answer = match self.transact_lock(step.call(), key, step.transaction(key, owner, seen, held), deadline).await {
+            let response = match self.transact_lock(step.call(), key, step.transaction(key, owner, seen, held), deadline).await {
                 Err(error) if error.kind == ErrorKind::HandleGone => {
                     self.leases.forget(held.id);
                     held = self.leases.refresh(deadline).await?;
                     continue;
                 }
-                answer => answer?,
+                response => response?,
             };
-            let term = answer.header.term;
-            let written = if answer.value.succeeded() {
-                step.writes().then(|| revision(answer.header.revision))
+            let term = response.header.term;
+            let written = if response.value.succeeded() {
+                step.writes().then(|| revision(response.header.revision))
             } else {
-                match found(&answer.value, RENEW)? {
+                match found(&response.value, RENEW)? {
                     None => {
                         step = Step::Create;
                         continue;
@@ -434,11 +434,11 @@ impl KeyValueStore for Etcd {
                     Some(entry) => return Ok(LockRenewal::Moved(entry)),
                 }
             };
-            match self.grip(held, term, deadline).await? {
+            match self.confirm_lease(held, term, deadline).await? {
                 Some(lease) => return Ok(LockRenewal::Kept(HeldLock { lease, written })),
                 None => {
-                    // The lease expired in between, and the key with it. Recreate both.
-                    held = self.leases.held().ok_or_else(|| gone_after_all(RENEW))?;
+                    // The lease expired in the meantime, which deleted the key. Recreate both.
+                    held = self.leases.held().ok_or_else(|| lease_expired(RENEW))?;
                     step = Step::Create;
                 }
             }
@@ -451,22 +451,22 @@ impl KeyValueStore for Etcd {
 
     async fn wait_for_changes(&self, prefix: &str, after: Cursor, deadline: Deadline) -> Result<Changes, Error> {
         let changes = self.watcher.wait(prefix, after, deadline).await;
-        let patience = deadline.at_most(self.client.share());
-        if !self.own_writes.settle(&changes, patience).await {
+        let settle_by = deadline.at_most(self.client.attempt_timeout());
+        if !self.own_writes.settle(&changes, settle_by).await {
             return Ok(changes);
         }
-        // Own writes have received their responses by now, before the caller is woken.
+        // This client's in-flight writes have now completed. Collect the changes again before waking the caller.
         Ok(self.watcher.wait(prefix, after, deadline).await)
     }
 }
 
-/// What a renewal does next. Each is one transaction that otherwise reads what is there.
+/// The next step of a renewal. Each step is one transaction, which reads the key if its condition fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// Prove that the key is ours and hangs on our lease. Writes nothing in either branch: an etcd that has run out of
-    /// space still answers it.
+    /// Verify that the key has our name and our lease. Neither branch writes, so this step works even when etcd has run out of
+    /// space.
     Confirm,
-    /// Bind the key to our lease, if it is still what was seen.
+    /// Attach the key to our lease, if its revision is still the one that the caller saw.
     Rebind,
     /// Create the key if it is absent.
     Create,
@@ -485,7 +485,7 @@ impl Step {
     }
 
     const fn call(self) -> Call {
-        if self.writes() { write(RENEW) } else { read(RENEW, Backing::Majority) }
+        if self.writes() { write(RENEW) } else { read(RENEW, Guarantee::Majority) }
     }
 
     fn transaction(self, key: &str, owner: &str, seen: &Entry, held: Held) -> Txn {
@@ -515,10 +515,10 @@ impl Etcd {
             .when([condition])
             .and_then([TxnOp::delete(key, None)])
             .or_else([TxnOp::get(key, Some(GetOptions::new().with_keys_only()))]);
-        let answer = self.transact(write(operation), key, txn, deadline).await?;
-        Ok(if answer.value.succeeded() {
-            Deletion::Deleted(Some(revision(answer.header.revision)))
-        } else if found(&answer.value, operation)?.is_some() {
+        let response = self.transact(write(operation), key, txn, deadline).await?;
+        Ok(if response.value.succeeded() {
+            Deletion::Deleted(Some(revision(response.header.revision)))
+        } else if found(&response.value, operation)?.is_some() {
             Deletion::Refused
         } else {
             Deletion::Absent
@@ -526,12 +526,12 @@ impl Etcd {
     }
 }
 
-const fn read(operation: &'static str, backing: Backing) -> Call {
-    Call { operation, repeat: Repeat::Freely, backing }
+const fn read(operation: &'static str, guarantee: Guarantee) -> Call {
+    Call { operation, repeat: Repeat::Freely, guarantee }
 }
 
 const fn write(operation: &'static str) -> Call {
-    Call { operation, repeat: Repeat::IfNotApplied, backing: Backing::Majority }
+    Call { operation, repeat: Repeat::IfNotApplied, guarantee: Guarantee::Majority }
 }
 
 fn revision(number: u64) -> Revision {
@@ -542,7 +542,7 @@ fn is_absent(key: &str) -> Compare {
     Compare::create_revision(key, CompareOp::Equal, 0)
 }
 
-/// Nothing if no key can have this revision. Zero is what etcd compares an absent key with.
+/// Builds a revision comparison. Returns `None` if no key can have the revision, including zero, which matches an absent key.
 fn has_revision(key: &str, expected: &Revision) -> Option<Compare> {
     let number: i64 = expected.as_str().parse().ok().filter(|&number| number > 0)?;
     Some(Compare::mod_revision(key, CompareOp::Equal, number))
@@ -557,12 +557,12 @@ fn list_op(key: &str) -> TxnOp {
     TxnOp::get(directory(key), Some(GetOptions::new().with_prefix()))
 }
 
-/// `key` up to and including its last slash.
+/// Returns `key` up to and including its last slash.
 fn directory(key: &str) -> &str {
     key.trim_end_matches(|character| character != '/')
 }
 
-/// A key that is not valid UTF-8 is foreign.
+/// Converts a key-value pair to an entry. Returns `None` for a key that is not valid UTF-8, which another application must have written.
 pub(crate) fn entry(kv: &KeyValue) -> Option<Entry> {
     Some(Entry {
         key: kv.key_str().ok()?.to_owned(),
@@ -572,7 +572,7 @@ pub(crate) fn entry(kv: &KeyValue) -> Option<Entry> {
     })
 }
 
-/// What the `get` in a transaction's other branch found.
+/// Returns the entry read by the `get` in a transaction's failure branch.
 fn found(response: &TxnResponse, operation: &'static str) -> Result<Option<Entry>, Error> {
     match response.op_responses().first() {
         Some(TxnOpResponse::Get(get)) => Ok(get.kvs().first().and_then(entry)),
@@ -580,11 +580,11 @@ fn found(response: &TxnResponse, operation: &'static str) -> Result<Option<Entry
     }
 }
 
-/// The write in front of this failure was applied.
+/// Marks an error's outcome as unknown, because a write was applied before the error occurred.
 fn unknown(error: Error) -> Error {
     Error { fate: Fate::Unknown, ..error }
 }
 
-fn gone_after_all(operation: &'static str) -> Error {
+fn lease_expired(operation: &'static str) -> Error {
     Error::new(STORE, operation, ErrorKind::HandleGone, Fate::Unknown).because("the lease expired while the key was being written")
 }

@@ -1,11 +1,11 @@
-//! A server to connect to.
+//! A resolved server address.
 
 use std::fmt;
 use std::net::SocketAddr;
 
 use crate::endpoint::Endpoint;
 
-/// A server at one address.
+/// An endpoint together with one of its resolved addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) endpoint: Endpoint,

@@ -8,8 +8,8 @@ use dcs_core::{BoxError, Deadline, Error, ErrorKind, Fate, chain};
 
 use crate::target::Target;
 
-/// Another token is asked for this often.
-const TOKENS: u32 = 1;
+/// Maximum number of token refreshes per operation.
+const MAX_TOKEN_REFRESHES: u32 = 1;
 
 /// Failed attempts of one operation.
 #[derive(Debug)]
@@ -18,15 +18,15 @@ pub(crate) struct Tries {
     operation: &'static str,
     deadline: Deadline,
     fate: Fate,
-    /// Who failed and why; the last cause of each.
+    /// Each failed server with its most recent error.
     causes: Vec<(String, String)>,
-    /// Since the last pause.
+    /// The number of failed attempts since the last backoff.
     in_round: usize,
     backoff: Backoff,
     tokens: u32,
 }
 
-/// Why each server was of no use.
+/// The error of each server that was tried.
 #[derive(Debug)]
 struct Causes(Vec<(String, String)>);
 
@@ -51,8 +51,8 @@ impl Tries {
         Self { store, operation, deadline, fate: Fate::NotApplied, causes: Vec::new(), in_round: 0, backoff: Backoff::new(4), tokens: 0 }
     }
 
-    /// An attempt failed.
-    pub(crate) fn note(&mut self, target: Option<&Target>, fate: Fate, cause: &BoxError) {
+    /// Records a failed attempt.
+    pub(crate) fn record(&mut self, target: Option<&Target>, fate: Fate, cause: &BoxError) {
         if fate == Fate::Unknown {
             self.fate = Fate::Unknown;
         }
@@ -67,24 +67,24 @@ impl Tries {
         }
     }
 
-    /// The pause before the next attempt on the same server.
+    /// Returns the backoff before the next attempt, and starts a new round.
     pub(crate) fn pause(&mut self) -> Duration {
         self.in_round = 0;
         self.backoff.next(&Jitter::default())
     }
 
-    /// The pause that is due once all of `servers` have failed.
+    /// Returns a backoff once this round has had as many failed attempts as there are `servers`.
     pub(crate) fn pause_after_round(&mut self, servers: usize) -> Option<Duration> {
         (self.in_round >= servers.max(1)).then(|| self.pause())
     }
 
-    /// Whether a new token was asked for often enough.
+    /// Counts a token refresh, and returns whether the limit is exceeded.
     pub(crate) fn tokens_used_up(&mut self) -> bool {
         self.tokens += 1;
-        self.tokens > TOKENS
+        self.tokens > MAX_TOKEN_REFRESHES
     }
 
-    /// The store could not be used in time.
+    /// Builds the error for an operation that did not succeed before its deadline.
     pub(crate) fn into_error(self) -> Error {
         let Self { store, operation, fate, causes, .. } = self;
         let error = Error::new(store, operation, ErrorKind::Unavailable, fate);
@@ -101,12 +101,12 @@ mod tests {
     }
 
     #[test]
-    fn servers_are_tried_one_after_another_before_a_pause() {
+    fn backoff_starts_after_every_server_has_failed() {
         let mut tries = load();
         let refused: BoxError = "refused".into();
-        tries.note(None, Fate::NotApplied, &refused);
+        tries.record(None, Fate::NotApplied, &refused);
         assert_eq!(tries.pause_after_round(2), None);
-        tries.note(None, Fate::NotApplied, &refused);
+        tries.record(None, Fate::NotApplied, &refused);
         let pause = tries.pause_after_round(2).unwrap();
         assert!((100..=500).contains(&pause.as_millis()), "{pause:?}");
         for _ in 0..10 {
@@ -115,11 +115,11 @@ mod tests {
     }
 
     #[test]
-    fn one_lost_answer_makes_the_fate_unknown() {
+    fn one_lost_response_makes_the_outcome_unknown() {
         let mut tries = load();
         let cause: BoxError = "lost".into();
-        tries.note(None, Fate::Unknown, &cause);
-        tries.note(None, Fate::NotApplied, &cause);
+        tries.record(None, Fate::Unknown, &cause);
+        tries.record(None, Fate::NotApplied, &cause);
         assert_eq!(tries.into_error().fate, Fate::Unknown);
         assert_eq!(load().into_error().fate, Fate::NotApplied);
     }

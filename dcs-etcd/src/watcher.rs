@@ -11,7 +11,7 @@
 //!
 //! A watch that delivers values also maintains a [`Mirror`] of the prefix for relaxed reads. The mirror is served for at most 1.5
 //! `loop_wait` after a direct read. If a direct read shows a change that the watch still has not delivered a `loop_wait` later, the watch
-//! is silent and is reopened.
+//! is considered stalled and is reopened.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -28,31 +28,31 @@ use crate::failure::{Class, Failure};
 use crate::mirror::Mirror;
 use crate::wire::Wire;
 
-/// A watch that breaks at once is not begun again before this.
-const LEAST_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval between restarts of a failing watch.
+const MIN_RESTART_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum number of key names in the log. Clusters have a few dozen keys; this guards against foreign data under the prefix.
-const LONGEST_LOG: usize = 4096;
+const MAX_LOG_KEYS: usize = 4096;
 
 /// Why a watch ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Ended {
-    /// To be begun again at once: over, compacted, or another server is in use.
-    Again,
-    /// For a reason that may last.
+    /// Restart immediately: the watch completed, its events were compacted, or the client switched servers.
+    Restart,
+    /// The watch failed with an error that may persist.
     Broken,
-    /// etcd does not let us: an operator has to give permissions, or the next request brings a new token.
+    /// etcd denied the watch. Either the operator must grant permissions, or the next request will obtain a new token.
     Denied(String),
 }
 
-/// How a protocol watches.
+/// The protocol-specific part of the watch.
 #[async_trait]
 pub(crate) trait Watches: Wire {
-    /// Watches `prefix` on `connection`, as long as that is the one in use, and adds what it sees to `log`.
+    /// Watches `prefix` while `connection` is the current connection, and appends the events to `log`.
     async fn watch(client: &Client<Self>, connection: &Arc<Self>, prefix: &str, log: &Log) -> Ended;
 }
 
-/// The watch of one client.
+/// Manages the background watch of one client.
 #[derive(Debug)]
 pub(crate) struct Watcher<W> {
     client: Client<W>,
@@ -77,7 +77,7 @@ impl<W: Watches> Watcher<W> {
         Self { client, running: Mutex::new(None) }
     }
 
-    /// Waits until something under `prefix` has changed after `after`.
+    /// Waits until a key under `prefix` has changed after the cursor `after`, or the deadline passes.
     ///
     /// # Cancel safety
     ///
@@ -89,15 +89,15 @@ impl<W: Watches> Watcher<W> {
             if let Some(changes) = log.since(after) {
                 return changes;
             }
-            // An error would mean that the log is gone; this function holds it.
+            // `changed()` fails only if the log is dropped, and this function holds a reference to the log.
             if deadline.bound("a change", changed.changed()).await.is_err() {
                 return log.since(after).unwrap_or_else(|| log.nothing_since(after));
             }
         }
     }
 
-    /// Everything under `prefix` as the watch knows it; nothing if it does not run, is not known to see what the server in
-    /// use sees, or has not seen everything yet, or if the last direct read is too old.
+    /// Returns the mirror's snapshot of `prefix`. Returns `None` if the watch is not running on the current connection and term, if it
+    /// has not caught up with a known change, or if the last direct read is too old.
     pub(crate) fn mirrored(&self, prefix: &str, now: Moment) -> Option<Snapshot> {
         let log = self.running(prefix)?;
         let (serial, term) = (self.client.serial_in_use()?, self.client.term());
@@ -108,18 +108,18 @@ impl<W: Watches> Watcher<W> {
             Some(stream) if stream.serial == serial && stream.term >= term => {}
             Some(stream) if stream.serial == serial => {
                 // Another response came from a newer etcd leader. If the same server serves the watch, reopening it shows that.
-                log.renew.notify_one();
+                log.reopen.notify_one();
                 return None;
             }
             _ => return None,
         }
         let snapshot = entries.mirror.snapshot(entries.seen)?;
-        // One of a history that is over shows nothing.
+        // A snapshot from before a rollback is invalid.
         self.client.revision(snapshot.cursor).map(|_| snapshot)
     }
 
-    /// Everything under `prefix` was read, by a request that was sent at `sent_at`.
-    pub(crate) fn has_read(&self, prefix: &str, snapshot: &Snapshot, sent_at: Moment) {
+    /// Records a direct read of `prefix` that was sent at `sent_at`. Refills the mirror and reopens a stalled watch.
+    pub(crate) fn record_read(&self, prefix: &str, snapshot: &Snapshot, sent_at: Moment) {
         let Some(log) = self.running(prefix) else { return };
         let loop_wait = self.client.timing().loop_wait;
         let mut entries = log.entries();
@@ -127,8 +127,8 @@ impl<W: Watches> Watcher<W> {
         entries.overdue.take_if(|(at, _)| seen > *at);
         if entries.overdue.take_if(|(_, since)| sent_at.saturating_since(*since) >= loop_wait).is_some() {
             tracing::info!("the etcd watch has not delivered a change that a read showed; reopening it");
-            log.renew.notify_one();
-        } else if entries.mirror.lacks_a_change_in(snapshot, seen) {
+            log.reopen.notify_one();
+        } else if entries.mirror.is_missing_changes_in(snapshot, seen) {
             entries.overdue.get_or_insert((seen, sent_at));
         }
         if entries.mirror.replace(snapshot, seen) {
@@ -136,18 +136,18 @@ impl<W: Watches> Watcher<W> {
         }
     }
 
-    /// A key has changed at `revision`: the next read has to show it.
-    pub(crate) fn must_show(&self, revision: u64) {
+    /// Records a change at `revision` that the next read must include.
+    pub(crate) fn require_change(&self, revision: u64) {
         let at = self.client.cursor(revision);
         if let Some(running) = &*self.lock() {
-            running.log.entries().mirror.must_show(at);
+            running.log.entries().mirror.require_change(at);
         }
     }
 
-    /// The store has something else than was read from here.
-    pub(crate) fn forget_entries(&self) {
+    /// Invalidates the mirror, because the store is known to differ from it.
+    pub(crate) fn invalidate_mirror(&self) {
         if let Some(running) = &*self.lock() {
-            running.log.forget_entries();
+            running.log.invalidate_mirror();
         }
     }
 
@@ -155,43 +155,43 @@ impl<W: Watches> Watcher<W> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The log of the watch on `prefix`, if that is running.
+    /// Returns the log of the watch on `prefix`, if that watch is running.
     fn running(&self, prefix: &str) -> Option<Arc<Log>> {
         let running = self.lock();
         let running = running.as_ref().filter(|running| running.prefix == prefix && !running.task.is_finished())?;
         Some(Arc::clone(&running.log))
     }
 
-    /// The log of the running watch on `prefix`; begun at `after` if there is none. A client watches one prefix; asking
-    /// for another one ends the first.
+    /// Returns the log of the watch on `prefix`, starting a watch at `after` if none is running. A client watches only one prefix, so
+    /// this stops a watch on any other.
     fn log(&self, prefix: &str, after: Cursor) -> Arc<Log> {
         if let Some(log) = self.running(prefix) {
             return log;
         }
         let mut running = self.lock();
         let log = Arc::new(Log::beginning_at(after));
-        let task = tokio::spawn(follow(self.client.clone(), prefix.to_owned(), Arc::clone(&log)));
+        let task = tokio::spawn(run_watch(self.client.clone(), prefix.to_owned(), Arc::clone(&log)));
         *running = Some(Running { prefix: prefix.to_owned(), log: Arc::clone(&log), task });
         log
     }
 }
 
-/// What the watch has seen.
+/// The events that the watch has received.
 #[derive(Debug)]
 pub(crate) struct Log {
     entries: Mutex<Entries>,
-    /// Counts the additions.
+    /// Incremented on every addition, to wake waiters.
     changed: watch::Sender<u64>,
     /// Signals the stream to reopen.
-    renew: Notify,
+    reopen: Notify,
 }
 
-/// The stream that the log is written from, while it is open.
+/// The open watch stream that feeds the log.
 #[derive(Clone, Copy, Debug)]
 struct Stream {
-    /// The serial of its connection.
+    /// The serial number of the stream's connection.
     serial: u64,
-    /// The raft term of the server when it last said something.
+    /// The Raft term in the stream's latest message.
     term: u64,
 }
 
@@ -205,30 +205,30 @@ struct Entries {
     stream: Option<Stream>,
     /// The last change of each key.
     changes: BTreeMap<String, (Cursor, Change)>,
-    /// Whatever happened up to here and after `named_after` is in `changes`.
+    /// The watch position. `changes` covers every event after `named_after` and up to this cursor.
     seen: Cursor,
-    /// What happened up to here cannot be named.
+    /// Changes up to this cursor are unnamed: their keys are unknown.
     named_after: Cursor,
 }
 
 impl Log {
-    /// An empty one.
+    /// Creates an empty log positioned at `cursor`.
     pub(crate) fn beginning_at(cursor: Cursor) -> Self {
         let (mirror, changes) = (Mirror::default(), BTreeMap::new());
         let entries = Entries { mirror, verified_at: None, overdue: None, stream: None, changes, seen: cursor, named_after: cursor };
-        Self { entries: Mutex::new(entries), changed: watch::Sender::new(0), renew: Notify::new() }
+        Self { entries: Mutex::new(entries), changed: watch::Sender::new(0), reopen: Notify::new() }
     }
 
     fn entries(&self) -> MutexGuard<'_, Entries> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The position up to which everything was seen.
+    /// Returns the position up to which the watch has received all events.
     pub(crate) fn seen(&self) -> Cursor {
         self.entries().seen
     }
 
-    /// What happened after `after`; nothing if nothing did.
+    /// Returns the changes after the cursor `after`, or `None` if there are none.
     pub(crate) fn since(&self, after: Cursor) -> Option<Changes> {
         let entries = self.entries();
         let mut found: Vec<&(Cursor, Change)> = entries.changes.values().filter(|(at, _)| *at > after).collect();
@@ -241,7 +241,7 @@ impl Log {
         Some(Changes { keys, unnamed, cursor: entries.seen.max(after) })
     }
 
-    /// The answer to who waited in vain.
+    /// Returns the empty result for a wait that timed out.
     pub(crate) fn nothing_since(&self, after: Cursor) -> Changes {
         Changes { cursor: self.entries().seen.max(after), ..Changes::default() }
     }
@@ -257,7 +257,7 @@ impl Log {
             entries.seen = entries.seen.max(at);
             entries.changes.insert(change.key.clone(), (at, change));
         }
-        if entries.changes.len() > LONGEST_LOG {
+        if entries.changes.len() > MAX_LOG_KEYS {
             entries.changes.clear();
             entries.named_after = entries.seen;
         }
@@ -265,13 +265,13 @@ impl Log {
         self.changed.send_modify(|count| *count += 1);
     }
 
-    /// Nothing happened up to `at` beside what was added.
+    /// Advances the position to `at`. All events up to `at` must already have been added.
     pub(crate) fn advance(&self, at: Cursor) {
         let mut entries = self.entries();
         entries.seen = entries.seen.max(at);
     }
 
-    /// What happened up to `at` is not known.
+    /// Advances the position to `at` over missed events, which waiters see as an unnamed change.
     pub(crate) fn skip_to(&self, at: Cursor) {
         let mut entries = self.entries();
         entries.seen = entries.seen.max(at);
@@ -282,63 +282,63 @@ impl Log {
     }
 
     /// Empties the mirror until the next direct read.
-    pub(crate) fn forget_entries(&self) {
-        self.entries().mirror.forget();
+    pub(crate) fn invalidate_mirror(&self) {
+        self.entries().mirror.invalidate();
     }
 
-    /// The stream on connection `serial` is open, and its server at `term`.
-    pub(crate) fn hears(&self, serial: u64, term: u64) {
+    /// Records that the stream on connection `serial` is open and that its server reported `term`.
+    pub(crate) fn mark_open(&self, serial: u64, term: u64) {
         self.entries().stream = Some(Stream { serial, term });
     }
 
-    /// The stream is over.
-    pub(crate) fn hears_nothing(&self) {
+    /// Records that the stream has closed.
+    pub(crate) fn mark_closed(&self) {
         self.entries().stream = None;
     }
 
     /// Completes when the stream must be reopened.
-    pub(crate) async fn has_to_renew(&self) {
-        self.renew.notified().await;
+    pub(crate) async fn reopen_requested(&self) {
+        self.reopen.notified().await;
     }
 }
 
-async fn follow<W: Watches>(client: Client<W>, prefix: String, log: Arc<Log>) {
-    // Said once, and not every second.
-    let mut told = None;
+async fn run_watch<W: Watches>(client: Client<W>, prefix: String, log: Arc<Log>) {
+    // The last denial that was logged, so that the warning is not repeated every second.
+    let mut last_denial = None;
     loop {
-        let begun = Instant::now();
-        let deadline = Deadline::after(client.share());
+        let started = Instant::now();
+        let deadline = Deadline::after(client.attempt_timeout());
         let ended = match client.connection(deadline).await {
             Ok(connection) => W::watch(&client, &connection, &prefix, &log).await,
-            // The client has turned to the next server and told the log of this program why.
+            // The client has already logged the error and moved to the next server.
             Err(_) => Ended::Broken,
         };
         match &ended {
-            Ended::Again => {
-                told = None;
+            Ended::Restart => {
+                last_denial = None;
                 continue;
             }
             Ended::Broken => {}
-            Ended::Denied(cause) if told.as_ref() == Some(cause) => {}
+            Ended::Denied(cause) if last_denial.as_ref() == Some(cause) => {}
             Ended::Denied(cause) => {
                 tracing::warn!(cause, "etcd denied the watch request");
-                told = Some(cause.clone());
+                last_denial = Some(cause.clone());
             }
         }
-        tokio::time::sleep(LEAST_INTERVAL.saturating_sub(begun.elapsed())).await;
+        tokio::time::sleep(MIN_RESTART_INTERVAL.saturating_sub(started.elapsed())).await;
     }
 }
 
-/// Comes back when another connection than `serial` is in use.
+/// Completes when the connection with this `serial` is no longer the current one.
 pub(crate) async fn switched(in_use: &mut watch::Receiver<u64>, serial: u64) {
-    // An error would mean that the client is gone; the task that asks holds it.
+    // `wait_for` fails only if the client is dropped, and the calling task holds a reference to the client.
     let _ = in_use.wait_for(|current| *current != serial).await;
 }
 
-/// Tells why a watch failed, and turns to the next server if it is this one's fault.
-pub(crate) fn give_up<W: Watches>(client: &Client<W>, connection: &W, failure: Failure) -> Ended {
+/// Classifies and reports a watch failure, and moves to the next server if the current one is at fault.
+pub(crate) fn handle_failure<W: Watches>(client: &Client<W>, connection: &W, failure: Failure) -> Ended {
     match failure.class {
-        Class::NextServer | Class::Broken => client.set_aside(connection, &failure),
+        Class::NextServer | Class::Broken => client.fail_over(connection, &failure),
         Class::Token | Class::Denied => return Ended::Denied(failure.cause.to_string()),
         _ => tracing::debug!(cause = %failure.cause, "the etcd watch failed"),
     }
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_reported_once_in_order_and_with_the_position_to_go_on_from() {
+    fn changes_are_reported_in_order_with_resume_cursor() {
         let log = Log::beginning_at(Cursor(10));
         assert_eq!(log.since(Cursor(10)), None);
         log.add(vec![change(12, "b"), change(13, "a")]);
@@ -374,14 +374,14 @@ mod tests {
     }
 
     #[test]
-    fn several_keys_of_one_transaction_are_all_reported() {
+    fn every_key_of_a_transaction_is_reported() {
         let log = Log::beginning_at(Cursor(10));
         log.add(vec![change(12, "a"), change(12, "b")]);
         assert_eq!(names(&log.since(Cursor(10)).unwrap()), ["a", "b"]);
     }
 
     #[test]
-    fn what_was_compacted_away_has_no_name() {
+    fn compacted_events_are_reported_as_unnamed_change() {
         let log = Log::beginning_at(Cursor(10));
         log.skip_to(Cursor(30));
         let changes = log.since(Cursor(10)).unwrap();
@@ -391,9 +391,9 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_grows_too_long_forgets_names_but_not_that_something_happened() {
+    fn log_overflow_is_reported_as_unnamed_change() {
         let log = Log::beginning_at(Cursor(0));
-        for number in 0..=LONGEST_LOG {
+        for number in 0..=MAX_LOG_KEYS {
             log.add(vec![change(number as u64 + 1, &number.to_string())]);
         }
         assert!(log.since(Cursor(5)).unwrap().unnamed);

@@ -17,31 +17,31 @@ pub(crate) trait Wire: fmt::Debug + Send + Sync + Sized + 'static {
     /// The store's name in the configuration, in errors and in logs.
     const STORE: &'static str;
 
-    /// Connects, and authenticates if the protocol does that once for each connection. The caller bounds it.
+    /// Connects, and authenticates if the protocol does so per connection. The caller applies the timeout.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future closes whatever was opened.
+    /// Dropping the future closes the partly established connection.
     async fn open(target: Target, serial: u64, access: Access, timing: Timing) -> Result<Self, Failure>;
 
-    /// The server.
+    /// Returns the server that this connection leads to.
     fn target(&self) -> &Target;
 
     /// Distinguishes this connection from every other one of this client.
     fn serial(&self) -> u64;
 
-    /// An answer has come: what listens there is an etcd server.
-    fn has_answered(&self);
+    /// Records that a response has arrived, which confirms that the peer is an etcd server.
+    fn mark_responded(&self);
 
-    /// Adds what may be the reason for a failure, if the server could not say it.
+    /// Adds a likely cause to a failure for which the server gave no reason.
     fn explain(&self, failure: Failure) -> Failure;
 
-    /// The client addresses of all members, as this server knows them.
+    /// Fetches the client addresses of all members from this server.
     async fn members(&self) -> Result<Vec<Endpoint>, BoxError>;
 }
 
-/// An answer that says where its server stands.
-pub(crate) trait Headed {
-    /// Nothing if the answer does not say.
+/// A response that reports its server's cluster ID, Raft term and revision.
+pub(crate) trait HasHeader {
+    /// Returns `None` if the response has no header.
     fn header(&self) -> Option<Header>;
 }

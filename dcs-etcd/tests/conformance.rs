@@ -1,4 +1,4 @@
-//! The conformance suite on real etcd servers, by both protocols: of two versions, one alone, and three.
+//! Runs the conformance suite against real etcd: both protocols, two versions, and clusters of one and three servers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,22 +18,22 @@ use store_servers::silencer::Watch;
 
 fn main() {
     store_servers::conformance::main([
-        (Tier::Extended, Box::new(On { name: "etcd 3.4", servers: 1, version: Version::Installed })),
-        (Tier::Extended, Box::new(On { name: "three etcd 3.4", servers: 3, version: Version::Installed })),
-        (Tier::Ci, Box::new(On { name: "etcd 3.5", servers: 1, version: Version::V35 })),
-        (Tier::Extended, Box::new(On { name: "three etcd 3.5", servers: 3, version: Version::V35 })),
-        (Tier::Extended, Box::new(ByV2 { name: "etcd v2", servers: 1 })),
-        (Tier::Extended, Box::new(ByV2 { name: "three etcd v2", servers: 3 })),
+        (Tier::Extended, Box::new(V3Cluster { name: "etcd 3.4", servers: 1, version: Version::Installed })),
+        (Tier::Extended, Box::new(V3Cluster { name: "three etcd 3.4", servers: 3, version: Version::Installed })),
+        (Tier::Ci, Box::new(V3Cluster { name: "etcd 3.5", servers: 1, version: Version::V35 })),
+        (Tier::Extended, Box::new(V3Cluster { name: "three etcd 3.5", servers: 3, version: Version::V35 })),
+        (Tier::Extended, Box::new(V2Cluster { name: "etcd v2", servers: 1 })),
+        (Tier::Extended, Box::new(V2Cluster { name: "three etcd v2", servers: 3 })),
     ])
 }
 
-struct On {
+struct V3Cluster {
     name: &'static str,
     servers: u8,
     version: Version,
 }
 
-/// The section of a client of `servers`, or of one that uses other addresses instead.
+/// Builds a configuration section for `servers`, or for the proxy addresses in `through`.
 fn section(servers: &Servers, through: Option<&[SocketAddr]>) -> Map<String, Value> {
     let section = match through {
         Some(addresses) => json!({"hosts": addresses.iter().map(ToString::to_string).collect::<Vec<_>>(), "use_proxies": true}),
@@ -43,7 +43,7 @@ fn section(servers: &Servers, through: Option<&[SocketAddr]>) -> Map<String, Val
 }
 
 #[async_trait]
-impl Subject for On {
+impl Subject for V3Cluster {
     fn name(&self) -> &'static str {
         self.name
     }
@@ -53,7 +53,7 @@ impl Subject for On {
     }
 
     fn profile(&self) -> Profile {
-        // etcd writes everything of one transaction at one revision, but nothing here writes two keys at once.
+        // All writes in an etcd transaction share one revision, but this backend never writes two keys in one transaction.
         Profile { too_large: Some(2 << 20), ..Profile::default() }
     }
 
@@ -62,7 +62,7 @@ impl Subject for On {
     }
 
     fn lacks(&self, need: Need) -> Option<String> {
-        // The trial allows three. A renewal proves the lease and the key each with a request of its own.
+        // The trial allows three requests. Here a renewal alone takes two: one for the lease, one for the key.
         (need == Need::RequestCount).then(|| "a leader's cycle has four requests here; tests/specific counts them".to_owned())
     }
 
@@ -112,14 +112,14 @@ impl AsyncRevoke for Revoke {
     }
 }
 
-/// The API of version 2, which etcd 3.4 still has.
-struct ByV2 {
+/// A cluster accessed through the v2 API, which etcd 3.4 still serves.
+struct V2Cluster {
     name: &'static str,
     servers: u8,
 }
 
 #[async_trait]
-impl Subject for ByV2 {
+impl Subject for V2Cluster {
     fn name(&self) -> &'static str {
         self.name
     }
@@ -170,16 +170,16 @@ impl Subject for ByV2 {
 
     async fn outside(&self, servers: &Servers, scope: &str, clock: Arc<dyn Clock>) -> Result<Arc<dyn Outside>, BoxError> {
         let store = Arc::new(EtcdV2::new(v2::Config::from_section(&section(servers, None))?, TIMING, clock));
-        let revoke = End(Arc::clone(&store));
+        let revoke = DeleteKey(Arc::clone(&store));
         Ok(Arc::new(KeyValueOutside { store, path: ClusterPath::new(None, scope), revoke }))
     }
 }
 
-/// A key that lives by itself ends by itself.
-struct End(Arc<EtcdV2>);
+/// Simulates expiry by deleting the key, because the v2 API has no lease to revoke.
+struct DeleteKey(Arc<EtcdV2>);
 
 #[async_trait]
-impl AsyncRevoke for End {
+impl AsyncRevoke for DeleteKey {
     async fn revoke(&self, entry: &Entry) -> Result<(), BoxError> {
         self.0.delete(&entry.key, Expect::Any, Deadline::after(TIMING.retry_timeout)).await?;
         Ok(())

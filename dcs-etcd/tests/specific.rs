@@ -1,4 +1,4 @@
-//! What only etcd can do or get wrong: leases, transactions, rotation, compaction, users and TLS.
+//! etcd-specific tests: leases, transactions, server rotation, compaction, authentication and TLS.
 
 #[path = "specific/access.rs"]
 mod access;
@@ -34,14 +34,14 @@ const PREFIX: &str = "/service/demo/";
 const LEADER: &str = "/service/demo/leader";
 const MEMBER: &str = "/service/demo/members/a";
 
-/// Long enough for anything that works, on a machine that is busy with something else.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// A timeout that any healthy operation meets, even on a busy machine.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn soon() -> Deadline {
-    Deadline::after(PATIENCE)
+    Deadline::after(WAIT_TIMEOUT)
 }
 
-/// For a call that retries until its deadline. On a busy machine, the first attempt needs more than a second to get its error.
+/// A deadline for a call that retries until it expires. On a busy machine, the first attempt needs more than a second to fail.
 fn briefly() -> Deadline {
     Deadline::after(Duration::from_secs(4))
 }
@@ -55,7 +55,7 @@ fn store(cluster: &Cluster) -> Etcd {
     Etcd::new(cluster.config(), TIMING, Arc::new(BootClock))
 }
 
-async fn wins(store: &Etcd, owner: &str) {
+async fn assert_acquires(store: &Etcd, owner: &str) {
     match store.acquire_lock(LEADER, owner, soon()).await {
         Ok(LockAttempt::Won(_)) => {}
         other => panic!("{owner} did not win: {other:?}"),
@@ -70,8 +70,8 @@ async fn existing(store: &Etcd, key: &str) -> Entry {
     entry(store, key).await.unwrap_or_else(|| panic!("{key} does not exist"))
 }
 
-/// Renews what is stored, as a cycle does.
-async fn renews(store: &Etcd, owner: &str) -> Result<LockRenewal, Error> {
+/// Reads the leader key and renews it, like one cycle of the agent.
+async fn renew(store: &Etcd, owner: &str) -> Result<LockRenewal, Error> {
     let seen = match entry(store, LEADER).await {
         Some(seen) => seen,
         None => Entry { key: LEADER.to_owned(), value: owner.into(), revision: 1_u64.into(), handle: None },
@@ -79,15 +79,15 @@ async fn renews(store: &Etcd, owner: &str) -> Result<LockRenewal, Error> {
     store.renew_lock(LEADER, owner, &seen, soon()).await
 }
 
-async fn loads(store: &Etcd) -> Result<usize, Error> {
-    loads_by(store, soon()).await
+async fn load(store: &Etcd) -> Result<usize, Error> {
+    load_by(store, soon()).await
 }
 
-async fn loads_by(store: &Etcd, deadline: Deadline) -> Result<usize, Error> {
+async fn load_by(store: &Etcd, deadline: Deadline) -> Result<usize, Error> {
     store.read(PREFIX, Consistency::Relaxed, deadline).await.map(|snapshot| snapshot.entries.len())
 }
 
-/// The same timings, with a cycle short enough to do ten of them.
+/// The default timings with a `loop_wait` short enough to run ten cycles.
 fn quick() -> Timing {
     Timing { loop_wait: Duration::from_millis(200), ..TIMING }
 }

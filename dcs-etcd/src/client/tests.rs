@@ -10,24 +10,24 @@ use dcs_core::BoxError;
 use super::*;
 use crate::endpoint::Endpoint;
 
-/// What a made-up server does.
+/// The behaviour and request counters of a mock server.
 #[derive(Clone, Debug, Default)]
 struct Server {
     is_down: bool,
-    /// Takes a request and says nothing.
+    /// Accepts requests but never responds.
     is_silent: bool,
     /// Speaks another protocol.
     is_foreign: bool,
     members: Vec<SocketAddr>,
-    asked_for_members: usize,
+    member_requests: usize,
     requests: usize,
 }
 
-/// All made-up servers; tests use networks of their own.
+/// All mock servers. Each test uses its own subnet.
 static SERVERS: LazyLock<Mutex<HashMap<SocketAddr, Server>>> = LazyLock::new(Mutex::default);
 
-fn with<T>(address: SocketAddr, look: impl FnOnce(&mut Server) -> T) -> T {
-    look(SERVERS.lock().unwrap_or_else(PoisonError::into_inner).entry(address).or_default())
+fn with<T>(address: SocketAddr, update: impl FnOnce(&mut Server) -> T) -> T {
+    update(SERVERS.lock().unwrap_or_else(PoisonError::into_inner).entry(address).or_default())
 }
 
 #[derive(Debug)]
@@ -38,7 +38,7 @@ struct Connection {
 
 struct Done;
 
-impl Headed for Done {
+impl HasHeader for Done {
     fn header(&self) -> Option<Header> {
         None
     }
@@ -63,7 +63,7 @@ impl Wire for Connection {
         self.serial
     }
 
-    fn has_answered(&self) {}
+    fn mark_responded(&self) {}
 
     fn explain(&self, failure: Failure) -> Failure {
         failure
@@ -71,7 +71,7 @@ impl Wire for Connection {
 
     async fn members(&self) -> Result<Vec<Endpoint>, BoxError> {
         let members = with(self.target.address, |server| {
-            server.asked_for_members += 1;
+            server.member_requests += 1;
             server.members.clone()
         });
         let scheme = self.target.endpoint.scheme;
@@ -107,77 +107,77 @@ fn client(servers: &[SocketAddr]) -> Client<Connection> {
 }
 
 async fn work(client: &Client<Connection>, repeat: Repeat) -> Result<(), Error> {
-    let call = Call { operation: "work", repeat, backing: Backing::Majority };
+    let call = Call { operation: "work", repeat, guarantee: Guarantee::Majority };
     let done =
         client.run(call, Deadline::after(TIMING.retry_timeout), |connection: Arc<Connection>| async move { connection.work().await });
     done.await?;
-    // The question for members runs beside.
+    // Let the background member discovery finish.
     for _ in 0..10 {
         tokio::task::yield_now().await;
     }
     Ok(())
 }
 
-async fn works(client: &Client<Connection>) {
+async fn assert_succeeds(client: &Client<Connection>) {
     work(client, Repeat::Freely).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn members_are_asked_for_at_first_every_ten_ttl_and_after_a_failover() {
+async fn member_list_refreshes_periodically_and_after_failover() {
     let [a, b, c] = [1, 2, 3].map(|host| address(1, host));
     with(a, |server| server.members = vec![a, b]);
     with(b, |server| server.members = vec![a, b, c]);
     let client = client(&[a]);
-    let asked = |server| with(server, |server: &mut Server| server.asked_for_members);
+    let member_requests = |server| with(server, |server: &mut Server| server.member_requests);
     for _ in 0..5 {
-        works(&client).await;
+        assert_succeeds(&client).await;
     }
-    assert_eq!(asked(a), 1);
+    assert_eq!(member_requests(a), 1);
     tokio::time::advance(TIMING.ttl * 10).await;
-    works(&client).await;
-    assert_eq!(asked(a), 2);
+    assert_succeeds(&client).await;
+    assert_eq!(member_requests(a), 2);
 
-    // Only the members know of b, and only b knows of c.
+    // `b` is known only from the member list, and only `b` lists `c`.
     with(a, |server| server.is_down = true);
-    works(&client).await;
-    assert_eq!((asked(b), client.server()), (1, Some(b.to_string())));
+    assert_succeeds(&client).await;
+    assert_eq!((member_requests(b), client.server()), (1, Some(b.to_string())));
     with(b, |server| server.is_down = true);
-    works(&client).await;
+    assert_succeeds(&client).await;
     assert_eq!(client.server(), Some(c.to_string()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn when_all_known_servers_have_failed_those_of_the_configuration_are_tried_again() {
+async fn configured_servers_are_retried_after_all_fail() {
     let [a, b] = [1, 2].map(|host| address(2, host));
-    // The members know nothing of the address that is configured, as behind a name or a forwarded port.
+    // The member list omits the configured address, as it would behind a DNS alias or a forwarded port.
     with(a, |server| server.members = vec![b]);
     let client = client(&[a]);
-    works(&client).await;
+    assert_succeeds(&client).await;
     with(a, |server| server.is_down = true);
-    works(&client).await;
+    assert_succeeds(&client).await;
     assert_eq!(client.server(), Some(b.to_string()));
     with(b, |server| server.is_down = true);
     assert_eq!(work(&client, Repeat::Freely).await.unwrap_err().kind, dcs_core::ErrorKind::Unavailable);
     with(a, |server| server.is_down = false);
-    works(&client).await;
+    assert_succeeds(&client).await;
     assert_eq!(client.server(), Some(a.to_string()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_server_costs_its_share_and_then_it_is_the_others_turn() {
+async fn unresponsive_server_costs_one_attempt_timeout() {
     let servers = [1, 2, 3, 4, 5].map(|host| address(3, host));
     with(servers[0], |server| server.is_silent = true);
     let client = client(&servers);
-    let begun = Instant::now();
-    works(&client).await;
-    assert_eq!(begun.elapsed(), TIMING.retry_timeout / 5);
+    let started = Instant::now();
+    assert_succeeds(&client).await;
+    assert_eq!(started.elapsed(), TIMING.retry_timeout / 5);
     assert_eq!(client.server(), Some(servers[1].to_string()));
-    works(&client).await;
+    assert_succeeds(&client).await;
     assert_eq!(with(servers[0], |server| server.requests), 1, "nobody goes back to it");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_without_an_answer_is_not_repeated_but_the_next_one_goes_elsewhere() {
+async fn timed_out_write_fails_over_without_being_retried() {
     let [a, b] = [1, 2].map(|host| address(4, host));
     with(a, |server| server.is_silent = true);
     let client = client(&[a, b]);
@@ -189,24 +189,24 @@ async fn a_write_without_an_answer_is_not_repeated_but_the_next_one_goes_elsewhe
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_speaks_another_protocol_is_not_asked_again_while_there_are_others() {
+async fn protocol_mismatch_moves_client_to_next_server() {
     let [a, b] = [1, 2].map(|host| address(6, host));
     with(a, |server| server.is_foreign = true);
     let client = client(&[a, b]);
     assert_eq!(work(&client, Repeat::Freely).await.unwrap_err().kind, dcs_core::ErrorKind::Misconfigured);
-    works(&client).await;
+    assert_succeeds(&client).await;
     assert_eq!(client.server(), Some(b.to_string()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn silence_of_all_ends_with_the_deadline() {
+async fn call_fails_by_deadline_when_no_server_responds() {
     let servers = [1, 2, 3].map(|host| address(5, host));
     for server in servers {
         with(server, |server| server.is_silent = true);
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     let error = work(&client(&servers), Repeat::Freely).await.unwrap_err();
-    assert!(begun.elapsed() <= TIMING.retry_timeout, "{:?}", begun.elapsed());
+    assert!(started.elapsed() <= TIMING.retry_timeout, "{:?}", started.elapsed());
     assert_eq!((error.kind, error.fate), (dcs_core::ErrorKind::Unavailable, Fate::Unknown));
     for server in servers {
         assert!(error.chain().contains(&server.to_string()), "{}", error.chain());

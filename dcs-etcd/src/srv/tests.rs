@@ -13,9 +13,9 @@ use tokio::task::AbortHandle;
 
 use super::*;
 use crate::config::Config;
-use crate::servers::{Occasion, Servers};
+use crate::servers::{Servers, Trigger};
 
-/// Asks `name_server` only.
+/// Builds a resolver that queries only `name_server`.
 pub(super) fn resolver(name_server: SocketAddr) -> Result<TokioResolver, String> {
     let mut connection = ConnectionConfig::udp();
     connection.port = name_server.port();
@@ -25,13 +25,13 @@ pub(super) fn resolver(name_server: SocketAddr) -> Result<TokioResolver, String>
     builder.build().map_err(|error| chain(&error))
 }
 
-/// A record: priority, weight, port, target.
+/// An SRV record: priority, weight, port and target.
 type Service = (u16, u16, u16, String);
 
-/// A name server with a few service records, which remembers what it was asked.
+/// A mock name server that serves fixed SRV records and logs the queried names.
 struct NameServer {
     address: SocketAddr,
-    asked: Arc<Mutex<Vec<String>>>,
+    queried: Arc<Mutex<Vec<String>>>,
     task: AbortHandle,
 }
 
@@ -47,40 +47,40 @@ impl NameServer {
         let address = socket.local_addr().unwrap();
         let records: HashMap<String, Vec<Service>> =
             records.iter().map(|(name, services)| (format!("{name}._tcp.example.com."), services.clone())).collect();
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let task = tokio::spawn(serve(socket, records, Arc::clone(&asked))).abort_handle();
-        Self { address, asked, task }
+        let queried = Arc::new(Mutex::new(Vec::new()));
+        let task = tokio::spawn(serve(socket, records, Arc::clone(&queried))).abort_handle();
+        Self { address, queried, task }
     }
 
     fn srv(&self, suffix: Option<&str>) -> Srv {
         Srv { domain: "example.com".to_owned(), suffix: suffix.map(str::to_owned), scheme: Scheme::Http, name_server: Some(self.address) }
     }
 
-    fn asked(&self) -> Vec<String> {
-        let asked = std::mem::take(&mut *self.asked.lock().unwrap());
-        asked.into_iter().map(|name| name.trim_end_matches("._tcp.example.com.").to_owned()).collect()
+    fn queried(&self) -> Vec<String> {
+        let queried = std::mem::take(&mut *self.queried.lock().unwrap());
+        queried.into_iter().map(|name| name.trim_end_matches("._tcp.example.com.").to_owned()).collect()
     }
 }
 
-async fn serve(socket: UdpSocket, records: HashMap<String, Vec<Service>>, asked: Arc<Mutex<Vec<String>>>) {
+async fn serve(socket: UdpSocket, records: HashMap<String, Vec<Service>>, queried: Arc<Mutex<Vec<String>>>) {
     let mut buffer = [0; 1500];
     while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
-        let question = Message::from_vec(&buffer[..length]).unwrap();
-        let query = question.queries[0].clone();
+        let request = Message::from_vec(&buffer[..length]).unwrap();
+        let query = request.queries[0].clone();
         let name = query.name().to_ascii();
-        let mut answer = Message::response(question.id, question.op_code);
-        answer.add_query(query.clone());
+        let mut response = Message::response(request.id, request.op_code);
+        response.add_query(query.clone());
         match records.get(&name) {
             Some(services) => {
                 for (priority, weight, port, target) in services {
                     let data = RData::SRV(SRV::new(*priority, *weight, *port, Name::from_ascii(target).unwrap()));
-                    answer.add_answer(Record::from_rdata(query.name().clone(), 60, data));
+                    response.add_answer(Record::from_rdata(query.name().clone(), 60, data));
                 }
             }
-            None => answer.metadata.response_code = ResponseCode::NXDomain,
+            None => response.metadata.response_code = ResponseCode::NXDomain,
         }
-        asked.lock().unwrap().push(name);
-        socket.send_to(&answer.to_vec().unwrap(), from).await.unwrap();
+        queried.lock().unwrap().push(name);
+        socket.send_to(&response.to_vec().unwrap(), from).await.unwrap();
     }
 }
 
@@ -98,14 +98,14 @@ async fn found(srv: &Srv) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn names_are_asked_in_order_until_one_names_servers() {
+async fn lookup_stops_at_first_service_with_records() {
     let server = NameServer::with(&[
         ("_etcd", vec![service(2379, "plain.example.com.")]),
         ("_etcd-server", vec![service(2380, "peer.example.com.")]),
     ])
     .await;
     assert_eq!(found(&server.srv(None)).await, ["http://plain.example.com:2379"]);
-    assert_eq!(server.asked(), ["_etcd-client-ssl", "_etcd-client", "_etcd-ssl", "_etcd"]);
+    assert_eq!(server.queried(), ["_etcd-client-ssl", "_etcd-client", "_etcd-ssl", "_etcd"]);
 
     let server = NameServer::with(&[
         ("_etcd-client-ssl", vec![(10, 1, 4001, "c.x.".to_owned()), (5, 1, 4002, "b.x.".to_owned()), (5, 9, 4003, "a.x.".to_owned())]),
@@ -113,11 +113,11 @@ async fn names_are_asked_in_order_until_one_names_servers() {
     ])
     .await;
     assert_eq!(found(&server.srv(None)).await, ["https://a.x:4003", "https://b.x:4002", "https://c.x:4001"]);
-    assert_eq!(server.asked(), ["_etcd-client-ssl"]);
+    assert_eq!(server.queried(), ["_etcd-client-ssl"]);
 }
 
 #[tokio::test]
-async fn with_https_configured_dns_cannot_downgrade_the_connection() {
+async fn srv_records_cannot_downgrade_https_to_http() {
     let server = NameServer::with(&[("_etcd-client", vec![service(2379, "plain.x.")]), ("_etcd-ssl", vec![service(2379, "a.x.")])]).await;
     for (key, value) in [("protocol", "https"), ("url", "https://b.x")] {
         let section = serde_json::json!({"srv": "example.com", (key): value});
@@ -127,47 +127,47 @@ async fn with_https_configured_dns_cannot_downgrade_the_connection() {
 }
 
 #[tokio::test]
-async fn the_suffix_is_part_of_every_name() {
+async fn suffix_is_appended_to_every_service_name() {
     let server = NameServer::with(&[("_etcd-ssl-db", vec![service(2379, "a.x.")]), ("_etcd-client", vec![service(1, "no.x.")])]).await;
     assert_eq!(found(&server.srv(Some("db"))).await, ["https://a.x:2379"]);
-    assert_eq!(server.asked(), ["_etcd-client-ssl-db", "_etcd-client-db", "_etcd-ssl-db"]);
+    assert_eq!(server.queried(), ["_etcd-client-ssl-db", "_etcd-client-db", "_etcd-ssl-db"]);
 }
 
 #[tokio::test]
-async fn a_service_that_is_said_not_to_exist_names_nobody() {
+async fn record_with_root_target_is_skipped() {
     let server = NameServer::with(&[("_etcd-client", vec![service(0, ".")]), ("_etcd", vec![service(2379, "a.x.")])]).await;
     assert_eq!(found(&server.srv(None)).await, ["http://a.x:2379"]);
 }
 
 #[tokio::test]
-async fn peers_are_asked_for_their_members() {
+async fn peer_records_are_resolved_through_the_member_list() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let peer = tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
-        let mut question = [0; 1000];
-        let length = stream.read(&mut question).await.unwrap();
+        let mut request = [0; 1000];
+        let length = stream.read(&mut request).await.unwrap();
         let body = r#"[{"id":1,"name":"a","peerURLs":["http://a:2380"],"clientURLs":["http://10.0.0.1:2379","http://0.0.0.0:2379"]},
             {"id":2,"clientURLs":["http://10.0.0.2:2379"]},{"id":3},7]"#;
-        let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-        stream.write_all(answer.as_bytes()).await.unwrap();
-        String::from_utf8_lossy(&question[..length]).lines().next().unwrap().to_owned()
+        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        stream.write_all(response.as_bytes()).await.unwrap();
+        String::from_utf8_lossy(&request[..length]).lines().next().unwrap().to_owned()
     });
-    // The first peer is not there.
+    // The first peer is unreachable.
     let peers = vec![(0, 1, 1, "localhost.".to_owned()), (1, 1, port, "localhost.".to_owned())];
     let server = NameServer::with(&[("_etcd-server", peers)]).await;
     assert_eq!(found(&server.srv(None)).await, ["http://10.0.0.1:2379", "http://10.0.0.2:2379"]);
     assert_eq!(peer.await.unwrap(), "GET /members HTTP/1.1");
-    assert_eq!(server.asked().len(), 6);
+    assert_eq!(server.queried().len(), 6);
 }
 
 #[tokio::test]
-async fn nothing_found_says_what_was_asked() {
+async fn failed_lookup_reports_queried_names_or_timeout() {
     let server = NameServer::with(&[]).await;
     let problem = find(&server.srv(None), &ClientTls::default(), soon()).await.unwrap_err();
     assert!(problem.contains("`_etcd-client-ssl._tcp.example.com.`") && problem.contains("`_etcd-server._tcp.example.com.`"), "{problem}");
 
-    // A name server that says nothing ends with the deadline.
+    // A lookup against an unresponsive name server fails at the deadline.
     let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let srv = Srv { name_server: Some(silent.local_addr().unwrap()), ..server.srv(None) };
     let problem = find(&srv, &ClientTls::default(), Deadline::after(Duration::from_millis(300))).await.unwrap_err();
@@ -181,44 +181,44 @@ fn config(server: &NameServer, hosts: &str) -> Config {
     config
 }
 
-async fn look_up(servers: Servers, config: &Config, occasion: Occasion) -> (Servers, Option<String>) {
-    let (servers, outcome) = servers.look_up(config, occasion, soon()).await;
+async fn look_up(servers: Servers, config: &Config, trigger: Trigger) -> (Servers, Option<String>) {
+    let (servers, outcome) = servers.look_up(config, trigger, soon()).await;
     outcome.unwrap();
     let first = servers.next().map(|target| target.endpoint.url());
     (servers, first)
 }
 
 #[tokio::test]
-async fn what_dns_names_comes_before_what_is_configured_and_is_remembered() {
+async fn srv_results_override_hosts_and_are_cached() {
     let server = NameServer::with(&[("_etcd-client", vec![service(4001, "localhost.")])]).await;
     let config = config(&server, "10.0.0.1");
-    let (servers, first) = look_up(Servers::new(&config), &config, Occasion::First).await;
+    let (servers, first) = look_up(Servers::new(&config), &config, Trigger::First).await;
     assert_eq!(first.as_deref(), Some("http://localhost:4001"));
-    assert_eq!(server.asked().len(), 2);
-    let (servers, first) = look_up(servers, &config, Occasion::Members(Vec::new())).await;
-    assert_eq!((first.as_deref(), server.asked().len()), (Some("http://localhost:4001"), 0));
-    // When all servers have failed, DNS is queried again; if it is silent, the previous result is kept.
-    let (servers, _) = look_up(servers, &config, Occasion::AllFailed).await;
-    assert_eq!(server.asked().len(), 2);
+    assert_eq!(server.queried().len(), 2);
+    let (servers, first) = look_up(servers, &config, Trigger::Members(Vec::new())).await;
+    assert_eq!((first.as_deref(), server.queried().len()), (Some("http://localhost:4001"), 0));
+    // When all servers have failed, DNS is queried again. If that lookup fails, the previous result is kept.
+    let (servers, _) = look_up(servers, &config, Trigger::AllFailed).await;
+    assert_eq!(server.queried().len(), 2);
     let nowhere = NameServer::with(&[]).await;
     let config = Config { srv: Some(nowhere.srv(None)), ..config };
-    let (servers, first) = look_up(servers, &config, Occasion::AllFailed).await;
-    assert_eq!((first.as_deref(), nowhere.asked().len()), (Some("http://localhost:4001"), SERVICES.len()));
-    // A failed lookup is repeated at once while no server works, and otherwise left alone.
-    let (servers, first) = look_up(servers, &config, Occasion::AllFailed).await;
-    assert_eq!((first.as_deref(), nowhere.asked().len()), (Some("http://localhost:4001"), SERVICES.len()));
-    let (_, first) = look_up(servers, &config, Occasion::Members(Vec::new())).await;
-    assert_eq!((first.as_deref(), nowhere.asked().len()), (Some("http://localhost:4001"), 0));
+    let (servers, first) = look_up(servers, &config, Trigger::AllFailed).await;
+    assert_eq!((first.as_deref(), nowhere.queried().len()), (Some("http://localhost:4001"), SERVICES.len()));
+    // A failed lookup is retried immediately only while no server works.
+    let (servers, first) = look_up(servers, &config, Trigger::AllFailed).await;
+    assert_eq!((first.as_deref(), nowhere.queried().len()), (Some("http://localhost:4001"), SERVICES.len()));
+    let (_, first) = look_up(servers, &config, Trigger::Members(Vec::new())).await;
+    assert_eq!((first.as_deref(), nowhere.queried().len()), (Some("http://localhost:4001"), 0));
 }
 
 #[tokio::test]
-async fn without_service_records_the_configured_servers_are_used() {
+async fn configured_hosts_are_used_without_srv_records() {
     let server = NameServer::with(&[]).await;
     let config = config(&server, "10.0.0.1,10.0.0.2");
-    let (servers, first) = look_up(Servers::new(&config), &config, Occasion::First).await;
+    let (servers, first) = look_up(Servers::new(&config), &config, Trigger::First).await;
     assert_eq!((first.as_deref(), servers.targets()), (Some("http://10.0.0.1:2379"), 2));
     let alone = Config { endpoints: Vec::new(), ..config };
-    let (_, outcome) = Servers::new(&alone).look_up(&alone, Occasion::First, soon()).await;
+    let (_, outcome) = Servers::new(&alone).look_up(&alone, Trigger::First, soon()).await;
     let problem = outcome.unwrap_err().cause.to_string();
     assert!(problem.contains("_etcd-client-ssl._tcp.example.com."), "{problem}");
 }

@@ -1,4 +1,4 @@
-//! One server, by HTTP.
+//! An HTTP connection to one server's v2 API.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use reqwest::header::HeaderMap;
 use reqwest::{Method, Url};
 use tokio::net::TcpStream;
 
-use super::answer::Reply;
+use super::response::Reply;
 use super::{STORE, error};
 use crate::config::{Access, Credentials};
 use crate::endpoint::Scheme;
@@ -20,21 +20,21 @@ use crate::target::Target;
 use crate::wire::Wire;
 use crate::{http, members};
 
-/// What stands for itself in a path or a form.
-const LITERAL: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+/// The characters to percent-encode in a path segment or form value: all except the unreserved ones.
+const ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
-/// A way to one server.
+/// An HTTP client pinned to one server address.
 #[derive(Debug)]
 pub(super) struct Connection {
     target: Target,
     serial: u64,
-    answered: AtomicBool,
-    certified: bool,
+    responded: AtomicBool,
+    has_cert: bool,
     http: reqwest::Client,
     credentials: Option<Credentials>,
 }
 
-/// One request on a key.
+/// A request to the keys API.
 #[derive(Clone, Debug)]
 pub(super) struct Request<'a> {
     method: Method,
@@ -72,7 +72,7 @@ impl<'a> Request<'a> {
 }
 
 fn encoded(bytes: &[u8]) -> String {
-    percent_encode(bytes, LITERAL).to_string()
+    percent_encode(bytes, ENCODE_SET).to_string()
 }
 
 #[async_trait]
@@ -81,7 +81,7 @@ impl Wire for Connection {
 
     async fn open(target: Target, serial: u64, access: Access, timing: Timing) -> Result<Self, Failure> {
         let Access { credentials, tls } = access;
-        let certified = tls.cert.is_some();
+        let has_cert = tls.cert.is_some();
         // Reread these small local files for every connection, so that renewed certificates apply without a restart.
         let builder = match tokio::task::spawn_blocking(move || http::builder(&tls)).await {
             Ok(Ok(builder)) => builder,
@@ -93,7 +93,7 @@ impl Wire for Connection {
         // The client connects lazily, so check first that the server is listening.
         let reached = TcpStream::connect(target.address).await;
         reached.map_err(|error| Failure::unreachable(Chain(format!("cannot connect to {target}: {error}"))))?;
-        // A dead peer is noticed within the ttl, as for the other protocol.
+        // Detect a dead peer within the ttl, as the gRPC connection does.
         let idle = timing.loop_wait + timing.retry_timeout;
         let builder = builder
             .tcp_keepalive(idle)
@@ -101,7 +101,7 @@ impl Wire for Connection {
             .tcp_keepalive_retries(3)
             .tcp_user_timeout(timing.ttl);
         let builder = if target.endpoint.address().is_some() { builder } else { builder.resolve(&target.endpoint.host, target.address) };
-        Ok(Self { serial, answered: AtomicBool::new(false), certified, http: builder.build()?, credentials, target })
+        Ok(Self { serial, responded: AtomicBool::new(false), has_cert, http: builder.build()?, credentials, target })
     }
 
     fn target(&self) -> &Target {
@@ -112,15 +112,15 @@ impl Wire for Connection {
         self.serial
     }
 
-    fn has_answered(&self) {
-        self.answered.store(true, Ordering::Relaxed);
+    fn mark_responded(&self) {
+        self.responded.store(true, Ordering::Relaxed);
     }
 
     fn explain(&self, failure: Failure) -> Failure {
-        if self.answered.load(Ordering::Relaxed) || failure.class != Class::Broken {
+        if self.responded.load(Ordering::Relaxed) || failure.class != Class::Broken {
             return failure;
         }
-        failure.perhaps(match (self.target.endpoint.scheme, self.certified) {
+        failure.with_hint(match (self.target.endpoint.scheme, self.has_cert) {
             (Scheme::Http, _) => "the server may require TLS",
             (Scheme::Https, true) => "the server may have rejected the client certificate",
             (Scheme::Https, false) => "the server may require a client certificate (`cert` and `key`)",
@@ -149,12 +149,12 @@ impl Connection {
         }
     }
 
-    /// Sends `request`, and comes back when the beginning of the answer is there.
+    /// Sends `request` and returns as soon as the response headers have arrived.
     pub(super) async fn begin(&self, request: &Request<'_>) -> Result<reqwest::Response, Failure> {
         self.request(request.method.clone(), &request.path(), &request.form()).await
     }
 
-    /// Reads the rest of an answer.
+    /// Reads and parses the response body.
     pub(super) async fn finish(&self, response: reqwest::Response) -> Result<Reply, Failure> {
         let (status, header) = (response.status().as_u16(), header_of(response.headers()));
         let body = http::body(response).await?;
@@ -183,7 +183,7 @@ impl Connection {
     }
 }
 
-/// What an answer says about its server.
+/// Extracts the cluster ID, Raft term and index from the response headers.
 pub(super) fn header_of(headers: &HeaderMap) -> Header {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).map(str::trim);
     let number = |name: &str| text(name).and_then(|text| text.parse().ok()).unwrap_or_default();
@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_and_values_are_encoded_whatever_is_in_them() {
+    fn keys_and_values_are_percent_encoded() {
         let request = Request::put("/service/demo/members/a b?c#d%ä", b"x=1&y=\xff\n").with("ttl", 30).with("prevExist", false);
         assert_eq!(request.path(), "/v2/keys/service/demo/members/a%20b%3Fc%23d%25%C3%A4");
         assert_eq!(request.form(), "value=x%3D1%26y%3D%FF%0A&ttl=30&prevExist=false");
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_say_where_the_server_stands() {
+    fn headers_yield_cluster_id_term_and_index() {
         let mut headers = HeaderMap::new();
         assert_eq!(header_of(&headers), Header::default());
         for (name, value) in [("X-Etcd-Cluster-Id", "e11dcd81b3a2a8b"), ("X-Etcd-Index", "7"), ("X-Raft-Term", "2")] {

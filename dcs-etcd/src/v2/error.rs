@@ -2,41 +2,41 @@
 
 use dcs_core::{BoxError, Fate, chain};
 
-use super::answer::{Event, Problem, Reply, code};
+use super::response::{Event, Problem, Reply, code};
 use crate::failure::{Chain, Class, Failure};
 use crate::history::Header;
 
-/// Codes of etcd (`v2error`): from, to, what to do, what became of a write.
+/// Ranges of etcd error codes (`v2error`): first code, last code, failure class, and whether a write was applied.
 const CODES: &[(u32, u32, Class, Fate)] = &[
-    // Not a file, not a directory, the root, a directory that is not empty: foreign keys stand where ours should be.
+    // Not a file, not a directory, read-only root, directory not empty: another application's keys conflict with ours.
     (102, 108, Class::Refused, Fate::NotApplied),
     (110, 110, Class::Denied, Fate::NotApplied),
-    // A request that etcd cannot read. All are checked before anything is proposed.
+    // Invalid requests. etcd rejects them before it proposes anything to Raft.
     (200, 299, Class::Refused, Fate::NotApplied),
-    // "Raft internal error": timed out, no leader, stopping. "During leader election". Another server may do better.
+    // "Raft internal error" (timeout, no leader, shutdown) and "During leader election". Another server may succeed.
     (300, 301, Class::NextServer, Fate::Unknown),
-    // A watch that the server has ended.
+    // The server cancelled a watch.
     (400, 400, Class::Busy, Fate::Unknown),
 ];
 
-/// Answers that are not in etcd's form: status from, to, what to do, what became of a write.
+/// Ranges of HTTP statuses for bodies not in etcd's format: first, last, failure class, and whether a write was applied.
 const STATUSES: &[(u16, u16, Class, Fate)] = &[
     (200, 299, Class::Malformed, Fate::Unknown),
     // Only an unrelated proxy would redirect these requests.
     (300, 399, Class::Misconfigured, Fate::NotApplied),
     (401, 401, Class::Denied, Fate::NotApplied),
     (403, 403, Class::Denied, Fate::NotApplied),
-    // Started without the API. The others may have it.
+    // This server was started without the v2 API, but the others may serve it.
     (404, 405, Class::NextServer, Fate::NotApplied),
     (408, 408, Class::NextServer, Fate::Unknown),
     (413, 413, Class::TooLarge, Fate::NotApplied),
     (429, 429, Class::Busy, Fate::NotApplied),
-    // Also what a server that speaks TLS says to one who does not.
+    // This includes a TLS server's response to a plaintext request.
     (400, 499, Class::NextServer, Fate::NotApplied),
     (500, 599, Class::NextServer, Fate::Unknown),
 ];
 
-/// An answer that no etcd gives.
+/// A response whose body is not in the format of the v2 API.
 #[derive(Debug, thiserror::Error)]
 #[error("HTTP status {status}{}{text}{hint}", if text.is_empty() { "" } else { ": " })]
 struct Foreign {
@@ -45,11 +45,11 @@ struct Foreign {
     hint: &'static str,
 }
 
-/// What is said about an answer that only servers without the API give.
+/// The hint for a response that indicates a server without the v2 API.
 const WITHOUT_V2: &str =
     "\n\nhint: etcd serves the v2 API only with `--enable-v2`, and etcd 3.6 removed it; use the section `etcd3` for the v3 API";
 
-/// Makes sense of a whole answer.
+/// Parses a complete response into a reply, or classifies it as a failure.
 pub(super) fn read(status: u16, header: Header, body: &[u8]) -> Result<Reply, Failure> {
     if let Ok(event) = serde_json::from_slice::<Event>(body) {
         return Ok(Reply { header, outcome: Ok(event) });
@@ -61,7 +61,7 @@ pub(super) fn read(status: u16, header: Header, body: &[u8]) -> Result<Reply, Fa
     }
 }
 
-/// The meaning of a code that is a failure where it came.
+/// Classifies an etcd error code that the request did not expect.
 pub(super) fn failure(problem: Problem) -> Failure {
     let row = CODES.iter().find(|(from, to, ..)| (*from..=*to).contains(&problem.error_code));
     let (class, fate) = row.map_or((Class::NextServer, Fate::Unknown), |(_, _, class, fate)| (*class, *fate));
@@ -76,10 +76,10 @@ fn foreign(status: u16, body: &[u8]) -> Failure {
     Failure { class, fate, cause: Box::new(Foreign { status, text, hint }) }
 }
 
-/// The meaning of an error of the HTTP client. A request that found no connection certainly did nothing.
+/// Classifies an error from the HTTP client. If no connection could be established, the request was not applied.
 impl From<reqwest::Error> for Failure {
     fn from(error: reqwest::Error) -> Self {
-        // The address is in the server's name already, and may be long.
+        // Omit the URL: it can be long, and the final error already names the server.
         let error = error.without_url();
         let (class, fate) = match () {
             () if error.is_builder() => (Class::Misconfigured, Fate::NotApplied),
@@ -97,31 +97,37 @@ mod tests {
 
     use super::*;
 
-    fn meaning(status: u16, body: &str) -> (ErrorKind, Class, Fate) {
+    fn classify(status: u16, body: &str) -> (ErrorKind, Class, Fate) {
         let failure = read(status, Header::default(), body.as_bytes()).unwrap_err();
         (failure.class.kind(), failure.class, failure.fate)
     }
 
-    /// Bodies as etcd 3.4 and 3.5 send them.
+    /// The bodies are those of etcd 3.4 and 3.5.
     #[test]
-    fn the_answers_of_etcd_mean_what_the_tables_say() {
+    fn error_responses_map_to_expected_class_and_fate() {
         use Class::{Busy, Denied, Malformed, Misconfigured, NextServer, Refused, TooLarge};
         use Fate::{NotApplied, Unknown};
-        let no =
+        let error_body =
             |code: u32, message: &str, cause: &str| format!(r#"{{"errorCode":{code},"message":"{message}","cause":"{cause}","index":7}}"#);
         let cases = [
-            (403, no(102, "Not a file", "/service/demo/leader"), ErrorKind::Unavailable, Refused, NotApplied),
-            (400, no(104, "Not a directory", "/service"), ErrorKind::Unavailable, Refused, NotApplied),
-            (403, no(107, "Root is read only", "/"), ErrorKind::Unavailable, Refused, NotApplied),
-            (403, no(108, "Directory not empty", "/service"), ErrorKind::Unavailable, Refused, NotApplied),
-            (401, no(110, "The request requires user authentication", "Insufficient credentials"), ErrorKind::Denied, Denied, NotApplied),
-            (400, no(202, "The given TTL in POST form is not a number", "x"), ErrorKind::Unavailable, Refused, NotApplied),
-            (400, no(209, "Invalid field", "x"), ErrorKind::Unavailable, Refused, NotApplied),
-            (500, no(300, "Raft Internal Error", "etcdserver: request timed out"), ErrorKind::Unavailable, NextServer, Unknown),
-            (500, no(300, "Raft Internal Error", "etcdserver: no leader"), ErrorKind::Unavailable, NextServer, Unknown),
-            (500, no(301, "During Leader Election", ""), ErrorKind::Unavailable, NextServer, Unknown),
-            (400, no(400, "watcher is cleared due to etcd recovery", ""), ErrorKind::Unavailable, Busy, Unknown),
-            (500, no(999, "a code of the future", ""), ErrorKind::Unavailable, NextServer, Unknown),
+            (403, error_body(102, "Not a file", "/service/demo/leader"), ErrorKind::Unavailable, Refused, NotApplied),
+            (400, error_body(104, "Not a directory", "/service"), ErrorKind::Unavailable, Refused, NotApplied),
+            (403, error_body(107, "Root is read only", "/"), ErrorKind::Unavailable, Refused, NotApplied),
+            (403, error_body(108, "Directory not empty", "/service"), ErrorKind::Unavailable, Refused, NotApplied),
+            (
+                401,
+                error_body(110, "The request requires user authentication", "Insufficient credentials"),
+                ErrorKind::Denied,
+                Denied,
+                NotApplied,
+            ),
+            (400, error_body(202, "The given TTL in POST form is not a number", "x"), ErrorKind::Unavailable, Refused, NotApplied),
+            (400, error_body(209, "Invalid field", "x"), ErrorKind::Unavailable, Refused, NotApplied),
+            (500, error_body(300, "Raft Internal Error", "etcdserver: request timed out"), ErrorKind::Unavailable, NextServer, Unknown),
+            (500, error_body(300, "Raft Internal Error", "etcdserver: no leader"), ErrorKind::Unavailable, NextServer, Unknown),
+            (500, error_body(301, "During Leader Election", ""), ErrorKind::Unavailable, NextServer, Unknown),
+            (400, error_body(400, "watcher is cleared due to etcd recovery", ""), ErrorKind::Unavailable, Busy, Unknown),
+            (500, error_body(999, "a code of the future", ""), ErrorKind::Unavailable, NextServer, Unknown),
             (404, "404 page not found\n".to_owned(), ErrorKind::Unavailable, NextServer, NotApplied),
             (405, "Method Not Allowed".to_owned(), ErrorKind::Unavailable, NextServer, NotApplied),
             (400, "Client sent an HTTP request to an HTTPS server.\n".to_owned(), ErrorKind::Unavailable, NextServer, NotApplied),
@@ -138,12 +144,12 @@ mod tests {
             (200, r#"{"action":"set","no"#.to_owned(), ErrorKind::Malformed, Malformed, Unknown),
         ];
         for (status, body, kind, class, fate) in cases {
-            assert_eq!(meaning(status, &body), (kind, class, fate), "{status} {body}");
+            assert_eq!(classify(status, &body), (kind, class, fate), "{status} {body}");
         }
     }
 
     #[test]
-    fn a_no_to_a_condition_is_an_answer() {
+    fn expected_error_codes_are_replies_not_failures() {
         for code in [100, 101, 105, 401] {
             let body = format!(r#"{{"errorCode":{code},"message":"no","index":7}}"#);
             let reply = read(412, Header::default(), body.as_bytes()).unwrap();
@@ -152,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_without_the_api_is_told_from_a_missing_key() {
+    fn plain_404_hints_that_v2_is_disabled() {
         let failure = read(404, Header::default(), b"404 page not found\n").unwrap_err();
         let text = failure.cause.to_string();
         assert!(text.contains("--enable-v2") && text.contains("`etcd3`"), "{text}");

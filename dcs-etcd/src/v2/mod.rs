@@ -1,28 +1,24 @@
-//! The API of etcd version 2: the `etcd:` section.
+//! The etcd v2 API, configured by the `etcd:` section.
 //!
 //! etcd 3.4 and 3.5 serve it only with `--enable-v2`; 3.6 removed it. Its keys are invisible to v3, so all members of a cluster must use
 //! the same section. It is supported so that existing clusters can run and migrate.
 //!
+//! The [crate documentation](crate) describes the leader lock, the member keys and the watch. The other operations map as follows:
+//!
 //! | contract | request on `/v2/keys/<key>` |
 //! | --- | --- |
 //! | revision of a key | its modifiedIndex |
-//! | handle | none: every bound key has a ttl of its own, and only writing it renews that |
-//! | [`Entry::handle`](dcs_core::Entry::handle) | the createdIndex of a key that has a ttl: one life of it |
+//! | [`Entry::handle`](dcs_core::Entry::handle) | the createdIndex of a key that has a ttl; it changes when the key is recreated |
 //! | cursor | the store's index (`X-Etcd-Index`) |
 //! | read a prefix | GET, recursive; with `quorum=true` for a linearizable read, or if the server turns out to be behind |
 //! | conditional write | PUT or DELETE with `prevIndex`, or PUT with `prevExist=false` |
-//! | write a bound key | PUT with `ttl` |
-//! | acquire the lock | PUT with `ttl` and `prevExist=false`; 105 is "held" |
-//! | renew the lock | PUT with `ttl` and `prevValue=<me>`; 101 is "lost", 100 is acquiring it |
-//! | release the lock | DELETE with `prevIndex` |
-//! | wait for changes | one long poll on the lock in the background (`wait=true&waitIndex=...`) |
 //!
 //! A key's expiry is a wall-clock time, computed by the server that took the request and enforced by etcd's leader. Their clocks must agree
 //! to well within `ttl - loop_wait - 2 * retry_timeout`: a leader whose clock is ahead by *d* expires every lock *d* too early.
 
-mod answer;
 mod connection;
 mod error;
+mod response;
 mod store;
 mod watch;
 
@@ -34,16 +30,16 @@ pub use self::store::EtcdV2;
 /// The store's name in the configuration, in errors and in logs.
 const STORE: &str = "etcd";
 
-/// Where the servers are and how to be let in: the `etcd:` section, with the same options as the `etcd3:` section.
+/// The server addresses and credentials from the `etcd:` section, which has the same options as the `etcd3:` section.
 #[derive(Clone, Debug)]
 pub struct Config(crate::Config);
 
 impl Config {
-    /// Reads the section. Ignores unknown options and does no I/O.
+    /// Parses the section. Ignores unknown options and does no I/O.
     ///
     /// # Errors
     ///
-    /// An option has a wrong form, or no server is named.
+    /// Returns an error if an option has an invalid value or no server is configured.
     ///
     /// # Example
     ///
@@ -57,7 +53,7 @@ impl Config {
         crate::Config::from_section_named(STORE, section).map(Self)
     }
 
-    /// As [`crate::Config::shares_servers_with`].
+    /// Whether `other` has a server in common with this one. See [`crate::Config::shares_servers_with`].
     #[must_use]
     pub fn shares_servers_with(&self, other: &Self) -> bool {
         self.0.shares_servers_with(&other.0)

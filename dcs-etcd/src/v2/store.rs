@@ -1,4 +1,4 @@
-//! etcd's API version 2 as a [`KeyValueStore`].
+//! Implements [`KeyValueStore`] over etcd's v2 API.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,23 +15,23 @@ use dcs_core::{
     KeyValueStore, LeaderLease, LockAttempt, LockRenewal, Snapshot, Timing, WatchScope, Write,
 };
 
-use super::answer::{Event, Node, Problem, Reply, code};
 use super::connection::{Connection, Request};
+use super::response::{Event, Node, Problem, Reply, code};
 use super::{Config, STORE, error};
-use crate::client::{Answer, Backing, Call, Client, Repeat};
+use crate::client::{Call, Client, Guarantee, Repeat, Response};
 use crate::history::Header;
 use crate::watcher::Watcher;
-use crate::wire::Headed;
+use crate::wire::HasHeader;
 
-/// A cluster of etcd servers by their API version 2, as one agent or control tool sees it.
+/// An etcd v2 client for one agent or control tool.
 ///
-/// Connects when it is first asked for something. Needs a tokio runtime then.
+/// Connects on the first request, which must be made within a tokio runtime.
 pub struct EtcdV2 {
     client: Client<Connection>,
     clock: Arc<dyn Clock>,
     watcher: Watcher<Connection>,
     own_writes: OwnWrites,
-    advised: AtomicBool,
+    warned: AtomicBool,
     forks: Forks<Self, Config>,
 }
 
@@ -41,36 +41,36 @@ impl fmt::Debug for EtcdV2 {
     }
 }
 
-/// A yes, what it was sent at, and where its server stands.
-struct Sent {
+/// The reply to a write with a ttl, and the lease counted from when the request was sent.
+struct TtlReply {
     reply: Reply,
     lease: LeaderLease,
 }
 
-impl Headed for Sent {
+impl HasHeader for TtlReply {
     fn header(&self) -> Option<Header> {
         self.reply.header()
     }
 }
 
 impl EtcdV2 {
-    /// A store at the servers of `config`. Nothing is sent yet.
+    /// Creates a client for the servers in `config`. Sends no request.
     pub fn new(config: Config, timing: Timing, clock: Arc<dyn Clock>) -> Self {
         let forks = Forks::new(config.clone());
         let client = Client::new(config.0, timing);
         let watcher = Watcher::new(client.clone());
-        Self { client, clock, watcher, own_writes: OwnWrites::default(), advised: AtomicBool::new(false), forks }
+        Self { client, clock, watcher, own_writes: OwnWrites::default(), warned: AtomicBool::new(false), forks }
     }
 
-    /// Applies the user, the password and the certificates of `config`. The servers stay those that the store was made with.
+    /// Applies the user, the password and the certificates of `config`. The server list keeps its initial value.
     ///
     /// # Errors
     ///
-    /// The certificates cannot be used; then nothing changes.
+    /// Returns an error, and changes nothing, if the certificates cannot be loaded.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future means that nothing changes.
+    /// Dropping the future leaves the settings unchanged.
     pub async fn set_access(&self, config: &Config) -> Result<(), TlsError> {
         self.client.set_access(&config.0.access).await?;
         for fork in self.forks.reconfigure(|next| next.0.access = config.0.access.clone()) {
@@ -79,17 +79,17 @@ impl EtcdV2 {
         Ok(())
     }
 
-    /// The server in use, as `host:port`, for logs and tests. Nothing before the first request and after a failure.
+    /// Returns the current server as `host:port`, for logs and tests. Returns `None` before the first request and after a failure.
     pub fn server(&self) -> Option<String> {
         self.client.server()
     }
 
-    async fn ask(&self, call: Call, request: &Request<'_>, deadline: Deadline) -> Result<Answer<Reply>, Error> {
-        let ask = |connection: Arc<Connection>| async move { connection.send(request).await };
-        self.client.run(call, deadline, ask).await
+    async fn send(&self, call: Call, request: &Request<'_>, deadline: Deadline) -> Result<Response<Reply>, Error> {
+        let send = |connection: Arc<Connection>| async move { connection.send(request).await };
+        self.client.run(call, deadline, send).await
     }
 
-    /// Does a write. A no to its condition is the `Err` of the value.
+    /// Executes a write. A failed condition is returned as the inner `Err`.
     async fn write(
         &self,
         operation: &'static str,
@@ -98,16 +98,16 @@ impl EtcdV2 {
         deadline: Deadline,
     ) -> Result<Result<Event, Problem>, Error> {
         let _writing = self.own_writes.begin(key);
-        let call = Call { operation, repeat: Repeat::IfNotApplied, backing: Backing::Majority };
+        let call = Call { operation, repeat: Repeat::IfNotApplied, guarantee: Guarantee::Majority };
         let rollbacks = self.rollbacks();
-        let outcome = self.ask(call, &request, deadline).await?.value.outcome;
+        let outcome = self.send(call, &request, deadline).await?.value.outcome;
         if let Ok(event) = &outcome {
             self.client.detector().record_change(rollbacks, key, event.node.modified_index);
         }
         Ok(outcome)
     }
 
-    /// Writes a key with the ttl.
+    /// Writes a key with the configured ttl.
     async fn write_with_ttl(
         &self,
         call: Call,
@@ -115,16 +115,16 @@ impl EtcdV2 {
         request: Request<'_>,
         deadline: Deadline,
     ) -> Result<Result<HeldLock, Problem>, Error> {
-        self.advise();
+        self.warn_deprecated();
         let _writing = self.own_writes.begin(key);
         let ttl = self.client.timing().ttl;
         let request = &request.with("ttl", ttl.as_millis().div_ceil(1000).max(1));
-        let ask = |connection: Arc<Connection>| {
-            // The server counts from when the request arrives, which is later.
+        let send = |connection: Arc<Connection>| {
+            // Counting from the send time is safe, because the server starts the ttl later, when the request arrives.
             let lease = LeaderLease::granted(self.clock.now(), ttl);
-            async move { connection.send(request).await.map(|reply| Sent { reply, lease }) }
+            async move { connection.send(request).await.map(|reply| TtlReply { reply, lease }) }
         };
-        let Sent { reply, lease } = self.client.run(call, deadline, ask).await?.value;
+        let TtlReply { reply, lease } = self.client.run(call, deadline, send).await?.value;
         Ok(match reply.outcome {
             Ok(Event { node: Node { ttl: None, .. }, .. }) => {
                 return Err(malformed(call.operation, "the key was written without the ttl"));
@@ -138,15 +138,15 @@ impl EtcdV2 {
     async fn create_lock(&self, operation: &'static str, key: &str, owner: &str, deadline: Deadline) -> Result<Option<HeldLock>, Error> {
         let request = Request::put(key, owner.as_bytes()).with("prevExist", false);
         match self.write_with_ttl(write(operation), key, request, deadline).await? {
-            Ok(grip) => Ok(Some(grip)),
+            Ok(lock) => Ok(Some(lock)),
             Err(problem) if problem.error_code == code::KEY_EXISTS => Ok(None),
             Err(problem) => Err(unexpected(operation, problem)),
         }
     }
 
-    /// Tells once, when the first key of a member is written, what this section means.
-    fn advise(&self) {
-        if !self.advised.swap(true, Ordering::Relaxed) {
+    /// Logs a deprecation warning for the v2 API once, on the first write of a key with a ttl.
+    fn warn_deprecated(&self) {
+        if !self.warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 "the `etcd` section uses the v2 API, which etcd 3.6 removed; to migrate to v3: pause the cluster, stop all \
                  agents, rename the section to `etcd3` everywhere, start the primary's agent and then the others, and resume"
@@ -165,7 +165,7 @@ impl KeyValueStore for EtcdV2 {
         Capabilities {
             watch: WatchScope::Leader,
             empties_sync: false,
-            // The leader's renewal, which ends the poll, comes first then.
+            // With this delay, the leader's renewal ends a follower's long poll before the follower's own timer fires.
             follower_delay: Duration::from_millis(500),
             expiry_granularity: Duration::from_secs(2),
             max_value: None,
@@ -178,7 +178,7 @@ impl KeyValueStore for EtcdV2 {
     }
 
     fn fork(&self, timing: Timing) -> Option<Arc<dyn KeyValueStore>> {
-        Some(self.forks.add(|config| Self { advised: AtomicBool::new(true), ..Self::new(config, timing, Arc::clone(&self.clock)) }))
+        Some(self.forks.add(|config| Self { warned: AtomicBool::new(true), ..Self::new(config, timing, Arc::clone(&self.clock)) }))
     }
 
     fn rollbacks(&self) -> u64 {
@@ -191,29 +191,29 @@ impl KeyValueStore for EtcdV2 {
 
     async fn read(&self, prefix: &str, consistency: Consistency, deadline: Deadline) -> Result<Snapshot, Error> {
         const OPERATION: &str = "load the cluster";
-        let mut backing = if consistency == Consistency::Relaxed { Backing::OneServer } else { Backing::Majority };
+        let mut guarantee = if consistency == Consistency::Relaxed { Guarantee::OneServer } else { Guarantee::Majority };
         loop {
             let baseline = self.client.detector().baseline(prefix);
             let request = Request::get(prefix).with("recursive", true);
-            let request = if backing == Backing::Majority { request.with("quorum", true) } else { request };
-            let answer = self.ask(read(OPERATION, backing), &request, deadline).await?;
-            let entries: Vec<_> = match &answer.value.outcome {
+            let request = if guarantee == Guarantee::Majority { request.with("quorum", true) } else { request };
+            let response = self.send(read(OPERATION, guarantee), &request, deadline).await?;
+            let entries: Vec<_> = match &response.value.outcome {
                 Ok(event) => event.node.entries().into_iter().filter(|entry| entry.key.starts_with(prefix)).collect(),
                 Err(problem) if problem.error_code == code::KEY_NOT_FOUND => Vec::new(),
                 Err(problem) => return Err(unexpected(OPERATION, problem.clone())),
             };
-            if self.client.accept_read(&baseline, backing, &answer, &entries) {
-                return Ok(Snapshot { entries, cursor: self.client.cursor(answer.header.revision) });
+            if self.client.accept_read(&baseline, guarantee, &response, &entries) {
+                return Ok(Snapshot { entries, cursor: self.client.cursor(response.header.revision) });
             }
-            // The server lags, or the store was rolled back. A quorum read tells which.
-            backing = Backing::Majority;
+            // The server lags, or the store was rolled back. A quorum read distinguishes the two.
+            guarantee = Guarantee::Majority;
         }
     }
 
     async fn get(&self, key: &str, deadline: Deadline) -> Result<Option<Entry>, Error> {
         const OPERATION: &str = "read a key";
         let request = Request::get(key).with("quorum", true);
-        match self.ask(read(OPERATION, Backing::Majority), &request, deadline).await?.value.outcome {
+        match self.send(read(OPERATION, Guarantee::Majority), &request, deadline).await?.value.outcome {
             Ok(event) => Ok(event.node.entry()),
             Err(problem) if problem.error_code == code::KEY_NOT_FOUND => Ok(None),
             Err(problem) => Err(unexpected(OPERATION, problem)),
@@ -252,12 +252,12 @@ impl KeyValueStore for EtcdV2 {
         }
     }
 
-    /// Nothing: no proof is that of all keys.
+    /// Always `None`, because the v2 API has no lease that covers all keys.
     fn handle(&self) -> Option<Handle> {
         None
     }
 
-    /// Proves nothing, and sends nothing: every key lives by itself.
+    /// Returns a placeholder with a zero-length lease and sends no request, because each key has its own ttl.
     async fn ensure_handle(&self, _: Deadline) -> Result<Handle, Error> {
         Ok(Handle { id: HandleId::new("none"), lease: LeaderLease::granted(self.clock.now(), Duration::ZERO) })
     }
@@ -279,31 +279,31 @@ impl KeyValueStore for EtcdV2 {
     async fn take_lock(&self, key: &str, owner: &str, deadline: Deadline) -> Result<LockAttempt, Error> {
         const OPERATION: &str = "take the leader lock";
         match self.write_with_ttl(write(OPERATION), key, Request::put(key, owner.as_bytes()), deadline).await? {
-            Ok(grip) => Ok(LockAttempt::Won(grip)),
+            Ok(lock) => Ok(LockAttempt::Won(lock)),
             Err(problem) => Err(unexpected(OPERATION, problem)),
         }
     }
 
-    /// Whatever the caller has seen: without handles there is none that the key could be bound to wrongly. A renewal that the
-    /// network delivers late makes a lock of ours live longer, unless the ttl was raised since: then the lock has the former ttl
-    /// again, counted from that arrival, and may end before a lease that was granted with the new one. The next renewal
-    /// corrects that, and a ttl is raised seldom.
+    /// Ignores the entry that the caller saw: without leases, the key cannot be bound to the wrong one. A renewal delayed by the network
+    /// only extends our lock, unless the ttl was raised in the meantime. The lock then reverts to the old ttl, counted from the late
+    /// arrival, and may expire before a lease granted with the new ttl. The next renewal corrects this, and the ttl is rarely
+    /// raised.
     async fn renew_lock(&self, key: &str, owner: &str, _: &Entry, deadline: Deadline) -> Result<LockRenewal, Error> {
         const OPERATION: &str = "renew the leader lock";
-        let call = Call { operation: OPERATION, repeat: Repeat::Freely, backing: Backing::Majority };
+        let call = Call { operation: OPERATION, repeat: Repeat::Freely, guarantee: Guarantee::Majority };
         loop {
             let request = Request::put(key, owner.as_bytes()).with("prevValue", owner);
             let problem = match self.write_with_ttl(call, key, request, deadline).await? {
-                Ok(grip) => return Ok(LockRenewal::Kept(grip)),
+                Ok(lock) => return Ok(LockRenewal::Kept(lock)),
                 Err(problem) => problem,
             };
             match problem.error_code {
                 code::COMPARE_FAILED => return Ok(LockRenewal::Lost),
                 code::KEY_NOT_FOUND => {
-                    if let Some(grip) = self.create_lock(OPERATION, key, owner, deadline).await? {
-                        return Ok(LockRenewal::Kept(grip));
+                    if let Some(lock) = self.create_lock(OPERATION, key, owner, deadline).await? {
+                        return Ok(LockRenewal::Kept(lock));
                     }
-                    // The key exists. Read its owner: it is ours if one of our responses was lost.
+                    // The key exists again. Retry the renewal: the key is ours if one of our responses was lost.
                 }
                 _ => return Err(unexpected(OPERATION, problem)),
             }
@@ -316,11 +316,11 @@ impl KeyValueStore for EtcdV2 {
 
     async fn wait_for_changes(&self, prefix: &str, after: Cursor, deadline: Deadline) -> Result<Changes, Error> {
         let changes = self.watcher.wait(prefix, after, deadline).await;
-        let patience = deadline.at_most(self.client.share());
-        if !self.own_writes.settle(&changes, patience).await {
+        let settle_by = deadline.at_most(self.client.attempt_timeout());
+        if !self.own_writes.settle(&changes, settle_by).await {
             return Ok(changes);
         }
-        // Own writes have received their responses by now, before the caller is woken.
+        // This client's in-flight writes have now completed. Collect the changes again before waking the caller.
         Ok(self.watcher.wait(prefix, after, deadline).await)
     }
 }
@@ -346,30 +346,30 @@ impl EtcdV2 {
     }
 }
 
-const fn read(operation: &'static str, backing: Backing) -> Call {
-    Call { operation, repeat: Repeat::Freely, backing }
+const fn read(operation: &'static str, guarantee: Guarantee) -> Call {
+    Call { operation, repeat: Repeat::Freely, guarantee }
 }
 
 const fn write(operation: &'static str) -> Call {
-    Call { operation, repeat: Repeat::IfNotApplied, backing: Backing::Majority }
+    Call { operation, repeat: Repeat::IfNotApplied, guarantee: Guarantee::Majority }
 }
 
-/// Nothing if no key can have this revision. Zero is what etcd takes for "no condition".
+/// Converts a revision to an index. Returns `None` if no key can have it, including zero, which etcd treats as "no condition".
 fn index(revision: &Revision) -> Option<u64> {
     revision.as_str().parse().ok().filter(|&index| index > 0)
 }
 
-/// The condition did not hold.
+/// Whether the error means that a write's condition failed.
 fn is_refusal(problem: &Problem) -> bool {
     matches!(problem.error_code, code::KEY_NOT_FOUND | code::COMPARE_FAILED | code::KEY_EXISTS)
 }
 
-/// A no to a condition that was not made.
+/// Builds the error for an etcd error code that this request should not produce.
 fn unexpected(operation: &'static str, problem: Problem) -> Error {
     error::failure(problem).into_error(STORE, operation)
 }
 
-/// An answer that does not have the form it must have.
+/// Builds the error for a response with an unexpected format.
 fn malformed(operation: &'static str, problem: &'static str) -> Error {
     Error::new(STORE, operation, ErrorKind::Malformed, Fate::Unknown).because(problem)
 }

@@ -1,4 +1,4 @@
-//! Users and certificates: who is let in, who is not, and what they are told.
+//! Authentication with passwords and certificates, and the errors that rejected clients get.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,19 +9,19 @@ use etcd_client::{Client, Permission};
 use serde_json::{Value, json};
 
 use crate::support::{Cluster, can_run};
-use crate::{LEADER, PATIENCE, loads, loads_by, renews, soon, store, store_with, wins};
+use crate::{LEADER, WAIT_TIMEOUT, assert_acquires, load, load_by, renew, soon, store, store_with};
 use store_servers::certificates::{Files, Workshop};
 use store_servers::conformance::TIMING;
 use store_servers::etcd::Options;
 use store_servers::{eventually, report_not_run};
 
-/// A connection that is refused is tried again until the time is over: here there need not be much of it.
+/// A short deadline, because a rejected connection is retried until the deadline passes.
 const SHORT: Duration = Duration::from_secs(2);
 
-/// Handshakes take their time on a busy machine, and one attempt has a share of this.
-const PATIENT: Timing = Timing { retry_timeout: Duration::from_secs(15), ..TIMING };
+/// A long `retry_timeout`, because handshakes are slow on a busy machine and each attempt gets only a fraction of it.
+const SLOW_TIMING: Timing = Timing { retry_timeout: Duration::from_secs(15), ..TIMING };
 
-/// Adds `root` and a user that may do everything below `/service/`.
+/// Adds `root` and a user with full access under `/service/`.
 pub(crate) async fn add_users(direct: &mut Client) {
     direct.user_add("root", "rootpw", None).await.expect("a user");
     direct.role_add("root").await.expect("a role");
@@ -46,40 +46,40 @@ async fn users_are_let_in_with_the_right_password_only() {
     let mut direct = cluster.direct().await;
     add_users(&mut direct).await;
 
-    // Not asked for yet: credentials do no harm.
-    let early = store_with(&cluster.section(as_user("secret")), PATIENT);
-    let nobody = store(&cluster);
-    wins(&early, "early").await;
-    loads(&nobody).await.expect("etcd asks for nothing");
+    // Authentication is still disabled, and a client with credentials works anyway.
+    let early = store_with(&cluster.section(as_user("secret")), SLOW_TIMING);
+    let anonymous = store(&cluster);
+    assert_acquires(&early, "early").await;
+    load(&anonymous).await.expect("etcd asks for nothing");
 
     direct.auth_enable().await.expect("it can be enabled");
-    let error = loads(&nobody).await.expect_err("a user is asked for");
+    let error = load(&anonymous).await.expect_err("a user is asked for");
     assert_eq!(error.kind, ErrorKind::Denied);
     assert!(error.chain().contains("user name is empty"), "{}", error.chain());
 
-    let wrong = store_with(&cluster.section(as_user("wrong")), PATIENT);
-    let error = loads(&wrong).await.expect_err("the password is wrong");
+    let wrong = store_with(&cluster.section(as_user("wrong")), SLOW_TIMING);
+    let error = load(&wrong).await.expect_err("the password is wrong");
     assert_eq!(error.kind, ErrorKind::Denied);
     assert!(error.chain().contains("invalid user ID or password"), "{}", error.chain());
     assert!(!format!("{wrong:?} {}", error.chain()).contains("wrong\""), "the password is told");
 
-    // Whoever connected before gets a token when it is needed, and loses nothing.
-    let renewal = renews(&early, "early").await.unwrap_or_else(|error| panic!("{}", error.chain()));
+    // A client that connected earlier obtains a token on demand and keeps its lock.
+    let renewal = renew(&early, "early").await.unwrap_or_else(|error| panic!("{}", error.chain()));
     assert!(matches!(renewal, LockRenewal::Kept(_)), "{renewal:?}");
 
-    let good = store_with(&cluster.section(as_user("secret")), PATIENT);
-    loads(&good).await.unwrap_or_else(|error| panic!("{}", error.chain()));
+    let good = store_with(&cluster.section(as_user("secret")), SLOW_TIMING);
+    load(&good).await.unwrap_or_else(|error| panic!("{}", error.chain()));
     let elsewhere = good.put("/elsewhere", b"", dcs_core::Expect::Any, soon()).await.expect_err("it may not");
     assert_eq!((elsewhere.kind, elsewhere.fate), (ErrorKind::Denied, dcs_core::Fate::NotApplied));
     assert!(elsewhere.chain().contains("permission denied"), "{}", elsewhere.chain());
 
-    // A restart of etcd forgets all tokens.
+    // Restarting etcd invalidates all tokens.
     cluster.restart(0);
     cluster.serves(0).await;
     for store in [&early, &good] {
-        loads(store).await.unwrap_or_else(|error| panic!("{}", error.chain()));
+        load(store).await.unwrap_or_else(|error| panic!("{}", error.chain()));
     }
-    let renewal = renews(&early, "early").await.unwrap_or_else(|error| panic!("{}", error.chain()));
+    let renewal = renew(&early, "early").await.unwrap_or_else(|error| panic!("{}", error.chain()));
     assert!(matches!(renewal, LockRenewal::Kept(_)), "{renewal:?}");
 }
 
@@ -92,26 +92,26 @@ async fn a_new_password_is_taken_up_without_losing_the_lock() {
     let mut direct = cluster.direct().await;
     add_users(&mut direct).await;
     direct.auth_enable().await.expect("it can be enabled");
-    let a = store_with(&cluster.section(as_user("secret")), PATIENT);
-    wins(&a, "a").await;
+    let a = store_with(&cluster.section(as_user("secret")), SLOW_TIMING);
+    assert_acquires(&a, "a").await;
 
     let options = etcd_client::ConnectOptions::new().with_user("root", "rootpw");
     let mut root = Client::connect(cluster.hosts(), Some(options)).await.expect("root may");
     root.user_change_password("quorate", "new").await.expect("it can be changed");
-    let error = loads(&a).await.expect_err("the old password is no good any more");
+    let error = load(&a).await.expect_err("the old password is no good any more");
     assert_eq!(error.kind, ErrorKind::Denied, "{}", error.chain());
 
-    exchanges(&a, &cluster.section(as_user("new"))).await.expect("nothing is wrong with it");
-    let renewal = renews(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
+    reload_access(&a, &cluster.section(as_user("new"))).await.expect("nothing is wrong with it");
+    let renewal = renew(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
     assert!(matches!(renewal, LockRenewal::Kept(_)), "{renewal:?}");
 
     root.auth_disable().await.expect("it can be disabled");
-    let renewal = renews(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
+    let renewal = renew(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
     assert!(matches!(renewal, LockRenewal::Kept(_)), "{renewal:?}");
 }
 
-/// Takes over who we are from another section.
-async fn exchanges(store: &Etcd, section: &serde_json::Map<String, Value>) -> Result<(), String> {
+/// Reloads the credentials and certificates from `section`.
+async fn reload_access(store: &Etcd, section: &serde_json::Map<String, Value>) -> Result<(), String> {
     let config = Config::from_section(section).expect("a good one");
     store.set_access(&config).await.map_err(|error| error.to_string())
 }
@@ -139,13 +139,13 @@ fn on_localhost(options: Options) -> Options {
     Options { address: Some(std::net::Ipv4Addr::LOCALHOST.into()), ..options }
 }
 
-/// The connection is refused, and these words say why. A handshake may take longer than one try has for it.
-async fn is_refused(cluster: &Cluster, options: Value, words: &[&str]) {
-    let a = store_with(&cluster.section(options), PATIENT);
-    eventually("the reason is told", PATIENCE, || async {
-        let error = loads_by(&a, Deadline::after(SHORT)).await.expect_err("the connection must be refused");
+/// Asserts that the connection is rejected with all of `fragments` in the error. Retries, because a handshake can time out.
+async fn assert_rejected(cluster: &Cluster, options: Value, fragments: &[&str]) {
+    let a = store_with(&cluster.section(options), SLOW_TIMING);
+    eventually("the reason is told", WAIT_TIMEOUT, || async {
+        let error = load_by(&a, Deadline::after(SHORT)).await.expect_err("the connection must be refused");
         assert_eq!(error.kind, ErrorKind::Unavailable, "{}", error.chain());
-        if words.iter().all(|word| error.chain().contains(*word)) { Ok(()) } else { Err(error.chain()) }
+        if fragments.iter().all(|fragment| error.chain().contains(*fragment)) { Ok(()) } else { Err(error.chain()) }
     })
     .await;
 }
@@ -159,24 +159,24 @@ async fn tls_with_client_certificates() {
     let options = Options { client_ca: Some(ca.cert.clone()), ..Options::with_tls(&server) };
     let cluster = Cluster::start(&on_localhost(options)).await;
 
-    let a = store_with(&cluster.section(presenting(&ca.cert, &client)), PATIENT);
-    wins(&a, "a").await;
-    let renewal = renews(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
+    let a = store_with(&cluster.section(presenting(&ca.cert, &client)), SLOW_TIMING);
+    assert_acquires(&a, "a").await;
+    let renewal = renew(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
     assert!(matches!(renewal, LockRenewal::Kept(_)), "{renewal:?}");
 
-    // The key in the file of the certificate.
+    // The private key can be in the certificate file.
     let both = workshop.path().join("both.pem");
     let text = |path: &Path| std::fs::read_to_string(path).expect("it was written");
     std::fs::write(&both, text(&client.cert) + &text(&client.key)).expect("it can be written");
-    let b = store_with(&cluster.section(json!({"cacert": ca.cert, "cert": both})), PATIENT);
-    loads(&b).await.unwrap_or_else(|error| panic!("{}", error.chain()));
+    let b = store_with(&cluster.section(json!({"cacert": ca.cert, "cert": both})), SLOW_TIMING);
+    load(&b).await.unwrap_or_else(|error| panic!("{}", error.chain()));
 
-    is_refused(&cluster, trusting(&ca.cert), &["the server may require a client certificate"]).await;
+    assert_rejected(&cluster, trusting(&ca.cert), &["the server may require a client certificate"]).await;
     let unknown = workshop.self_signed("stranger", "DNS:stranger");
-    is_refused(&cluster, presenting(&ca.cert, &unknown), &["the server may have rejected the client certificate"]).await;
+    assert_rejected(&cluster, presenting(&ca.cert, &unknown), &["the server may have rejected the client certificate"]).await;
 
-    let missing = store_with(&cluster.section(json!({"cacert": "/nonexistent/ca.crt"})), PATIENT);
-    let error = loads(&missing).await.expect_err("there is no such file");
+    let missing = store_with(&cluster.section(json!({"cacert": "/nonexistent/ca.crt"})), SLOW_TIMING);
+    let error = load(&missing).await.expect_err("there is no such file");
     assert_eq!(error.kind, ErrorKind::Misconfigured);
     assert!(error.chain().contains("cannot read `/nonexistent/ca.crt`"), "{}", error.chain());
 }
@@ -189,20 +189,20 @@ async fn other_certificates_are_taken_up_without_losing_the_lock_unless_they_can
     let (server, first, second) = (signed("server", "IP:127.0.0.1"), signed("first", "DNS:first"), signed("second", "DNS:second"));
     let options = Options { client_ca: Some(ca.cert.clone()), ..Options::with_tls(&server) };
     let cluster = Cluster::start(&on_localhost(options)).await;
-    let a = store_with(&cluster.section(presenting(&ca.cert, &first)), PATIENT);
-    wins(&a, "a").await;
+    let a = store_with(&cluster.section(presenting(&ca.cert, &first)), SLOW_TIMING);
+    assert_acquires(&a, "a").await;
 
-    // Nobody can connect with the first certificate any more, but whoever is connected does not notice.
+    // Deleting the first certificate prevents new connections, but does not affect the established one.
     std::fs::remove_file(&first.cert).expect("it is there");
     let missing = Files { cert: workshop.path().join("missing.crt"), ..second.clone() };
-    let error = exchanges(&a, &cluster.section(presenting(&ca.cert, &missing))).await.expect_err("there is no such file");
+    let error = reload_access(&a, &cluster.section(presenting(&ca.cert, &missing))).await.expect_err("there is no such file");
     assert!(error.contains("missing.crt"), "{error}");
-    let renewal = renews(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
+    let renewal = renew(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
     assert!(matches!(renewal, LockRenewal::Kept(_)), "{renewal:?}");
 
-    exchanges(&a, &cluster.section(presenting(&ca.cert, &second))).await.expect("nothing is wrong with them");
+    reload_access(&a, &cluster.section(presenting(&ca.cert, &second))).await.expect("nothing is wrong with them");
     assert_eq!(a.server(), None, "the connection with the first certificate is still in use");
-    let renewal = renews(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
+    let renewal = renew(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
     assert!(matches!(renewal, LockRenewal::Kept(_)), "{renewal:?}");
 }
 
@@ -212,9 +212,9 @@ async fn one_plain_self_signed_certificate_for_everything() {
     let one = workshop.self_signed("everything", "DNS:localhost,IP:127.0.0.1");
     let options = Options { client_ca: Some(one.cert.clone()), ..Options::with_tls(&one) };
     let cluster = Cluster::start(&on_localhost(options)).await;
-    let a = store_with(&cluster.section(presenting(&one.cert, &one)), PATIENT);
-    wins(&a, "a").await;
-    let renewal = renews(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
+    let a = store_with(&cluster.section(presenting(&one.cert, &one)), SLOW_TIMING);
+    assert_acquires(&a, "a").await;
+    let renewal = renew(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
     assert!(matches!(renewal, LockRenewal::Kept(_)), "{renewal:?}");
     assert!(a.get(LEADER, soon()).await.expect("etcd answers").is_some());
 }
@@ -227,20 +227,20 @@ async fn certificates_that_prove_nothing_are_refused_with_the_reason() {
     let server = workshop.signed_by(&ca, "server", "DNS:etcd.example.com", "10");
     let cluster = Cluster::start(&on_localhost(Options::with_tls(&server))).await;
 
-    is_refused(&cluster, trusting(&other.cert), &["UnknownIssuer"]).await;
-    is_refused(&cluster, trusting(&ca.cert), &["not valid for name", "etcd.example.com"]).await;
-    // Without `cacert` the system's authorities are trusted, and ours is none of them.
-    is_refused(&cluster, json!({}), &["UnknownIssuer"]).await;
-    // TLS is not tried where it was not asked for.
-    is_refused(&cluster, json!({"protocol": "http"}), &["the server may require TLS"]).await;
+    assert_rejected(&cluster, trusting(&other.cert), &["UnknownIssuer"]).await;
+    assert_rejected(&cluster, trusting(&ca.cert), &["not valid for name", "etcd.example.com"]).await;
+    // Without `cacert`, the system trust store applies, and it does not contain the test CA.
+    assert_rejected(&cluster, json!({}), &["UnknownIssuer"]).await;
+    // A client configured for plain HTTP does not fall back to TLS.
+    assert_rejected(&cluster, json!({"protocol": "http"}), &["the server may require TLS"]).await;
     drop(cluster);
 
     let expired = workshop.signed_by(&ca, "expired", "DNS:localhost,IP:127.0.0.1", "0");
     let cluster = Cluster::start(&on_localhost(Options::with_tls(&expired))).await;
-    // It is valid for the second in which it was made.
-    eventually("it expires", PATIENCE, || async {
-        let a = store_with(&cluster.section(trusting(&ca.cert)), PATIENT);
-        let error = loads_by(&a, Deadline::after(SHORT)).await.err();
+    // The certificate is still valid during the second in which it was issued.
+    eventually("it expires", WAIT_TIMEOUT, || async {
+        let a = store_with(&cluster.section(trusting(&ca.cert)), SLOW_TIMING);
+        let error = load_by(&a, Deadline::after(SHORT)).await.err();
         let text = error.map(|error| error.chain()).unwrap_or_default();
         if text.contains("expired") { Ok(()) } else { Err(text) }
     })
@@ -265,15 +265,15 @@ async fn the_common_name_of_a_certificate_is_a_user() {
     add_users(&mut direct).await;
     direct.auth_enable().await.expect("it can be enabled");
 
-    let a = store_with(&cluster.section(presenting(&ca.cert, &known)), PATIENT);
-    wins(&a, "a").await;
-    let renewal = renews(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
+    let a = store_with(&cluster.section(presenting(&ca.cert, &known)), SLOW_TIMING);
+    assert_acquires(&a, "a").await;
+    let renewal = renew(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
     assert!(matches!(renewal, LockRenewal::Kept(_)), "{renewal:?}");
-    let b = store_with(&cluster.section(presenting(&ca.cert, &unknown)), PATIENT);
-    let error = loads(&b).await.expect_err("etcd does not know this user");
+    let b = store_with(&cluster.section(presenting(&ca.cert, &unknown)), SLOW_TIMING);
+    let error = load(&b).await.expect_err("etcd does not know this user");
     assert_eq!(error.kind, ErrorKind::Denied, "{}", error.chain());
-    // Beside a password the certificate only opens the connection.
+    // With a password, the certificate serves only for the TLS handshake and does not select the user.
     let mut both = presenting(&ca.cert, &unknown);
     both.as_object_mut().expect("it is one").extend(as_user("secret").as_object().expect("it is one").clone());
-    loads(&store_with(&cluster.section(both), PATIENT)).await.unwrap_or_else(|error| panic!("{}", error.chain()));
+    load(&store_with(&cluster.section(both), SLOW_TIMING)).await.unwrap_or_else(|error| panic!("{}", error.chain()));
 }

@@ -1,4 +1,4 @@
-//! Every error that etcd has, at every call that we make: none is ever taken for a lost lock or a dead lease.
+//! Injects every etcd error into every request. No error may be mistaken for a lost lock or an expired lease.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,15 +12,15 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 use store_servers::etcd::Options;
 
-use crate::fault_proxy::{Answer, Asked, FaultProxy};
+use crate::fault_proxy::{Delivery, FakeResponse, FaultProxy};
 use crate::support::{Cluster, can_run};
-use crate::{PATIENCE, store_with};
+use crate::{WAIT_TIMEOUT, store_with};
 
-/// Long enough that nothing expires while a test looks for something else.
+/// A ttl long enough that no lease expires during a test.
 const TIMING: Timing = Timing { ttl: Duration::from_secs(60), loop_wait: Duration::from_millis(1), retry_timeout: Duration::from_secs(8) };
 
-/// Codes of gRPC with messages, as etcd 3.4 to 3.6 have them (`rpctypes`), and every code with a message that nobody knows.
-fn answers() -> Vec<(i32, &'static str)> {
+/// The gRPC codes and messages of etcd 3.4 to 3.6 (`rpctypes`), plus every code with an unknown message.
+fn grpc_errors() -> Vec<(i32, &'static str)> {
     let known = [
         (1, "etcdserver: watch canceled"),
         (2, "lease: not a primary lessor"),
@@ -55,12 +55,12 @@ fn answers() -> Vec<(i32, &'static str)> {
     known.into_iter().chain((1..=16).map(|code| (code, "a message of the future"))).collect()
 }
 
-/// These words mean that the lease is gone, whoever says them.
+/// Whether the message reports an expired lease, regardless of which request received it.
 fn ends_the_lease(message: &str) -> bool {
     message.contains("lease not found")
 }
 
-/// A member behind a proxy, as a leader.
+/// A cluster member that connects through a fault proxy.
 struct Member {
     proxy: FaultProxy,
     store: Arc<Etcd>,
@@ -94,13 +94,13 @@ impl Member {
         self.must(self.dcs.load(soon()).await).leader
     }
 
-    async fn wins(&self) {
+    async fn assert_acquires(&self) {
         let outcome = self.must(self.dcs.attempt_to_acquire_leader(soon()).await);
         assert!(matches!(outcome, Acquisition::Won(_)), "{}: {outcome:?}", self.what);
     }
 
-    /// A cycle of a leader in which anything may fail, but nothing may be said to be lost.
-    async fn leads_a_cycle(&self, seen: &Leader, number: u64) {
+    /// Runs one leader cycle. Any request may fail, but neither the lock nor the lease may be reported as lost.
+    async fn run_leader_cycle(&self, seen: &Leader, number: u64) {
         // The lease is refreshed again only after a loop_wait.
         tokio::time::sleep(TIMING.loop_wait * 2).await;
         if let Ok(view) = self.dcs.load(soon()).await {
@@ -118,28 +118,28 @@ impl Member {
     }
 }
 
-/// What a leader calls in its cycles, and whether a stream has to be opened anew for it.
-const OF_A_CYCLE: [(&str, bool); 4] = [("KV/Range", false), ("Lease/LeaseKeepAlive", true), ("KV/Txn", false), ("KV/Put", false)];
+/// The gRPC methods of a leader's cycle, and whether each is a stream that must be reopened to inject a fault.
+const CYCLE_METHODS: [(&str, bool); 4] = [("KV/Range", false), ("Lease/LeaseKeepAlive", true), ("KV/Txn", false), ("KV/Put", false)];
 
 async fn survives(cluster: &Cluster, number: usize, code: i32, message: &str) {
     let mut a = Member::new(cluster, &format!("injection-{number}")).await;
-    a.wins().await;
-    a.leads_a_cycle(&a.leader().await.expect("a leads"), 0).await;
+    a.assert_acquires().await;
+    a.run_leader_cycle(&a.leader().await.expect("a leads"), 0).await;
     let mut step = 0;
-    for (method, is_stream) in OF_A_CYCLE {
-        for asked in [Asked::Dropped, Asked::Done] {
-            if is_stream && asked == Asked::Done {
-                // A stream has no answer that could be awaited.
+    for (method, is_stream) in CYCLE_METHODS {
+        for delivery in [Delivery::Dropped, Delivery::Done] {
+            if is_stream && delivery == Delivery::Done {
+                // A stream does not complete, so the proxy cannot wait for the server's response.
                 continue;
             }
             step += 1;
-            a.what = format!("{code} `{message}` from {method}, the request {asked:?}");
+            a.what = format!("{code} `{message}` from {method}, the request {delivery:?}");
             let (handle, before) = (a.store.handle().expect("it has one").id, a.leader().await.expect("a leads"));
-            a.proxy.answer_next(method, asked, &Answer::grpc(code, message));
+            a.proxy.inject_next(method, delivery, &FakeResponse::grpc(code, message));
             if is_stream {
                 a.proxy.break_connections();
             }
-            let cycle = Deadline::after(TIMING.retry_timeout * 5).bound("a cycle", a.leads_a_cycle(&before, step)).await;
+            let cycle = Deadline::after(TIMING.retry_timeout * 5).bound("a cycle", a.run_leader_cycle(&before, step)).await;
             assert!(cycle.is_ok(), "{}: a cycle has not ended in time", a.what);
             assert!(a.proxy.stop(), "{}: it was not called", a.what);
 
@@ -151,7 +151,7 @@ async fn survives(cluster: &Cluster, number: usize, code: i32, message: &str) {
             }
         }
     }
-    assert_eq!(a.proxy.done(), OF_A_CYCLE.len() * 2 - 1);
+    assert_eq!(a.proxy.done(), CYCLE_METHODS.len() * 2 - 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -160,25 +160,25 @@ async fn hard_case_5_no_error_in_a_leaders_cycle_is_taken_for_a_lost_lock_or_a_d
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
-    let answers = answers();
-    join_all(answers.iter().enumerate().map(|(number, (code, message))| survives(&cluster, number, *code, message))).await;
+    let errors = grpc_errors();
+    join_all(errors.iter().enumerate().map(|(number, (code, message))| survives(&cluster, number, *code, message))).await;
 }
 
-/// A restarted leader goes on while one of the calls fails that come with a new connection, and then removes its cluster.
+/// A restarted leader keeps its lock when a connection setup call fails. A failed cluster deletion is then reported accurately.
 async fn connects_and_removes(cluster: &Cluster, number: usize, code: i32, message: &str) {
     let scope = format!("connecting-{number}");
     let first = Member::new(cluster, &scope).await;
-    first.wins().await;
+    first.assert_acquires().await;
     for method in ["Auth/Authenticate", "Cluster/MemberList"] {
         let mut a = Member::with(cluster, &scope, json!({"username": "quorate", "password": "secret"})).await;
         a.what = format!("{code} `{message}` from {method}");
-        a.proxy.answer_next(method, Asked::Dropped, &Answer::grpc(code, message));
-        a.leads_a_cycle(&first.leader().await.expect("a leads"), 1).await;
+        a.proxy.inject_next(method, Delivery::Dropped, &FakeResponse::grpc(code, message));
+        a.run_leader_cycle(&first.leader().await.expect("a leads"), 1).await;
         let renewal = a.must(a.dcs.renew_leader(&a.leader().await.expect("a leads"), soon()).await);
         assert!(matches!(renewal, Renewal::Renewed(_)), "{}: {renewal:?}", a.what);
         assert!(a.proxy.stop(), "{}: it was not called", a.what);
     }
-    first.proxy.answer_next("KV/DeleteRange", Asked::Dropped, &Answer::grpc(code, message));
+    first.proxy.inject_next("KV/DeleteRange", Delivery::Dropped, &FakeResponse::grpc(code, message));
     let removed = first.dcs.delete_cluster(soon()).await;
     assert!(first.proxy.stop(), "it was not called");
     assert_eq!(removed.is_ok(), first.leader().await.is_none(), "{code} `{message}`: {removed:?}");
@@ -190,43 +190,43 @@ async fn no_error_of_a_new_connection_costs_the_lock_and_none_of_a_removal_is_hi
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
-    let answers = answers();
-    join_all(answers.iter().enumerate().map(|(number, (code, message))| connects_and_removes(&cluster, number, *code, message))).await;
+    let errors = grpc_errors();
+    join_all(errors.iter().enumerate().map(|(number, (code, message))| connects_and_removes(&cluster, number, *code, message))).await;
 }
 
-/// Acquires and releases while `method` fails once.
-async fn takes_and_gives(cluster: &Cluster, number: usize, code: i32, message: &str) {
+/// Acquires and releases the lock, injecting the error once into each method involved.
+async fn acquire_and_release(cluster: &Cluster, number: usize, code: i32, message: &str) {
     for (index, method) in ["Lease/LeaseGrant", "KV/Txn", "KV/Range"].into_iter().enumerate() {
-        for asked in [Asked::Dropped, Asked::Done] {
-            if ends_the_lease(message) && asked == Asked::Done {
-                // etcd never does what it says it cannot do.
+        for delivery in [Delivery::Dropped, Delivery::Done] {
+            if ends_the_lease(message) && delivery == Delivery::Done {
+                // etcd never applies a request for which it reports a missing lease.
                 continue;
             }
-            let mut a = Member::new(cluster, &format!("taking-{number}-{index}-{asked:?}")).await;
-            a.what = format!("{code} `{message}` from {method}, the request {asked:?}");
+            let mut a = Member::new(cluster, &format!("taking-{number}-{index}-{delivery:?}")).await;
+            a.what = format!("{code} `{message}` from {method}, the request {delivery:?}");
             a.leader().await;
-            a.proxy.answer_next(method, asked, &Answer::grpc(code, message));
+            a.proxy.inject_next(method, delivery, &FakeResponse::grpc(code, message));
             let outcome = a.dcs.attempt_to_acquire_leader(soon()).await;
             a.proxy.stop();
             let leader = a.leader().await.map(|leader| leader.name);
             match outcome {
                 Ok(Acquisition::Won(lease)) => assert!(leader.is_some() && lease.is_valid(BootClock.now()), "{}", a.what),
                 Ok(Acquisition::Lost(_)) => panic!("{}: nobody else is there", a.what),
-                Err(error) if asked == Asked::Dropped => assert_eq!(leader, None, "{}: {}", a.what, error.chain()),
+                Err(error) if delivery == Delivery::Dropped => assert_eq!(leader, None, "{}: {}", a.what, error.chain()),
                 Err(_) => {}
             }
             let attempt = a.must(a.dcs.attempt_to_acquire_leader(soon()).await);
             assert!(matches!(attempt, Acquisition::Won(_)), "{}: {attempt:?}", a.what);
 
-            a.proxy.answer_next(method, asked, &Answer::grpc(code, message));
+            a.proxy.inject_next(method, delivery, &FakeResponse::grpc(code, message));
             let released = a.dcs.release_leader(None, soon()).await;
             a.proxy.stop();
             match (released, a.leader().await) {
                 (Ok(true), None) => {}
                 (Err(_), Some(_)) => assert!(a.must(a.dcs.release_leader(None, soon()).await), "{}", a.what),
-                (Err(_), None) if asked == Asked::Done => {}
-                // The first attempt was said to have done nothing, and the second found nothing to do.
-                (Ok(false), None) if asked == Asked::Done => {}
+                (Err(_), None) if delivery == Delivery::Done => {}
+                // The first attempt was applied but reported as not applied, so the retry found no lock to release.
+                (Ok(false), None) if delivery == Delivery::Done => {}
                 (released, leader) => panic!("{}: {released:?}, and {leader:?} leads", a.what),
             }
         }
@@ -239,8 +239,8 @@ async fn no_error_makes_a_lock_lost_that_was_taken_or_taken_that_was_lost() {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
-    let answers = answers();
-    join_all(answers.iter().enumerate().map(|(number, (code, message))| takes_and_gives(&cluster, number, *code, message))).await;
+    let errors = grpc_errors();
+    join_all(errors.iter().enumerate().map(|(number, (code, message))| acquire_and_release(&cluster, number, *code, message))).await;
 }
 
 /// Must hold: case 10
@@ -250,20 +250,20 @@ async fn a_watch_that_is_refused_is_begun_again() {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
-    join_all(answers().into_iter().enumerate().map(|(number, (code, message))| {
+    join_all(grpc_errors().into_iter().enumerate().map(|(number, (code, message))| {
         let cluster = &cluster;
         async move {
             let a = Member::new(cluster, &format!("watching-{number}")).await;
             a.leader().await;
-            a.proxy.answer_next("Watch/Watch", Asked::Dropped, &Answer::grpc(code, message));
+            a.proxy.inject_next("Watch/Watch", Delivery::Dropped, &FakeResponse::grpc(code, message));
             let interest = dcs_core::Interest::FOLLOWER;
             let release = async {
-                // Waiting begins first.
+                // Let `a` start waiting first.
                 tokio::time::sleep(Duration::from_millis(200)).await;
                 let b = Member::new(cluster, &format!("watching-{number}")).await;
-                b.wins().await;
+                b.assert_acquires().await;
             };
-            let (wake, ()) = tokio::join!(a.dcs.wait(interest, PATIENCE), release);
+            let (wake, ()) = tokio::join!(a.dcs.wait(interest, WAIT_TIMEOUT), release);
             assert_eq!(wake, dcs_core::Wake::Changed, "{code} `{message}`");
             assert_eq!(a.proxy.done(), 1);
         }

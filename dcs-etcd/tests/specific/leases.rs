@@ -1,4 +1,4 @@
-//! The one lease of a process.
+//! The single lease that each client holds.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use dcs_core::{Acquisition, BootClock, Dcs, Deletion, KeyValueStore, LockRenewal
 use serde_json::json;
 
 use crate::support::{Cluster, can_run};
-use crate::{LEADER, MEMBER, entry, existing, quick, renews, soon, store, store_with, wins};
+use crate::{LEADER, MEMBER, assert_acquires, entry, existing, quick, renew, soon, store, store_with};
 use store_servers::conformance::TIMING;
 use store_servers::etcd::Options;
 
@@ -24,7 +24,7 @@ async fn member_and_leader_hang_on_one_lease_and_the_member_outlives_the_lock() 
     }
     let cluster = Cluster::start(&Options::default()).await;
     let a = store(&cluster);
-    wins(&a, "a").await;
+    assert_acquires(&a, "a").await;
     a.put_bound(MEMBER, b"{}", soon()).await.expect("it can be written");
     let (leader, member) = (existing(&a, LEADER).await, existing(&a, MEMBER).await);
     assert_eq!(lease_of(&leader), lease_of(&member));
@@ -43,11 +43,11 @@ async fn hard_case_9_a_lease_revoked_by_hand_is_replaced_and_the_lock_taken_back
     let cluster = Cluster::start(&Options::default()).await;
     let (a, b) = (store(&cluster), store(&cluster));
     let direct = cluster.direct().await;
-    wins(&a, "a").await;
-    // With an open stream of keepalives, and without one.
+    assert_acquires(&a, "a").await;
+    // Test both without and with an open keepalive stream.
     for opened in [false, true] {
         if opened {
-            assert!(matches!(renews(&a, "a").await, Ok(LockRenewal::Kept(_))));
+            assert!(matches!(renew(&a, "a").await, Ok(LockRenewal::Kept(_))));
         }
         let seen = existing(&a, LEADER).await;
         direct.lease_client().revoke(lease_of(&seen)).await.expect("it can be revoked");
@@ -61,7 +61,7 @@ async fn hard_case_9_a_lease_revoked_by_hand_is_replaced_and_the_lock_taken_back
 
     let seen = existing(&a, LEADER).await;
     direct.lease_client().revoke(lease_of(&seen)).await.expect("it can be revoked");
-    wins(&b, "b").await;
+    assert_acquires(&b, "b").await;
     let renewal = a.renew_lock(LEADER, "a", &seen, soon()).await.expect("etcd answers");
     assert_eq!(renewal, LockRenewal::Lost);
     assert_eq!(existing(&b, LEADER).await.value, b"b");
@@ -75,7 +75,7 @@ async fn a_keepalive_that_finds_no_lease_is_never_a_proof_of_life() {
     let cluster = Cluster::start(&Options::default()).await;
     let a = store_with(&cluster.section(json!({})), Timing { loop_wait: Duration::ZERO, ..TIMING });
     let direct = cluster.direct().await;
-    // The first answer comes from the opening of a stream, later ones from the stream.
+    // The first response comes from opening the stream, and later ones from the open stream.
     for _ in 0..3 {
         let before = a.ensure_handle(soon()).await.expect("a lease");
         let id: i64 = before.id.as_str().parse().expect("a number");
@@ -83,7 +83,7 @@ async fn a_keepalive_that_finds_no_lease_is_never_a_proof_of_life() {
         let after = a.ensure_handle(soon()).await.expect("a lease");
         assert_ne!(before.id, after.id);
         assert!(after.lease.sent_at() > before.lease.sent_at());
-        // Opens the stream of the new one.
+        // This call opens the keepalive stream of the new lease.
         assert_eq!(a.ensure_handle(soon()).await.expect("a lease").id, after.id);
     }
 }
@@ -103,11 +103,11 @@ async fn writing_with_a_dead_lease_says_so_and_changes_nothing() {
     assert_eq!(entry(&a, MEMBER).await, None);
     assert_eq!(a.handle(), None);
 
-    // An acquire gets a new one by itself. etcd must survive a transaction with a dead lease, too.
+    // Acquiring the lock replaces the lease automatically. etcd must also survive a transaction with a revoked lease.
     let handle = a.ensure_handle(soon()).await.expect("a lease");
     let id: i64 = handle.id.as_str().parse().expect("a number");
     cluster.direct().await.lease_client().revoke(id).await.expect("it can be revoked");
-    wins(&a, "a").await;
+    assert_acquires(&a, "a").await;
     assert_ne!(existing(&a, LEADER).await.handle, Some(handle.id));
 }
 
@@ -118,13 +118,13 @@ async fn ten_unchanged_cycles_leave_the_lock_and_the_member_as_they_are() {
     }
     let cluster = Cluster::start(&Options::default()).await;
     let a = store_with(&cluster.section(json!({})), quick());
-    wins(&a, "a").await;
+    assert_acquires(&a, "a").await;
     a.put_bound(MEMBER, b"{}", soon()).await.expect("it can be written");
     let before = (existing(&a, LEADER).await, existing(&a, MEMBER).await);
     for _ in 0..10 {
         tokio::time::sleep(quick().loop_wait).await;
         match a.renew_lock(LEADER, "a", &before.0, soon()).await {
-            Ok(LockRenewal::Kept(grip)) => assert_eq!(grip.written, None),
+            Ok(LockRenewal::Kept(held)) => assert_eq!(held.written, None),
             other => panic!("{other:?}"),
         }
         a.ensure_handle(soon()).await.expect("a lease");
@@ -157,7 +157,7 @@ async fn a_leaders_cycle_is_four_requests_and_a_followers_two() {
         b.load(soon()).await.expect("etcd answers");
         b.touch_member(&MemberRecord::default(), soon()).await.expect("it can be written");
         let follower = cluster.requests().expect("etcd counts");
-        // The first cycle writes the member key and opens the stream of keepalives.
+        // Skip the first cycles, which write the member key and open the keepalive stream.
         if cycle > 1 {
             assert_eq!((leader - before, follower - leader), (4, 2), "cycle {cycle}");
         }
@@ -172,14 +172,14 @@ async fn a_new_ttl_moves_the_keys_to_a_new_lease_without_losing_the_lock() {
     let cluster = Cluster::start(&Options::default()).await;
     let with_ttl = |seconds| Timing { ttl: Duration::from_secs(seconds), ..TIMING };
     let (a, b) = (store_with(&cluster.section(json!({})), with_ttl(30)), store(&cluster));
-    wins(&a, "a").await;
+    assert_acquires(&a, "a").await;
     a.put_bound(MEMBER, b"{}", soon()).await.expect("it can be written");
     let old = existing(&a, LEADER).await;
 
     a.set_timing(with_ttl(40));
-    let renewal = renews(&a, "a").await.expect("etcd answers");
-    let LockRenewal::Kept(grip) = renewal else { panic!("{renewal:?}") };
-    assert_eq!(grip.lease.valid_until() - grip.lease.sent_at(), Duration::from_secs(40));
+    let renewal = renew(&a, "a").await.expect("etcd answers");
+    let LockRenewal::Kept(held) = renewal else { panic!("{renewal:?}") };
+    assert_eq!(held.lease.valid_until() - held.lease.sent_at(), Duration::from_secs(40));
     let handle = a.ensure_handle(soon()).await.expect("a lease");
     a.put_bound(MEMBER, b"{}", soon()).await.expect("it can be written");
 
@@ -189,7 +189,7 @@ async fn a_new_ttl_moves_the_keys_to_a_new_lease_without_losing_the_lock() {
     let mut leases = cluster.direct().await.lease_client();
     let alive = leases.time_to_live(lease_of(&leader), None).await.expect("etcd answers");
     assert_eq!(alive.granted_ttl(), 40);
-    // The old one is left to expire: revoking it while the keys hung on it would have taken them along.
+    // The old lease is left to expire. Revoking it while the keys were attached would have deleted them.
     assert!(leases.time_to_live(lease_of(&old), None).await.expect("etcd answers").ttl() > 0);
     let attempt = b.acquire_lock(LEADER, "b", soon()).await.expect("etcd answers");
     assert!(matches!(attempt, dcs_core::LockAttempt::Held(Some(_))), "{attempt:?}");
@@ -203,7 +203,7 @@ async fn a_lock_can_be_renewed_when_etcd_has_run_out_of_space() {
     let options = Options { more: vec!["--quota-backend-bytes=262144".to_owned()], ..Options::default() };
     let cluster = Cluster::start(&options).await;
     let a = store(&cluster);
-    wins(&a, "a").await;
+    assert_acquires(&a, "a").await;
     let refused = loop {
         let huge = vec![b'x'; 64 << 10];
         match a.put("/service/demo/history", &huge, dcs_core::Expect::Any, soon()).await {
@@ -214,7 +214,7 @@ async fn a_lock_can_be_renewed_when_etcd_has_run_out_of_space() {
     assert!(refused.chain().contains("database space exceeded"), "{}", refused.chain());
     assert_eq!(refused.fate, dcs_core::Fate::NotApplied);
     for _ in 0..2 {
-        let renewal = renews(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
+        let renewal = renew(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
         assert!(matches!(renewal, LockRenewal::Kept(_)), "{renewal:?}");
     }
 }

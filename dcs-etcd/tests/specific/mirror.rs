@@ -1,4 +1,4 @@
-//! Views that cost no request, because the watch has everything already.
+//! Relaxed reads that the mirror serves without a request to etcd.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,22 +12,22 @@ use dcs_etcd::Etcd;
 use serde_json::json;
 
 use crate::support::{Cluster, can_run};
-use crate::{LEADER, MEMBER, PATIENCE, PREFIX, existing, loads, soon, store, store_with, wins};
+use crate::{LEADER, MEMBER, PREFIX, WAIT_TIMEOUT, assert_acquires, existing, load, soon, store, store_with};
 use store_servers::conformance::TIMING;
 use store_servers::etcd::Options;
 use store_servers::eventually;
 
-/// The times of an installation: within a test no lease has to be proved again, and no mirror verified.
-fn calm() -> Timing {
+/// Production timings, under which no lease refresh or mirror verification falls due during a test.
+fn production_timing() -> Timing {
     Timing { ttl: Duration::from_secs(30), loop_wait: Duration::from_secs(10), ..TIMING }
 }
 
-/// What an agent does in each cycle, without the lock.
+/// Runs one agent cycle without the leader lock: read, refresh the lease, and wait.
 async fn cycle(store: &Etcd) -> Vec<Entry> {
     let view = read(store).await;
     store.ensure_handle(soon()).await.expect("the lease lives");
-    let patience = Deadline::after(Duration::from_millis(100));
-    store.wait_for_changes(PREFIX, view.1, patience).await.expect("it never fails");
+    let deadline = Deadline::after(Duration::from_millis(100));
+    store.wait_for_changes(PREFIX, view.1, deadline).await.expect("it never fails");
     view.0
 }
 
@@ -49,9 +49,9 @@ fn value(entries: &[Entry], key: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&entry.value).into_owned())
 }
 
-/// Cycles until views cost nothing.
+/// Runs cycles until the mirror serves reads.
 async fn warm(store: &Etcd, cluster: &Cluster) {
-    eventually("a view that costs nothing", PATIENCE, || async {
+    eventually("a view that costs nothing", WAIT_TIMEOUT, || async {
         cycle(store).await;
         let before = cluster.requests();
         read(store).await;
@@ -66,20 +66,20 @@ async fn an_idle_member_asks_nothing_but_that_its_lease_lives() {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
-    let (a, b) = (store_with(&cluster.section(json!({})), calm()), store(&cluster));
-    wins(&b, "b").await;
+    let (a, b) = (store_with(&cluster.section(json!({})), production_timing()), store(&cluster));
+    assert_acquires(&b, "b").await;
     warm(&a, &cluster).await;
     let before = cluster.requests().expect("etcd counts them");
     for _ in 0..10 {
         assert_eq!(value(&cycle(&a).await, LEADER).as_deref(), Some("b"));
     }
-    // The lease was proved a moment ago: not even that is asked again.
+    // The lease was just refreshed, so not even a keepalive is sent.
     assert_eq!(cluster.requests(), Some(before));
-    // What others do is shown without asking, too.
+    // Another client's writes also become visible without a request.
     write(&b, MEMBER, "{}").await;
-    eventually("the member", PATIENCE, || async { value(&read(&a).await.0, MEMBER).ok_or_else(|| "not there".to_owned()) }).await;
+    eventually("the member", WAIT_TIMEOUT, || async { value(&read(&a).await.0, MEMBER).ok_or_else(|| "not there".to_owned()) }).await;
     b.delete(LEADER, Expect::Any, soon()).await.expect("it can be deleted");
-    eventually("no leader", PATIENCE, || async {
+    eventually("no leader", WAIT_TIMEOUT, || async {
         match value(&read(&a).await.0, LEADER) {
             None => Ok(()),
             Some(leader) => Err(leader),
@@ -96,14 +96,14 @@ async fn who_never_waits_or_holds_no_lease_always_asks() {
     }
     let cluster = Cluster::start(&Options::default()).await;
     let (tool, observer) = (store(&cluster), store(&cluster));
-    for asking in [&tool, &observer] {
+    for reader in [&tool, &observer] {
         for _ in 0..3 {
             let before = cluster.requests().expect("etcd counts them");
-            let (_, cursor) = read(asking).await;
+            let (_, cursor) = read(reader).await;
             assert_eq!(cluster.requests(), Some(before + 1));
-            if std::ptr::eq(asking, &raw const observer) {
-                let patience = Deadline::after(Duration::from_millis(100));
-                observer.wait_for_changes(PREFIX, cursor, patience).await.expect("it never fails");
+            if std::ptr::eq(reader, &raw const observer) {
+                let deadline = Deadline::after(Duration::from_millis(100));
+                observer.wait_for_changes(PREFIX, cursor, deadline).await.expect("it never fails");
             }
         }
     }
@@ -119,7 +119,7 @@ async fn the_mirror_is_verified_by_a_read_after_a_cycle_and_a_half() {
     warm(&a, &cluster).await;
     let before = cluster.requests().expect("etcd counts them");
     let warmed = BootClock.now();
-    eventually("a read", PATIENCE, || async {
+    eventually("a read", WAIT_TIMEOUT, || async {
         let age = BootClock.now().saturating_since(warmed);
         read(&a).await;
         match cluster.requests().expect("etcd counts them") - before {
@@ -137,7 +137,7 @@ async fn a_refused_write_makes_the_next_view_a_new_one() {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
-    let a = store_with(&cluster.section(json!({})), calm());
+    let a = store_with(&cluster.section(json!({})), production_timing());
     let old = write(&a, LEADER, "a").await;
     write(&a, LEADER, "b").await;
     warm(&a, &cluster).await;
@@ -170,13 +170,13 @@ async fn after_a_gap_in_the_watch_views_are_asked_for_and_then_right() {
         }
         let newest = existing(&b, LEADER).await;
         if round > 1 {
-            // This time what was missed is not there any more.
+            // In later rounds, the missed events are compacted.
             let mut direct = cluster.direct().await;
             let revision = newest.revision.as_str().parse().expect("a number");
             direct.compact(revision, None).await.expect("it can be compacted");
         }
         proxy.heal();
-        eventually("a view", PATIENCE, || async { loads(&a).await.map(drop).map_err(|error| error.chain()) }).await;
+        eventually("a view", WAIT_TIMEOUT, || async { load(&a).await.map(drop).map_err(|error| error.chain()) }).await;
         assert_eq!(value(&read(&a).await.0, LEADER), Some(format!("{round}.4")));
         warm(&a, &cluster).await;
         assert_eq!(value(&read(&a).await.0, LEADER), Some(format!("{round}.4")));
@@ -195,16 +195,16 @@ async fn a_server_that_is_gone_serves_no_views() {
     for round in 1..=3 {
         let in_use = a.server().and_then(|server| cluster.hosts().iter().position(|host| *host == server)).expect("it is known");
         cluster.freeze(in_use).await;
-        // Somebody who is connected elsewhere writes.
+        // A client connected to another server writes the key.
         let others: Vec<_> = cluster.hosts().into_iter().enumerate().filter(|(index, _)| *index != in_use).map(|(_, host)| host).collect();
         let other = store_with(json!({"hosts": others, "use_proxies": true}).as_object().expect("it is one"), TIMING);
         let text = round.to_string();
-        // The others may have to elect a leader first.
-        eventually("a write", PATIENCE, || async {
+        // The remaining servers may have to elect a leader first.
+        eventually("a write", WAIT_TIMEOUT, || async {
             other.put(LEADER, text.as_bytes(), Expect::Any, soon()).await.map(drop).map_err(|error| error.chain())
         })
         .await;
-        eventually("the new value", PATIENCE, || async {
+        eventually("the new value", WAIT_TIMEOUT, || async {
             let shown = value(&cycle(&a).await, LEADER);
             if shown == Some(round.to_string()) { Ok(()) } else { Err(format!("{shown:?}")) }
         })
@@ -222,8 +222,8 @@ async fn a_position_that_a_member_publishes_costs_the_others_no_request_and_its_
     }
     let cluster = Cluster::start(&Options::default()).await;
     let agent = |name: &str| {
-        let store = Arc::new(store_with(&cluster.section(json!({})), calm()));
-        KeyValueDcs::new(store, Arc::new(BootClock), ClusterPath::new(None, "demo"), name.into(), calm())
+        let store = Arc::new(store_with(&cluster.section(json!({})), production_timing()));
+        KeyValueDcs::new(store, Arc::new(BootClock), ClusterPath::new(None, "demo"), name.into(), production_timing())
     };
     let (a, b) = (agent("a"), agent("b"));
     let publish = async |state: &str, lsn: u64| {
@@ -233,8 +233,8 @@ async fn a_position_that_a_member_publishes_costs_the_others_no_request_and_its_
     publish("running", 1).await;
     let own = MemberRecord { state: Some("running".to_owned()), ..MemberRecord::default() };
     b.touch_member(&own, soon()).await.expect("it is written");
-    let waits = async |patience: Duration| b.wait(Interest::LEADER, patience).await;
-    eventually("a view that costs nothing", PATIENCE, || async {
+    let waits = async |timeout: Duration| b.wait(Interest::LEADER, timeout).await;
+    eventually("a view that costs nothing", WAIT_TIMEOUT, || async {
         b.load(soon()).await.map_err(|error| error.chain())?;
         waits(Duration::from_millis(100)).await;
         let before = cluster.requests();
@@ -249,7 +249,7 @@ async fn a_position_that_a_member_publishes_costs_the_others_no_request_and_its_
         assert_eq!(wake, Wake::TimedOut, "a position is no news");
     }
     assert_eq!(cluster.requests(), Some(before + 3), "the three that were written");
-    let (wake, ()) = tokio::join!(waits(PATIENCE), publish("stopping", 4));
+    let (wake, ()) = tokio::join!(waits(WAIT_TIMEOUT), publish("stopping", 4));
     assert_eq!(wake, Wake::Changed);
     assert_eq!(cluster.requests(), Some(before + 4));
 }

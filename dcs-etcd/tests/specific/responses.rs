@@ -1,5 +1,5 @@
-//! What real servers say when something is wrong, by each version of etcd that is there, and what is made of it. (Users,
-//! leases, a full disk quota and compaction have tests of their own.)
+//! Error responses from each installed etcd version, and their classification. Authentication, leases, a full disk quota and
+//! compaction are tested in other modules.
 
 use std::process::Command;
 use std::time::Duration;
@@ -12,23 +12,23 @@ use store_servers::{eventually, on_the_path, report_not_run};
 
 use crate::access::add_users;
 use crate::support::{Cluster, can_run};
-use crate::{LEADER, MEMBER, PATIENCE, PREFIX, loads, renews, soon, store, store_with, wins};
+use crate::{LEADER, MEMBER, PREFIX, WAIT_TIMEOUT, assert_acquires, load, renew, soon, store, store_with};
 
-/// The versions that can be had here; says which cannot.
+/// Returns the installed etcd versions, and reports the missing ones as not run.
 fn versions(test: &str) -> Vec<Version> {
-    let there = |version: &Version| match version.program() {
+    let is_installed = |version: &Version| match version.program() {
         Ok(_) => true,
         Err(lacking) => {
             report_not_run(&format!("{test} with {version:?}"), &lacking.to_string());
             false
         }
     };
-    [Version::Installed, Version::V35].into_iter().filter(there).collect()
+    [Version::Installed, Version::V35].into_iter().filter(is_installed).collect()
 }
 
-fn meaning(error: &Error, words: &str) -> (ErrorKind, Fate) {
+fn classify(error: &Error, fragment: &str) -> (ErrorKind, Fate) {
     let text = error.chain();
-    assert!(text.contains(words), "{text}");
+    assert!(text.contains(fragment), "{text}");
     (error.kind, error.fate)
 }
 
@@ -38,9 +38,9 @@ async fn what_is_too_large_is_refused_for_good_and_damages_nothing() {
         let cluster = Cluster::start(&Options { version, ..Options::default() }).await;
         let a = store(&cluster);
         a.put(MEMBER, b"small", Expect::Any, soon()).await.expect("it can be written");
-        for (size, words) in [(1700 << 10, "request is too large"), (3 << 20, "larger than max")] {
+        for (size, fragment) in [(1700 << 10, "request is too large"), (3 << 20, "larger than max")] {
             let error = a.put(MEMBER, &vec![b'x'; size], Expect::Any, soon()).await.expect_err("it is too large");
-            assert_eq!(meaning(&error, words), (ErrorKind::Misconfigured, Fate::NotApplied));
+            assert_eq!(classify(&error, fragment), (ErrorKind::Misconfigured, Fate::NotApplied));
         }
         assert_eq!(crate::existing(&a, MEMBER).await.value, b"small");
     }
@@ -51,30 +51,30 @@ async fn without_a_majority_nothing_is_written_and_the_error_says_so() {
     for version in versions("without_a_majority_nothing_is_written_and_the_error_says_so") {
         let cluster = Cluster::start(&Options { version, ..Options::three() }).await;
         let a = store(&cluster);
-        wins(&a, "a").await;
+        assert_acquires(&a, "a").await;
         cluster.kill(1);
         cluster.kill(2);
-        // The one that is left has to notice first.
-        eventually("it says that there is no leader", PATIENCE, || async {
+        // The remaining server needs time to notice that it has no leader.
+        eventually("it says that there is no leader", WAIT_TIMEOUT, || async {
             let short = Deadline::after(Duration::from_secs(2));
             let error = a.put(MEMBER, b"x", Expect::Any, short).await.expect_err("there is no majority");
             assert_eq!(error.kind, ErrorKind::Unavailable, "{}", error.chain());
             if error.chain().contains("no leader") { Ok(()) } else { Err(error.chain()) }
         })
         .await;
-        // Neither does one server alone tell what is stored as if it knew, nor is the lock lost.
+        // Without a quorum, a linearizable read fails, and a renewal fails without reporting a lost lock.
         let error = a.get(MEMBER, Deadline::after(Duration::from_secs(2))).await.expect_err("there is no majority");
         assert_eq!(error.kind, ErrorKind::Unavailable, "{}", error.chain());
-        let error = renews_by(&a, Deadline::after(Duration::from_secs(2))).await.expect_err("there is no majority");
+        let error = renew_by(&a, Deadline::after(Duration::from_secs(2))).await.expect_err("there is no majority");
         assert_eq!(error.kind, ErrorKind::Unavailable, "{}", error.chain());
         cluster.restart(1);
-        eventually("the others are back", PATIENCE, || async { loads(&a).await.map_err(|error| error.chain()) }).await;
-        let renewal = renews(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
+        eventually("the others are back", WAIT_TIMEOUT, || async { load(&a).await.map_err(|error| error.chain()) }).await;
+        let renewal = renew(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
         assert!(matches!(renewal, LockRenewal::Kept(_)), "{renewal:?}");
     }
 }
 
-async fn renews_by(store: &dcs_etcd::Etcd, deadline: Deadline) -> Result<LockRenewal, Error> {
+async fn renew_by(store: &dcs_etcd::Etcd, deadline: Deadline) -> Result<LockRenewal, Error> {
     let seen = dcs_core::Entry { key: LEADER.to_owned(), value: b"a".to_vec(), revision: 1_u64.into(), handle: None };
     store.renew_lock(LEADER, "a", &seen, deadline).await
 }
@@ -84,12 +84,12 @@ async fn three_hundred_members_and_a_large_configuration_are_read_and_watched() 
     if !can_run("three_hundred_members_and_a_large_configuration_are_read_and_watched") {
         return;
     }
-    // More than the 4 MiB that gRPC takes by default.
+    // The total size exceeds gRPC's default message limit of 4 MiB.
     const MEMBERS: usize = 300;
     let cluster = Cluster::start(&Options::default()).await;
-    // What is written all at once may take longer than the share that a write usually has.
-    let patient = || store_with(&cluster.section(json!({})), Timing { retry_timeout: PATIENCE, ..TIMING });
-    let (a, b) = (patient(), patient());
+    // Concurrent writes may take longer than the usual per-attempt timeout.
+    let new_store = || store_with(&cluster.section(json!({})), Timing { retry_timeout: WAIT_TIMEOUT, ..TIMING });
+    let (a, b) = (new_store(), new_store());
     let member = vec![b'm'; 12 << 10];
     let writes = (0..MEMBERS).map(|number| {
         let (a, member) = (&a, &member);
@@ -102,12 +102,12 @@ async fn three_hundred_members_and_a_large_configuration_are_read_and_watched() 
         assert_eq!(snapshot.entries.len(), MEMBERS + 1);
         assert!(snapshot.entries.iter().map(|entry| entry.value.len()).sum::<usize>() > 4 << 20);
     }
-    // The watch plays back all of it at once.
+    // The watch replays all these writes at once.
     let changes = b.wait_for_changes(PREFIX, dcs_core::Cursor(1), soon()).await.expect("it never fails");
     assert!(!changes.keys.is_empty() || changes.unnamed, "{changes:?}");
 }
 
-/// Leads for three seconds with tokens that live for one or two.
+/// Holds the lock for several seconds with auth tokens that expire after one or two.
 async fn leads_on_short_tokens(options: Options) {
     let cluster = Cluster::start(&options).await;
     let mut direct = cluster.direct().await;
@@ -115,13 +115,13 @@ async fn leads_on_short_tokens(options: Options) {
     direct.auth_enable().await.expect("it can be enabled");
     let timing = Timing { loop_wait: Duration::from_millis(500), ..TIMING };
     let a = store_with(&cluster.section(json!({"username": "quorate", "password": "secret"})), timing);
-    wins(&a, "a").await;
+    assert_acquires(&a, "a").await;
     let before = crate::existing(&a, LEADER).await;
-    // A busy leader, whose tokens are used all the time, and then one that slept longer than they live.
+    // First use the token continuously, then stay idle for longer than its lifetime.
     for pause in [[Duration::from_millis(300); 10].as_slice(), &[Duration::from_secs(3)]].concat() {
         tokio::time::sleep(pause).await;
-        loads(&a).await.unwrap_or_else(|error| panic!("{}", error.chain()));
-        let renewal = renews(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
+        load(&a).await.unwrap_or_else(|error| panic!("{}", error.chain()));
+        let renewal = renew(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
         assert!(matches!(renewal, LockRenewal::Kept(_)), "{renewal:?}");
         a.put_bound(MEMBER, b"{}", soon()).await.unwrap_or_else(|error| panic!("{}", error.chain()));
     }

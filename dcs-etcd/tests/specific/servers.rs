@@ -1,4 +1,4 @@
-//! Several servers, silent servers, servers that are no etcd, and what they are called.
+//! Server selection: failover, unresponsive servers, servers that are not etcd, and address formats.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use crate::support::{Cluster, can_run};
-use crate::{LEADER, PATIENCE, PREFIX, briefly, existing, loads, loads_by, renews, soon, store, store_with, wins};
+use crate::{LEADER, PREFIX, WAIT_TIMEOUT, assert_acquires, briefly, existing, load, load_by, renew, soon, store, store_with};
 use store_servers::conformance::TIMING;
 use store_servers::etcd::Options;
 use store_servers::{Plan, Servers, eventually};
@@ -19,14 +19,14 @@ fn section(value: Value) -> serde_json::Map<String, Value> {
     value.as_object().expect("it is one").clone()
 }
 
-/// Accepts connections and never says a word.
+/// Binds a listener that accepts connections and never responds.
 async fn silent() -> (SocketAddr, TcpListener) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a free port");
     (listener.local_addr().expect("an address"), listener)
 }
 
-/// An address where nobody listens, on a loopback address that no other test uses.
-fn nobody() -> String {
+/// Returns an address with no listener, on a loopback IP that no other test uses.
+fn unused_address() -> String {
     let own = Ipv4Addr::new(127, fastrand::u8(1..=254), fastrand::u8(..), fastrand::u8(1..=254));
     let listener = std::net::TcpListener::bind((own, 0)).expect("a free port");
     listener.local_addr().expect("an address").to_string()
@@ -41,21 +41,21 @@ async fn a_silent_server_at_the_head_of_the_list_costs_its_share_once() {
     let (mute, _listener) = silent().await;
     let hosts = json!({"hosts": [mute.to_string(), cluster.hosts()[0]]});
     let a = store_with(&section(hosts), TIMING);
-    loads_by(&a, Deadline::after(TIMING.retry_timeout)).await.unwrap_or_else(|error| panic!("{}", error.chain()));
-    let begun = Instant::now();
-    wins(&a, "a").await;
-    // Its share is half of the time, as there are two.
-    assert!(begun.elapsed() < TIMING.retry_timeout / 2, "it went back to the silent one: {:?}", begun.elapsed());
+    load_by(&a, Deadline::after(TIMING.retry_timeout)).await.unwrap_or_else(|error| panic!("{}", error.chain()));
+    let started = Instant::now();
+    assert_acquires(&a, "a").await;
+    // Returning to the unresponsive server would add a per-attempt timeout.
+    assert!(started.elapsed() < TIMING.retry_timeout / 2, "it went back to the silent one: {:?}", started.elapsed());
 }
 
 #[tokio::test]
-async fn when_nobody_answers_the_error_names_everybody_and_why() {
+async fn error_lists_every_failed_server_and_cause() {
     let (mute, _listener) = silent().await;
-    let dead = nobody();
+    let dead = unused_address();
     let a = store_with(&section(json!({"hosts": [dead, mute.to_string()], "use_proxies": true})), TIMING);
-    let begun = Instant::now();
-    let error = loads_by(&a, Deadline::after(TIMING.retry_timeout)).await.expect_err("nobody answers");
-    let took = begun.elapsed();
+    let started = Instant::now();
+    let error = load_by(&a, Deadline::after(TIMING.retry_timeout)).await.expect_err("nobody answers");
+    let took = started.elapsed();
     assert!(took < TIMING.retry_timeout * 2, "it began anew: {took:?}");
     assert_eq!(error.kind, ErrorKind::Unavailable);
     let text = error.chain();
@@ -64,32 +64,32 @@ async fn when_nobody_answers_the_error_names_everybody_and_why() {
 }
 
 #[tokio::test]
-async fn a_write_that_reached_nobody_was_not_applied() {
-    let a = store_with(&section(json!({"host": nobody(), "use_proxies": true})), TIMING);
+async fn write_to_unreachable_server_is_not_applied() {
+    let a = store_with(&section(json!({"host": unused_address(), "use_proxies": true})), TIMING);
     let error = a.put(LEADER, b"x", dcs_core::Expect::Any, briefly()).await.expect_err("nobody is there");
     assert_eq!((error.kind, error.fate), (ErrorKind::Unavailable, Fate::NotApplied), "{}", error.chain());
 }
 
 #[tokio::test]
-async fn something_that_does_not_speak_http2_is_named_as_such() {
+async fn http1_only_server_yields_http2_hint() {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a free port");
     let address = listener.local_addr().expect("an address").to_string();
-    let answer = "HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+    let response = "HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
     let server = tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let _ = stream.write_all(answer.as_bytes()).await;
+            let _ = stream.write_all(response.as_bytes()).await;
         }
     });
     let a = store_with(&section(json!({"proxy": format!("http://{address}")})), TIMING);
-    let error = loads_by(&a, briefly()).await.expect_err("it is no etcd");
+    let error = load_by(&a, briefly()).await.expect_err("it is no etcd");
     let text = error.chain();
     assert!(text.contains(&address) && text.contains("HTTP/2") && text.contains("--listen-client-urls"), "{text}");
     server.abort();
 }
 
-/// As etcd's HTTP-only port answers with TLS.
+/// The mock responds like etcd's HTTP-only port does with TLS.
 #[tokio::test]
-async fn a_port_that_does_not_know_the_grpc_paths_is_named_with_the_remedy() {
+async fn port_without_grpc_yields_client_url_hint() {
     let (address, listener) = silent().await;
     let server = tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
@@ -100,12 +100,12 @@ async fn a_port_that_does_not_know_the_grpc_paths_is_named_with_the_remedy() {
         }
     });
     let a = store_with(&section(json!({"proxy": format!("http://{address}")})), TIMING);
-    let text = loads_by(&a, soon()).await.expect_err("it serves no gRPC").chain();
+    let text = load_by(&a, soon()).await.expect_err("it serves no gRPC").chain();
     assert!(text.contains("--listen-client-urls"), "{text}");
     server.abort();
 }
 
-/// One of etcd's own proxies in front of `cluster`, and a member that has won the lock through it.
+/// Starts one of etcd's own proxies in front of `cluster`, and returns it with a client that has acquired the lock through it.
 async fn leader_behind(kind: &str, cluster: &Cluster) -> (Servers, dcs_etcd::Etcd) {
     let proxy = Servers::start(|network, directory| {
         let address = network.free(1, 23790)?;
@@ -115,8 +115,8 @@ async fn leader_behind(kind: &str, cluster: &Cluster) -> (Servers, dcs_etcd::Etc
     let proxy = proxy.expect("it starts");
     let timing = Timing { ttl: Duration::from_secs(60), ..TIMING };
     let a = store_with(&section(json!({"proxy": format!("http://{}", proxy.hosts()[0])})), timing);
-    eventually("the proxy answers", PATIENCE, || async { loads(&a).await.map_err(|error| error.chain()) }).await;
-    wins(&a, "a").await;
+    eventually("the proxy answers", WAIT_TIMEOUT, || async { load(&a).await.map_err(|error| error.chain()) }).await;
+    assert_acquires(&a, "a").await;
     (proxy, a)
 }
 
@@ -127,14 +127,14 @@ async fn a_lock_is_won_kept_and_lost_behind_etcds_gateway() {
     }
     let cluster = Cluster::start(&Options::default()).await;
     let (_proxy, a) = leader_behind("gateway", &cluster).await;
-    let renewal = renews(&a, "a").await;
+    let renewal = renew(&a, "a").await;
     assert!(matches!(renewal, Ok(LockRenewal::Kept(_))), "{renewal:?}");
     cluster.direct().await.put(LEADER, "b", None).await.expect("etcd answers");
-    let renewal = renews(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
+    let renewal = renew(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
     assert!(!matches!(renewal, LockRenewal::Kept(_)), "{renewal:?}");
 }
 
-/// It keeps leases alive at a pace of its own, and answers with what it hears then: that proves nothing about our question.
+/// `etcd grpc-proxy` sends keepalives on its own schedule and relays those responses, so they do not confirm the client's request.
 #[tokio::test]
 async fn etcds_grpc_proxy_is_named_as_what_keeps_a_lock_from_being_renewed() {
     if !can_run("etcds_grpc_proxy_is_named_as_what_keeps_a_lock_from_being_renewed") {
@@ -142,7 +142,7 @@ async fn etcds_grpc_proxy_is_named_as_what_keeps_a_lock_from_being_renewed() {
     }
     let cluster = Cluster::start(&Options::default()).await;
     let (_proxy, a) = leader_behind("grpc-proxy", &cluster).await;
-    let error = renews(&a, "a").await.expect_err("no keepalive is passed on");
+    let error = renew(&a, "a").await.expect_err("no keepalive is passed on");
     assert!(error.chain().contains("grpc-proxy"), "{}", error.chain());
 }
 
@@ -155,18 +155,18 @@ async fn servers_that_are_not_in_the_configuration_are_found() {
     let first = &cluster.hosts()[0];
     let a = store_with(&section(json!({"host": first})), TIMING);
     let only = store_with(&section(json!({"host": first, "use_proxies": "yes"})), TIMING);
-    loads(&a).await.expect("etcd answers");
-    loads(&only).await.expect("etcd answers");
-    // The question for members runs beside the first request.
-    eventually("the members are known", PATIENCE, || async {
+    load(&a).await.expect("etcd answers");
+    load(&only).await.expect("etcd answers");
+    // Member discovery runs in the background after the first request.
+    eventually("the members are known", WAIT_TIMEOUT, || async {
         let text = format!("{a:?}");
         let known = cluster.hosts().iter().filter(|host| text.contains(host.as_str())).count();
         if known == 3 { Ok(()) } else { Err(text) }
     })
     .await;
     cluster.kill(0);
-    loads(&a).await.unwrap_or_else(|error| panic!("{}", error.chain()));
-    assert_eq!(loads_by(&only, briefly()).await.expect_err("it knows one server").kind, ErrorKind::Unavailable);
+    load(&a).await.unwrap_or_else(|error| panic!("{}", error.chain()));
+    assert_eq!(load_by(&only, briefly()).await.expect_err("it knows one server").kind, ErrorKind::Unavailable);
 }
 
 #[tokio::test]
@@ -176,11 +176,11 @@ async fn the_lock_survives_when_etcd_moves_its_leader() {
     }
     let cluster = Cluster::start(&Options::three()).await;
     let a = store(&cluster);
-    wins(&a, "a").await;
+    assert_acquires(&a, "a").await;
     let before = existing(&a, LEADER).await;
     for _ in 0..3 {
-        // Right after a move they may still name different ones.
-        let (leader, ids) = eventually("all name one leader", PATIENCE, || async {
+        // Right after a leadership transfer, the servers may still disagree about the leader.
+        let (leader, ids) = eventually("all name one leader", WAIT_TIMEOUT, || async {
             let (mut leaders, mut ids) = (Vec::new(), Vec::new());
             for host in cluster.hosts() {
                 let client = etcd_client::Client::connect([host], None).await.expect("a client");
@@ -195,7 +195,7 @@ async fn the_lock_survives_when_etcd_moves_its_leader() {
         let next = ids.iter().map(|(id, _)| *id).find(|id| *id != leader).expect("there are three");
         let client = ids.into_iter().find(|(id, _)| *id == leader).expect("it is one of them").1;
         client.maintenance_client().move_leader(next).await.expect("it can be moved");
-        let renewal = renews(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
+        let renewal = renew(&a, "a").await.unwrap_or_else(|error| panic!("{}", error.chain()));
         assert!(matches!(renewal, LockRenewal::Kept(_)), "{renewal:?}");
     }
     assert_eq!(existing(&a, LEADER).await, before, "nothing had to be written");
@@ -212,16 +212,16 @@ async fn ipv6_addresses_and_names_work() {
         assert!(host.starts_with("[::1]:"), "{host}");
         for spelling in [json!({"hosts": [host]}), json!({"url": format!("http://{host}")})] {
             let a = store_with(&section(spelling), TIMING);
-            loads(&a).await.unwrap_or_else(|error| panic!("{}", error.chain()));
+            load(&a).await.unwrap_or_else(|error| panic!("{}", error.chain()));
         }
     }
     let options = Options { address: Some(Ipv4Addr::LOCALHOST.into()), ..Options::default() };
     let cluster = Cluster::start(&options).await;
     let port = cluster.addresses()[0].port();
     let a = store_with(&section(json!({"host": "localhost", "port": port})), TIMING);
-    loads(&a).await.unwrap_or_else(|error| panic!("{}", error.chain()));
+    load(&a).await.unwrap_or_else(|error| panic!("{}", error.chain()));
     let unknown = store_with(&section(json!({"host": "no-such-host.invalid"})), TIMING);
-    let error = loads_by(&unknown, briefly()).await.expect_err("there is no such host");
+    let error = load_by(&unknown, briefly()).await.expect_err("there is no such host");
     assert!(error.chain().contains("cannot resolve `no-such-host.invalid`"), "{}", error.chain());
 }
 
@@ -232,7 +232,7 @@ async fn a_cluster_that_was_wiped_is_accepted_and_wakes_whoever_waits() {
     }
     let cluster = Cluster::start(&Options::default()).await;
     let a = store(&cluster);
-    wins(&a, "a").await;
+    assert_acquires(&a, "a").await;
     for _ in 0..20 {
         a.put("/service/demo/status", b"1", dcs_core::Expect::Any, soon()).await.expect("it can be written");
     }
@@ -245,5 +245,5 @@ async fn a_cluster_that_was_wiped_is_accepted_and_wakes_whoever_waits() {
     let changes = a.wait_for_changes(PREFIX, before.cursor, soon()).await.expect("it never fails");
     assert!(changes.unnamed, "{changes:?}");
     assert!(a.read(PREFIX, dcs_core::Consistency::Relaxed, soon()).await.expect("etcd answers").entries.is_empty());
-    wins(&a, "a").await;
+    assert_acquires(&a, "a").await;
 }

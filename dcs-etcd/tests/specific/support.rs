@@ -1,4 +1,4 @@
-//! Servers of etcd for these tests, and what is asked of them.
+//! Starts etcd servers for these tests and inspects their state.
 
 use std::ops::Deref;
 
@@ -8,7 +8,7 @@ use store_servers::Servers;
 use store_servers::etcd::{self, Options, Version};
 use store_servers::report_not_run;
 
-/// Running servers, and how to reach them.
+/// A running etcd cluster and the scheme that its clients use.
 pub(crate) struct Cluster {
     servers: Servers,
     scheme: &'static str,
@@ -22,7 +22,7 @@ impl Deref for Cluster {
     }
 }
 
-/// Whether `test` can run here; says so if not.
+/// Whether etcd is installed. If not, reports `test` as not run.
 pub(crate) fn can_run(test: &str) -> bool {
     let lacking = Version::default().program().err();
     lacking.iter().for_each(|lacking| report_not_run(test, &lacking.to_string()));
@@ -30,17 +30,17 @@ pub(crate) fn can_run(test: &str) -> bool {
 }
 
 impl Cluster {
-    /// Starts servers and waits until all of them serve.
+    /// Starts the servers and waits until all of them accept requests.
     pub(crate) async fn start(options: &Options) -> Self {
         Self { servers: options.start().await.expect("etcd starts"), scheme: options.scheme() }
     }
 
-    /// Waits until a server that was started again serves.
+    /// Waits until a restarted server accepts requests.
     pub(crate) async fn serves(&self, index: usize) {
         etcd::serves(&self.servers, index).await;
     }
 
-    /// The section of a configuration that names all servers, and `more`.
+    /// Builds a configuration section that lists all servers, with the extra options in `more`.
     pub(crate) fn section(&self, more: Value) -> Map<String, Value> {
         let mut section = json!({"hosts": self.hosts(), "protocol": self.scheme});
         let section = section.as_object_mut().expect("it is an object");
@@ -48,24 +48,24 @@ impl Cluster {
         section.clone()
     }
 
-    /// The configuration that names all servers.
+    /// Builds a configuration that lists all servers.
     pub(crate) fn config(&self) -> Config {
         Config::from_section(&self.section(json!({}))).expect("a good section")
     }
 
-    /// A client of the library, to look behind the store's back.
+    /// Connects a plain `etcd_client` client, which bypasses the crate under test.
     pub(crate) async fn direct(&self) -> etcd_client::Client {
         etcd_client::Client::connect(self.hosts(), None).await.expect("a client")
     }
 
-    /// How many requests the servers have got so far; streams count by their messages, watches and questions about the
-    /// cluster itself not at all.
+    /// Returns the number of KV and lease requests that the servers have received. Each stream message counts as one request; watch and
+    /// cluster requests are not counted.
     pub(crate) fn requests(&self) -> Option<u64> {
         let counted = ["grpc_service=\"etcdserverpb.KV\"", "grpc_service=\"etcdserverpb.Lease\""];
         etcd::metric(&self.servers, "grpc_server_msg_received_total{", &counted)
     }
 
-    /// How many watches are open.
+    /// Returns the number of open watches.
     pub(crate) fn watches(&self) -> Option<u64> {
         etcd::metric(&self.servers, "etcd_debugging_mvcc_watcher_total ", &[""])
     }

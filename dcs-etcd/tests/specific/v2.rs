@@ -1,4 +1,4 @@
-//! The API of version 2.
+//! Tests for the v2 API.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,9 +19,9 @@ use store_servers::conformance::TIMING;
 use store_servers::etcd::Options;
 use store_servers::eventually;
 
-use crate::fault_proxy::{Answer, Asked, FaultProxy};
+use crate::fault_proxy::{Delivery, FakeResponse, FaultProxy};
 use crate::support::{Cluster, can_run};
-use crate::{LEADER, MEMBER, PATIENCE, PREFIX, briefly, soon};
+use crate::{LEADER, MEMBER, PREFIX, WAIT_TIMEOUT, briefly, soon};
 
 fn with_v2(options: Options) -> Options {
     Options { more: vec!["--enable-v2".to_owned()], ..options }
@@ -40,7 +40,7 @@ fn must<T>(outcome: Result<T, Error>) -> T {
     outcome.unwrap_or_else(|error| panic!("{}", error.chain()))
 }
 
-async fn wins(store: &EtcdV2, owner: &str) {
+async fn assert_acquires(store: &EtcdV2, owner: &str) {
     let outcome = must(store.acquire_lock(LEADER, owner, soon()).await);
     assert!(matches!(outcome, LockAttempt::Won(_)), "{outcome:?}");
 }
@@ -63,12 +63,12 @@ async fn a_server_without_the_api_says_how_to_get_it_or_do_without() {
 }
 
 #[tokio::test]
-async fn a_retry_that_reaches_the_deadline_keeps_the_cause_of_the_first_failure() {
+async fn retry_timeout_preserves_the_first_error() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let proxy = FaultProxy::start(silent.local_addr().expect("it is bound")).await;
-    proxy.answer_next("/v2/keys", Asked::Dropped, &Answer::http(404, "404 page not found\n"));
+    proxy.inject_next("/v2/keys", Delivery::Dropped, &FakeResponse::http(404, "404 page not found\n"));
     // With this `retry_timeout`, only the deadline ends an attempt.
-    let store = store_with(json!({"host": proxy.host()}), Timing { retry_timeout: PATIENCE, ..TIMING });
+    let store = store_with(json!({"host": proxy.host()}), Timing { retry_timeout: WAIT_TIMEOUT, ..TIMING });
     let text = store.read(PREFIX, Consistency::Relaxed, briefly()).await.expect_err("the API is off").chain();
     assert!(text.contains("--enable-v2"), "{text}");
 }
@@ -79,8 +79,8 @@ async fn both_apis_have_keys_of_their_own() {
         return;
     }
     let cluster = Cluster::start(&with_v2(Options::default())).await;
-    wins(&store(&cluster), "old").await;
-    crate::wins(&crate::store(&cluster), "new").await;
+    assert_acquires(&store(&cluster), "old").await;
+    crate::assert_acquires(&crate::store(&cluster), "new").await;
     assert_eq!(existing(&store(&cluster), LEADER).await.value, b"old");
 }
 
@@ -91,13 +91,13 @@ async fn a_renewal_keeps_the_life_of_the_key_and_a_new_key_begins_another() {
     }
     let cluster = Cluster::start(&with_v2(Options::default())).await;
     let (a, b) = (store(&cluster), store(&cluster));
-    wins(&a, "a").await;
+    assert_acquires(&a, "a").await;
     let first = existing(&a, LEADER).await;
     let renewal = must(a.renew_lock(LEADER, "a", &first, soon()).await);
-    let LockRenewal::Kept(grip) = renewal else { panic!("{renewal:?}") };
-    assert!(grip.lease.is_valid(BootClock.now()));
+    let LockRenewal::Kept(held) = renewal else { panic!("{renewal:?}") };
+    assert!(held.lease.is_valid(BootClock.now()));
     let second = existing(&a, LEADER).await;
-    assert_eq!((grip.written.as_ref(), &second.handle), (Some(&second.revision), &first.handle));
+    assert_eq!((held.written.as_ref(), &second.handle), (Some(&second.revision), &first.handle));
     assert_ne!(second.revision, first.revision);
 
     assert_eq!(must(b.renew_lock(LEADER, "b", &second, soon()).await), LockRenewal::Lost);
@@ -107,7 +107,7 @@ async fn a_renewal_keeps_the_life_of_the_key_and_a_new_key_begins_another() {
     let renewal = must(a.renew_lock(LEADER, "a", &second, soon()).await);
     assert!(matches!(renewal, LockRenewal::Kept(_)), "{renewal:?}");
     assert_ne!(existing(&a, LEADER).await.handle, first.handle);
-    // A permanent write ends its life as a bound key.
+    // A write without a ttl makes the key permanent, so it no longer has a handle.
     must(a.put(LEADER, b"a", Expect::Any, soon()).await);
     assert_eq!(existing(&a, LEADER).await.handle, None);
 }
@@ -120,7 +120,7 @@ async fn servers_that_are_not_in_the_configuration_are_found_by_machines() {
     let cluster = Cluster::start(&with_v2(Options::three())).await;
     let a = store_with(json!({"host": cluster.hosts()[0]}), TIMING);
     must(a.read(PREFIX, Consistency::Relaxed, soon()).await);
-    eventually("the members are known", PATIENCE, || async {
+    eventually("the members are known", WAIT_TIMEOUT, || async {
         let text = format!("{a:?}");
         let known = cluster.hosts().iter().filter(|host| text.contains(host.as_str())).count();
         if known == 3 { Ok(()) } else { Err(text) }
@@ -128,8 +128,8 @@ async fn servers_that_are_not_in_the_configuration_are_found_by_machines() {
     .await;
     cluster.kill(0);
     must(a.read(PREFIX, Consistency::Relaxed, soon()).await);
-    // The others may have to elect a leader first.
-    eventually("the lock is taken", PATIENCE, || async {
+    // The remaining servers may have to elect a leader first.
+    eventually("the lock is taken", WAIT_TIMEOUT, || async {
         match a.acquire_lock(LEADER, "a", soon()).await {
             Ok(_) => Ok(()),
             Err(error) => Err(error.chain()),
@@ -138,7 +138,7 @@ async fn servers_that_are_not_in_the_configuration_are_found_by_machines() {
     .await;
 }
 
-/// Does one request of the administration, as root if there are users.
+/// Sends an administrative request, authenticated as root if authentication is enabled.
 async fn administer(cluster: &Cluster, method: reqwest::Method, path: &str, body: Value) -> u16 {
     let url = format!("http://{}{path}", cluster.hosts()[0]);
     let request = reqwest::Client::new().request(method, url).basic_auth("root", Some("rootpw")).json(&body);
@@ -158,14 +158,14 @@ async fn users_are_let_in_with_the_right_password_only() {
         put("/v2/auth/roles/service", json!({"role": "service", "permissions": of_service})).await,
         put("/v2/auth/users/quorate", json!({"user": "quorate", "password": "secret", "roles": ["service"]})).await,
         put("/v2/auth/enable", json!({})).await,
-        // Whoever has no name is a guest, and may do nothing here.
+        // Unauthenticated clients get the guest role, so revoke its permissions.
         put("/v2/auth/roles/guest", json!({"role": "guest", "revoke": {"kv": {"read": ["/*"], "write": ["/*"]}}})).await,
     ];
     assert!(steps.iter().all(|status| (200..300).contains(status)), "{steps:?}");
 
     let as_user = |password: &str| json!({"hosts": cluster.hosts(), "username": "quorate", "password": password});
     let good = store_with(as_user("secret"), TIMING);
-    wins(&good, "a").await;
+    assert_acquires(&good, "a").await;
     for bad in [json!({"hosts": cluster.hosts()}), as_user("wrong")] {
         let error = store_with(bad, TIMING).put(MEMBER, b"{}", Expect::Any, soon()).await.expect_err("it is refused");
         assert_eq!((error.kind, error.fate), (ErrorKind::Denied, Fate::NotApplied), "{}", error.chain());
@@ -173,7 +173,7 @@ async fn users_are_let_in_with_the_right_password_only() {
     let error = good.put("/elsewhere", b"", Expect::Any, soon()).await.expect_err("it may not");
     assert_eq!(error.kind, ErrorKind::Denied, "{}", error.chain());
 
-    // A changed password.
+    // After a password change, requests are denied until the client reloads its credentials.
     let changed = put("/v2/auth/users/quorate", json!({"user": "quorate", "password": "new"})).await;
     assert_eq!(changed, 200);
     let seen = Entry { key: LEADER.to_owned(), value: b"a".to_vec(), revision: 1_u64.into(), handle: None };
@@ -203,9 +203,9 @@ async fn tls_with_client_certificates() {
         |cert: &Path, key: &Path| json!({"hosts": cluster.hosts(), "protocol": "https", "cacert": ca.cert, "cert": cert, "key": key});
     let config = |section: Value| Config::from_section(section.as_object().expect("it is one")).expect("a good section");
     let a = store_with(section(&client.cert, &client.key), TIMING);
-    wins(&a, "a").await;
+    assert_acquires(&a, "a").await;
     let seen = existing(&a, LEADER).await;
-    // A name instead of an address, of which the certificate is proof as well.
+    // Connect by host name instead of IP address. The certificate covers both.
     let port = cluster.addresses()[0].port();
     let named = json!({"host": "localhost", "port": port, "protocol": "https", "cacert": ca.cert, "cert": client.cert, "key": client.key});
     must(store_with(named, TIMING).read(PREFIX, Consistency::Relaxed, soon()).await);
@@ -217,7 +217,7 @@ async fn tls_with_client_certificates() {
     let error = other.read(PREFIX, Consistency::Relaxed, briefly()).await.expect_err("nobody vouches for the server");
     assert!(error.chain().contains("UnknownIssuer"), "{}", error.chain());
 
-    // Other certificates without losing the lock, unless they cannot be used.
+    // Reloading the certificates keeps the lock, and unusable files are rejected.
     let missing = config(section(&next.cert, &workshop.path().join("missing.key")));
     assert!(a.set_access(&missing).await.expect_err("there is no such file").to_string().contains("missing.key"));
     std::fs::remove_file(&client.cert).expect("it is there");
@@ -225,7 +225,7 @@ async fn tls_with_client_certificates() {
     assert!(matches!(must(a.renew_lock(LEADER, "a", &seen, soon()).await), LockRenewal::Kept(_)));
 }
 
-/// etcd remembers a thousand changes.
+/// Overflows etcd's event history, which holds 1,000 changes.
 async fn overflow_the_history(store: &EtcdV2) {
     for _ in 0..11 {
         for outcome in join_all((0..100).map(|_| store.put("/elsewhere", b"x", Expect::Any, soon()))).await {
@@ -240,8 +240,8 @@ async fn writes_of_other_clusters_do_not_wake_a_follower() {
         return;
     }
     let cluster = Cluster::start(&with_v2(Options::default())).await;
-    let (a, b) = (store(&cluster), store_with(json!({"hosts": cluster.hosts()}), PATIENT));
-    wins(&b, "b").await;
+    let (a, b) = (store(&cluster), store_with(json!({"hosts": cluster.hosts()}), SLOW_TIMING));
+    assert_acquires(&b, "b").await;
     let after = must(a.read(PREFIX, Consistency::Relaxed, soon()).await).cursor;
     overflow_the_history(&b).await;
     let changes = must(a.wait_for_changes(PREFIX, after, Deadline::after(Duration::from_secs(2))).await);
@@ -257,90 +257,92 @@ async fn what_the_watch_missed_for_good_is_told_as_unnamed() {
         return;
     }
     let cluster = Cluster::start(&with_v2(Options::default())).await;
-    let (a, b) = (store(&cluster), store_with(json!({"hosts": cluster.hosts()}), PATIENT));
+    let (a, b) = (store(&cluster), store_with(json!({"hosts": cluster.hosts()}), SLOW_TIMING));
     let after = must(a.read(PREFIX, Consistency::Relaxed, soon()).await).cursor;
-    wins(&b, "b").await;
+    assert_acquires(&b, "b").await;
     overflow_the_history(&b).await;
     let changes = must(a.wait_for_changes(PREFIX, after, soon()).await);
     assert!(changes.unnamed && changes.cursor > after, "{changes:?}");
-    // And it goes on from there.
+    // The watch continues from the new cursor.
     must(b.delete(LEADER, Expect::Any, soon()).await);
     let changes = must(a.wait_for_changes(PREFIX, changes.cursor, soon()).await);
     assert_eq!(changes.keys.first().map(|change| change.kind), Some(dcs_core::ChangeKind::Deleted), "{changes:?}");
 }
 
-/// Long enough that nothing expires while a test looks for something else.
-const PATIENT: Timing = Timing { ttl: Duration::from_secs(60), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(8) };
+/// A ttl long enough that no key expires during a test.
+const SLOW_TIMING: Timing =
+    Timing { ttl: Duration::from_secs(60), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(8) };
 
-/// Statuses with bodies, in etcd's form and in others', and whether the request may have been done all the same.
-fn answers() -> Vec<(Answer, bool)> {
-    let no = |status: u16, code: u32, cause: &str| {
+/// Error responses in etcd's format and in others, each with whether the request may still have been applied.
+fn error_responses() -> Vec<(FakeResponse, bool)> {
+    let etcd_error = |status: u16, code: u32, cause: &str| {
         let body = json!({"errorCode": code, "message": "made up", "cause": cause, "index": 7});
-        Answer::http(status, &body.to_string())
+        FakeResponse::http(status, &body.to_string())
     };
-    let definite = [no(403, 102, ""), no(400, 104, ""), no(401, 110, "Insufficient credentials"), no(400, 203, "")];
-    let vague = [
-        no(500, 300, "etcdserver: request timed out"),
-        no(500, 300, "etcdserver: no leader"),
-        no(500, 301, ""),
-        no(400, 400, ""),
-        no(400, 401, ""),
-        no(500, 999, ""),
-        Answer::http(200, "<html>welcome</html>"),
-        Answer::http(200, ""),
-        Answer::http(200, "{}"),
-        Answer::http(200, r#"{"action":"set","node":{"key":"/x"}}"#),
+    let definite =
+        [etcd_error(403, 102, ""), etcd_error(400, 104, ""), etcd_error(401, 110, "Insufficient credentials"), etcd_error(400, 203, "")];
+    let ambiguous = [
+        etcd_error(500, 300, "etcdserver: request timed out"),
+        etcd_error(500, 300, "etcdserver: no leader"),
+        etcd_error(500, 301, ""),
+        etcd_error(400, 400, ""),
+        etcd_error(400, 401, ""),
+        etcd_error(500, 999, ""),
+        FakeResponse::http(200, "<html>welcome</html>"),
+        FakeResponse::http(200, ""),
+        FakeResponse::http(200, "{}"),
+        FakeResponse::http(200, r#"{"action":"set","node":{"key":"/x"}}"#),
     ];
-    let status = |status: u16| Answer::http(status, "no");
+    let status = |status: u16| FakeResponse::http(status, "no");
     let definite = definite.into_iter().chain([301, 400, 401, 403, 404, 405, 413, 429].map(status));
-    let vague = vague.into_iter().chain([408, 500, 502, 503, 504].map(status));
-    definite.map(|answer| (answer, false)).chain(vague.map(|answer| (answer, true))).collect()
+    let ambiguous = ambiguous.into_iter().chain([408, 500, 502, 503, 504].map(status));
+    definite.map(|response| (response, false)).chain(ambiguous.map(|response| (response, true))).collect()
 }
 
-async fn survives(cluster: &Cluster, number: usize, answer: &Answer, may_be_done: bool) {
+async fn survives(cluster: &Cluster, number: usize, response: &FakeResponse, may_be_done: bool) {
     let proxy = FaultProxy::start(cluster.addresses()[0]).await;
-    let store = Arc::new(store_with(json!({"host": proxy.host(), "use_proxies": true}), PATIENT));
+    let store = Arc::new(store_with(json!({"host": proxy.host(), "use_proxies": true}), SLOW_TIMING));
     let scope = format!("injection-{number}");
-    let dcs = KeyValueDcs::new(store.clone(), Arc::new(BootClock), ClusterPath::new(None, &scope), "a".into(), PATIENT);
-    let patient = || Deadline::after(PATIENT.retry_timeout);
-    let leader = async || -> Option<Leader> { must(dcs.load(patient()).await).leader };
+    let dcs = KeyValueDcs::new(store.clone(), Arc::new(BootClock), ClusterPath::new(None, &scope), "a".into(), SLOW_TIMING);
+    let deadline = || Deadline::after(SLOW_TIMING.retry_timeout);
+    let leader = async || -> Option<Leader> { must(dcs.load(deadline()).await).leader };
 
-    for asked in [Asked::Dropped, Asked::Done] {
-        if asked == Asked::Done && !may_be_done {
+    for delivery in [Delivery::Dropped, Delivery::Done] {
+        if delivery == Delivery::Done && !may_be_done {
             continue;
         }
-        let what = format!("acquiring, {answer:?}, the request {asked:?}");
-        proxy.answer_next("PUT", asked, answer);
-        let outcome = dcs.attempt_to_acquire_leader(patient()).await;
+        let what = format!("acquiring, {response:?}, the request {delivery:?}");
+        proxy.inject_next("PUT", delivery, response);
+        let outcome = dcs.attempt_to_acquire_leader(deadline()).await;
         proxy.stop();
         match (outcome, leader().await) {
             (Ok(Acquisition::Won(lease)), Some(_)) => assert!(lease.is_valid(BootClock.now()), "{what}"),
-            (Err(_), None) => assert!(matches!(must(dcs.attempt_to_acquire_leader(patient()).await), Acquisition::Won(_)), "{what}"),
-            (Err(_), Some(_)) if asked == Asked::Done => {}
+            (Err(_), None) => assert!(matches!(must(dcs.attempt_to_acquire_leader(deadline()).await), Acquisition::Won(_)), "{what}"),
+            (Err(_), Some(_)) if delivery == Delivery::Done => {}
             (outcome, leader) => panic!("{what}: {outcome:?}, and {leader:?} leads"),
         }
         for part in ["GET /v2/keys", "PUT /v2/keys"] {
             let seen = leader().await.unwrap_or_else(|| panic!("{what}: nobody leads"));
-            let what = format!("leading, {answer:?} to {part}, the request {asked:?}");
-            proxy.answer_next(part, asked, answer);
-            let _ = dcs.load(patient()).await;
-            match dcs.renew_leader(&seen, patient()).await {
+            let what = format!("leading, {response:?} to {part}, the request {delivery:?}");
+            proxy.inject_next(part, delivery, response);
+            let _ = dcs.load(deadline()).await;
+            match dcs.renew_leader(&seen, deadline()).await {
                 Ok(Renewal::Lost) => panic!("{what}: an error was taken for a lost lock"),
                 Ok(Renewal::Renewed(lease)) => assert!(lease.is_valid(BootClock.now()), "{what}"),
                 Err(error) => assert_ne!(error.kind, ErrorKind::HandleGone, "{what}: {}", error.chain()),
             }
             assert!(proxy.stop(), "{what}: it was not called");
-            assert!(matches!(must(dcs.renew_leader(&seen, patient()).await), Renewal::Renewed(_)), "{what}");
+            assert!(matches!(must(dcs.renew_leader(&seen, deadline()).await), Renewal::Renewed(_)), "{what}");
             assert_eq!(leader().await.map(|leader| leader.handle), Some(seen.handle), "{what}: the lock was made anew");
         }
-        let what = format!("releasing, {answer:?}, the request {asked:?}");
-        proxy.answer_next("DELETE", asked, answer);
-        let released = dcs.release_leader(None, patient()).await;
+        let what = format!("releasing, {response:?}, the request {delivery:?}");
+        proxy.inject_next("DELETE", delivery, response);
+        let released = dcs.release_leader(None, deadline()).await;
         proxy.stop();
         match (released, leader().await) {
             (Ok(true), None) => {}
-            (Err(_), Some(_)) => assert!(must(dcs.release_leader(None, patient()).await), "{what}"),
-            (Err(_), None) if asked == Asked::Done => {}
+            (Err(_), Some(_)) => assert!(must(dcs.release_leader(None, deadline()).await), "{what}"),
+            (Err(_), None) if delivery == Delivery::Done => {}
             (released, leader) => panic!("{what}: {released:?}, and {leader:?} leads"),
         }
     }
@@ -352,8 +354,8 @@ async fn no_answer_is_taken_for_a_lost_lock_unless_it_says_so() {
         return;
     }
     let cluster = Cluster::start(&with_v2(Options::default())).await;
-    let answers = answers();
-    join_all(answers.iter().enumerate().map(|(number, (answer, done))| survives(&cluster, number, answer, *done))).await;
+    let errors = error_responses();
+    join_all(errors.iter().enumerate().map(|(number, (response, done))| survives(&cluster, number, response, *done))).await;
 }
 
 #[tokio::test]

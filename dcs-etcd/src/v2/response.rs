@@ -5,17 +5,17 @@ use dcs_core::model::{HandleId, Revision};
 use serde::Deserialize;
 
 use crate::history::Header;
-use crate::wire::Headed;
+use crate::wire::HasHeader;
 
-/// Codes of errors that are answers to a question, not failures.
+/// The error codes that are normal results of a request rather than failures.
 pub(super) mod code {
-    /// There is no such key.
+    /// The key does not exist.
     pub(crate) const KEY_NOT_FOUND: u32 = 100;
-    /// The condition does not hold.
+    /// The comparison of a conditional write failed.
     pub(crate) const COMPARE_FAILED: u32 = 101;
-    /// The key exists, and must not.
+    /// The key already exists, and the request had `prevExist=false`.
     pub(crate) const KEY_EXISTS: u32 = 105;
-    /// The changes that a watch asks for are forgotten.
+    /// The requested watch index is no longer in etcd's event history.
     pub(crate) const INDEX_CLEARED: u32 = 401;
 }
 
@@ -32,7 +32,7 @@ pub(super) struct Node {
     pub(super) created_index: u64,
 }
 
-/// What was done, and to what.
+/// A successful response: the action and the affected node.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Event {
@@ -42,7 +42,7 @@ pub(super) struct Event {
     pub(super) prev_node: Option<Node>,
 }
 
-/// An error response of etcd.
+/// The body of an etcd error response.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, thiserror::Error)]
 #[serde(rename_all = "camelCase")]
 #[error("{message} (code {error_code}){}{cause}", if cause.is_empty() { "" } else { ": " })]
@@ -56,21 +56,21 @@ pub(super) struct Problem {
     pub(super) index: u64,
 }
 
-/// A definite answer: yes with what was done, or one of the [codes](code).
+/// A definite result: either an event, or an error with one of the expected [codes](code).
 #[derive(Clone, Debug)]
 pub(super) struct Reply {
     pub(super) header: Header,
     pub(super) outcome: Result<Event, Problem>,
 }
 
-impl Headed for Reply {
+impl HasHeader for Reply {
     fn header(&self) -> Option<Header> {
         Some(self.header)
     }
 }
 
 impl Node {
-    /// The key as the contract has it; nothing for a directory.
+    /// Converts the node to an [`Entry`]. Returns `None` for a directory.
     pub(super) fn entry(&self) -> Option<Entry> {
         let value = self.value.as_ref().filter(|_| !self.dir)?;
         Some(Entry {
@@ -81,7 +81,7 @@ impl Node {
         })
     }
 
-    /// All keys in this directory and those below it.
+    /// Returns all keys in this directory, recursively.
     pub(super) fn entries(&self) -> Vec<Entry> {
         let mut found = Vec::new();
         let mut open = vec![self];
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_is_read_with_everything_below_it() {
+    fn directory_listing_includes_nested_keys() {
         let text = r#"{"action":"get","node":{"key":"/service/demo","dir":true,"nodes":[
             {"key":"/service/demo/leader","value":"a","expiration":"2026-11-21T18:45:10.669955059Z","ttl":5,"modifiedIndex":5,"createdIndex":4},
             {"key":"/service/demo/initialize","value":"","modifiedIndex":9,"createdIndex":9},
@@ -108,18 +108,18 @@ mod tests {
         let event: Event = serde_json::from_str(text).unwrap();
         let mut entries = event.node.entries();
         entries.sort_by(|a, b| a.key.cmp(&b.key));
-        let entry = |key: &str, value: &str, revision: u64, life: Option<&str>| Entry {
+        let entry = |key: &str, value: &str, revision: u64, handle: Option<&str>| Entry {
             key: format!("/service/demo/{key}"),
             value: value.into(),
             revision: revision.into(),
-            handle: life.map(HandleId::new),
+            handle: handle.map(HandleId::new),
         };
         let expected = [entry("initialize", "", 9, None), entry("leader", "a", 5, Some("4")), entry("members/a", "{}", 7, Some("6"))];
         assert_eq!(entries, expected);
     }
 
     #[test]
-    fn a_problem_tells_its_code_and_cause() {
+    fn error_message_includes_code_and_cause() {
         let text = r#"{"errorCode":101,"message":"Compare failed","cause":"[b != a]","index":5}"#;
         let problem: Problem = serde_json::from_str(text).unwrap();
         assert_eq!((problem.error_code, problem.index), (code::COMPARE_FAILED, 5));
