@@ -1,23 +1,23 @@
-//! What happened in a history, in a form that tests can assert on.
+//! The events of a history, in a form that tests can assert on.
 
 use ha_engine::decide::journal::Rule;
 
 use crate::Name;
-use crate::scenario::ambush::Transition;
-use crate::scenario::faults::What;
+use crate::scenario::faults::FaultKind;
+use crate::scenario::trigger::Transition;
 
-/// Something that happened after the cluster was complete.
+/// An event after the initial cluster was complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A fault began. Its victim is given by name.
-    Began(What),
-    Ended(What),
+    /// A fault began. Its target is resolved to a node name.
+    Began(FaultKind),
+    Ended(FaultKind),
     Did(Name, Transition),
     /// An agent added an entry to its journal.
     Noted(Name, Rule),
     /// A server started this timeline.
     Timeline(Name, u32),
-    /// A server acknowledged a row, and the previous row was another server's or is older than two seconds.
+    /// A server acknowledged a row, and the previous row came from another server or is older than two seconds.
     Commits(Name),
     /// An agent started its server as a primary.
     StartedAsPrimary(Name),

@@ -15,9 +15,9 @@ struct Options {
     span: Duration,
     history: bool,
     shrinks: bool,
-    /// Every history runs twice, and fails if the two differ.
+    /// Runs every history twice, and fails if the two runs differ.
     twice: bool,
-    /// Only the seeds with an upgrade or a restore run.
+    /// Runs only the seeds that have an upgrade or a restore.
     only_operations: bool,
     /// The run ends at the first violation that contains this text.
     until: Option<&'static str>,
@@ -113,7 +113,8 @@ fn main() -> ExitCode {
                     }
                     if !outcome.violations.is_empty() {
                         eprintln!("seed {seed}, mode {mode}: {}", outcome.violations.join("\n    "));
-                        let ends_run = options.until.is_some_and(|text| outcome.violations.iter().any(|what| what.contains(text)));
+                        let ends_run =
+                            options.until.is_some_and(|text| outcome.violations.iter().any(|violation| violation.contains(text)));
                         done.fetch_or(ends_run, Ordering::Relaxed);
                         if let Ok(mut failed) = failed.lock() {
                             failed.push((*seed, *mode));

@@ -1,4 +1,4 @@
-//! Running one scenario, and judging what came of it.
+//! Runs one scenario and checks its outcome.
 
 pub(super) mod effects;
 pub mod operators;
@@ -16,65 +16,65 @@ use crate::event::Event;
 use crate::model::network::{PLANES, Plane};
 use crate::model::server::{Phase, Process, Server};
 use crate::model::trace::{self, SharedTrace};
-use crate::scenario::ambush::Ambush;
-use crate::scenario::faults::{Fault, What};
+use crate::scenario::faults::{Fault, FaultKind};
+use crate::scenario::trigger::Trigger;
 use crate::scenario::{Mode, Scenario};
 use crate::world::checker::Checker;
 use crate::world::exemption::Exemption;
 use crate::world::{World, provision};
 use crate::{Name, REMOTE, STORE};
 
-/// Agents and world take turns of this length; no message is faster.
+/// The length of one simulation step, which is also the minimum message latency.
 pub const QUANTUM: Duration = Duration::from_millis(10);
 
-/// How long a machine takes until its services run.
-const BOOT: Duration = Duration::from_secs(12);
+/// The time from a machine's reset until its services run.
+const BOOT_TIME: Duration = Duration::from_secs(12);
 
-/// For so long the cluster must be whole without an interruption in the end.
-const CALM: Duration = Duration::from_secs(5);
+/// How long the cluster must stay continuously healthy at the end of a run.
+const STABLE_PERIOD: Duration = Duration::from_secs(5);
 
-/// What came of a scenario.
+/// The result of running a scenario.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// What must not have happened.
+    /// The invariant violations that were found.
     pub violations: Vec<String>,
     /// The exemptions that suppressed a finding.
     pub exemptions: BTreeSet<Exemption>,
-    /// What happened since the cluster was complete.
+    /// The events since the initial cluster was complete.
     pub events: Vec<(Duration, Event)>,
-    /// The ambushes whose transition did not occur.
-    pub unsprung: Vec<Ambush>,
+    /// The triggers whose transition did not occur.
+    pub unfired: Vec<Trigger>,
     /// For each acknowledged row that the last leader lacks, the node that acknowledged it.
     pub lost: Vec<Name>,
-    /// Stands for the whole history.
+    /// The hash of the whole history.
     pub hash: u64,
-    /// The history, if it was to be kept.
+    /// The lines of the trace, if the caller asked to keep them.
     pub history: Vec<String>,
     /// How much virtual time passed.
     pub took: Duration,
-    /// When clients were told that a row is safe.
+    /// The times at which rows were acknowledged to clients.
     pub acknowledged: Vec<Duration>,
-    /// Who was promoted when, to which timeline.
+    /// The time, node and new timeline of each promotion.
     pub promotions: Vec<(Duration, Name, u32)>,
-    /// When the cluster was complete and faults could begin.
+    /// When the initial cluster was complete and faults could begin.
     pub complete_at: Duration,
-    /// When it was whole again after the last of them.
-    pub whole_at: Duration,
+    /// When the cluster was healthy again after the last fault.
+    pub recovered_at: Duration,
 }
 
-/// A simulation under way.
+/// A running simulation.
 pub struct Simulation {
     /// The world outside the agents.
     pub world: World,
     scenario: Arc<Scenario>,
     hosts: Vec<Host>,
-    unsprung: Vec<Ambush>,
+    unfired: Vec<Trigger>,
     trace: SharedTrace,
     complete_at: Duration,
-    whole_at: Duration,
+    recovered_at: Duration,
 }
 
-/// Runs a scenario. `keep` its history for people to read.
+/// Runs a scenario. If `keep` is set, the outcome includes the readable history.
 pub fn run(scenario: &Scenario, keep: bool) -> Outcome {
     fastrand::seed(scenario.seed);
     let trace = SharedTrace::new(keep);
@@ -92,12 +92,12 @@ pub fn run(scenario: &Scenario, keep: bool) -> Outcome {
         let trace = trace.lock();
         (trace.hash(), trace.lines().to_vec())
     };
-    let (complete_at, whole_at) = (sim.complete_at, sim.whole_at);
+    let (complete_at, recovered_at) = (sim.complete_at, sim.recovered_at);
     Outcome {
         violations,
         exemptions,
         events,
-        unsprung: sim.unsprung.clone(),
+        unfired: sim.unfired.clone(),
         lost,
         hash,
         history,
@@ -105,7 +105,7 @@ pub fn run(scenario: &Scenario, keep: bool) -> Outcome {
         acknowledged,
         promotions,
         complete_at,
-        whole_at,
+        recovered_at,
     }
 }
 
@@ -136,41 +136,41 @@ impl Simulation {
         }
         let shared = Arc::new(scenario.clone());
         let mut rng = fastrand::Rng::with_seed(scenario.seed.rotate_left(17));
-        // Rates differ by less than one percent.
+        // Clock rates differ by less than one percent.
         let rate = |rng: &mut fastrand::Rng| 1.0 + (rng.f64() - 0.5) / 125.0;
         let hosts = scenario.names().iter().map(|name| Host::new(name, world.clone(), Arc::clone(&shared), rate(&mut rng))).collect();
-        Self { world, scenario: shared, hosts, unsprung: Vec::new(), trace, complete_at: Duration::ZERO, whole_at: Duration::ZERO }
+        Self { world, scenario: shared, hosts, unfired: Vec::new(), trace, complete_at: Duration::ZERO, recovered_at: Duration::ZERO }
     }
 
-    /// The time.
+    /// Returns the simulation time.
     pub fn now(&self) -> Duration {
         self.world.lock().now
     }
 
-    /// What is simulated.
+    /// Returns the scenario being run.
     pub fn scenario(&self) -> &Scenario {
         &self.scenario
     }
 
-    /// The names of the machines.
+    /// Returns the names of the machines.
     pub fn names(&self) -> &'static [Name] {
         self.scenario.names()
     }
 
-    /// The machine called `name`.
+    /// Returns the machine named `name`.
     pub fn host(&mut self, name: Name) -> &mut Host {
         let index = self.scenario.names().iter().position(|node| *node == name).expect("a node of this scenario");
         &mut self.hosts[index]
     }
 
-    /// Changes the PostgreSQL on `node`.
+    /// Applies `change` to the PostgreSQL server on `node`.
     pub fn with_server(&mut self, node: Name, change: impl FnOnce(&mut Server)) {
         if let Some(server) = self.world.lock().servers.get_mut(node) {
             change(server);
         }
     }
 
-    /// The PostgreSQL on `node` ends without a word.
+    /// Crashes the PostgreSQL server on `node`.
     pub fn crash_server(&mut self, node: Name) {
         let mut world = self.world.lock();
         let crate::world::Inner { servers, rng, .. } = &mut *world;
@@ -179,24 +179,24 @@ impl Simulation {
         }
     }
 
-    /// The machine `node` is switched off at once.
+    /// Powers off the machine `node` abruptly.
     pub fn reset(&mut self, node: Name) {
         self.host(node).kill();
         self.crash_server(node);
         let mut world = self.world.lock();
         let Some(server) = world.servers.get_mut(node) else { return };
         server.orphan = None;
-        if provision::break_off(server).is_some_and(|program| !program.rewinds) {
+        if provision::abort_program(server).is_some_and(|program| !program.rewinds) {
             server.half_copy = true;
         }
     }
 
-    /// The data of `node` are gone, if another node leads and has everything.
+    /// Deletes the data directory of `node`, provided that another node is a writable leader.
     pub fn lose_data(&mut self, node: Name) {
         let is_safe = {
             let world = self.world.lock();
             let leader = world.lock_owner().and_then(|owner| crate::name_of(&owner)).filter(|leader| *leader != node);
-            // Without the key an empty node founds another cluster as soon as nobody leads.
+            // Without `/initialize`, an empty node bootstraps a new cluster as soon as there is no leader.
             let is_known = world.store.get(&crate::key("initialize")).is_some();
             is_known && leader.is_some_and(|leader| world.servers[leader].is_writable(world.now))
         };
@@ -205,20 +205,20 @@ impl Simulation {
         }
         self.crash_server(node);
         self.with_server(node, |server| {
-            provision::break_off(server);
+            provision::abort_program(server);
             (server.data, server.half_copy) = (None, false);
             server.changed();
         });
         self.trace.note(self.now(), node, "its data are gone");
     }
 
-    /// Starts the agent on `node`, if it does not run.
+    /// Starts the agent on `node`, unless it is running.
     pub fn start_agent(&mut self, node: Name) {
         let now = self.now();
         self.host(node).start_at(now);
     }
 
-    /// Closes or opens one direction.
+    /// Blocks or unblocks one direction of a link.
     pub fn cut_way(&mut self, plane: Plane, from: Name, to: Name, close: bool) {
         let mut world = self.world.lock();
         let now = world.now;
@@ -227,7 +227,7 @@ impl Simulation {
         if close { network.close(plane, from, to) } else { network.open(plane, from, to) }
     }
 
-    /// Closes or opens a plane between `node` and everybody else.
+    /// Blocks or unblocks one plane between `node` and all other endpoints.
     pub fn cut(&mut self, plane: Plane, node: Name, close: bool) {
         let others: Vec<Name> = match plane {
             Plane::Store => vec![STORE],
@@ -239,7 +239,7 @@ impl Simulation {
         }
     }
 
-    /// Closes or opens everything.
+    /// Blocks or unblocks all traffic to and from `node`.
     pub fn isolate(&mut self, node: Name, close: bool) {
         for plane in PLANES {
             self.cut(plane, node, close);
@@ -262,7 +262,7 @@ impl Simulation {
         };
         for node in reset {
             self.reset(node);
-            self.host(node).start_at(now + BOOT);
+            self.host(node).start_at(now + BOOT_TIME);
         }
     }
 
@@ -276,15 +276,15 @@ impl Simulation {
         }
     }
 
-    fn broken(&self) -> bool {
+    fn has_violation(&self) -> bool {
         !self.world.lock().checker.violations.is_empty()
     }
 
-    /// Runs until `done`; `false` if `limit` passed before, or something is wrong.
+    /// Runs until `done` returns true. Returns `false` if `limit` passes first or an invariant is violated.
     pub(crate) fn until(&mut self, limit: Duration, mut done: impl FnMut(&Self) -> bool) -> bool {
         let end = self.now() + limit;
         while !done(self) {
-            if self.now() >= end || self.broken() {
+            if self.now() >= end || self.has_violation() {
                 return false;
             }
             self.step();
@@ -292,37 +292,37 @@ impl Simulation {
         true
     }
 
-    fn note(&self, what: &str) {
-        self.trace.note(self.now(), "--", what);
+    fn note(&self, message: &str) {
+        self.trace.note(self.now(), "--", message);
     }
 
-    fn fails(&self, what: &str) {
+    fn fail(&self, message: &str) {
         let state = self.state();
-        self.world.lock().violation(format!("{what}; {state}"));
+        self.world.lock().violation(format!("{message}; {state}"));
     }
 
-    /// Everybody's state, in one line.
+    /// Formats the lock holder and the state of every server as one line.
     fn state(&self) -> String {
         let world = self.world.lock();
         let server = |server: &Server| {
-            let what = match &server.process {
+            let state = match &server.process {
                 None => "down".to_owned(),
                 Some(process) => format!("{:?} from {:?}", process.phase, process.receiver.connection.map(|(from, _)| from)),
             };
             let wal = server.data.as_ref().map(|data| (data.wal.timeline, data.wal.end()));
-            format!("{}: {what} {wal:?}", server.name)
+            format!("{}: {state} {wal:?}", server.name)
         };
         let servers: Vec<String> = world.servers.values().map(|each| server(each)).collect();
         format!("lock: {:?}; {}", world.lock_owner(), servers.join("; "))
     }
 
-    /// Whether there is one primary, with the lock, and everybody else follows it as it should.
-    pub(crate) fn is_whole(&self) -> bool {
+    /// Whether the lock holder is the only primary and every other node follows its expected upstream.
+    pub(crate) fn is_healthy(&self) -> bool {
         let world = self.world.lock();
         let Some(leader) = world.lock_owner() else { return false };
         world.servers.values().filter(|server| server.name != REMOTE).all(|server| {
             let Some(process) = &server.process else { return false };
-            if server.name == leader && !world.follows_another() {
+            if server.name == leader && !world.is_standby_cluster() {
                 return process.is_writable(world.now);
             }
             let upstream = self.scenario.setup.upstream_of(server.name, &leader);
@@ -338,71 +338,71 @@ impl Simulation {
     fn play(&mut self) {
         let scenario = Arc::clone(&self.scenario);
         self.host(scenario.names()[0]).start_at(Duration::ZERO);
-        if !self.until(Duration::from_secs(60), |sim| sim.has_begun("a")) {
-            return self.fails("the first node does not bootstrap the cluster");
+        if !self.until(Duration::from_secs(60), |sim| sim.has_bootstrapped("a")) {
+            return self.fail("the first node does not bootstrap the cluster");
         }
         for name in &scenario.names()[1..] {
             let now = self.now();
             self.host(name).start_at(now);
         }
-        if !self.until(Duration::from_secs(120), Self::is_whole) {
-            return self.fails("the cluster does not become complete");
+        if !self.until(Duration::from_secs(120), Self::is_healthy) {
+            return self.fail("the cluster does not become complete");
         }
         self.until(scenario.loop_wait() * 2, |_| false);
-        if self.broken() {
+        if self.has_violation() {
             return;
         }
         self.note("the cluster is complete");
         self.complete_at = self.now();
         self.run_faults();
-        if self.broken() {
+        if self.has_violation() {
             return;
         }
         self.note("everything is healed");
         self.world.lock().record(Event::Healed);
-        recovery::help(self);
-        // LIV6, with what building everybody anew takes.
+        recovery::intervene(self);
+        // The bound for LIV6 includes the time to reinitialize every node.
         let bound = scenario.ttl() + scenario.loop_wait() * 6 + Duration::from_secs(90);
-        if !recovery::attend(self, bound, Self::is_whole) && !self.broken() {
-            return self.fails("LIV6: the cluster does not become whole again");
+        if !recovery::run_with_repairs(self, bound, Self::is_healthy) && !self.has_violation() {
+            return self.fail("LIV6: the cluster does not become whole again");
         }
-        self.whole_at = self.now();
+        self.recovered_at = self.now();
         let before = self.world.lock().checker.acknowledged.len();
         let bound = scenario.loop_wait() * 3 + Duration::from_secs(10);
-        if !self.until(bound, |sim| sim.world.lock().checker.acknowledged.len() > before) && !self.broken() {
-            return self.fails("LIV5: nothing is acknowledged any more");
+        if !self.until(bound, |sim| sim.world.lock().checker.acknowledged.len() > before) && !self.has_violation() {
+            return self.fail("LIV5: nothing is acknowledged any more");
         }
         self.world.lock().busy = false;
-        // A lock that was there may have run out just then: what counts is what lasts.
-        let (mut whole_since, bound) = (self.now(), scenario.ttl() + scenario.loop_wait() * 6 + Duration::from_secs(90));
-        let lasts = recovery::attend(self, bound, |sim| {
-            if !sim.is_whole() {
-                whole_since = sim.now();
+        // The lock may be just about to expire, so the cluster must stay healthy for a while.
+        let (mut healthy_since, bound) = (self.now(), scenario.ttl() + scenario.loop_wait() * 6 + Duration::from_secs(90));
+        let lasts = recovery::run_with_repairs(self, bound, |sim| {
+            if !sim.is_healthy() {
+                healthy_since = sim.now();
             }
-            sim.now().saturating_sub(whole_since) >= CALM
+            sim.now().saturating_sub(healthy_since) >= STABLE_PERIOD
         });
-        if !lasts && !self.broken() {
-            return self.fails("LIV6: the cluster does not stay whole");
+        if !lasts && !self.has_violation() {
+            return self.fail("LIV6: the cluster does not stay whole");
         }
-        let undone = |sim: &Self| sim.world.lock().left_undone(&scenario);
-        self.until(scenario.loop_wait() * 3, |sim| undone(sim).is_none() && sim.is_whole());
-        if self.broken() {
+        let pending = |sim: &Self| sim.world.lock().pending_work(&scenario);
+        self.until(scenario.loop_wait() * 3, |sim| pending(sim).is_none() && sim.is_healthy());
+        if self.has_violation() {
             return;
         }
-        if let Some(what) = undone(self) {
-            return self.fails(&what);
+        if let Some(message) = pending(self) {
+            return self.fail(&message);
         }
-        // Whoever proves a standby writes a record, which must arrive everywhere.
+        // Proving a standby writes a WAL record, which needs time to reach every node.
         self.until(Duration::from_secs(1), |_| false);
-        self.judge_the_end();
+        self.check_final_state();
     }
 
-    /// Whether the first node leads.
-    fn has_begun(&self, node: Name) -> bool {
+    /// Whether `node` holds the lock and its server is up, which ends the bootstrap.
+    fn has_bootstrapped(&self, node: Name) -> bool {
         let world = self.world.lock();
         let server = &world.servers[node];
-        let runs = server.process.as_ref().is_some_and(Process::answers) && world.lock_owner().as_deref() == Some(node);
-        runs && (world.follows_another() || server.is_writable(world.now))
+        let runs = server.process.as_ref().is_some_and(Process::accepts_queries) && world.lock_owner().as_deref() == Some(node);
+        runs && (world.is_standby_cluster() || server.is_writable(world.now))
     }
 
     fn run_faults(&mut self) {
@@ -410,60 +410,60 @@ impl Simulation {
         let scenario = Arc::clone(&self.scenario);
         let mut waiting: Vec<Fault> = scenario.faults.iter().rev().copied().collect();
         waiting.sort_by_key(|fault| std::cmp::Reverse(fault.at));
-        let mut ambushes = scenario.ambushes.clone();
+        let mut triggers = scenario.triggers.clone();
         self.world.lock().transitions.clear();
         self.world.lock().recorded.clear();
-        let mut active: Vec<(Duration, What)> = Vec::new();
+        let mut active: Vec<(Duration, FaultKind)> = Vec::new();
         loop {
             let now = self.now();
             let mut index = 0;
             while index < active.len() {
                 if active[index].0 <= now {
-                    let (_, what) = active.remove(index);
-                    self.note(&format!("ends: {what:?}"));
-                    self.world.lock().record(Event::Ended(what));
-                    what.apply(self, false, Duration::ZERO);
+                    let (_, kind) = active.remove(index);
+                    self.note(&format!("ends: {kind:?}"));
+                    self.world.lock().record(Event::Ended(kind));
+                    kind.apply(self, false, Duration::ZERO);
                 } else {
                     index += 1;
                 }
             }
             let (at, transitions) = (now.saturating_sub(begin), std::mem::take(&mut self.world.lock().transitions));
-            ambushes.retain(|ambush| {
-                let Some(actor) = ambush.set_off_by(&transitions, at) else {
-                    let waits = at < ambush.from + Ambush::PATIENCE;
-                    self.unsprung.extend((!waits).then_some(*ambush));
+            triggers.retain(|trigger| {
+                let Some(actor) = trigger.fired_by(&transitions, at) else {
+                    let waits = at < trigger.from + Trigger::TIMEOUT;
+                    self.unfired.extend((!waits).then_some(*trigger));
                     return waits;
                 };
-                let fault = Fault { at: at + ambush.delay, lasts: ambush.lasts, what: ambush.what.aimed_at(actor) };
+                let fault = Fault { at: at + trigger.delay, lasts: trigger.lasts, kind: trigger.kind.with_actor(actor) };
                 waiting.insert(waiting.partition_point(|later| later.at > fault.at), fault);
                 false
             });
             while waiting.last().is_some_and(|fault| begin + fault.at <= now) {
                 let Some(fault) = waiting.pop() else { break };
-                let Some(what) = fault.what.resolved(self) else { continue };
-                // Two of a kind at once would end together.
-                if active.iter().any(|(_, other)| what.excludes(*other)) {
+                let Some(kind) = fault.kind.resolved(self) else { continue };
+                // Two overlapping faults of the same kind would end together.
+                if active.iter().any(|(_, other)| kind.excludes(*other)) {
                     continue;
                 }
-                self.note(&format!("begins, for {:.2} s: {what:?}", fault.lasts.as_secs_f64()));
-                self.world.lock().record(Event::Began(what));
-                what.apply(self, true, fault.lasts);
-                active.push((now + fault.lasts, what));
+                self.note(&format!("begins, for {:.2} s: {kind:?}", fault.lasts.as_secs_f64()));
+                self.world.lock().record(Event::Began(kind));
+                kind.apply(self, true, fault.lasts);
+                active.push((now + fault.lasts, kind));
             }
-            if (waiting.is_empty() && active.is_empty() && ambushes.is_empty()) || self.broken() {
+            if (waiting.is_empty() && active.is_empty() && triggers.is_empty()) || self.has_violation() {
                 return;
             }
             self.step();
         }
     }
 
-    fn judge_the_end(&mut self) {
+    fn check_final_state(&mut self) {
         let world = self.world.lock();
         let mut found = Vec::new();
         let leader = world.lock_owner().and_then(|owner| crate::name_of(&owner));
         let Some(leader) = leader else {
             drop(world);
-            return self.fails("LIV6: nobody leads in the end");
+            return self.fail("LIV6: nobody leads in the end");
         };
         let lost = world.lost_on(leader);
         if !lost.is_empty() {
@@ -472,7 +472,7 @@ impl Simulation {
         let reference = world.servers[leader].data.as_ref();
         for server in world.servers.values().filter(|server| server.name != REMOTE) {
             let same = match (reference, server.data.as_ref()) {
-                // The last of it may not be in the archive yet.
+                // The newest WAL may not be archived yet.
                 (Some(reference), Some(data)) => {
                     (data.wal.end() == reference.wal.end() || server.restores) && data.wal.agrees_with(&reference.wal)
                 }
@@ -483,8 +483,8 @@ impl Simulation {
             }
         }
         drop(world);
-        for what in found {
-            self.fails(&what);
+        for message in found {
+            self.fail(&message);
         }
     }
 }

@@ -1,12 +1,12 @@
-//! What one simulation is about: how many nodes, which mode and settings, which faults.
+//! The input of one simulation: the number of nodes, the replication mode, the settings and the faults.
 
-pub mod ambush;
 pub mod changes;
 pub mod faults;
 pub(super) mod incidents;
 pub mod profile;
 pub(super) mod schedule;
 pub mod setup;
+pub mod trigger;
 
 use std::fmt;
 use std::time::Duration;
@@ -15,16 +15,16 @@ use fastrand::Rng;
 use ha_engine::settings::{Authentication, BootstrapSettings, InCode, PostgresSettings, ServerAddress};
 use serde_json::{Map, Value, json};
 
-use self::ambush::Ambush;
-use self::faults::{Fault, What};
+use self::faults::{Fault, FaultKind};
 use self::profile::Profile;
 use self::schedule::schedule;
 use self::setup::Setup;
+use self::trigger::Trigger;
 use crate::{NODES, Name, SCOPE};
 
 const DEFAULT_LAG: u64 = 1_048_576;
 
-/// How commits wait.
+/// The replication mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     Async,
@@ -37,7 +37,7 @@ pub enum Mode {
 pub const MODES: [Mode; 4] = [Mode::Async, Mode::On, Mode::Strict, Mode::Quorum];
 
 impl Mode {
-    /// What the dynamic configuration says for it.
+    /// Returns the dynamic configuration settings that select this mode.
     pub(crate) fn settings(self) -> Map<String, Value> {
         let mode = match self {
             Self::Async => json!(false),
@@ -66,34 +66,34 @@ impl fmt::Display for Scenario {
         write!(f, "seed {seed}, mode {mode}, {nodes} nodes, {count} synchronous, timing {timing:?}, lag {maximum_lag}, ")?;
         write!(f, "rewinds {use_pg_rewind}, reinitializes {reinitializes}, {setup:?}")?;
         self.faults.iter().try_for_each(|fault| write!(f, "\n    {fault}"))?;
-        self.ambushes.iter().try_for_each(|ambush| write!(f, "\n    {ambush}"))
+        self.triggers.iter().try_for_each(|trigger| write!(f, "\n    {trigger}"))
     }
 }
 
-/// One simulation. The same scenario is the same history.
+/// The input of one simulation. The same scenario always produces the same history.
 #[derive(Clone, Debug)]
 pub struct Scenario {
     pub seed: u64,
     pub mode: Mode,
     pub nodes: usize,
-    /// Standbys that a commit waits for.
+    /// The number of standbys that a commit waits for.
     pub count: u32,
     pub use_pg_rewind: bool,
     /// `remove_data_directory_on_diverged_timelines`
     pub reinitializes: bool,
-    /// ttl, loop_wait, retry_timeout
+    /// `ttl`, `loop_wait` and `retry_timeout`, in seconds.
     pub timing: [u64; 3],
     /// `maximum_lag_on_failover`
     pub maximum_lag: u64,
     pub setup: Setup,
     pub faults: Vec<Fault>,
-    pub ambushes: Vec<Ambush>,
-    /// How long faults may begin.
+    pub triggers: Vec<Trigger>,
+    /// The length of the window in which faults may begin.
     pub span: Duration,
 }
 
 impl Scenario {
-    /// The scenario of a seed.
+    /// Generates the scenario for `seed`.
     pub fn random(seed: u64, mode: Mode, span: Duration) -> Self {
         let mut rng = Rng::with_seed(seed ^ 0x51_u64.rotate_left(32));
         let nodes = if rng.bool() { 3 } else { rng.usize(3..=5) };
@@ -108,7 +108,7 @@ impl Scenario {
             maximum_lag: if rng.bool() { DEFAULT_LAG } else { 4_000 },
             setup: Setup::default(),
             faults: Vec::new(),
-            ambushes: Vec::new(),
+            triggers: Vec::new(),
             span,
         };
         scenario.setup = Setup::random(&mut rng, scenario.names());
@@ -119,7 +119,7 @@ impl Scenario {
         scenario
     }
 
-    /// Three nodes with the usual settings and these faults.
+    /// Creates a three-node scenario with the usual settings and the given faults.
     pub fn with(mode: Mode, faults: Vec<Fault>) -> Self {
         let span = faults.iter().map(|fault| fault.at + fault.lasts).max().unwrap_or_default();
         Self {
@@ -133,37 +133,37 @@ impl Scenario {
             maximum_lag: DEFAULT_LAG,
             setup: Setup::default(),
             faults,
-            ambushes: Vec::new(),
+            triggers: Vec::new(),
             span,
         }
     }
 
-    /// Whether it has an upgrade or a restore.
+    /// Whether the scenario includes an upgrade or a restore.
     pub fn has_operation(&self) -> bool {
-        self.faults.iter().any(|fault| matches!(fault.what, What::Upgrade | What::Restore))
+        self.faults.iter().any(|fault| matches!(fault.kind, FaultKind::Upgrade | FaultKind::Restore))
     }
 
-    /// The names of its nodes.
+    /// Returns the names of the scenario's nodes.
     pub fn names(&self) -> &'static [Name] {
         &NODES[..self.nodes]
     }
 
-    /// The time to live of the lock.
+    /// Returns the time to live of the leader lock.
     pub fn ttl(&self) -> Duration {
         Duration::from_secs(self.timing[0])
     }
 
-    /// Whether `ttl` is below the least that Patroni accepts.
+    /// Whether `ttl` is below the minimum that Patroni accepts.
     fn has_low_ttl(&self) -> bool {
         self.timing[0] < 20
     }
 
-    /// The period of the loop.
+    /// Returns the period of the HA loop.
     pub fn loop_wait(&self) -> Duration {
         Duration::from_secs(self.timing[1])
     }
 
-    /// The dynamic configuration.
+    /// Returns the dynamic configuration.
     pub(crate) fn document(&self) -> Map<String, Value> {
         let [ttl, loop_wait, retry_timeout] = self.timing;
         let numbers = [
@@ -174,7 +174,7 @@ impl Scenario {
             ("maximum_lag_on_failover", self.maximum_lag),
         ];
         let mut document: Map<String, Value> = numbers.into_iter().map(|(name, value)| (name.to_owned(), json!(value))).collect();
-        // A limit that is set also applies to synchronous standbys.
+        // Omit the default, because an explicit limit also applies to synchronous standbys.
         if self.maximum_lag == DEFAULT_LAG {
             document.remove("maximum_lag_on_failover");
         }
@@ -186,11 +186,11 @@ impl Scenario {
         document
     }
 
-    /// The settings of the agent on `name`.
+    /// Returns the settings of the agent on `name`.
     ///
     /// # Errors
     ///
-    /// They cannot be used.
+    /// Returns the validation message if the settings are invalid.
     pub fn settings(&self, name: Name) -> Result<InCode, String> {
         let bootstrap = BootstrapSettings { dcs: self.document(), ..BootstrapSettings::default() };
         let listen = ServerAddress { hosts: vec![name.to_owned()], port: 5432 };

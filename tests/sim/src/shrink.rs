@@ -1,9 +1,9 @@
-//! From a failing scenario to what matters about it.
+//! Shrinks a failing scenario to a minimal one.
 
 use crate::run::{Outcome, run};
 use crate::scenario::Scenario;
 
-/// Leaves out faults and settings for as long as the scenario still breaks the same invariant. The smallest one found, and what came of it.
+/// Removes faults and settings while the scenario still violates the same invariant. Returns the smallest scenario and its outcome.
 pub fn shrink(scenario: &Scenario) -> (Scenario, Outcome) {
     let broken = run(scenario, false).violations.first().map(|violation| invariant(violation).to_owned()).unwrap_or_default();
     let holds = |candidate: &Scenario| run(candidate, false).violations.iter().all(|violation| invariant(violation) != broken);
@@ -34,16 +34,16 @@ pub fn shrink(scenario: &Scenario) -> (Scenario, Outcome) {
     (best, outcome)
 }
 
-/// The name in `123.450: SAF2: the lock of a is gone`.
+/// Extracts the invariant's name from a line such as `123.450: SAF2: the lock of a is gone`.
 fn invariant(violation: &str) -> &str {
     violation.split(": ").nth(1).unwrap_or_default()
 }
 
 fn simpler(scenario: &Scenario) -> Vec<Scenario> {
-    let without_ambush = (0..scenario.ambushes.len()).map(|index| {
+    let without_trigger = (0..scenario.triggers.len()).map(|index| {
         let mut fewer = scenario.clone();
-        fewer.ambushes.remove(index);
+        fewer.triggers.remove(index);
         fewer
     });
-    without_ambush.chain(scenario.setup.simpler().into_iter().map(|setup| Scenario { setup, ..scenario.clone() })).collect()
+    without_trigger.chain(scenario.setup.simpler().into_iter().map(|setup| Scenario { setup, ..scenario.clone() })).collect()
 }

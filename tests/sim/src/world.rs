@@ -1,4 +1,4 @@
-//! Everything outside the agents, at one virtual moment: servers, store, messages under way, and what clients were told.
+//! All state outside the agents: the servers, the store, the messages in flight and the acknowledged commits.
 
 pub mod archive;
 pub mod checker;
@@ -36,59 +36,59 @@ use self::exemption::Exemption;
 use self::fencing::Fencing;
 use self::store::Expiries;
 use crate::event::Event;
-use crate::model::network::{Network, Plane, Weather};
-use crate::model::server::{Happening, Server};
+use crate::model::network::{LinkQuality, Network, Plane};
+use crate::model::server::{Server, ServerEvent};
 use crate::model::trace::SharedTrace;
-use crate::scenario::ambush::Transition;
+use crate::scenario::trigger::Transition;
 use crate::{Name, STORE};
 
-/// How the store behaves as a whole.
+/// The availability of the store as a whole.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StoreMode {
     #[default]
     Up,
     /// Connections are refused.
     Refusing,
-    /// Nothing answers.
+    /// Requests get no response.
     Silent,
 }
 
-/// What comes back from a request that was not lost.
+/// The reply to a request that was not lost.
 #[derive(Debug)]
 pub enum Reply<R> {
-    Answer(R),
-    /// There was nobody: certainly nothing happened.
+    Response(R),
+    /// The connection was refused, so the request certainly had no effect.
     Refused,
 }
 
-/// What agents ask each other.
+/// A request from one agent to another.
 #[derive(Clone, Debug)]
-pub enum Asked {
+pub enum PeerRequest {
     State,
     Health,
-    /// Whether a leader without the store may go on.
-    Word(FailsafeCall),
+    /// Asks whether a leader that has lost the store may keep leading.
+    Failsafe(FailsafeCall),
     /// A route below `/operation`, and the request's body.
     Operation(String, Value),
 }
 
-/// What they say.
+/// The response to a [`PeerRequest`].
 #[derive(Debug)]
-pub enum Told {
+pub enum PeerResponse {
     State(Box<PeerReport>),
     Health(Level),
-    /// The word, with the position of who gives it if that is known; nothing: no.
-    Word(Option<Option<Lsn>>),
+    /// The acknowledgement, with the responder's WAL position if it is known. The outer `None` is a refusal.
+    Failsafe(Option<Option<Lsn>>),
     Operation(Option<Vec<u8>>),
 }
 
-/// A question of one agent to another.
+/// A request in flight between two agents, with its reply channel.
 #[derive(Debug)]
 pub struct PeerCall {
     from: Name,
     to: Name,
-    pub asked: Asked,
-    reply: oneshot::Sender<Reply<Told>>,
+    pub payload: PeerRequest,
+    reply: oneshot::Sender<Reply<PeerResponse>>,
 }
 
 struct Watcher {
@@ -98,7 +98,7 @@ struct Watcher {
     reply: oneshot::Sender<Reply<Changes>>,
 }
 
-/// What a client wants of the store, which may arrive twice.
+/// A client's request to the store. It is an `Fn` because the network may deliver it twice.
 type Request<R> = Arc<dyn Fn(&mut State, Moment) -> R + Send + Sync>;
 
 type Scheduled = Box<dyn FnOnce(&mut Inner) + Send>;
@@ -107,9 +107,9 @@ type Scheduled = Box<dyn FnOnce(&mut Inner) + Send>;
 #[derive(Clone)]
 pub struct World(Arc<Mutex<Inner>>);
 
-/// What is in it.
+/// The state behind a [`World`].
 pub struct Inner {
-    /// Time since the beginning.
+    /// The time since the start of the simulation.
     pub now: Duration,
     pub rng: Rng,
     pub network: Network,
@@ -117,36 +117,36 @@ pub struct Inner {
     pub store_mode: StoreMode,
     /// The backup of the store that is about to be restored.
     pub backup: Option<Backup>,
-    /// Nodes whose watches deliver nothing.
+    /// The nodes whose watches deliver no events.
     pub silent_watches: BTreeSet<Name>,
-    /// Until when each node's writes of `/sync` are held up.
+    /// The time until which each node's writes to `/sync` are delayed.
     pub sync_writes_held: BTreeMap<Name, Duration>,
-    /// When each handle expires in the store, and its ttl. Requests write it when they arrive.
+    /// The expiry time and ttl of each handle in the store. Requests update them on arrival.
     pub expiries: Expiries,
-    /// The transitions since the schedule last looked, with their actors.
+    /// The transitions since the fault scheduler last ran, with their actors.
     pub transitions: Vec<(Transition, Name)>,
-    /// What has happened, and when.
+    /// The recorded events, with their times.
     pub recorded: Vec<(Duration, Event)>,
-    /// Boxed: each is taken out and put back in every step.
+    /// Servers are boxed because every step removes and reinserts each of them.
     pub servers: BTreeMap<Name, Box<Server>>,
     pub archive: Archive,
     pub fencing: BTreeMap<Name, Fencing>,
-    /// Machines that a watchdog has reset since somebody last looked.
+    /// The machines that a watchdog has reset since the last step.
     pub reset: Vec<Name>,
-    /// The dynamic configuration that operators want.
+    /// The dynamic configuration as the operator has set it.
     pub wanted: Map<String, Value>,
-    /// The dynamic configuration as each agent has it on its disk.
+    /// Each agent's on-disk cache of the dynamic configuration.
     pub dynamic_caches: BTreeMap<Name, Map<String, Value>>,
     pub trace: SharedTrace,
     pub checker: Checker,
-    /// Whether clients write.
+    /// Whether clients are writing rows.
     pub busy: bool,
     pub rows: u64,
     watchers: Vec<Watcher>,
     inboxes: BTreeMap<Name, mpsc::UnboundedSender<PeerCall>>,
     events: BTreeMap<(Duration, u64), Scheduled>,
     scheduled: u64,
-    /// Requests are sent while an agent runs, in no exact moment of this span.
+    /// The step length. A request is sent at an unspecified moment within its agent's step.
     quantum: Duration,
 }
 
@@ -157,7 +157,7 @@ impl fmt::Debug for World {
 }
 
 impl World {
-    /// A world with one empty machine for each of `nodes`.
+    /// Creates a world with one empty machine for each of `nodes`.
     pub fn new(seed: u64, nodes: &[Name], quantum: Duration, checker: Checker, trace: SharedTrace) -> Self {
         Self(Arc::new(Mutex::new(Inner {
             now: Duration::ZERO,
@@ -189,78 +189,78 @@ impl World {
         })))
     }
 
-    /// The inside. Never held across an await.
+    /// Locks the world's state. The guard must not be held across an await.
     pub fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends a request to the store.
-    pub fn ask_store<R: Send + 'static>(
+    pub fn send_to_store<R: Send + 'static>(
         &self,
         from: Name,
         request: impl Fn(&mut State, Moment) -> R + Send + Sync + 'static,
     ) -> oneshot::Receiver<Reply<R>> {
-        let (reply, answer) = oneshot::channel();
-        self.lock().ask_store(from, Arc::new(request), reply);
-        answer
+        let (reply, response) = oneshot::channel();
+        self.lock().send_to_store(from, Arc::new(request), reply);
+        response
     }
 
-    /// Asks the store to tell when something under `prefix` changes.
+    /// Registers a one-shot watch for changes under `prefix`.
     pub fn watch_store(&self, from: Name, prefix: &str, after: Cursor) -> oneshot::Receiver<Reply<Changes>> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let watcher = Watcher { client: from, prefix: prefix.to_owned(), after, reply };
         let mut world = self.lock();
         world.send(Plane::Store, from, STORE, move |world| match world.store_mode {
             StoreMode::Up => {
                 world.watchers.push(watcher);
-                world.tell_watchers();
+                world.notify_watchers();
             }
             StoreMode::Refusing => world.refuse(from, watcher.reply),
             StoreMode::Silent => {}
         });
-        answer
+        response
     }
 
-    /// Asks the agent on `to`.
-    pub fn ask_peer(&self, from: Name, to: Name, asked: Asked) -> oneshot::Receiver<Reply<Told>> {
-        let (reply, answer) = oneshot::channel();
+    /// Sends a request to the agent on `to`.
+    pub fn send_to_peer(&self, from: Name, to: Name, payload: PeerRequest) -> oneshot::Receiver<Reply<PeerResponse>> {
+        let (reply, response) = oneshot::channel();
         let mut world = self.lock();
-        match asked {
-            Asked::Word(_) => world.transition(Transition::FailsafeRequest, from),
-            Asked::State if world.lock_owner().is_none() => world.transition(Transition::Polls, from),
-            Asked::State | Asked::Health | Asked::Operation(..) => {}
+        match payload {
+            PeerRequest::Failsafe(_) => world.transition(Transition::FailsafeRequest, from),
+            PeerRequest::State if world.lock_owner().is_none() => world.transition(Transition::Polls, from),
+            PeerRequest::State | PeerRequest::Health | PeerRequest::Operation(..) => {}
         }
         world.send(Plane::Peers, from, to, move |world| {
-            let call = PeerCall { from, to, asked, reply };
+            let call = PeerCall { from, to, payload, reply };
             let undelivered = match world.inboxes.get(to) {
                 Some(inbox) => inbox.send(call).err().map(|error| error.0),
                 None => Some(call),
             };
             if let Some(call) = undelivered {
-                // The machine is there, and nobody listens.
+                // The machine is reachable, but no agent is listening.
                 world.send(Plane::Peers, to, from, move |_| drop(call.reply.send(Reply::Refused)));
             }
         });
-        answer
+        response
     }
 
-    /// Sends the answer to a question.
-    pub fn answer_peer(&self, call: PeerCall, answer: Told) {
+    /// Sends the response to `call`.
+    pub fn respond_to_peer(&self, call: PeerCall, response: PeerResponse) {
         let PeerCall { from, to, reply, .. } = call;
-        self.lock().send(Plane::Peers, to, from, move |_| drop(reply.send(Reply::Answer(answer))));
+        self.lock().send(Plane::Peers, to, from, move |_| drop(reply.send(Reply::Response(response))));
     }
 
-    /// Listens for questions to the agent on `node`, in place of a former one.
+    /// Registers the request inbox of the agent on `node`, replacing that of any previous agent.
     pub fn listen(&self, node: Name) -> mpsc::UnboundedReceiver<PeerCall> {
-        // Unbounded: a peer asks at most a few times a second, and an agent that has died drops its end.
-        let (inbox, questions) = mpsc::unbounded_channel();
+        // Unbounded is safe: a peer sends at most a few requests a second, and a dead agent drops its receiver.
+        let (inbox, receiver) = mpsc::unbounded_channel();
         self.lock().inboxes.insert(node, inbox);
-        questions
+        receiver
     }
 }
 
 impl Inner {
-    /// The store's clock.
+    /// Returns the current time on the store's clock.
     pub fn store_now(&self) -> Moment {
         Moment::from_origin(self.now)
     }
@@ -271,16 +271,16 @@ impl Inner {
         self.events.insert((at, self.scheduled), Box::new(event));
     }
 
-    /// Sends a message, which arrives, or does not.
+    /// Sends a message. `arrival` runs on delivery, unless the network drops the message.
     pub fn send(&mut self, plane: Plane, from: Name, to: Name, arrival: impl FnOnce(&mut Self) + Send + 'static) {
         let node = if from == STORE { to } else { from };
-        let weather = self.network.weather(plane, node);
-        let lost = weather.lost > 0.0 && self.rng.f64() < weather.lost;
+        let link_quality = self.network.link_quality(plane, node);
+        let lost = link_quality.lost > 0.0 && self.rng.f64() < link_quality.lost;
         let frozen = self.servers.get(from).is_some_and(|server| server.frozen);
         if lost || frozen || !self.network.is_open(plane, from, to) {
             return;
         }
-        let extra = u64::try_from(weather.delay.as_millis()).unwrap_or(0);
+        let extra = u64::try_from(link_quality.delay.as_millis()).unwrap_or(0);
         let delay = Duration::from_millis(self.rng.u64(0..=8) + if extra > 0 { self.rng.u64(0..=extra) } else { 0 });
         self.schedule(self.now + self.quantum + delay, move |world| {
             let frozen = world.servers.get(to).is_some_and(|server| server.frozen);
@@ -294,10 +294,10 @@ impl Inner {
         self.send(Plane::Store, STORE, client, move |_| drop(reply.send(Reply::Refused)));
     }
 
-    fn ask_store<R: Send + 'static>(&mut self, from: Name, request: Request<R>, reply: oneshot::Sender<Reply<R>>) {
-        let Weather { lost, doubled, .. } = self.network.weather(Plane::Store, from);
+    fn send_to_store<R: Send + 'static>(&mut self, from: Name, request: Request<R>, reply: oneshot::Sender<Reply<R>>) {
+        let LinkQuality { lost, doubled, .. } = self.network.link_quality(Plane::Store, from);
         if lost > 0.0 && self.rng.u8(..) < 10 {
-            // The network goes on trying for longer than the client, which gives up without an answer.
+            // The network keeps retransmitting after the client has timed out, so the request is applied late and gets no response.
             let at = self.now + Duration::from_millis(self.rng.u64(2_000..15_000));
             self.schedule(at, move |world| {
                 if world.store_mode == StoreMode::Up && world.network.is_open(Plane::Store, from, STORE) {
@@ -316,26 +316,26 @@ impl Inner {
         }
         self.send(Plane::Store, from, STORE, move |world| match world.store_mode {
             StoreMode::Up => {
-                let answer = world.change_store(|state, now| request(state, now));
-                world.send(Plane::Store, STORE, from, move |_| drop(reply.send(Reply::Answer(answer))));
+                let response = world.change_store(|state, now| request(state, now));
+                world.send(Plane::Store, STORE, from, move |_| drop(reply.send(Reply::Response(response))));
             }
             StoreMode::Refusing => world.refuse(from, reply),
             StoreMode::Silent => {}
         });
     }
 
-    /// Changes the store, as a request or an operator does.
+    /// Applies `change` to the store for a request or an operator, and notifies the watchers.
     pub fn change_store<R>(&mut self, change: impl FnOnce(&mut State, Moment) -> R) -> R {
         let (now, before) = (self.store_now(), self.store.revision());
         self.store.expire(now);
-        let answer = change(&mut self.store, now);
+        let response = change(&mut self.store, now);
         if self.store.revision() != before {
-            self.tell_watchers();
+            self.notify_watchers();
         }
-        answer
+        response
     }
 
-    fn tell_watchers(&mut self) {
+    fn notify_watchers(&mut self) {
         let watchers = std::mem::take(&mut self.watchers);
         for watcher in watchers {
             if watcher.reply.is_closed() {
@@ -350,12 +350,12 @@ impl Inner {
             let changes = Changes { keys: changes.unwrap_or_default(), unnamed, cursor: Cursor(self.store.revision()) };
             if self.store_mode == StoreMode::Up {
                 let reply = watcher.reply;
-                self.send(Plane::Store, STORE, watcher.client, move |_| drop(reply.send(Reply::Answer(changes))));
+                self.send(Plane::Store, STORE, watcher.client, move |_| drop(reply.send(Reply::Response(changes))));
             }
         }
     }
 
-    /// Lets `span` pass.
+    /// Advances the world by `span`, then checks the invariants.
     pub fn advance(&mut self, span: Duration) {
         let until = self.now + span;
         while let Some(next) = self.events.first_entry().filter(|entry| entry.key().0 <= until) {
@@ -368,10 +368,10 @@ impl Inner {
         let names: Vec<Name> = self.servers.keys().copied().collect();
         for name in names {
             let Some(mut server) = self.servers.remove(name) else { continue };
-            let happenings = server.tick(self.now, &mut self.rng, &mut self.rows, self.busy);
+            let events = server.tick(self.now, &mut self.rng, &mut self.rows, self.busy);
             self.servers.insert(name, server);
-            for happening in happenings {
-                self.happened(name, happening);
+            for event in events {
+                self.handle_server_event(name, event);
             }
         }
         provision::step(self);
@@ -383,14 +383,14 @@ impl Inner {
         self.check();
     }
 
-    fn happened(&mut self, node: Name, happening: Happening) {
-        match happening {
-            Happening::Note(text) => self.trace.note(self.now, node, &text),
-            Happening::Acknowledged { row, end } => {
+    fn handle_server_event(&mut self, node: Name, event: ServerEvent) {
+        match event {
+            ServerEvent::Note(text) => self.trace.note(self.now, node, &text),
+            ServerEvent::Acknowledged { row, end } => {
                 self.trace.note(self.now, node, &format!("row {row} acknowledged, at {end}"));
                 self.check_acknowledgement(node, row, end);
             }
-            Happening::Promoted { timeline, at } => {
+            ServerEvent::Promoted { timeline, at } => {
                 self.trace.note(self.now, node, &format!("PROMOTED to timeline {timeline} at {at}"));
                 self.transition(Transition::Promoted, node);
                 self.record(Event::Timeline(node, timeline));
@@ -399,16 +399,16 @@ impl Inner {
         }
     }
 
-    /// Notes a broken invariant.
-    pub fn violation(&mut self, what: String) {
-        self.trace.note(self.now, "!!", &what);
-        self.checker.violations.push(format!("{:.3}: {what}", self.now.as_secs_f64()));
+    /// Records an invariant violation.
+    pub fn violation(&mut self, message: String) {
+        self.trace.note(self.now, "!!", &message);
+        self.checker.violations.push(format!("{:.3}: {message}", self.now.as_secs_f64()));
     }
 
-    /// Notes a broken invariant, or else counts the exemption.
-    pub(crate) fn report(&mut self, exemption: Option<Exemption>, what: String) {
+    /// Records an invariant violation, unless `exemption` is set, in which case the exemption is counted instead.
+    pub(crate) fn report(&mut self, exemption: Option<Exemption>, message: String) {
         if self.checker.used.unless(exemption) {
-            self.violation(what);
+            self.violation(message);
         }
     }
 
@@ -421,7 +421,7 @@ impl Inner {
         self.record(Event::Did(actor, transition));
     }
 
-    /// The value of one of the cluster's keys, if it can be read.
+    /// Returns the JSON value of one of the cluster's keys, if it exists and is valid.
     pub(crate) fn json(&self, name: &str) -> Option<Value> {
         serde_json::from_slice(&self.store.get(&crate::key(name))?.value).ok()
     }
@@ -431,17 +431,17 @@ impl Inner {
         self.json(&format!("members/{node}")).is_some()
     }
 
-    /// Who holds the leader lock in the store.
+    /// Returns the holder of the leader lock in the store.
     pub fn lock_owner(&self) -> Option<String> {
         self.store.get(&crate::key("leader")).map(|entry| String::from_utf8_lossy(&entry.value).into_owned())
     }
 
-    /// What `/sync` says, if it can be read.
+    /// Returns the content of `/sync`, if it exists and is valid.
     pub fn sync_key(&self) -> Option<Value> {
         self.json("sync")
     }
 
-    /// The standbys that `/sync` lists.
+    /// Returns the standbys that `/sync` lists.
     pub fn synchronous_standbys(&self) -> Vec<Name> {
         let sync = self.sync_key().unwrap_or_default();
         let listed = sync.get("sync_standby").and_then(Value::as_str).unwrap_or_default();

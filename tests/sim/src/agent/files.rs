@@ -1,4 +1,4 @@
-//! What an agent has on its disk: its configuration, and the dynamic one as it saw it last.
+//! An agent's files: its local configuration and its cache of the dynamic configuration.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ pub struct Files {
 }
 
 impl Files {
-    /// The files as a new process finds them.
+    /// Creates the settings source for a newly started agent process.
     pub fn new(me: Name, world: World, local: InCode, gate: IdleGate) -> Self {
         Self { me, world, local, gate }
     }

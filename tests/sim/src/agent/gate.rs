@@ -1,10 +1,10 @@
-//! Keeps the real threads of `spawn_blocking` from making a history irreproducible.
+//! Keeps histories reproducible despite the real threads of `spawn_blocking`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, ThreadId};
 
-/// Holds an agent's blocking work back until all of its tasks wait, so that the work always ends at the same point.
+/// Delays an agent's blocking work until all of its tasks are idle, so that the work always completes at the same point.
 ///
 /// A paused clock does not advance while blocking work runs.
 #[derive(Clone, Debug)]
@@ -14,7 +14,7 @@ pub struct IdleGate {
 }
 
 impl IdleGate {
-    /// A closed gate for a runtime on the calling thread.
+    /// Creates a closed gate for a runtime on the calling thread.
     pub(crate) fn closed() -> Self {
         Self { is_open: Arc::default(), runtime_thread: thread::current().id() }
     }
@@ -23,7 +23,7 @@ impl IdleGate {
         self.is_open.store(is_open, Ordering::SeqCst);
     }
 
-    /// Spins, because a condition variable would cost a system call in every turn of every agent.
+    /// Waits for the gate to open. Spins, because a condition variable would cost a system call in every step of every agent.
     pub(crate) fn wait(&self) {
         while !self.is_open.load(Ordering::SeqCst) && thread::current().id() != self.runtime_thread {
             thread::yield_now();

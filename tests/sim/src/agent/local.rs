@@ -1,4 +1,4 @@
-//! What one process of an agent knows of the simulated PostgreSQL of its node.
+//! An agent process's view of the simulated PostgreSQL on its node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use crate::Name;
 use crate::model::data::Data;
 use crate::model::server::{Process, Server};
 use crate::model::watch::Watched;
-use crate::scenario::ambush::Transition;
+use crate::scenario::trigger::Transition;
 use crate::world::{Inner, World};
 
-/// The PostgreSQL of one node, as one process of its agent holds it.
+/// An agent process's handle to the PostgreSQL on its node.
 #[derive(Debug)]
 pub struct LocalServer {
     pub(crate) me: Name,
@@ -26,7 +26,7 @@ pub struct LocalServer {
 }
 
 impl LocalServer {
-    /// What a new process of the agent knows.
+    /// Creates the handle with the initial state of a newly started agent.
     pub fn new(me: Name, world: World, clock: Arc<dyn Clock>) -> Self {
         let local = LocalState {
             state: ServerState::Stopped,
@@ -39,14 +39,14 @@ impl LocalServer {
         Self { me, world, clock, local: Watched::new(local) }
     }
 
-    /// Looks at the server.
-    pub(crate) fn look<T>(&self, look: impl FnOnce(&Server, Duration) -> T) -> T {
+    /// Calls `inspect` with the server and the current time.
+    pub(crate) fn inspect<T>(&self, inspect: impl FnOnce(&Server, Duration) -> T) -> T {
         let world = self.world.lock();
         let now = world.now;
-        look(&world.servers[self.me], now)
+        inspect(&world.servers[self.me], now)
     }
 
-    /// Changes the server.
+    /// Calls `change` with mutable access to the server.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Server, &mut fastrand::Rng, Duration) -> T) -> T {
         let mut world = self.world.lock();
         let Inner { servers, rng, now, .. } = &mut *world;
@@ -54,8 +54,8 @@ impl LocalServer {
         change(server, rng, *now)
     }
 
-    pub(crate) fn process<T>(&self, look: impl FnOnce(&Process, &Data, Duration) -> T) -> Option<T> {
-        self.look(|server, now| Some(look(server.process.as_ref()?, server.data.as_ref()?, now)))
+    pub(crate) fn process<T>(&self, inspect: impl FnOnce(&Process, &Data, Duration) -> T) -> Option<T> {
+        self.inspect(|server, now| Some(inspect(server.process.as_ref()?, server.data.as_ref()?, now)))
     }
 
     pub(crate) fn enter(&self, state: ServerState) {
@@ -63,27 +63,27 @@ impl LocalServer {
         self.local.update(|local| (local.state, local.since) = (state, since));
     }
 
-    pub(crate) fn note(&self, what: &str) {
+    pub(crate) fn note(&self, message: &str) {
         let world = self.world.lock();
-        world.trace.note(world.now, self.me, what);
+        world.trace.note(world.now, self.me, message);
     }
 
     pub(crate) fn transition(&self, transition: Transition) {
         self.world.lock().transition(transition, self.me);
     }
 
-    /// Notes what the agent does to its server, and whether it may.
-    pub(crate) fn act(&self, what: &str) {
-        self.note(what);
-        self.world.lock().check_act(self.me, what);
+    /// Traces an action of the agent on its server, and checks that maintenance mode allows it.
+    pub(crate) fn act(&self, message: &str) {
+        self.note(message);
+        self.world.lock().check_act(self.me, message);
     }
 
-    /// Waits until `done` says so, at most `limit`; nothing if that was too short.
+    /// Waits until `done` returns a value. Returns `None` after `limit` or on cancellation.
     pub(crate) async fn until<T>(&self, limit: Duration, cancel: &Cancel, done: impl Fn(&Server, Duration) -> Option<T>) -> Option<T> {
-        let mut changes = self.look(|server, _| server.changes.subscribe());
+        let mut changes = self.inspect(|server, _| server.changes.subscribe());
         let deadline = tokio::time::Instant::now() + limit;
         loop {
-            if let Some(outcome) = self.look(&done) {
+            if let Some(outcome) = self.inspect(&done) {
                 return Some(outcome);
             }
             tokio::select! {
@@ -109,7 +109,7 @@ impl LocalServer {
         self.transition(Transition::StartBegun);
         let ready = |server: &Server, _| match &server.process {
             None => Some(StartOutcome::Failed),
-            Some(process) => process.answers().then_some(StartOutcome::Running),
+            Some(process) => process.accepts_queries().then_some(StartOutcome::Running),
         };
         match self.until(limit, cancel, ready).await {
             Some(StartOutcome::Running) => {
@@ -125,14 +125,14 @@ impl LocalServer {
     }
 
     pub(crate) fn take_over_finished_start(&self) {
-        let answers = self.process(|process, _, _| process.answers()).unwrap_or(false);
-        if answers && self.local().state.is_starting() {
+        let accepts_queries = self.process(|process, _, _| process.accepts_queries()).unwrap_or(false);
+        if accepts_queries && self.local().state.is_starting() {
             self.enter(ServerState::Running);
         }
-        if self.local().state.is_starting() && self.look(|server, _| server.process.is_none()) {
+        if self.local().state.is_starting() && self.inspect(|server, _| server.process.is_none()) {
             self.enter(ServerState::StartFailed);
         }
-        let rejects = self.process(|process, _, _| !process.answers() && process.stopping.is_none()).unwrap_or(false);
+        let rejects = self.process(|process, _, _| !process.accepts_queries() && process.stopping.is_none()).unwrap_or(false);
         if rejects && self.local().state == ServerState::Running {
             self.enter(ServerState::Starting);
         }
@@ -140,13 +140,13 @@ impl LocalServer {
             self.local().state,
             ServerState::StartFailed | ServerState::RestartFailed | ServerState::StopFailed | ServerState::Stopped | ServerState::Crashed
         );
-        if answers && settled {
+        if accepts_queries && settled {
             self.enter(ServerState::Running);
         }
     }
 }
 
-/// The limit of what waits without one.
+/// The timeout used for waits that have no limit.
 pub(crate) const FOREVER: Duration = Duration::from_secs(86_400);
-/// What a query over a local socket takes.
+/// The duration of a query over a local socket.
 pub(crate) const QUERY: Duration = Duration::from_millis(2);

@@ -1,4 +1,4 @@
-//! An agent's part in upgrades and restores: its files, and the `/operation` routes.
+//! An agent's side of upgrades and restores: file operations and the `/operation` routes.
 
 use std::time::Duration;
 
@@ -15,12 +15,12 @@ use super::local::LocalServer;
 use crate::model::data::{CHECKPOINT_LENGTH, ControlState, Data};
 use crate::model::server::Server;
 use crate::model::wal::Kind;
-use crate::world::{Asked, Reply, Told};
+use crate::world::{PeerRequest, PeerResponse, Reply};
 
 #[async_trait]
 impl Machine for LocalServer {
     fn read_marker(&self) -> Option<String> {
-        self.look(|server, _| server.operation.marker.clone())
+        self.inspect(|server, _| server.operation.marker.clone())
     }
 
     fn write_marker(&self, text: String) {
@@ -28,15 +28,15 @@ impl Machine for LocalServer {
     }
 
     fn control_file(&self) -> Option<ControlFile> {
-        self.look(|server, _| server.data.as_ref().map(control_file))
+        self.inspect(|server, _| server.data.as_ref().map(control_file))
     }
 
     fn forget_data(&self) {
-        if self.look(|server, _| server.process.is_some()) {
+        if self.inspect(|server, _| server.process.is_some()) {
             return;
         }
         self.enter(ServerState::Stopped);
-        match self.look(|server, _| server.data.as_ref().map(|data| data.standby)) {
+        match self.inspect(|server, _| server.data.as_ref().map(|data| data.standby)) {
             None => self.set_role(Role::Uninitialized),
             Some(true) => self.set_role(Role::Replica),
             Some(false) if self.local().role == Role::Primary => {}
@@ -97,9 +97,11 @@ impl Host for LocalServer {
     async fn post(&self, api_url: &str, route: &str, body: &Value, limit: Duration) -> Result<(u16, Bytes), String> {
         let node = crate::node_in(api_url).ok_or("unknown host")?;
         let end = tokio::time::Instant::now() + limit;
-        match tokio::time::timeout_at(end, self.world.ask_peer(self.me, node, Asked::Operation(route.to_owned(), body.clone()))).await {
-            Ok(Ok(Reply::Answer(Told::Operation(Some(body))))) => Ok((200, body.into())),
-            Ok(Ok(Reply::Answer(_))) => Ok((503, Bytes::new())),
+        match tokio::time::timeout_at(end, self.world.send_to_peer(self.me, node, PeerRequest::Operation(route.to_owned(), body.clone())))
+            .await
+        {
+            Ok(Ok(Reply::Response(PeerResponse::Operation(Some(body))))) => Ok((200, body.into())),
+            Ok(Ok(Reply::Response(_))) => Ok((503, Bytes::new())),
             Ok(Ok(Reply::Refused)) => Err("connection refused".to_owned()),
             Ok(Err(_)) | Err(_) => {
                 tokio::time::sleep_until(end).await;
@@ -109,7 +111,7 @@ impl Host for LocalServer {
     }
 }
 
-/// The body of the response to another agent's request, if that succeeds.
+/// Handles another agent's request. Returns the response body on success.
 pub(super) async fn serve(operator: Option<&Operator>, route: &str, body: &Value) -> Option<Vec<u8>> {
     match route {
         "status" => operator?.status().await.ok().map(|_| Vec::new()),

@@ -1,4 +1,4 @@
-//! Agents that ask each other, over the simulated network.
+//! Requests between agents over the simulated network.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,54 +16,54 @@ use ha_engine::ports::{PeerReport, Peers};
 use tokio::task::JoinSet;
 
 use super::operation;
-use crate::world::{Asked, Reply, Told, World};
+use crate::world::{PeerRequest, PeerResponse, Reply, World};
 use crate::{Name, node_in};
 
-/// How long one question may take.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// The timeout of one status request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The other agents, as seen from one.
+/// One agent's client for the other agents.
 #[derive(Debug)]
-pub struct OtherAgents {
+pub struct PeerClient {
     me: Name,
     world: World,
 }
 
-impl OtherAgents {
-    /// Those that `me` can ask.
+impl PeerClient {
+    /// Creates the client for the agent on `me`.
     pub fn new(me: Name, world: World) -> Self {
         Self { me, world }
     }
 
     fn note(&self, name: &MemberName, answer: &PeerAnswer) {
-        let said = match answer {
+        let summary = match answer {
             PeerAnswer::Unreachable => "nothing".to_owned(),
             PeerAnswer::Status(status) if !status.in_recovery => "that it is a primary".to_owned(),
             PeerAnswer::Status(status) => format!("that it is at {}", status.position.0),
         };
         let world = self.world.lock();
-        world.trace.note(world.now, self.me, &format!("asks {name}, which says {said}"));
+        world.trace.note(world.now, self.me, &format!("asks {name}, which says {summary}"));
     }
 }
 
 #[async_trait]
-impl Peers for OtherAgents {
+impl Peers for PeerClient {
     async fn poll(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<(MemberName, PeerAnswer)> {
         targets.iter().zip(self.reports(targets, deadline).await).map(|(target, report)| (target.name.clone(), report.answer())).collect()
     }
 
     async fn reports(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<PeerReport> {
-        let until = deadline.at_most(PATIENCE);
-        let ask = |target: &PeerTarget| {
-            (target.name.clone(), node_in(&target.api_url).map(|node| self.world.ask_peer(self.me, node, Asked::State)))
+        let until = deadline.at_most(REQUEST_TIMEOUT);
+        let send = |target: &PeerTarget| {
+            (target.name.clone(), node_in(&target.api_url).map(|node| self.world.send_to_peer(self.me, node, PeerRequest::State)))
         };
-        let asked: Vec<_> = targets.iter().map(ask).collect();
+        let pending: Vec<_> = targets.iter().map(send).collect();
         let mut reports = Vec::new();
-        for (name, answer) in asked {
+        for (name, response) in pending {
             let mut report = PeerReport::new(name.clone(), PeerAnswer::Unreachable, None);
-            if let Some(answer) = answer {
-                match until.bound("ask a member", answer).await {
-                    Ok(Ok(Reply::Answer(Told::State(sent)))) => report = *sent,
+            if let Some(response) = response {
+                match until.bound("ask a member", response).await {
+                    Ok(Ok(Reply::Response(PeerResponse::State(sent)))) => report = *sent,
                     // The request or the response was lost.
                     Ok(Err(_)) => tokio::time::sleep_until(until.instant()).await,
                     Ok(Ok(_)) | Err(_) => {}
@@ -76,11 +76,13 @@ impl Peers for OtherAgents {
     }
 
     async fn health(&self, targets: &[PeerTarget], deadline: Deadline) -> Option<BTreeMap<MemberName, Level>> {
-        let ask = |target: &PeerTarget| Some((target.name.clone(), self.world.ask_peer(self.me, node_in(&target.api_url)?, Asked::Health)));
-        let asked: Vec<_> = targets.iter().filter_map(ask).collect();
+        let send = |target: &PeerTarget| {
+            Some((target.name.clone(), self.world.send_to_peer(self.me, node_in(&target.api_url)?, PeerRequest::Health)))
+        };
+        let pending: Vec<_> = targets.iter().filter_map(send).collect();
         let mut verdicts = BTreeMap::new();
-        for (name, answer) in asked {
-            if let Ok(Ok(Reply::Answer(Told::Health(level)))) = deadline.bound("ask a member", answer).await {
+        for (name, response) in pending {
+            if let Ok(Ok(Reply::Response(PeerResponse::Health(level)))) = deadline.bound("ask a member", response).await {
                 verdicts.insert(name, level);
             }
         }
@@ -88,33 +90,33 @@ impl Peers for OtherAgents {
     }
 
     async fn ask_for_word(&self, targets: &[PeerTarget], call: &FailsafeCall, deadline: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
-        let mut asked = JoinSet::new();
+        let mut pending = JoinSet::new();
         for target in targets {
             let (name, node) = (target.name.clone(), node_in(&target.api_url)?);
             let (me, world, call) = (self.me, self.world.clone(), call.clone());
-            asked.spawn(async move { (name, ask_one_for_word(&world, me, node, call, deadline).await) });
+            pending.spawn(async move { (name, request_failsafe_ack(&world, me, node, call, deadline).await) });
         }
         let mut positions = BTreeMap::new();
-        // One "no" is enough.
-        while let Some(Ok((name, word))) = asked.join_next().await {
-            positions.extend(word?.map(|position| (name, position)));
+        // A single refusal fails the whole check.
+        while let Some(Ok((name, ack))) = pending.join_next().await {
+            positions.extend(ack?.map(|position| (name, position)));
         }
         Some(positions)
     }
 
     async fn is_alive(&self, api_url: &str, deadline: Deadline) -> bool {
         let Some(node) = node_in(api_url).filter(|node| *node != self.me) else { return false };
-        let answer = self.world.ask_peer(self.me, node, Asked::State);
-        matches!(deadline.bound("ask a member", answer).await, Ok(Ok(Reply::Answer(_))))
+        let response = self.world.send_to_peer(self.me, node, PeerRequest::State);
+        matches!(deadline.bound("ask a member", response).await, Ok(Ok(Reply::Response(_))))
     }
 }
 
-/// Whether one member gives its word. Who cannot be reached is asked once more.
-async fn ask_one_for_word(world: &World, me: Name, node: Name, call: FailsafeCall, deadline: Deadline) -> Option<Option<Lsn>> {
+/// Requests one member's failsafe acknowledgement. Retries once if the member is unreachable.
+async fn request_failsafe_ack(world: &World, me: Name, node: Name, call: FailsafeCall, deadline: Deadline) -> Option<Option<Lsn>> {
     for part in [2, 1] {
         let until = deadline.at_most(deadline.remaining() / part);
-        match until.bound("ask a member for its word", world.ask_peer(me, node, Asked::Word(call.clone()))).await {
-            Ok(Ok(Reply::Answer(Told::Word(word)))) => return word,
+        match until.bound("ask a member for its word", world.send_to_peer(me, node, PeerRequest::Failsafe(call.clone()))).await {
+            Ok(Ok(Reply::Response(PeerResponse::Failsafe(ack)))) => return ack,
             Ok(Err(_)) => tokio::time::sleep_until(until.instant()).await,
             Ok(Ok(_)) | Err(_) => {}
         }
@@ -122,21 +124,21 @@ async fn ask_one_for_word(world: &World, me: Name, node: Name, call: FailsafeCal
     None
 }
 
-/// Answers the questions of others, for as long as this agent lives.
-pub async fn answer_others(me: Name, world: World, handle: EngineHandle, operator: Option<Arc<Operator>>) {
-    let mut questions = world.listen(me);
-    while let Some(question) = questions.recv().await {
+/// Serves requests from other agents until this agent exits.
+pub async fn serve_peers(me: Name, world: World, handle: EngineHandle, operator: Option<Arc<Operator>>) {
+    let mut inbox = world.listen(me);
+    while let Some(call) = inbox.recv().await {
         let (world, handle) = (world.clone(), handle.clone());
         let operator = operator.clone();
-        // Detached: it ends by its deadline.
+        // The task is detached, because its deadline bounds it.
         drop(tokio::spawn(async move {
-            let answer = match &question.asked {
-                Asked::State => Told::State(Box::new(handle.report_to_peer(Deadline::after(PATIENCE)).await)),
-                Asked::Operation(route, body) => Told::Operation(operation::serve(operator.as_deref(), route, body).await),
-                Asked::Health => Told::Health(handle.health().level()),
-                Asked::Word(call) => Told::Word(handle.acknowledge_failsafe(call.clone()).ok()),
+            let response = match &call.payload {
+                PeerRequest::State => PeerResponse::State(Box::new(handle.report_to_peer(Deadline::after(REQUEST_TIMEOUT)).await)),
+                PeerRequest::Operation(route, body) => PeerResponse::Operation(operation::serve(operator.as_deref(), route, body).await),
+                PeerRequest::Health => PeerResponse::Health(handle.health().level()),
+                PeerRequest::Failsafe(failsafe) => PeerResponse::Failsafe(handle.acknowledge_failsafe(failsafe.clone()).ok()),
             };
-            world.answer_peer(question, answer);
+            world.respond_to_peer(call, response);
         }));
     }
 }

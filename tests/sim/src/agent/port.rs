@@ -21,16 +21,16 @@ use ha_engine::settings::{BootstrapSettings, EffectiveSettings};
 use tokio::sync::{mpsc, watch};
 
 use super::local::{FOREVER, LocalServer, QUERY};
-use super::provision::{ask, compare, copy, remove, rewind};
+use super::provision::{compare, copy, query, remove, rewind};
 use crate::event::Event;
 use crate::model::data::{ControlState, Data};
 use crate::model::server::{Phase, Process, RELOADED, Server};
 use crate::model::status;
 use crate::model::wal::Kind;
-use crate::scenario::ambush::Transition;
+use crate::scenario::trigger::Transition;
 
-/// How long a start may take if nobody says otherwise (`pg_ctl_timeout`).
-const START: Duration = Duration::from_secs(60);
+/// The default start timeout (`pg_ctl_timeout`).
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[async_trait]
 impl Postgres for LocalServer {
@@ -47,9 +47,9 @@ impl Postgres for LocalServer {
     }
 
     async fn adopt(&self, _: Deadline) -> bool {
-        let found = self.look(|server, _| {
+        let found = self.inspect(|server, _| {
             let data = server.data.as_ref()?;
-            Some((data.standby, server.process.as_ref().map(|process| (process.answers(), process.phase == Phase::Production))))
+            Some((data.standby, server.process.as_ref().map(|process| (process.accepts_queries(), process.phase == Phase::Production))))
         });
         match found {
             None => {}
@@ -58,14 +58,14 @@ impl Postgres for LocalServer {
                 // The next start writes the configuration, without the names that the previous agent had set.
                 self.change(|server, rng, now| server.set_names("", now, rng));
             }
-            Some((standby, Some((answers, primary)))) => {
-                // Like the real port, go by the files until the server answers.
-                let primary = if answers { primary } else { !standby };
+            Some((standby, Some((accepts_queries, primary)))) => {
+                // Like the real port, derive the role from the files until the server accepts queries.
+                let primary = if accepts_queries { primary } else { !standby };
                 let promoting =
-                    self.look(|server, _| Some(matches!(server.process.as_ref()?.phase, Phase::Promoting { .. }))) == Some(true);
+                    self.inspect(|server, _| Some(matches!(server.process.as_ref()?.phase, Phase::Promoting { .. }))) == Some(true);
                 let standby = if promoting { Role::Promoted } else { Role::Replica };
                 self.set_role(if primary { Role::Primary } else { standby });
-                self.enter(if answers { ServerState::Running } else { ServerState::Starting });
+                self.enter(if accepts_queries { ServerState::Running } else { ServerState::Starting });
             }
         }
         true
@@ -76,10 +76,10 @@ impl Postgres for LocalServer {
         self.until(FOREVER, &Cancel::never(), |server, _| (!server.hangs).then_some(())).await;
         self.take_over_finished_start();
         let local = self.local();
-        self.look(|server, now| {
+        self.inspect(|server, now| {
             let data = server.data.as_ref();
             let both = data.zip(server.process.as_ref());
-            let asked = both.filter(|_| !local.state.is_starting());
+            let queried = both.filter(|_| !local.state.is_starting());
             ServerObservation {
                 state: local.state,
                 role: local.role,
@@ -88,21 +88,23 @@ impl Postgres for LocalServer {
                     (Some(process), _) => {
                         Postmaster::Running { pid: i32::try_from(process.id).unwrap_or(i32::MAX), started_at: process.started_at }
                     }
-                    // One that this agent has started is no surprise.
-                    (None, Some(program)) if program.left => Postmaster::SingleUser { pid: 1 },
+                    // Only a program left by a previous agent is reported.
+                    (None, Some(program)) if program.orphaned => Postmaster::SingleUser { pid: 1 },
                     (None, _) => Postmaster::None,
                 },
                 data_dir: match data {
                     None if server.half_copy => DataDir::HalfCopy,
                     None => DataDir::Empty,
-                    Some(data) => DataDir::Present { recovery_file: data.standby, backup_label: data.label, half_rewound: data.torn },
+                    Some(data) => {
+                        DataDir::Present { recovery_file: data.standby, backup_label: data.label, half_rewound: data.half_rewound }
+                    }
                 },
-                // Nobody is killed before the first cluster is complete.
+                // No agent is killed before the initial cluster is complete.
                 unfinished: false,
                 copied: data.is_some_and(|data| data.copied),
                 system_id: data.and_then(|data| SystemId::parse(&data.system_id.to_string())),
-                monitor: asked.map_or(Monitor::NotAsked, |(data, process)| status::monitor(process, data, server.restores, now)),
-                slots: asked.filter(|_| with_slots).map(|(data, process)| status::physical_slots(data, process)),
+                monitor: queried.map_or(Monitor::NotAsked, |(data, process)| status::monitor(process, data, server.restores, now)),
+                slots: queried.filter(|_| with_slots).map(|(data, process)| status::physical_slots(data, process)),
                 major_version: data.map(|_| 150_000),
                 pending_restart: BTreeMap::new(),
             }
@@ -111,9 +113,9 @@ impl Postgres for LocalServer {
 
     async fn report(&self, _: Duration, _: Deadline) -> Arc<StatusReport> {
         tokio::time::sleep(QUERY).await;
-        let server = self.look(|server, now| {
+        let server = self.inspect(|server, now| {
             let (data, process) = (server.data.as_ref()?, server.process.as_ref()?);
-            process.answers().then(|| ServerStatus {
+            process.accepts_queries().then(|| ServerStatus {
                 postmaster_start_time: process.started_at.to_string(),
                 postmaster_start_epoch: 0.0,
                 server_version: 150_020,
@@ -127,7 +129,7 @@ impl Postgres for LocalServer {
     }
 
     async fn probe(&self, _: Deadline) -> Option<Probes> {
-        self.look(crate::world::health::probes)
+        self.inspect(crate::world::health::probes)
     }
 
     async fn control_data(&self, _: Deadline) -> Result<ControlData, OperationFailed> {
@@ -135,12 +137,12 @@ impl Postgres for LocalServer {
         if self.local().state == ServerState::CreatingReplica {
             return Err(none());
         }
-        let control = self.look(|server, _| server.data.as_ref().map(|data| data.control.clone())).ok_or_else(none)?;
+        let control = self.inspect(|server, _| server.data.as_ref().map(|data| data.control.clone())).ok_or_else(none)?;
         Ok(status::control_data(&control))
     }
 
     async fn history_file(&self, timeline: Timeline) -> Option<(Vec<HistoryLine>, jiff::Zoned)> {
-        let lines = self.look(|server, _| {
+        let lines = self.inspect(|server, _| {
             let data = server.data.as_ref()?;
             (data.wal.timeline == timeline.0 && timeline.0 > 1).then(|| status::history_lines(&data.wal))
         })?;
@@ -148,11 +150,11 @@ impl Postgres for LocalServer {
     }
 
     async fn own_timeline(&self, _: Deadline) -> Option<Timeline> {
-        self.process(|process, data, _| process.answers().then_some(Timeline(data.wal.timeline)))?
+        self.process(|process, data, _| process.accepts_queries().then_some(Timeline(data.wal.timeline)))?
     }
 
     async fn can_rewind(&self) -> bool {
-        self.look(|server, _| server.data.is_some())
+        self.inspect(|server, _| server.data.is_some())
     }
 
     async fn observe_divergence(&self, leader: &Upstream, deadline: Deadline) -> Result<DivergenceFacts, Inconclusive> {
@@ -161,7 +163,7 @@ impl Postgres for LocalServer {
 
     async fn recovery_diff(&self, plan: &FollowPlan, _: Deadline) -> RecoveryDiff {
         let wanted = plan.upstream.as_ref().map(|upstream| upstream.name.as_str());
-        self.look(|server, _| match &server.data {
+        self.inspect(|server, _| match &server.data {
             Some(data) if !data.standby => RecoveryDiff::Restart,
             Some(data) if data.upstream == wanted && data.slot == plan.slot => RecoveryDiff::None,
             _ => RecoveryDiff::Reload,
@@ -169,18 +171,18 @@ impl Postgres for LocalServer {
     }
 
     async fn position_of(&self, leader: &Upstream, deadline: Deadline) -> Option<(Timeline, Lsn)> {
-        let tell = |process: &Process, data: &Data| {
+        let position = |process: &Process, data: &Data| {
             (process.phase == Phase::Production).then_some((Timeline(data.wal.timeline), Lsn(data.wal.flushed)))
         };
-        ask(self, &leader.name, deadline, tell).await.flatten()
+        query(self, &leader.name, deadline, position).await.flatten()
     }
 
     async fn accepts_connections(&self, upstream: &Upstream, deadline: Deadline) -> bool {
-        ask(self, &upstream.name, deadline, |_, _| ()).await.is_some()
+        query(self, &upstream.name, deadline, |_, _| ()).await.is_some()
     }
 
     async fn slot_exists_on(&self, upstream: &Upstream, slot: &str, deadline: Deadline) -> Option<bool> {
-        ask(self, &upstream.name, deadline, |_, data| data.slots.contains_key(slot)).await
+        query(self, &upstream.name, deadline, |_, data| data.slots.contains_key(slot)).await
     }
 
     fn set_role(&self, role: Role) {
@@ -203,14 +205,14 @@ impl Postgres for LocalServer {
         self.act("starts as a standby");
         self.world.lock().check_start_in_recovery(self.me);
         let launched = self.change(|server, rng, now| server.launch(true, now, rng));
-        self.started(Some(role), launched, timeout.unwrap_or(START), cancel).await
+        self.started(Some(role), launched, timeout.unwrap_or(START_TIMEOUT), cancel).await
     }
 
     async fn start_as_primary(&self, timeout: Option<Duration>, cancel: &Cancel) -> StartOutcome {
         self.act("starts as a primary");
         self.world.lock().record(Event::StartedAsPrimary(self.me));
         let launched = self.change(|server, rng, now| server.launch(false, now, rng));
-        self.started(Some(Role::Primary), launched, timeout.unwrap_or(START), cancel).await
+        self.started(Some(Role::Primary), launched, timeout.unwrap_or(START_TIMEOUT), cancel).await
     }
 
     async fn stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
@@ -218,7 +220,7 @@ impl Postgres for LocalServer {
         if matches!(request.hook, StopHook::RunUntil(_)) {
             self.world.lock().checker.stopped_leader.take_if(|leader| *leader == self.me);
         }
-        let id = self.look(|server, _| server.process.as_ref().map(|process| process.id));
+        let id = self.inspect(|server, _| server.process.as_ref().map(|process| process.id));
         let Some(id) = id else {
             self.change(|server, _, _| server.orphan = None);
             self.enter(ServerState::Stopped);
@@ -232,7 +234,7 @@ impl Postgres for LocalServer {
         }
         self.act(&format!("stops ({:?})", request.mode));
         self.transition(Transition::StopBegun);
-        if self.look(|server, _| server.unstoppable) {
+        if self.inspect(|server, _| server.unstoppable) {
             self.enter(ServerState::StopFailed);
             return StopOutcome::Failed;
         }
@@ -255,14 +257,14 @@ impl Postgres for LocalServer {
                         server.process.as_ref().and_then(|process| process.stopping).is_none_or(|stop| now >= stop.clients_gone_at);
                     clients_gone.then_some(())
                 };
-                while self.look(cut_off).is_none() {
+                while self.inspect(cut_off).is_none() {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
                 self.change(|server, _, _| server.orphan = None);
-                // A receiver that went away has heard enough.
+                // A send error only means that the receiver needs no more events.
                 let _ = events.send(StopEvent::BackendsGone).await;
-                let judged = |server: &Server, _: Duration| if gone(server) { Some(None) } else { clean(server).map(Some) };
-                if let Some(Some(position)) = self.until(FOREVER, &Cancel::never(), judged).await {
+                let final_position = |server: &Server, _: Duration| if gone(server) { Some(None) } else { clean(server).map(Some) };
+                if let Some(Some(position)) = self.until(FOREVER, &Cancel::never(), final_position).await {
                     let _ = events.send(StopEvent::ShutDown(position)).await;
                 }
             }
@@ -277,7 +279,7 @@ impl Postgres for LocalServer {
         if !request.part_of_restart {
             self.enter(ServerState::Stopped);
         }
-        let position = self.look(|server, _| if server.process.is_none() { clean(server) } else { None });
+        let position = self.inspect(|server, _| if server.process.is_none() { clean(server) } else { None });
         StopOutcome::Stopped(position.filter(|_| request.mode == StopMode::Fast))
     }
 
@@ -295,7 +297,7 @@ impl Postgres for LocalServer {
     }
 
     async fn read_store_marker(&self) -> Option<String> {
-        self.look(|server, _| server.data.as_ref()?.store_marker.clone())
+        self.inspect(|server, _| server.data.as_ref()?.store_marker.clone())
     }
 
     async fn write_store_marker(&self, text: String) -> Result<(), OperationFailed> {
@@ -311,7 +313,7 @@ impl Postgres for LocalServer {
             self.enter(ServerState::RestartFailed);
             return StartOutcome::Failed;
         }
-        let standby = self.look(|server, _| server.data.as_ref().is_some_and(|data| data.standby || data.label));
+        let standby = self.inspect(|server, _| server.data.as_ref().is_some_and(|data| data.standby || data.label));
         if !standby {
             self.world.lock().record(Event::StartedAsPrimary(self.me));
         }
@@ -340,7 +342,7 @@ impl Postgres for LocalServer {
             self.set_role(plan.role);
             return StartOutcome::Running;
         }
-        if self.look(|server, _| server.process.is_some()) {
+        if self.inspect(|server, _| server.process.is_some()) {
             let request =
                 StopRequest { mode: StopMode::Fast, checkpoint_first: false, hook: StopHook::Run, timeout: None, part_of_restart: true };
             self.enter(ServerState::Restarting);
@@ -394,7 +396,7 @@ impl Postgres for LocalServer {
         let span = Duration::from_millis(self.world.lock().rng.u64(50..3_000));
         let id = self.change(|server, _, now| {
             let process = server.process.as_mut()?;
-            process.hurries_until = now + span;
+            process.fast_checkpoint_until = now + span;
             Some(process.id)
         });
         tokio::select! {
@@ -426,12 +428,12 @@ impl Postgres for LocalServer {
     async fn synchronous_replication(&self, _: Deadline) -> Option<SyncSample> {
         tokio::time::sleep(QUERY).await;
         self.process(|process, data, now| {
-            let answers = process.answers() && process.phase == Phase::Production;
+            let accepts_queries = process.accepts_queries() && process.phase == Phase::Production;
             let loaded = now.saturating_sub(process.names_loaded_at) >= RELOADED && process.new_names.is_none();
-            answers.then(|| SyncSample {
+            accepts_queries.then(|| SyncSample {
                 level: CommitLevel::Flush,
                 names: process.names_text.clone(),
-                settled: loaded && (process.names_text.is_empty() || process.hurries_until <= now),
+                settled: loaded && (process.names_text.is_empty() || process.fast_checkpoint_until <= now),
                 flushed: Lsn(data.wal.flushed),
                 commits_wait: process.commits.iter().any(|commit| commit.waits),
                 walsenders: status::walsenders(process),
@@ -466,7 +468,8 @@ impl Postgres for LocalServer {
                 {
                     return Ok(Some(sample));
                 }
-            } else if self.process(|process, _, now| process.names_text == wanted && (wanted.is_empty() || process.hurries_until <= now))
+            } else if self
+                .process(|process, _, now| process.names_text == wanted && (wanted.is_empty() || process.fast_checkpoint_until <= now))
                 == Some(true)
             {
                 return Ok(None);
@@ -489,10 +492,10 @@ impl Postgres for LocalServer {
         });
     }
 
-    /// Those that are simulated give up by themselves.
+    /// Does nothing: simulated WAL receivers time out on their own.
     async fn end_wal_receiver(&self) {}
 
-    /// Nobody is killed before the first cluster is complete.
+    /// Does nothing: no agent is killed before the initial cluster is complete.
     async fn note_bootstrap(&self, _: bool) {}
 
     async fn bootstrap(&self, _: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
@@ -572,7 +575,7 @@ impl Postgres for LocalServer {
         })
     }
 
-    // ---- what no scenario here asks for ------------------------------------------------------------------------------
+    // ---- features that no scenario uses ------------------------------------------------------------------------------
 
     async fn keep_wal(&self, _: &WalToKeep, _: &Cancel) -> Result<KeptWal, OperationFailed> {
         Err(OperationFailed("there is no place to keep it".to_owned()))

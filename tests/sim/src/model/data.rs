@@ -6,13 +6,13 @@ use std::time::Duration;
 use super::wal::{Kind, Record, Wal};
 use crate::Name;
 
-/// The version that every cluster begins with.
+/// The major version that every cluster starts with.
 pub const OLD_MAJOR: u32 = 15;
 
 /// The length of a shutdown checkpoint record.
 pub const CHECKPOINT_LENGTH: u64 = 120;
 
-/// `Database cluster state`.
+/// The `Database cluster state` field of the control file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ControlState {
     InProduction,
@@ -23,8 +23,8 @@ pub enum ControlState {
 }
 
 impl ControlState {
-    /// In the words of `pg_controldata`.
-    pub const fn words(self) -> &'static str {
+    /// Returns the state as `pg_controldata` prints it.
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::InProduction => "in production",
             Self::InCrashRecovery => "in crash recovery",
@@ -39,11 +39,11 @@ impl ControlState {
 #[derive(Clone, Debug)]
 pub struct Control {
     pub state: ControlState,
-    /// Where the last checkpoint record begins, and where it ends.
+    /// The start of the last checkpoint record. `checkpoint_end` is its end.
     pub checkpoint: u64,
     pub checkpoint_end: u64,
     pub checkpoint_timeline: u32,
-    /// Minimum recovery end.
+    /// The minimum recovery point.
     pub minimum: u64,
     pub minimum_timeline: u32,
 }
@@ -55,28 +55,28 @@ pub struct Data {
     pub major: u32,
     pub wal: Wal,
     pub control: Control,
-    /// `standby.signal`
+    /// Whether `standby.signal` exists.
     pub standby: bool,
-    /// `backup_label`: a copy that was never started.
+    /// Whether `backup_label` exists, which marks a base backup that was never started.
     pub label: bool,
-    /// A rewind was broken off: the files are of two histories.
-    pub torn: bool,
+    /// A rewind was interrupted, so the files belong to two different histories.
+    pub half_rewound: bool,
     pub upstream: Option<Name>,
     pub slot: Option<String>,
     /// `synchronous_standby_names`, as configured.
     pub names: String,
-    /// They were copied here, and nobody has claimed them yet.
+    /// The data is a fresh clone that the agent has not claimed yet.
     pub copied: bool,
-    /// `quorate.store`
+    /// The content of the file `quorate.store`.
     pub store_marker: Option<String>,
-    /// The newest timeline whose history file is here.
+    /// The newest timeline whose history file is in this directory.
     pub known_timeline: u32,
-    /// Physical slots, and where each consumer is.
+    /// The physical slots, each with its consumer's position.
     pub slots: BTreeMap<String, u64>,
 }
 
 impl Data {
-    /// What `initdb` makes.
+    /// Creates a data directory as `initdb` does.
     pub fn new(system_id: u64) -> Self {
         let wal = Wal::new();
         let control = Control {
@@ -94,7 +94,7 @@ impl Data {
             control,
             standby: false,
             label: false,
-            torn: false,
+            half_rewound: false,
             upstream: None,
             slot: None,
             names: String::new(),
@@ -105,12 +105,12 @@ impl Data {
         }
     }
 
-    /// What `initdb` has made for somebody else.
+    /// Creates a data directory with another cluster's system identifier.
     pub fn of_another_cluster() -> Self {
         Self::new(7_100_000_000_000_000_000)
     }
 
-    /// What a base backup of `source` is. Its control file is that of the source, and nothing says yet that it is a standby.
+    /// Creates a base backup of `source`. It has the source's control file and is not yet configured as a standby.
     pub fn copy_of(source: &Self) -> Self {
         let mut copy =
             Self { standby: false, label: true, copied: true, upstream: None, slot: None, slots: BTreeMap::new(), ..source.clone() };
@@ -120,7 +120,7 @@ impl Data {
         copy
     }
 
-    /// What `pg_upgrade` makes of these data. The records keep their hashes, which identify the rows.
+    /// Returns the result of `pg_upgrade` on this data. The records keep their hashes, which identify the rows.
     pub fn upgraded(&self) -> Self {
         let mut new = Self { major: self.major + 1, standby: self.standby, ..Self::new(self.system_id + 1) };
         new.wal.records = self.wal.records.iter().map(|record| Record { timeline: 1, ..*record }).collect();
@@ -128,7 +128,7 @@ impl Data {
         new
     }
 
-    /// A restore to the present position.
+    /// Returns the result of a restore to the current position.
     pub fn restored(&self, now: Duration) -> Self {
         let mut new = Self { major: self.major, wal: self.wal.clone(), ..Self::new(self.system_id) };
         new.known_timeline = self.known_timeline.max(self.wal.timeline) + 1;
@@ -137,7 +137,7 @@ impl Data {
         new
     }
 
-    /// Writes a checkpoint record of a server that shuts down.
+    /// Writes a shutdown checkpoint record and updates the control file.
     pub fn shutdown_checkpoint(&mut self) {
         self.control.checkpoint = self.wal.end();
         self.control.checkpoint_end = self.wal.append(Kind::ShutdownCheckpoint, CHECKPOINT_LENGTH);
@@ -148,11 +148,11 @@ impl Data {
     }
 }
 
-/// What a cluster operation keeps beside the data directory.
+/// The files that a cluster operation keeps next to the data directory.
 #[derive(Debug, Default)]
 pub struct OperationFiles {
     pub marker: Option<String>,
     pub staged: Option<Data>,
-    /// The data that the staged ones have replaced.
+    /// The previous data directory, after the staged one has replaced it.
     pub replaced: Option<Data>,
 }

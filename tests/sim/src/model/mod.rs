@@ -1,4 +1,4 @@
-//! The simulated PostgreSQL, network and trace. Nothing here knows about agents.
+//! The simulated PostgreSQL, network and trace. These modules do not depend on the agents.
 
 pub mod data;
 pub mod network;

@@ -1,47 +1,47 @@
-//! Who can reach whom, and how long it takes.
+//! Reachability, latency and message loss between machines.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::Name;
 
-/// What kind of traffic.
+/// A class of traffic that can fail independently of the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Plane {
-    /// Agents and the store.
+    /// Traffic between agents and the store.
     Store,
-    /// Agents among themselves.
+    /// Traffic between agents.
     Peers,
-    /// PostgreSQL among themselves, and agents that work on another node's PostgreSQL.
+    /// Traffic between PostgreSQL servers, and from an agent to another node's PostgreSQL.
     Postgres,
 }
 
 /// All planes.
 pub const PLANES: [Plane; 3] = [Plane::Store, Plane::Peers, Plane::Postgres];
 
-/// How bad the messages of one plane to or from one node fare.
+/// The loss, duplication and delay of one node's messages on one plane.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Weather {
-    /// The share of messages that vanish.
+pub struct LinkQuality {
+    /// The fraction of messages that are lost.
     pub lost: f64,
-    /// The share of messages that arrive twice.
+    /// The fraction of messages that are delivered twice.
     pub doubled: f64,
-    /// The longest additional delay.
+    /// The maximum additional delay.
     pub delay: Duration,
 }
 
-/// The network.
+/// The partitions and link qualities of the simulated network.
 #[derive(Debug, Default)]
 pub struct Network {
-    /// How many faults keep a direction closed.
+    /// The number of active faults that block each direction.
     closed: BTreeMap<(Plane, Name, Name), u32>,
-    weather: BTreeMap<(Plane, Name), Weather>,
-    /// When anything of this was last changed.
+    link_quality: BTreeMap<(Plane, Name), LinkQuality>,
+    /// The time of the last change to a partition or a link quality.
     pub changed_at: Duration,
 }
 
 impl Network {
-    /// Closes one direction; as often as it is closed it must be opened.
+    /// Blocks one direction. Calls nest: each needs a matching [`Network::open`].
     pub fn close(&mut self, plane: Plane, from: Name, to: Name) {
         *self.closed.entry((plane, from, to)).or_default() += 1;
     }
@@ -53,28 +53,29 @@ impl Network {
         }
     }
 
-    /// Whether a message gets through now.
+    /// Whether a message from `from` to `to` is currently deliverable.
     pub fn is_open(&self, plane: Plane, from: Name, to: Name) -> bool {
         self.closed.get(&(plane, from, to)).is_none_or(|count| *count == 0)
     }
 
-    /// Whether questions get there and answers back.
+    /// Whether both requests and responses are deliverable.
     pub fn is_open_both_ways(&self, plane: Plane, one: Name, other: Name) -> bool {
         self.is_open(plane, one, other) && self.is_open(plane, other, one)
     }
 
-    /// Whether every question and every answer arrives promptly.
+    /// Whether every request and every response arrives promptly.
     pub fn is_reliable(&self, plane: Plane, one: Name, other: Name) -> bool {
-        self.is_open_both_ways(plane, one, other) && [one, other].iter().all(|node| self.weather(plane, node) == Weather::default())
+        self.is_open_both_ways(plane, one, other)
+            && [one, other].iter().all(|node| self.link_quality(plane, node) == LinkQuality::default())
     }
 
-    /// Sets the weather of a node.
-    pub fn set_weather(&mut self, plane: Plane, node: Name, weather: Weather) {
-        self.weather.insert((plane, node), weather);
+    /// Sets the link quality of a node on one plane.
+    pub fn set_link_quality(&mut self, plane: Plane, node: Name, link_quality: LinkQuality) {
+        self.link_quality.insert((plane, node), link_quality);
     }
 
-    /// The weather of a node.
-    pub fn weather(&self, plane: Plane, node: Name) -> Weather {
-        self.weather.get(&(plane, node)).copied().unwrap_or_default()
+    /// Returns the link quality of a node on one plane.
+    pub fn link_quality(&self, plane: Plane, node: Name) -> LinkQuality {
+        self.link_quality.get(&(plane, node)).copied().unwrap_or_default()
     }
 }

@@ -1,4 +1,4 @@
-//! One simulated PostgreSQL: a data directory, and a process on it that goes on by itself, whatever its agent does.
+//! One simulated PostgreSQL server: a data directory and a process that runs independently of its agent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,40 +13,40 @@ use super::wal::Kind;
 use super::watch::Watched;
 use crate::Name;
 
-/// How long a standby waits before it tries its upstream again (`wal_retrieve_retry_interval`).
+/// How long a standby waits before it reconnects to its upstream (`wal_retrieve_retry_interval`).
 pub const RETRY: Duration = Duration::from_secs(5);
-/// After this time without a word a replication connection is over (`wal_sender_timeout`, `wal_receiver_timeout`).
-pub const SILENCE: Duration = Duration::from_secs(60);
-/// How often a standby notes in its control file how far it is.
+/// The idle time after which a replication connection is closed (`wal_sender_timeout`, `wal_receiver_timeout`).
+pub const REPLICATION_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often a standby records its replay position in its control file.
 const RESTARTPOINT: Duration = Duration::from_secs(5);
-/// After a reload every process has read the configuration within this time.
+/// The maximum time that the server's processes take to read the configuration after a reload.
 pub const RELOADED: Duration = Duration::from_millis(100);
 
-/// What a process is doing.
+/// The lifecycle phase of a running server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// Replays what is there until `until`, then becomes a primary.
+    /// Replays the local WAL until `until`, then becomes a primary.
     CrashRecovery { until: Duration },
-    /// A standby; accepts connections once it has replayed what it has and is consistent.
+    /// A standby. It accepts connections once it has replayed its local WAL and is consistent.
     Recovery { redo_until: Duration, accepting: bool },
-    /// A standby that becomes a primary.
+    /// A standby that is being promoted.
     Promoting { until: Duration },
     /// A primary.
     Production,
 }
 
-/// A stop that was asked for.
+/// A shutdown in progress.
 #[derive(Clone, Copy, Debug)]
 pub struct Stopping {
     pub mode: StopMode,
     pub clients_gone_at: Duration,
     pub checkpoint_at: Duration,
     pub gone_at: Duration,
-    /// The postmaster has written `stopping` to its pid file, which says so even if it hangs later.
+    /// The postmaster has written `stopping` to its pid file. That status remains even if the postmaster hangs later.
     pub announced: bool,
 }
 
-/// A row that was written and not acknowledged.
+/// A row that has been written but not yet acknowledged.
 #[derive(Clone, Copy, Debug)]
 pub struct Commit {
     pub row: u64,
@@ -54,10 +54,10 @@ pub struct Commit {
     pub waits: bool,
 }
 
-/// A standby's connection, as its upstream sees it.
+/// The upstream's end of a replication connection.
 #[derive(Clone, Debug)]
 pub struct Walsender {
-    /// Which process of the standby it is.
+    /// The ID of the standby's process.
     pub process: u64,
     pub written: u64,
     pub flushed: u64,
@@ -67,10 +67,10 @@ pub struct Walsender {
     pub silent_since: Option<Duration>,
 }
 
-/// A standby's connection, as it sees it.
+/// The standby's end of a replication connection.
 #[derive(Clone, Debug, Default)]
 pub struct Receiver {
-    /// Whom it streams from: the node and its process.
+    /// The upstream node and the ID of its process.
     pub connection: Option<(Name, u64)>,
     pub next_attempt: Duration,
     pub arriving: Option<(Duration, u64)>,
@@ -78,7 +78,7 @@ pub struct Receiver {
     pub reported: [u64; 3],
     pub silent_since: Option<Duration>,
     pub has_received: bool,
-    /// How late messages are, at most.
+    /// The maximum additional delay of messages.
     pub delay: Duration,
 }
 
@@ -94,9 +94,9 @@ pub struct Process {
     pub names_text: String,
     pub names_loaded_at: Duration,
     pub new_names: Option<(Duration, String)>,
-    /// Until then the checkpointer hurries through a checkpoint, and reads no configuration.
-    pub hurries_until: Duration,
-    /// Whether commits wait for anybody: the checkpointer says so.
+    /// Until this time the checkpointer runs a fast checkpoint and does not read the configuration.
+    pub fast_checkpoint_until: Duration,
+    /// Whether commits wait for standbys. As in PostgreSQL, the checkpointer sets this flag.
     pub waits: bool,
     pub commits: Vec<Commit>,
     pub walsenders: BTreeMap<Name, Walsender>,
@@ -106,12 +106,12 @@ pub struct Process {
     pub bulk_load: u64,
     pub accepting_since: Duration,
     pub next_restartpoint: Duration,
-    /// A standby that has replayed only up to its minimum recovery point, and does not stream yet.
+    /// The standby has replayed only up to its minimum recovery point, and is not streaming yet.
     pub replays_own_log: bool,
-    /// See [`What::PostgresHangs`](crate::What::PostgresHangs).
+    /// See [`FaultKind::PostgresHangs`](crate::FaultKind::PostgresHangs).
     pub hung: bool,
-    /// See [`What::PostmasterHangs`](crate::What::PostmasterHangs).
-    pub deaf: bool,
+    /// See [`FaultKind::PostmasterHangs`](crate::FaultKind::PostmasterHangs).
+    pub postmaster_hung: bool,
 }
 
 impl Process {
@@ -120,15 +120,15 @@ impl Process {
         self.phase == Phase::Production && self.stopping.is_none_or(|stop| now < stop.clients_gone_at)
     }
 
-    /// Whether it answers queries.
-    pub fn answers(&self) -> bool {
+    /// Whether the server responds to queries.
+    pub fn accepts_queries(&self) -> bool {
         self.stopping.is_none()
             && !self.hung
             && matches!(self.phase, Phase::Production | Phase::Recovery { accepting: true, .. } | Phase::Promoting { .. })
     }
 
-    /// How a standby takes part in synchronous replication.
-    pub fn sync_word(&self, name: &str) -> SyncWord {
+    /// Returns the `sync_state` of the standby `name`, as in `pg_stat_replication`.
+    pub fn sync_state(&self, name: &str) -> SyncWord {
         let listed = |name: &str| self.names.everybody || self.names.names.contains(name);
         if !listed(name) {
             return SyncWord::Async;
@@ -151,33 +151,33 @@ impl Process {
             return true;
         }
         let counted = self.walsenders.iter().filter(|(name, sender)| {
-            let counts = matches!(self.sync_word(name), SyncWord::Sync | SyncWord::Quorum);
+            let counts = matches!(self.sync_state(name), SyncWord::Sync | SyncWord::Quorum);
             counts && sender.caught_up && sender.flushed >= end
         });
         counted.count() >= self.names.number.max(1)
     }
 }
 
-/// A program that makes or changes the data directory: `pg_basebackup`, or `pg_rewind`.
+/// A running `pg_basebackup` or `pg_rewind`, which creates or modifies the data directory.
 #[derive(Clone, Copy, Debug)]
 pub struct Program {
     pub rewinds: bool,
-    /// Whose data it reads: the node and its process.
+    /// The source node and the ID of its process.
     pub source: (Name, u64),
-    /// When it has done its work.
+    /// The time at which the program completes.
     pub until: Duration,
-    /// The agent that had started it is gone.
-    pub left: bool,
+    /// The agent that started the program has exited.
+    pub orphaned: bool,
 }
 
-/// What happened on a server that others want to know.
+/// An event that a server reports to the world.
 #[derive(Clone, Debug)]
-pub enum Happening {
-    /// A client was told that its row is safe.
+pub enum ServerEvent {
+    /// A commit was acknowledged to its client.
     Acknowledged { row: u64, end: u64 },
-    /// It has become a primary.
+    /// The server has become a primary.
     Promoted { timeline: u32, at: u64 },
-    /// Worth a line in the history.
+    /// A message for the trace.
     Note(String),
 }
 
@@ -189,41 +189,41 @@ pub struct Server {
     pub operation: OperationFiles,
     pub process: Option<Process>,
     pub program: Option<Program>,
-    /// Whether the last program has done its work.
+    /// Whether the last program completed successfully.
     pub built: bool,
-    /// Half a copy is in the way: the power was lost meanwhile.
+    /// A power loss has left an incomplete base backup in the data directory.
     pub half_copy: bool,
-    /// Counts changes of process and program, for who waits for them.
+    /// A counter of changes to `process` and `program`, which waiting tasks subscribe to.
     pub changes: Watched<u64>,
-    /// The whole machine stands still.
+    /// The whole machine is suspended.
     pub frozen: bool,
-    /// Nothing reaches the disk until then.
+    /// No write reaches the disk before this time.
     pub disk_stalls_until: Duration,
-    /// It ends as soon as it is started.
+    /// The server exits as soon as it is started.
     pub fails_to_start: bool,
-    /// There is much to recover, whenever it starts.
+    /// Every start needs a long recovery.
     pub starts_slowly: bool,
-    /// There is much to write, whenever it stops in order.
+    /// Every clean shutdown needs a long checkpoint.
     pub stops_slowly: bool,
-    /// It gets its log from the archive if nobody streams it (`restore_command`).
+    /// The server restores WAL from the archive when it has no upstream (`restore_command`).
     pub restores: bool,
-    /// A backend has outlived the postmaster of a primary: when that was launched, and until when the backend can commit.
+    /// A backend that has outlived a primary's postmaster: the postmaster's launch time, and the time until which the backend can commit.
     pub orphan: Option<(Duration, Duration)>,
     /// The postmaster ignores signals.
     pub unstoppable: bool,
-    /// Looking at the data directory blocks.
+    /// The agent's reads of the data directory block.
     pub hangs: bool,
-    /// `pre_promote` does not end.
+    /// The `pre_promote` script hangs.
     pub pre_promote_hangs: bool,
-    /// See [`What::TornReads`](crate::What::TornReads).
+    /// See [`FaultKind::TornReads`](crate::FaultKind::TornReads).
     pub torn_reads: bool,
-    /// See [`What::SlowReplay`](crate::What::SlowReplay).
+    /// See [`FaultKind::SlowReplay`](crate::FaultKind::SlowReplay).
     pub replays_slowly: bool,
-    /// It reads its configuration no earlier than this.
+    /// The earliest time at which a configuration reload takes effect.
     pub reloads_at: Duration,
-    /// Whether a comparison since the last start was with a leader whose history really lacks some of this WAL.
+    /// Whether the agent has, since the last start, compared histories with a leader that really lacks some of this WAL.
     pub found_diverged: bool,
-    pub ailments: Ailments,
+    pub faults: PersistentFaults,
     processes: u64,
 }
 
@@ -232,7 +232,7 @@ fn between(rng: &mut Rng, from: u64, to: u64) -> Duration {
 }
 
 impl Server {
-    /// A machine with nothing on it.
+    /// Creates a machine without a data directory.
     pub fn new(name: Name) -> Self {
         Self {
             name,
@@ -257,25 +257,25 @@ impl Server {
             replays_slowly: false,
             reloads_at: Duration::ZERO,
             found_diverged: false,
-            ailments: Ailments::default(),
+            faults: PersistentFaults::default(),
             processes: 0,
         }
     }
 
-    /// Another cluster's, with clients of its own.
+    /// Creates the running primary of another cluster, which has its own clients.
     pub fn primary_of_another_cluster(rng: &mut Rng) -> Self {
         let mut server = Self { data: Some(Data::of_another_cluster()), ..Self::new(crate::REMOTE) };
         server.launch(false, Duration::ZERO, rng);
         server
     }
 
-    /// Tells who waits that something is different.
+    /// Wakes the tasks that wait for a change of this server.
     pub fn changed(&self) {
         self.changes.update(|count| *count += 1);
     }
 
-    /// Whether the machine sleeps or PostgreSQL hangs.
-    pub fn stands_still(&self) -> bool {
+    /// Whether the machine is suspended or PostgreSQL hangs.
+    pub fn is_halted(&self) -> bool {
         self.frozen || self.process.as_ref().is_some_and(|process| process.hung)
     }
 
@@ -284,12 +284,12 @@ impl Server {
         !self.frozen && self.process.as_ref().is_some_and(|process| process.is_writable(now))
     }
 
-    /// Whether any process could commit here now, a backend without a postmaster included.
+    /// Whether any process could commit here now, including a backend that has outlived its postmaster.
     pub fn can_commit(&self, now: Duration) -> bool {
         self.is_writable(now) || (!self.frozen && self.orphan.is_some())
     }
 
-    /// Kills the postmaster alone. On a primary one backend keeps running until `until`.
+    /// Kills only the postmaster. On a primary, one backend keeps running until `until`.
     pub fn kill_postmaster(&mut self, now: Duration, until: Duration, rng: &mut Rng) {
         if let Some(process) = self.process.as_ref().filter(|process| process.is_writable(now)) {
             self.orphan = Some((process.launched_at, until));
@@ -297,7 +297,7 @@ impl Server {
         self.crash(rng);
     }
 
-    /// Starts a process on the data; as a standby, or as the primary that it was. `false`: there is no data, or somebody works on it.
+    /// Starts the server as a standby or as a primary. Returns `false` if the data directory is missing or in use.
     pub fn launch(&mut self, standby: bool, now: Duration, rng: &mut Rng) -> bool {
         let Some(data) = self.data.as_mut().filter(|_| self.program.is_none() && self.orphan.is_none()) else { return false };
         if self.process.is_some() {
@@ -326,7 +326,7 @@ impl Server {
         self.process = Some(Process {
             id: self.processes,
             hung: false,
-            deaf: false,
+            postmaster_hung: false,
             started_at: i64::try_from(now.as_secs()).unwrap_or(i64::MAX),
             launched_at: now,
             phase,
@@ -335,7 +335,7 @@ impl Server {
             names_text,
             names_loaded_at: now,
             new_names: None,
-            hurries_until: now,
+            fast_checkpoint_until: now,
             waits: false,
             commits: Vec::new(),
             walsenders: BTreeMap::new(),
@@ -353,13 +353,13 @@ impl Server {
         true
     }
 
-    /// The process ends without a word; what was not safe on disk may be gone.
+    /// Terminates the process abruptly. Unflushed WAL may be lost.
     pub fn crash(&mut self, rng: &mut Rng) {
         if let Some(process) = self.process.take()
             && let Some(data) = &mut self.data
         {
             if matches!(process.phase, Phase::Promoting { .. }) && rng.bool() {
-                // The new timeline has its history file already, and `standby.signal` is gone.
+                // The new timeline's history file already exists, and `standby.signal` has been removed.
                 data.known_timeline = data.known_timeline.max(data.wal.timeline) + 1;
                 data.standby = false;
             }
@@ -370,7 +370,7 @@ impl Server {
         self.changed();
     }
 
-    /// Sends the signal of a stop. A harsher one replaces a gentle one.
+    /// Sends a shutdown signal. An immediate shutdown overrides a fast one.
     pub fn stop(&mut self, mode: StopMode, now: Duration, rng: &mut Rng) {
         let Some(process) = self.process.as_mut().filter(|_| !self.unstoppable) else { return };
         if process.stopping.is_some_and(|stop| stop.mode == mode || stop.mode == StopMode::Immediate) {
@@ -400,17 +400,17 @@ impl Server {
         self.changed();
     }
 
-    /// Whether a stop of this kind is under way.
+    /// Whether a shutdown in `mode` is in progress.
     pub fn is_stopping(&self, mode: StopMode) -> bool {
         self.process.as_ref().and_then(|process| process.stopping).is_some_and(|stop| stop.mode == mode)
     }
 
-    /// Requests a promotion. `false`: this is no standby.
+    /// Requests a promotion. Returns `false` if the server is down, stopping or in crash recovery, or rejects the request.
     pub fn promote(&mut self, now: Duration, rng: &mut Rng) -> bool {
         let Some(process) = self.process.as_mut().filter(|process| process.stopping.is_none()) else { return false };
         match process.phase {
             Phase::Promoting { .. } | Phase::Production => return true,
-            Phase::Recovery { .. } if !self.ailments.rejects_promotion => {}
+            Phase::Recovery { .. } if !self.faults.rejects_promotion => {}
             Phase::Recovery { .. } | Phase::CrashRecovery { .. } => return false,
         }
         process.phase = Phase::Promoting { until: now + between(rng, 30, 800) };
@@ -428,26 +428,26 @@ impl Server {
         }
     }
 
-    /// Lets time pass.
-    pub fn tick(&mut self, now: Duration, rng: &mut Rng, rows: &mut u64, busy: bool) -> Vec<Happening> {
-        let mut happenings = Vec::new();
-        if self.stands_still() {
-            return happenings;
+    /// Advances the server to `now`, and returns the events that occurred.
+    pub fn tick(&mut self, now: Duration, rng: &mut Rng, rows: &mut u64, busy: bool) -> Vec<ServerEvent> {
+        let mut events = Vec::new();
+        if self.is_halted() {
+            return events;
         }
         self.orphan.take_if(|(_, until)| *until <= now);
-        if self.fails_to_start && self.process.as_ref().is_some_and(|process| !process.answers() && process.stopping.is_none()) {
+        if self.fails_to_start && self.process.as_ref().is_some_and(|process| !process.accepts_queries() && process.stopping.is_none()) {
             self.process = None;
             self.changed();
-            return happenings;
+            return events;
         }
         let disk = now >= self.disk_stalls_until;
-        let (Some(data), Some(process)) = (&mut self.data, &mut self.process) else { return happenings };
+        let (Some(data), Some(process)) = (&mut self.data, &mut self.process) else { return events };
         if let Some((_, text)) = process.new_names.take_if(|(at, _)| *at <= now) {
             process.names = StandbyNames::parse(&text).unwrap_or_default();
             process.names_text = text;
             process.names_loaded_at = now;
         }
-        if process.hurries_until <= now {
+        if process.fast_checkpoint_until <= now {
             process.waits = process.names.kind != NamesKind::Off;
         }
         for (standby, sender) in &process.walsenders {
@@ -484,25 +484,25 @@ impl Server {
                     data.control.minimum_timeline = data.wal.timeline;
                 }
             }
-            Phase::Promoting { until } if until <= now && disk && !self.ailments.promotion_stalls && !self.ailments.slow_command => {
+            Phase::Promoting { until } if until <= now && disk && !self.faults.promotion_stalls && !self.faults.slow_command => {
                 data.wal.flush();
                 if data.wal.end() < data.control.minimum {
-                    happenings.push(Happening::Note("PostgreSQL ends: its log does not reach a consistent state".to_owned()));
+                    events.push(ServerEvent::Note("PostgreSQL ends: its log does not reach a consistent state".to_owned()));
                     self.process = None;
                     self.changed();
-                    return happenings;
+                    return events;
                 }
                 let at = data.wal.end();
-                // Another node that nobody has heard of may have chosen the same.
+                // A node whose promotion is unknown here may have chosen the same timeline ID.
                 data.known_timeline = data.known_timeline.max(data.wal.timeline) + 1;
                 data.wal.switch_to(data.known_timeline, now);
                 data.wal.flush();
                 data.control.state = ControlState::InProduction;
-                // Until its first checkpoint only this tells of the new timeline.
+                // Until the first checkpoint, only the minimum recovery point shows the new timeline in the control file.
                 (data.control.minimum, data.control.minimum_timeline) = (data.wal.end(), data.wal.timeline);
                 data.standby = false;
                 (process.phase, process.accepting_since) = (Phase::Production, now);
-                happenings.push(Happening::Promoted { timeline: data.wal.timeline, at });
+                events.push(ServerEvent::Promoted { timeline: data.wal.timeline, at });
                 changed = true;
             }
             _ => {}
@@ -518,8 +518,8 @@ impl Server {
                 data.wal.flush();
             }
             if process.is_writable(now) {
-                // A backend looks once whether there is somebody to wait for; then only enough copies end its wait, or
-                // that nobody is to be waited for any more.
+                // A backend checks once whether it must wait for standbys. After that, its wait ends only when enough standbys have
+                // flushed the commit, or when synchronous replication is turned off.
                 let mut commits = std::mem::take(&mut process.commits);
                 commits.retain_mut(|commit| {
                     if commit.end > data.wal.flushed {
@@ -528,7 +528,7 @@ impl Server {
                     let waits = !process.has_copies(commit.end);
                     commit.waits = waits;
                     if !waits {
-                        happenings.push(Happening::Acknowledged { row: commit.row, end: commit.end });
+                        events.push(ServerEvent::Acknowledged { row: commit.row, end: commit.end });
                     }
                     waits
                 });
@@ -537,16 +537,16 @@ impl Server {
                 process.commits.clear();
             }
         }
-        changed |= self.progress_of_stop(now, disk, &mut happenings);
+        changed |= self.advance_shutdown(now, disk, &mut events);
         if changed {
             self.changed();
         }
-        happenings
+        events
     }
 
-    fn progress_of_stop(&mut self, now: Duration, disk: bool, happenings: &mut Vec<Happening>) -> bool {
+    fn advance_shutdown(&mut self, now: Duration, disk: bool, events: &mut Vec<ServerEvent>) -> bool {
         let (Some(data), Some(process)) = (&mut self.data, &mut self.process) else { return false };
-        let is_held_up = self.ailments.shutdown_stalls || self.ailments.slow_command;
+        let is_held_up = self.faults.shutdown_stalls || self.faults.slow_command;
         let Some(stop) = process.stopping.filter(|stop| stop.mode == StopMode::Immediate || !is_held_up) else {
             return false;
         };
@@ -568,7 +568,7 @@ impl Server {
             data.control.minimum = data.control.minimum.max(data.wal.replayed);
             data.control.minimum_timeline = data.wal.timeline;
         }
-        happenings.push(Happening::Note(format!("postmaster has ended, {}", data.control.state.words())));
+        events.push(ServerEvent::Note(format!("postmaster has ended, {}", data.control.state.as_str())));
         let kept = data.wal.flushed;
         data.wal.truncate(kept);
         self.process = None;
@@ -576,9 +576,9 @@ impl Server {
     }
 }
 
-/// Faults of a machine that outlast a restart of PostgreSQL.
+/// Faults of a machine that persist across restarts of PostgreSQL.
 #[derive(Debug, Default)]
-pub struct Ailments {
+pub struct PersistentFaults {
     pub rejects_promotion: bool,
     pub promotion_stalls: bool,
     pub shutdown_stalls: bool,
@@ -587,8 +587,8 @@ pub struct Ailments {
     pub longest_lease: Option<Duration>,
 }
 
-impl Ailments {
-    /// Whether any of them affects PostgreSQL.
+impl PersistentFaults {
+    /// Whether any active fault affects PostgreSQL.
     pub fn any(&self) -> bool {
         self.rejects_promotion || self.promotion_stalls || self.shutdown_stalls || self.slow_command || self.overloaded
     }

@@ -1,4 +1,4 @@
-//! What a simulated server shows of itself.
+//! Converts the state of a simulated server into the engine's observation types.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::data::{Control, Data};
 use super::server::{Phase, Process};
 use super::wal::Wal;
 
-/// Where a cleanly stopped primary ended.
+/// Returns the final WAL position of a cleanly stopped primary.
 pub fn shutdown_position(control: &Control) -> ShutdownPosition {
     ShutdownPosition {
         checkpoint: Lsn(control.checkpoint),
@@ -20,7 +20,7 @@ pub fn shutdown_position(control: &Control) -> ShutdownPosition {
     }
 }
 
-/// What the monitoring query shows.
+/// Returns the result of the monitoring query.
 pub fn monitor(process: &Process, data: &Data, restores: bool, now: Duration) -> Monitor {
     let wal = &data.wal;
     match process.phase {
@@ -47,7 +47,7 @@ pub fn monitor(process: &Process, data: &Data, restores: bool, now: Duration) ->
     }
 }
 
-/// The slots, as the server shows them.
+/// Returns the physical slots, as in `pg_replication_slots`.
 pub fn physical_slots(data: &Data, process: &Process) -> Vec<SlotObservation> {
     let slot = |(name, position): (&String, &u64)| SlotObservation {
         name: name.clone(),
@@ -64,7 +64,7 @@ pub fn physical_slots(data: &Data, process: &Process) -> Vec<SlotObservation> {
     data.slots.iter().map(slot).collect()
 }
 
-/// The lines of a history file.
+/// Returns the lines of the timeline history file.
 pub fn history_lines(wal: &Wal) -> Vec<HistoryLine> {
     let line = |(timeline, at): &(u32, u64)| HistoryLine {
         timeline: *timeline,
@@ -76,14 +76,14 @@ pub fn history_lines(wal: &Wal) -> Vec<HistoryLine> {
     wal.history.iter().map(line).collect()
 }
 
-/// The standbys of a primary, as it shows them.
+/// Returns the streaming standbys of a primary, as in `pg_stat_replication`.
 pub fn walsenders(process: &Process) -> Vec<Walsender> {
     let streaming = process.walsenders.iter().filter(|(_, sender)| sender.caught_up);
     let show = |(name, sender): (&crate::Name, &super::server::Walsender)| {
         let position = |lsn| Some(Lsn(lsn)).filter(|_| sender.reported);
         Walsender {
             application_name: (*name).to_owned(),
-            sync: process.sync_word(name),
+            sync: process.sync_state(name),
             written: position(sender.written),
             flushed: position(sender.flushed),
             replayed: position(sender.replayed),
@@ -92,11 +92,11 @@ pub fn walsenders(process: &Process) -> Vec<Walsender> {
     streaming.map(show).collect()
 }
 
-/// What `pg_controldata` prints.
+/// Returns the output of `pg_controldata`.
 pub fn control_data(control: &Control) -> ControlData {
     ControlData {
-        lines: vec![("Database cluster state".to_owned(), control.state.words().to_owned())],
-        cluster_state: control.state.words().to_owned(),
+        lines: vec![("Database cluster state".to_owned(), control.state.as_str().to_owned())],
+        cluster_state: control.state.as_str().to_owned(),
         checkpoint: Lsn(control.checkpoint),
         checkpoint_timeline: Timeline::known(control.checkpoint_timeline),
         minimum_recovery_end: Lsn(control.minimum),

@@ -1,5 +1,5 @@
-//! What happened, in the order in which it happened: for people who read a failing history, and as one number, by which two
-//! runs of a seed are compared.
+//! The ordered log of a run. Its lines serve to debug a failing history, and its hash serves to compare two runs of the same
+//! seed.
 
 use std::cell::Cell;
 use std::fmt::Write as _;
@@ -15,13 +15,13 @@ use tracing::{Event, Metadata, Subscriber};
 use crate::Name;
 
 thread_local! {
-    /// Who is running on this thread, and when it is.
-    static HERE: Cell<(Name, Duration)> = const { Cell::new(("", Duration::ZERO)) };
+    /// The node that is running on this thread, and the simulation time.
+    static CURRENT: Cell<(Name, Duration)> = const { Cell::new(("", Duration::ZERO)) };
 }
 
-/// Notes whose turn it is: log lines do not say from which agent they come.
+/// Sets the current node and time, because log events do not identify their agent.
 pub fn enter(node: Name, now: Duration) {
-    HERE.set((node, now));
+    CURRENT.set((node, now));
 }
 
 /// The history of one run.
@@ -34,60 +34,60 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// An empty one; lines are only kept if somebody is going to read them.
+    /// Creates an empty trace. Lines are always hashed, but stored only if `keep` is set.
     pub fn new(keep: bool) -> Self {
         Self { keep, ..Self::default() }
     }
 
-    fn add(&mut self, now: Duration, who: &str, what: &str) {
-        let line = format!("{:>9.3} {who:<5} {what}", now.as_secs_f64());
+    fn add(&mut self, now: Duration, source: &str, message: &str) {
+        let line = format!("{:>9.3} {source:<5} {message}", now.as_secs_f64());
         self.hasher.write(line.as_bytes());
-        if what.starts_with("[error]") && what.contains("BUG") {
-            self.bug = Some(format!("{who} says: {what}"));
+        if message.starts_with("[error]") && message.contains("BUG") {
+            self.bug = Some(format!("{source} says: {message}"));
         }
         if self.keep {
             self.lines.push(line);
         }
     }
 
-    /// What an agent has said of a situation that nobody had foreseen, since this was last asked.
+    /// Takes the latest `BUG` error that an agent has logged since the previous call.
     pub(crate) fn take_bug(&mut self) -> Option<String> {
         self.bug.take()
     }
 
-    /// Stands for the whole history.
+    /// Returns the hash of the whole history.
     pub fn hash(&self) -> u64 {
         self.hasher.finish()
     }
 
-    /// The lines, if they were kept.
+    /// Returns the stored lines, which are empty unless `keep` was set.
     pub fn lines(&self) -> &[String] {
         &self.lines
     }
 }
 
-/// A history that the world and the agents' logs write to.
+/// A trace that both the world and the agents' logs write to.
 #[derive(Clone, Debug)]
 pub struct SharedTrace(Arc<Mutex<Trace>>);
 
 impl SharedTrace {
-    /// An empty one.
+    /// Creates an empty shared trace.
     pub fn new(keep: bool) -> Self {
         Self(Arc::new(Mutex::new(Trace::new(keep))))
     }
 
-    /// The history, to look at.
+    /// Locks the trace.
     pub fn lock(&self) -> MutexGuard<'_, Trace> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes that something happened at `who`.
-    pub fn note(&self, now: Duration, who: &str, what: &str) {
-        self.lock().add(now, who, what);
+    /// Appends a line attributed to `source`.
+    pub fn note(&self, now: Duration, source: &str, message: &str) {
+        self.lock().add(now, source, message);
     }
 }
 
-/// The agents' logs as a part of the history.
+/// Adds the agents' log events to the trace.
 impl Subscriber for SharedTrace {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.level() <= &tracing::Level::INFO
@@ -108,7 +108,7 @@ impl Subscriber for SharedTrace {
     fn event(&self, event: &Event<'_>) {
         let mut text = Text(format!("[{}] ", event.metadata().level().as_str().to_lowercase()));
         event.record(&mut text);
-        let (node, now) = HERE.get();
+        let (node, now) = CURRENT.get();
         self.note(now, node, &text.0);
     }
 

@@ -1,4 +1,4 @@
-//! The write-ahead log of one data directory: records with positions, timelines, and what of it is safe on disk.
+//! The write-ahead log of one data directory: its records, timelines and flush position.
 
 use std::cmp::Ordering;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -6,52 +6,52 @@ use std::time::Duration;
 
 use ha_engine::ports::TimelineCollision;
 
-/// Where every new cluster's log begins.
+/// The position at which every new cluster's WAL starts.
 pub const FIRST_POSITION: u64 = 0x0100_0000;
 
-/// What a record is about.
+/// The type of a WAL record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// A client's row, by its number.
+    /// A client's row, identified by its number.
     Row(u64),
-    /// Nothing that a client would miss.
+    /// A record without client data.
     Noop,
-    /// A checkpoint of a server that shut down.
+    /// The checkpoint of a clean shutdown.
     ShutdownCheckpoint,
     /// The first record of a timeline, with its time in milliseconds.
     EndOfRecovery(u128),
 }
 
-/// One record.
+/// One WAL record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// The position behind it.
+    /// The position just after the record.
     pub end: u64,
-    /// Its timeline.
+    /// The timeline on which the record was written.
     pub timeline: u32,
-    /// What it is about.
+    /// The record's type.
     pub kind: Kind,
-    /// Stands for everything up to and including this record.
+    /// The hash of all WAL up to and including this record.
     pub hash: u64,
 }
 
-/// The log of one data directory.
+/// The WAL of one data directory.
 #[derive(Clone, Debug, Default)]
 pub struct Wal {
     /// All records, oldest first.
     pub records: Vec<Record>,
-    /// The timeline of the last record, or the one that was switched to behind it.
+    /// The timeline of the last record, or the timeline that was switched to after it.
     pub timeline: u32,
-    /// The timelines that this log left behind, with the position where it left them.
+    /// The ancestor timelines, each with its switch point.
     pub history: Vec<(u32, u64)>,
-    /// What survives a power failure.
+    /// The position up to which the WAL survives a power failure.
     pub flushed: u64,
-    /// What has been applied.
+    /// The position up to which the WAL has been replayed.
     pub replayed: u64,
 }
 
 impl Wal {
-    /// The log of a new cluster.
+    /// Creates the WAL of a new cluster.
     pub fn new() -> Self {
         let mut wal = Self { timeline: 1, flushed: FIRST_POSITION, replayed: FIRST_POSITION, ..Self::default() };
         wal.append(Kind::Noop, 100);
@@ -59,12 +59,12 @@ impl Wal {
         wal
     }
 
-    /// The position behind the last record.
+    /// Returns the position just after the last record.
     pub fn end(&self) -> u64 {
         self.records.last().map_or(FIRST_POSITION, |record| record.end)
     }
 
-    /// Appends a record; the position behind it.
+    /// Appends a record and returns its end position.
     pub fn append(&mut self, kind: Kind, length: u64) -> u64 {
         let end = self.end() + length;
         let mut hasher = DefaultHasher::new();
@@ -73,40 +73,40 @@ impl Wal {
         end
     }
 
-    /// Makes all of it safe and applied.
+    /// Marks all records as flushed and replayed.
     pub fn flush(&mut self) {
         self.flushed = self.end();
         self.replayed = self.flushed;
     }
 
-    /// Everything behind `position` is gone.
+    /// Discards the records after `position`.
     pub fn truncate(&mut self, position: u64) {
         self.records.retain(|record| record.end <= position);
         self.flushed = self.flushed.min(self.end());
         self.replayed = self.replayed.min(self.end());
     }
 
-    /// Leaves the current timeline for `next`, here and `now`.
+    /// Switches to timeline `next` at the current end of the WAL.
     pub fn switch_to(&mut self, next: u32, now: Duration) {
         self.history.push((self.timeline, self.end()));
         self.timeline = next;
         self.append(Kind::EndOfRecovery(now.as_millis()), 50);
     }
 
-    /// Stands for everything up to `position`; nothing if no record ends there.
+    /// Returns the hash of the WAL up to `position`, or `None` if no record ends there.
     pub fn hash_at(&self, position: u64) -> Option<u64> {
         let index = self.records.binary_search_by_key(&position, |record| record.end).ok()?;
         Some(self.records[index].hash)
     }
 
-    /// Whether the two have the same content up to the end of the shorter one.
+    /// Whether the two logs have the same content up to the end of the shorter one.
     pub fn agrees_with(&self, other: &Self) -> bool {
         let (short, long) = if self.end() <= other.end() { (self, other) } else { (other, self) };
         long.hash_at(short.end()) == short.hash_at(short.end())
     }
 
-    /// How this log and `other` differ although they use the same timeline number, if they do.
-    pub fn namesake_in(&self, other: &Self) -> Option<TimelineCollision> {
+    /// Returns the kind of timeline ID collision between this log and `other`, if there is one.
+    pub fn timeline_collision_with(&self, other: &Self) -> Option<TimelineCollision> {
         let first = |wal: &Self, timeline| wal.records.iter().find(|record| record.timeline == timeline).copied();
         let begin = |wal: &Self, timeline| wal.history.iter().copied().take_while(|(left, _)| *left < timeline).collect::<Vec<_>>();
         let own = self.history.iter().map(|(left, _)| *left).chain([self.timeline]);
@@ -118,7 +118,7 @@ impl Wal {
         first(other, self.timeline).map(|_| TimelineCollision::BeganElsewhere)
     }
 
-    /// Whether `own` could go on with this log, by its history alone, as PostgreSQL judges.
+    /// Whether a server with the WAL `own` could follow this log. Like PostgreSQL, this checks only the timeline history.
     pub fn continues(&self, own: &Self) -> bool {
         match self.timeline.cmp(&own.timeline) {
             Ordering::Less => false,
@@ -127,12 +127,12 @@ impl Wal {
         }
     }
 
-    /// The position where this log left `timeline`.
+    /// Returns the switch point at which this log left `timeline`.
     pub fn left_at(&self, timeline: u32) -> Option<u64> {
         self.history.iter().find(|(left, _)| *left == timeline).map(|(_, at)| *at)
     }
 
-    /// Takes over what `source` has up to `limit`, as a WAL receiver writes it.
+    /// Appends the records of `source` up to `limit`, as a WAL receiver does.
     pub fn receive(&mut self, source: &Self, limit: u64) {
         let from = self.end();
         let first = source.records.partition_point(|record| record.end <= from);
@@ -145,8 +145,8 @@ impl Wal {
         }
     }
 
-    /// Where the timelines of the two part, by their histories alone, as `pg_rewind` judges; nothing if they are on the
-    /// same timeline.
+    /// Returns the position at which the two logs fork, or `None` if they are on the same timeline. Like `pg_rewind`, this checks only
+    /// the timeline histories.
     pub fn fork_by_history(&self, other: &Self) -> Option<u64> {
         if self.timeline == other.timeline {
             return None;
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_standby_that_received_everything_agrees_and_one_that_went_on_alone_does_not() {
+    fn standby_wal_matches_the_primary_until_it_forks() {
         let mut primary = Wal::new();
         primary.append(Kind::Row(1), 100);
         let mut standby = Wal::new();

@@ -1,4 +1,4 @@
-//! Faults as they happen to the world.
+//! Applies faults to the simulated world.
 
 use std::time::Duration;
 
@@ -7,32 +7,32 @@ use ha_engine::operation::{RecoveryTarget, Request};
 
 use super::{Simulation, operators, rollback};
 use crate::model::data::{Data, OLD_MAJOR};
-use crate::model::network::{PLANES, Plane, Weather};
-use crate::scenario::faults::{What, Whom};
+use crate::model::network::{LinkQuality, PLANES, Plane};
+use crate::scenario::faults::{FaultKind, Target};
 use crate::world::{Inner, StoreMode};
 use crate::{Name, STORE};
 
-impl What {
-    /// Whom it hits, decided when it begins; nothing if there is nobody.
+impl FaultKind {
+    /// Resolves the fault's target to a node when the fault begins. Returns `None` if no node matches.
     pub fn resolved(mut self, sim: &Simulation) -> Option<Self> {
-        if let Some(whom) = self.whom() {
-            *whom = Whom::Node(whom.resolve(sim)?);
+        if let Some(target) = self.target() {
+            *target = Target::Node(target.resolve(sim)?);
         }
         Some(self)
     }
 
-    /// It begins (`begins`), or it ends. Whom it hits has been resolved.
+    /// Starts the fault if `begins` is set, and ends it otherwise. The target must already be resolved.
     pub fn apply(self, sim: &mut Simulation, begins: bool, lasts: Duration) {
         match self {
-            Self::CutFromStore(Whom::Node(node)) => sim.cut(Plane::Store, node, begins),
-            Self::DeafToStore(Whom::Node(node), to_store) => {
+            Self::CutFromStore(Target::Node(node)) => sim.cut(Plane::Store, node, begins),
+            Self::OneWayStoreCut(Target::Node(node), to_store) => {
                 let (from, to) = if to_store { (node, STORE) } else { (STORE, node) };
                 sim.cut_way(Plane::Store, from, to, begins);
             }
-            Self::CutFromPeers(Whom::Node(node)) => sim.cut(Plane::Peers, node, begins),
-            Self::CutReplication(Whom::Node(node)) => sim.cut(Plane::Postgres, node, begins),
-            Self::Isolated(Whom::Node(node)) => PLANES.iter().for_each(|plane| sim.cut(*plane, node, begins)),
-            Self::OnlyStore(Whom::Node(node)) => {
+            Self::CutFromPeers(Target::Node(node)) => sim.cut(Plane::Peers, node, begins),
+            Self::CutReplication(Target::Node(node)) => sim.cut(Plane::Postgres, node, begins),
+            Self::Isolated(Target::Node(node)) => PLANES.iter().for_each(|plane| sim.cut(*plane, node, begins)),
+            Self::OnlyStore(Target::Node(node)) => {
                 sim.cut(Plane::Peers, node, begins);
                 sim.cut(Plane::Postgres, node, begins);
             }
@@ -41,48 +41,48 @@ impl What {
             Self::StoreRestored(_) if begins => rollback::back_up(sim),
             Self::StoreRestored(kind) => rollback::roll_back(sim, kind),
             Self::StoreWiped(kind) if begins => rollback::roll_back(sim, kind),
-            Self::SilentWatch(Whom::Node(node)) if begins => drop(sim.world.lock().silent_watches.insert(node)),
-            Self::SilentWatch(Whom::Node(node)) => drop(sim.world.lock().silent_watches.remove(node)),
-            Self::PostmasterKilled(Whom::Node(node)) if begins => {
+            Self::SilentWatch(Target::Node(node)) if begins => drop(sim.world.lock().silent_watches.insert(node)),
+            Self::SilentWatch(Target::Node(node)) => drop(sim.world.lock().silent_watches.remove(node)),
+            Self::PostmasterKilled(Target::Node(node)) if begins => {
                 let mut world = sim.world.lock();
                 let Inner { servers, rng, now, .. } = &mut *world;
                 servers.get_mut(node).into_iter().for_each(|server| server.kill_postmaster(*now, *now + lasts, rng));
             }
-            Self::Unstoppable(Whom::Node(node)) => sim.with_server(node, |server| server.unstoppable = begins),
-            Self::LoopHangs(Whom::Node(node)) => sim.with_server(node, |server| {
+            Self::Unstoppable(Target::Node(node)) => sim.with_server(node, |server| server.unstoppable = begins),
+            Self::LoopHangs(Target::Node(node)) => sim.with_server(node, |server| {
                 server.hangs = begins;
                 server.changed();
             }),
-            Self::SlowPrePromote(Whom::Node(node)) => sim.with_server(node, |server| {
+            Self::SlowPrePromote(Target::Node(node)) => sim.with_server(node, |server| {
                 server.pre_promote_hangs = begins;
                 server.changed();
             }),
-            Self::FastCheckpoint(Whom::Node(node)) if begins => {
+            Self::FastCheckpoint(Target::Node(node)) if begins => {
                 let until = sim.now() + lasts;
-                sim.with_server(node, |server| server.process.iter_mut().for_each(|process| process.hurries_until = until));
+                sim.with_server(node, |server| server.process.iter_mut().for_each(|process| process.fast_checkpoint_until = until));
             }
-            Self::SlowReplay(Whom::Node(node)) => sim.with_server(node, |server| server.replays_slowly = begins),
-            Self::LateSyncWrites(Whom::Node(node)) if begins => {
+            Self::SlowReplay(Target::Node(node)) => sim.with_server(node, |server| server.replays_slowly = begins),
+            Self::LateSyncWrites(Target::Node(node)) if begins => {
                 let until = sim.now() + lasts;
                 sim.world.lock().sync_writes_held.insert(node, until);
             }
-            Self::TornReads(Whom::Node(node)) => sim.with_server(node, |server| server.torn_reads = begins),
-            Self::SlowReload(Whom::Node(node)) if begins => {
+            Self::TornReads(Target::Node(node)) => sim.with_server(node, |server| server.torn_reads = begins),
+            Self::SlowReload(Target::Node(node)) if begins => {
                 let until = sim.now() + lasts;
                 sim.with_server(node, |server| server.reloads_at = until);
             }
-            Self::BadWeather(Whom::Node(node), plane) => {
-                let bad = Weather { lost: 0.15, doubled: 0.1, delay: Duration::from_millis(1_500) };
+            Self::FlakyNetwork(Target::Node(node), plane) => {
+                let bad = LinkQuality { lost: 0.15, doubled: 0.1, delay: Duration::from_millis(1_500) };
                 let mut world = sim.world.lock();
                 world.network.changed_at = world.now;
-                world.network.set_weather(plane, node, if begins { bad } else { Weather::default() });
+                world.network.set_link_quality(plane, node, if begins { bad } else { LinkQuality::default() });
             }
-            Self::AgentStalls(Whom::Node(node)) => sim.host(node).stall(begins),
-            Self::AgentEnds(Whom::Node(node)) if begins => sim.host(node).end(),
-            Self::AgentDies(Whom::Node(node)) if begins => sim.host(node).kill(),
-            Self::AgentEnds(Whom::Node(node)) | Self::AgentDies(Whom::Node(node)) => sim.start_agent(node),
-            Self::PostgresDies(Whom::Node(node)) if begins => sim.crash_server(node),
-            Self::MachineDies(Whom::Node(node)) => {
+            Self::AgentStalls(Target::Node(node)) => sim.host(node).stall(begins),
+            Self::AgentEnds(Target::Node(node)) if begins => sim.host(node).end(),
+            Self::AgentDies(Target::Node(node)) if begins => sim.host(node).kill(),
+            Self::AgentEnds(Target::Node(node)) | Self::AgentDies(Target::Node(node)) => sim.start_agent(node),
+            Self::PostgresDies(Target::Node(node)) if begins => sim.crash_server(node),
+            Self::MachineDies(Target::Node(node)) => {
                 if begins {
                     sim.reset(node);
                     sim.isolate(node, true);
@@ -91,58 +91,58 @@ impl What {
                     sim.start_agent(node);
                 }
             }
-            Self::MachineSleeps(Whom::Node(node)) => {
+            Self::MachineSleeps(Target::Node(node)) => {
                 sim.host(node).sleep(begins);
                 sim.world.lock().sleep(node, begins);
             }
-            Self::DataLost(Whom::Node(node)) if begins => sim.lose_data(node),
-            Self::ForeignData(Whom::Node(node)) => {
+            Self::DataLost(Target::Node(node)) if begins => sim.lose_data(node),
+            Self::ForeignData(Target::Node(node)) => {
                 sim.crash_server(node);
                 sim.with_server(node, |server| server.data = begins.then(Data::of_another_cluster));
             }
-            Self::DiskStalls(Whom::Node(node)) => {
+            Self::DiskStalls(Target::Node(node)) => {
                 let until = if begins { sim.now() + lasts } else { Duration::ZERO };
                 sim.with_server(node, |server| server.disk_stalls_until = until);
             }
-            Self::NoStart(Whom::Node(node)) => {
+            Self::NoStart(Target::Node(node)) => {
                 sim.with_server(node, |server| server.fails_to_start = begins);
                 if begins {
                     sim.crash_server(node);
                 }
             }
-            Self::PostgresHangs(Whom::Node(node)) => {
+            Self::PostgresHangs(Target::Node(node)) => {
                 sim.with_server(node, |server| server.process.iter_mut().for_each(|it| it.hung = begins))
             }
-            Self::PostmasterHangs(Whom::Node(node)) => {
-                sim.with_server(node, |server| server.process.iter_mut().for_each(|it| it.deaf = begins))
+            Self::PostmasterHangs(Target::Node(node)) => {
+                sim.with_server(node, |server| server.process.iter_mut().for_each(|it| it.postmaster_hung = begins))
             }
-            Self::PromotionRejected(Whom::Node(node)) => sim.with_server(node, |server| server.ailments.rejects_promotion = begins),
-            Self::PromotionStalls(Whom::Node(node)) => sim.with_server(node, |server| server.ailments.promotion_stalls = begins),
-            Self::SlowCommand(Whom::Node(node)) => sim.with_server(node, |server| server.ailments.slow_command = begins),
-            Self::ShutdownStalls(Whom::Node(node)) => sim.with_server(node, |server| server.ailments.shutdown_stalls = begins),
-            Self::Overloaded(Whom::Node(node)) => sim.with_server(node, |server| server.ailments.overloaded = begins),
-            Self::BulkLoad(Whom::Node(node)) if begins => {
+            Self::PromotionRejected(Target::Node(node)) => sim.with_server(node, |server| server.faults.rejects_promotion = begins),
+            Self::PromotionStalls(Target::Node(node)) => sim.with_server(node, |server| server.faults.promotion_stalls = begins),
+            Self::SlowCommand(Target::Node(node)) => sim.with_server(node, |server| server.faults.slow_command = begins),
+            Self::ShutdownStalls(Target::Node(node)) => sim.with_server(node, |server| server.faults.shutdown_stalls = begins),
+            Self::Overloaded(Target::Node(node)) => sim.with_server(node, |server| server.faults.overloaded = begins),
+            Self::BulkLoad(Target::Node(node)) if begins => {
                 sim.with_server(node, |server| server.process.iter_mut().for_each(|process| process.bulk_load = operators::BULK_LOAD));
             }
-            Self::ShortLeases(Whom::Node(node), seconds) => {
-                sim.with_server(node, |server| server.ailments.longest_lease = begins.then(|| Duration::from_secs(seconds)))
+            Self::ShortLeases(Target::Node(node), seconds) => {
+                sim.with_server(node, |server| server.faults.longest_lease = begins.then(|| Duration::from_secs(seconds)))
             }
-            Self::SlowStart(Whom::Node(node)) => sim.with_server(node, |server| server.starts_slowly = begins),
-            Self::SlowStop(Whom::Node(node)) => sim.with_server(node, |server| server.stops_slowly = begins),
-            Self::ClockJumps(Whom::Node(node), seconds) => sim.host(node).set_wall_clock(if begins { seconds } else { 0 }),
-            Self::NoWatchdog(Whom::Node(node)) => sim.world.lock().fencing.entry(node).or_default().device.broken = begins,
+            Self::SlowStart(Target::Node(node)) => sim.with_server(node, |server| server.starts_slowly = begins),
+            Self::SlowStop(Target::Node(node)) => sim.with_server(node, |server| server.stops_slowly = begins),
+            Self::ClockJumps(Target::Node(node), seconds) => sim.host(node).set_wall_clock(if begins { seconds } else { 0 }),
+            Self::NoWatchdog(Target::Node(node)) => sim.world.lock().fencing.entry(node).or_default().device.broken = begins,
             Self::Switchover if begins => operators::switchover(sim, None, true),
-            Self::SwitchoverTo(Whom::Node(node)) if begins => operators::switchover(sim, Some(node), true),
-            Self::Failover(Whom::Node(node)) if begins => operators::switchover(sim, Some(node), false),
-            Self::Restart(Whom::Node(node)) if begins => restart(sim, node),
-            Self::Reinitialize(Whom::Node(node)) if begins => operators::reinitialize(sim, node, false),
+            Self::SwitchoverTo(Target::Node(node)) if begins => operators::switchover(sim, Some(node), true),
+            Self::Failover(Target::Node(node)) if begins => operators::switchover(sim, Some(node), false),
+            Self::Restart(Target::Node(node)) if begins => restart(sim, node),
+            Self::Reinitialize(Target::Node(node)) if begins => operators::reinitialize(sim, node, false),
             Self::ClusterPromoted if begins => operators::promote_cluster(sim),
             Self::Upgrade if begins => start_operation(sim, Request::upgrade(OLD_MAJOR + 1, None)),
             Self::Restore if begins => start_operation(sim, Request::restore(RecoveryTarget::Name("now".to_owned()))),
             Self::Paused => operators::pause(sim, begins),
-            Self::PromotedByHand(Whom::Node(node)) if begins => operators::promote(sim, node),
-            Self::PromotedByMistake(Whom::Node(node), writes) if begins => operators::promote_by_mistake(sim, node, writes),
-            Self::StoppedByHand(Whom::Node(node)) if begins => operators::stop(sim, node),
+            Self::PromotedByHand(Target::Node(node)) if begins => operators::promote(sim, node),
+            Self::PromotedByMistake(Target::Node(node), writes) if begins => operators::promote_by_mistake(sim, node, writes),
+            Self::StoppedByHand(Target::Node(node)) if begins => operators::stop(sim, node),
             Self::Configured(change) => operators::configure(sim, change, begins),
             Self::KeyDeleted(key) => operators::delete(sim, key, begins),
             Self::KeyDamaged(key) => operators::damage(sim, key, begins),
@@ -154,7 +154,7 @@ impl What {
         }
     }
 
-    /// Whether agents may do something because of it that they would not do by themselves in maintenance mode.
+    /// Whether this is an operator's request, which lets agents act even in maintenance mode.
     const fn is_a_request(self) -> bool {
         matches!(
             self,
@@ -170,14 +170,14 @@ fn restart(sim: &mut Simulation, node: Name) {
 }
 
 fn start_operation(sim: &mut Simulation, request: Request) {
-    let Some(leader) = Whom::Leader.resolve(sim) else { return };
+    let Some(leader) = Target::Leader.resolve(sim) else { return };
     if let Some(operator) = sim.host(leader).operator() {
         sim.host(leader).spawn(async move { drop(operator.start(request).await) });
     }
 }
 
-impl Whom {
-    /// The node it is now.
+impl Target {
+    /// Returns the node that the target currently refers to.
     pub fn resolve(self, sim: &Simulation) -> Option<Name> {
         let leader = || sim.world.lock().lock_owner().and_then(|owner| crate::name_of(&owner));
         match self {

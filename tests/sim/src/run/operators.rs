@@ -1,4 +1,4 @@
-//! What people do: change the configuration, damage the store, take things into their own hands.
+//! Operator actions: configuration changes, tampering with the store, and manual promotions and stops.
 
 use std::time::Duration;
 
@@ -10,20 +10,20 @@ use serde_json::{Map, Value, json};
 use super::Simulation;
 use crate::model::server::Phase;
 use crate::scenario::changes::{Change, StoreKey};
-use crate::scenario::faults::{TestWrites, Whom};
+use crate::scenario::faults::{Target, TestWrites};
 use crate::world::Inner;
 use crate::world::exemption::Exemption;
 use crate::{Name, REMOTE};
 
-/// What somebody writes into a key by mistake.
-const NONSENSE: &[u8] = b"{\"oops";
-/// How long agents may go on believing what the lock was before somebody laid hands on it: the longest lease there is.
+/// The invalid value that an operator writes to a key by mistake.
+const GARBAGE: &[u8] = b"{\"oops";
+/// How long agents may act on an outdated lock after an operator has tampered with it: the longest possible lease.
 const LONGEST_LEASE: Duration = Duration::from_secs(65);
 /// The size of [`TestWrites::Bulk`] in bytes: more than a leader writes in any history.
 pub(super) const BULK_LOAD: u64 = 4 << 20;
 
 impl Inner {
-    /// What `PATCH /config` does; null removes a setting.
+    /// Applies `patch` as `PATCH /config` does. A null value removes a setting.
     pub(crate) fn configure(&mut self, patch: Map<String, Value>) {
         for (name, value) in patch {
             match value {
@@ -40,18 +40,18 @@ impl Inner {
         self.checker.strict &= self.wanted.get("synchronous_mode_strict") == Some(&json!(true));
         let synchronous = self.wanted.get("synchronous_mode").is_some_and(|mode| *mode != json!(false));
         if std::mem::replace(&mut self.checker.synchronous, synchronous) != synchronous {
-            // Where commits do not wait any more, what was waited for may be lost as well.
-            self.checker.give_up_rows(Exemption::NotSynchronous, |_| true);
+            // Once commits stop waiting for standbys, earlier synchronous commits may be lost too.
+            self.checker.exempt_rows(Exemption::NotSynchronous, |_| true);
         }
     }
 
     /// Whether this is a standby cluster.
-    pub(crate) fn follows_another(&self) -> bool {
+    pub(crate) fn is_standby_cluster(&self) -> bool {
         self.wanted.contains_key("standby_cluster")
     }
 
-    /// Whether this is quorum mode.
-    pub(crate) fn counts_votes(&self) -> bool {
+    /// Whether quorum mode is configured.
+    pub(crate) fn is_quorum_mode(&self) -> bool {
         self.wanted.get("synchronous_mode").is_some_and(|mode| mode == "quorum")
     }
 
@@ -60,41 +60,41 @@ impl Inner {
         self.change_store(|state, _| drop(state.put(&crate::key("config"), text.as_bytes(), Expect::Any)));
     }
 
-    /// Somebody lays hands on a key: the engine cannot be blamed for everything that follows.
-    fn lay_hands_on(&mut self, key: StoreKey) {
+    /// Records that an operator tampered with `key`, and waives the invariants that the engine can no longer guarantee.
+    fn note_tampering(&mut self, key: StoreKey) {
         self.checker.tamper_with(key, self.now);
         match key {
             StoreKey::Leader => self.checker.waive(Exemption::LockTampered, self.now, LONGEST_LEASE),
-            StoreKey::Sync => self.checker.give_up_rows(Exemption::SyncKeyDeleted, |_| true),
+            StoreKey::Sync => self.checker.exempt_rows(Exemption::SyncKeyDeleted, |_| true),
             _ => {}
         }
     }
 
     fn delete_key(&mut self, key: StoreKey) {
-        // An empty node would found another cluster.
+        // An empty node would bootstrap a new cluster.
         if key == StoreKey::Initialize && self.servers.values().any(|server| server.data.is_none()) {
             return;
         }
-        self.lay_hands_on(key);
+        self.note_tampering(key);
         self.change_store(|state, _| state.delete_prefix(&crate::key(key.name())));
     }
 
     fn damage_key(&mut self, key: StoreKey) {
-        // A damaged `/sync` must elect nobody. Only its deletion gives up the guarantee.
+        // A damaged `/sync` must not elect any node. Only deleting the key waives the guarantee.
         if key != StoreKey::Sync {
-            self.lay_hands_on(key);
+            self.note_tampering(key);
         }
         self.change_store(|state, _| {
             let keys = state.entries(&crate::key(key.name())).into_iter().map(|entry| entry.key);
             for key in keys.collect::<Vec<_>>() {
-                state.put(&key, NONSENSE, Expect::Any);
+                state.put(&key, GARBAGE, Expect::Any);
             }
         });
     }
 
-    /// Somebody has noticed: what the agents have not repaired is put right.
+    /// Repairs `key` as an operator would, if the agents have not repaired it.
     fn repair_key(&mut self, key: StoreKey) {
-        let damaged = self.store.entries(&crate::key(key.name())).iter().any(|entry| entry.value == NONSENSE);
+        let damaged = self.store.entries(&crate::key(key.name())).iter().any(|entry| entry.value == GARBAGE);
         if damaged {
             self.delete_key(key);
         }
@@ -104,20 +104,20 @@ impl Inner {
     }
 }
 
-/// A key is deleted, or put right.
+/// Deletes a key when the fault begins, and repairs it when the fault ends.
 pub(crate) fn delete(sim: &Simulation, key: StoreKey, begins: bool) {
     let mut world = sim.world.lock();
     if begins { world.delete_key(key) } else { world.repair_key(key) }
 }
 
-/// A key is damaged, or put right.
+/// Corrupts a key when the fault begins, and repairs it when the fault ends.
 pub(crate) fn damage(sim: &Simulation, key: StoreKey, begins: bool) {
     let mut world = sim.world.lock();
     world.checker.tampering = world.checker.tampering.saturating_add_signed(if begins { 1 } else { -1 });
     if begins { world.damage_key(key) } else { world.repair_key(key) }
 }
 
-/// The configuration is changed, or is what it was.
+/// Applies a configuration change when the fault begins, and reverts it when the fault ends.
 pub(crate) fn configure(sim: &Simulation, change: Change, begins: bool) {
     let mut patch = change.patch();
     if !begins {
@@ -129,17 +129,17 @@ pub(crate) fn configure(sim: &Simulation, change: Change, begins: bool) {
     sim.world.lock().configure(patch);
 }
 
-/// What `quoratectl promote-cluster` does, once the remote primary is gone.
+/// Crashes the remote primary, then promotes the standby cluster as `quoratectl promote-cluster` does.
 pub(crate) fn promote_cluster(sim: &Simulation) {
     let mut world = sim.world.lock();
-    if world.follows_another() {
+    if world.is_standby_cluster() {
         let Inner { servers, rng, .. } = &mut *world;
         servers.get_mut(REMOTE).into_iter().for_each(|remote| remote.crash(rng));
         world.configure(Map::from_iter([("standby_cluster".to_owned(), Value::Null)]));
     }
 }
 
-/// Maintenance mode begins or ends.
+/// Turns maintenance mode on or off.
 pub(crate) fn pause(sim: &Simulation, begins: bool) {
     let mut world = sim.world.lock();
     let now = world.now;
@@ -147,16 +147,16 @@ pub(crate) fn pause(sim: &Simulation, begins: bool) {
     world.checker.pause(begins, now, LONGEST_LEASE);
 }
 
-/// `pg_ctl promote`, in maintenance mode only.
+/// Simulates `pg_ctl promote`, in maintenance mode only.
 pub(crate) fn promote(sim: &Simulation, node: Name) {
     if sim.world.lock().checker.is_paused() {
         promote_standby(sim, node, TestWrites::Few);
     }
 }
 
-/// `pg_ctl promote` on a standby while another node leads, in or out of maintenance mode.
+/// Simulates `pg_ctl promote` on a standby while another node leads, in or out of maintenance mode.
 pub(crate) fn promote_by_mistake(sim: &Simulation, node: Name, writes: TestWrites) {
-    if Whom::Leader.resolve(sim).is_some_and(|leader| leader != node) {
+    if Target::Leader.resolve(sim).is_some_and(|leader| leader != node) {
         promote_standby(sim, node, writes);
     }
 }
@@ -164,7 +164,7 @@ pub(crate) fn promote_by_mistake(sim: &Simulation, node: Name, writes: TestWrite
 fn promote_standby(sim: &Simulation, node: Name, writes: TestWrites) {
     let mut world = sim.world.lock();
     // A standby cluster never reinitializes a node automatically: without `pg_rewind` only an operator could undo this.
-    if world.follows_another() && !sim.scenario().use_pg_rewind {
+    if world.is_standby_cluster() && !sim.scenario().use_pg_rewind {
         return;
     }
     let Inner { servers, rng, now, checker, .. } = &mut *world;
@@ -179,12 +179,12 @@ fn promote_standby(sim: &Simulation, node: Name, writes: TestWrites) {
             TestWrites::Few => {}
             TestWrites::Bulk => process.bulk_load = BULK_LOAD,
         }
-        checker.made_by_hand.insert(node);
+        checker.manually_promoted.insert(node);
         checker.chosen.insert(node);
     }
 }
 
-/// `pg_ctl stop`, in maintenance mode only.
+/// Simulates `pg_ctl stop`, in maintenance mode only.
 pub(crate) fn stop(sim: &Simulation, node: Name) {
     let Inner { servers, rng, now, checker, .. } = &mut *sim.world.lock();
     if let Some(server) = servers.get_mut(node).filter(|_| checker.is_paused()) {
@@ -192,15 +192,15 @@ pub(crate) fn stop(sim: &Simulation, node: Name) {
     }
 }
 
-/// `quoratectl reinit`. An operator who `insists` adds `--force --from-leader`.
-pub(crate) fn reinitialize(sim: &mut Simulation, node: Name, insists: bool) {
+/// Simulates `quoratectl reinit`. `force` adds `--force --from-leader`.
+pub(crate) fn reinitialize(sim: &mut Simulation, node: Name, force: bool) {
     sim.world.lock().checker.reinitialized.insert(node);
     if let Some(handle) = sim.host(node).handle() {
-        sim.host(node).spawn(async move { drop(handle.reinitialize(insists, insists).await) });
+        sim.host(node).spawn(async move { drop(handle.reinitialize(force, force).await) });
     }
 }
 
-/// What `POST /failover` does while nobody leads.
+/// Simulates `POST /failover` while there is no leader.
 pub(crate) fn fail_over_to(sim: &Simulation, candidate: Name) {
     let mut world = sim.world.lock();
     let request = json!({"member": candidate}).to_string();
@@ -208,9 +208,9 @@ pub(crate) fn fail_over_to(sim: &Simulation, candidate: Name) {
     world.checker.requested_at = Some(world.now);
 }
 
-/// What `POST /switchover` on the leader does, or `POST /failover` unless the request is `planned`.
+/// Simulates `POST /switchover` on the leader if `planned` is set, and `POST /failover` otherwise.
 pub(crate) fn switchover(sim: &mut Simulation, candidate: Option<Name>, planned: bool) {
-    let Some(leader) = Whom::Leader.resolve(sim) else { return };
+    let Some(leader) = Target::Leader.resolve(sim) else { return };
     let Some(handle) = sim.host(leader).handle() else { return };
     let from = Some(MemberName::from(leader)).filter(|_| planned);
     let request = FailoverRequest { leader: from, candidate: candidate.map(MemberName::from), scheduled_at: None };

@@ -1,4 +1,4 @@
-//! The store is restored or wiped.
+//! Store rollbacks: a restore from a backup, or a wipe.
 
 use super::Simulation;
 use crate::scenario::changes::StoreKey;
@@ -14,7 +14,7 @@ pub(crate) fn back_up(sim: &Simulation) {
 pub(crate) fn roll_back(sim: &Simulation, kind: Rollback) {
     let mut world = sim.world.lock();
     let (backup, now) = (world.backup.take(), world.now);
-    // An empty node would found another cluster.
+    // An empty node would bootstrap a new cluster.
     if backup.is_none() && world.servers.values().any(|server| server.data.is_none()) {
         return;
     }
@@ -29,8 +29,8 @@ pub(crate) fn roll_back(sim: &Simulation, kind: Rollback) {
     if kind == Rollback::Blind {
         (checker.blind, checker.strict) = (true, false);
         checker.waive(Exemption::BlindRollback, now, STALE);
-        checker.give_up_rows(Exemption::BlindRollback, |_| true);
-        // The operator repeats the changes of the configuration that the rollback has undone.
+        checker.exempt_rows(Exemption::BlindRollback, |_| true);
+        // The operator reapplies the configuration changes that the rollback has undone.
         world.configure(serde_json::Map::new());
     }
 }

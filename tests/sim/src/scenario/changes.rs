@@ -1,11 +1,11 @@
-//! Configuration changes and store keys that a simulated operator touches.
+//! The configuration changes that a simulated operator makes, and the store keys that the operator tampers with.
 
 use fastrand::Rng;
 use serde_json::{Map, Value, json};
 
 use super::Mode;
 
-/// Another dynamic configuration.
+/// A change to the dynamic configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     Ttl(u64),
@@ -30,7 +30,7 @@ impl Change {
         }
     }
 
-    /// What it is about: two changes of one setting exclude each other.
+    /// Returns the name of the affected setting. Two changes to the same setting must not overlap.
     pub(crate) const fn setting(self) -> &'static str {
         match self {
             Self::Ttl(_) => "ttl",
@@ -59,7 +59,7 @@ impl Change {
     }
 }
 
-/// A key of the store, or several.
+/// A key in the store. `Members` covers all member keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreKey {
     Leader,

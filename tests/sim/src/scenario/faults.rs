@@ -1,4 +1,4 @@
-//! What goes wrong, and what operators do.
+//! The faults and operator actions that a scenario can inject.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,229 +9,229 @@ use super::changes::{Change, StoreKey};
 use crate::Name;
 use crate::model::network::Plane;
 
-/// Whom it hits.
+/// The node that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Whom {
-    /// Whoever holds the lock when it begins.
+pub enum Target {
+    /// The lock holder at the time the fault begins.
     Leader,
-    /// The first of those who do not.
+    /// The first node that does not hold the lock.
     Replica,
     /// The first standby that `/sync` lists.
     Synchronous,
-    /// The node whose transition has set off an [`Ambush`](crate::Ambush).
+    /// The node whose transition fired the [`Trigger`](crate::Trigger).
     Actor,
     Node(Name),
 }
 
-/// What goes wrong, or is done.
+/// A kind of fault or operator action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum FaultKind {
     // ---- the network and the store ------------------------------------------------------------------------------------
-    /// The node and the store do not hear each other.
-    CutFromStore(Whom),
-    /// Only one direction: to the store, or from it.
-    DeafToStore(Whom, bool),
-    /// The node's agent and the others' do not hear each other.
-    CutFromPeers(Whom),
-    /// The node's PostgreSQL and the others' do not hear each other.
-    CutReplication(Whom),
-    /// All of it.
-    Isolated(Whom),
-    /// All of it but the store.
-    OnlyStore(Whom),
+    /// The node is partitioned from the store.
+    CutFromStore(Target),
+    /// Only one direction is blocked: to the store if the flag is set, and from the store otherwise.
+    OneWayStoreCut(Target, bool),
+    /// The node's agent is partitioned from the other agents.
+    CutFromPeers(Target),
+    /// The node's PostgreSQL is partitioned from the other servers.
+    CutReplication(Target),
+    /// The node is partitioned on every plane.
+    Isolated(Target),
+    /// The node can reach only the store.
+    OnlyStore(Target),
     StoreSilent,
     StoreRefuses,
-    /// The store is backed up when this begins, and restored when it ends.
+    /// The store is backed up when the fault begins, and restored when it ends.
     StoreRestored(Rollback),
-    /// The store loses everything.
+    /// The store loses all of its data.
     StoreWiped(Rollback),
-    /// The node's watch stays open and delivers nothing.
-    SilentWatch(Whom),
-    /// Messages to and from the node are lost, doubled and late; WAL is only late.
-    BadWeather(Whom, Plane),
+    /// The node's watch stays open but delivers no events.
+    SilentWatch(Target),
+    /// Messages to and from the node are lost, duplicated and delayed. WAL is only delayed.
+    FlakyNetwork(Target, Plane),
 
     // ---- processes and machines ---------------------------------------------------------------------------------------
-    /// The agent is stopped (SIGSTOP).
-    AgentStalls(Whom),
-    /// The agent is told to end, which stops PostgreSQL, and started again in the end.
-    AgentEnds(Whom),
-    /// The agent is killed, and started again in the end.
-    AgentDies(Whom),
-    PostgresDies(Whom),
-    /// Only the postmaster is killed. A backend can still commit for as long as this lasts.
-    PostmasterKilled(Whom),
+    /// The agent is frozen (SIGSTOP).
+    AgentStalls(Target),
+    /// The agent shuts down gracefully, which stops PostgreSQL. It is restarted when the fault ends.
+    AgentEnds(Target),
+    /// The agent is killed. It is restarted when the fault ends.
+    AgentDies(Target),
+    PostgresDies(Target),
+    /// Only the postmaster is killed. A backend can still commit until the fault ends.
+    PostmasterKilled(Target),
     /// The postmaster ignores every signal.
-    Unstoppable(Whom),
+    Unstoppable(Target),
     /// The agent's loop blocks on the data directory. Its other tasks keep running.
-    LoopHangs(Whom),
-    /// The `pre_promote` script takes until this ends.
-    SlowPrePromote(Whom),
+    LoopHangs(Target),
+    /// The `pre_promote` script blocks until the fault ends.
+    SlowPrePromote(Target),
     /// A running standby's timeline is read before a timeline switch, and its position after it.
-    TornReads(Whom),
-    /// A new `synchronous_standby_names` takes effect late, or not before this ends.
-    SlowReload(Whom),
+    TornReads(Target),
+    /// A new `synchronous_standby_names` does not take effect before the fault ends.
+    SlowReload(Target),
     /// The checkpointer is in a fast checkpoint and does not read the configuration.
-    FastCheckpoint(Whom),
-    /// A standby that starts meanwhile accepts connections long before it has replayed its own WAL.
-    SlowReplay(Whom),
-    /// The node's writes of `/sync` reach the store only when this ends.
-    LateSyncWrites(Whom),
-    /// Power is lost; what was not on disk is gone.
-    MachineDies(Whom),
-    /// The whole machine sleeps.
-    MachineSleeps(Whom),
-    /// The node's disk is replaced by an empty one. Nothing happens if no other node leads: it may have the last copy.
-    DataLost(Whom),
-    /// The node gets the disk of another cluster, and an empty one in the end.
-    ForeignData(Whom),
-    /// Nothing reaches the disk.
-    DiskStalls(Whom),
-    /// PostgreSQL ends, and cannot be started: its disk is full.
-    NoStart(Whom),
-    /// PostgreSQL has much to recover when it is started.
-    SlowStart(Whom),
-    /// PostgreSQL's last checkpoint takes long when it is stopped in order.
-    SlowStop(Whom),
-    /// The wall clock is set forward or back by so many seconds.
-    ClockJumps(Whom, i64),
-    /// Every process of the running PostgreSQL is frozen. Only a kill ends that early.
-    PostgresHangs(Whom),
-    /// The running postmaster accepts no connections. Its backends go on.
-    PostmasterHangs(Whom),
+    FastCheckpoint(Target),
+    /// A standby that starts during the fault accepts connections long before it has replayed its own WAL.
+    SlowReplay(Target),
+    /// The node's writes to `/sync` reach the store only when the fault ends.
+    LateSyncWrites(Target),
+    /// The machine loses power, and unflushed data is lost.
+    MachineDies(Target),
+    /// The whole machine is suspended.
+    MachineSleeps(Target),
+    /// The node's disk is replaced by an empty one. Skipped unless another node leads, because this node may have the last copy.
+    DataLost(Target),
+    /// The node gets another cluster's disk, and an empty disk when the fault ends.
+    ForeignData(Target),
+    /// No write reaches the disk.
+    DiskStalls(Target),
+    /// PostgreSQL crashes and cannot be started, as if its disk were full.
+    NoStart(Target),
+    /// PostgreSQL needs a long recovery when it starts.
+    SlowStart(Target),
+    /// PostgreSQL needs a long checkpoint in a clean shutdown.
+    SlowStop(Target),
+    /// The wall clock jumps forward or backward by the given number of seconds.
+    ClockJumps(Target, i64),
+    /// Every process of the running PostgreSQL is frozen. Only a kill ends the fault early.
+    PostgresHangs(Target),
+    /// The running postmaster accepts no connections. Its backends keep running.
+    PostmasterHangs(Target),
     /// The promotion request cannot be written.
-    PromotionRejected(Whom),
+    PromotionRejected(Target),
     /// A requested promotion makes no progress.
-    PromotionStalls(Whom),
-    /// An orderly shutdown makes no progress.
-    ShutdownStalls(Whom),
+    PromotionStalls(Target),
+    /// A clean shutdown makes no progress.
+    ShutdownStalls(Target),
     /// A healthy server waits for an external command in each shutdown and promotion.
-    SlowCommand(Whom),
+    SlowCommand(Target),
     /// The CPU and the disk are saturated: every probe times out, and the server still commits.
-    Overloaded(Whom),
+    Overloaded(Target),
     /// The next transaction writes more WAL than the default `maximum_lag_on_failover`.
-    BulkLoad(Whom),
-    /// The store grants the node leases of so many seconds at most.
-    ShortLeases(Whom, u64),
+    BulkLoad(Target),
+    /// The store limits the node's leases to the given number of seconds.
+    ShortLeases(Target, u64),
     /// The watchdog device cannot be opened.
-    NoWatchdog(Whom),
+    NoWatchdog(Target),
 
-    // ---- what operators do --------------------------------------------------------------------------------------------
-    /// Somebody asks for a switchover, to whoever is best.
+    // ---- operator actions ---------------------------------------------------------------------------------------------
+    /// The operator requests a switchover to the best candidate.
     Switchover,
-    /// Somebody asks for a switchover to this node.
-    SwitchoverTo(Whom),
-    /// Somebody asks for a failover to this node, whoever leads.
-    Failover(Whom),
-    /// Somebody restarts the node's PostgreSQL.
-    Restart(Whom),
-    /// Somebody builds the node anew.
-    Reinitialize(Whom),
-    /// A standby cluster becomes one of its own, and the primary that it followed is gone.
+    /// The operator requests a switchover to this node.
+    SwitchoverTo(Target),
+    /// The operator requests a failover to this node, regardless of the current leader.
+    Failover(Target),
+    /// The operator restarts the node's PostgreSQL.
+    Restart(Target),
+    /// The operator reinitializes the node.
+    Reinitialize(Target),
+    /// The remote primary fails, and the standby cluster is promoted to an independent cluster.
     ClusterPromoted,
     /// The operator starts a major upgrade, and confirms it when it is ready.
     Upgrade,
-    /// The same for a restore to the present moment.
+    /// The operator starts a restore to the current position, and confirms it when it is ready.
     Restore,
-    /// Maintenance mode.
+    /// Maintenance mode is on until the fault ends.
     Paused,
-    /// In maintenance mode somebody promotes the node by hand.
-    PromotedByHand(Whom),
-    /// Somebody promotes a standby while another node leads, in or out of maintenance mode.
-    PromotedByMistake(Whom, TestWrites),
-    /// In maintenance mode somebody stops the node's PostgreSQL by hand.
-    StoppedByHand(Whom),
-    /// The dynamic configuration says something else.
+    /// The operator promotes the node manually in maintenance mode.
+    PromotedByHand(Target),
+    /// The operator promotes a standby while another node leads, in or out of maintenance mode.
+    PromotedByMistake(Target, TestWrites),
+    /// The operator stops the node's PostgreSQL manually in maintenance mode.
+    StoppedByHand(Target),
+    /// The dynamic configuration is changed until the fault ends.
     Configured(Change),
-    /// Somebody deletes a key of the store.
+    /// The operator deletes a key from the store.
     KeyDeleted(StoreKey),
-    /// Somebody writes nonsense into a key of the store.
+    /// The operator overwrites a key in the store with an invalid value.
     KeyDamaged(StoreKey),
 }
 
-/// What is written to a standby that was promoted by mistake.
+/// The write load on a standby that was promoted by mistake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TestWrites {
     None,
-    /// As much as to the leader.
+    /// The same write rate as on the leader.
     Few,
-    /// So much that its position stays the highest.
+    /// Enough WAL to keep this node's position the highest.
     Bulk,
 }
 
 /// Whether agents are able to notice a store rollback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rollback {
-    /// Some member that saw the store before is running and reachable: there must be no split brain and no loss.
+    /// A member that saw the store before the rollback is running and reachable. There must be no split brain and no data loss.
     Witnessed,
-    /// Other faults may hide it. The cluster must still recover, with an operator's help.
+    /// Other faults may hide the rollback. The cluster must still recover, with an operator's help.
     Blind,
 }
 
-/// Something that goes wrong for a while.
+/// A fault with a start time and a duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// After the cluster was complete.
+    /// The start time, measured from when the initial cluster was complete.
     pub at: Duration,
     pub lasts: Duration,
-    pub what: What,
+    pub kind: FaultKind,
 }
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "at {:>7.2} s for {:>6.2} s: {:?}", self.at.as_secs_f64(), self.lasts.as_secs_f64(), self.what)
+        write!(f, "at {:>7.2} s for {:>6.2} s: {:?}", self.at.as_secs_f64(), self.lasts.as_secs_f64(), self.kind)
     }
 }
 
-impl What {
-    pub(crate) fn whom(&mut self) -> Option<&mut Whom> {
+impl FaultKind {
+    pub(crate) fn target(&mut self) -> Option<&mut Target> {
         match self {
-            Self::CutFromStore(whom)
-            | Self::DeafToStore(whom, _)
-            | Self::CutFromPeers(whom)
-            | Self::CutReplication(whom)
-            | Self::Isolated(whom)
-            | Self::OnlyStore(whom)
-            | Self::BadWeather(whom, _)
-            | Self::AgentStalls(whom)
-            | Self::AgentEnds(whom)
-            | Self::AgentDies(whom)
-            | Self::PostgresDies(whom)
-            | Self::PostmasterKilled(whom)
-            | Self::Unstoppable(whom)
-            | Self::LoopHangs(whom)
-            | Self::SlowPrePromote(whom)
-            | Self::TornReads(whom)
-            | Self::SlowReload(whom)
-            | Self::FastCheckpoint(whom)
-            | Self::SlowReplay(whom)
-            | Self::LateSyncWrites(whom)
-            | Self::SilentWatch(whom)
-            | Self::SwitchoverTo(whom)
-            | Self::MachineDies(whom)
-            | Self::MachineSleeps(whom)
-            | Self::DataLost(whom)
-            | Self::ForeignData(whom)
-            | Self::DiskStalls(whom)
-            | Self::NoStart(whom)
-            | Self::SlowStart(whom)
-            | Self::SlowStop(whom)
-            | Self::ClockJumps(whom, _)
-            | Self::NoWatchdog(whom)
-            | Self::PostgresHangs(whom)
-            | Self::PostmasterHangs(whom)
-            | Self::PromotionRejected(whom)
-            | Self::PromotionStalls(whom)
-            | Self::SlowCommand(whom)
-            | Self::ShutdownStalls(whom)
-            | Self::Overloaded(whom)
-            | Self::BulkLoad(whom)
-            | Self::ShortLeases(whom, _)
-            | Self::Failover(whom)
-            | Self::Restart(whom)
-            | Self::Reinitialize(whom)
-            | Self::PromotedByHand(whom)
-            | Self::PromotedByMistake(whom, _)
-            | Self::StoppedByHand(whom) => Some(whom),
+            Self::CutFromStore(target)
+            | Self::OneWayStoreCut(target, _)
+            | Self::CutFromPeers(target)
+            | Self::CutReplication(target)
+            | Self::Isolated(target)
+            | Self::OnlyStore(target)
+            | Self::FlakyNetwork(target, _)
+            | Self::AgentStalls(target)
+            | Self::AgentEnds(target)
+            | Self::AgentDies(target)
+            | Self::PostgresDies(target)
+            | Self::PostmasterKilled(target)
+            | Self::Unstoppable(target)
+            | Self::LoopHangs(target)
+            | Self::SlowPrePromote(target)
+            | Self::TornReads(target)
+            | Self::SlowReload(target)
+            | Self::FastCheckpoint(target)
+            | Self::SlowReplay(target)
+            | Self::LateSyncWrites(target)
+            | Self::SilentWatch(target)
+            | Self::SwitchoverTo(target)
+            | Self::MachineDies(target)
+            | Self::MachineSleeps(target)
+            | Self::DataLost(target)
+            | Self::ForeignData(target)
+            | Self::DiskStalls(target)
+            | Self::NoStart(target)
+            | Self::SlowStart(target)
+            | Self::SlowStop(target)
+            | Self::ClockJumps(target, _)
+            | Self::NoWatchdog(target)
+            | Self::PostgresHangs(target)
+            | Self::PostmasterHangs(target)
+            | Self::PromotionRejected(target)
+            | Self::PromotionStalls(target)
+            | Self::SlowCommand(target)
+            | Self::ShutdownStalls(target)
+            | Self::Overloaded(target)
+            | Self::BulkLoad(target)
+            | Self::ShortLeases(target, _)
+            | Self::Failover(target)
+            | Self::Restart(target)
+            | Self::Reinitialize(target)
+            | Self::PromotedByHand(target)
+            | Self::PromotedByMistake(target, _)
+            | Self::StoppedByHand(target) => Some(target),
             Self::StoreSilent
             | Self::StoreRefuses
             | Self::StoreRestored(_)
@@ -247,30 +247,30 @@ impl What {
         }
     }
 
-    /// The same with `actor` in the place of [`Whom::Actor`].
-    pub(crate) fn aimed_at(mut self, actor: Name) -> Self {
-        if let Some(whom @ Whom::Actor) = self.whom() {
-            *whom = Whom::Node(actor);
+    /// Returns this fault with [`Target::Actor`] replaced by `actor`.
+    pub(crate) fn with_actor(mut self, actor: Name) -> Self {
+        if let Some(target @ Target::Actor) = self.target() {
+            *target = Target::Node(actor);
         }
         self
     }
 
-    /// Whether both cannot go on at once: they are the same, or about the life of one process, or of the one store.
+    /// Whether two faults must not overlap: they are equal, or affect the same agent's lifecycle, the store's mode, a setting or a key.
     pub fn excludes(self, other: Self) -> bool {
-        let victim = |what| match what {
-            Self::AgentStalls(whom)
-            | Self::AgentDies(whom)
-            | Self::AgentEnds(whom)
-            | Self::MachineDies(whom)
-            | Self::MachineSleeps(whom) => Some(Some(whom)),
+        let victim = |kind| match kind {
+            Self::AgentStalls(target)
+            | Self::AgentDies(target)
+            | Self::AgentEnds(target)
+            | Self::MachineDies(target)
+            | Self::MachineSleeps(target) => Some(Some(target)),
             Self::StoreSilent | Self::StoreRefuses => Some(None),
             _ => None,
         };
-        self == other || (victim(self).is_some() && victim(self) == victim(other)) || self.changes_what(other)
+        self == other || (victim(self).is_some() && victim(self) == victim(other)) || self.changes_same_item(other)
     }
 
-    /// Whether both change the same setting or key, which each sets back in the end.
-    fn changes_what(self, other: Self) -> bool {
+    /// Whether both faults change the same setting or key, which each restores when it ends.
+    fn changes_same_item(self, other: Self) -> bool {
         match (self, other) {
             (Self::Configured(one), Self::Configured(other)) => one.setting() == other.setting(),
             (Self::KeyDamaged(one) | Self::KeyDeleted(one), Self::KeyDamaged(other) | Self::KeyDeleted(other)) => one == other,
@@ -279,7 +279,7 @@ impl What {
     }
 }
 
-/// For so long after a rollback the store's content says nothing about the cluster.
+/// How long after a rollback the store's content may not reflect the state of the cluster.
 pub(crate) const STALE: Duration = Duration::from_secs(150);
 
 pub(crate) fn millis(rng: &mut Rng, range: std::ops::Range<u64>) -> Duration {

@@ -12,12 +12,12 @@ pub enum Profile {
     Defaults,
     /// `packaging/patroni.yml`: the defaults with `use_pg_rewind`.
     Sample,
-    /// The sample with `ttl` 5, and whichever optional features the scenario has.
+    /// The sample settings with `ttl` 5, plus the scenario's optional features.
     Fast,
 }
 
 impl Profile {
-    /// `None` keeps a scenario's own settings, which include automatic reinitialization.
+    /// Picks a random profile. `None` keeps the scenario's own settings, which include automatic reinitialization.
     pub(crate) fn random(rng: &mut Rng) -> Option<Self> {
         match rng.u8(0..8) {
             0 | 1 => Some(Self::Defaults),
@@ -27,7 +27,7 @@ impl Profile {
         }
     }
 
-    /// `scenario` with these settings.
+    /// Returns `scenario` with this profile's settings.
     pub fn apply(self, scenario: Scenario) -> Scenario {
         let scenario = Scenario { use_pg_rewind: self != Self::Defaults, reinitializes: false, maximum_lag: 1 << 20, ..scenario };
         if self == Self::Fast {
@@ -44,7 +44,7 @@ mod tests {
     use crate::Mode;
 
     #[test]
-    fn the_sample_profile_has_the_settings_of_the_shipped_file() {
+    fn sample_profile_matches_the_shipped_configuration() {
         let file = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/patroni.yml")).expect("the file exists");
         let lines = file.lines().filter_map(|line| line.split('#').next()).filter(|line| !line.trim().is_empty());
         let section = lines.skip_while(|line| line.trim() != "dcs:").skip(1).take_while(|line| line.starts_with("    "));

@@ -1,4 +1,4 @@
-//! How the cluster of a scenario is configured, beside its mode.
+//! The configuration of a scenario's cluster, apart from its replication mode.
 
 use dcs_core::model::Tags;
 use fastrand::Rng;
@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use crate::Name;
 
-/// The name of the permanent slot, where there is one.
+/// The name of the permanent slot, if the setup has one.
 pub const PERMANENT_SLOT: &str = "keep";
 
 /// A tag of a node.
@@ -18,7 +18,7 @@ pub enum Tag {
     NoSync,
     SyncPriority(i64),
     CloneFrom,
-    /// It gets its log from the archive alone.
+    /// The node gets its WAL only from the archive.
     NoStream,
     ReplicateFrom(Name),
 }
@@ -38,15 +38,15 @@ impl Tag {
     }
 }
 
-/// What is configured. By default nothing of it.
+/// The optional features of a cluster. All are off by default.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setup {
     pub failsafe: bool,
-    /// Whether the lease guard is `automatic`, and not off.
+    /// Whether the lease guard is `automatic` rather than `off`.
     pub lease_guard: bool,
     pub watchdog: WatchdogMode,
     pub permanent_slot: bool,
-    /// Whether the cluster follows the primary of another one.
+    /// Whether this is a standby cluster, which follows another cluster's primary.
     pub standby: bool,
     pub tags: Vec<(Name, Tag)>,
     /// The nodes of each site. If there are any, every commit must reach a second site, in strict mode.
@@ -68,7 +68,7 @@ impl Default for Setup {
 }
 
 impl Setup {
-    /// What a seed draws for these nodes.
+    /// Draws a random setup for `nodes`.
     pub(crate) fn random(rng: &mut Rng, nodes: &[Name]) -> Self {
         Self {
             failsafe: rng.u8(0..4) == 0,
@@ -85,7 +85,7 @@ impl Setup {
         }
     }
 
-    /// The same with one thing less, in every way there is.
+    /// Returns every setup that has exactly one feature or tag fewer than this one.
     pub(crate) fn simpler(&self) -> Vec<Self> {
         let usual = Self::default();
         let mut simpler = vec![
@@ -104,7 +104,7 @@ impl Setup {
         simpler
     }
 
-    /// Its part of the dynamic configuration.
+    /// Returns the setup's part of the dynamic configuration.
     pub(crate) fn settings(&self) -> Map<String, Value> {
         let mut settings = Map::new();
         settings.insert("failsafe_mode".to_owned(), json!(self.failsafe));
@@ -123,7 +123,7 @@ impl Setup {
         settings
     }
 
-    /// The number of the site of `name`.
+    /// Returns the index of the site that contains `name`.
     pub(crate) fn site_of(&self, name: &str) -> Option<usize> {
         self.sites.iter().position(|nodes| nodes.contains(&name))
     }
@@ -132,7 +132,7 @@ impl Setup {
         Tags(self.tags.iter().filter(|(node, _)| *node == name).map(|(_, tag)| tag.entry()).collect())
     }
 
-    /// Whom the standby `name` streams from while `leader` leads; nothing: it has the archive.
+    /// Returns the node that the standby `name` streams from while `leader` leads, or `None` if it uses only the archive.
     pub(crate) fn upstream_of(&self, name: Name, leader: &str) -> Option<Name> {
         let tags = self.tags.iter().filter(|(node, _)| *node == name).map(|(_, tag)| *tag);
         let mut upstream = crate::name_of(leader);
@@ -151,7 +151,7 @@ impl Setup {
     }
 }
 
-/// Few nodes have tags, and the first one, which makes the cluster, has none.
+/// Draws tags for a few nodes. The first node, which bootstraps the cluster, gets none.
 fn tags(rng: &mut Rng, nodes: &[Name]) -> Vec<(Name, Tag)> {
     let others = &nodes[1..];
     let mut tags = Vec::new();
@@ -159,7 +159,7 @@ fn tags(rng: &mut Rng, nodes: &[Name]) -> Vec<(Name, Tag)> {
         let tag = if rng.bool() { Tag::NoFailover } else { Tag::FailoverPriority(rng.i64(0..=3)) };
         tags.push((others[rng.usize(..others.len())], tag));
     }
-    // One at most: somebody must be left for whom commits can wait.
+    // At most one node gets such a tag, so that a candidate for synchronous standby remains.
     if rng.u8(0..3) == 0 {
         let at = rng.usize(..others.len());
         let upstream = others[(at + 1) % others.len()];

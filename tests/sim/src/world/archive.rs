@@ -1,4 +1,4 @@
-//! The archive that all servers of the cluster share.
+//! The WAL archive that all servers of the cluster share.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use crate::Name;
 use crate::model::server::{Phase, RETRY, Server};
 use crate::model::wal::Wal;
 
-/// After this time a segment is archived, full or not (`archive_timeout`).
+/// The interval at which WAL is archived, whether or not a segment is full (`archive_timeout`).
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What was archived, by the timeline of the primary that did it.
+/// The archived WAL, keyed by the timeline of the primary that archived it.
 #[derive(Debug, Default)]
 pub struct Archive {
     logs: BTreeMap<u32, Wal>,
@@ -19,18 +19,18 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// The log of the newest timeline that goes on from where `own` ends.
+    /// Returns the WAL of the newest timeline that continues from the end of `own`.
     fn beyond(&self, own: &Wal) -> Option<&Wal> {
         self.logs.values().rev().find(|log| log.end() > own.end() && log.continues(own))
     }
 }
 
-/// Where there is an archive, a new primary archives its history file at once, and whoever is promoted later finds it and chooses another number.
+/// Models that a new primary archives its history file immediately, so a node that is promoted later picks another timeline ID.
 fn share_history_files(servers: &mut BTreeMap<Name, Box<Server>>) {
     if !servers.values().any(|server| server.restores) {
         return;
     }
-    let archiving = servers.values().filter(|server| !server.stands_still()).filter_map(|server| {
+    let archiving = servers.values().filter(|server| !server.is_halted()).filter_map(|server| {
         let in_production = server.process.as_ref()?.phase == Phase::Production;
         server.data.as_ref().filter(|_| in_production)
     });
@@ -40,13 +40,13 @@ fn share_history_files(servers: &mut BTreeMap<Name, Box<Server>>) {
     }
 }
 
-/// Primaries archive, and standbys restore.
+/// Runs one step in which primaries archive WAL and standbys restore it.
 pub fn step(world: &mut Inner) {
     let Inner { archive, servers, now, .. } = world;
     share_history_files(servers);
     if *now >= archive.next {
         archive.next = *now + TIMEOUT;
-        for server in servers.values().filter(|server| !server.stands_still()) {
+        for server in servers.values().filter(|server| !server.is_halted()) {
             let (Some(data), Some(process)) = (&server.data, &server.process) else { continue };
             if process.phase == Phase::Production {
                 let log = archive.logs.entry(data.wal.timeline).or_insert_with(|| {
@@ -54,7 +54,7 @@ pub fn step(world: &mut Inner) {
                     log.truncate(data.wal.flushed);
                     log
                 });
-                // What is there is not overwritten.
+                // Archived WAL is never overwritten.
                 if log.agrees_with(&data.wal) {
                     log.receive(&data.wal, data.wal.flushed);
                     log.flush();
@@ -63,7 +63,7 @@ pub fn step(world: &mut Inner) {
         }
     }
     let mut damaged = Vec::new();
-    for server in servers.values_mut().filter(|server| server.restores && !server.stands_still()) {
+    for server in servers.values_mut().filter(|server| server.restores && !server.is_halted()) {
         let (Some(data), Some(process)) = (&mut server.data, &mut server.process) else { continue };
         let restores = matches!(process.phase, Phase::Recovery { redo_until, .. } if redo_until <= *now) && data.upstream.is_none();
         if !restores || process.replays_own_log || process.receiver.next_attempt > *now {

@@ -1,4 +1,4 @@
-//! What must hold, in every moment of every history.
+//! The invariants that are checked in every step of every history.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -7,67 +7,67 @@ use ha_engine::operation::Operation;
 
 use super::Inner;
 use super::exemption::{Exemption, Used};
-use super::health::{Lasting, Liveness};
+use super::health::{ConditionTimer, Liveness};
 use super::rows::Acknowledged;
 use super::switchover::Handover;
 use crate::Name;
 use crate::model::network::Plane;
 use crate::model::server::Phase;
-use crate::scenario::ambush::Transition;
 use crate::scenario::changes::StoreKey;
+use crate::scenario::trigger::Transition;
 
-/// What the simulation sees of an agent's beliefs.
+/// An agent's own view of its state, as the simulation samples it.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Glimpse {
-    /// How long it still believes to hold the lock, by its own clock.
+pub struct AgentView {
+    /// The remaining time of the agent's lease, by its own clock.
     pub lease_left: Duration,
-    /// It leads without the store, by the word of all others.
-    pub by_word: bool,
-    /// It believes in maintenance mode.
+    /// The agent leads without the store, because all other members have acknowledged its failsafe request.
+    pub failsafe_active: bool,
+    /// The agent considers maintenance mode to be on.
     pub paused: bool,
-    /// It tells the other members that it takes no part in elections.
+    /// The agent advertises to the other members that it does not take part in elections.
     pub withdrawn: bool,
-    /// It reports that its required watchdog is unusable.
+    /// The agent reports that its required watchdog is unusable.
     pub watchdog_failed: bool,
 }
 
-/// What the simulation knows of one agent: what it may be held responsible for.
+/// The checker's record of one agent, which determines the invariants that the agent must uphold.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AgentState {
-    /// Its process exists and is not stopped.
+    /// The agent's process exists and is not frozen.
     pub runs: bool,
-    /// It has held a lease, or its server was not writable, since it last came to (again), or since maintenance mode.
+    /// The agent has held a lease, or its server was not writable, since it last started, resumed or left maintenance mode.
     pub responsible: bool,
-    /// Since when it runs without an interruption.
+    /// The start of the agent's current uninterrupted run.
     pub since: Duration,
-    /// Its engine decides: it is past its start-up, which waits for the store.
+    /// The engine is making decisions: it has finished its startup, which waits for the store.
     pub decides: bool,
-    /// It was told to shut down.
+    /// The agent was asked to shut down.
     pub ends: bool,
-    pub sees: Glimpse,
-    /// Since when it believes in maintenance mode.
+    pub view: AgentView,
+    /// The time since which the agent considers maintenance mode to be on.
     pub paused_since: Option<Duration>,
-    /// Until when all others have given their word that they do not ask for the lock.
-    pub has_word_until: Duration,
+    /// The time until which all other members have promised not to request the lock.
+    pub failsafe_until: Duration,
 }
 
 impl AgentState {
-    pub(crate) fn see(&mut self, glimpse: Glimpse, now: Duration) {
-        self.sees = glimpse;
-        if glimpse.by_word {
-            self.has_word_until = now + glimpse.lease_left;
+    pub(crate) fn update_view(&mut self, view: AgentView, now: Duration) {
+        self.view = view;
+        if view.failsafe_active {
+            self.failsafe_until = now + view.lease_left;
         }
-        self.responsible &= !glimpse.paused;
-        self.paused_since = if glimpse.paused { self.paused_since.or(Some(now)) } else { None };
+        self.responsible &= !view.paused;
+        self.paused_since = if view.paused { self.paused_since.or(Some(now)) } else { None };
     }
 }
 
-/// What is remembered, and what was found.
+/// The state that the invariant checks keep, and the violations that they have found.
 #[derive(Debug, Default)]
 pub struct Checker {
     /// Whether commits are synchronous.
     pub synchronous: bool,
-    /// Strict mode has been configured all the time, and every primary was made by an agent.
+    /// Strict mode has been configured throughout, and every primary was promoted by an agent.
     pub strict: bool,
     /// The nodes of each site, if commits must reach a second one.
     pub(crate) sites: &'static [&'static [Name]],
@@ -79,7 +79,7 @@ pub struct Checker {
     pub(crate) last_leader: Option<(Name, u32)>,
     /// The acknowledged rows in that node's history, oldest first.
     pub(crate) leaders_rows: Vec<Acknowledged>,
-    /// The flushed positions of the fit nodes in the last few seconds.
+    /// The flushed positions of the healthy nodes in the last few seconds.
     pub(crate) positions: VecDeque<BTreeMap<Name, u64>>,
     /// The node that took the lock last, if the stored request named it.
     pub(crate) named: Option<Name>,
@@ -87,56 +87,56 @@ pub struct Checker {
     pub(crate) shortest_ttl: Duration,
     /// Set if the settings turn divergence checks off.
     pub(crate) unchecked_divergence: Option<Exemption>,
-    /// Until when at most an operator may have misled agents about the lock, and how.
+    /// The latest time until which an operator's action may mislead agents about the lock, and the matching exemption.
     pub(crate) waived: Option<(Duration, Exemption)>,
-    /// When an operator last interfered, or the cluster was last out of order.
+    /// When an operator last interfered, or the cluster was last unhealthy.
     pub(crate) disturbed_at: Duration,
-    /// Until when the store's content may be that of a rollback.
+    /// The time until which the store's content may still stem from a rollback.
     pub(crate) stale_until: Duration,
-    /// There was a rollback that no agent may have noticed: no row is protected any more.
+    /// A rollback may have gone unnoticed by every agent, so no row is protected any more.
     pub(crate) blind: bool,
     pub(crate) handover: Option<Handover>,
     /// The nodes that, in this step, fed a watchdog that would outlast their lock.
     pub(crate) fed_late: BTreeSet<Name>,
-    /// Who was promoted when, to which timeline.
+    /// The time, node and new timeline of each promotion.
     pub promotions: Vec<(Duration, Name, u32)>,
-    /// How far behind, in bytes, a node may be promoted.
+    /// The maximum lag, in bytes, at which a node may be promoted.
     pub maximum_lag: u64,
     /// Nodes that must never lead.
     pub never_lead: BTreeSet<Name>,
-    /// Nodes that people have promoted or failed over to: they know better than a tag who may lead.
+    /// Nodes that an operator has promoted or failed over to. That choice overrides `nofailover`.
     pub(crate) chosen: BTreeSet<Name>,
-    /// Nobody may lead without a watchdog.
+    /// No node may lead without a watchdog.
     pub watchdog_required: bool,
-    /// When somebody last asked for something that agents do not do by themselves.
+    /// When an operator last requested an action that agents do not take on their own.
     pub requested_at: Option<Duration>,
-    /// Nodes that somebody has asked to be built anew.
+    /// Nodes whose reinitialization an operator has requested.
     pub(crate) reinitialized: BTreeSet<Name>,
-    /// Keys that somebody has deleted or damaged at any time.
+    /// Keys that an operator has deleted or damaged at any time.
     pub(crate) ever_tampered: Vec<StoreKey>,
     /// How many faults are tampering with keys now.
     pub(crate) tampering: u32,
     /// The keys whose loss may still mislead agents.
     pub(crate) tampered: Vec<StoreKey>,
     pub(crate) paused: bool,
-    /// Servers that people have promoted, as long as they may become a primary of which lock and `/sync` do not know.
-    pub(crate) made_by_hand: BTreeSet<Name>,
-    /// The protected row that lies furthest.
+    /// Manually promoted servers, for as long as they can be a primary that the lock and `/sync` do not reflect.
+    pub(crate) manually_promoted: BTreeSet<Name>,
+    /// The protected row with the highest WAL position.
     pub(crate) frontier: Option<Acknowledged>,
-    /// What the state of the store and the frontier were when `/sync` was last looked at.
-    pub(crate) looked: (u64, u64),
+    /// The store's revision and the frontier's position at the last check of `/sync`.
+    pub(crate) sync_checked_at: (u64, u64),
     pub(crate) owner: Option<String>,
-    /// Agents whose server is writable while somebody else has the lock.
-    pub(crate) without_lock: Lasting,
+    /// Agents whose server is writable while another node holds the lock.
+    pub(crate) without_lock: ConditionTimer,
     /// Leaders whose watchdog is not armed.
-    pub(crate) unarmed: Lasting,
+    pub(crate) unarmed: ConditionTimer,
     /// Servers that have ignored signals, until they are stopped or have a lease again.
     pub(crate) was_unstoppable: BTreeSet<Name>,
     pub(crate) liveness: Liveness,
-    /// The stored operation, and the revision of the store at which it was read.
+    /// The stored cluster operation. `operation_read_at` is the store revision at which it was read.
     pub(crate) operation: Option<Operation>,
     pub(crate) operation_read_at: u64,
-    /// The nodes that a committed operation has left with former data, until they run again. They need no slot.
+    /// The nodes that a committed operation has left with outdated data, until they start again. They need no slot.
     pub(crate) parked: BTreeSet<Name>,
     /// The last row that the old version acknowledged before a committed upgrade.
     pub(crate) upgraded_row: Option<Acknowledged>,
@@ -144,24 +144,24 @@ pub struct Checker {
     pub(crate) stopped_leader: Option<Name>,
 }
 
-/// The time that an agent reserves to cut clients off.
+/// The time that an agent reserves for disconnecting clients.
 const GUARD: Duration = Duration::from_millis(1_100);
 /// The `safety_margin` of every watchdog.
 const MARGIN: Duration = Duration::from_secs(5);
-/// How long an agent that has come to may take to find out that it must stop its server.
-pub(crate) const COMES_TO: Duration = Duration::from_secs(3);
-/// How long something may go on that was begun, or asked for, before maintenance mode.
-const BEGUN: Duration = Duration::from_secs(90);
-/// After the cluster has been in order for this long, every agent has rewritten its keys and read the others'.
-const RECOVERED: Duration = Duration::from_secs(30);
+/// How long an agent that has just started or resumed may take to detect that it must stop its server.
+pub(crate) const RESUME_GRACE: Duration = Duration::from_secs(3);
+/// How long an action may continue if it was started or requested before maintenance mode.
+const IN_FLIGHT_LIMIT: Duration = Duration::from_secs(90);
+/// After the cluster has been healthy for this long, every agent has rewritten its keys and read those of the others.
+const RECOVERY_PERIOD: Duration = Duration::from_secs(30);
 
 impl Checker {
-    /// Whether there is maintenance mode.
+    /// Whether maintenance mode is on.
     pub fn is_paused(&self) -> bool {
         self.paused
     }
 
-    /// Maintenance mode begins or ends. Agents take `settling` to find out.
+    /// Records the start or end of maintenance mode. Agents may take `settling` to notice its end.
     pub(crate) fn pause(&mut self, begins: bool, now: Duration, settling: Duration) {
         self.paused = begins;
         if !begins {
@@ -169,7 +169,7 @@ impl Checker {
         }
     }
 
-    /// Suspends the invariants about the lock until the cluster is in order again, for `limit` at most.
+    /// Suspends the lock invariants until the cluster is healthy again, for at most `limit`.
     pub(crate) fn waive(&mut self, exemption: Exemption, now: Duration, limit: Duration) {
         self.waived = self.waived.max(Some((now + limit, exemption)));
         self.disturbed_at = now;
@@ -181,8 +181,8 @@ impl Checker {
         self.disturbed_at = now;
     }
 
-    /// The rows that were acknowledged until now and that `matches` selects may be lost.
-    pub(crate) fn give_up_rows(&mut self, exemption: Exemption, matches: impl Fn(&Acknowledged) -> bool) {
+    /// Exempts from the durability checks the rows acknowledged so far that `matches` selects.
+    pub(crate) fn exempt_rows(&mut self, exemption: Exemption, matches: impl Fn(&Acknowledged) -> bool) {
         for row in self.acknowledged.iter_mut().filter(|row| row.is_protected() && matches(row)) {
             row.exemption = Some(exemption);
         }
@@ -191,7 +191,7 @@ impl Checker {
 }
 
 impl Inner {
-    /// Why the invariants about the lock are suspended.
+    /// Returns the reason why the lock invariants are suspended, if they are.
     pub(crate) fn lock_waiver(&self) -> Option<Exemption> {
         let waived = self.checker.waived.filter(|(until, _)| self.now < *until);
         Exemption::Maintenance.when(self.checker.paused).or(waived.map(|(_, exemption)| exemption))
@@ -201,13 +201,13 @@ impl Inner {
         Exemption::StaleStore.when(self.now < self.checker.stale_until)
     }
 
-    /// Why nothing can be expected to stop the server of `node` before the lock expires.
-    pub(crate) fn beyond_control(&self, node: Name) -> Option<Exemption> {
+    /// Returns the reason why nothing can be expected to stop the server of `node` before the lock expires, if there is one.
+    pub(crate) fn fencing_exemption(&self, node: Name) -> Option<Exemption> {
         let agent = self.checker.agents.get(node).copied().unwrap_or_default();
         let is_covered = (agent.runs && agent.responsible) || self.is_fenced(node);
         Exemption::ManualPromotion
-            .when(self.checker.made_by_hand.contains(node))
-            .or(Exemption::Maintenance.when(!is_covered && agent.sees.paused))
+            .when(self.checker.manually_promoted.contains(node))
+            .or(Exemption::Maintenance.when(!is_covered && agent.view.paused))
             .or(Exemption::Unfenced.when(!is_covered))
             .or(self.unstoppable(node))
     }
@@ -218,25 +218,25 @@ impl Inner {
         Exemption::Unstoppable.when((self.servers[node].unstoppable || self.checker.was_unstoppable.contains(node)) && !has_watchdog)
     }
 
-    /// Ends the exemptions that an operator has caused, once only the lock holder is a primary and every agent is at work.
+    /// Ends the exemptions that an operator has caused, once the lock holder is the only primary and every agent is working normally.
     fn end_exemptions(&mut self, writable: &[Name], owner: Option<Name>) {
         if self.checker.waived.is_none() && self.checker.tampered.is_empty() && !self.checker.blind {
             return;
         }
         let works = |(name, agent): (&Name, &AgentState)| {
             let has_store = self.store_mode == super::StoreMode::Up && self.network.is_reliable(Plane::Store, name, crate::STORE);
-            agent.decides && !agent.sees.paused && has_store && !self.servers[name].hangs && self.is_member(name)
+            agent.decides && !agent.view.paused && has_store && !self.servers[name].hangs && self.is_member(name)
         };
-        let is_led = owner.is_some_and(|owner| writable == [if self.follows_another() { crate::REMOTE } else { owner }]);
+        let is_led = owner.is_some_and(|owner| writable == [if self.is_standby_cluster() { crate::REMOTE } else { owner }]);
         if !is_led || self.checker.tampering > 0 || !self.checker.agents.iter().all(works) {
             self.checker.disturbed_at = self.now;
-        } else if self.now >= self.checker.disturbed_at + RECOVERED {
+        } else if self.now >= self.checker.disturbed_at + RECOVERY_PERIOD {
             (self.checker.waived, self.checker.blind) = (None, false);
             self.checker.tampered.clear();
         }
     }
 
-    /// The lock has gone from `former` to `next`.
+    /// Handles a change of the lock holder from `former` to `next`. Returns a violation if the acquisition was illegal.
     fn lock_changed(&mut self, former: Option<Name>, next: Option<Name>) -> Option<String> {
         self.checker.stopped_leader = None;
         if let Some(former) = former {
@@ -249,12 +249,12 @@ impl Inner {
         self.checker.named = self.json("failover").filter(|request| request["member"] == next).map(|_| next);
         if self.is_failover_candidate(next) {
             self.checker.chosen.insert(next);
-            self.give_up_rows_missing_on(next, Exemption::NamedCandidate);
+            self.exempt_rows_missing_on(next, Exemption::NamedCandidate);
         }
         self.check_acquisition(next)
     }
 
-    /// The invariants of every moment.
+    /// Checks the invariants that must hold in every step.
     pub fn check(&mut self) {
         let now = self.now;
         let writable: Vec<Name> = self.servers.values().filter(|server| server.can_commit(now)).map(|server| server.name).collect();
@@ -265,9 +265,9 @@ impl Inner {
                 && process.is_some_and(|process| matches!(process.phase, Phase::Promoting { .. }))
         };
         for (name, agent) in &mut self.checker.agents {
-            // With less left, whoever came to only now cannot stop its server in time.
+            // With less than `GUARD` left, an agent that has only just resumed cannot stop its server in time.
             let may_write = writable.contains(name) || resumes_promotion(name);
-            if agent.runs && !agent.sees.paused && (agent.sees.lease_left > GUARD || !may_write) {
+            if agent.runs && !agent.view.paused && (agent.view.lease_left > GUARD || !may_write) {
                 agent.responsible = true;
             }
         }
@@ -283,7 +283,7 @@ impl Inner {
         found.extend(self.check_handover(holder.filter(|_| has_changed), leader));
         if let Some(chosen) = holder.filter(|holder| self.is_operators_choice(holder)) {
             self.checker.strict = false;
-            self.give_up_rows_missing_on(chosen, Exemption::ManualPromotion);
+            self.exempt_rows_missing_on(chosen, Exemption::ManualPromotion);
         }
         if let Some(leader) = leader {
             self.note_leader(leader);
@@ -298,117 +298,118 @@ impl Inner {
                 || process.is_some_and(|process| matches!(process.phase, Phase::Promoting { .. } | Phase::Production))
         };
         let is_in_sync_key = |name: Name| !self.checker.synchronous || self.sync_key().is_some_and(|sync| sync["leader"] == name);
-        // A promotion by hand does not wait until the agent has said whom commits wait for.
-        let lists_nobody = || self.synchronous_standbys().is_empty();
+        // A manual promotion does not wait for the agent to set `synchronous_standby_names`.
+        let lists_no_standby = || self.synchronous_standbys().is_empty();
         let has_its_names = |name: Name| {
-            self.servers[name].process.as_ref().is_some_and(|process| process.new_names.is_none() && (process.waits || lists_nobody()))
+            self.servers[name].process.as_ref().is_some_and(|process| process.new_names.is_none() && (process.waits || lists_no_standby()))
         };
         let is_adopted =
             |name: Name| writable.contains(&name) && has_its_names(name) && owner.as_deref() == Some(name) && is_in_sync_key(name);
-        self.checker.made_by_hand =
-            self.checker.made_by_hand.iter().copied().filter(|name| becomes_primary(name) && !is_adopted(name)).collect();
+        self.checker.manually_promoted =
+            self.checker.manually_promoted.iter().copied().filter(|name| becomes_primary(name) && !is_adopted(name)).collect();
         for node in self.checker.agents.keys().copied().collect::<Vec<_>>() {
-            found.extend(self.check_duties(node, writable.contains(&node), owner.as_deref()));
+            found.extend(self.check_fencing_deadlines(node, writable.contains(&node), owner.as_deref()));
             found.extend(self.check_service(node, owner.as_deref()));
             found.extend(self.check_takeover(node, owner.as_deref()));
         }
         self.checker.owner = owner;
         found.extend(self.overlong_lease());
         let fed_late =
-            std::mem::take(&mut self.checker.fed_late).into_iter().filter(|node| self.checker.agents[node].has_word_until <= now);
+            std::mem::take(&mut self.checker.fed_late).into_iter().filter(|node| self.checker.agents[node].failsafe_until <= now);
         found
             .extend(fed_late.map(|node| format!("SAF20: {node} feeds its watchdog so late that it would fire after the lock has expired")));
         found.extend(self.unsafe_sync_key());
-        let torn = self.servers.values().filter(|server| server.process.is_some() && server.data.as_ref().is_some_and(|data| data.torn));
-        found.extend(torn.map(|server| format!("SAF12: {} runs on what a rewind has left that was broken off", server.name)));
+        let half_rewound =
+            self.servers.values().filter(|server| server.process.is_some() && server.data.as_ref().is_some_and(|data| data.half_rewound));
+        found.extend(half_rewound.map(|server| format!("SAF12: {} runs on what a rewind has left that was broken off", server.name)));
         found.extend(self.trace.lock().take_bug().map(|line| format!("LIV10: {line}")));
-        for what in found {
-            self.violation(what);
+        for message in found {
+            self.violation(message);
         }
     }
 
-    /// Who can write, and who may.
+    /// Checks that every writable server is entitled to accept writes.
     fn check_primaries(&self, writable: &[Name], owner: Option<&str>) -> Vec<String> {
         let mut found = Vec::new();
         let stands = |exemption: Option<Exemption>| self.checker.used.unless(self.lock_waiver().or(exemption));
         let writable = || writable.iter().copied().filter(|name| *name != crate::REMOTE);
         if writable().count() > 1 {
-            let answerable: Vec<Name> = writable().filter(|name| stands(self.beyond_control(name))).collect();
-            if answerable.len() > 1 {
-                found.push(format!("SAF1: {answerable:?} are writable, and an agent, a guard or a watchdog should prevent that"));
+            let unexempted: Vec<Name> = writable().filter(|name| stands(self.fencing_exemption(name))).collect();
+            if unexempted.len() > 1 {
+                found.push(format!("SAF1: {unexempted:?} are writable, and an agent, a guard or a watchdog should prevent that"));
             }
         }
         for name in writable() {
             let agent = self.checker.agents[name];
-            if self.follows_another() && stands(Exemption::ManualPromotion.when(self.checker.made_by_hand.contains(name))) {
+            if self.is_standby_cluster() && stands(Exemption::ManualPromotion.when(self.checker.manually_promoted.contains(name))) {
                 found.push(format!("SAF19: {name} is a primary in a standby cluster"));
             }
-            if owner == Some(name) || self.now < agent.has_word_until {
+            if owner == Some(name) || self.now < agent.failsafe_until {
                 continue;
             }
-            let exemption = self.beyond_control(name).or(self.stale_store());
+            let exemption = self.fencing_exemption(name).or(self.stale_store());
             if self.checker.owner.as_deref() == Some(name) && stands(exemption) {
                 found.push(format!("SAF2: the lock of {name} is gone while its server is writable"));
             }
-            if !agent.sees.lease_left.is_zero() && stands(exemption.or(Exemption::Unfenced.when(!agent.responsible))) {
+            if !agent.view.lease_left.is_zero() && stands(exemption.or(Exemption::Unfenced.when(!agent.responsible))) {
                 found.push(format!("SAF15: {name} is writable and believes that its lease is valid, and the lock is with {owner:?}"));
             }
         }
         found
     }
 
-    /// What an agent must have seen to after a while.
-    fn check_duties(&mut self, node: Name, writable: bool, owner: Option<&str>) -> Option<String> {
+    /// Checks that an agent stops a primary without the lock, and arms a required watchdog, within a time limit.
+    fn check_fencing_deadlines(&mut self, node: Name, writable: bool, owner: Option<&str>) -> Option<String> {
         let now = self.now;
         let agent = self.checker.agents[node];
         let server = &self.servers[node];
         if server.unstoppable {
             self.checker.was_unstoppable.insert(node);
-        } else if !writable || (owner == Some(node) && agent.sees.lease_left > GUARD) {
+        } else if !writable || (owner == Some(node) && agent.view.lease_left > GUARD) {
             self.checker.was_unstoppable.remove(node);
         }
-        let is_surprised = !agent.responsible || self.checker.made_by_hand.contains(node);
+        let is_unprepared = !agent.responsible || self.checker.manually_promoted.contains(node);
         let exemption = || {
             self.lock_waiver()
-                .or(Exemption::Maintenance.when(agent.sees.paused))
-                .or(Exemption::Unfenced.when(!agent.runs || (server.hangs && is_surprised)))
+                .or(Exemption::Maintenance.when(agent.view.paused))
+                .or(Exemption::Unfenced.when(!agent.runs || (server.hangs && is_unprepared)))
                 .or(self.unstoppable(node))
                 .or(self.stale_store())
         };
-        // An agent that came to with a writable server must have settled what it may do, also if it only waits for the store. Any other has
-        // no such server, whoever started it.
-        let without_lock = writable && agent.has_word_until <= now && owner.is_some_and(|owner| owner != node);
+        // An agent that resumes with a writable server gets time to decide on it, even if it is only waiting for the store. Any other
+        // agent must not have such a server, no matter who started it.
+        let without_lock = writable && agent.failsafe_until <= now && owner.is_some_and(|owner| owner != node);
         let without_lock = without_lock && self.checker.used.unless(exemption());
-        let patience = if is_surprised { COMES_TO + Duration::from_secs(20) } else { COMES_TO };
+        let grace = if is_unprepared { RESUME_GRACE + Duration::from_secs(20) } else { RESUME_GRACE };
         let armed = self.fencing.get(node).is_some_and(|fencing| fencing.device.fed_at.is_some());
         let unarmed = writable && agent.decides && self.checker.watchdog_required && owner == Some(node) && !armed;
         let unarmed = unarmed && self.checker.used.unless(exemption());
-        if self.checker.without_lock.note(node, without_lock, now) > patience {
+        if self.checker.without_lock.note(node, without_lock, now) > grace {
             return Some(format!("SAF2: {node} has been running for a while and its server is writable without the lock"));
         }
         (self.checker.unarmed.note(node, unarmed, now) > Duration::from_secs(45))
             .then(|| format!("SAF20: {node} has been leading for a while without the watchdog that is required"))
     }
 
-    /// When the lock of `node` expires in the store, and its ttl. Nothing if `node` is entitled to rely on more than that.
+    /// Returns the expiry time and ttl of the lock of `node`, or `None` if `node` has no lock or failsafe promises extend its lease.
     fn expiry_of_lock(&self, node: Name) -> Option<(Duration, Duration)> {
         let lock = self.store.get(&crate::key("leader")).filter(|lock| lock.value == node.as_bytes())?;
-        self.expiries.of(&lock.handle?).filter(|_| self.checker.agents[node].has_word_until <= self.now)
+        self.expiries.of(&lock.handle?).filter(|_| self.checker.agents[node].failsafe_until <= self.now)
     }
 
-    /// SAF15: a lease, less the drift allowance, ends before the lock.
+    /// SAF15: a lease, minus the drift allowance, ends before the lock expires.
     fn overlong_lease(&self) -> Option<String> {
         let node = crate::name_of(self.checker.owner.as_deref()?)?;
         let agent = self.checker.agents.get(node).filter(|agent| agent.runs)?;
         let (expires, ttl) = self.expiry_of_lock(node)?;
-        let believed = self.now + agent.sees.lease_left;
-        (believed > expires + ttl / 100 && self.checker.used.unless(self.lock_waiver().or(self.stale_store())))
-            .then(|| format!("SAF15: the lease of {node} ends {:?} after its lock", believed - expires))
+        let lease_end = self.now + agent.view.lease_left;
+        (lease_end > expires + ttl / 100 && self.checker.used.unless(self.lock_waiver().or(self.stale_store())))
+            .then(|| format!("SAF15: the lease of {node} ends {:?} after its lock", lease_end - expires))
     }
 
-    /// An agent feeds a watchdog that has this timeout. The verdict waits for the end of the step, which shows a failsafe extension.
+    /// Checks a feed of a watchdog that has `timeout`. The result is deferred to the end of the step, when a failsafe extension is visible.
     pub(crate) fn check_fed(&mut self, node: Name, timeout: Duration) {
-        // After a change of the ttl, the timeout follows the next feed.
+        // After a change of the ttl, the timeout is updated only after the next feed.
         if self.expiry_of_lock(node).is_some_and(|(expires, ttl)| timeout + MARGIN == ttl && self.now + timeout > expires + ttl / 100)
             && self.checker.used.unless(self.lock_waiver().or(self.stale_store()))
         {
@@ -416,41 +417,41 @@ impl Inner {
         }
     }
 
-    /// An agent lets its watchdog go.
+    /// Checks that an agent disarms its watchdog only when its server cannot commit.
     pub(crate) fn check_disarmed(&mut self, node: Name) {
-        let paused = self.checker.agents.get(node).is_some_and(|agent| agent.sees.paused) || self.checker.paused;
+        let paused = self.checker.agents.get(node).is_some_and(|agent| agent.view.paused) || self.checker.paused;
         if self.servers.get(node).is_some_and(|server| server.can_commit(self.now)) {
             self.report(Exemption::Maintenance.when(paused), format!("SAF20: {node} lets its watchdog go while clients can write"));
         }
     }
 
-    /// An agent sends the release of its lock.
+    /// Checks that it is safe for an agent to release its lock.
     pub(crate) fn check_release(&mut self, node: Name) {
         self.checker.stopped_leader.take_if(|leader| *leader == node);
-        if let Some(what) = self.lossy_release(node) {
-            self.violation(what);
+        if let Some(message) = self.lossy_release(node) {
+            self.violation(message);
         }
         if self.servers[node].can_commit(self.now) {
-            let exemption = self.lock_waiver().or(Exemption::Maintenance.when(self.checker.agents[node].sees.paused));
+            let exemption = self.lock_waiver().or(Exemption::Maintenance.when(self.checker.agents[node].view.paused));
             self.report(exemption, format!("SAF2: {node} releases the lock while its server can commit"));
         }
     }
 
-    /// An agent starts, stops or promotes its server, or drops slots.
-    pub(crate) fn check_act(&mut self, node: Name, what: &str) {
-        let long_ago = |at: Duration| self.now.saturating_sub(at) > BEGUN;
+    /// Checks that maintenance mode allows an agent to start, stop or promote its server, or to drop slots.
+    pub(crate) fn check_act(&mut self, node: Name, action: &str) {
+        let long_ago = |at: Duration| self.now.saturating_sub(at) > IN_FLIGHT_LIMIT;
         let Some(since) = self.checker.agents.get(node).and_then(|agent| agent.paused_since).filter(|_| self.checker.paused) else {
             return;
         };
-        let is_named = self.json("failover").is_some_and(|request| request["member"] == node) && what == "requests its promotion";
+        let is_named = self.json("failover").is_some_and(|request| request["member"] == node) && action == "requests its promotion";
         // As under Patroni, a diverged standby is rewound in maintenance mode. That begins with a stop and ends with a start.
         let server = &self.servers[node];
-        let stops_standby = what == "stops (Fast)" && server.data.as_ref().is_some_and(|data| data.standby);
-        let rejoins = server.found_diverged && (stops_standby || server.built && what == "starts as a standby");
+        let stops_standby = action == "stops (Fast)" && server.data.as_ref().is_some_and(|data| data.standby);
+        let rejoins = server.found_diverged && (stops_standby || server.built && action == "starts as a standby");
         if !is_named {
-            let is_under_way = !long_ago(since) || !self.checker.requested_at.is_none_or(long_ago);
-            let exemption = Exemption::RepairInMaintenance.when(rejoins).or(Exemption::ActionUnderWay.when(is_under_way));
-            self.report(exemption, format!("SAF18: in maintenance mode, and unasked, {node} {what}"));
+            let is_in_flight = !long_ago(since) || !self.checker.requested_at.is_none_or(long_ago);
+            let exemption = Exemption::RepairInMaintenance.when(rejoins).or(Exemption::ActionUnderWay.when(is_in_flight));
+            self.report(exemption, format!("SAF18: in maintenance mode, and unasked, {node} {action}"));
         }
     }
 }

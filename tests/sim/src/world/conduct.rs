@@ -1,4 +1,4 @@
-//! What an agent may do to the keys of the store, to its data and to its slots, and what it must have seen to in the end.
+//! Invariants on an agent's changes to store keys, data and slots, and on the work that must be finished at the end of a run.
 
 use dcs_core::Expect;
 use serde_json::Value;
@@ -8,16 +8,16 @@ use super::exemption::Exemption;
 use crate::Name;
 use crate::model::data::{ControlState, Data};
 use crate::scenario::Scenario;
-use crate::scenario::ambush::Transition;
 use crate::scenario::changes::StoreKey;
+use crate::scenario::trigger::Transition;
 
-/// Whether `value` of the key `failover` asks for something.
+/// Whether `value`, the content of the `failover` key, is a pending request.
 fn is_a_request(value: &[u8]) -> bool {
     serde_json::from_slice::<Value>(value).is_ok_and(|request| request.get("leader").or(request.get("member")).is_some())
 }
 
 impl Inner {
-    /// An agent sends a write; an empty `value` deletes. `leads`: the last that it has heard from the store is that it has the lock.
+    /// Checks an agent's write. An empty `value` is a deletion. `leads` means that the agent last saw itself holding the lock.
     pub(crate) fn check_write(&mut self, node: Name, leads: bool, key: &str, value: &[u8], expect: Expect<'_>) {
         if key == crate::key("sync") {
             self.transition(Transition::SyncKeyWritten, node);
@@ -39,7 +39,7 @@ impl Inner {
         }
     }
 
-    /// A row up to `end` was acknowledged by `node` in synchronous mode.
+    /// Checks that a synchronous row ending at `end`, which `node` acknowledged, has the copies that strict mode requires.
     pub(crate) fn check_copies(&mut self, node: Name, row: u64, end: u64) {
         let process = self.servers[node].process.as_ref();
         let is_alone = process.is_some_and(|process| process.walsenders.values().all(|sender| sender.flushed < end));
@@ -55,21 +55,21 @@ impl Inner {
         }
     }
 
-    /// An agent removes its data directory, or rewinds it.
+    /// Checks that an agent removes or rewinds its data directory only on request or after divergence.
     pub(crate) fn check_removal(&mut self, node: Name) {
-        // The control file of a primary that has crashed does not say where its log ends, and so it counts as diverged.
+        // The control file of a crashed primary does not show where its WAL ends, so the primary counts as diverged.
         let has_an_end = |data: &Data| data.control.state == ControlState::ShutDown || data.control.minimum > 0;
         let server = &self.servers[node];
-        let is_whole = server.data.as_ref().is_some_and(|data| !data.torn && has_an_end(data));
+        let is_intact = server.data.as_ref().is_some_and(|data| !data.half_rewound && has_an_end(data));
         if server.data.is_some() && !server.found_diverged && !self.checker.reinitialized.contains(node) {
             self.report(
-                Exemption::UnknownWalEnd.when(!is_whole),
+                Exemption::UnknownWalEnd.when(!is_intact),
                 format!("SAF14: {node} discards its data unasked, and they have not diverged"),
             );
         }
     }
 
-    /// An agent starts or promotes its server.
+    /// Checks that the server that an agent starts or promotes has the cluster's system identifier.
     pub(crate) fn check_identity(&mut self, node: Name) {
         let stored = self.store.get(&crate::key("initialize")).and_then(|entry| String::from_utf8_lossy(&entry.value).parse::<u64>().ok());
         let own = self.servers[node].data.as_ref().map(|data| data.system_id);
@@ -78,26 +78,26 @@ impl Inner {
         }
     }
 
-    /// An agent drops a slot. No history lasts as long as `member_slots_ttl`, so whoever may lead keeps those of all others that stream.
+    /// Checks a slot drop. No history outlasts `member_slots_ttl`, so a node that may lead must keep the slots of all streaming members.
     pub(crate) fn check_slot_dropped(&mut self, node: Name, slot: &str) {
         let restores = self.servers.get(slot).is_some_and(|server| server.restores);
         let is_needed = slot != node && !restores && !self.checker.parked.contains(slot);
-        // That key is where the cluster remembers absent members.
+        // `/status` is where the cluster records absent members.
         let exemption = Exemption::KeyTampered.when(self.checker.tampered.contains(&StoreKey::Status));
         if !self.checker.never_lead.contains(node) && is_needed {
             self.report(exemption, format!("SAF21: {node} drops the slot {slot}"));
         }
     }
 
-    /// What is still to be done in a cluster that is whole: LIV7, LIV8.
-    pub(crate) fn left_undone(&self, scenario: &Scenario) -> Option<String> {
+    /// LIV7, LIV8: describes the work that is still pending in a healthy cluster, if there is any.
+    pub(crate) fn pending_work(&self, scenario: &Scenario) -> Option<String> {
         if self.store.get(&crate::key("failover")).is_some_and(|entry| is_a_request(&entry.value)) {
             return Some("LIV8: a request is neither fulfilled nor cleared".to_owned());
         }
         if self.has_unfinished_operation() {
             return Some("LIV8: an operation is neither done nor rolled back".to_owned());
         }
-        if !self.checker.synchronous || self.follows_another() {
+        if !self.checker.synchronous || self.is_standby_cluster() {
             return None;
         }
         let leader = self.lock_owner()?;
@@ -108,9 +108,9 @@ impl Inner {
         };
         let eligible = || scenario.names().iter().filter(|name| is_eligible(name));
         let waited_for = (eligible().count() as u64).min(scenario.count.into());
-        // Who must never lead is a voter only if there are too few others.
+        // A `nofailover` node is a voter only if there are too few other nodes.
         let voters = (eligible().filter(|name| !self.checker.never_lead.contains(*name)).count() as u64).max(waited_for);
-        let goal = if self.counts_votes() { (voters, voters - waited_for) } else { (waited_for, 0) };
+        let goal = if self.is_quorum_mode() { (voters, voters - waited_for) } else { (waited_for, 0) };
         let sync = self.sync_key().unwrap_or_default();
         let state = (self.synchronous_standbys().len() as u64, sync.get("quorum").and_then(Value::as_u64).unwrap_or(0));
         (state != goal).then(|| format!("LIV7: /sync stays {sync}, and should have {} standbys and the quorum {}", goal.0, goal.1))

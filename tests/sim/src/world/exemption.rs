@@ -66,7 +66,7 @@ exemptions! {
 }
 
 impl Exemption {
-    /// This exemption, if `condition` holds.
+    /// Returns this exemption if `condition` holds.
     pub(crate) fn when(self, condition: bool) -> Option<Self> {
         condition.then_some(self)
     }
@@ -77,7 +77,7 @@ impl Exemption {
 pub(crate) struct Used(RefCell<BTreeSet<Exemption>>);
 
 impl Used {
-    /// Whether a finding stands. Call it only with a finding in hand, because it counts the exemption.
+    /// Whether a finding must be reported. Call it only for an actual finding, because it counts the exemption as used.
     pub(crate) fn unless(&self, exemption: Option<Exemption>) -> bool {
         self.0.borrow_mut().extend(exemption);
         exemption.is_none()
@@ -97,7 +97,7 @@ mod tests {
     use super::Exemption;
 
     #[test]
-    fn the_manual_lists_every_exemption() {
+    fn manual_lists_every_exemption() {
         let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/testing.md")).expect("the page exists");
         assert!(page.contains(&format!("--- |\n{}\n", Exemption::TABLE)), "docs/testing.md needs this table:\n{}", Exemption::TABLE);
     }

@@ -1,4 +1,4 @@
-//! What stops a primary whose agent cannot: the lease guard, and the machine's watchdog.
+//! The mechanisms that stop a primary when its agent cannot: the lease guard and the machine's watchdog.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,16 +11,16 @@ use ha_engine::settings::WatchdogSettings;
 use super::{Inner, World};
 use crate::Name;
 
-/// What a device has before its timeout is set.
+/// The timeout of a watchdog device before the agent sets one.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What one machine has.
+/// The fencing state of one machine.
 #[derive(Debug, Default)]
 pub struct Fencing {
-    /// When the guard stops the server, unless it hears something else before.
+    /// When the lease guard stops the server, unless the agent extends the deadline first.
     pub guard: Option<Duration>,
     pub device: Device,
-    /// The machine has slept since the guard and the device were last told something: neither could keep its time.
+    /// The machine was suspended since the guard and the watchdog were last updated, so neither could meet its deadline.
     pub slept: bool,
 }
 
@@ -28,7 +28,7 @@ pub struct Fencing {
 #[derive(Debug)]
 pub struct Device {
     pub broken: bool,
-    /// When it was last fed, if it is open.
+    /// When the device was last fed, or `None` if it is closed.
     pub fed_at: Option<Duration>,
     pub timeout: Duration,
 }
@@ -40,7 +40,7 @@ impl Default for Device {
 }
 
 impl Inner {
-    /// Whether a server that may write is stopped in time even if its agent does nothing.
+    /// Whether the server of `node` will be stopped in time even if its agent does nothing.
     pub(crate) fn is_fenced(&self, node: Name) -> bool {
         let (Some(fencing), Some(server)) = (self.fencing.get(node), self.servers.get(node)) else { return false };
         let launched_at = server.process.as_ref().map(|process| process.launched_at).or(server.orphan.map(|(launched_at, _)| launched_at));
@@ -49,14 +49,14 @@ impl Inner {
         !fencing.slept && (by_guard || fencing.device.fed_at.is_some())
     }
 
-    /// Guards and devices whose time has come do what they are for. The machines that are reset.
+    /// Fires the lease guards and watchdogs whose deadline has passed. Returns the machines that are reset.
     pub(crate) fn fence(&mut self) -> Vec<Name> {
         let now = self.now;
         let mut reset = Vec::new();
         for (node, fencing) in &mut self.fencing {
             let Some(server) = self.servers.get_mut(node).filter(|server| !server.frozen) else { continue };
             let late = fencing.guard.is_some_and(|until| until <= now);
-            // Whoever starts a server later knows what it does.
+            // The guard ignores a server that was started after its deadline, because that start was deliberate.
             let started_before =
                 server.process.as_ref().is_some_and(|process| fencing.guard.is_some_and(|until| process.launched_at <= until));
             server.orphan.take_if(|_| late);
@@ -74,7 +74,7 @@ impl Inner {
         reset
     }
 
-    /// A machine falls asleep, or wakes up.
+    /// Suspends or resumes a machine.
     pub(crate) fn sleep(&mut self, node: Name, asleep: bool) {
         if let Some(server) = self.servers.get_mut(node) {
             server.frozen = asleep;
@@ -82,14 +82,14 @@ impl Inner {
         let now = self.now;
         let fencing = self.fencing.entry(node).or_default();
         fencing.slept = true;
-        // Timers of the kernel stand still meanwhile.
+        // Kernel timers do not advance during a suspend.
         if !asleep && let Some(fed_at) = &mut fencing.device.fed_at {
             *fed_at = now;
         }
     }
 }
 
-/// What one process of an agent can do to stop its server, and its machine.
+/// An agent process's handle to the lease guard and the watchdog of its machine.
 #[derive(Debug)]
 pub struct LocalFencing {
     me: Name,
@@ -98,7 +98,7 @@ pub struct LocalFencing {
 }
 
 impl LocalFencing {
-    /// That of a new process.
+    /// Creates the handle for a newly started agent process.
     pub fn new(me: Name, world: World, clock: Arc<dyn Clock>) -> Self {
         Self { me, world, clock }
     }
@@ -115,7 +115,7 @@ impl LeaseGuard for LocalFencing {
         let left = hold.map(|hold| hold.until.saturating_since(self.clock.now()));
         self.with(|fencing, now| {
             fencing.guard = left.map(|left| now + left);
-            // Told of nothing it can do nothing, and of a moment that has passed it is too late already.
+            // The guard protects the server again only if it receives a deadline that has not passed yet.
             if let Some(left) = left {
                 fencing.slept = left.is_zero();
             }
@@ -123,7 +123,7 @@ impl LeaseGuard for LocalFencing {
     }
 
     fn left_by_former_agent(&self) -> Option<Moment> {
-        // Asked once, before this agent has held anything.
+        // The engine calls this once, before this agent has set a deadline of its own.
         let left = self.with(|fencing, now| fencing.guard.map(|until| until.saturating_sub(now)));
         left.map(|left| self.clock.now() + left)
     }
@@ -144,7 +144,7 @@ impl Watchdog for LocalFencing {
     async fn set_timeout(&self, seconds: i64) -> Result<(), WatchdogError> {
         self.with(|fencing, now| {
             fencing.device.timeout = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-            // Setting it feeds it.
+            // Setting the timeout also feeds the watchdog.
             fencing.device.fed_at = fencing.device.fed_at.map(|_| now);
         });
         Ok(())

@@ -1,4 +1,4 @@
-//! Servers that run but cannot serve: what their probes show, and how long one of them may keep the lock.
+//! Servers that run but cannot serve: their probe results, and the limit on how long such a server may keep the lock.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use ha_engine::health::{Probe, Probes, Stage};
 use super::exemption::Exemption;
 use super::{Inner, StoreMode};
 use crate::Name;
-use crate::model::network::{PLANES, Plane, Weather};
+use crate::model::network::{LinkQuality, PLANES, Plane};
 use crate::model::server::{Phase, Server};
 
 /// Added to half of `ttl`, the default `hang_timeout`: two rounds of probes, a period of the loop, and the kill.
@@ -21,13 +21,13 @@ const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// The longest `ttl` of any history. A node that could not be promoted stays out of elections for one `ttl`.
 const BACKOFF: Duration = Duration::from_secs(60);
 
-/// What the liveness invariant remembers.
+/// The state of the liveness checks.
 #[derive(Debug, Default)]
 pub(crate) struct Liveness {
-    stuck: Lasting,
-    unserved: Lasting,
-    pub(super) leaderless: Lasting,
-    /// When each node last lost the lock, and how often it has.
+    stuck: ConditionTimer,
+    unserved: ConditionTimer,
+    pub(super) leaderless: ConditionTimer,
+    /// When each node last lost the lock, and how many times it has lost it.
     releases: BTreeMap<Name, (Duration, u32)>,
 }
 
@@ -43,10 +43,10 @@ impl Liveness {
     }
 }
 
-/// One round of probes.
+/// Returns the results of one round of health probes.
 pub(crate) fn probes(server: &Server, now: Duration) -> Option<Probes> {
     let (process, data) = (server.process.as_ref()?, server.data.as_ref()?);
-    let (disk_stalls, overloaded) = (now < server.disk_stalls_until, server.ailments.overloaded);
+    let (disk_stalls, overloaded) = (now < server.disk_stalls_until, server.faults.overloaded);
     let counter = |moves: bool| if moves && !process.hung { now.as_millis().try_into().unwrap_or(0) } else { 0 };
     let silent_if = |silent: bool| if silent { Probe::Silent } else { Probe::Passed };
     let mut probes = Probes::default();
@@ -57,48 +57,48 @@ pub(crate) fn probes(server: &Server, now: Duration) -> Option<Probes> {
         _ => Stage::Ready,
     };
     probes.query = silent_if(process.hung || overloaded);
-    probes.connection = silent_if(process.hung || process.deaf || overloaded);
+    probes.connection = silent_if(process.hung || process.postmaster_hung || overloaded);
     probes.storage = silent_if(disk_stalls || overloaded);
     let position = if process.phase == Phase::Production { data.wal.flushed } else { data.wal.replayed };
     probes.position = (probes.query == Probe::Passed).then_some(Lsn(position));
-    probes.children = counter(overloaded && !process.deaf);
+    probes.children = counter(overloaded && !process.postmaster_hung);
     probes.device = counter(overloaded && !disk_stalls);
     probes.busy = overloaded && !process.hung;
-    let checkpoints = process.stopping.is_some_and(|stop| now < stop.checkpoint_at) && !server.ailments.shutdown_stalls;
+    let checkpoints = process.stopping.is_some_and(|stop| now < stop.checkpoint_at) && !server.faults.shutdown_stalls;
     probes.work = counter(checkpoints && !disk_stalls);
-    let stalls = if probes.stage == Stage::Stopping { server.ailments.shutdown_stalls } else { server.ailments.promotion_stalls };
-    probes.unblocked = !(stalls || process.hung || process.deaf || overloaded);
+    let stalls = if probes.stage == Stage::Stopping { server.faults.shutdown_stalls } else { server.faults.promotion_stalls };
+    probes.unblocked = !(stalls || process.hung || process.postmaster_hung || overloaded);
     Some(probes)
 }
 
-/// Whether the server runs, and will not serve or get any closer to it while its fault lasts.
+/// Whether the server is running but can neither serve nor make progress while its fault lasts.
 fn is_stuck(server: &Server, now: Duration) -> bool {
     let Some(process) = &server.process else { return false };
     let stalls = match process.phase {
-        _ if process.stopping.is_some() => server.ailments.shutdown_stalls,
+        _ if process.stopping.is_some() => server.faults.shutdown_stalls,
         Phase::CrashRecovery { .. } | Phase::Recovery { accepting: false, .. } => return false,
-        Phase::Recovery { .. } => server.ailments.rejects_promotion && !server.pre_promote_hangs && !process.replays_own_log,
-        Phase::Promoting { .. } => server.ailments.promotion_stalls,
+        Phase::Recovery { .. } => server.faults.rejects_promotion && !server.pre_promote_hangs && !process.replays_own_log,
+        Phase::Promoting { .. } => server.faults.promotion_stalls,
         Phase::Production => false,
     };
     // The sessions of a primary still commit while its postmaster hangs.
-    let is_unreachable = process.deaf && process.stopping.is_none() && process.phase != Phase::Production;
+    let is_unreachable = process.postmaster_hung && process.stopping.is_none() && process.phase != Phase::Production;
     stalls || process.hung || is_unreachable || now < server.disk_stalls_until
 }
 
 impl Inner {
-    /// LIV11: a node that holds the lock and does not serve makes progress, or gives the lock up in time, if another could take over.
+    /// LIV11: a lock holder that does not serve must make progress or release the lock in time, if another node could take over.
     pub(crate) fn check_service(&mut self, node: Name, owner: Option<&str>) -> Option<String> {
         let (now, server, agent) = (self.now, &self.servers[node], self.checker.agents[node]);
         let can_act = agent.decides && !agent.ends && !server.hangs;
-        let may_hand_over = owner == Some(node) && can_act && !self.follows_another();
+        let may_hand_over = owner == Some(node) && can_act && !self.is_standby_cluster();
         let stuck = may_hand_over && is_stuck(server, now);
-        let awaits_command = server.pre_promote_hangs || server.ailments.slow_command;
+        let awaits_command = server.pre_promote_hangs || server.faults.slow_command;
         let unserved = may_hand_over && (stuck || !(server.is_writable(now) || awaits_command));
         let has_successor = unserved && self.has_successor(node);
         let exemption = self
             .lock_waiver()
-            .or(Exemption::Maintenance.when(agent.sees.paused))
+            .or(Exemption::Maintenance.when(agent.view.paused))
             .or(Exemption::Unstoppable.when(server.unstoppable))
             .or(self.stale_store())
             .or(Exemption::KeyTampered.when(!self.checker.tampered.is_empty()));
@@ -111,7 +111,7 @@ impl Inner {
         if !has_successor {
             return None;
         }
-        // Each earlier hand-over of the node doubles its wait.
+        // Each earlier handover by the node doubles its wait.
         let factor = 1 << liveness.releases.get(node).map_or(0, |(_, count)| (*count).min(4));
         let (_, ttl) = self.expiries.of(&self.store.get(&crate::key("leader"))?.handle?)?;
         let limit = (ttl / 2).max(SHORTEST_HANG) * factor + REACTION;
@@ -123,10 +123,10 @@ impl Inner {
     /// Whether every other node is a healthy, reachable standby, and one of them is eligible.
     fn has_successor(&self, node: Name) -> bool {
         let Some(own) = self.servers[node].data.as_ref().filter(|_| self.store_mode == StoreMode::Up) else { return false };
-        let is_calm = |name: Name| PLANES.iter().all(|plane| self.network.weather(*plane, name) == Weather::default());
+        let has_clean_links = |name: Name| PLANES.iter().all(|plane| self.network.link_quality(*plane, name) == LinkQuality::default());
         let is_healthy = |other: &Server| {
-            let runs = other.process.as_ref().is_some_and(|it| it.answers() && !it.replays_own_log && !it.deaf);
-            let runs = runs && !other.ailments.overloaded;
+            let runs = other.process.as_ref().is_some_and(|it| it.accepts_queries() && !it.replays_own_log && !it.postmaster_hung);
+            let runs = runs && !other.faults.overloaded;
             let has_data = other.data.as_ref().is_some_and(|data| {
                 let is_close = own.wal.end().saturating_sub(data.wal.end()) <= self.checker.maximum_lag;
                 data.standby && !data.copied && data.wal.timeline == own.wal.timeline && data.wal.agrees_with(&own.wal) && is_close
@@ -134,7 +134,7 @@ impl Inner {
             let has_led = self.checker.liveness.has_led(other.name, self.now);
             let has_watchdog = self.fencing.get(other.name).is_none_or(|fencing| !fencing.device.broken);
             let is_known = self.store.get(&crate::key(&format!("members/{}", other.name))).is_some();
-            let is_reachable = self.network.is_open_both_ways(Plane::Peers, node, other.name) && is_calm(other.name);
+            let is_reachable = self.network.is_open_both_ways(Plane::Peers, node, other.name) && has_clean_links(other.name);
             let decides = self.checker.agents[other.name].decides && !other.hangs && self.now >= other.disk_stalls_until;
             runs && has_data && !has_led && has_watchdog && is_known && is_reachable && decides
         };
@@ -143,18 +143,18 @@ impl Inner {
         let quorum = self.sync_key().and_then(|sync| sync["quorum"].as_u64()).unwrap_or(0);
         let may_win =
             |other: &Server| !self.checker.never_lead.contains(other.name) && (!self.checker.synchronous || listed.contains(&other.name));
-        is_calm(node) && others().all(|other| is_healthy(other)) && others().filter(|other| may_win(other)).count() as u64 > quorum
+        has_clean_links(node) && others().all(|other| is_healthy(other)) && others().filter(|other| may_win(other)).count() as u64 > quorum
     }
 }
 
-/// Since when something has been the case without an interruption, by node.
+/// Tracks, for each node, how long a condition has held without interruption.
 #[derive(Debug, Default)]
-pub(crate) struct Lasting(BTreeMap<Name, Duration>);
+pub(crate) struct ConditionTimer(BTreeMap<Name, Duration>);
 
-impl Lasting {
-    /// How long it has been the case.
-    pub(crate) fn note(&mut self, node: Name, is_the_case: bool, now: Duration) -> Duration {
-        if !is_the_case {
+impl ConditionTimer {
+    /// Records whether the condition holds for `node`, and returns how long it has held.
+    pub(crate) fn note(&mut self, node: Name, holds: bool, now: Duration) -> Duration {
+        if !holds {
             self.0.remove(node);
             return Duration::ZERO;
         }

@@ -1,4 +1,4 @@
-//! What must hold around upgrades, restores and other planned stops.
+//! The invariants for upgrades, restores and other planned stops.
 
 use ha_engine::operation::{Operation, Phase, Request};
 
@@ -6,7 +6,7 @@ use super::Inner;
 use super::exemption::Exemption;
 use crate::Name;
 use crate::model::data::{ControlState, OLD_MAJOR};
-use crate::scenario::ambush::Transition;
+use crate::scenario::trigger::Transition;
 
 impl Inner {
     fn phase(&self) -> Option<Phase> {
@@ -26,13 +26,13 @@ impl Inner {
         self.phase().is_some_and(|phase| (Phase::Stopping..=Phase::Committed).contains(&phase))
     }
 
-    /// Whether the data directory of `node` has data that are not, or not yet, the cluster's.
+    /// Whether the data directory of `node` holds the result of an operation that has not been committed.
     pub(crate) fn has_uncommitted_data(&self, node: Name) -> bool {
         let is_committed = self.phase().is_some_and(|phase| (Phase::Committed..=Phase::Done).contains(&phase));
         self.servers[node].operation.replaced.is_some() && !is_committed
     }
 
-    /// Notices a new phase of the stored operation.
+    /// Updates the checker when the stored operation enters a new phase.
     pub(crate) fn follow_operation(&mut self) {
         let revision = self.store.revision();
         if std::mem::replace(&mut self.checker.operation_read_at, revision) == revision {
@@ -57,7 +57,7 @@ impl Inner {
         self.checker.operation = Some(operation);
     }
 
-    /// A restore is a request to lose the rows after its target.
+    /// Forgets the rows that `node` lacks, because a restore deliberately discards the rows after its target.
     fn discard_rows_missing_on(&mut self, node: Name) {
         let Some(data) = &self.servers[node].data else { return };
         self.checker.acknowledged.retain(|row| row.is_in(&data.wal));
@@ -65,7 +65,7 @@ impl Inner {
         self.checker.frontier = self.checker.acknowledged.iter().copied().rfind(|row| row.is_protected());
     }
 
-    /// An agent has launched its server.
+    /// Checks SAF25 and SAF26 after an agent has launched its server.
     pub(crate) fn check_start(&mut self, node: Name) {
         let awaits_outcome = self.is_cutting_over() && self.phase() != Some(Phase::Stopping);
         if awaits_outcome || self.has_uncommitted_data(node) {
@@ -81,17 +81,17 @@ impl Inner {
         self.checker.parked.remove(node);
     }
 
-    /// An agent begins a planned stop.
+    /// Records that an agent begins a planned stop of its server.
     pub(crate) fn note_planned_stop(&mut self, node: Name) {
-        if self.lock_owner().as_deref() == Some(node) && self.servers[node].is_writable(self.now) && !self.follows_another() {
+        if self.lock_owner().as_deref() == Some(node) && self.servers[node].is_writable(self.now) && !self.is_standby_cluster() {
             self.checker.stopped_leader = Some(node);
         }
     }
 
-    /// An agent is about to start its server in recovery, which empties the unlogged tables of a primary.
+    /// Checks SAF27 before an agent starts its server in recovery, which empties the unlogged tables of a primary.
     pub(crate) fn check_start_in_recovery(&mut self, node: Name) {
         let is_clean = self.servers[node].data.as_ref().is_some_and(|data| data.control.state == ControlState::ShutDown);
-        let has_lease = !self.checker.agents[node].sees.lease_left.is_zero();
+        let has_lease = !self.checker.agents[node].view.lease_left.is_zero();
         if self.checker.stopped_leader != Some(node) || !is_clean || !has_lease {
             return;
         }

@@ -1,16 +1,16 @@
-//! Who may take the lock, and who may be promoted.
+//! The invariants on which node may acquire the lock and be promoted.
 
 use std::time::Duration;
 
 use super::Inner;
-use super::checker::COMES_TO;
+use super::checker::RESUME_GRACE;
 use super::exemption::Exemption;
 use crate::model::network::Plane;
 use crate::model::server::{Process, Server};
 use crate::scenario::changes::StoreKey;
 use crate::{Name, STORE};
 
-/// After this time without a change everybody knows what there is to know.
+/// The time after a change by which every agent must have observed it.
 const SETTLED: Duration = Duration::from_secs(5);
 
 impl Inner {
@@ -23,12 +23,12 @@ impl Inner {
         self.json("failover").is_some_and(|request| request["member"] == node && request["leader"].is_null())
     }
 
-    /// Whether `node` runs as a primary that an operator has made, at a time when operators may choose the leader that way.
+    /// Whether an operator promoted `node` manually, at a time when that is a valid way to choose the leader.
     pub(crate) fn is_operators_choice(&self, node: Name) -> bool {
-        self.checker.made_by_hand.contains(node) && (self.lock_waiver().is_some() || self.checker.agents[node].sees.paused)
+        self.checker.manually_promoted.contains(node) && (self.lock_waiver().is_some() || self.checker.agents[node].view.paused)
     }
 
-    /// Samples every node's position once a second. The oldest sample is what an election must have seen.
+    /// Samples every node's position, once a second. An election must have seen at least the oldest sample.
     pub(crate) fn sample_positions(&mut self) {
         let position = |server: &Server| server.data.as_ref().filter(|_| !self.is_unfit(server)).map(|data| data.wal.flushed);
         let sample = self.servers.values().filter_map(|server| Some((server.name, position(server)?))).collect();
@@ -38,14 +38,14 @@ impl Inner {
         }
     }
 
-    /// An agent asks its server to become a primary.
+    /// Checks that an agent may request the promotion of its server.
     pub(crate) fn check_promotion_request(&mut self, node: Name) {
         self.check_identity(node);
         let owner = self.lock_owner();
         if owner.as_deref() != Some(node) {
-            // One that was stopped between the answer of the store and this moment could not know better.
+            // An agent that was frozen between the store's response and this request cannot know that it has lost the lock.
             let agent = self.checker.agents[node];
-            let exemption = Exemption::Unfenced.when(!agent.runs || self.now.saturating_sub(agent.since) <= COMES_TO);
+            let exemption = Exemption::Unfenced.when(!agent.runs || self.now.saturating_sub(agent.since) <= RESUME_GRACE);
             self.report(exemption.or(self.lock_waiver()), format!("SAF3: {node} promotes although the lock is with {owner:?}"));
         }
         let named = Exemption::NamedCandidate.when(self.checker.named == Some(node));
@@ -55,15 +55,15 @@ impl Inner {
         }
         // The request fails if the server has crashed since the election.
         if self.servers[node].process.is_some() {
-            for what in [self.excessive_lag(node), self.better_candidate(node)].into_iter().flatten() {
-                self.report(named.or(self.stale_store()), what);
+            for message in [self.excessive_lag(node), self.better_candidate(node)].into_iter().flatten() {
+                self.report(named.or(self.stale_store()), message);
             }
         }
     }
 
-    /// SAF24: `node` has taken the lock. It is not a primary of an abandoned timeline, and no primary was there for it to see.
+    /// SAF24: `node`, which has acquired the lock, is not a primary of an abandoned timeline and could see no other primary.
     pub(crate) fn check_acquisition(&self, node: Name) -> Option<String> {
-        let (what, unseen) = if self.servers[node].is_writable(self.now) {
+        let (message, unseen) = if self.servers[node].is_writable(self.now) {
             let ended = self.json("history")?.as_array()?.last()?[0].as_u64()?;
             let abandoned = u64::from(self.wal_of(node)?.timeline) <= ended;
             (abandoned.then(|| format!("SAF24: {node} takes the lock as the primary of an abandoned timeline"))?, None)
@@ -79,23 +79,23 @@ impl Inner {
         let is_late = !agent.runs || self.is_recent(agent.since.max(self.network.changed_at));
         let is_fresh = self.checker.requested_at.is_some_and(|at| self.now < at + Duration::from_secs(60));
         let exemption = unseen
-            .or(Exemption::Maintenance.when(agent.sees.paused || self.checker.paused))
+            .or(Exemption::Maintenance.when(agent.view.paused || self.checker.paused))
             .or(Exemption::NamedCandidate.when(self.checker.named == Some(node) && is_fresh))
             .or(Exemption::RecentChange.when(is_late || !self.network.is_reliable(Plane::Store, node, STORE)))
             .or(Exemption::BlindRollback.when(self.checker.blind));
-        self.checker.used.unless(exemption).then_some(what)
+        self.checker.used.unless(exemption).then_some(message)
     }
 
-    /// The other servers of the cluster that answer queries.
+    /// Returns the other servers of the cluster that respond to queries.
     fn rivals_of(&self, node: Name) -> impl Iterator<Item = &Server> {
         let others = self.servers.values().map(Box::as_ref).filter(move |other| other.name != node && other.name != crate::REMOTE);
-        others.filter(|other| !other.frozen && other.process.as_ref().is_some_and(Process::answers))
+        others.filter(|other| !other.frozen && other.process.as_ref().is_some_and(Process::accepts_queries))
     }
 
-    /// Why a poll by `node` may have missed `other`.
+    /// Returns the reason why a poll by `node` may have missed `other`, if there is one.
     fn hidden_from(&self, node: Name, other: &Server) -> Option<Exemption> {
         let agent = self.checker.agents[other.name];
-        // A hanging HA loop renews no member key, and nobody can ask a node whose address was taken out of the store.
+        // A hung HA loop does not renew its member key, and a node whose address was removed from the store cannot be polled.
         let is_unknown = (other.hangs || self.checker.tampered.contains(&StoreKey::Members)) && !self.is_member(other.name);
         let started = other.process.as_ref().map_or(self.now, |process| process.accepting_since);
         Exemption::Unreachable
@@ -134,22 +134,22 @@ impl Inner {
 
     pub(super) fn is_unfit(&self, server: &Server) -> bool {
         let (Some(process), Some(agent)) = (&server.process, self.checker.agents.get(server.name)) else { return true };
-        let withdrawn = agent.sees.withdrawn && (process.deaf || self.checker.liveness.has_led(server.name, self.now));
-        let lacks_watchdog = agent.sees.watchdog_failed && self.fencing.get(server.name).is_some_and(|fencing| fencing.device.broken);
+        let withdrawn = agent.view.withdrawn && (process.postmaster_hung || self.checker.liveness.has_led(server.name, self.now));
+        let lacks_watchdog = agent.view.watchdog_failed && self.fencing.get(server.name).is_some_and(|fencing| fencing.device.broken);
         withdrawn || lacks_watchdog || process.replays_own_log || process.hung || self.now < server.disk_stalls_until
     }
 
-    /// A server has become a primary.
+    /// Checks that a newly promoted server has every protected row.
     pub(crate) fn check_promotion(&mut self, node: Name, timeline: u32) {
         self.checker.promotions.push((self.now, node, timeline));
         let lost = self.lost_on(node);
         let Some(first) = lost.first() else { return };
         // A machine that was suspended during its promotion completes it when it resumes, and nothing stops a requested promotion on
-        // a node without an agent, a guard or a watchdog. SAF1 and SAF2 say whether that misleads anybody.
+        // a node without an agent, a guard or a watchdog. SAF1 and SAF2 check whether clients are affected.
         let agent = self.checker.agents[node];
-        let is_unattended = self.now.saturating_sub(agent.since) <= COMES_TO || (!agent.runs && !self.is_fenced(node));
+        let is_unattended = self.now.saturating_sub(agent.since) <= RESUME_GRACE || (!agent.runs && !self.is_fenced(node));
         let exemption = Exemption::ManualPromotion
-            .when(self.checker.made_by_hand.contains(node))
+            .when(self.checker.manually_promoted.contains(node))
             .or(Exemption::Unfenced.when(is_unattended && self.lock_owner().as_deref() != Some(node)));
         let (count, row, by) = (lost.len(), first.row, first.node);
         self.report(exemption, format!("SAF7/8: {node} was promoted without {count} synchronous rows, first row {row} by {by}"));

@@ -1,4 +1,4 @@
-//! What a node does with another node's PostgreSQL: asking it, copying it, rewinding to it.
+//! The world's side of operations on another node's PostgreSQL: queries, base backups and rewinds.
 
 use super::Inner;
 use crate::Name;
@@ -7,34 +7,34 @@ use crate::model::data::{ControlState, Data};
 use crate::model::network::Plane;
 use crate::model::server::{Phase, Process, Program, Server};
 
-/// Whether the PostgreSQL of `node` can be reached and answers, and what it says.
-pub(crate) fn reach<T>(world: &Inner, me: &str, node: &str, ask: impl FnOnce(&Process, &Data) -> T) -> Option<T> {
+/// Runs `query` on the PostgreSQL of `node`. Returns `None` if that server is unreachable from `me` or does not respond.
+pub(crate) fn try_query<T>(world: &Inner, me: &str, node: &str, query: impl FnOnce(&Process, &Data) -> T) -> Option<T> {
     let (me, node) = (crate::name_of(me)?, crate::name_of(node)?);
     let server = world.servers.get(node)?;
-    let reachable = world.network.is_open_both_ways(Plane::Postgres, me, node) && !server.stands_still();
+    let reachable = world.network.is_open_both_ways(Plane::Postgres, me, node) && !server.is_halted();
     let (process, data) = (server.process.as_ref()?, server.data.as_ref()?);
-    (reachable && process.answers()).then(|| ask(process, data))
+    (reachable && process.accepts_queries()).then(|| query(process, data))
 }
 
-/// Ends the program, if one is at work. A rewind has begun to exchange the files then, and leaves those of two histories.
-pub fn break_off(server: &mut Server) -> Option<Program> {
+/// Aborts the running program, if there is one. An aborted rewind leaves files from two different histories.
+pub fn abort_program(server: &mut Server) -> Option<Program> {
     let program = server.program.take()?;
     if let Some(data) = server.data.as_mut().filter(|_| program.rewinds) {
-        data.torn = true;
+        data.half_rewound = true;
     }
     Some(program)
 }
 
-/// Programs go on, whether the agents that started them do or not.
+/// Advances the running programs, whether or not the agents that started them are still alive.
 pub fn step(world: &mut Inner) {
     let programs = world.servers.values().filter(|server| !server.frozen).filter_map(|server| Some((server.name, server.program?)));
     for (node, program) in programs.collect::<Vec<(Name, Program)>>() {
         let (source, process) = program.source;
-        let goes_on = reach(world, node, source, |other, _| other.id == process) == Some(true);
-        if goes_on && world.now < program.until {
+        let source_is_up = try_query(world, node, source, |other, _| other.id == process) == Some(true);
+        if source_is_up && world.now < program.until {
             continue;
         }
-        let built = goes_on && if program.rewinds { rewind_to(world, node, source) } else { copy_from(world, node, source) };
+        let built = source_is_up && if program.rewinds { rewind_to(world, node, source) } else { copy_from(world, node, source) };
         if built {
             world.record(if program.rewinds { Event::Rewound(node) } else { Event::Cloned(node) });
         }
@@ -42,7 +42,7 @@ pub fn step(world: &mut Inner) {
             if built {
                 server.program = None;
             } else {
-                break_off(server);
+                abort_program(server);
             }
             server.built = built;
             server.changed();
@@ -51,7 +51,7 @@ pub fn step(world: &mut Inner) {
 }
 
 fn copy_from(world: &mut Inner, me: Name, source: Name) -> bool {
-    let copy = reach(world, me, source, |_, data| Data::copy_of(data));
+    let copy = try_query(world, me, source, |_, data| Data::copy_of(data));
     let Some(server) = world.servers.get_mut(me) else { return false };
     server.data = copy;
     world.checker.reinitialized.remove(me);
@@ -63,9 +63,9 @@ pub(crate) fn is_checkpointed(process: &Process, data: &Data) -> bool {
 }
 
 fn rewind_to(world: &mut Inner, me: Name, source: Name) -> bool {
-    let Some(theirs) = reach(world, me, source, |_, data| data.clone()) else { return false };
+    let Some(theirs) = try_query(world, me, source, |_, data| data.clone()) else { return false };
     let Some(data) = world.servers.get_mut(me).and_then(|server| server.data.as_mut()) else { return false };
-    data.torn = false;
+    data.half_rewound = false;
     data.store_marker.clone_from(&theirs.store_marker);
     if let Some(fork) = data.wal.fork_by_history(&theirs.wal) {
         let lost = data.wal.end().saturating_sub(fork);
@@ -77,7 +77,7 @@ fn rewind_to(world: &mut Inner, me: Name, source: Name) -> bool {
         data.wal.flush();
         data.known_timeline = theirs.wal.timeline;
         data.control.state = ControlState::InArchiveRecovery;
-        // It is consistent where the source writes next, and accepts nobody before it has that record.
+        // The server becomes consistent at the source's next record, and accepts no connections before it has that record.
         data.control.minimum = theirs.wal.end() + 1;
         data.control.minimum_timeline = data.wal.timeline;
         let is_mixed = !data.wal.records.iter().all(|record| theirs.wal.hash_at(record.end) == Some(record.hash));

@@ -8,17 +8,17 @@ use super::Inner;
 use crate::Name;
 use crate::model::data::Data;
 use crate::model::network::{Network, Plane};
-use crate::model::server::{Phase, Process, RETRY, SILENCE, Server, Walsender};
+use crate::model::server::{Phase, Process, REPLICATION_TIMEOUT, RETRY, Server, Walsender};
 
-/// What a connection attempt came to.
+/// The result of a connection attempt.
 enum Attempt {
     Accepted,
     Refused,
-    /// PostgreSQL accepts it, and the two have different content: data would be damaged.
+    /// PostgreSQL accepts the connection although the two WALs differ, which would corrupt the data.
     Damage(String),
 }
 
-/// One step of everybody's replication.
+/// Advances replication on every server by one step.
 pub fn step(world: &mut Inner) {
     let names: Vec<Name> = world.servers.keys().copied().collect();
     for name in &names {
@@ -26,7 +26,7 @@ pub fn step(world: &mut Inner) {
         let upstream = standby.data.as_ref().and_then(|data| data.upstream).filter(|upstream| upstream != name);
         let mut source = upstream.and_then(|upstream| world.servers.remove(upstream));
         let mut damage = None;
-        if !standby.stands_still() {
+        if !standby.is_halted() {
             damage = receive(&mut standby, source.as_deref_mut(), &world.network, world.now, &mut world.rng);
         }
         if let Some(source) = source {
@@ -56,16 +56,16 @@ fn receive(standby: &mut Server, source: Option<&mut Server>, network: &Network,
         process.receiver.connection = None;
         return None;
     };
-    let open = !source.stands_still() && network.is_open_both_ways(Plane::Postgres, me, source.name);
+    let open = !source.is_halted() && network.is_open_both_ways(Plane::Postgres, me, source.name);
     let receiver = &mut process.receiver;
-    receiver.delay = network.weather(Plane::Postgres, me).delay.max(network.weather(Plane::Postgres, source.name).delay);
+    receiver.delay = network.link_quality(Plane::Postgres, me).delay.max(network.link_quality(Plane::Postgres, source.name).delay);
     if let Some((from, id)) = receiver.connection {
         let lives = from == source.name && source.process.as_ref().is_some_and(|other| other.id == id);
         if from != source.name || (open && (!lives || source.process.as_ref().is_none_or(|other| !other.walsenders.contains_key(me)))) {
             drop_connection(receiver, now, from != source.name);
         } else if !open {
             let since = *receiver.silent_since.get_or_insert(now);
-            if now.saturating_sub(since) >= SILENCE {
+            if now.saturating_sub(since) >= REPLICATION_TIMEOUT {
                 drop_connection(receiver, now, false);
             }
             return None;
@@ -83,7 +83,7 @@ fn receive(standby: &mut Server, source: Option<&mut Server>, network: &Network,
         }
         match attempt(data, source, now) {
             Attempt::Refused => return None,
-            Attempt::Damage(what) => return Some(what),
+            Attempt::Damage(message) => return Some(message),
             Attempt::Accepted => {}
         }
         let (Some(their_data), Some(other)) = (&source.data, &mut source.process) else { return None };
@@ -107,12 +107,12 @@ fn drop_connection(receiver: &mut crate::model::server::Receiver, now: Duration,
     receiver.next_attempt = if at_once { now } else { now + RETRY };
 }
 
-/// What PostgreSQL checks before it streams, and what it cannot check.
+/// Applies the checks that PostgreSQL makes before it streams, then detects the divergence that PostgreSQL cannot.
 fn attempt(data: &Data, source: &Server, now: Duration) -> Attempt {
     let (Some(theirs), Some(other)) = (&source.data, &source.process) else { return Attempt::Refused };
     let (wal, their_wal) = (&data.wal, &theirs.wal);
     let slot_is_there = data.slot.as_ref().is_none_or(|slot| theirs.slots.contains_key(slot));
-    if !other.answers() || matches!(other.phase, Phase::Promoting { .. }) || !slot_is_there || theirs.system_id != data.system_id {
+    if !other.accepts_queries() || matches!(other.phase, Phase::Promoting { .. }) || !slot_is_there || theirs.system_id != data.system_id {
         return Attempt::Refused;
     }
     if !their_wal.continues(wal) {
@@ -129,7 +129,7 @@ fn attempt(data: &Data, source: &Server, now: Duration) -> Attempt {
     Attempt::Accepted
 }
 
-/// Records one way, positions the other.
+/// Transfers WAL records to the standby, and position reports to its upstream.
 fn flow(data: &mut Data, process: &mut Process, me: Name, theirs: &Data, other: &mut Process, now: Duration, rng: &mut Rng) {
     let receiver = &mut process.receiver;
     if let Some((_, up_to)) = receiver.arriving.take_if(|(at, _)| *at <= now) {
@@ -153,16 +153,16 @@ fn flow(data: &mut Data, process: &mut Process, me: Name, theirs: &Data, other: 
     }
 }
 
-/// A standby that is gone is forgotten at once if its machine says so, otherwise after a while.
+/// Drops the walsender of a disconnected standby: immediately if its machine is reachable, and otherwise after the timeout.
 fn forget_dead_standbys(world: &mut Inner, name: Name) {
     let Some(mut server) = world.servers.remove(name) else { return };
-    let runs = !server.stands_still();
+    let runs = !server.is_halted();
     if let Some(process) = server.process.as_mut().filter(|_| runs) {
         let id = process.id;
         process.walsenders.retain(|standby, sender| {
             let other = world.servers.get(standby);
             let reachable =
-                other.is_some_and(|other| !other.stands_still()) && world.network.is_open_both_ways(Plane::Postgres, name, standby);
+                other.is_some_and(|other| !other.is_halted()) && world.network.is_open_both_ways(Plane::Postgres, name, standby);
             let connected = other
                 .and_then(|other| other.process.as_ref())
                 .is_some_and(|process| process.id == sender.process && process.receiver.connection == Some((name, id)));
@@ -170,7 +170,7 @@ fn forget_dead_standbys(world: &mut Inner, name: Name) {
                 sender.silent_since = None;
                 return connected;
             }
-            world.now.saturating_sub(*sender.silent_since.get_or_insert(world.now)) < SILENCE
+            world.now.saturating_sub(*sender.silent_since.get_or_insert(world.now)) < REPLICATION_TIMEOUT
         });
     }
     world.servers.insert(name, server);

@@ -1,4 +1,4 @@
-//! The rows that clients were told are safe, and which of them must survive.
+//! Tracks the rows that were acknowledged to clients, and which of them must survive.
 //!
 //! A row is identified by a hash of all WAL up to it, so neither timeline IDs nor positions can make a fork look complete.
 
@@ -13,7 +13,7 @@ use crate::event::Event;
 use crate::model::server::Server;
 use crate::model::wal::Wal;
 
-/// What a client was told.
+/// A row that was acknowledged to a client.
 #[derive(Clone, Copy, Debug)]
 pub struct Acknowledged {
     pub row: u64,
@@ -21,14 +21,14 @@ pub struct Acknowledged {
     pub hash: u64,
     pub node: Name,
     pub at: Duration,
-    /// It was acknowledged in a synchronous mode.
+    /// The row was acknowledged in a synchronous mode.
     pub synchronous: bool,
-    /// Why it may be lost even so.
+    /// The reason why the row may be lost even though it is synchronous.
     pub exemption: Option<Exemption>,
 }
 
 impl Acknowledged {
-    /// Whether it must survive every failover.
+    /// Whether the row must survive every failover.
     pub(crate) fn is_protected(&self) -> bool {
         self.synchronous && self.exemption.is_none()
     }
@@ -43,7 +43,7 @@ impl Inner {
         Some(&self.servers.get(node)?.data.as_ref()?.wal)
     }
 
-    /// A client was told that its row is safe.
+    /// Records and checks a row that `node` has acknowledged to a client.
     pub(crate) fn check_acknowledgement(&mut self, node: Name, row: u64, end: u64) {
         let Some(hash) = self.wal_of(node).and_then(|wal| wal.hash_at(end)) else { return };
         let synchronous = self.checker.synchronous && node != crate::REMOTE;
@@ -64,68 +64,68 @@ impl Inner {
         }
     }
 
-    /// Why the synchronous commits of `node` may be lost now.
+    /// Returns the reason why the current synchronous commits of `node` may be lost, if there is one.
     fn exemption_of_rows(&self, node: Name) -> Option<Exemption> {
         let Some(sync) = self.sync_key().filter(|sync| sync.get("leader").is_some_and(Value::is_string)) else {
             return Some(Exemption::NotSynchronous);
         };
-        // A voter that has elected another node continues to confirm what a primary without the lock sends.
-        let may_be_outvoted = self.lock_owner().as_deref() != Some(node) && (self.counts_votes() || sync["leader"] != node);
+        // A voter that has elected another node keeps acknowledging the WAL that a primary without the lock sends.
+        let may_be_outvoted = self.lock_owner().as_deref() != Some(node) && (self.is_quorum_mode() || sync["leader"] != node);
         Exemption::BlindRollback
             .when(self.checker.blind)
-            .or(Exemption::ManualPromotion.when(self.checker.made_by_hand.contains(node)))
-            .or(self.beyond_control(node).filter(|_| may_be_outvoted))
+            .or(Exemption::ManualPromotion.when(self.checker.manually_promoted.contains(node)))
+            .or(self.fencing_exemption(node).filter(|_| may_be_outvoted))
     }
 
-    /// The rows that `node` lacks may be lost.
-    pub(crate) fn give_up_rows_missing_on(&mut self, node: Name, exemption: Exemption) {
+    /// Exempts the rows that `node` lacks from the durability checks.
+    pub(crate) fn exempt_rows_missing_on(&mut self, node: Name, exemption: Exemption) {
         if let Some(data) = &self.servers[node].data {
-            self.checker.give_up_rows(exemption, |row| !row.is_in(&data.wal));
+            self.checker.exempt_rows(exemption, |row| !row.is_in(&data.wal));
         }
     }
 
-    /// The acknowledged rows that `node` lacks.
+    /// Returns the acknowledged rows that `node` lacks.
     pub(crate) fn missing_on(&self, node: Name) -> impl Iterator<Item = Acknowledged> {
         let wal = self.wal_of(node);
         self.checker.acknowledged.iter().copied().filter(move |row| wal.is_some_and(|wal| !row.is_in(wal)))
     }
 
-    /// The rows that must have survived and that `node` lacks.
+    /// Returns the rows that had to survive and that `node` lacks.
     pub(crate) fn lost_on(&self, node: Name) -> Vec<Acknowledged> {
         self.missing_on(node).filter(|row| row.synchronous && self.checker.used.unless(row.exemption)).collect()
     }
 
-    /// The oldest row in the last leader's history that `node` lacks.
+    /// Returns the oldest row in the last leader's history that `node` lacks.
     pub(crate) fn first_missing_row(&self, node: Name) -> Option<Acknowledged> {
         let wal = self.wal_of(node)?;
         self.checker.leaders_rows.iter().copied().find(|row| !row.is_in(wal))
     }
 
-    /// `node` holds the lock and accepts writes. If that is new, its history becomes the one by which elections are judged.
+    /// Records that `node` holds the lock and accepts writes. A new leader's history becomes the reference for checking elections.
     pub(crate) fn note_leader(&mut self, node: Name) {
         let Some(Server { data: Some(data), process: Some(process), .. }) = self.servers.get_mut(node).map(Box::as_mut) else { return };
         let (checker, leader) = (&mut self.checker, (node, data.wal.timeline));
         if checker.last_leader.replace(leader) != Some(leader) {
-            // Clients find a primary that was promoted by mistake once it leads.
+            // Clients start writing to a primary that was promoted by mistake once it leads.
             process.next_write = process.next_write.min(self.now + Duration::from_secs(1));
             checker.leaders_rows = checker.acknowledged.iter().copied().filter(|row| row.is_in(&data.wal)).collect();
         }
     }
 
-    /// SAF9: whoever may win by what `/sync` says now has every row that was acknowledged, or somebody it must ask has.
+    /// SAF9: every node that `/sync` allows to win has all acknowledged rows, or must consult a node that has them.
     pub(crate) fn unsafe_sync_key(&mut self) -> Option<String> {
         let frontier = self.checker.frontier?;
-        let look = (self.store.revision(), frontier.end);
-        if std::mem::replace(&mut self.checker.looked, look) == look {
+        let inputs = (self.store.revision(), frontier.end);
+        if std::mem::replace(&mut self.checker.sync_checked_at, inputs) == inputs {
             return None;
         }
         let sync = self.sync_key()?;
         let leader = crate::name_of(sync.get("leader")?.as_str()?)?;
         let voters = self.synchronous_standbys();
-        // Without data there is nothing to win with, and with a marked copy a node counts as not listed.
+        // A node without data cannot win, and a node with an unclaimed clone counts as not listed.
         let lacks = |name: &Name| {
             let server = &self.servers[name];
-            // A node reverses an uncommitted exchange before it stands in an election.
+            // A node reverses an uncommitted swap of its data directory before it stands in an election.
             let data = if self.has_uncommitted_data(name) { &server.operation.replaced } else { &server.data };
             let data = data.as_ref().filter(|data| !data.copied);
             data.is_some_and(|data| data.wal.flushed < frontier.end || !frontier.is_in(&data.wal))

@@ -1,4 +1,4 @@
-//! One agent's client of the simulated store: every request crosses the network, and so does its answer.
+//! One agent's client for the simulated store. Every request and every response crosses the simulated network.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,14 +15,14 @@ use dcs_core::{
 
 use super::{Reply, World};
 use crate::Name;
-use crate::scenario::ambush::Transition;
+use crate::scenario::trigger::Transition;
 
-/// How this store calls itself.
+/// The store's name in errors and logs.
 const STORE: &str = "simulated";
-/// How long a watch is believed to be alive without a word.
-const WATCH: Duration = Duration::from_secs(2);
+/// How long a watch may stay silent before the client reopens it.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// When each handle expires, and its ttl.
+/// The expiry time and ttl of each handle.
 #[derive(Clone, Debug, Default)]
 pub struct Expiries(Arc<Mutex<Vec<(HandleId, Duration, Duration)>>>);
 
@@ -40,22 +40,22 @@ impl Expiries {
     }
 }
 
-/// A client of the store, as one process of an agent has it.
+/// The store client of one agent process.
 pub struct Client {
     world: World,
     me: Name,
     clock: Arc<dyn Clock>,
-    mine: Mutex<Mine>,
+    local: Mutex<ClientState>,
 }
 
-struct Mine {
+struct ClientState {
     timing: Timing,
     handle: Option<Held>,
-    /// The last that it has heard is that it has the lock.
+    /// The latest response about the lock showed that this node holds it.
     leads: bool,
     /// The revision of the lock whose release was sent last.
     released: Option<Revision>,
-    /// The store's rollback count in its first answer and in its latest.
+    /// The store's rollback count in its first response and in its latest.
     rollbacks: Option<(u64, u64)>,
 }
 
@@ -67,40 +67,40 @@ struct Held {
 }
 
 impl Client {
-    /// A client on the node `me`, which has no handle yet.
+    /// Creates a client on the node `me`, without a handle.
     pub fn new(world: World, me: Name, clock: Arc<dyn Clock>, timing: Timing) -> Self {
-        Self { world, me, clock, mine: Mutex::new(Mine { timing, handle: None, leads: false, released: None, rollbacks: None }) }
+        Self { world, me, clock, local: Mutex::new(ClientState { timing, handle: None, leads: false, released: None, rollbacks: None }) }
     }
 
-    fn mine(&self) -> MutexGuard<'_, Mine> {
-        self.mine.lock().unwrap_or_else(PoisonError::into_inner)
+    fn local(&self) -> MutexGuard<'_, ClientState> {
+        self.local.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// One attempt: a request, and its answer if it comes in time.
+    /// Sends one request without retries, and returns the response if it arrives in time.
     async fn call<R: Send + 'static>(
         &self,
         operation: &'static str,
         deadline: Deadline,
         request: impl Fn(&mut State, Moment) -> R + Send + Sync + 'static,
     ) -> Result<R, Error> {
-        let attempt = (self.mine().timing.retry_timeout / 3).max(Duration::from_secs(1));
+        let attempt = (self.local().timing.retry_timeout / 3).max(Duration::from_secs(1));
         let until = deadline.at_most(attempt);
-        // A restore breaks every connection, so no request crosses it.
+        // A restore breaks every connection, so a request sent before it is not applied after it.
         let epoch = self.world.lock().store.rollbacks();
-        let answer = self.world.ask_store(self.me, move |state, now| (state.rollbacks() == epoch).then(|| request(state, now)));
-        match until.bound(operation, answer).await {
-            Ok(Ok(Reply::Answer(Some(answer)))) => {
-                let mut mine = self.mine();
-                let (first, latest) = mine.rollbacks.unwrap_or((epoch, epoch));
-                mine.rollbacks = Some((first, latest.max(epoch)));
+        let response = self.world.send_to_store(self.me, move |state, now| (state.rollbacks() == epoch).then(|| request(state, now)));
+        match until.bound(operation, response).await {
+            Ok(Ok(Reply::Response(Some(response)))) => {
+                let mut local = self.local();
+                let (first, latest) = local.rollbacks.unwrap_or((epoch, epoch));
+                local.rollbacks = Some((first, latest.max(epoch)));
                 if epoch > latest {
-                    mine.handle = None;
+                    local.handle = None;
                 }
-                Ok(answer)
+                Ok(response)
             }
-            Ok(Ok(Reply::Answer(None) | Reply::Refused)) => Err(Error::new(STORE, operation, ErrorKind::Unavailable, Fate::NotApplied)),
+            Ok(Ok(Reply::Response(None) | Reply::Refused)) => Err(Error::new(STORE, operation, ErrorKind::Unavailable, Fate::NotApplied)),
             Ok(Err(_)) => {
-                // The question or its answer got lost, and nobody tells.
+                // The request or its response was lost, which the client detects only by a timeout.
                 tokio::time::sleep_until(until.instant()).await;
                 Err(Error::new(STORE, operation, ErrorKind::Unavailable, Fate::Unknown))
             }
@@ -113,22 +113,22 @@ impl Client {
     }
 
     fn check_write(&self, key: &str, value: &[u8], expect: Expect<'_>) {
-        let leads = self.mine().leads;
+        let leads = self.local().leads;
         self.world.lock().check_write(self.me, leads, key, value, expect);
     }
 
     fn current(&self) -> Option<Held> {
         let longest = self.longest_lease();
-        let mine = self.mine();
-        mine.handle.filter(|held| held.ttl == mine.timing.ttl.min(longest))
+        let local = self.local();
+        local.handle.filter(|held| held.ttl == local.timing.ttl.min(longest))
     }
 
     fn longest_lease(&self) -> Duration {
-        self.world.lock().servers[self.me].ailments.longest_lease.unwrap_or(Duration::MAX)
+        self.world.lock().servers[self.me].faults.longest_lease.unwrap_or(Duration::MAX)
     }
 
     async fn live_handle(&self, deadline: Deadline) -> Result<Held, Error> {
-        let fresh = self.mine().timing.loop_wait;
+        let fresh = self.local().timing.loop_wait;
         let sent_at = self.clock.now();
         let Some(held) = self.current() else { return self.new_handle(deadline).await };
         if sent_at.saturating_since(held.lease.sent_at()) < fresh {
@@ -147,7 +147,7 @@ impl Client {
     }
 
     async fn new_handle(&self, deadline: Deadline) -> Result<Held, Error> {
-        let ttl = self.longest_lease().min(self.mine().timing.ttl);
+        let ttl = self.longest_lease().min(self.local().timing.ttl);
         let sent_at = self.clock.now();
         let expiries = self.world.lock().expiries.clone();
         let grant = move |state: &mut State, now| {
@@ -161,36 +161,36 @@ impl Client {
 
     fn keep(&self, id: u64, ttl: Duration, sent_at: Moment) -> Held {
         let held = Held { id, ttl, lease: LeaderLease::granted(sent_at, ttl) };
-        let mut mine = self.mine();
-        if mine.handle.is_none_or(|before| (before.id, before.lease.sent_at()) <= (id, sent_at)) {
-            mine.handle = Some(held);
+        let mut local = self.local();
+        if local.handle.is_none_or(|before| (before.id, before.lease.sent_at()) <= (id, sent_at)) {
+            local.handle = Some(held);
         }
         held
     }
 
     fn forget(&self, id: u64) {
-        let mut mine = self.mine();
-        if mine.handle.is_some_and(|held| held.id == id) {
-            mine.handle = None;
+        let mut local = self.local();
+        if local.handle.is_some_and(|held| held.id == id) {
+            local.handle = None;
         }
     }
 
-    /// Does with the lock key what `judge` says, in one transaction that also refreshes the handle if `renew`.
+    /// Applies the action that `decide` selects to the lock key, in one transaction that also refreshes the handle if `renew` is set.
     async fn lock(
         &self,
         key: &str,
         owner: &str,
         renew: bool,
         deadline: Deadline,
-        judge: impl Fn(Option<&Entry>, u64) -> Choice + Clone + Send + Sync + 'static,
-    ) -> Result<Locked, Error> {
+        decide: impl Fn(Option<&Entry>, u64) -> LockAction + Clone + Send + Sync + 'static,
+    ) -> Result<LockOutcome, Error> {
         for _ in 0..2 {
             let mut held = match self.current() {
                 Some(held) if renew => held,
                 _ => self.live_handle(deadline).await?,
             };
             let sent_at = self.clock.now();
-            let (key, owner, judge) = (key.to_owned(), owner.to_owned(), judge.clone());
+            let (key, owner, decide) = (key.to_owned(), owner.to_owned(), decide.clone());
             let expiries = self.world.lock().expiries.clone();
             if renew {
                 self.world.lock().transition(Transition::Renews, self.me);
@@ -200,38 +200,38 @@ impl Client {
                     state.refresh(held.id, now).then(|| expiries.note(held.id, now, held.ttl))?;
                 }
                 let entry = state.get(&key);
-                Some(match judge(entry.as_ref(), held.id) {
-                    Choice::Leave => Err(entry),
-                    Choice::Keep => Ok(None),
-                    Choice::Write => Ok(Some(state.put_bound(&key, owner.as_bytes(), held.id)?)),
+                Some(match decide(entry.as_ref(), held.id) {
+                    LockAction::Leave => Err(entry),
+                    LockAction::Keep => Ok(None),
+                    LockAction::Write => Ok(Some(state.put_bound(&key, owner.as_bytes(), held.id)?)),
                 })
             };
-            let Some(judged) = self.call("write the leader lock", deadline, transaction).await? else {
+            let Some(result) = self.call("write the leader lock", deadline, transaction).await? else {
                 self.forget(held.id);
                 continue;
             };
             if renew {
                 held = self.keep(held.id, held.ttl, sent_at);
             }
-            self.mine().leads = judged.as_ref().err().is_none_or(|entry| entry.as_ref().is_some_and(|entry| self.is_my_lock(entry)));
-            return Ok(match judged {
-                Ok(written) => Locked::Ours(HeldLock { lease: held.lease, written }),
-                Err(entry) => Locked::Left(entry),
+            self.local().leads = result.as_ref().err().is_none_or(|entry| entry.as_ref().is_some_and(|entry| self.is_my_lock(entry)));
+            return Ok(match result {
+                Ok(written) => LockOutcome::Ours(HeldLock { lease: held.lease, written }),
+                Err(entry) => LockOutcome::Left(entry),
             });
         }
         Err(Error::new(STORE, "write the leader lock", ErrorKind::HandleGone, Fate::NotApplied))
     }
 }
 
-/// What to do with the lock key.
-enum Choice {
+/// The action to take on the lock key.
+enum LockAction {
     Leave,
     Keep,
     Write,
 }
 
-/// What became of it.
-enum Locked {
+/// The result of a transaction on the lock key.
+enum LockOutcome {
     Ours(HeldLock),
     Left(Option<Entry>),
 }
@@ -247,18 +247,18 @@ impl KeyValueStore for Client {
     }
 
     fn set_timing(&self, timing: Timing) {
-        self.mine().timing = timing;
+        self.local().timing = timing;
     }
 
     fn rollbacks(&self) -> u64 {
-        self.mine().rollbacks.map_or(0, |(first, latest)| latest.saturating_sub(first))
+        self.local().rollbacks.map_or(0, |(first, latest)| latest.saturating_sub(first))
     }
 
     async fn read(&self, prefix: &str, _: Consistency, deadline: Deadline) -> Result<Snapshot, Error> {
         let prefix = prefix.to_owned();
         let read = move |state: &mut State, _| Snapshot { entries: state.entries(&prefix), cursor: Cursor(state.revision()) };
         let snapshot = self.call("read the cluster", deadline, read).await?;
-        self.mine().leads = snapshot.entries.iter().any(|entry| self.is_my_lock(entry));
+        self.local().leads = snapshot.entries.iter().any(|entry| self.is_my_lock(entry));
         Ok(snapshot)
     }
 
@@ -297,7 +297,7 @@ impl KeyValueStore for Client {
     }
 
     fn handle(&self) -> Option<Handle> {
-        self.mine().handle.map(|held| Handle { id: handle_id(held.id), lease: held.lease })
+        self.local().handle.map(|held| Handle { id: handle_id(held.id), lease: held.lease })
     }
 
     async fn ensure_handle(&self, deadline: Deadline) -> Result<Handle, Error> {
@@ -308,7 +308,7 @@ impl KeyValueStore for Client {
     async fn put_bound(&self, key: &str, value: &[u8], deadline: Deadline) -> Result<Revision, Error> {
         let operation = "write a bound key";
         let gone = || Error::new(STORE, operation, ErrorKind::HandleGone, Fate::NotApplied);
-        let held = self.mine().handle.ok_or_else(gone)?;
+        let held = self.local().handle.ok_or_else(gone)?;
         let (key, value) = (key.to_owned(), value.to_owned());
         let written = self.call(operation, deadline, move |state, _| state.put_bound(&key, &value, held.id)).await?;
         written.ok_or_else(|| {
@@ -318,38 +318,38 @@ impl KeyValueStore for Client {
     }
 
     async fn acquire_lock(&self, key: &str, owner: &str, deadline: Deadline) -> Result<LockAttempt, Error> {
-        let create = |entry: Option<&Entry>, _| if entry.is_some() { Choice::Leave } else { Choice::Write };
+        let create = |entry: Option<&Entry>, _| if entry.is_some() { LockAction::Leave } else { LockAction::Write };
         Ok(match self.lock(key, owner, false, deadline, create).await? {
-            Locked::Ours(grip) => LockAttempt::Won(grip),
-            Locked::Left(entry) => LockAttempt::Held(entry),
+            LockOutcome::Ours(held_lock) => LockAttempt::Won(held_lock),
+            LockOutcome::Left(entry) => LockAttempt::Held(entry),
         })
     }
 
     async fn take_lock(&self, key: &str, owner: &str, deadline: Deadline) -> Result<LockAttempt, Error> {
-        Ok(match self.lock(key, owner, false, deadline, |_, _| Choice::Write).await? {
-            Locked::Ours(grip) => LockAttempt::Won(grip),
-            Locked::Left(entry) => LockAttempt::Held(entry),
+        Ok(match self.lock(key, owner, false, deadline, |_, _| LockAction::Write).await? {
+            LockOutcome::Ours(held_lock) => LockAttempt::Won(held_lock),
+            LockOutcome::Left(entry) => LockAttempt::Held(entry),
         })
     }
 
     async fn renew_lock(&self, key: &str, owner: &str, seen: &Entry, deadline: Deadline) -> Result<LockRenewal, Error> {
         let (name, seen) = (owner.to_owned(), seen.revision.clone());
-        let mine = move |entry: Option<&Entry>, held: u64| match entry {
-            Some(entry) if entry.value != name.as_bytes() => Choice::Leave,
-            Some(entry) if entry.handle.as_ref() == Some(&handle_id(held)) => Choice::Keep,
-            Some(entry) if entry.revision != seen => Choice::Leave,
-            Some(_) | None => Choice::Write,
+        let decide = move |entry: Option<&Entry>, held: u64| match entry {
+            Some(entry) if entry.value != name.as_bytes() => LockAction::Leave,
+            Some(entry) if entry.handle.as_ref() == Some(&handle_id(held)) => LockAction::Keep,
+            Some(entry) if entry.revision != seen => LockAction::Leave,
+            Some(_) | None => LockAction::Write,
         };
-        Ok(match self.lock(key, owner, true, deadline, mine).await? {
-            Locked::Ours(grip) => LockRenewal::Kept(grip),
-            Locked::Left(Some(entry)) if entry.value == owner.as_bytes() => LockRenewal::Moved(entry),
-            Locked::Left(_) => LockRenewal::Lost,
+        Ok(match self.lock(key, owner, true, deadline, decide).await? {
+            LockOutcome::Ours(held_lock) => LockRenewal::Kept(held_lock),
+            LockOutcome::Left(Some(entry)) if entry.value == owner.as_bytes() => LockRenewal::Moved(entry),
+            LockOutcome::Left(_) => LockRenewal::Lost,
         })
     }
 
     async fn release_lock(&self, key: &str, held: &Entry, deadline: Deadline) -> Result<Deletion, Error> {
         // A release that is repeated before the next acquisition concerns a lock that was given up earlier.
-        if self.mine().released.replace(held.revision.clone()).as_ref() != Some(&held.revision) {
+        if self.local().released.replace(held.revision.clone()).as_ref() != Some(&held.revision) {
             self.world.lock().check_release(self.me);
         }
         let (key, revision) = (key.to_owned(), held.revision.clone());
@@ -358,11 +358,11 @@ impl KeyValueStore for Client {
 
     async fn wait_for_changes(&self, prefix: &str, after: Cursor, deadline: Deadline) -> Result<Changes, Error> {
         while !deadline.has_passed() {
-            // A watch that has become silent is opened anew.
-            let until = deadline.at_most(WATCH);
-            let told = self.world.watch_store(self.me, prefix, after);
-            match until.bound("wait for changes", told).await {
-                Ok(Ok(Reply::Answer(changes))) => return Ok(changes),
+            // Reopen a watch that has been silent for too long.
+            let until = deadline.at_most(WATCH_TIMEOUT);
+            let watch = self.world.watch_store(self.me, prefix, after);
+            match until.bound("wait for changes", watch).await {
+                Ok(Ok(Reply::Response(changes))) => return Ok(changes),
                 Ok(Ok(Reply::Refused)) => return Err(Error::new(STORE, "watch", ErrorKind::Unavailable, Fate::NotApplied)),
                 Ok(Err(_)) => tokio::time::sleep_until(until.instant()).await,
                 Err(_) => {}

@@ -13,10 +13,10 @@ use crate::{Name, STORE};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Handover {
     former: Name,
-    /// Until when the others wait even for a former primary that has failed, provided that it is a member.
+    /// The time until which the other members wait even for a failed former primary, provided that it is still a member.
     awaited_until: Duration,
     has_failed: bool,
-    /// Why the node that took the lock last may lack rows.
+    /// The reason why the latest lock holder may lack rows.
     exemption: Option<Exemption>,
 }
 
@@ -25,7 +25,7 @@ impl Inner {
         self.json("failover").is_some_and(|request| request["leader"] == node)
     }
 
-    /// A primary that is shutting down for a switchover releases the lock only when another node has its last row.
+    /// Checks that a primary shutting down for a switchover releases the lock only when another node has its last row.
     pub(crate) fn lossy_release(&self, node: Name) -> Option<String> {
         let server = &self.servers[node];
         let shuts_down = server.process.is_some() && server.data.as_ref()?.control.state == ControlState::ShutDown;
@@ -37,15 +37,15 @@ impl Inner {
             .then(|| format!("SAF23: {node} releases the lock in a switchover, and no other node has row {}", last.row))
     }
 
-    /// The lock of `former` is gone.
+    /// Starts tracking a handover if `former` has lost the lock during a switchover.
     pub(crate) fn begin_handover(&mut self, former: Name) {
         let has_led = self.checker.last_leader.is_some_and(|(leader, _)| leader == former);
         let Some(data) = self.servers[former].data.as_ref().filter(|_| has_led && self.is_asked_to_switch_over(former)) else { return };
         let is_clean = data.control.state == ControlState::ShutDown;
-        // The others go by the final position in `/status`.
-        let has_told = is_clean && self.json("status").is_some_and(|status| status["optime"] == data.control.checkpoint);
+        // The other members rely on the final position in `/status`.
+        let has_published = is_clean && self.json("status").is_some_and(|status| status["optime"] == data.control.checkpoint);
         // A member key that has expired with the lock makes this a failover.
-        let wait = if has_told && self.is_member(former) {
+        let wait = if has_published && self.is_member(former) {
             self.checker.shortest_ttl.saturating_sub(Duration::from_secs(1))
         } else {
             Duration::ZERO
@@ -53,7 +53,7 @@ impl Inner {
         self.checker.handover = Some(Handover { former, awaited_until: self.now + wait, has_failed: !is_clean, exemption: None });
     }
 
-    /// Follows a switchover through one step, in which `winner` took the lock and `leader` held it and accepted writes.
+    /// Tracks a switchover through one step, in which `winner` acquired the lock and `leader` held it and accepted writes.
     pub(crate) fn check_handover(&mut self, winner: Option<Name>, leader: Option<Name>) -> Option<String> {
         let mut handover = self.checker.handover.take()?;
         let former = handover.former;
@@ -75,13 +75,13 @@ impl Inner {
         self.checker.used.unless(exemption).then(|| format!("SAF23: {leader} takes over from {former} in a switchover without row {row}"))
     }
 
-    /// Whether no fault keeps `node` from taking the lock back.
+    /// Whether no fault prevents `node` from reacquiring the lock.
     fn could_lead_again(&self, node: Name) -> bool {
         let (server, agent) = (&self.servers[node], self.checker.agents[node]);
         let has_store = self.store_mode == StoreMode::Up && self.network.is_reliable(Plane::Store, node, STORE);
         let starts = !(server.fails_to_start || server.starts_slowly || server.replays_slowly) && server.data.is_some();
-        let hangs = server.hangs || server.stands_still() || server.process.as_ref().is_some_and(|process| process.deaf);
-        let ails = self.now < server.disk_stalls_until || server.ailments.any() || server.unstoppable || agent.sees.watchdog_failed;
-        agent.decides && !agent.ends && has_store && starts && !hangs && !ails
+        let hangs = server.hangs || server.is_halted() || server.process.as_ref().is_some_and(|process| process.postmaster_hung);
+        let is_impaired = self.now < server.disk_stalls_until || server.faults.any() || server.unstoppable || agent.view.watchdog_failed;
+        agent.decides && !agent.ends && has_store && starts && !hangs && !is_impaired
     }
 }

@@ -11,12 +11,12 @@ use crate::{Name, REMOTE, STORE};
 /// How long the lock may stay free: a `loop_wait` and a `retry_timeout` of 10 s each, and two polls.
 const LIMIT: Duration = Duration::from_secs(25);
 
-/// The longest `ttl` of any history, for which a lease or a promise that no node can rule out adds to the limit.
+/// The longest `ttl` of any history. The limit grows by this much while a former lease or promise may still be valid.
 const LONGEST_TTL: Duration = Duration::from_secs(60);
 
 impl Inner {
     pub(crate) fn check_takeover(&mut self, node: Name, owner: Option<&str>) -> Option<String> {
-        let may_lead = owner.is_none() && !self.follows_another() && self.can_serve(node) && self.has_proof(node);
+        let may_lead = owner.is_none() && !self.is_standby_cluster() && self.can_serve(node) && self.has_proof(node);
         let exemption = || {
             let awaits_operator = self.checker.blind || !self.checker.chosen.is_empty() || self.checker.stale_until > Duration::ZERO;
             self.lock_waiver()
@@ -32,16 +32,20 @@ impl Inner {
         if former_leader_may_return && waited <= LIMIT + LONGEST_TTL {
             return None;
         }
-        let what = format!("LIV12: the lock has been free for {} s, and {node} provably has every acknowledged commit", waited.as_secs());
-        self.checker.used.unless(exemption).then_some(what)
+        let message =
+            format!("LIV12: the lock has been free for {} s, and {node} provably has every acknowledged commit", waited.as_secs());
+        self.checker.used.unless(exemption).then_some(message)
     }
 
-    /// Whether the agent and the standby of `server` answer polls with their position.
+    /// Whether `server` is a standby whose agent responds to polls with its position.
     fn is_healthy_standby(&self, server: &Server) -> bool {
         let agent = self.checker.agents[server.name];
-        let runs = server.process.as_ref().is_some_and(|it| it.answers() && !it.deaf && matches!(it.phase, Phase::Recovery { .. }));
+        let runs = server
+            .process
+            .as_ref()
+            .is_some_and(|it| it.accepts_queries() && !it.postmaster_hung && matches!(it.phase, Phase::Recovery { .. }));
         let has_own_data = server.data.as_ref().is_some_and(|data| !data.copied);
-        let works = agent.decides && !agent.ends && !server.hangs && !server.frozen && !server.ailments.overloaded;
+        let works = agent.decides && !agent.ends && !server.hangs && !server.frozen && !server.faults.overloaded;
         runs && has_own_data && works && !self.is_unfit(server)
     }
 
@@ -54,13 +58,13 @@ impl Inner {
         has_store && is_allowed && !has_primary && self.is_healthy_standby(&self.servers[node])
     }
 
-    /// Whether `/sync` and the votes show that `node` is complete. In asynchronous mode, it must be level with every other node.
+    /// Whether `/sync` and the votes prove that `node` has every commit. In asynchronous mode, no other node may be ahead of it.
     fn has_proof(&self, node: Name) -> bool {
         let position = |name: Name| self.wal_of(name).map(|wal| (wal.timeline, wal.end()));
         let others = || self.servers.values().filter(|other| other.name != node && other.name != REMOTE);
         let last = self.json("status").and_then(|status| status["optime"].as_u64()).unwrap_or(0);
         let lags = position(node).is_none_or(|(_, end)| last.saturating_sub(end) > self.checker.maximum_lag);
-        // A node that has diverged from the last leader needs a rewind, and `/sync` says nothing about its WAL.
+        // A node that has diverged from the last leader needs a rewind, and `/sync` proves nothing about its WAL.
         let leaders = self.checker.last_leader.and_then(|(leader, _)| self.wal_of(leader));
         if leaders.zip(self.wal_of(node)).is_some_and(|(leaders, own)| !own.agrees_with(leaders)) {
             return false;

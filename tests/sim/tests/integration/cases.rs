@@ -1,9 +1,9 @@
-//! Known hard cases that are about whole clusters: each a short script of faults. `a` leads when they begin.
+//! Known hard cases that involve a whole cluster, each as a short fault script. `a` leads when a script begins.
 
 use std::time::Duration;
 
 use ha_engine::decide::journal::Rule;
-use simulation::{Event, Fault, Mode, Name, Outcome, Scenario, What, Whom};
+use simulation::{Event, Fault, FaultKind, Mode, Name, Outcome, Scenario, Target};
 
 use crate::script::{self, A, happened};
 
@@ -11,117 +11,123 @@ const fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-fn fault(at: u64, lasts: u64, what: What) -> Fault {
-    Fault { at: seconds(at), lasts: seconds(lasts), what }
+fn fault(at: u64, lasts: u64, kind: FaultKind) -> Fault {
+    Fault { at: seconds(at), lasts: seconds(lasts), kind }
 }
 
-/// Runs a script; every invariant held.
+/// Runs a script and asserts that every invariant held.
 fn play(mode: Mode, faults: Vec<Fault>) -> Outcome {
     script::play(&Scenario::with(mode, faults))
 }
 
-/// Who was promoted since the cluster was complete, and how long after that.
+/// Returns each promoted node, with the time of its promotion measured from when the initial cluster was complete.
 fn promotions(outcome: &Outcome) -> Vec<(Name, Duration)> {
-    outcome.promotions.iter().map(|(at, who, _)| (*who, at.saturating_sub(outcome.complete_at))).collect()
+    outcome.promotions.iter().map(|(at, node, _)| (*node, at.saturating_sub(outcome.complete_at))).collect()
 }
 
-fn noted(outcome: &Outcome, rule: Rule) -> bool {
+fn has_journal_entry(outcome: &Outcome, rule: Rule) -> bool {
     outcome.events.iter().any(|(_, event)| matches!(event, Event::Noted(_, other) if *other == rule))
 }
 
+/// The store is unresponsive for longer than `ttl`. A node is promoted only after the store returns.
 /// Must hold: LIV9
 #[test]
-fn hard_case_1_a_store_that_is_silent_for_long_makes_the_cluster_read_only_until_it_is_back() {
-    let outcome = play(Mode::Async, vec![fault(5, 60, What::StoreSilent)]);
-    assert!(noted(&outcome, Rule::DemoteStoreLost));
+fn hard_case_1_long_store_outage_makes_cluster_read_only() {
+    let outcome = play(Mode::Async, vec![fault(5, 60, FaultKind::StoreSilent)]);
+    assert!(has_journal_entry(&outcome, Rule::DemoteStoreLost));
     let promoted = promotions(&outcome);
     assert!(promoted.len() == 1 && promoted[0].1 >= seconds(65), "nobody before the store is back, then one: {promoted:?}");
-    // LIV9: writable again within two periods.
+    // LIV9: the cluster is writable again within two loop periods.
     assert!(promoted[0].1 <= seconds(65 + 20 + 1), "{promoted:?}");
 }
 
+/// The leader's machine fails, and its two standbys are equal.
 /// Must hold: LIV1
 #[test]
-fn hard_case_17_of_two_equal_standbys_of_a_dead_leader_exactly_one_wins() {
-    let outcome = play(Mode::Async, vec![fault(5, 90, What::MachineDies(A))]);
+fn hard_case_17_exactly_one_of_two_equal_standbys_wins() {
+    let outcome = play(Mode::Async, vec![fault(5, 90, FaultKind::MachineDies(A))]);
     let promoted = promotions(&outcome);
     assert!(promoted.len() == 1 && promoted[0].0 != "a", "{promoted:?}");
     assert!(promoted[0].1 <= seconds(5 + 30 + 5), "within ttl and five seconds: {promoted:?}");
 }
 
 #[test]
-fn hard_case_20_a_leader_whose_agent_is_stopped_is_replaced_and_steps_down_when_it_goes_on() {
+fn hard_case_20_frozen_leader_is_replaced_and_demotes_on_resume() {
     for mode in [Mode::Async, Mode::On, Mode::Quorum] {
-        let outcome = play(mode, vec![fault(5, 60, What::AgentStalls(A))]);
+        let outcome = play(mode, vec![fault(5, 60, FaultKind::AgentStalls(A))]);
         let promoted = promotions(&outcome);
         assert!(promoted.len() == 1 && promoted[0].0 != "a", "{mode}: {promoted:?}");
-        assert!(noted(&outcome, Rule::DemoteLeaseEnded), "{mode}");
+        assert!(has_journal_entry(&outcome, Rule::DemoteLeaseEnded), "{mode}");
     }
 }
 
 #[test]
-fn hard_case_37_a_primary_that_crashes_is_started_again_on_its_timeline() {
-    let outcome = play(Mode::Async, vec![fault(5, 1, What::PostgresDies(A))]);
+fn hard_case_37_crashed_primary_restarts_on_the_same_timeline() {
+    let outcome = play(Mode::Async, vec![fault(5, 1, FaultKind::PostgresDies(A))]);
     assert_eq!(promotions(&outcome), []);
     assert!(happened(&outcome, Event::StartedAsPrimary("a")));
 }
 
 /// Must hold: LIV2, P7-4
 #[test]
-fn hard_case_50_a_primary_that_shut_down_in_order_follows_without_a_rewind() {
+fn hard_case_50_cleanly_stopped_primary_rejoins_without_rewind() {
     for mode in [Mode::Async, Mode::On, Mode::Quorum] {
-        let outcome = play(mode, vec![fault(5, 30, What::AgentEnds(A))]);
+        let outcome = play(mode, vec![fault(5, 30, FaultKind::AgentEnds(A))]);
         let promoted = promotions(&outcome);
         assert!(promoted.len() == 1 && promoted[0].0 != "a", "{mode}: {promoted:?}");
         assert!(promoted[0].1 <= seconds(5 + 5), "{mode}: {promoted:?}");
-        assert!(!noted(&outcome, Rule::Rewind) && outcome.lost.is_empty(), "{mode}: nothing was lost");
+        assert!(!has_journal_entry(&outcome, Rule::Rewind) && outcome.lost.is_empty(), "{mode}: nothing was lost");
     }
 }
 
 #[test]
-fn hard_case_70_without_leader_and_synchronous_standby_nobody_is_promoted() {
-    let outcome = play(Mode::On, vec![fault(5, 120, What::MachineDies(A)), fault(5, 60, What::MachineDies(Whom::Synchronous))]);
-    let other = if happened(&outcome, Event::Began(What::MachineDies(Whom::Node("b")))) { "b" } else { "c" };
+fn hard_case_70_losing_leader_and_synchronous_standby_blocks_promotion() {
+    let outcome = play(Mode::On, vec![fault(5, 120, FaultKind::MachineDies(A)), fault(5, 60, FaultKind::MachineDies(Target::Synchronous))]);
+    let other = if happened(&outcome, Event::Began(FaultKind::MachineDies(Target::Node("b")))) { "b" } else { "c" };
     let promoted = promotions(&outcome);
     assert!(promoted.len() == 1 && promoted[0].0 == other, "the synchronous one, alone: {promoted:?}");
     assert!(promoted[0].1 >= seconds(65), "not before it is back: {promoted:?}");
 }
 
-/// The leader that was stopped comes back while its successor is stopped too.
+/// The frozen leader resumes while its successor's agent is frozen too.
 #[test]
-fn hard_case_21_a_primary_of_an_old_timeline_does_not_take_the_lock_of_a_successor_that_stands_still() {
+fn hard_case_21_primary_on_old_timeline_does_not_reacquire_lock() {
     for mode in [Mode::On, Mode::Quorum] {
-        let first = fault(5, 100, What::AgentStalls(A));
+        let first = fault(5, 100, FaultKind::AgentStalls(A));
         let successor = promotions(&play(mode, vec![first]))[0].0;
         let third = if successor == "b" { "c" } else { "b" };
-        let faults =
-            vec![first, fault(55, 130, What::MachineDies(Whom::Node(third))), fault(60, 90, What::AgentStalls(Whom::Node(successor)))];
+        let faults = vec![
+            first,
+            fault(55, 130, FaultKind::MachineDies(Target::Node(third))),
+            fault(60, 90, FaultKind::AgentStalls(Target::Node(successor))),
+        ];
         let promoted = promotions(&play(mode, faults));
-        assert!(promoted.iter().all(|(who, _)| *who != "a"), "{mode}: {promoted:?}");
+        assert!(promoted.iter().all(|(node, _)| *node != "a"), "{mode}: {promoted:?}");
     }
 }
 
-/// `a` dies with a long tail that nobody else has; its successor dies as well; `a` is back before it.
+/// `a` fails with a long WAL tail that no other node has. Its successor fails too, and `a` returns first.
 #[test]
-fn hard_case_23_whoever_has_the_newest_timeline_wins_over_a_longer_abandoned_one() {
-    let first = [fault(5, 30, What::CutReplication(A)), fault(30, 80, What::MachineDies(A))];
+fn hard_case_23_newest_timeline_beats_longer_abandoned_timeline() {
+    let first = [fault(5, 30, FaultKind::CutReplication(A)), fault(30, 80, FaultKind::MachineDies(A))];
     let successor = promotions(&play(Mode::Async, first.to_vec()))[0].0;
     let mut faults = first.to_vec();
-    faults.push(fault(90, 120, What::MachineDies(Whom::Node(successor))));
+    faults.push(fault(90, 120, FaultKind::MachineDies(Target::Node(successor))));
     let promoted = promotions(&play(Mode::Async, faults));
     let third = if successor == "b" { "c" } else { "b" };
-    assert_eq!(promoted.iter().map(|(who, _)| *who).collect::<Vec<_>>(), [successor, third]);
+    assert_eq!(promoted.iter().map(|(node, _)| *node).collect::<Vec<_>>(), [successor, third]);
 }
 
-/// The successor of `a` dies as soon as it is promoted, before anybody knows of its timeline. The next one skips that number if its
-/// agent has seen the successor's lock, and otherwise uses it too.
+/// The successor of `a` fails as soon as it is promoted, before it publishes its timeline. The next leader skips that timeline ID if
+/// its agent has seen the successor's lock, and otherwise reuses it.
 /// Must hold: X28
 #[test]
-fn hard_case_58_a_node_with_another_timeline_of_the_same_number_is_built_anew() {
-    let first = fault(5, 200, What::MachineDies(A));
+fn hard_case_58_node_with_colliding_timeline_id_is_reinitialized() {
+    let first = fault(5, 200, FaultKind::MachineDies(A));
     let (successor, at) = promotions(&play(Mode::Async, vec![first]))[0];
-    let dies = Fault { at: at + Duration::from_millis(20), lasts: seconds(100), what: What::MachineDies(Whom::Node(successor)) };
-    let forgets = Fault { at: dies.at, lasts: seconds(40), what: What::AgentDies(Whom::Node(if successor == "b" { "c" } else { "b" })) };
+    let dies = Fault { at: at + Duration::from_millis(20), lasts: seconds(100), kind: FaultKind::MachineDies(Target::Node(successor)) };
+    let forgets =
+        Fault { at: dies.at, lasts: seconds(40), kind: FaultKind::AgentDies(Target::Node(if successor == "b" { "c" } else { "b" })) };
     for (faults, expected) in [(vec![first, dies], [2, 3]), (vec![first, dies, forgets], [2, 2])] {
         let outcome = play(Mode::Async, faults);
         let timelines: Vec<u32> = outcome.promotions.iter().map(|(_, _, timeline)| *timeline).collect();
@@ -130,24 +136,26 @@ fn hard_case_58_a_node_with_another_timeline_of_the_same_number_is_built_anew() 
     }
 }
 
-/// In strict mode the standbys are stopped one after the other, and then the leader dies.
+/// In strict mode the standbys are stopped one after the other, and then the leader fails.
 #[test]
-fn hard_case_71_only_the_standby_that_stopped_last_is_promoted() {
-    let stops = |name, at| fault(at, 70 - at, What::AgentEnds(Whom::Node(name)));
-    let outcome =
-        play(Mode::Strict, vec![stops("b", 5), fault(20, 80, What::AgentEnds(Whom::Node("c"))), fault(40, 90, What::MachineDies(A))]);
+fn hard_case_71_only_the_last_stopped_standby_is_promoted() {
+    let stops = |name, at| fault(at, 70 - at, FaultKind::AgentEnds(Target::Node(name)));
+    let outcome = play(
+        Mode::Strict,
+        vec![stops("b", 5), fault(20, 80, FaultKind::AgentEnds(Target::Node("c"))), fault(40, 90, FaultKind::MachineDies(A))],
+    );
     let promoted = promotions(&outcome);
     assert!(matches!(promoted[..], [("c", at)] if at < seconds(130)), "{promoted:?}");
-    assert!(noted(&outcome, Rule::RaceNotSynchronous));
+    assert!(has_journal_entry(&outcome, Rule::RaceNotSynchronous));
 }
 
-/// `c` receives, and nothing reaches its disk: it votes, and lacks what `b` has acknowledged.
+/// `c` receives WAL but cannot flush it, so it is a voter that lacks the commits that `b` has acknowledged. Then `a` and `b` fail.
 #[test]
-fn hard_case_73_a_voter_that_lacks_commits_does_not_win_when_the_others_die() {
+fn hard_case_73_voter_with_missing_commits_is_not_promoted() {
     let faults = vec![
-        fault(5, 60, What::DiskStalls(Whom::Node("c"))),
-        fault(30, 120, What::MachineDies(Whom::Node("b"))),
-        fault(40, 110, What::MachineDies(A)),
+        fault(5, 60, FaultKind::DiskStalls(Target::Node("c"))),
+        fault(30, 120, FaultKind::MachineDies(Target::Node("b"))),
+        fault(40, 110, FaultKind::MachineDies(A)),
     ];
     let promoted = promotions(&play(Mode::Quorum, faults));
     assert!(promoted.iter().all(|(_, at)| *at >= seconds(150)), "nobody before another one is back: {promoted:?}");
@@ -155,19 +163,21 @@ fn hard_case_73_a_voter_that_lacks_commits_does_not_win_when_the_others_die() {
 
 /// Must hold: LIV8
 #[test]
-fn a_switchover_moves_the_leader_and_loses_nothing() {
+fn switchover_changes_the_leader_without_data_loss() {
     for mode in [Mode::Async, Mode::On, Mode::Strict, Mode::Quorum] {
-        let outcome = play(mode, vec![fault(5, 1, What::Switchover)]);
+        let outcome = play(mode, vec![fault(5, 1, FaultKind::Switchover)]);
         let promoted = promotions(&outcome);
         assert!(promoted.len() == 1 && promoted[0].0 != "a", "{mode}: {promoted:?}");
         assert!(promoted[0].1 <= seconds(5 + 6), "{mode}: {promoted:?}");
     }
 }
 
+/// `b` has another cluster's data directory when the leader fails.
 /// Must hold: SAF16
 #[test]
-fn a_node_with_the_disk_of_another_cluster_stays_out_even_when_nobody_leads() {
-    let outcome = play(Mode::Async, vec![fault(5, 70, What::ForeignData(Whom::Node("b"))), fault(10, 50, What::MachineDies(A))]);
-    assert!(noted(&outcome, Rule::ForeignData));
-    assert_eq!(promotions(&outcome).iter().map(|(who, _)| *who).collect::<Vec<_>>(), ["c"]);
+fn node_with_foreign_data_is_never_promoted() {
+    let outcome =
+        play(Mode::Async, vec![fault(5, 70, FaultKind::ForeignData(Target::Node("b"))), fault(10, 50, FaultKind::MachineDies(A))]);
+    assert!(has_journal_entry(&outcome, Rule::ForeignData));
+    assert_eq!(promotions(&outcome).iter().map(|(node, _)| *node).collect::<Vec<_>>(), ["c"]);
 }

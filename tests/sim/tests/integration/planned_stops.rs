@@ -5,8 +5,8 @@ use std::time::Duration;
 use ha_engine::decide::journal::Rule;
 use ha_engine::operation::Phase::*;
 use simulation::Event::*;
+use simulation::FaultKind::*;
 use simulation::Transition::*;
-use simulation::What::*;
 use simulation::{MODES, Mode, Outcome};
 
 use crate::script::{A, B, C, Script};
@@ -18,7 +18,7 @@ fn assert_no_promotion(outcome: &Outcome) {
 
 /// Must hold: SAF25, SAF26, SAF27
 #[test]
-fn the_primary_resumes_after_an_agent_restart_in_an_upgrade() {
+fn primary_resumes_after_agent_crash_during_upgrade() {
     for mode in MODES {
         for (phase, end) in [(Converting, RolledBack), (Committed, Done)] {
             let script = Script::new(mode).at(1, 0, Upgrade).on(1, Operation(phase), 2, AgentDies(A));
@@ -31,7 +31,7 @@ fn the_primary_resumes_after_an_agent_restart_in_an_upgrade() {
 ///
 /// Must hold: SAF27
 #[test]
-fn a_failed_store_read_in_the_hold_keeps_the_primary() {
+fn store_outage_during_upgrade_causes_no_failover() {
     let script = Script::new(Mode::On).with(|scenario| scenario.timing = [40, 5, 3]);
     let script = script.at(1, 0, Upgrade).on(1, Operation(Converting), 12, CutFromStore(A));
     assert_no_promotion(&script.shows(&[Ended(CutFromStore(A)), StartedAsPrimary("a")]));
@@ -39,7 +39,7 @@ fn a_failed_store_read_in_the_hold_keeps_the_primary() {
 
 /// Must hold: SAF25, SAF26
 #[test]
-fn a_standby_takes_over_an_upgrade_without_losing_a_row() {
+fn standby_takes_over_upgrade_without_data_loss() {
     for (phase, end) in [(Installing, RolledBack), (Committed, Done)] {
         let script = Script::new(Mode::Async).at(1, 0, Upgrade).on(1, Operation(phase), 90, MachineDies(A));
         let outcome = script.shows(&[Did("a", Operation(end)), Ended(MachineDies(A))]);
@@ -48,13 +48,13 @@ fn a_standby_takes_over_an_upgrade_without_losing_a_row() {
 }
 
 #[test]
-fn a_restore_clones_the_standbys() {
+fn restore_reinitializes_the_standbys() {
     assert_no_promotion(&Script::new(Mode::Strict).at(1, 60, Restore).shows(&[Did("a", Operation(Committed)), Cloned("b")]));
 }
 
 /// Must hold: SAF27
 #[test]
-fn the_primary_resumes_after_an_agent_restart_in_a_restart() {
+fn primary_resumes_after_agent_crash_during_restart() {
     for mode in MODES {
         let script = Script::new(mode).at(1, 0, Restart(A)).on(1, StopBegun, 4, AgentDies(A));
         assert_no_promotion(&script.shows(&[Ended(AgentDies(A)), StartedAsPrimary("a")]));
@@ -63,20 +63,20 @@ fn the_primary_resumes_after_an_agent_restart_in_a_restart() {
 
 /// Must hold: SAF27
 #[test]
-fn the_primary_resumes_if_its_new_agent_finds_it_stopping() {
+fn primary_resumes_when_adopted_during_shutdown() {
     let script = Script::new(Mode::On).at(0, 70, SlowStop(A)).at(1, 0, Restart(A)).on(1, StopBegun, 2, AgentDies(A));
     assert_no_promotion(&script.shows(&[Ended(AgentDies(A)), StartedAsPrimary("a")]));
 }
 
 /// Must hold: SAF11
 #[test]
-fn a_primary_that_a_new_agent_restarts_stays_strict() {
+fn primary_restarted_by_new_agent_keeps_strict_mode() {
     let script = Script::new(Mode::Strict).at(1, 70, Paused).at(15, 0, StoppedByHand(A)).at(25, 2, AgentDies(A));
     script.at(30, 30, CutReplication(A)).at(35, 0, Restart(A)).shows(&[Ended(AgentDies(A)), StartedAsPrimary("a")]);
 }
 
 #[test]
-fn a_handover_after_failsafe_mode_causes_no_outage() {
+fn handover_after_failsafe_mode_causes_no_outage() {
     for (second, request, result) in
         [(18, SwitchoverTo(B), Noted("a", Rule::RequestImpossible)), (46, SwitchoverTo(B), Commits("b")), (18, Failover(B), Commits("b"))]
     {
@@ -94,14 +94,14 @@ fn a_handover_after_failsafe_mode_causes_no_outage() {
 ///
 /// Must hold: SAF23
 #[test]
-fn the_former_primary_returns_at_once_if_its_successor_fails() {
+fn former_primary_reacquires_lock_promptly_if_successor_fails() {
     let script = Script::new(Mode::Async).at(1, 14, AgentEnds(C)).at(11, 0, SwitchoverTo(B));
     let outcome = script.after(11, LockTaken, 70, 30, NoStart(B)).shows(&[Did("b", LockFreed), Did("a", LockTaken), Ended(AgentEnds(C))]);
     assert!(outcome.lost.is_empty());
 }
 
 #[test]
-fn a_promotion_that_stalls_through_a_pause_causes_no_split_brain() {
+fn promotion_stalled_across_maintenance_causes_no_split_brain() {
     for mode in MODES {
         let script = Script::new(mode).at(1, 120, MachineDies(A)).on(1, PromotionRequested, 100, DiskStalls(B));
         let script = script.after(1, PromotionRequested, 1000, 45, Paused);

@@ -1,10 +1,10 @@
-//! Waits that a proof ends, and the same situations without that proof. `make mutations` fakes each proof, and its script must then fail.
+//! Waits that the engine may skip given a proof, tested with and without it. `make mutations` fakes each proof, and its script must fail.
 
 use std::time::Duration;
 
 use simulation::Event::{self, *};
+use simulation::FaultKind::*;
 use simulation::Transition::*;
-use simulation::What::*;
 use simulation::{MODES, Mode, Outcome, Tag};
 
 use crate::script::{A, B, C, Script, assert_not_between};
@@ -36,7 +36,7 @@ fn assert_no_loss(outcome: &Outcome) {
 
 /// Must hold: LIV12
 #[test]
-fn a_planned_stop_in_failsafe_mode_costs_seconds() {
+fn planned_stop_in_failsafe_mode_hands_over_within_seconds() {
     for mode in MODES {
         for earlier in [AgentEnds(B), AgentDies(B)] {
             let rolling = with_failsafe(mode).at(1, 5, earlier).at(18, 40, AgentEnds(A));
@@ -48,13 +48,13 @@ fn a_planned_stop_in_failsafe_mode_costs_seconds() {
 }
 
 #[test]
-fn a_planned_stop_ends_a_failsafe_promise() {
+fn planned_stop_ends_the_failsafe_promise() {
     let script = with_failsafe(Mode::On).with(|it| it.timing = [40, 5, 3]).at(1, 15, StoreRefuses).at(24, 40, AgentEnds(A));
     script.shows(&[Did("a", FailsafeRequest)]);
     assert_prompt(&script, Did("a", LockFreed), Did("b", LockTaken), 3);
 }
 
-/// The leader runs on its last promise, and the standby cannot see that.
+/// The leader keeps running on the last failsafe promise, which the partitioned standby cannot observe.
 ///
 /// Must hold: SAF1
 #[test]
@@ -68,7 +68,7 @@ fn a_promise_outlasts_a_partition_and_a_restart_of_the_agent() {
 
 /// Replication resumes later than the store connection, as with TCP's backoff.
 #[test]
-fn a_primary_does_not_blame_its_standbys_for_its_own_isolation() {
+fn isolated_primary_keeps_its_synchronous_standbys_listed() {
     for mode in SYNCHRONOUS {
         let script = Script::new(mode).after(1, Renews, 500, 13, CutFromStore(A)).after(1, Renews, 500, 25, CutReplication(A));
         let script = script.with(|it| it.timing = [40, 10, 14]).after(1, Renews, 24_500, 70, MachineDies(A));
@@ -82,7 +82,7 @@ fn dies_in_a_bulk_load(script: Script) -> Script {
 
 /// Must hold: LIV12
 #[test]
-fn a_synchronous_standby_takes_over_in_a_bulk_load() {
+fn synchronous_standby_takes_over_during_bulk_load() {
     for mode in SYNCHRONOUS {
         for script in [two_nodes(mode), Script::new(mode).with(|it| it.count = if mode == Mode::Quorum { 1 } else { 2 })] {
             assert_prompt(&dies_in_a_bulk_load(script), Did("a", LockFreed), Did("b", Promoted), 6);
@@ -105,7 +105,7 @@ fn a_standby_fetches_the_wal_of_a_member_without_the_store() {
         let script = Script::new(mode).with(|it| it.count = count).after(1, Renews, 6000, 100, CutFromStore(C));
         let script = script.after(1, Renews, 100, 5, CutReplication(B)).after(1, Renews, 1900, 100, MachineDies(A));
         assert_prompt(&script, Did("a", LockFreed), Did("b", Promoted), 15);
-        // Without a connection, only the standby that commits have waited for goes ahead.
+        // Without a connection to `c`, `b` is promoted early only if every commit has waited for it.
         let script = script.after(1, Renews, 6000, 60, CutReplication(C));
         let order = [Ended(CutReplication(C)), Did("b", Promoted)];
         assert_no_loss(&script.shows(&if mode == Mode::On { [order[1], order[0]] } else { order }));
@@ -133,7 +133,7 @@ fn the_last_standby_of_a_strict_cluster_takes_over_after_its_reboot() {
 fn a_new_primary_waits_for_no_voter_that_is_gone() {
     for failure in [MachineDies(A), AgentEnds(A)] {
         let script = two_nodes(Mode::Quorum).at(1, 60, failure);
-        // The former primary returns alone, and lacks the new commits.
+        // The former primary returns alone, without the new commits.
         let script = script.after(1, Promoted, 4000, 110, MachineDies(B));
         assert_prompt(&script, Did("b", Promoted), Commits("b"), 2);
     }

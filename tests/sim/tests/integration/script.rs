@@ -1,21 +1,21 @@
-//! Short fault scripts that fail unless their situation arises. `a` leads when a script begins, and times are in seconds.
+//! Short fault scripts that fail unless the expected events occur. `a` leads when a script begins, and times are in seconds.
 
 use std::time::Duration;
 
-use simulation::{Ambush, Event, Fault, Mode, Name, Outcome, Scenario, Tag, Transition, What, Whom, run};
+use simulation::{Event, Fault, FaultKind, Mode, Name, Outcome, Scenario, Tag, Target, Transition, Trigger, run};
 
-pub(crate) const A: Whom = Whom::Node("a");
-pub(crate) const B: Whom = Whom::Node("b");
-pub(crate) const C: Whom = Whom::Node("c");
+pub(crate) const A: Target = Target::Node("a");
+pub(crate) const B: Target = Target::Node("b");
+pub(crate) const C: Target = Target::Node("c");
 
-/// How many timings a script may try before its situation counts as unreachable.
+/// The number of seeds that a script tries before its expected events count as unreachable.
 const TIMINGS: u64 = 8;
 
 #[derive(Clone)]
 pub(crate) struct Script(pub(crate) Scenario);
 
 impl Script {
-    /// Three nodes, of which `b` wins a tie.
+    /// Creates a script for three nodes, of which `b` wins a tie.
     pub(crate) fn new(mode: Mode) -> Self {
         Self(Scenario::with(mode, Vec::new())).tag("b", Tag::FailoverPriority(2))
     }
@@ -29,22 +29,22 @@ impl Script {
         self.with(|scenario| scenario.setup.tags.push((node, tag)))
     }
 
-    pub(crate) fn at(self, at: u64, lasts: u64, what: What) -> Self {
-        self.with(|scenario| scenario.faults.push(Fault { at: Duration::from_secs(at), lasts: Duration::from_secs(lasts), what }))
+    pub(crate) fn at(self, at: u64, lasts: u64, kind: FaultKind) -> Self {
+        self.with(|scenario| scenario.faults.push(Fault { at: Duration::from_secs(at), lasts: Duration::from_secs(lasts), kind }))
     }
 
-    /// A fault at the first transition `on` from second `from`.
-    pub(crate) fn on(self, from: u64, on: Transition, lasts: u64, what: What) -> Self {
-        self.after(from, on, 0, lasts, what)
+    /// Adds a fault that begins at the first transition `on` from second `from`.
+    pub(crate) fn on(self, from: u64, on: Transition, lasts: u64, kind: FaultKind) -> Self {
+        self.after(from, on, 0, lasts, kind)
     }
 
-    /// The same, `delay` milliseconds later.
-    pub(crate) fn after(self, from: u64, on: Transition, delay: u64, lasts: u64, what: What) -> Self {
+    /// Like [`Self::on`], but the fault begins `delay` milliseconds after the transition.
+    pub(crate) fn after(self, from: u64, on: Transition, delay: u64, lasts: u64, kind: FaultKind) -> Self {
         let (from, delay, lasts) = (Duration::from_secs(from), Duration::from_millis(delay), Duration::from_secs(lasts));
-        self.with(|scenario| scenario.ambushes.push(Ambush { from, on, delay, lasts, what }))
+        self.with(|scenario| scenario.triggers.push(Trigger { from, on, delay, lasts, kind }))
     }
 
-    /// Returns the first history in which every ambush fired and `events` happened in this order. No history may break an invariant.
+    /// Returns the first history in which every trigger fired and `events` occurred in order. No history may violate an invariant.
     ///
     /// The seed only varies how long each step takes, which decides races.
     #[track_caller]
@@ -54,17 +54,17 @@ impl Script {
             let outcome = play(&Scenario { seed, ..self.0.clone() });
             let mut rest = outcome.events.iter();
             let missing = events.iter().position(|expected| !rest.any(|(_, event)| event == expected));
-            if missing.is_none() && outcome.unsprung.is_empty() {
+            if missing.is_none() && outcome.unfired.is_empty() {
                 return outcome;
             }
             let missing = missing.map(|index| &events[index..]);
-            report = format!("{}\nmissing: {missing:?}; not fired: {:?}", outcome.history.join("\n"), outcome.unsprung);
+            report = format!("{}\nmissing: {missing:?}; not fired: {:?}", outcome.history.join("\n"), outcome.unfired);
         }
         panic!("the situation did not arise:\n{report}");
     }
 }
 
-/// Plays a scenario, in which every invariant must hold.
+/// Runs a scenario and asserts that every invariant held.
 #[track_caller]
 pub(crate) fn play(scenario: &Scenario) -> Outcome {
     let outcome = run(scenario, true);

@@ -1,8 +1,8 @@
-//! `quorate.sync_second_site`. The checker reports every acknowledged row that no other site has, and every one that is lost.
+//! Tests of `quorate.sync_second_site`. The checker reports every acknowledged row that no other site has, and every row that is lost.
 
 use std::time::Duration;
 
-use simulation::{Fault, Mode, Name, Outcome, Scenario, What, Whom, run};
+use simulation::{Fault, FaultKind, Mode, Name, Outcome, Scenario, Target, run};
 
 type Sites = &'static [&'static [Name]];
 
@@ -15,19 +15,19 @@ const LOSS: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs
 fn play(mut scenario: Scenario, sites: Sites) -> Outcome {
     (scenario.nodes, scenario.setup.sites) = (sites.concat().len(), sites);
     let outcome = run(&scenario, true);
-    let what = format!("seed {} in mode {} with {sites:?}", scenario.seed, scenario.mode);
-    assert!(outcome.violations.is_empty(), "{}\n{what}: {}", outcome.history.join("\n"), outcome.violations.join("\n"));
+    let context = format!("seed {} in mode {} with {sites:?}", scenario.seed, scenario.mode);
+    assert!(outcome.violations.is_empty(), "{}\n{context}: {}", outcome.history.join("\n"), outcome.violations.join("\n"));
     outcome
 }
 
-/// The site's machines die, and return without their data. Just before, it is cut off from the other sites.
+/// Builds faults in which the site's machines fail and return without their data. `cut_first` cuts replication just before.
 fn loss_of(site: &[Name], all: &[Name], cut_first: bool) -> Vec<Fault> {
     let (at, lasts) = LOSS;
     let second = Duration::from_secs(1);
-    let dies = site.iter().map(|name| Fault { at, lasts, what: What::MachineDies(Whom::Node(name)) });
-    let wiped = site.iter().map(|name| Fault { at: at + second, lasts: second, what: What::DataLost(Whom::Node(name)) });
+    let dies = site.iter().map(|name| Fault { at, lasts, kind: FaultKind::MachineDies(Target::Node(name)) });
+    let wiped = site.iter().map(|name| Fault { at: at + second, lasts: second, kind: FaultKind::DataLost(Target::Node(name)) });
     let others = all.iter().filter(|name| cut_first && !site.contains(name));
-    let cut = others.map(|name| Fault { at: at - second, lasts: 2 * second, what: What::CutReplication(Whom::Node(name)) });
+    let cut = others.map(|name| Fault { at: at - second, lasts: 2 * second, kind: FaultKind::CutReplication(Target::Node(name)) });
     cut.chain(dies).chain(wiped).collect()
 }
 
@@ -36,13 +36,13 @@ fn losing_any_one_site_loses_no_acknowledged_commit() {
     for (sites, mode) in TOPOLOGIES.into_iter().flat_map(|sites| [(sites, Mode::Strict), (sites, Mode::Quorum)]) {
         for (site, cut_first) in sites.iter().flat_map(|site| [(site, false), (site, true)]) {
             let outcome = play(Scenario::with(mode, loss_of(site, &sites.concat(), cut_first)), sites);
-            let what = format!("{mode}, {site:?} of {sites:?}");
+            let context = format!("{mode}, {site:?} of {sites:?}");
             let (lost, back) = (outcome.complete_at + LOSS.0, outcome.complete_at + LOSS.0 + LOSS.1);
-            assert!(outcome.acknowledged.iter().any(|at| *at < lost), "{what}: there is nothing to lose");
+            assert!(outcome.acknowledged.iter().any(|at| *at < lost), "{context}: there is nothing to lose");
             let promoted = outcome.promotions.iter().any(|(at, _, _)| (lost..back).contains(at));
-            assert_eq!(promoted, site.contains(&"a"), "{what}: {:?}", outcome.promotions);
+            assert_eq!(promoted, site.contains(&"a"), "{context}: {:?}", outcome.promotions);
             let writes = outcome.acknowledged.iter().any(|at| (lost + Duration::from_secs(5)..back).contains(at));
-            assert_eq!(writes, sites.len() > 2, "{what}: commits go on if and only if two sites remain");
+            assert_eq!(writes, sites.len() > 2, "{context}: commits go on if and only if two sites remain");
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use ha_engine::decide::journal::Rule;
 use simulation::Event::*;
+use simulation::FaultKind::*;
 use simulation::Transition::*;
-use simulation::What::*;
 use simulation::{Change, Mode, Rollback, StoreKey, Tag};
 
 use crate::script::{A, B, C, Script, happened};
@@ -11,7 +11,7 @@ use crate::script::{A, B, C, Script, happened};
 /// The member key of a standby with more WAL expires in a store outage, during which the candidate's agent restarts.
 /// Must hold: SAF6
 #[test]
-fn a_restarted_agent_still_polls_a_member_that_has_lost_the_store() {
+fn restarted_agent_polls_member_without_store_access() {
     let outcome = Script::new(Mode::Async)
         .at(1, 110, CutReplication(C))
         .at(10, 110, MachineDies(A))
@@ -25,7 +25,7 @@ fn a_restarted_agent_still_polls_a_member_that_has_lost_the_store() {
 /// The leader's member key has expired, and the candidate's agent has restarted.
 /// Must hold: SAF9
 #[test]
-fn an_election_after_a_rollback_waits_for_members_that_the_previous_agent_knew() {
+fn election_after_rollback_waits_for_previously_known_members() {
     let deletion = KeyDeleted(StoreKey::History);
     let outcome = Script::new(Mode::On)
         .tag("c", Tag::NoSync)
@@ -51,7 +51,7 @@ fn an_election_after_a_rollback_waits_for_members_that_the_previous_agent_knew()
 /// A node with more WAL becomes eligible during a slow `pre_promote`.
 /// Must hold: SAF6
 #[test]
-fn a_delayed_promotion_yields_to_a_node_with_more_wal() {
+fn delayed_promotion_yields_to_node_with_more_wal() {
     let outcome = Script::new(Mode::Async)
         .at(1, 80, CutReplication(B))
         .at(1, 65, SlowPrePromote(B))
@@ -59,7 +59,7 @@ fn a_delayed_promotion_yields_to_a_node_with_more_wal() {
         .at(10, 45, MachineDies(C))
         .shows(&[Did("b", LockTaken), Ended(MachineDies(C)), Ended(SlowPrePromote(B)), Did("b", LockFreed), Did("c", Promoted)]);
     assert!(!happened(&outcome, Did("b", Promoted)));
-    // Nor does an outdated, asynchronous copy of a deleted `/config` promote `c`.
+    // An outdated copy of a deleted `/config`, with asynchronous mode, does not promote `c` either.
     let deletion = KeyDeleted(StoreKey::Config);
     let outcome = Script::new(Mode::Quorum)
         .at(1, 15, Configured(Change::Mode(Mode::Async)))
@@ -74,7 +74,7 @@ fn a_delayed_promotion_yields_to_a_node_with_more_wal() {
 /// The keys of the leader and the synchronous standby have expired when `/history` disappears.
 /// Must hold: SAF9
 #[test]
-fn an_election_after_a_rollback_waits_for_the_nodes_in_the_sync_key() {
+fn election_after_rollback_waits_for_sync_key_members() {
     let deletion = KeyDeleted(StoreKey::History);
     let outcome = Script::new(Mode::Strict)
         .tag("c", Tag::NoSync)
@@ -94,9 +94,10 @@ fn an_election_after_a_rollback_waits_for_the_nodes_in_the_sync_key() {
     assert!(!happened(&outcome, Did("c", Promoted)));
 }
 
+/// The former leader has no member key, and another node has briefly held the lock since.
 /// Must hold: SAF6
 #[test]
-fn a_member_without_a_key_is_still_polled_after_a_short_lived_leader() {
+fn unregistered_member_is_polled_after_short_lived_leader() {
     let outcome = Script::new(Mode::Async)
         .at(1, 130, CutReplication(A))
         .at(10, 110, CutFromStore(A))
@@ -115,9 +116,10 @@ fn a_member_without_a_key_is_still_polled_after_a_short_lived_leader() {
     assert!(outcome.lost.is_empty());
 }
 
+/// The disks of two standbys stall and recover at the same time.
 /// Must hold: SAF6
 #[test]
-fn of_two_standbys_whose_storage_recovers_together_the_more_advanced_wins() {
+fn more_advanced_standby_wins_after_storage_recovers() {
     let outcome = Script::new(Mode::Async)
         .at(1, 80, CutReplication(B))
         .at(8, 52, DiskStalls(B))
@@ -127,9 +129,10 @@ fn of_two_standbys_whose_storage_recovers_together_the_more_advanced_wins() {
     assert!(!happened(&outcome, Did("b", Promoted)));
 }
 
+/// Failsafe mode is turned off while the leader runs on failsafe promises without the store.
 /// Must hold: SAF1
 #[test]
-fn turning_failsafe_mode_off_elects_nobody_beside_an_isolated_leader() {
+fn disabling_failsafe_mode_elects_no_second_leader() {
     let off = Configured(Change::Failsafe(false));
     let outcome = Script::new(Mode::Async)
         .with(|it| it.setup.failsafe = true)
@@ -141,10 +144,10 @@ fn turning_failsafe_mode_off_elects_nobody_beside_an_isolated_leader() {
     assert!(!happened(&outcome, Did("c", Promoted)));
 }
 
-/// The former leader returns with more WAL before the winner has read the store's answer.
+/// The former leader returns with more WAL before the winner has read the store's response.
 /// Must hold: SAF6
 #[test]
-fn the_winner_of_a_slow_election_polls_the_members_again() {
+fn slow_election_winner_polls_members_again() {
     let outcome = Script::new(Mode::Async)
         .at(1, 90, CutReplication(A))
         .at(1, 90, MachineDies(C))
@@ -157,7 +160,7 @@ fn the_winner_of_a_slow_election_polls_the_members_again() {
 /// The leader in the backup returns before any member has published that the store was restored.
 /// Must hold: X30, SAF7
 #[test]
-fn a_former_leader_that_starts_just_after_a_restore_is_not_elected() {
+fn former_leader_is_not_elected_after_store_restore() {
     let restore = StoreRestored(Rollback::Witnessed);
     let outcome = Script::new(Mode::On)
         .with(|it| it.count = 2)
@@ -172,7 +175,7 @@ fn a_former_leader_that_starts_just_after_a_restore_is_not_elected() {
 /// The former leader has more rows and becomes reachable while the winner is frozen, but it still has no store.
 /// Must hold: SAF6
 #[test]
-fn the_winner_of_a_slow_election_also_polls_a_member_without_a_key() {
+fn slow_election_winner_also_polls_unregistered_members() {
     Script::new(Mode::Async)
         .at(1, 80, CutReplication(A))
         .at(1, 90, MachineDies(C))

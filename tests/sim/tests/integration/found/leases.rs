@@ -3,8 +3,8 @@
 use ha_engine::decide::journal::Rule;
 use ha_engine::settings::WatchdogMode;
 use simulation::Event::*;
+use simulation::FaultKind::*;
 use simulation::Transition::*;
-use simulation::What::*;
 use simulation::{Change, Mode, StoreKey, Tag};
 
 use crate::script::{A, B, C, Script, assert_not_between, happened};
@@ -12,7 +12,7 @@ use crate::script::{A, B, C, Script, assert_not_between, happened};
 /// The store is down, there is no lease guard, and PostgreSQL completes the promotion long after the agent has restarted.
 /// Must hold: SAF2
 #[test]
-fn a_restarted_agent_stops_a_promotion_that_its_predecessor_requested() {
+fn restarted_agent_stops_a_pending_promotion() {
     let outcome = Script::new(Mode::On)
         .tag("c", Tag::NoSync)
         .at(1, 60, PromotionStalls(B))
@@ -26,7 +26,7 @@ fn a_restarted_agent_stops_a_promotion_that_its_predecessor_requested() {
 /// The candidate's machine is suspended in mid-cycle. Another node leads before it resumes and finds the lock free.
 /// Must hold: SAF9
 #[test]
-fn a_switchover_candidate_does_not_override_sync_after_its_lease_has_lapsed() {
+fn candidate_with_expired_lease_does_not_override_sync() {
     let outcome = Script::new(Mode::Strict)
         .with(|it| it.count = 2)
         .at(5, 0, SwitchoverTo(B))
@@ -48,7 +48,7 @@ fn a_switchover_candidate_does_not_override_sync_after_its_lease_has_lapsed() {
 /// Arming the watchdog renews the lock in the cycle that acquired it.
 /// Must hold: LIV6
 #[test]
-fn a_winner_with_a_watchdog_does_not_take_its_new_lease_for_a_lapsed_one() {
+fn winner_with_watchdog_keeps_its_new_lease() {
     let outcome = Script::new(Mode::Strict)
         .with(|it| it.setup.watchdog = WatchdogMode::Required)
         .at(5, 45, StoreRefuses)
@@ -58,10 +58,10 @@ fn a_winner_with_a_watchdog_does_not_take_its_new_lease_for_a_lapsed_one() {
     assert_not_between(&outcome, Did("a", LockFreed), Did("a", LockTaken), Healed);
 }
 
-/// `b` asks for the lock long after its election, and `a` has led again meanwhile.
+/// `b` requests the lock long after its election, and `a` has led again meanwhile.
 /// Must hold: SAF5
 #[test]
-fn an_inherited_lock_does_not_promote_a_lagging_standby() {
+fn inherited_lock_does_not_promote_lagging_standby() {
     let outcome = Script::new(Mode::Async)
         .with(|it| it.maximum_lag = 4_000)
         .at(1, 130, CutReplication(B))
@@ -84,7 +84,7 @@ fn an_inherited_lock_does_not_promote_a_lagging_standby() {
 /// The request arrives after a later leader has turned synchronous mode off and deleted the key.
 /// Must hold: X22
 #[test]
-fn a_delayed_request_to_create_the_sync_key_names_no_node() {
+fn delayed_sync_key_creation_names_no_node() {
     let off = Configured(Change::Mode(Mode::Async));
     Script::new(Mode::On)
         .at(1, 70, LateSyncWrites(A))
@@ -94,9 +94,10 @@ fn a_delayed_request_to_create_the_sync_key_names_no_node() {
         .shows(&[Did("a", SyncKeyWritten), Began(off), Did("b", Promoted), Ended(LateSyncWrites(A)), Ended(off), Did("b", SyncKeyWritten)]);
 }
 
+/// The winner's agent stalls until its lease has expired, and a new switchover request is stored meanwhile.
 /// Must hold: SAF17
 #[test]
-fn a_winner_that_stalls_past_its_lease_leaves_the_failover_key_alone() {
+fn winner_with_expired_lease_does_not_clear_failover_key() {
     Script::new(Mode::Async)
         .at(5, 0, SwitchoverTo(B))
         .on(5, LockTaken, 80, AgentStalls(B))
@@ -105,10 +106,10 @@ fn a_winner_that_stalls_past_its_lease_leaves_the_failover_key_alone() {
         .shows(&[Did("b", LockTaken), Did("b", LockFreed), Began(SwitchoverTo(B)), Ended(AgentStalls(B)), Noted("b", Rule::LockHeld)]);
 }
 
-/// The late position would make the only eligible node exceed `maximum_lag_on_failover`.
+/// The leader stalls past its lease. Writing its position late would make the only eligible node exceed `maximum_lag_on_failover`.
 /// Must hold: LIV6
 #[test]
-fn a_leader_that_stalls_past_its_lease_does_not_write_its_position() {
+fn leader_with_expired_lease_does_not_publish_position() {
     Script::new(Mode::Async)
         .with(|it| it.maximum_lag = 4_000)
         .at(1, 150, MachineDies(C))
@@ -126,9 +127,10 @@ fn a_leader_that_stalls_past_its_lease_does_not_write_its_position() {
         ]);
 }
 
+/// A primary that was fenced in a store outage wins the next election, but its server rejects the promotion.
 /// Must hold: LIV11
 #[test]
-fn a_fenced_primary_that_wins_again_and_cannot_be_promoted_hands_over() {
+fn reelected_primary_hands_over_when_promotion_fails() {
     Script::new(Mode::Strict)
         .tag("c", Tag::NoSync)
         .tag("a", Tag::FailoverPriority(3))

@@ -2,8 +2,8 @@
 
 use ha_engine::decide::journal::Rule;
 use simulation::Event::*;
+use simulation::FaultKind::*;
 use simulation::Transition::*;
-use simulation::What::*;
 use simulation::{Exemption, Mode, StoreKey, Tag};
 
 use crate::script::{A, B, C, Script, assert_not_between, happened};
@@ -11,7 +11,7 @@ use crate::script::{A, B, C, Script, assert_not_between, happened};
 /// The lock is free and the request is still stored, but its leader runs as a primary.
 /// Must hold: SAF24
 #[test]
-fn the_candidate_of_a_stored_switchover_request_asks_a_former_leader_that_is_a_primary() {
+fn switchover_candidate_defers_to_running_former_primary() {
     let outcome = Script::new(Mode::On)
         .tag("c", Tag::NoSync)
         .at(4, 10, LoopHangs(A))
@@ -25,7 +25,7 @@ fn the_candidate_of_a_stored_switchover_request_asks_a_former_leader_that_is_a_p
 /// A stopped node is due for a repair in maintenance mode, and the leader lock becomes free before it takes place.
 /// Must hold: SAF18
 #[test]
-fn a_repair_that_cannot_take_place_starts_nothing_in_maintenance_mode() {
+fn blocked_repair_starts_no_server_in_maintenance_mode() {
     let outcome = Script::new(Mode::Quorum)
         .at(1, 20, CutReplication(A))
         .at(5, 60, MachineDies(A))
@@ -36,10 +36,10 @@ fn a_repair_that_cannot_take_place_starts_nothing_in_maintenance_mode() {
     assert_not_between(&outcome, Did("a", StartBegun), Began(Paused), Ended(Paused));
 }
 
-/// The agents must neither promote it nor lose its commits, so the operator follows the manual.
+/// The only complete copy is on a `nofailover` node. The agents must neither promote it nor lose its commits, so the operator intervenes.
 /// Must hold: LIV6
 #[test]
-fn an_operator_recovers_a_cluster_whose_only_copy_is_on_a_nofailover_node() {
+fn operator_recovers_cluster_from_nofailover_node() {
     for mode in [Mode::Strict, Mode::Async] {
         let outcome = Script::new(mode)
             .with(|it| it.maximum_lag = 4_000)
@@ -56,7 +56,7 @@ fn an_operator_recovers_a_cluster_whose_only_copy_is_on_a_nofailover_node() {
 
 /// Must hold: SAF9
 #[test]
-fn a_switchover_does_not_override_a_damaged_sync_key() {
+fn switchover_does_not_override_damaged_sync_key() {
     let damage = KeyDamaged(StoreKey::Sync);
     let outcome = Script::new(Mode::Quorum)
         .at(1, 70, CutReplication(C))
@@ -70,7 +70,7 @@ fn a_switchover_does_not_override_a_damaged_sync_key() {
 /// The agent of `c` is waiting for a connection to the new leader when the operator promotes its server.
 /// Must hold: SAF12
 #[test]
-fn a_standby_that_is_promoted_manually_during_a_cycle_is_not_restarted_as_a_standby() {
+fn manual_promotion_during_a_cycle_is_not_reverted() {
     Script::new(Mode::Async)
         .at(1, 60, Paused)
         .at(15, 0, SwitchoverTo(B))
@@ -82,7 +82,7 @@ fn a_standby_that_is_promoted_manually_during_a_cycle_is_not_restarted_as_a_stan
 /// The candidate is a former primary that is cut off from replication, with a position beyond the leader's.
 /// Must hold: SAF23
 #[test]
-fn a_switchover_counts_no_abandoned_wal_while_the_member_key_omits_the_timeline() {
+fn switchover_ignores_abandoned_wal_without_published_timeline() {
     let outcome = Script::new(Mode::Async).at(1, 150, CutReplication(A)).at(60, 45, MachineDies(A)).at(112, 0, SwitchoverTo(A)).shows(&[
         Did("b", Promoted),
         Ended(MachineDies(A)),
@@ -96,7 +96,7 @@ fn a_switchover_counts_no_abandoned_wal_while_the_member_key_omits_the_timeline(
 /// The agent has no store while its server is a standby, and `/sync` still names it as the leader.
 /// Must hold: SAF9
 #[test]
-fn a_manually_promoted_former_leader_does_not_rely_on_its_old_sync_key() {
+fn manually_promoted_former_leader_distrusts_old_sync_key() {
     Script::new(Mode::Quorum)
         .at(5, 0, Switchover)
         .on(5, StopBegun, 60, Paused)
@@ -113,10 +113,11 @@ fn a_manually_promoted_former_leader_does_not_rely_on_its_old_sync_key() {
         ]);
 }
 
-/// Its agent restarts, and cannot compare histories with the leader before that fails.
+/// `b` is promoted manually while a leader runs on an older timeline. Its agent restarts, and the leader fails before they can compare
+/// histories.
 /// Must hold: SAF9
 #[test]
-fn a_manually_promoted_node_that_has_seen_a_leader_on_an_older_timeline_does_not_win() {
+fn manually_promoted_node_loses_election_after_agent_restart() {
     let outcome = Script::new(Mode::Quorum)
         .at(1, 25, Paused)
         .at(15, 0, PromotedByHand(B))
@@ -135,10 +136,10 @@ fn a_manually_promoted_node_that_has_seen_a_leader_on_an_older_timeline_does_not
     assert!(!happened(&outcome, Did("b", LockTaken)));
 }
 
-/// It was down while the leader committed, and the only voter is still on the first timeline.
+/// The manually promoted `b` was down while the leader committed, and the only voter is still on the first timeline.
 /// Must hold: SAF9
 #[test]
-fn a_manually_promoted_node_outside_the_sync_key_gets_no_votes_for_its_timeline() {
+fn manually_promoted_unlisted_node_gets_no_votes() {
     let outcome = Script::new(Mode::Quorum)
         .at(1, 25, Paused)
         .at(14, 60, CutFromStore(B))
@@ -156,9 +157,10 @@ fn a_manually_promoted_node_outside_the_sync_key_gets_no_votes_for_its_timeline(
     assert!(!happened(&outcome, Did("b", LockTaken)));
 }
 
+/// An isolated primary misses a failover, and its server hangs when it finds the lock free in maintenance mode.
 /// Must hold: SAF9, X21
 #[test]
-fn in_maintenance_mode_a_hung_primary_that_has_missed_a_failover_does_not_take_the_lock() {
+fn hung_stale_primary_declines_lock_in_maintenance_mode() {
     let outcome = Script::new(Mode::Quorum)
         .at(5, 20, Paused)
         .at(20, 80, Isolated(A))

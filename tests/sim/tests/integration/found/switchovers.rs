@@ -1,15 +1,15 @@
-//! Changes of the leader beside a stray or unreachable standby, with the default settings.
+//! Leader changes while a standby is diverged or unreachable, with the default settings.
 
 use std::time::Duration;
 
 use simulation::Event::*;
+use simulation::FaultKind::*;
 use simulation::Transition::*;
-use simulation::What::*;
-use simulation::{Mode, Outcome, Profile, Scenario, TestWrites, What};
+use simulation::{FaultKind, Mode, Outcome, Profile, Scenario, TestWrites};
 
 use crate::script::{A, B, C, Script};
 
-/// The second at which the leader is asked to leave, or fails.
+/// The second at which the leader is asked to step down, or fails.
 const CHANGE: u64 = 60;
 
 fn defaults() -> Script {
@@ -25,14 +25,14 @@ fn after_a_drill() -> Script {
     defaults().at(1, 25, Paused).at(15, 0, PromotedByMistake(C, TestWrites::Bulk))
 }
 
-/// `c` is a standby again on its own timeline when `change` comes, and `b` must take over.
-fn current_standby_takes_over(script: Script, change: What) -> Outcome {
+/// Asserts that `b` takes over. When `change` begins, `c` is a standby again, on its own timeline.
+fn current_standby_takes_over(script: Script, change: FaultKind) -> Outcome {
     let outcome = script.at(CHANGE, 90, change).shows(&[Timeline("c", 2), Did("c", StartBegun), Began(change), Did("a", LockFreed)]);
     assert!(matches!(outcome.promotions[..], [(_, "c", _), (_, "b", _)]), "{}", outcome.history.join("\n"));
     outcome
 }
 
-/// The time from the shutdown of `a` until `b` accepts writes. Acknowledgements would add the clients' random pauses.
+/// Returns the time from the shutdown of `a` until `b` accepts writes. Measuring commits would add the clients' random pauses.
 fn write_gap(outcome: &Outcome) -> Duration {
     let time = |event| outcome.events.iter().find(|(_, other)| *other == event).expect("the switchover took place").0;
     time(Did("b", Promoted)) - time(Did("a", StopBegun))
@@ -40,7 +40,7 @@ fn write_gap(outcome: &Outcome) -> Duration {
 
 /// Must hold: SAF23
 #[test]
-fn a_switchover_beside_a_stray_standby_is_prompt_and_loses_nothing() {
+fn switchover_with_diverged_standby_is_fast_and_lossless() {
     let outcome = current_standby_takes_over(after_a_mistake(), Switchover);
     assert!(outcome.lost.is_empty());
     assert!(write_gap(&outcome) < Duration::from_secs(5), "{}", outcome.history.join("\n"));
@@ -48,25 +48,25 @@ fn a_switchover_beside_a_stray_standby_is_prompt_and_loses_nothing() {
 
 /// Must hold: SAF23
 #[test]
-fn a_switchover_after_a_promotion_drill_loses_only_the_test_writes() {
+fn switchover_after_promotion_drill_loses_only_test_writes() {
     let lost = current_standby_takes_over(after_a_drill(), Switchover).lost;
     assert!(lost.contains(&"c") && !lost.contains(&"a"), "{lost:?}");
 }
 
 /// Must hold: SAF6
 #[test]
-fn a_failover_beside_a_stray_standby_elects_the_current_one() {
+fn failover_prefers_current_standby_over_diverged_one() {
     current_standby_takes_over(after_a_mistake(), MachineDies(A));
 }
 
 /// Must hold: SAF6
 #[test]
-fn a_failover_after_a_promotion_drill_elects_the_current_standby() {
+fn failover_after_promotion_drill_elects_current_standby() {
     assert!(current_standby_takes_over(after_a_drill(), MachineDies(A)).lost.contains(&"c"));
 }
 
 /// Compares averages, because the shutdown checkpoint and the promotion take a random time. `c` still has its member key.
-fn assert_unreachable_member_adds_less_than_a_second(request: What) {
+fn assert_unreachable_member_adds_less_than_a_second(request: FaultKind) {
     let average = |script: Script| {
         let gap = |second| write_gap(&script.clone().at(second, 0, request).shows(&[Did("a", LockFreed), Did("b", Promoted)]));
         (3..9).map(gap).sum::<Duration>() / 6
@@ -77,11 +77,11 @@ fn assert_unreachable_member_adds_less_than_a_second(request: What) {
 }
 
 #[test]
-fn an_unreachable_member_does_not_delay_a_switchover() {
+fn unreachable_member_does_not_delay_switchover() {
     assert_unreachable_member_adds_less_than_a_second(Switchover);
 }
 
 #[test]
-fn an_unreachable_member_does_not_delay_a_switchover_to_a_named_candidate() {
+fn unreachable_member_does_not_delay_targeted_switchover() {
     assert_unreachable_member_adds_less_than_a_second(SwitchoverTo(B));
 }

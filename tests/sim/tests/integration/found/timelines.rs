@@ -1,17 +1,17 @@
-//! Rewinds, and timelines with the same ID.
+//! Rewinds and timeline ID collisions.
 
 use ha_engine::decide::journal::Rule;
 use simulation::Event::*;
+use simulation::FaultKind::*;
 use simulation::Transition::*;
-use simulation::What::*;
-use simulation::{Mode, Tag, TestWrites, Whom};
+use simulation::{Mode, Tag, Target, TestWrites};
 
 use crate::script::{A, B, C, Script, happened};
 
 /// The leader dies during a rewind, and returns on a timeline with the ID that the rewound node had taken.
 /// Must hold: SAF12
 #[test]
-fn an_interrupted_rewind_is_not_resumed_on_a_timeline_with_the_same_id() {
+fn interrupted_rewind_is_abandoned_after_timeline_id_collision() {
     Script::new(Mode::Async)
         .at(1, 120, MachineDies(B))
         .at(5, 0, PromotedByMistake(C, TestWrites::Few))
@@ -23,7 +23,7 @@ fn an_interrupted_rewind_is_not_resumed_on_a_timeline_with_the_same_id() {
 /// The second leader fails before it publishes its timeline, while the agent of the first is down.
 /// Must hold: SAF12
 #[test]
-fn the_first_primary_does_not_reuse_the_timeline_of_its_successor() {
+fn former_primary_does_not_reuse_successor_timeline_id() {
     Script::new(Mode::Strict)
         .with(|it| it.count = 2)
         .at(1, 90, AgentDies(A))
@@ -36,13 +36,13 @@ fn the_first_primary_does_not_reuse_the_timeline_of_its_successor() {
 /// A manual promotion during a store outage takes the timeline ID that the next leader also chooses.
 /// Must hold: SAF9
 #[test]
-fn a_node_whose_timeline_id_the_leader_has_reused_is_not_elected() {
+fn node_with_colliding_timeline_id_is_not_elected() {
     let outcome = Script::new(Mode::Quorum)
         .with(|it| it.reinitializes = false)
         .at(1, 40, StoreRefuses)
         .at(2, 70, Isolated(C))
         .at(3, 0, PromotedByMistake(C, TestWrites::Bulk))
-        .at(100, 70, MachineDies(Whom::Leader))
+        .at(100, 70, MachineDies(Target::Leader))
         .shows(&[Timeline("c", 2), Ended(StoreRefuses), Timeline("b", 2), Commits("b"), Noted("c", Rule::Diverged), Did("b", LockFreed)]);
     assert!(!happened(&outcome, Did("c", LockTaken)));
 }
@@ -50,7 +50,7 @@ fn a_node_whose_timeline_id_the_leader_has_reused_is_not_elected() {
 /// A rewound standby needs more WAL before it accepts connections. Its upstream leaves while a restart waits for that.
 /// Must hold: LIV6
 #[test]
-fn a_restart_does_not_keep_a_standby_from_the_wal_that_it_needs_to_start() {
+fn pending_restart_does_not_block_following_new_leader() {
     Script::new(Mode::Async)
         .at(1, 10, CutReplication(A))
         .at(5, 50, MachineDies(A))
@@ -63,7 +63,7 @@ fn a_restart_does_not_keep_a_standby_from_the_wal_that_it_needs_to_start() {
 /// Single-user recovery would write WAL on the leader's timeline.
 /// Must hold: SAF12
 #[test]
-fn a_crashed_standby_is_not_judged_diverged_by_an_old_checkpoint() {
+fn old_checkpoint_does_not_mark_crashed_standby_diverged() {
     let outcome = Script::new(Mode::Quorum).at(5, 0, SwitchoverTo(B)).after(5, Promoted, 3_000, 0, PostgresDies(A)).shows(&[
         Did("b", Promoted),
         Began(PostgresDies(A)),
@@ -75,7 +75,7 @@ fn a_crashed_standby_is_not_judged_diverged_by_an_old_checkpoint() {
 /// The winner's agent dies, and its former upstream is then reinitialized.
 /// Must hold: SAF12
 #[test]
-fn a_winner_leaves_its_upstream_while_its_promotion_is_postponed() {
+fn winner_detaches_from_upstream_while_promotion_is_delayed() {
     Script::new(Mode::Async)
         .at(1, 60, SlowPrePromote(B))
         .at(1, 20, CutReplication(C))
@@ -86,10 +86,10 @@ fn a_winner_leaves_its_upstream_while_its_promotion_is_postponed() {
         .shows(&[Did("b", LockTaken), Began(AgentDies(B)), Did("c", Promoted), Cloned("a"), Ended(AgentDies(B))]);
 }
 
-/// The leader fails while `a` and `c` prepare to be rewound to it. `c` is then promoted.
+/// The leader fails while `a` and the crashed `c` prepare to be rewound to it. `c` is then promoted, and must have no WAL of its own.
 /// Must hold: SAF12
 #[test]
-fn a_crashed_standby_that_is_promoted_instead_of_rewound_has_only_the_primarys_wal() {
+fn rewind_preparation_writes_no_wal_on_crashed_standby() {
     Script::new(Mode::Async)
         .at(1, 60, CutReplication(B))
         .at(20, 60, MachineDies(A))
@@ -103,7 +103,7 @@ fn a_crashed_standby_that_is_promoted_instead_of_rewound_has_only_the_primarys_w
 /// `b` streams from `c` while `a` holds the lock on another timeline 2. That does not show that `a` and `b` share a timeline.
 /// Must hold: SAF12, X25
 #[test]
-fn streaming_from_a_second_primary_does_not_vouch_for_the_leaders_timeline() {
+fn streaming_from_second_primary_does_not_skip_divergence_check() {
     Script::new(Mode::Async)
         .tag("b", Tag::ReplicateFrom("c"))
         .at(1, 120, AgentDies(C))

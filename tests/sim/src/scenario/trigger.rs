@@ -1,19 +1,19 @@
-//! Faults that strike during a transition. Faults at random times rarely hit the few milliseconds in which order matters.
+//! Faults that a transition triggers. Faults at random times rarely hit the few milliseconds in which order matters.
 
 use std::fmt;
 use std::time::Duration;
 
 use ha_engine::operation::Phase;
 
-use super::faults::What;
+use super::faults::FaultKind;
 use crate::Name;
 
-/// A step of an agent that begins a short, critical window.
+/// A step of an agent (the actor) that opens a short, critical window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transition {
     /// The actor's lock is released or expires.
     LockFreed,
-    /// The actor polls the others while the lock is free.
+    /// The actor polls the other members while the lock is free.
     Polls,
     LockTaken,
     /// The actor has sent a renewal of its lock.
@@ -24,7 +24,7 @@ pub enum Transition {
     NamesSet,
     StopBegun,
     StartBegun,
-    /// The actor asks the others whether it may lead without the store.
+    /// The actor asks the other members whether it may keep leading without the store.
     FailsafeRequest,
     RewindBegun,
     /// A cluster operation enters this phase. The actor is its coordinator.
@@ -46,30 +46,30 @@ pub(crate) const TRANSITIONS: [Transition; 12] = [
     Transition::RewindBegun,
 ];
 
-/// A fault that waits for a transition.
+/// A fault that begins when a given transition occurs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ambush {
-    /// From when it waits, counted like [`Fault::at`](crate::Fault::at). It gives up after [`Ambush::PATIENCE`].
+pub struct Trigger {
+    /// When the trigger is armed, measured like [`Fault::at`](crate::Fault::at). It expires after [`Trigger::TIMEOUT`].
     pub from: Duration,
     pub on: Transition,
     /// The time between the transition and the fault.
     pub delay: Duration,
     pub lasts: Duration,
-    pub what: What,
+    pub kind: FaultKind,
 }
 
-impl Ambush {
-    pub const PATIENCE: Duration = Duration::from_secs(70);
+impl Trigger {
+    pub const TIMEOUT: Duration = Duration::from_secs(70);
 
-    /// The node that sets it off among `transitions`, which happened `at`.
-    pub(crate) fn set_off_by(&self, transitions: &[(Transition, Name)], at: Duration) -> Option<Name> {
+    /// Returns the actor of the first of `transitions` that fires this trigger. `at` is the time of the transitions.
+    pub(crate) fn fired_by(&self, transitions: &[(Transition, Name)], at: Duration) -> Option<Name> {
         transitions.iter().find(|(transition, _)| *transition == self.on && at >= self.from).map(|(_, actor)| *actor)
     }
 }
 
-impl fmt::Display for Ambush {
+impl fmt::Display for Trigger {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { from, on, delay, lasts, what } = self;
-        write!(f, "from {:>5.2} s, {delay:?} after {on:?}, for {:.2} s: {what:?}", from.as_secs_f64(), lasts.as_secs_f64())
+        let Self { from, on, delay, lasts, kind } = self;
+        write!(f, "from {:>5.2} s, {delay:?} after {on:?}, for {:.2} s: {kind:?}", from.as_secs_f64(), lasts.as_secs_f64())
     }
 }
