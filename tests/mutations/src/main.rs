@@ -1,4 +1,4 @@
-//! Breaks the rules of the HA loop on purpose, one after another, and shows what notices: `mutations [--seeds FROM..TO] [NAME...]`.
+//! Mutation testing for the HA loop: breaks one rule at a time and reports which checks fail. `mutations [--seeds FROM..TO] [NAME...]`
 //!
 //! Prints the table in `docs/testing.md`, and fails if a variant goes undetected, or if the simulation detects too few.
 
@@ -13,14 +13,14 @@ use serde_json::Value;
 
 use crate::variants::{Harm, VARIANTS, Variant};
 
-/// Longer than any run takes in which time does not stand still: a broken rule may make a test wait for ever.
-const PATIENCE: &str = "600";
+/// Timeout of each run in seconds, longer than any run that makes progress. A broken rule can make a test hang.
+const TIMEOUT_SECONDS: &str = "600";
 
-/// The percentage of the variants that harm safety which the simulation alone must detect, with the default seeds.
+/// The percentage of safety-breaking variants that the simulation alone must detect with the default seeds.
 const SIMULATED_PERCENT: usize = 80;
 const SEEDS: &str = "0..96";
 
-/// The engine's tests in groups, as arguments; those that take longest come last.
+/// The engine's tests as groups of filter arguments, slowest last.
 const GROUPS: [&str; 4] = [
     "decide:: types:: --skip properties --skip sync::model --skip exclusion::tests",
     "driver:: --skip store_errors",
@@ -28,13 +28,13 @@ const GROUPS: [&str; 4] = [
     "sync::model exclusion::tests",
 ];
 
-/// The programs that look for faults.
+/// The executables that detect a broken rule.
 struct Detectors {
-    /// The engine's own tests.
+    /// The engine's unit tests.
     tests: PathBuf,
-    /// Whole clusters.
+    /// The cluster simulator, which runs random seeds.
     simulation: PathBuf,
-    /// The tests of the simulation.
+    /// The simulation's scripted integration tests.
     scripts: PathBuf,
     seeds: String,
 }
@@ -57,7 +57,7 @@ fn main() -> Result<ExitCode> {
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from);
     let copy = target.join("mutations");
     tree::copy(&root, &copy)?;
-    // To cargo the copy is the same project: in one directory each would take the other's programs for its own.
+    // Cargo treats the copy as the same project, so in a shared target directory each build would reuse the other's artifacts.
     let programs = copy.join("target");
     let build = |arguments: &[&str], name: &str| build(&copy, &programs, arguments, name);
     let detectors = Detectors {
@@ -81,7 +81,7 @@ fn main() -> Result<ExitCode> {
             continue;
         }
         let failed = detectors.failing_tests(name)?;
-        // The simulation runs all its seeds when it finds nothing, so it gets only the variants that it should find.
+        // The simulation runs all its seeds when it finds nothing, so it runs only for the variants that break safety.
         let found = if *harm == Harm::Safety { detectors.broken_invariant(name)? } else { None };
         unsafe_variants += usize::from(*harm == Harm::Safety);
         simulated += usize::from(found.as_ref().is_some_and(|invariant| invariant.starts_with("SAF")));
@@ -112,7 +112,7 @@ fn main() -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Builds something in the copy; the program that came of it.
+/// Runs cargo with `arguments` in the copy, and returns the path of the executable target `name`.
 fn build(copy: &Path, target: &Path, arguments: &[&str], name: &str) -> Result<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
@@ -121,24 +121,28 @@ fn build(copy: &Path, target: &Path, arguments: &[&str], name: &str) -> Result<P
         .current_dir(copy)
         .env("CARGO_TARGET_DIR", target)
         .output()?;
-    // Warnings are about what the switches leave unused.
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{said}\nthe copy in {} does not compile", copy.display());
+    // Warnings are shown only on failure: they concern code that the switches leave unused.
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{stderr}\nthe copy in {} does not compile", copy.display());
     let messages = String::from_utf8(output.stdout)?;
     let program = messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()).find_map(|message| {
-        let is_it = message.pointer("/target/name").and_then(Value::as_str) == Some(name);
-        message.get("executable").and_then(Value::as_str).filter(|_| is_it).map(PathBuf::from)
+        let is_target = message.pointer("/target/name").and_then(Value::as_str) == Some(name);
+        message.get("executable").and_then(Value::as_str).filter(|_| is_target).map(PathBuf::from)
     });
     program.with_context(|| format!("cargo does not say where {name} is"))
 }
 
 fn run(program: &Path, arguments: &[&str], variant: &str) -> Result<Output> {
-    let output = Command::new("timeout").args([PATIENCE.as_ref(), program.as_os_str()]).args(arguments).env(tree::CHOICE, variant).output();
+    let output = Command::new("timeout")
+        .args([TIMEOUT_SECONDS.as_ref(), program.as_os_str()])
+        .args(arguments)
+        .env(tree::VARIANT_ENV, variant)
+        .output();
     output.with_context(|| program.display().to_string())
 }
 
 impl Detectors {
-    /// The engine's own tests that fail, of the first group that notices.
+    /// Returns the failing engine tests of the first group that has any.
     fn failing_tests(&self, variant: &str) -> Result<Vec<String>> {
         for group in GROUPS {
             let failed = self.failing_among(&group.split(' ').collect::<Vec<_>>(), variant)?;
@@ -151,8 +155,8 @@ impl Detectors {
 
     fn failing_among(&self, selected: &[&str], variant: &str) -> Result<Vec<String>> {
         let output = run(&self.tests, selected, variant)?;
-        let said = String::from_utf8_lossy(&output.stdout);
-        let failed = said.lines().filter_map(|line| line.strip_prefix("test ")?.strip_suffix(" ... FAILED"));
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        let failed = stdout.lines().filter_map(|line| line.strip_prefix("test ")?.strip_suffix(" ... FAILED"));
         let mut failed: Vec<String> = failed.map(|path| path.rsplit("::").next().unwrap_or(path).to_owned()).collect();
         failed.sort();
         if failed.is_empty() && !output.status.success() {
@@ -161,23 +165,23 @@ impl Detectors {
         Ok(failed)
     }
 
-    /// The safety invariant with which `script` fails.
+    /// Returns the safety invariant that `script` violates under `variant`.
     fn invariant_broken_in(&self, script: &str, variant: &str) -> Result<Option<String>> {
         ensure!(run(&self.scripts, &[script], "")?.status.success(), "`{script}` fails although no rule is broken");
         let output = run(&self.scripts, &[script], variant)?;
-        let said = String::from_utf8_lossy(&output.stdout);
-        Ok(said.split([' ', ':', '\n']).find(|word| word.starts_with("SAF")).map(str::to_owned))
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        Ok(stdout.split([' ', ':', '\n']).find(|word| word.starts_with("SAF")).map(str::to_owned))
     }
 
-    /// The first safety invariant that a history violates, or else the first liveness invariant. Logs the history's seed.
+    /// Returns the first safety invariant that a history violates, or else the first liveness invariant. Logs the history's seed.
     fn broken_invariant(&self, variant: &str) -> Result<Option<String>> {
         let output = run(&self.simulation, &["--seeds", &self.seeds, "--minutes", "1", "--until-unsafe", "--no-shrink"], variant)?;
         if output.status.success() {
             return Ok(None);
         }
         // `seed 5, mode async: 123.450: SAF2: the lock of a is gone`
-        let said = String::from_utf8_lossy(&output.stderr);
-        let Some(line) = said.lines().find(|line| line.contains("SAF")).or_else(|| said.lines().find(|line| line.starts_with("seed ")))
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let Some(line) = stderr.lines().find(|line| line.contains("SAF")).or_else(|| stderr.lines().find(|line| line.starts_with("seed ")))
         else {
             return Ok(Some("a history that does not end".to_owned()));
         };

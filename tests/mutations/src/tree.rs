@@ -1,4 +1,4 @@
-//! A copy of the project in which every rule can be broken when a program starts, instead of one build for each.
+//! Creates a copy of the project in which the broken rule is selected at run time, so one build serves all variants.
 //!
 //! Where a variant changes the code, the copy has both: `if dcs_core::is_broken("name") { broken } else { original }`.
 
@@ -12,22 +12,22 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::variants::{Change, VARIANTS, Variant};
 
-/// Names the variant that a program is to be.
-pub(crate) const CHOICE: &str = "BROKEN_RULE";
+/// The environment variable that selects the active variant.
+pub(crate) const VARIANT_ENV: &str = "BROKEN_RULE";
 
-/// What the copy has besides: whether this program is that variant.
+/// Returns the source of `is_broken`, which is appended to `dcs-core` in the copy.
 fn switch() -> String {
     format!(
         "/// Whether the rule called `name` is broken in this run.\n\
          pub fn is_broken(name: &str) -> bool {{\n\
          static CHOSEN: std::sync::OnceLock<Option<String>> = std::sync::OnceLock::new();\n\
-         CHOSEN.get_or_init(|| std::env::var(\"{CHOICE}\").ok()).as_deref() == Some(name)\n\
+         CHOSEN.get_or_init(|| std::env::var(\"{VARIANT_ENV}\").ok()).as_deref() == Some(name)\n\
          }}\n"
     )
 }
 
-/// Where `change` applies in `code`.
-pub(crate) fn place(code: &str, change: &Change) -> Result<Range<usize>> {
+/// Returns the byte range of `code` that `change` replaces.
+pub(crate) fn locate(code: &str, change: &Change) -> Result<Range<usize>> {
     let text: String = change.original.chars().filter(|letter| !matches!(letter, '«' | '»')).collect();
     let found = code.matches(&text).count();
     ensure!(found == 1, "{}: this code is there {found} times and should be there once: {text}", change.file);
@@ -37,27 +37,27 @@ pub(crate) fn place(code: &str, change: &Change) -> Result<Range<usize>> {
     Ok(begin + before.len()..begin + before.len() + replaced.len())
 }
 
-/// A piece of code, and who changes it.
-struct Place<'a> {
+/// A range of code, and the variants that replace it.
+struct Site<'a> {
     range: Range<usize>,
     choices: Vec<(&'a Variant, &'a Change)>,
 }
 
-/// `code` of `file` with a switch wherever a variant changes it.
+/// Returns `code`, the content of `file`, with a run-time switch wherever a variant changes it.
 pub(crate) fn with_switches(file: &str, code: &str) -> Result<String> {
-    let mut places: BTreeMap<usize, Place<'_>> = BTreeMap::new();
+    let mut places: BTreeMap<usize, Site<'_>> = BTreeMap::new();
     for variant in VARIANTS {
         for change in variant.changes.iter().filter(|change| change.file == file) {
-            let range = place(code, change).with_context(|| format!("variant {}", variant.name))?;
-            places.entry(range.start).or_insert_with(|| Place { range, choices: Vec::new() }).choices.push((variant, change));
+            let range = locate(code, change).with_context(|| format!("variant {}", variant.name))?;
+            places.entry(range.start).or_insert_with(|| Site { range, choices: Vec::new() }).choices.push((variant, change));
         }
     }
     let (mut switched, mut done) = (String::new(), 0);
-    for Place { range, choices } in places.into_values() {
+    for Site { range, choices } in places.into_values() {
         let original = &code[range.clone()];
         ensure!(range.start >= done, "{file}: two variants overlap at {original}");
         for (variant, change) in &choices {
-            ensure!(place(code, change)? == range, "{file}: variant {} changes another part of {original}", variant.name);
+            ensure!(locate(code, change)? == range, "{file}: variant {} changes another part of {original}", variant.name);
         }
         let choices: String = choices
             .iter()
@@ -65,7 +65,7 @@ pub(crate) fn with_switches(file: &str, code: &str) -> Result<String> {
             .collect();
         let switch = format!("{choices}{{ {original} }}");
         switched.push_str(&code[done..range.start]);
-        // A statement stands for itself; an expression may be a part of a larger one.
+        // An expression needs parentheses because it may be part of a larger one. A statement does not.
         switched.push_str(&if original.ends_with(';') { switch } else { format!("({switch})") });
         done = range.end;
     }
@@ -73,8 +73,8 @@ pub(crate) fn with_switches(file: &str, code: &str) -> Result<String> {
     Ok(switched)
 }
 
-/// Makes `copy` a copy of the project at `root`, with switches. Files that stay as they are keep their time, so that little is
-/// compiled again.
+/// Copies the project at `root` to `copy` and inserts the switches. Unchanged files keep their modification time, which minimizes
+/// recompilation.
 pub(crate) fn copy(root: &Path, copy: &Path) -> Result<()> {
     let listed = Command::new("git").args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]).current_dir(root).output()?;
     if !listed.status.success() {
@@ -83,7 +83,7 @@ pub(crate) fn copy(root: &Path, copy: &Path) -> Result<()> {
     for file in String::from_utf8(listed.stdout)?.split_terminator('\0') {
         let content = match fs::read(root.join(file)) {
             Ok(content) => content,
-            // Deleted, and not committed yet.
+            // The file is deleted, but the deletion is not committed yet.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(error).with_context(|| file.to_owned()),
         };
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn every_variant_still_finds_its_place_in_the_code() {
+    fn every_variant_matches_the_current_engine_source() {
         let files: BTreeSet<&str> = VARIANTS.iter().flat_map(|variant| variant.changes).map(|change| change.file).collect();
         for file in files {
             let code = read(&format!("ha-engine/src/{file}"));
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn every_variant_has_a_name_of_its_own_and_a_row_in_the_documentation() {
+    fn every_variant_is_uniquely_named_and_documented() {
         let names: BTreeSet<&str> = VARIANTS.iter().map(|variant| variant.name).collect();
         assert_eq!(names.len(), VARIANTS.len());
         let page = read("docs/testing.md");

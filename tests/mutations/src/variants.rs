@@ -1,12 +1,12 @@
-//! The rules of the HA loop, each broken on purpose.
+//! The mutation variants, each of which deliberately breaks a rule of the HA loop.
 //!
-//! A variant replaces a piece of code that stands in its file exactly once. In a longer piece, `«` and `»` enclose what is
-//! replaced; the rest only says where it is.
+//! A variant replaces a snippet that occurs exactly once in its file. In a longer snippet, `«` and `»` enclose the part that is
+//! replaced, and the rest is context that locates it.
 
-/// A rule, broken in one way.
+/// One way to break a rule.
 #[derive(Debug)]
 pub(crate) struct Variant {
-    /// Chooses it.
+    /// The name that selects the variant on the command line.
     pub(crate) name: &'static str,
     /// A label from `docs/appendix/evidence.md`, or the topic of the rule.
     pub(crate) rule: &'static str,
@@ -16,23 +16,23 @@ pub(crate) struct Variant {
     pub(crate) harm: Harm,
 }
 
-/// What a variant can cause by itself.
+/// The worst effect that a variant can have on its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Harm {
-    /// A safety invariant breaks.
+    /// A safety invariant is violated.
     Safety,
-    /// The same, and this script of the simulation must show it.
+    /// A safety invariant is violated, and the named simulation script must detect it.
     FakedProof(&'static str),
-    /// This other mechanism still keeps the invariants.
+    /// The named mechanism still upholds the invariants.
     CoveredBy(&'static str),
     /// Downtime, a delay or needless work.
     Availability,
 }
 
-/// A piece of code, and what stands there instead.
+/// A code snippet and its replacement.
 #[derive(Debug)]
 pub(crate) struct Change {
-    /// Below `ha-engine/src`.
+    /// The path relative to `ha-engine/src`.
     pub(crate) file: &'static str,
     pub(crate) original: &'static str,
     pub(crate) broken: &'static str,
@@ -182,7 +182,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
             "(stop.0, vec![release(Fenced::by_event(crate::ports::StopEvent::BackendsGone), None, policy), Command::Stop])",
         )],
     },
-    // ---- the race --------------------------------------------------------------------------------------------------
+    // ---- the election ----------------------------------------------------------------------------------------------
     Variant {
         name: "bare-positions",
         harm: Harm::Safety,

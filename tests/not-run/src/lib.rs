@@ -8,16 +8,16 @@
 use std::fs::OpenOptions;
 use std::io::Write;
 
-/// The environment variable that names the file with the list.
+/// The environment variable that holds the path of the list of skipped tests.
 pub const REPORT: &str = "QUORATE_TEST_SKIPPED";
 
 const PREFIX: &str = "not run: ";
 
-/// Reports that `what` did not run, and the missing prerequisite.
+/// Reports that the test `what` did not run because the prerequisite `lacking` is missing.
 ///
 /// # Panics
 ///
-/// The list cannot be written.
+/// Panics if the list cannot be written.
 pub fn report_not_run(what: &str, lacking: &str) {
     forward(&format!("{PREFIX}{what}: {}\n", lacking.replace('\n', " ")));
 }
@@ -31,7 +31,7 @@ pub fn this_test(lacking: &str) {
 ///
 /// # Panics
 ///
-/// The list cannot be written.
+/// Panics if the list cannot be written.
 pub fn forward(stderr: &str) {
     eprint!("{stderr}");
     let Some(path) = std::env::var_os(REPORT) else { return };

@@ -26,7 +26,7 @@ pub(crate) struct Declaration {
 
 /// A tier or a label, with the stores in its parentheses.
 struct Entry {
-    word: String,
+    keyword: String,
     stores: Vec<Store>,
 }
 
@@ -35,24 +35,24 @@ struct Entry {
 pub(crate) struct Test {
     /// The variant of `StoreKind` that the scenario is called with.
     pub(crate) store: Option<&'static str>,
-    /// What follows the scenario's name: the store, the tier and the labels.
+    /// The path segments after the scenario's name: the store, the tier and the labels.
     pub(crate) path: Vec<String>,
 }
 
 impl Parse for Declaration {
     fn parse(input: ParseStream<'_>) -> syn::Result<Self> {
         let entries = input.parse_terminated(Entry::parse, Token![,])?;
-        let (tiers, labels) = entries.into_iter().partition(|entry| TIERS.contains(&entry.word.as_str()));
+        let (tiers, labels) = entries.into_iter().partition(|entry| TIERS.contains(&entry.keyword.as_str()));
         Ok(Self { tiers, labels })
     }
 }
 
 impl Parse for Entry {
     fn parse(input: ParseStream<'_>) -> syn::Result<Self> {
-        let word: Ident = input.parse()?;
-        if !TIERS.iter().chain(&LABELS).any(|known| word == known) {
-            let message = format!("`{word}` is neither a tier ({}) nor a label ({})", TIERS.join(", "), LABELS.join(", "));
-            return Err(syn::Error::new(word.span(), message));
+        let keyword: Ident = input.parse()?;
+        if !TIERS.iter().chain(&LABELS).any(|known| keyword == known) {
+            let message = format!("`{keyword}` is neither a tier ({}) nor a label ({})", TIERS.join(", "), LABELS.join(", "));
+            return Err(syn::Error::new(keyword.span(), message));
         }
         let mut stores = Vec::new();
         if input.peek(token::Paren) {
@@ -62,7 +62,7 @@ impl Parse for Entry {
                 stores.extend(stores_named(&name)?);
             }
         }
-        Ok(Self { word: word.to_string(), stores })
+        Ok(Self { keyword: keyword.to_string(), stores })
     }
 }
 
@@ -79,7 +79,7 @@ fn stores_named(name: &Ident) -> syn::Result<Vec<Store>> {
 }
 
 impl Declaration {
-    /// The tests of a scenario, or what is wrong with its declaration.
+    /// Returns the tests of a scenario, or an error message if its declaration is invalid.
     pub(crate) fn tests(&self, takes_store: bool) -> Result<Vec<Test>, String> {
         if self.tiers.is_empty() {
             return Err("declare a tier: `ci` or `extended`".to_owned());
@@ -95,7 +95,7 @@ impl Declaration {
             };
         }
         if let Some(tier) = self.tiers.iter().find(|tier| tier.stores.is_empty()) {
-            return Err(format!("list the stores of the tier, as in `{}(etcd, raft)`", tier.word));
+            return Err(format!("list the stores of the tier, as in `{}(etcd, raft)`", tier.keyword));
         }
         if let Some((name, _)) = stores.iter().find(|store| stores.iter().filter(|other| other == store).count() > 1) {
             return Err(format!("`{name}` is listed twice"));
@@ -105,10 +105,10 @@ impl Declaration {
 
     fn test(&self, tier: &Entry, store: Option<Store>) -> Test {
         let mut path = Vec::from_iter(store.map(|(name, _)| name.to_owned()));
-        path.push(tier.word.clone());
+        path.push(tier.keyword.clone());
         for label in &self.labels {
             if label.stores.is_empty() || store.is_some_and(|store| label.stores.contains(&store)) {
-                path.push(label.word.clone());
+                path.push(label.keyword.clone());
             }
         }
         Test { store: store.map(|(_, variant)| variant), path }
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_declaration_is_refused_with_the_reason() {
+    fn invalid_declaration_is_rejected_with_a_reason() {
         for (arguments, takes_store, reason) in [
             ("safety", false, "declare a tier"),
             ("ci, safty", false, "`safty` is neither a tier"),

@@ -1,7 +1,7 @@
-//! The attribute [`macro@scenario`], which declares beside a scenario on which stores and in which tier it runs.
+//! The [`macro@scenario`] attribute, which declares the stores and the tier that a scenario runs on.
 //!
-//! The declaration becomes the end of each test's name, and `scripts/suites.sh` selects by that end. A scenario therefore keeps its tier
-//! when it is renamed or moved.
+//! The declaration becomes a suffix of each test's name, and `scripts/suites.sh` selects by that suffix. A scenario therefore keeps its
+//! tier when it is renamed or moved.
 
 mod declaration;
 
@@ -11,19 +11,19 @@ use syn::{ItemFn, Signature, parse_macro_input};
 
 use crate::declaration::{Declaration, Test};
 
-/// Makes tests of a function. An `async` one returns `anyhow::Result<()>`.
+/// Generates tests from a function. An `async` function must return `anyhow::Result<()>`.
 ///
-/// | Word | Meaning |
+/// | Keyword | Meaning |
 /// | --- | --- |
 /// | `ci` | the tier of `make test` and CI |
 /// | `extended` | the tier that only `make test-all` runs |
-/// | `safety` | it is about split brain or lost data |
-/// | `versions` | it also runs on the other versions of PostgreSQL |
-/// | `three_servers` | its store has three servers, which need most of the machine |
-/// | `no_cluster` | it starts no PostgreSQL under an agent, and does not count against a budget |
+/// | `safety` | the scenario checks for split brain or data loss |
+/// | `versions` | the scenario also runs on the other versions of PostgreSQL |
+/// | `three_servers` | the store has three servers, which need most of the machine |
+/// | `no_cluster` | the scenario starts no PostgreSQL under an agent, and does not count against a budget |
 ///
 /// A function that takes a `StoreKind` lists its stores after each tier, and gets one test for each. A label can list stores too, and
-/// otherwise applies to all. `other_stores` stands for all except `etcd` and `raft`.
+/// otherwise applies to all of them. `other_stores` means every store except `etcd` and `raft`.
 ///
 /// ```text
 /// #[scenario(ci(raft), extended(etcd, other_stores), safety)]
@@ -53,7 +53,7 @@ pub fn scenario(arguments: TokenStream, function: TokenStream) -> TokenStream {
     .into()
 }
 
-/// The test function, inside one module for each earlier part of its path.
+/// Generates the test function, nested in one module for each preceding segment of its path.
 fn render(test: &Test, scenario: &Signature) -> impl ToTokens + use<> {
     let mut path: Vec<_> = test.path.iter().map(|part| format_ident!("{part}")).collect();
     let parents = path.iter().map(|_| quote!(super::));
