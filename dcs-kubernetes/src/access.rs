@@ -1,7 +1,7 @@
 //! The API server's address and our credentials, from the pod or from a kubeconfig.
 //!
-//! The `kube` crate parses the kubeconfig and runs credential plugins. This module reads token files: again after a minute, and at once
-//! when the server rejects the token.
+//! The `kube` crate parses the kubeconfig and runs credential plugins. This module reads token files itself. It rereads a token after a
+//! minute, and immediately when the server rejects the token.
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -24,28 +24,28 @@ use tower::{Layer, ServiceExt, service_fn};
 
 use crate::config::Access;
 
-/// How old a token that was read from a file may become.
+/// How long a token from a file is cached before the file is reread.
 const TOKEN_AGE: Duration = Duration::from_secs(60);
 
-/// Everything that connections need to know.
-pub(crate) struct Entrance {
+/// The server address, TLS configuration and credentials for new connections.
+pub(crate) struct ConnectionSettings {
     pub(crate) server: Uri,
-    /// What is checked about a server by its own name; nothing for plain HTTP.
+    /// The TLS configuration for connections to the configured server. Unused for plain HTTP.
     pub(crate) tls: Arc<rustls::ClientConfig>,
-    /// The same for servers that are reached by addresses which their certificates need not name.
+    /// The TLS configuration for direct connections by IP address. Skips the host name check, as the certificate may not list the address.
     pub(crate) tls_by_address: Arc<rustls::ClientConfig>,
-    /// The name that the server's certificate has instead of that in its address.
+    /// The name to verify in the server's certificate, if it differs from the host in `server`.
     pub(crate) server_name: Option<ServerName<'static>>,
     auth: Auth,
 }
 
-/// How we say who we are.
+/// How the client authenticates.
 enum Auth {
-    /// With a client certificate, or not at all.
-    Silent,
+    /// No `Authorization` header: the client uses a certificate or is anonymous.
+    NoHeader,
     Fixed(HeaderValue),
     File(TokenFile),
-    /// A program, or something else that only the `kube` crate knows.
+    /// A credential plugin or an auth provider, run by the `kube` crate.
     Plugin {
         layer: Box<AuthLayer>,
         program: String,
@@ -58,7 +58,7 @@ struct TokenFile {
     read: Mutex<Option<(HeaderValue, Moment)>>,
 }
 
-/// The API cannot be reached with what is configured.
+/// The configured server address, certificates or credentials are unusable.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AccessError {
     #[error("cannot read `{path}`")]
@@ -115,7 +115,7 @@ impl AccessError {
         Self::Damaged { what: what.to_owned(), problem: problem.to_owned() }
     }
 
-    /// `program` is what is run to get them.
+    /// Converts an authentication error. `program` names the credential plugin in the message.
     fn of_credentials(error: AuthError, program: &str) -> Self {
         Self::Plugin(match error {
             AuthError::ReadTokenFile(source, path) => return Self::Unreadable { path, source },
@@ -141,12 +141,12 @@ impl AccessError {
 /// A placeholder for "no proxy". Nothing connects to it.
 const DIRECT: &str = "http://direct.invalid/";
 
-impl Entrance {
+impl ConnectionSettings {
     /// Reads the configuration and credentials. Blocks.
     pub(crate) fn open(access: &Access) -> Result<Self, AccessError> {
         let from_pod = access.in_pod.clone().or_else(|| {
             let variable = |name| std::env::var(name).ok().filter(|text: &String| !text.is_empty());
-            // A kubeconfig that was asked for counts even in a pod, and so does the usual one in a pod that was given no account.
+            // Use a kubeconfig even in a pod if one was set explicitly, or if the pod has no service account.
             (access.kubeconfig.is_none() && access.service_account.exists()).then_some(())?;
             Some((variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?.parse().ok()?))
         });
@@ -212,14 +212,14 @@ impl Entrance {
         Ok(Self { server, tls: Arc::new(tls), tls_by_address: Arc::new(tls_by_address), server_name, auth })
     }
 
-    /// The `Authorization` header, if there is one.
+    /// Returns the `Authorization` header, if the authentication method uses one.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future has no effect.
     pub(crate) async fn authorization(&self, clock: &dyn Clock) -> Result<Option<HeaderValue>, AccessError> {
         match &self.auth {
-            Auth::Silent => Ok(None),
+            Auth::NoHeader => Ok(None),
             Auth::Fixed(header) => Ok(Some(header.clone())),
             Auth::File(file) => file.token(clock).await.map(Some),
             Auth::Plugin { layer, program } => from_plugin(layer, program).await,
@@ -230,8 +230,8 @@ impl Entrance {
     pub(crate) fn forget_credentials(&self) -> bool {
         match &self.auth {
             Auth::File(file) => file.read.lock().unwrap_or_else(PoisonError::into_inner).take().is_some(),
-            // Asked again when everything is read again.
-            Auth::Plugin { .. } | Auth::Fixed(_) | Auth::Silent => true,
+            // These are refreshed when the client reloads all connection settings.
+            Auth::Plugin { .. } | Auth::Fixed(_) | Auth::NoHeader => true,
         }
     }
 }
@@ -239,7 +239,7 @@ impl Entrance {
 impl Auth {
     fn of(config: &kube::Config) -> Result<Self, AccessError> {
         let user = &config.auth_info;
-        // In the order in which others take them.
+        // Use the same order of precedence as other Kubernetes clients.
         if user.auth_provider.is_none() && (user.username.is_none() || user.password.is_none()) {
             if let Some(token) = &user.token {
                 return bearer("token", token.expose_secret()).map(Self::Fixed);
@@ -254,32 +254,32 @@ impl Auth {
             kube::Error::Auth(error) => AccessError::of_credentials(error, &program),
             _ => AccessError::Plugin("their type is not supported".to_owned()),
         })?;
-        let Some(layer) = layer else { return Ok(Self::Silent) };
+        let Some(layer) = layer else { return Ok(Self::NoHeader) };
         if user.exec.is_some() || user.auth_provider.is_some() {
             return Ok(Self::Plugin { layer: Box::new(layer), program });
         }
         let header = blocking(from_plugin(&layer, &program))?;
-        Ok(header.map_or(Self::Silent, Self::Fixed))
+        Ok(header.map_or(Self::NoHeader, Self::Fixed))
     }
 }
 
-/// What the layer adds to a request.
+/// Returns the `Authorization` header that `layer` adds to a request.
 fn from_plugin(
     layer: &AuthLayer,
     program: &str,
 ) -> Pin<Box<dyn Future<Output = Result<Option<HeaderValue>, AccessError>> + Send + 'static>> {
-    let asked = layer.layer(service_fn(echo)).oneshot(Request::new(Body::empty()));
+    let pending = layer.layer(service_fn(echo)).oneshot(Request::new(Body::empty()));
     let program = program.to_owned();
     Box::pin(async move {
-        let answer = asked.await.map_err(|error: BoxError| match error.downcast::<AuthError>() {
+        let response = pending.await.map_err(|error: BoxError| match error.downcast::<AuthError>() {
             Ok(error) => AccessError::of_credentials(*error, &program),
             Err(_) => AccessError::Plugin(format!("{program} returned no credentials")),
         })?;
-        Ok(answer.headers().get(AUTHORIZATION).cloned())
+        Ok(response.headers().get(AUTHORIZATION).cloned())
     })
 }
 
-/// The header of a request comes back to us as that of an answer.
+/// Copies the request's `Authorization` header into the response, where `from_plugin` can read it.
 fn echo(request: Request<Body>) -> std::future::Ready<Result<Response<()>, BoxError>> {
     let mut response = Response::new(());
     if let Some(header) = request.headers().get(AUTHORIZATION) {
@@ -288,37 +288,37 @@ fn echo(request: Request<Body>) -> std::future::Ready<Result<Response<()>, BoxEr
     std::future::ready(Ok(response))
 }
 
-/// Runs something asynchronous on the thread for blocking work that reads the files.
+/// Runs `future` to completion on the current blocking thread, which reads the configuration files.
 fn blocking<F: Future>(future: F) -> F::Output {
     tokio::runtime::Handle::current().block_on(future)
 }
 
 impl TokenFile {
     async fn token(&self, clock: &dyn Clock) -> Result<HeaderValue, AccessError> {
-        let known = self.read.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        if let Some((header, read_at)) = &known
+        let cached = self.read.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if let Some((header, read_at)) = &cached
             && clock.now() - *read_at < TOKEN_AGE
         {
             return Ok(header.clone());
         }
-        match self.read_anew().await {
+        match self.reread().await {
             Ok(header) => {
                 *self.read.lock().unwrap_or_else(PoisonError::into_inner) = Some((header.clone(), clock.now()));
                 Ok(header)
             }
-            // It may be being exchanged just now.
-            Err(error) => known.map_or(Err(error), |(header, _)| Ok(header)),
+            // The file may be in the middle of a rotation, so fall back to the cached token.
+            Err(error) => cached.map_or(Err(error), |(header, _)| Ok(header)),
         }
     }
 
-    async fn read_anew(&self) -> Result<HeaderValue, AccessError> {
+    async fn reread(&self) -> Result<HeaderValue, AccessError> {
         let text =
             tokio::fs::read_to_string(&self.path).await.map_err(|source| AccessError::Unreadable { path: self.path.clone(), source })?;
         bearer(&self.path.display().to_string(), text.trim())
     }
 }
 
-/// The header for the token that was found in `what`.
+/// Builds a bearer token header. `what` names the token's source in errors.
 fn bearer(what: &str, token: &str) -> Result<HeaderValue, AccessError> {
     let damaged = |problem: &str| AccessError::Damaged { what: what.to_owned(), problem: problem.to_owned() };
     if token.is_empty() {
@@ -339,7 +339,7 @@ fn identity(user: &kube::config::AuthInfo) -> Result<Option<(Vec<CertificateDer<
     let (what_key, key) = match (&user.client_key_data, &user.client_key) {
         (Some(data), _) => ("client-key-data".to_owned(), decoded("client-key-data", data.expose_secret())?),
         (None, Some(path)) => (path.clone(), read(Path::new(path))?),
-        // It may stand in the file of the certificate.
+        // The key may be in the certificate's file.
         (None, None) => (what_cert.clone(), cert.clone()),
     };
     let key = PrivateKeyDer::from_pem_slice(&key)

@@ -1,6 +1,6 @@
 //! The cache of the cluster's objects, and the time of the lock's last change.
 //!
-//! Two watches, write responses and loads feed it. An update applies only if its resource version is newer, so their order is irrelevant.
+//! Two watches, write responses and loads update the cache. Only a newer resource version is applied, so arrival order is irrelevant.
 //!
 //! Kubernetes objects have no TTL. The lock has expired when its annotations have not changed for its ttl, by the local clock. Clocks of
 //! different nodes are never compared.
@@ -13,7 +13,7 @@ use std::time::Duration;
 use dcs_core::{Clock, ErrorKind, Moment};
 use tokio::sync::watch;
 
-use crate::freshness::Told;
+use crate::freshness::WatchProgress;
 use crate::object::{List, Names, Object, annotation, version_number};
 
 /// The two collections that are watched.
@@ -25,11 +25,11 @@ pub(crate) enum Kind {
     Pods,
 }
 
-/// One consistent look at everything.
+/// A consistent snapshot of all cached objects and pods.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Content {
     pub(crate) leader: Option<Arc<Object>>,
-    /// Who leads: named in the object, and not expired.
+    /// The member named in the leader object, unless its lock has expired.
     pub(crate) holder: Option<String>,
     pub(crate) config: Option<Arc<Object>>,
     pub(crate) failover: Option<Arc<Object>>,
@@ -37,13 +37,13 @@ pub(crate) struct Content {
     pub(crate) pods: Vec<Arc<Object>>,
 }
 
-/// The lock as it was seen last.
+/// The last observed state of the leader lock.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lock {
     pub(crate) object: Option<Arc<Object>>,
-    /// Named in the object, and not expired.
+    /// The member named in the object, unless its lock has expired.
     pub(crate) holder: Option<String>,
-    /// When the holder expires, if nothing changes.
+    /// When the lock expires unless it is renewed.
     pub(crate) expires_at: Option<Moment>,
 }
 
@@ -54,15 +54,15 @@ pub(crate) struct Cache {
     changes: watch::Sender<u64>,
 }
 
-/// A watch that is open.
-pub(crate) struct Following<'a> {
+/// Marks a watch as open until this guard is dropped.
+pub(crate) struct WatchGuard<'a> {
     cache: &'a Cache,
     kind: Kind,
 }
 
-impl Drop for Following<'_> {
+impl Drop for WatchGuard<'_> {
     fn drop(&mut self) {
-        self.cache.state().shelf(self.kind).followed = false;
+        self.cache.state().collection(self.kind).watch_open = false;
     }
 }
 
@@ -77,29 +77,29 @@ struct State {
 #[derive(Default)]
 struct ObjectCache {
     items: BTreeMap<String, Arc<Object>>,
-    /// What was deleted, and at which version, so that an older answer does not bring it back.
+    /// Tombstones: the version at which each object was deleted, so that a delayed response cannot restore it.
     deleted: BTreeMap<String, u64>,
-    /// When each arrived. A list requested later replaces it whatever its version, because versions go back after a restore.
-    came: BTreeMap<String, Moment>,
-    /// How many lists have arrived.
+    /// When each entry arrived. A list requested later replaces the entry whatever its version, because a restore lowers versions.
+    arrived_at: BTreeMap<String, Moment>,
+    /// The number of lists from which a watch could start.
     listed: u64,
     /// When the newest list was requested; `None` after a rollback.
     listed_at: Option<Moment>,
-    /// The version of that list, if it is a number.
+    /// The resource version of the newest list, if it is numeric.
     listed_version: Option<u64>,
-    /// What the watch had reported when a list showed a change that it had not.
+    /// The value of `reported` when a list last showed a change that the watch had not delivered.
     overdue: Option<u64>,
-    /// What the watch has reported up to now.
+    /// The highest resource version that the watch has reported.
     reported: u64,
-    /// When it got there.
+    /// When the watch reached `reported`.
     reported_at: Option<Moment>,
-    /// The watch is open.
-    followed: bool,
-    /// Why the list does not arrive.
+    /// Whether the watch is open.
+    watch_open: bool,
+    /// The error of the last failed list or watch. Cleared when the watch task lists successfully.
     problem: Option<(ErrorKind, String)>,
 }
 
-/// The lock's annotations, and when they were seen to change.
+/// The lock's annotations, and the local time at which they last changed.
 #[derive(Default)]
 struct Observed {
     record: Record,
@@ -115,14 +115,14 @@ impl Record {
         Self(names.map(|name| object.annotation(name).map(str::to_owned)))
     }
 
-    /// The leader's ttl; ours if it cannot be read.
+    /// Returns the leader's ttl, or `own` if the annotation is missing or invalid.
     fn ttl(&self, own: Duration) -> Duration {
         let seconds = self.0[1].as_deref().and_then(|text| text.trim().parse().ok()).filter(|seconds| *seconds > 0);
         seconds.map_or(own, Duration::from_secs)
     }
 }
 
-/// How many deletions are remembered.
+/// The maximum number of tombstones per collection.
 const REMEMBERED_DELETIONS: usize = 1000;
 
 impl Cache {
@@ -135,35 +135,35 @@ impl Cache {
         self.state().own_ttl = ttl;
     }
 
-    /// Tells when something has come in.
+    /// Returns a receiver that is notified on every cache update.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
-    /// A list of everything, complete at its resource version, that was asked for at `asked`.
-    pub(crate) fn replace(&self, kind: Kind, list: List, asked: Moment) {
+    /// Replaces a collection with `list`, which is complete as of its resource version and was requested at `requested_at`.
+    pub(crate) fn replace(&self, kind: Kind, list: List, requested_at: Moment) {
         let at = version_number(&list.metadata.resource_version);
         self.update(|state, names, now| {
-            let shelf = state.shelf(kind);
-            shelf.replace(list, asked, now);
-            shelf.listed += 1;
-            shelf.reported = at;
-            shelf.reported_at = Some(asked);
-            shelf.overdue = None;
-            shelf.problem = None;
+            let collection = state.collection(kind);
+            collection.replace(list, requested_at, now);
+            collection.listed += 1;
+            collection.reported = at;
+            collection.reported_at = Some(requested_at);
+            collection.overdue = None;
+            collection.problem = None;
             state.observe(names, now);
         });
     }
 
     /// Like [`Cache::replace`], for a list from which no watch starts. Returns whether the watch is silent: it has reported nothing since
     /// the previous such list showed a change.
-    pub(crate) fn verify(&self, kind: Kind, list: List, asked: Moment) -> bool {
+    pub(crate) fn verify(&self, kind: Kind, list: List, requested_at: Moment) -> bool {
         self.update(|state, names, now| {
-            let shelf = state.shelf(kind);
-            let is_silent = shelf.followed && shelf.overdue == Some(shelf.reported);
-            let before = shelf.versions();
-            shelf.replace(list, asked, now);
-            shelf.overdue = (shelf.versions() != before).then_some(shelf.reported);
+            let collection = state.collection(kind);
+            let is_silent = collection.watch_open && collection.overdue == Some(collection.reported);
+            let before = collection.versions();
+            collection.replace(list, requested_at, now);
+            collection.overdue = (collection.versions() != before).then_some(collection.reported);
             state.observe(names, now);
             is_silent
         })
@@ -171,103 +171,103 @@ impl Cache {
 
     /// When the newest list of this kind was requested; `None` after a rollback.
     pub(crate) fn listed_at(&self, kind: Kind) -> Option<Moment> {
-        self.state().shelf(kind).listed_at
+        self.state().collection(kind).listed_at
     }
 
-    /// The store was rolled back: the next load lists both kinds, and those lists replace every object whatever its version.
+    /// Invalidates the cache after a rollback. The next load lists both kinds, and those lists replace every object whatever its version.
     pub(crate) fn invalidate(&self) {
         let mut state = self.state();
         for kind in [Kind::Objects, Kind::Pods] {
-            let shelf = state.shelf(kind);
-            shelf.deleted.clear();
-            shelf.came.clear();
-            shelf.listed_at = None;
-            shelf.reported_at = None;
+            let collection = state.collection(kind);
+            collection.deleted.clear();
+            collection.arrived_at.clear();
+            collection.listed_at = None;
+            collection.reported_at = None;
         }
     }
 
-    /// One object, as the server gave it. Whether it was news.
+    /// Caches an object from a server response. Returns whether it was newer than the cached version.
     pub(crate) fn apply(&self, kind: Kind, object: Object) -> bool {
         self.update(|state, names, now| {
-            let news = state.shelf(kind).put(object, now);
+            let is_newer = state.collection(kind).put(object, now);
             state.observe(names, now);
-            news
+            is_newer
         })
     }
 
-    /// One object from the watch. Ignores an event that the newest list includes: the object may have been deleted since.
+    /// Caches an object from a watch event. Ignores an event that the newest list covers, because the object may have been deleted since.
     pub(crate) fn apply_event(&self, kind: Kind, object: Object) {
         self.update(|state, names, now| {
-            let shelf = state.shelf(kind);
-            if Some(object.version()) > shelf.listed_version {
-                shelf.put(object, now);
+            let collection = state.collection(kind);
+            if Some(object.version()) > collection.listed_version {
+                collection.put(object, now);
             }
             state.observe(names, now);
         });
     }
 
-    /// One object was deleted, which is what it looked like at the last.
+    /// Records a deletion. `object` is the final state of the deleted object.
     pub(crate) fn remove(&self, kind: Kind, object: &Object) {
         self.update(|state, names, now| {
-            state.shelf(kind).delete(&object.metadata.name, object.version(), now);
+            state.collection(kind).delete(&object.metadata.name, object.version(), now);
             state.observe(names, now);
         });
     }
 
-    /// Records that an object is absent, according to a request sent while `known` was cached. A later report that it exists wins, because
+    /// Records that an object is absent, according to a request sent while `cached` was cached. A later report that it exists wins, because
     /// the server may have been wrong.
-    pub(crate) fn is_absent(&self, kind: Kind, name: &str, known: Option<&Object>) {
+    pub(crate) fn record_absent(&self, kind: Kind, name: &str, cached: Option<&Object>) {
         self.update(|state, names, now| {
-            let shelf = state.shelf(kind);
-            if shelf.items.get(name).map(|object| object.version()) == known.map(Object::version) {
-                shelf.items.remove(name);
-                shelf.came.insert(name.to_owned(), now);
+            let collection = state.collection(kind);
+            if collection.items.get(name).map(|object| object.version()) == cached.map(Object::version) {
+                collection.items.remove(name);
+                collection.arrived_at.insert(name.to_owned(), now);
             }
             state.observe(names, now);
         });
     }
 
-    /// The watch has reported everything up to here.
+    /// Records that the watch has delivered all events up to `version`.
     pub(crate) fn reported(&self, kind: Kind, version: u64) {
         let now = self.clock.now();
         let mut state = self.state();
-        let shelf = state.shelf(kind);
-        // A server that repeats itself may have lost its backend.
-        if version > shelf.reported {
-            shelf.reported = version;
-            shelf.reported_at = Some(now);
+        let collection = state.collection(kind);
+        // A repeated version does not prove freshness: the API server may have lost its connection to etcd.
+        if version > collection.reported {
+            collection.reported = version;
+            collection.reported_at = Some(now);
         }
     }
 
-    /// The watch is open, until what is returned is dropped.
-    pub(crate) fn follow(&self, kind: Kind) -> Following<'_> {
-        self.state().shelf(kind).followed = true;
-        Following { cache: self, kind }
+    /// Marks the watch as open until the returned guard is dropped.
+    pub(crate) fn mark_watch_open(&self, kind: Kind) -> WatchGuard<'_> {
+        self.state().collection(kind).watch_open = true;
+        WatchGuard { cache: self, kind }
     }
 
-    /// What the watches have told up to now.
-    pub(crate) fn told(&self) -> Told {
+    /// Returns the current progress of the watches.
+    pub(crate) fn progress(&self) -> WatchProgress {
         let state = self.state();
-        let ObjectCache { reported, reported_at, followed, .. } = state.objects;
-        Told { follows: followed && state.pods.followed, version: reported, at: reported_at }
+        let ObjectCache { reported, reported_at, watch_open, .. } = state.objects;
+        WatchProgress { both_open: watch_open && state.pods.watch_open, version: reported, at: reported_at }
     }
 
-    /// How many lists of this kind have arrived.
+    /// Returns how many lists of this kind were passed to [`Cache::replace`].
     pub(crate) fn times_listed(&self, kind: Kind) -> u64 {
-        self.state().shelf(kind).listed
+        self.state().collection(kind).listed
     }
 
-    /// The list cannot be had.
-    pub(crate) fn cannot_list(&self, kind: Kind, error: ErrorKind, words: String) {
-        self.update(|state, _, _| state.shelf(kind).problem = Some((error, words)));
+    /// Records why listing failed, for callers that are waiting for the first list.
+    pub(crate) fn record_list_error(&self, kind: Kind, error: ErrorKind, message: String) {
+        self.update(|state, _, _| state.collection(kind).problem = Some((error, message)));
     }
 
-    /// Whether both collections have been listed; if not, why.
+    /// Returns whether both collections have been listed, or the error that prevents a first list.
     pub(crate) fn is_listed(&self) -> Result<bool, (ErrorKind, String)> {
         let state = self.state();
-        for shelf in [&state.objects, &state.pods] {
-            match &shelf.problem {
-                Some(problem) if shelf.listed == 0 => return Err(problem.clone()),
+        for collection in [&state.objects, &state.pods] {
+            match &collection.problem {
+                Some(problem) if collection.listed == 0 => return Err(problem.clone()),
                 _ => {}
             }
         }
@@ -275,7 +275,7 @@ impl Cache {
     }
 
     pub(crate) fn get(&self, kind: Kind, name: &str) -> Option<Arc<Object>> {
-        self.state().shelf(kind).items.get(name).cloned()
+        self.state().collection(kind).items.get(name).cloned()
     }
 
     pub(crate) fn lock(&self) -> Lock {
@@ -305,21 +305,21 @@ impl Cache {
         outcome
     }
 
-    /// Never held across an await.
+    /// Locks the state. The guard is never held across an await.
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl State {
-    fn shelf(&mut self, kind: Kind) -> &mut ObjectCache {
+    fn collection(&mut self, kind: Kind) -> &mut ObjectCache {
         match kind {
             Kind::Objects => &mut self.objects,
             Kind::Pods => &mut self.pods,
         }
     }
 
-    /// Notes a change of the lock's annotations.
+    /// Restarts the lock's expiry timer if its annotations have changed.
     fn observe(&mut self, names: &Names, now: Moment) {
         let record = self.objects.items.get(&names.leader).map(|object| Record::of(object)).unwrap_or_default();
         if record != self.observed.record {
@@ -341,24 +341,24 @@ impl State {
 
 impl ObjectCache {
     /// Replaces the objects with those of `list`, unless a list that was requested later has arrived first.
-    fn replace(&mut self, list: List, asked: Moment, now: Moment) {
-        if self.listed_at > Some(asked) {
+    fn replace(&mut self, list: List, requested_at: Moment, now: Moment) {
+        if self.listed_at > Some(requested_at) {
             return;
         }
-        self.listed_at = Some(asked);
+        self.listed_at = Some(requested_at);
         self.listed_version = list.metadata.resource_version.parse().ok();
         let at = version_number(&list.metadata.resource_version);
-        let (items, deleted, came) = (take(&mut self.items), take(&mut self.deleted), take(&mut self.came));
+        let (items, deleted, arrived_at) = (take(&mut self.items), take(&mut self.deleted), take(&mut self.arrived_at));
         for object in list.items.unwrap_or_default() {
             self.put(object, now);
         }
-        // What came in meanwhile, our own writes above all, may be newer than the list.
-        let meanwhile = |name: &String| came.get(name).is_some_and(|came| *came >= asked);
-        for (name, version) in deleted.iter().filter(|(name, version)| meanwhile(name) && **version > at) {
+        // Updates that arrived after the list was requested, especially this client's own writes, may be newer than the list.
+        let arrived_since_request = |name: &String| arrived_at.get(name).is_some_and(|arrived_at| *arrived_at >= requested_at);
+        for (name, version) in deleted.iter().filter(|(name, version)| arrived_since_request(name) && **version > at) {
             self.delete(name, *version, now);
         }
-        for (_, known) in items.iter().filter(|(name, known)| meanwhile(name) && known.version() > at) {
-            self.put(Object::clone(known), now);
+        for (_, cached) in items.iter().filter(|(name, cached)| arrived_since_request(name) && cached.version() > at) {
+            self.put(Object::clone(cached), now);
         }
     }
 
@@ -368,27 +368,27 @@ impl ObjectCache {
 
     fn put(&mut self, object: Object, now: Moment) -> bool {
         let (name, version) = (object.metadata.name.clone(), object.version());
-        let newest = self.items.get(&name).map(|known| known.version()).max(self.deleted.get(&name).copied());
+        let newest = self.items.get(&name).map(|cached| cached.version()).max(self.deleted.get(&name).copied());
         if newest.is_some_and(|newest| newest >= version && version != u64::MAX) {
             return false;
         }
         self.deleted.remove(&name);
-        self.came.insert(name.clone(), now);
+        self.arrived_at.insert(name.clone(), now);
         self.items.insert(name, Arc::new(object));
         true
     }
 
     fn delete(&mut self, name: &str, version: u64, now: Moment) {
-        if self.items.get(name).is_some_and(|known| known.version() > version) {
+        if self.items.get(name).is_some_and(|cached| cached.version() > version) {
             return;
         }
         self.items.remove(name);
-        self.came.insert(name.to_owned(), now);
+        self.arrived_at.insert(name.to_owned(), now);
         self.deleted.insert(name.to_owned(), version);
         while self.deleted.len() > REMEMBERED_DELETIONS
             && let Some((name, _)) = self.deleted.pop_first()
         {
-            self.came.remove(&name);
+            self.arrived_at.remove(&name);
         }
     }
 }
@@ -402,9 +402,9 @@ mod tests {
     use super::*;
 
     #[derive(Debug, Default)]
-    struct Seconds(AtomicU64);
+    struct ManualClock(AtomicU64);
 
-    impl Clock for Seconds {
+    impl Clock for ManualClock {
         fn now(&self) -> Moment {
             Moment::from_origin(Duration::from_secs(self.0.load(Ordering::Relaxed)))
         }
@@ -414,14 +414,14 @@ mod tests {
         }
     }
 
-    impl Seconds {
-        fn pass(&self, seconds: u64) {
+    impl ManualClock {
+        fn advance(&self, seconds: u64) {
             self.0.fetch_add(seconds, Ordering::Relaxed);
         }
     }
 
-    fn cache() -> (Cache, Arc<Seconds>) {
-        let clock = Arc::new(Seconds::default());
+    fn cache() -> (Cache, Arc<ManualClock>) {
+        let clock = Arc::new(ManualClock::default());
         (Cache::new(Names::new("s", None, true), Duration::from_secs(30), clock.clone()), clock)
     }
 
@@ -431,24 +431,24 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_expires_a_ttl_after_its_annotations_were_last_seen_to_change() {
+    fn lock_expires_one_ttl_after_last_observed_renewal() {
         let (cache, clock) = cache();
         cache.apply(Kind::Objects, leader(1, json!({"leader": "a", "ttl": "10", "renewTime": "yesterday"})));
-        clock.pass(10);
+        clock.advance(10);
         assert_eq!(cache.lock().holder.as_deref(), Some("a"));
-        // A change of something else is no sign of life.
+        // A change to another annotation does not count as a renewal.
         cache.apply(Kind::Objects, leader(2, json!({"leader": "a", "ttl": "10", "renewTime": "yesterday", "optime": "5"})));
-        clock.pass(1);
+        clock.advance(1);
         assert_eq!(cache.lock().holder, None);
         assert!(cache.lock().object.is_some());
         cache.apply(Kind::Objects, leader(3, json!({"leader": "a", "ttl": "10", "renewTime": "the day before yesterday"})));
         assert_eq!(cache.lock().holder.as_deref(), Some("a"));
-        clock.pass(11);
+        clock.advance(11);
         assert_eq!(cache.lock().holder, None);
     }
 
     #[test]
-    fn a_lagging_watch_does_not_bring_back_what_a_list_showed_to_be_deleted() {
+    fn lagging_watch_does_not_restore_deleted_object() {
         let (cache, clock) = cache();
         cache.verify(Kind::Objects, serde_json::from_value(json!({"metadata": {"resourceVersion": "5"}})).unwrap(), clock.now());
         cache.apply_event(Kind::Objects, leader(4, json!({"leader": "a"})));
@@ -458,20 +458,20 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_that_cannot_be_read_is_our_own() {
+    fn invalid_ttl_annotation_falls_back_to_local_ttl() {
         for ttl in ["", "many", "0", "-1"] {
             let (cache, clock) = cache();
             cache.apply(Kind::Objects, leader(1, json!({"leader": "a", "ttl": ttl})));
-            clock.pass(30);
+            clock.advance(30);
             assert!(cache.lock().holder.is_some(), "{ttl}");
-            clock.pass(1);
+            clock.advance(1);
             assert!(cache.lock().holder.is_none(), "{ttl}");
         }
     }
 
     /// Must hold: case 10
     #[test]
-    fn what_is_older_changes_nothing_wherever_it_comes_from() {
+    fn stale_updates_deletions_and_lists_are_ignored() {
         let (cache, _) = cache();
         assert!(cache.apply(Kind::Objects, leader(5, json!({"leader": "b"}))));
         assert!(!cache.apply(Kind::Objects, leader(5, json!({"leader": "a"}))));
@@ -489,10 +489,10 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_was_asked_for_later_counts_even_if_versions_went_back() {
+    fn later_list_replaces_cache_despite_lower_versions() {
         let (cache, clock) = cache();
         cache.apply(Kind::Objects, leader(500, json!({"leader": "b"})));
-        clock.pass(1);
+        clock.advance(1);
         let restored = List {
             metadata: crate::object::Metadata { resource_version: "90".to_owned(), ..Default::default() },
             items: Some(vec![leader(80, json!({"leader": "a"}))]),
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_deleted_does_not_come_back_with_an_old_answer() {
+    fn stale_response_does_not_restore_deleted_object() {
         let (cache, _) = cache();
         cache.apply(Kind::Objects, leader(5, json!({"leader": "b"})));
         cache.remove(Kind::Objects, &leader(7, json!({"leader": "b"})));
@@ -512,42 +512,42 @@ mod tests {
     }
 
     #[test]
-    fn an_object_that_came_while_it_was_being_looked_for_stays() {
+    fn not_found_response_keeps_concurrently_cached_object() {
         let (cache, _) = cache();
         cache.apply(Kind::Objects, leader(5, json!({"leader": "b"})));
-        cache.is_absent(Kind::Objects, "s", None);
+        cache.record_absent(Kind::Objects, "s", None);
         assert!(cache.lock().object.is_some());
-        cache.is_absent(Kind::Objects, "s", Some(&leader(5, json!({}))));
+        cache.record_absent(Kind::Objects, "s", Some(&leader(5, json!({}))));
         assert!(cache.lock().object.is_none());
         assert!(cache.apply(Kind::Objects, leader(5, json!({"leader": "b"}))), "it is there after all");
     }
 
     #[test]
-    fn the_watches_follow_while_both_are_open() {
+    fn progress_reports_whether_both_watches_are_open() {
         let (cache, _) = cache();
-        let objects = cache.follow(Kind::Objects);
-        assert!(!cache.told().follows);
-        let pods = cache.follow(Kind::Pods);
-        assert!(cache.told().follows);
+        let objects = cache.mark_watch_open(Kind::Objects);
+        assert!(!cache.progress().both_open);
+        let pods = cache.mark_watch_open(Kind::Pods);
+        assert!(cache.progress().both_open);
         drop(objects);
-        assert!(!cache.told().follows);
-        let _objects = cache.follow(Kind::Objects);
-        assert!(cache.told().follows);
+        assert!(!cache.progress().both_open);
+        let _objects = cache.mark_watch_open(Kind::Objects);
+        assert!(cache.progress().both_open);
         drop(pods);
-        assert!(!cache.told().follows);
+        assert!(!cache.progress().both_open);
     }
 
     #[test]
-    fn what_was_told_again_is_no_newer() {
+    fn repeated_version_does_not_advance_watch_progress() {
         let (cache, clock) = cache();
         cache.reported(Kind::Objects, 5);
-        let told = cache.told();
-        assert_eq!((told.version, told.at), (5, Some(clock.now())));
-        clock.pass(1);
+        let progress = cache.progress();
+        assert_eq!((progress.version, progress.at), (5, Some(clock.now())));
+        clock.advance(1);
         cache.reported(Kind::Objects, 5);
         cache.reported(Kind::Objects, 4);
-        assert_eq!(cache.told(), told);
+        assert_eq!(cache.progress(), progress);
         cache.reported(Kind::Pods, 7);
-        assert_eq!(cache.told(), told, "pods say nothing of the lock");
+        assert_eq!(cache.progress(), progress, "pods say nothing of the lock");
     }
 }

@@ -1,8 +1,8 @@
 //! The HTTP client for the API servers: server selection, timeouts and credentials.
 //!
-//! One server is used while it works. A write gets one attempt per call, because only the caller knows whether a retry is safe. Reads, and
-//! requests that certainly reached no server, move to the next server within the call. A timeout closes the request's connection, since
-//! HTTP/1 cannot cancel otherwise, and all idle connections, since they hang too.
+//! The client keeps using one server until it fails. A write gets one attempt per call, because only the caller knows whether a retry is
+//! safe. Reads, and requests that certainly reached no server, move to the next server within the call. A timeout closes the request's
+//! connection, since HTTP/1 has no other way to cancel, and all idle connections, since they would hang too.
 
 use std::collections::HashSet;
 use std::future::poll_fn;
@@ -22,41 +22,41 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::access::{AccessError, Entrance};
+use crate::access::{AccessError, ConnectionSettings};
 use crate::config::Access;
 use crate::connect::Connector;
 use crate::error::{Class, Failure};
 use crate::object::Object;
 
-/// The least time worth giving to an attempt.
-const SHORTEST_ATTEMPT: Duration = Duration::from_secs(1);
+/// The minimum timeout of one attempt.
+const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The minimum interval between rereads of credentials and certificates.
-const READ_AGAIN_AFTER: Duration = Duration::from_secs(5);
-/// More than any list of pods has. Whatever answers so much is no API server.
-const LARGEST_ANSWER: usize = 256 << 20;
-/// The object that names the API servers themselves.
+const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+/// The maximum response size, which exceeds any list of pods. A larger response cannot come from an API server.
+const MAX_RESPONSE_SIZE: usize = 256 << 20;
+/// The path of the Endpoints object that lists the API servers.
 const API_SERVERS: &str = "/api/v1/namespaces/default/endpoints/kubernetes";
 
-/// What a request changes.
+/// Whether a request modifies the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// Nothing: it may go to another server in the same call.
+    /// A read, which can be retried on another server within the same call.
     None,
-    /// Something.
+    /// A write, which is retried only if it certainly was not applied.
     Write,
 }
 
-/// One request.
+/// An API request, independent of the server that receives it.
 #[derive(Clone, Debug)]
-pub(crate) struct Ask {
+pub(crate) struct ApiRequest {
     pub(crate) method: Method,
     /// Path and query.
     pub(crate) path: String,
-    /// Media type and text.
+    /// The media type and the content of the body.
     pub(crate) body: Option<(&'static str, Bytes)>,
 }
 
-impl Ask {
+impl ApiRequest {
     pub(crate) fn get(path: String) -> Self {
         Self { method: Method::GET, path, body: None }
     }
@@ -66,32 +66,32 @@ impl Ask {
     }
 }
 
-/// How much of an answer is wanted.
+/// How the response body is consumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Want {
-    /// All of it, within the deadline.
-    Everything,
-    /// That it begins; it does not end.
-    Beginning,
+enum BodyMode {
+    /// Read the whole body before the deadline.
+    Complete,
+    /// Return once the headers arrive, and stream the body.
+    Stream,
 }
 
-/// An answer of success.
-enum Got {
-    Everything(Vec<u8>),
-    Beginning(Incoming),
+/// The body of a successful response.
+enum ResponseBody {
+    Complete(Vec<u8>),
+    Stream(Incoming),
 }
 
-/// Talks to the API servers.
+/// Sends requests to the API servers and fails over between them.
 pub(crate) struct Client {
     clock: Arc<dyn Clock>,
     state: Mutex<State>,
     /// Changes when the client switches servers, so that watches can follow.
     switched: watch::Sender<u64>,
-    /// One at a time: a credential program that hangs is waited for, not run again with every attempt.
+    /// The credential load in flight. Later attempts wait for it, so a hung credential plugin is not started again for each attempt.
     opening: tokio::sync::Mutex<Option<Opening>>,
     /// Held while the first list of API servers is read.
     reading: tokio::sync::Mutex<()>,
-    /// Warnings of servers that were passed on already.
+    /// Server warnings that have already been logged.
     warned: Mutex<HashSet<String>>,
 }
 
@@ -101,42 +101,42 @@ struct State {
     bypass: bool,
     timing: Timing,
     opened: Option<Opened>,
-    /// The addresses of the API servers, if they are used instead of the configured one, which comes last then.
+    /// The API server addresses for `bypass_api_service`. If there are any, the configured server is tried last.
     direct: Vec<String>,
     direct_read_at: Option<Moment>,
-    /// Of the direct ones and the configured one, in this order.
+    /// The server in use: an index into `direct`, or `direct.len()` for the configured server.
     current: usize,
 }
 
-/// What was read, and the connections made with it.
+/// The loaded connection settings, and the connection pools that use them.
 struct Opened {
-    entrance: Arc<Entrance>,
+    settings: Arc<ConnectionSettings>,
     read_at: Moment,
     by_name: Pool<Connector, Body>,
     by_address: Pool<Connector, Body>,
 }
 
-/// The credentials are being read, which may block indefinitely.
+/// A background task that loads the credentials, which may block indefinitely.
 struct Opening {
     access: Access,
-    task: JoinHandle<Result<Entrance, AccessError>>,
+    task: JoinHandle<Result<ConnectionSettings, AccessError>>,
 }
 
 impl Opening {
     fn begin(access: &Access) -> Self {
         let read = access.clone();
-        // A credential program may take its time.
-        let task = tokio::task::spawn_blocking(move || Entrance::open(&read));
+        // A credential plugin can block for a long time.
+        let task = tokio::task::spawn_blocking(move || ConnectionSettings::open(&read));
         Self { access: access.clone(), task }
     }
 }
 
-/// One attempt's server.
+/// The server and connection pool for one attempt.
 struct Target {
     uri: Uri,
     index: usize,
     pool: Pool<Connector, Body>,
-    entrance: Arc<Entrance>,
+    settings: Arc<ConnectionSettings>,
 }
 
 impl Client {
@@ -156,17 +156,17 @@ impl Client {
         self.state().timing = timing;
     }
 
-    /// Reads what `access` names, unless it is in use already: a mistyped path must not cost connections that work.
+    /// Checks that changed `access` settings can be loaded, so that a mistyped path does not replace working connections.
     pub(crate) async fn check_access(&self, access: &Access) -> Result<(), Failure> {
         if self.state().access == *access {
             return Ok(());
         }
         let deadline = Deadline::after(self.state().timing.retry_timeout);
-        let entrance = deadline.bound("read the credentials", Opening::begin(access).task).await.map_err(Failure::not_sent)?;
-        entrance.map_err(Failure::misconfigured)?.map(drop).map_err(Failure::misconfigured)
+        let settings = deadline.bound("read the credentials", Opening::begin(access).task).await.map_err(Failure::not_sent)?;
+        settings.map_err(Failure::misconfigured)?.map(drop).map_err(Failure::misconfigured)
     }
 
-    /// Takes over what may have changed in the configuration. Connections that work stay until they are needed no more.
+    /// Applies reloaded settings. Existing connections stay open until they are no longer needed.
     pub(crate) fn set_access(&self, access: Access, bypass: bool, retriable: Vec<u16>) {
         let mut state = self.state();
         if state.access != access {
@@ -182,68 +182,68 @@ impl Client {
         }
     }
 
-    /// The `host:port` that is used now, once something has been sent.
+    /// Returns the `host:port` of the current server, or `None` before the first request.
     pub(crate) fn server(&self) -> Option<String> {
         let state = self.state();
         match state.direct.get(state.current) {
             Some(address) => Some(address.clone()),
-            None => state.opened.as_ref()?.entrance.server.authority().map(ToString::to_string),
+            None => state.opened.as_ref()?.settings.server.authority().map(ToString::to_string),
         }
     }
 
-    /// Tells when another server is used.
+    /// Returns a receiver that is notified when the client abandons an unresponsive server.
     pub(crate) fn switches(&self) -> watch::Receiver<u64> {
         self.switched.subscribe()
     }
 
-    /// Asks, and reads the answer as JSON.
+    /// Sends a request and parses the response as JSON.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future closes its connection; a write may have happened.
-    pub(crate) async fn call<T: DeserializeOwned>(&self, ask: &Ask, deadline: Deadline) -> Result<T, Failure> {
-        match self.ask(ask, deadline, Want::Everything).await? {
-            Got::Everything(body) => serde_json::from_slice(&body).map_err(Failure::strange),
-            Got::Beginning(_) => Err(Failure::strange("expected a complete response, got a stream")),
+    pub(crate) async fn call<T: DeserializeOwned>(&self, api_request: &ApiRequest, deadline: Deadline) -> Result<T, Failure> {
+        match self.send(api_request, deadline, BodyMode::Complete).await? {
+            ResponseBody::Complete(body) => serde_json::from_slice(&body).map_err(Failure::unexpected),
+            ResponseBody::Stream(_) => Err(Failure::unexpected("expected a complete response, got a stream")),
         }
     }
 
-    /// Asks for something that does not end, and returns as soon as it begins.
+    /// Sends a streaming request, and returns the body as soon as the response headers arrive.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future closes its connection.
-    pub(crate) async fn open(&self, ask: &Ask, deadline: Deadline) -> Result<Incoming, Failure> {
-        match self.ask(ask, deadline, Want::Beginning).await? {
-            Got::Beginning(body) => Ok(body),
-            Got::Everything(_) => Err(Failure::strange("expected a stream, got a complete response")),
+    pub(crate) async fn open(&self, api_request: &ApiRequest, deadline: Deadline) -> Result<Incoming, Failure> {
+        match self.send(api_request, deadline, BodyMode::Stream).await? {
+            ResponseBody::Stream(body) => Ok(body),
+            ResponseBody::Complete(_) => Err(Failure::unexpected("expected a stream, got a complete response")),
         }
     }
 
-    /// Goes through the servers until one answers, or the answer is one that another server would give as well.
-    async fn ask(&self, ask: &Ask, deadline: Deadline, want: Want) -> Result<Got, Failure> {
-        self.know_servers(deadline).await?;
+    /// Tries the servers in order until one succeeds, or until an error occurs that another server would return as well.
+    async fn send(&self, api_request: &ApiRequest, deadline: Deadline, mode: BodyMode) -> Result<ResponseBody, Failure> {
+        self.ensure_servers_listed(deadline).await?;
         let servers = self.servers();
         let mut tried = 0;
-        let mut asked_anew = false;
+        let mut credentials_reloaded = false;
         loop {
             let target = self.target(deadline).await?;
-            let bounds = deadline.at_most(self.share());
-            let failure = match self.attempt(ask, &target, bounds, want).await {
-                Ok(answer) => return Ok(answer),
+            let bounds = deadline.at_most(self.attempt_timeout());
+            let failure = match self.attempt(api_request, &target, bounds, mode).await {
+                Ok(body) => return Ok(body),
                 Err(failure) => failure,
             };
             tried += 1;
             match failure.class {
-                Class::Unknown if !asked_anew && target.entrance.forget_credentials() => {
-                    // The token was exchanged. Nothing was applied.
-                    asked_anew = true;
+                Class::Unauthenticated if !credentials_reloaded && target.settings.forget_credentials() => {
+                    // The token may have been rotated. The rejected request was not applied, so it is safe to retry.
+                    credentials_reloaded = true;
                     tried -= 1;
-                    self.read_again();
+                    self.schedule_reload();
                 }
                 Class::NextServer => {
-                    self.give_up(&target);
-                    let may_repeat = ask.effect() == Effect::None || failure.fate == dcs_core::Fate::NotApplied;
+                    self.switch_server(&target);
+                    let may_repeat = api_request.effect() == Effect::None || failure.fate == dcs_core::Fate::NotApplied;
                     if !may_repeat || tried >= servers || deadline.has_passed() {
                         return Err(failure);
                     }
@@ -258,39 +258,45 @@ impl Client {
         }
     }
 
-    async fn attempt(&self, ask: &Ask, target: &Target, deadline: Deadline, want: Want) -> Result<Got, Failure> {
-        let header = target.entrance.authorization(&*self.clock);
+    async fn attempt(
+        &self,
+        api_request: &ApiRequest,
+        target: &Target,
+        deadline: Deadline,
+        mode: BodyMode,
+    ) -> Result<ResponseBody, Failure> {
+        let header = target.settings.authorization(&*self.clock);
         let header = deadline.bound("read the credentials", header).await.map_err(Failure::not_sent)?;
-        // It may be being exchanged just now, so that there is nothing for a moment.
-        let request = request(ask, &target.uri, header.map_err(Failure::not_sent)?)?;
+        // The token file can be briefly missing during a rotation, so this failure is transient.
+        let request = build_request(api_request, &target.uri, header.map_err(Failure::not_sent)?)?;
         let response = match deadline.bound("wait for the API server's response", target.pool.request(request)).await {
             Ok(Ok(response)) => response,
             Ok(Err(error)) if error.is_connect() => return Err(Failure::not_sent(error)),
-            Ok(Err(error)) => return Err(Failure::no_answer(error)),
-            Err(expired) => return Err(Failure::no_answer(expired)),
+            Ok(Err(error)) => return Err(Failure::no_response(error)),
+            Err(expired) => return Err(Failure::no_response(expired)),
         };
-        self.pass_warnings_on(&response);
+        self.log_warnings(&response);
         let code = response.status().as_u16();
         if response.status().is_success() {
             let body = response.into_body();
-            return match want {
-                Want::Beginning => Ok(Got::Beginning(body)),
-                Want::Everything => collect(body, deadline).await.map(Got::Everything),
+            return match mode {
+                BodyMode::Stream => Ok(ResponseBody::Stream(body)),
+                BodyMode::Complete => collect(body, deadline).await.map(ResponseBody::Complete),
             };
         }
         let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()).map(str::to_owned);
         // The status code is enough if the body is lost.
         let body = collect(response.into_body(), deadline).await.unwrap_or_default();
-        let mut failure = Failure::from_answer(code, retry_after.as_deref(), &body);
-        // What the answer means for the caller comes first: no code of these can be made one to wait for.
-        let means_something = matches!(failure.class, Class::Conflict | Class::Absent | Class::Expired);
-        if !means_something && self.state().retriable.contains(&code) {
+        let mut failure = Failure::from_response(code, retry_after.as_deref(), &body);
+        // The caller acts on these three classes, so `retriable_http_codes` cannot turn them into retries.
+        let is_definitive = matches!(failure.class, Class::Conflict | Class::Absent | Class::Expired);
+        if !is_definitive && self.state().retriable.contains(&code) {
             failure.class = Class::Busy;
         }
         Err(failure)
     }
 
-    /// Where the next attempt goes.
+    /// Returns the server for the next attempt. Loads the connection settings first if necessary.
     async fn target(&self, deadline: Deadline) -> Result<Target, Failure> {
         const WHAT: &str = "read the credentials";
         loop {
@@ -304,40 +310,40 @@ impl Client {
             let access = self.state().access.clone();
             opening.take_if(|opening| opening.access != access);
             let begun = opening.get_or_insert_with(|| Opening::begin(&access));
-            // After a timeout, the next attempt keeps waiting for it.
-            let entrance = deadline.bound(WHAT, &mut begun.task).await.map_err(Failure::not_sent)?;
+            // After a timeout the task keeps running, and the next attempt waits for the same task.
+            let settings = deadline.bound(WHAT, &mut begun.task).await.map_err(Failure::not_sent)?;
             *opening = None;
-            let entrance = entrance.map_err(Failure::misconfigured)?;
+            let settings = settings.map_err(Failure::misconfigured)?;
             let mut state = self.state();
             if state.access == access {
-                let entrance = entrance.map_err(Failure::misconfigured)?;
-                state.opened = Some(state.connections(entrance, self.clock.now()));
+                let settings = settings.map_err(Failure::misconfigured)?;
+                state.opened = Some(state.connections(settings, self.clock.now()));
             }
         }
     }
 
-    /// The share of one attempt: with several servers each gets its part of the time, one alone gets two tries.
-    fn share(&self) -> Duration {
+    /// Returns the timeout of one attempt: `retry_timeout` divided among the servers, or halved to allow two attempts on a single server.
+    fn attempt_timeout(&self) -> Duration {
         let state = self.state();
         let parts = u32::try_from(state.direct.len().max(2)).unwrap_or(u32::MAX);
-        (state.timing.retry_timeout / parts).max(SHORTEST_ATTEMPT)
+        (state.timing.retry_timeout / parts).max(MIN_ATTEMPT_TIMEOUT)
     }
 
     fn servers(&self) -> usize {
         self.state().direct.len() + 1
     }
 
-    /// A server did not answer: the next one is used from now on, and nothing that was open before.
-    fn give_up(&self, target: &Target) {
+    /// Switches to the next server after `target` failed to respond, and discards all pooled connections.
+    fn switch_server(&self, target: &Target) {
         {
             let mut state = self.state();
             let now = self.clock.now();
-            // Its certificate, or ours, may have been exchanged.
-            if state.opened.as_ref().is_some_and(|opened| now - opened.read_at > READ_AGAIN_AFTER) {
+            // The server's or the client's certificate may have been rotated, so reload the settings.
+            if state.opened.as_ref().is_some_and(|opened| now - opened.read_at > MIN_RELOAD_INTERVAL) {
                 state.opened = None;
             } else if let Some(opened) = state.opened.take() {
                 let read_at = opened.read_at;
-                state.opened = Some(state.connections_with(opened.entrance, read_at));
+                state.opened = Some(state.connections_with(opened.settings, read_at));
             }
         }
         self.next_after(target.index);
@@ -352,16 +358,16 @@ impl Client {
     }
 
     /// Makes the next attempt reread credentials and certificates.
-    fn read_again(&self) {
+    fn schedule_reload(&self) {
         let mut state = self.state();
         let read_at = state.opened.as_ref().map(|opened| opened.read_at);
-        if read_at.is_some_and(|read_at| self.clock.now() - read_at > READ_AGAIN_AFTER) {
+        if read_at.is_some_and(|read_at| self.clock.now() - read_at > MIN_RELOAD_INTERVAL) {
             state.opened = None;
         }
     }
 
-    /// With `bypass_api_service` the servers must be known before anything is asked.
-    async fn know_servers(&self, deadline: Deadline) -> Result<(), Failure> {
+    /// With `bypass_api_service`, fetches the list of API servers before the first request.
+    async fn ensure_servers_listed(&self, deadline: Deadline) -> Result<(), Failure> {
         let unknown = || {
             let state = self.state();
             state.bypass && state.direct.is_empty()
@@ -369,13 +375,13 @@ impl Client {
         if !unknown() {
             return Ok(());
         }
-        // Both watches begin at the same time.
-        let _one = deadline.bound("read the list of API servers", self.reading.lock()).await.map_err(Failure::not_sent)?;
+        // Both watches start at the same time, and only one of them needs to fetch the list.
+        let _guard = deadline.bound("read the list of API servers", self.reading.lock()).await.map_err(Failure::not_sent)?;
         if unknown() { self.read_servers(deadline).await } else { Ok(()) }
     }
 
-    /// Reads the list of API servers if it is `loop_wait` old. What goes wrong with that is not the caller's concern: the
-    /// servers that are known stay.
+    /// Refreshes the list of API servers if it is older than `loop_wait`. On failure, the error is only logged and the known servers
+    /// stay in use.
     pub(crate) async fn refresh_servers(&self, deadline: Deadline) {
         let due = {
             let state = self.state();
@@ -388,12 +394,12 @@ impl Client {
     }
 
     async fn read_servers(&self, deadline: Deadline) -> Result<(), Failure> {
-        let ask = Ask::get(API_SERVERS.to_owned());
+        let api_request = ApiRequest::get(API_SERVERS.to_owned());
         let target = self.target(deadline).await?;
-        let bounds = deadline.at_most(self.share());
-        let object = match self.attempt(&ask, &target, bounds, Want::Everything).await {
-            Ok(Got::Everything(body)) => serde_json::from_slice::<Object>(&body).map_err(Failure::strange),
-            Ok(Got::Beginning(_)) => Err(Failure::strange("expected a complete response, got a stream")),
+        let bounds = deadline.at_most(self.attempt_timeout());
+        let object = match self.attempt(&api_request, &target, bounds, BodyMode::Complete).await {
+            Ok(ResponseBody::Complete(body)) => serde_json::from_slice::<Object>(&body).map_err(Failure::unexpected),
+            Ok(ResponseBody::Stream(_)) => Err(Failure::unexpected("expected a complete response, got a stream")),
             Err(failure) => Err(failure),
         };
         match object {
@@ -411,7 +417,7 @@ impl Client {
                     state.current = found.iter().position(|address| Some(address) == in_use.as_ref()).unwrap_or(0);
                     state.direct = found;
                 } else if state.current >= state.direct.len() {
-                    // The Service helped out while none of them answered.
+                    // The client fell back to the Service while no API server responded. Return to the direct addresses.
                     state.current = 0;
                 }
                 Ok(())
@@ -430,21 +436,21 @@ impl Client {
             }
             Err(failure) => {
                 if failure.class == Class::NextServer {
-                    self.give_up(&target);
+                    self.switch_server(&target);
                 }
                 Err(failure)
             }
         }
     }
 
-    /// Servers warn of what will stop working. Once is enough.
-    fn pass_warnings_on(&self, response: &Response<Incoming>) {
+    /// Logs each distinct `Warning` header once. API servers use this header for deprecation notices.
+    fn log_warnings(&self, response: &Response<Incoming>) {
         /// The maximum number of distinct warnings that are logged.
-        const MOST: usize = 100;
+        const MAX_WARNINGS: usize = 100;
         for warning in response.headers().get_all(WARNING) {
             let text = String::from_utf8_lossy(warning.as_bytes()).into_owned();
             let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
-            if warned.len() < MOST && warned.insert(text.clone()) {
+            if warned.len() < MAX_WARNINGS && warned.insert(text.clone()) {
                 tracing::info!(warning = text, "warning from the API server");
             }
         }
@@ -460,36 +466,36 @@ impl State {
         let Some(opened) = &self.opened else { return Ok(None) };
         let (uri, pool) = match self.direct.get(self.current) {
             Some(address) => (format!("https://{address}").parse().map_err(Failure::misconfigured)?, &opened.by_address),
-            None => (opened.entrance.server.clone(), &opened.by_name),
+            None => (opened.settings.server.clone(), &opened.by_name),
         };
-        Ok(Some(Target { uri, index: self.current, pool: pool.clone(), entrance: Arc::clone(&opened.entrance) }))
+        Ok(Some(Target { uri, index: self.current, pool: pool.clone(), settings: Arc::clone(&opened.settings) }))
     }
 
-    fn connections(&self, entrance: Entrance, read_at: Moment) -> Opened {
-        self.connections_with(Arc::new(entrance), read_at)
+    fn connections(&self, settings: ConnectionSettings, read_at: Moment) -> Opened {
+        self.connections_with(Arc::new(settings), read_at)
     }
 
-    fn connections_with(&self, entrance: Arc<Entrance>, read_at: Moment) -> Opened {
+    fn connections_with(&self, settings: Arc<ConnectionSettings>, read_at: Moment) -> Opened {
         let parts = u32::try_from(self.direct.len().max(2)).unwrap_or(u32::MAX);
-        let patience = (self.timing.retry_timeout / parts / 2).max(SHORTEST_ATTEMPT);
+        let timeout = (self.timing.retry_timeout / parts / 2).max(MIN_ATTEMPT_TIMEOUT);
         let pool = |tls: &Arc<rustls::ClientConfig>, server_name| {
-            let connector = Connector { tls: Arc::clone(tls), server_name, timing: self.timing, patience };
+            let connector = Connector { tls: Arc::clone(tls), server_name, timing: self.timing, timeout };
             Pool::builder(TokioExecutor::new()).build(connector)
         };
-        let by_name = pool(&entrance.tls, entrance.server_name.clone());
-        let by_address = pool(&entrance.tls_by_address, None);
-        Opened { by_name, by_address, read_at, entrance }
+        let by_name = pool(&settings.tls, settings.server_name.clone());
+        let by_address = pool(&settings.tls_by_address, None);
+        Opened { by_name, by_address, read_at, settings }
     }
 }
 
-fn request(ask: &Ask, server: &Uri, authorization: Option<HeaderValue>) -> Result<Request<Body>, Failure> {
-    // The server may be behind a path of a proxy.
+fn build_request(api_request: &ApiRequest, server: &Uri, authorization: Option<HeaderValue>) -> Result<Request<Body>, Failure> {
+    // The server URL may include a path prefix, for example behind a proxy.
     let base = server.path().trim_end_matches('/');
     let authority = server.authority().ok_or_else(|| Failure::misconfigured("the server's address has no host"))?;
     let scheme = server.scheme_str().unwrap_or("https");
-    let uri = format!("{scheme}://{authority}{base}{}", ask.path);
+    let uri = format!("{scheme}://{authority}{base}{}", api_request.path);
     let mut builder = Request::builder()
-        .method(ask.method.clone())
+        .method(api_request.method.clone())
         .uri(uri)
         .header(HOST, authority.as_str())
         .header(ACCEPT, "application/json")
@@ -497,7 +503,7 @@ fn request(ask: &Ask, server: &Uri, authorization: Option<HeaderValue>) -> Resul
     if let Some(authorization) = authorization {
         builder = builder.header(AUTHORIZATION, authorization);
     }
-    let body = match &ask.body {
+    let body = match &api_request.body {
         Some((media, text)) => {
             builder = builder.header(CONTENT_TYPE, *media);
             Body::from(text.clone())
@@ -507,21 +513,21 @@ fn request(ask: &Ask, server: &Uri, authorization: Option<HeaderValue>) -> Resul
     builder.body(body).map_err(Failure::misconfigured)
 }
 
-/// A whole body.
+/// Reads a complete response body, up to `MAX_RESPONSE_SIZE` bytes.
 async fn collect(body: Incoming, deadline: Deadline) -> Result<Vec<u8>, Failure> {
     let mut body = body;
     let mut collected = Vec::new();
     loop {
-        let chunk = deadline.bound("read the response body", next_chunk(&mut body)).await.map_err(Failure::no_answer)?;
+        let chunk = deadline.bound("read the response body", next_chunk(&mut body)).await.map_err(Failure::no_response)?;
         match chunk {
-            Some(Ok(chunk)) => answer::extend(&mut collected, &chunk, LARGEST_ANSWER).map_err(Failure::strange)?,
-            Some(Err(error)) => return Err(Failure::no_answer(error)),
+            Some(Ok(chunk)) => answer::extend(&mut collected, &chunk, MAX_RESPONSE_SIZE).map_err(Failure::unexpected)?,
+            Some(Err(error)) => return Err(Failure::no_response(error)),
             None => return Ok(collected),
         }
     }
 }
 
-/// The next piece of a body; nothing at its end.
+/// Returns the next data chunk of a body, or `None` at its end.
 pub(crate) async fn next_chunk(body: &mut Incoming) -> Option<Result<Bytes, hyper::Error>> {
     loop {
         match poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await? {

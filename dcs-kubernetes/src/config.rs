@@ -2,11 +2,11 @@
 //!
 //! | option | default | meaning |
 //! | --- | --- | --- |
-//! | `labels` | required | what selects the objects of this cluster; put on every object that is created |
+//! | `labels` | required | the labels that select this cluster's objects; set on every created object |
 //! | `scope_label` | `cluster-name` | the label that holds the scope |
 //! | `namespace` | `default` | the namespace of objects and pods |
 //! | `use_endpoints` | `false` | Endpoints instead of ConfigMaps |
-//! | `role_label` | `role` | the pods' label that says their role |
+//! | `role_label` | `role` | the pod label that holds the member's role |
 //! | `leader_label_value` | `primary` | its value on the leader |
 //! | `standby_leader_label_value` | `primary` | its value on the leader of a standby cluster |
 //! | `follower_label_value` | `replica` | its value on a running replica |
@@ -14,10 +14,10 @@
 //! | `bootstrap_labels` | none | labels of a pod while it initializes or copies a data directory |
 //! | `pod_ip` | the pod's own | the leader's address in the Endpoints |
 //! | `ports` | `[{port: 5432}]` | the ports in the Endpoints |
-//! | `bypass_api_service` | `false` | agents talk to the API servers directly |
-//! | `cacert` | that of the pod, or of the kubeconfig | the CA file |
+//! | `bypass_api_service` | `false` | agents connect to the API servers directly |
+//! | `cacert` | the pod's or the kubeconfig's CA | the CA file |
 //! | `retriable_http_codes` | none | additional status codes to retry |
-//! | `context` | `kind-kind` | which context of the kubeconfig |
+//! | `context` | `kind-kind` | the kubeconfig context to use |
 //!
 //! Numbers and booleans are also parsed from strings, for environment variables.
 
@@ -30,14 +30,14 @@ use serde_json::{Map, Value};
 
 use crate::error::STORE;
 
-/// Where a pod finds who it is.
+/// The directory where Kubernetes mounts a pod's service account credentials.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// How objects are called and marked, and how the API is reached. Holds no secrets: those are in files that it names.
+/// Object names, labels and API access settings. Contains no secrets, only the paths of files that hold them.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub(crate) namespace: String,
-    /// Without that of the scope.
+    /// The configured labels, excluding the scope label.
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) scope_label: String,
     pub(crate) use_endpoints: bool,
@@ -49,19 +49,19 @@ pub struct Config {
     pub(crate) access: Access,
 }
 
-/// How the API is reached. This part of a [`Config`] can be exchanged while the store is in use.
+/// The API access settings. This part of a [`Config`] can be replaced while the store is in use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Access {
     pub(crate) cacert: Option<PathBuf>,
     pub(crate) context: String,
-    /// What a pod sees there; its server is in the environment unless it is given.
+    /// The directory with the pod's `token` and `ca.crt`. The server address comes from `in_pod`, or else from the environment.
     pub(crate) service_account: PathBuf,
     pub(crate) in_pod: Option<(String, u16)>,
-    /// The kubeconfig to use wherever it is; from the environment if absent.
+    /// An explicit kubeconfig path, used even in a pod. If `None`, the environment determines the path.
     pub(crate) kubeconfig: Option<PathBuf>,
 }
 
-/// How pods say their role.
+/// The names and values of the labels that show a pod's role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PodLabels {
     pub(crate) role: String,
@@ -72,7 +72,7 @@ pub(crate) struct PodLabels {
     pub(crate) bootstrap: BTreeMap<String, String>,
 }
 
-/// A port in the Endpoints of the leader.
+/// A port in the leader's Endpoints.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Port {
@@ -84,11 +84,11 @@ pub(crate) struct Port {
 }
 
 impl Config {
-    /// Reads the section. Ignores unknown options and does no I/O.
+    /// Parses the `kubernetes:` section. Ignores unknown options and does no I/O.
     ///
     /// # Errors
     ///
-    /// An option has a wrong form, or there are no `labels`.
+    /// Returns an error if an option is malformed or `labels` is missing or empty.
     ///
     /// # Example
     ///
@@ -99,7 +99,7 @@ impl Config {
     /// ```
     pub fn from_section(section: &Map<String, Value>) -> Result<Self, OptionError> {
         let section = Section(Options::new(STORE, section));
-        let labels = section.texts_by_name("labels")?;
+        let labels = section.string_map("labels")?;
         if labels.is_empty() {
             return Err(section.0.error("labels", "no labels are set; list the labels of this cluster's objects as `name: value`"));
         }
@@ -115,7 +115,7 @@ impl Config {
                 standby_leader: or("standby_leader_label_value", "primary")?,
                 follower: or("follower_label_value", "replica")?,
                 tmp_role: section.0.text("tmp_role_label")?,
-                bootstrap: section.texts_by_name("bootstrap_labels")?,
+                bootstrap: section.string_map("bootstrap_labels")?,
             },
             pod_ip: section.0.text("pod_ip")?,
             ports: section.ports()?,
@@ -131,14 +131,14 @@ impl Config {
         })
     }
 
-    /// Whether `other` names the same context of the kubeconfig. If not, it may mean another Kubernetes cluster.
+    /// Returns whether `other` uses the same kubeconfig context. A different context may refer to another Kubernetes cluster.
     #[must_use]
     pub fn shares_servers_with(&self, other: &Self) -> bool {
         self.access.context == other.access.context
     }
 
-    /// The same for a pod whose credentials are in `service_account` (`token`, `ca.crt`) and whose API server is at `host` and
-    /// `port`, whatever the environment says.
+    /// Uses the credentials in the directory `service_account` (`token`, `ca.crt`) and the API server at `host` and `port`, regardless
+    /// of the environment.
     #[must_use]
     pub fn in_pod(mut self, service_account: impl Into<PathBuf>, host: &str, port: u16) -> Self {
         self.access.service_account = service_account.into();
@@ -146,7 +146,7 @@ impl Config {
         self
     }
 
-    /// The same with this kubeconfig, whatever the environment says.
+    /// Uses the kubeconfig at `path`, regardless of the environment.
     #[must_use]
     pub fn with_kubeconfig(mut self, path: impl Into<PathBuf>) -> Self {
         self.access.kubeconfig = Some(path.into());
@@ -154,17 +154,17 @@ impl Config {
     }
 }
 
-/// What only this section has.
+/// Parsers for the option types that are specific to this section.
 struct Section<'a>(Options<'a>);
 
 impl Section<'_> {
-    /// A mapping of texts. Numbers and truth values are labels too, as they are written.
-    fn texts_by_name(&self, key: &'static str) -> Result<BTreeMap<String, String>, OptionError> {
+    /// Parses a map of strings. Numbers and booleans are converted to strings.
+    fn string_map(&self, key: &'static str) -> Result<BTreeMap<String, String>, OptionError> {
         let wrong = || self.0.error(key, "it must be a mapping of names to strings");
         let mapping = match self.0.value(key) {
             None => return Ok(BTreeMap::new()),
             Some(Value::Object(mapping)) => mapping.clone(),
-            // As the environment has it: `{a: b}`, with or without the braces.
+            // The form used in environment variables: `{a: b}`, with or without the braces.
             Some(Value::String(text)) => pairs(text).ok_or_else(wrong)?,
             Some(_) => return Err(wrong()),
         };
@@ -216,7 +216,7 @@ impl Section<'_> {
     }
 }
 
-/// `a: b, c: d`, with or without braces around it.
+/// Parses a JSON object, or `a: b, c: d` with or without surrounding braces.
 fn pairs(text: &str) -> Option<Map<String, Value>> {
     if let Ok(Value::Object(object)) = serde_json::from_str(text) {
         return Some(object);
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_set_is_as_in_existing_clusters() {
+    fn defaults_match_existing_clusters() {
         let config = read(json!({"labels": {"application": "patroni"}})).unwrap();
         assert_eq!((config.namespace.as_str(), config.scope_label.as_str()), ("default", "cluster-name"));
         assert!(!config.use_endpoints && !config.bypass);
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn every_label_of_a_role_can_be_named() {
+    fn scope_and_role_labels_are_configurable() {
         let section = json!({
             "labels": {"a": "b"}, "scope_label": "s", "role_label": "r", "leader_label_value": "l", "standby_leader_label_value": "sl",
             "follower_label_value": "f",
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_may_be_a_mapping_or_text() {
+    fn labels_parse_from_mapping_or_string() {
         let expected = BTreeMap::from([("a".to_owned(), "b".to_owned()), ("c".to_owned(), "1".to_owned())]);
         for labels in [json!({"a": "b", "c": 1}), json!("{a: b, c: 1}"), json!("a: b, c: '1'"), json!(r#"{"a":"b","c":"1"}"#)] {
             assert_eq!(read(json!({"labels": labels})).unwrap().labels, expected, "{labels}");
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn codes_may_be_a_number_a_list_or_text() {
+    fn retriable_codes_parse_from_number_list_or_string() {
         for codes in [json!([403, "502"]), json!("403, 502"), json!(["403", 502])] {
             assert_eq!(with("retriable_http_codes", codes).unwrap().retriable, [403, 502]);
         }
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_have_names_and_protocols() {
+    fn ports_accept_name_and_protocol() {
         let ports = with("ports", json!([{"name": "postgresql", "port": "5433", "protocol": "TCP"}, {}])).unwrap().ports;
         let full = Port { name: Some("postgresql".to_owned()), port: 5433, protocol: Some("TCP".to_owned()) };
         assert_eq!(ports, [full, Port { port: 5432, ..Port::default() }]);
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn every_complaint_names_its_key() {
+    fn every_option_error_names_its_key() {
         let none = "`kubernetes.labels`: no labels are set; list the labels of this cluster's objects as `name: value`";
         assert_eq!(read(json!({})).unwrap_err().to_string(), none);
         assert_eq!(read(json!({"labels": {}})).unwrap_err().to_string(), none);

@@ -1,4 +1,4 @@
-//! One connection to one API server.
+//! Opens TCP and TLS connections to an API server.
 
 use std::future::Future;
 use std::io;
@@ -19,19 +19,19 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-/// How connections are made.
+/// The connector for hyper's connection pool.
 #[derive(Clone)]
 pub(crate) struct Connector {
     pub(crate) tls: Arc<rustls::ClientConfig>,
-    /// The name in the server's certificate, if it is not that of the address.
+    /// The name to verify in the server's certificate, if it differs from the host in the URI.
     pub(crate) server_name: Option<ServerName<'static>>,
     pub(crate) timing: Timing,
-    /// How long making one may take.
-    pub(crate) patience: Duration,
+    /// The timeout for name resolution, the TCP connect and the TLS handshake together.
+    pub(crate) timeout: Duration,
 }
 
 impl tower::Service<Uri> for Connector {
-    type Response = TokioIo<Wire>;
+    type Response = TokioIo<Transport>;
     type Error = BoxError;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, BoxError>> + Send>>;
 
@@ -46,36 +46,36 @@ impl tower::Service<Uri> for Connector {
 }
 
 impl Connector {
-    async fn connect(&self, server: &Uri) -> Result<Wire, BoxError> {
-        let deadline = Deadline::after(self.patience);
+    async fn connect(&self, server: &Uri) -> Result<Transport, BoxError> {
+        let deadline = Deadline::after(self.timeout);
         let host = server.host().ok_or("the server's address has no host")?;
-        // An address of version 6 stands in brackets.
+        // A URI encloses an IPv6 address in brackets.
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let encrypted = server.scheme() != Some(&Scheme::HTTP);
         let port = server.port_u16().unwrap_or(if encrypted { 443 } else { 80 });
-        let stream = self.reach(host, port, deadline).await?;
+        let stream = self.connect_tcp(host, port, deadline).await?;
         stream.set_nodelay(true)?;
         self.keep_alive(&stream)?;
         if !encrypted {
-            return Ok(Wire(Box::new(stream)));
+            return Ok(Transport(Box::new(stream)));
         }
         let name = match &self.server_name {
             Some(name) => name.clone(),
             None => ServerName::try_from(host.to_owned())?,
         };
         let handshake = TlsConnector::from(Arc::clone(&self.tls)).connect(name, stream);
-        Ok(Wire(Box::new(deadline.bound("TLS handshake", handshake).await??)))
+        Ok(Transport(Box::new(deadline.bound("TLS handshake", handshake).await??)))
     }
 
-    /// The first of the name's addresses that answers, each with its share of the time.
-    async fn reach(&self, host: &str, port: u16, deadline: Deadline) -> Result<TcpStream, BoxError> {
+    /// Connects to the first reachable address of `host`. The remaining time is divided evenly among the untried addresses.
+    async fn connect_tcp(&self, host: &str, port: u16, deadline: Deadline) -> Result<TcpStream, BoxError> {
         let found = deadline.bound("look up the server", tokio::net::lookup_host((host, port))).await??;
         let addresses: Vec<SocketAddr> = found.collect();
         let mut last: BoxError = "the server's name has no address".into();
         for (index, address) in addresses.iter().enumerate() {
             let left = u32::try_from(addresses.len() - index).unwrap_or(u32::MAX);
-            let share = deadline.at_most(deadline.remaining() / left);
-            match share.bound("connect", TcpStream::connect(address)).await {
+            let attempt_deadline = deadline.at_most(deadline.remaining() / left);
+            match attempt_deadline.bound("connect", TcpStream::connect(address)).await {
                 Ok(Ok(stream)) => return Ok(stream),
                 Ok(Err(error)) => last = error.into(),
                 Err(expired) => last = expired.into(),
@@ -100,22 +100,22 @@ trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// A connection, encrypted or not.
-pub(crate) struct Wire(Box<dyn Duplex>);
+/// A TLS or plain TCP stream.
+pub(crate) struct Transport(Box<dyn Duplex>);
 
-impl Connection for Wire {
+impl Connection for Transport {
     fn connected(&self) -> Connected {
         Connected::new()
     }
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for Transport {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut *self.0).poll_read(context, buffer)
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for Transport {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut *self.0).poll_write(context, buffer)
     }

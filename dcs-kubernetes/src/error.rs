@@ -13,53 +13,53 @@ use serde::Deserialize;
 /// The store's name in the configuration, in errors and in logs.
 pub(crate) const STORE: &str = "kubernetes";
 
-/// What to do about a failure.
+/// The category of a failure, which determines how the client reacts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Class {
-    /// This server is of no use now: ask another.
+    /// This server is unreachable or unresponsive: try another server.
     NextServer,
-    /// The server cannot do it now: pause, ask again.
+    /// The server is temporarily unable to handle the request: wait and retry.
     Busy,
-    /// The object is not what the request expected, or exists already.
+    /// The object has a different resource version than the request expected, or already exists.
     Conflict,
     /// The object does not exist.
     Absent,
     /// The resource version is too old to resume from.
     Expired,
-    /// The server does not know us (any more): read the credentials again.
-    Unknown,
-    /// The server knows us and refuses.
+    /// The server rejected the credentials: reload them.
+    Unauthenticated,
+    /// The client is authenticated but lacks the permission.
     Denied,
-    /// The server will never take this request.
+    /// The request is invalid, so a retry cannot succeed.
     Refused,
     /// Local settings are wrong.
     Misconfigured,
-    /// Not what an API server says.
-    Strange,
+    /// The response is not one that an API server would send.
+    Unexpected,
 }
 
-/// A request, or the attempt to connect, failed.
+/// A failed request or connection attempt.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) class: Class,
     pub(crate) fate: Fate,
-    /// How long the server asked us to wait.
+    /// The delay from the server's `Retry-After` header.
     pub(crate) pause: Option<Duration>,
     pub(crate) cause: BoxError,
 }
 
-/// From this code to that one, what to do, what became of a write.
+/// An inclusive range of status codes, their failure class, and the outcome of a write.
 type Row = (u16, u16, Class, Fate);
 
-/// The first row that fits counts.
+/// Classification by status code. The first matching row applies.
 const TABLE: &[Row] = &[
     (400, 400, Class::Refused, Fate::NotApplied),
-    (401, 401, Class::Unknown, Fate::NotApplied),
+    (401, 401, Class::Unauthenticated, Fate::NotApplied),
     (403, 403, Class::Denied, Fate::NotApplied),
     // No Kubernetes reason: the server lacks this path, possibly only for now.
     (404, 404, Class::Busy, Fate::NotApplied),
     (405, 406, Class::Refused, Fate::NotApplied),
-    // A proxy gave up waiting for our request, or says so.
+    // A proxy reports a request timeout, but it may have forwarded the request.
     (408, 408, Class::Busy, Fate::Unknown),
     // Without Kubernetes' reason this status is unexpected, so the outcome is unknown.
     (409, 409, Class::Busy, Fate::Unknown),
@@ -67,35 +67,35 @@ const TABLE: &[Row] = &[
     (413, 413, Class::Refused, Fate::NotApplied),
     (415, 415, Class::Refused, Fate::NotApplied),
     (422, 422, Class::Refused, Fate::NotApplied),
-    // Turned away before it was looked at.
+    // The request was throttled before it was processed.
     (429, 429, Class::Busy, Fate::NotApplied),
-    // etcd's time ran out, a webhook failed, a proxy lost its server: it may have been written before that.
+    // An etcd timeout, a failed webhook or a proxy that lost its upstream: the write may already have been applied.
     (500, 500, Class::Busy, Fate::Unknown),
     (501, 501, Class::Refused, Fate::NotApplied),
     (502, 599, Class::Busy, Fate::Unknown),
-    (400, 499, Class::Strange, Fate::NotApplied),
-    (0, u16::MAX, Class::Strange, Fate::Unknown),
+    (400, 499, Class::Unexpected, Fate::NotApplied),
+    (0, u16::MAX, Class::Unexpected, Fate::Unknown),
 ];
 
-/// What is proof only with this reason: what it means then.
-const PROOFS: &[(u16, &str, Class)] =
+/// Status codes that are definitive only together with this Kubernetes `reason`, and their class in that case.
+const DEFINITIVE_REASONS: &[(u16, &str, Class)] =
     &[(404, "NotFound", Class::Absent), (409, "Conflict", Class::Conflict), (409, "AlreadyExists", Class::Conflict)];
 
-/// What an answer with `code` and this body means.
+/// Classifies an error response by its HTTP status code and `Status` body.
 pub(crate) fn classify(code: u16, status: &Status) -> (Class, Fate) {
-    let proof = PROOFS.iter().find(|(proves, reason, _)| *proves == code && *reason == status.reason);
-    if let (Some((.., class)), "Status") = (proof, status.kind.as_str()) {
+    let definitive = DEFINITIVE_REASONS.iter().find(|(definitive_code, reason, _)| *definitive_code == code && *reason == status.reason);
+    if let (Some((.., class)), "Status") = (definitive, status.kind.as_str()) {
         return (*class, Fate::NotApplied);
     }
     let row = TABLE.iter().find(|(from, to, ..)| (*from..=*to).contains(&code));
-    row.map_or((Class::Strange, Fate::Unknown), |(_, _, class, fate)| (*class, *fate))
+    row.map_or((Class::Unexpected, Fate::Unknown), |(_, _, class, fate)| (*class, *fate))
 }
 
-/// What an API server says in the body of an answer that is not a success, and in a watch.
+/// The Kubernetes `Status` object, found in error responses and in watch `ERROR` events.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Status {
-    /// `Status`.
+    /// Always `Status` in a response from an API server.
     pub(crate) kind: String,
     pub(crate) message: String,
     pub(crate) reason: String,
@@ -104,12 +104,12 @@ pub(crate) struct Status {
 
 /// An error response of the server.
 #[derive(Debug)]
-struct Answer {
+struct ErrorResponse {
     code: u16,
     status: Status,
 }
 
-impl fmt::Display for Answer {
+impl fmt::Display for ErrorResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.code)?;
         if !self.status.reason.is_empty() {
@@ -122,58 +122,58 @@ impl fmt::Display for Answer {
     }
 }
 
-impl std::error::Error for Answer {}
+impl std::error::Error for ErrorResponse {}
 
-/// How much of a body that is no status goes into an error.
-const LONGEST_EXCERPT: usize = 200;
+/// The maximum number of characters that an error quotes from a body that is not a `Status`.
+const MAX_EXCERPT_LENGTH: usize = 200;
 
 impl Failure {
-    /// The failure that an answer stands for.
-    pub(crate) fn from_answer(code: u16, retry_after: Option<&str>, body: &[u8]) -> Self {
+    /// Creates the failure for an error response.
+    pub(crate) fn from_response(code: u16, retry_after: Option<&str>, body: &[u8]) -> Self {
         let status: Status = serde_json::from_slice(body).unwrap_or_else(|_| Status {
-            message: String::from_utf8_lossy(body).trim().chars().take(LONGEST_EXCERPT).collect(),
+            message: String::from_utf8_lossy(body).trim().chars().take(MAX_EXCERPT_LENGTH).collect(),
             ..Status::default()
         });
         let (class, fate) = classify(code, &status);
-        // A date is possible there too, but no API server writes one.
+        // `Retry-After` may also hold a date, but API servers never send one.
         let pause = retry_after.and_then(|text| text.trim().parse().ok()).map(Duration::from_secs);
-        Self { class, fate, pause, cause: Box::new(Answer { code, status }) }
+        Self { class, fate, pause, cause: Box::new(ErrorResponse { code, status }) }
     }
 
-    /// No connection could be had.
+    /// Creates a failure for a request that was never sent, for example because connecting failed.
     pub(crate) fn not_sent(cause: impl Into<BoxError>) -> Self {
         Self { class: Class::NextServer, fate: Fate::NotApplied, pause: None, cause: cause.into() }
     }
 
-    /// The request may have been sent, and no answer came.
-    pub(crate) fn no_answer(cause: impl Into<BoxError>) -> Self {
+    /// Creates a failure for a request that may have been sent but received no response.
+    pub(crate) fn no_response(cause: impl Into<BoxError>) -> Self {
         Self { class: Class::NextServer, fate: Fate::Unknown, pause: None, cause: cause.into() }
     }
 
-    /// The answer cannot be understood. It was one of success, so that what was asked for has been done.
-    pub(crate) fn strange(cause: impl Into<BoxError>) -> Self {
-        Self { class: Class::Strange, fate: Fate::Unknown, pause: None, cause: cause.into() }
+    /// Creates a failure for a success response that cannot be parsed. A write may have been applied.
+    pub(crate) fn unexpected(cause: impl Into<BoxError>) -> Self {
+        Self { class: Class::Unexpected, fate: Fate::Unknown, pause: None, cause: cause.into() }
     }
 
-    /// Nothing can be sent with these settings.
+    /// Creates a failure for local settings that prevent sending any request.
     pub(crate) fn misconfigured(cause: impl Into<BoxError>) -> Self {
         Self { class: Class::Misconfigured, fate: Fate::NotApplied, pause: None, cause: cause.into() }
     }
 
-    /// Whether the same request may do better a little later.
-    pub(crate) fn may_pass(&self) -> bool {
+    /// Returns whether the same request may succeed after a delay.
+    pub(crate) fn is_transient(&self) -> bool {
         self.pause.is_some() || matches!(self.class, Class::NextServer | Class::Busy)
     }
 
-    /// The error of the contract.
+    /// Converts this failure into a `dcs_core` error for `operation`.
     pub(crate) fn into_error(self, operation: &'static str) -> Error {
         let kind = match self.class {
-            _ if self.may_pass() => ErrorKind::Unavailable,
-            // A conflict or an absent object is a result wherever it can be expected.
+            _ if self.is_transient() => ErrorKind::Unavailable,
+            // Callers that expect a conflict or a missing object handle it as a result and do not get here.
             Class::NextServer | Class::Busy | Class::Conflict | Class::Expired => ErrorKind::Unavailable,
-            Class::Unknown | Class::Denied => ErrorKind::Denied,
+            Class::Unauthenticated | Class::Denied => ErrorKind::Denied,
             Class::Absent | Class::Refused | Class::Misconfigured => ErrorKind::Misconfigured,
-            Class::Strange => ErrorKind::Malformed,
+            Class::Unexpected => ErrorKind::Malformed,
         };
         Error::new(STORE, operation, kind, self.fate).because(self.cause)
     }
@@ -184,12 +184,12 @@ mod tests {
     use super::*;
 
     fn failure(code: u16, body: &str) -> Failure {
-        Failure::from_answer(code, None, body.as_bytes())
+        Failure::from_response(code, None, body.as_bytes())
     }
 
-    /// Codes and reasons are those that `tests/specific` gets from a real server, as far as one can be brought to say them.
+    /// The codes and reasons match those that `tests/specific` gets from a real server, where a test can provoke them.
     #[test]
-    fn every_answer_means_what_the_table_says() {
+    fn api_server_errors_map_to_class_and_fate() {
         use dcs_core::ErrorKind as K;
         let status = |code: u16, reason: &str, message: &str| {
             format!(
@@ -198,7 +198,7 @@ mod tests {
         };
         let cases = [
             (400, "BadRequest", "the object provided is unrecognized", Class::Refused, K::Misconfigured, Fate::NotApplied),
-            (401, "Unauthorized", "Unauthorized", Class::Unknown, K::Denied, Fate::NotApplied),
+            (401, "Unauthorized", "Unauthorized", Class::Unauthenticated, K::Denied, Fate::NotApplied),
             (403, "Forbidden", "endpoints is forbidden: User cannot list resource", Class::Denied, K::Denied, Fate::NotApplied),
             (404, "NotFound", "endpoints not found", Class::Absent, K::Misconfigured, Fate::NotApplied),
             (405, "MethodNotAllowed", "the server does not allow this method", Class::Refused, K::Misconfigured, Fate::NotApplied),
@@ -223,16 +223,16 @@ mod tests {
         }
     }
 
-    /// What stands between us and an API server answers in HTML, or not at all.
+    /// A proxy in front of the API server returns HTML instead of a `Status` object.
     #[test]
-    fn answers_of_proxies_are_understood_by_their_codes() {
+    fn proxy_errors_are_classified_by_status_code() {
         let cases = [
-            (302, Class::Strange, Fate::Unknown),
+            (302, Class::Unexpected, Fate::Unknown),
             (404, Class::Busy, Fate::NotApplied),
-            (407, Class::Strange, Fate::NotApplied),
+            (407, Class::Unexpected, Fate::NotApplied),
             (408, Class::Busy, Fate::Unknown),
             (409, Class::Busy, Fate::Unknown),
-            (418, Class::Strange, Fate::NotApplied),
+            (418, Class::Unexpected, Fate::NotApplied),
             (501, Class::Refused, Fate::NotApplied),
             (502, Class::Busy, Fate::Unknown),
             (599, Class::Busy, Fate::Unknown),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn only_kubernetes_own_words_prove_that_an_object_is_absent_or_has_changed() {
+    fn not_found_and_conflict_require_kubernetes_reason() {
         let bodies = [
             "",
             "404 page not found",
@@ -266,26 +266,26 @@ mod tests {
                 assert_eq!((error.kind, error.fate), (ErrorKind::Unavailable, fate), "{code} {body}");
             }
         }
-        // The reason of the one is none of the other.
+        // A reason is definitive only with its own status code.
         assert_eq!(failure(404, r#"{"kind":"Status","reason":"Conflict"}"#).class, Class::Busy);
         assert_eq!(failure(409, r#"{"kind":"Status","reason":"NotFound"}"#).class, Class::Busy);
     }
 
     #[test]
-    fn a_server_that_says_how_long_to_wait_may_be_asked_again_whatever_the_code() {
-        let failure = Failure::from_answer(403, Some("7"), b"");
-        assert!(failure.may_pass());
+    fn retry_after_header_makes_any_status_transient() {
+        let failure = Failure::from_response(403, Some("7"), b"");
+        assert!(failure.is_transient());
         assert_eq!(failure.pause, Some(Duration::from_secs(7)));
         let error = failure.into_error("test");
         assert_eq!((error.kind, error.fate), (ErrorKind::Unavailable, Fate::NotApplied));
-        assert!(!Failure::from_answer(403, Some("some day"), b"").may_pass());
+        assert!(!Failure::from_response(403, Some("some day"), b"").is_transient());
     }
 
     #[test]
-    fn what_was_not_sent_was_not_applied() {
+    fn only_unsent_requests_count_as_not_applied() {
         assert_eq!(Failure::not_sent("refused").into_error("test").fate, Fate::NotApplied);
-        assert_eq!(Failure::no_answer("reset").into_error("test").fate, Fate::Unknown);
-        let error = Failure::strange("not JSON").into_error("test");
+        assert_eq!(Failure::no_response("reset").into_error("test").fate, Fate::Unknown);
+        let error = Failure::unexpected("not JSON").into_error("test");
         assert_eq!((error.kind, error.fate), (ErrorKind::Malformed, Fate::Unknown));
     }
 }

@@ -1,4 +1,4 @@
-//! The section `kubernetes`.
+//! The factory for the `kubernetes` configuration section.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::{Config, Kubernetes, Who};
 pub struct KubernetesFactory;
 
 impl KubernetesFactory {
-    /// The factory, for [`Registry::with`](dcs_core::registry::Registry::with).
+    /// Creates the factory, for [`Registry::with`](dcs_core::registry::Registry::with).
     pub const fn new() -> Self {
         Self
     }
@@ -64,14 +64,14 @@ impl Factory for KubernetesFactory {
     }
 }
 
-/// The section. The namespace of all clusters, if one is given, is that of Kubernetes.
+/// Returns the section's options. A top-level `namespace` overrides the section's Kubernetes namespace.
 fn options(config: &StoreConfig) -> Map<String, Value> {
     let mut options = config.options.clone();
     options.extend(config.namespace.iter().map(|namespace| ("namespace".to_owned(), namespace.as_str().into())));
     options
 }
 
-/// Each participant has a client of its own, because a client's watches select one cluster.
+/// The opened backend. Each participant gets its own client, because a client's watches select a single cluster.
 #[derive(Debug)]
 struct Open {
     clusters: Forks<Kubernetes, Config>,
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_namespace_at_the_top_takes_the_place_of_that_of_the_section() {
+    fn top_level_namespace_overrides_section_namespace() {
         let mut config = StoreConfig::new("kubernetes", Map::from_iter([("namespace".to_owned(), "inner".into())]));
         assert_eq!(options(&config)["namespace"], "inner");
         config.namespace = Some("outer".to_owned());

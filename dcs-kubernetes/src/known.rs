@@ -1,7 +1,7 @@
 //! The result of the last load, so that a wait can detect a change.
 //!
-//! One object can hold several values, and the leader object changes on every renewal, so contents are compared instead of versions. Own
-//! writes count as known once they are confirmed.
+//! One object can hold several values, and the leader object changes on every renewal, so contents are compared instead of versions. This
+//! client's own writes are added to the known state once the server confirms them.
 
 use std::collections::BTreeMap;
 
@@ -14,21 +14,21 @@ const STATUS: [&str; 3] = [annotation::OPTIME, annotation::SLOTS, annotation::RE
 const FAILOVER: [&str; 3] = [annotation::LEADER, annotation::MEMBER, annotation::SCHEDULED_AT];
 const SYNC: [&str; 3] = [annotation::LEADER, annotation::SYNC_STANDBY, annotation::QUORUM];
 
-/// The parts of a load that can end a wait.
+/// The loaded values whose change can end a wait.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Known {
-    /// Who leads, and since when.
+pub(crate) struct KnownState {
+    /// The lock holder and its `acquireTime`.
     pub(crate) leader: Option<(String, Option<String>)>,
     pub(crate) term: Option<String>,
     pub(crate) status: [Option<String>; 3],
     pub(crate) config: Option<String>,
     pub(crate) failover: [Option<String>; 3],
     pub(crate) sync: [Option<String>; 3],
-    /// By name, what each member says.
+    /// Each member's `status` annotation, by member name.
     pub(crate) members: BTreeMap<String, Option<String>>,
 }
 
-impl Known {
+impl KnownState {
     pub(crate) fn of(content: &Content) -> Self {
         let texts = |object: Option<&Object>, names: [&str; 3]| names.map(|name| text(object, name));
         let leader = content.leader.as_deref();
@@ -44,61 +44,63 @@ impl Known {
         }
     }
 
-    /// Takes over these annotations as `written` has them, and nothing else of it.
-    pub(crate) fn learn(&mut self, written: &Object, annotations: &Annotations, names: &Names) {
+    /// Copies the values of `annotations` from the write response `written`. Ignores the object's other annotations.
+    pub(crate) fn record_write(&mut self, written: &Object, annotations: &Annotations, names: &Names) {
         let name = &written.metadata.name;
         let is = |one: &str| annotations.iter().any(|(name, _)| *name == one);
-        let learn = |parts: &mut [Option<String>; 3], names: [&str; 3]| {
+        let record_write = |parts: &mut [Option<String>; 3], names: [&str; 3]| {
             for (part, name) in parts.iter_mut().zip(names).filter(|(_, name)| is(name)) {
                 *part = text(Some(written), name);
             }
         };
         if *name == names.leader {
-            learn(&mut self.status, STATUS);
+            record_write(&mut self.status, STATUS);
             if is(annotation::TERM) {
                 self.term = text(Some(written), annotation::TERM);
             }
             if is(annotation::LEADER) {
-                // Written a moment ago, and so not expired.
+                // The lock was just written, so it cannot have expired.
                 let holder = text(Some(written), annotation::LEADER).filter(|holder| !holder.is_empty());
                 self.leader = holder.map(|holder| (holder, text(Some(written), annotation::ACQUIRE_TIME)));
             }
         } else if *name == names.config && is(annotation::CONFIG) {
             self.config = text(Some(written), annotation::CONFIG);
         } else if *name == names.failover {
-            learn(&mut self.failover, FAILOVER);
+            record_write(&mut self.failover, FAILOVER);
         } else if *name == names.sync {
-            learn(&mut self.sync, SYNC);
+            record_write(&mut self.sync, SYNC);
         }
     }
 
-    /// The objects that say something else `now`, and which `me` wants to hear of.
-    pub(crate) fn news<'a>(&self, now: &'a Self, interest: Interest, names: &'a Names, me: &str) -> Vec<&'a str> {
+    /// Returns the names of the objects that differ in `now` and match `interest`. Ignores the pod of the member `me`.
+    pub(crate) fn changes<'a>(&self, now: &'a Self, interest: Interest, names: &'a Names, me: &str) -> Vec<&'a str> {
         let leader = self.leader != now.leader || self.term != now.term || (interest.status && self.status != now.status);
-        let mut news = Vec::new();
+        let mut changes = Vec::new();
         let objects = [
             (leader, &names.leader),
             (self.config != now.config, &names.config),
             (self.failover != now.failover, &names.failover),
             (interest.sync && self.sync != now.sync, &names.sync),
         ];
-        news.extend(objects.into_iter().filter(|(changed, _)| *changed).map(|(_, name)| name.as_str()));
+        changes.extend(objects.into_iter().filter(|(changed, _)| *changed).map(|(_, name)| name.as_str()));
         let others = now.members.iter().filter(|(name, _)| *name != me);
-        news.extend(others.filter(|(name, says)| self.tells(name, says.as_deref(), interest.members)).map(|(name, _)| name.as_str()));
+        changes.extend(
+            others.filter(|(name, status)| self.member_changed(name, status.as_deref(), interest.members)).map(|(name, _)| name.as_str()),
+        );
         // A removed member has no object left, so the leader object stands for it.
         let gone = self.members.keys().any(|name| name != me && !now.members.contains_key(name));
         if gone && interest.members == MemberInterest::Any {
-            news.push(&names.leader);
+            changes.push(&names.leader);
         }
-        news
+        changes
     }
 
-    fn tells(&self, name: &str, says: Option<&str>, interest: MemberInterest) -> bool {
+    fn member_changed(&self, name: &str, status: Option<&str>, interest: MemberInterest) -> bool {
         match (interest, self.members.get(name)) {
             (MemberInterest::None, _) => false,
             (_, None) => true,
-            (MemberInterest::Any, Some(before)) => before.as_deref() != says,
-            (MemberInterest::States, Some(before)) => before.as_deref() != says && state(before.as_deref()) != state(says),
+            (MemberInterest::Any, Some(before)) => before.as_deref() != status,
+            (MemberInterest::States, Some(before)) => before.as_deref() != status && state(before.as_deref()) != state(status),
         }
     }
 }
@@ -107,9 +109,9 @@ fn text(object: Option<&Object>, name: &str) -> Option<String> {
     object.and_then(|object| object.annotation(name)).map(str::to_owned)
 }
 
-/// What others have to react to in what a member says: its state, and whether it may be a synchronous standby.
-fn state(says: Option<&str>) -> (Option<String>, bool) {
-    let record = codec::decode_member(says.unwrap_or_default().as_bytes()).value;
+/// Extracts the parts of a member's status that other members react to: its state and its `nosync` tag.
+fn state(status: Option<&str>) -> (Option<String>, bool) {
+    let record = codec::decode_member(status.unwrap_or_default().as_bytes()).value;
     (record.state, record.tags.nosync())
 }
 
@@ -125,22 +127,22 @@ mod tests {
         Names::new("s", None, false)
     }
 
-    fn news(before: &Known, after: &Known, interest: Interest) -> Vec<String> {
-        before.news(after, interest, &names(), "me").into_iter().map(str::to_owned).collect()
+    fn changes(before: &KnownState, after: &KnownState, interest: Interest) -> Vec<String> {
+        before.changes(after, interest, &names(), "me").into_iter().map(str::to_owned).collect()
     }
 
-    fn member(name: &str, says: &str) -> Known {
-        Known { members: [(name.to_owned(), Some(says.to_owned()))].into(), ..Known::default() }
+    fn member(name: &str, status: &str) -> KnownState {
+        KnownState { members: [(name.to_owned(), Some(status.to_owned()))].into(), ..KnownState::default() }
     }
 
     #[test]
-    fn a_leader_that_comes_goes_or_comes_again_is_news_for_everybody() {
-        let led = |since: &str| Known { leader: Some(("a".to_owned(), Some(since.to_owned()))), ..Known::default() };
+    fn leader_change_wakes_every_watcher() {
+        let led = |since: &str| KnownState { leader: Some(("a".to_owned(), Some(since.to_owned()))), ..KnownState::default() };
         for interest in [Interest::LEADER, Interest::FOLLOWER] {
-            assert_eq!(news(&Known::default(), &led("1"), interest), ["s-leader"]);
-            assert_eq!(news(&led("1"), &Known::default(), interest), ["s-leader"]);
-            assert_eq!(news(&led("1"), &led("2"), interest), ["s-leader"]);
-            assert!(news(&led("1"), &led("1"), interest).is_empty());
+            assert_eq!(changes(&KnownState::default(), &led("1"), interest), ["s-leader"]);
+            assert_eq!(changes(&led("1"), &KnownState::default(), interest), ["s-leader"]);
+            assert_eq!(changes(&led("1"), &led("2"), interest), ["s-leader"]);
+            assert!(changes(&led("1"), &led("1"), interest).is_empty());
         }
     }
 
@@ -149,57 +151,60 @@ mod tests {
         Arc::new(serde_json::from_value(json!({"metadata": {"name": name, "annotations": annotations}})).unwrap())
     }
 
+    /// Another client's write to the same object, before or after ours, must still wake a waiter.
     #[test]
-    fn only_what_was_written_is_known_and_not_what_somebody_else_wrote_before_or_after_it() {
+    fn own_write_does_not_hide_other_clients_changes() {
         // The response to our history write contains another client's configuration, which no load has shown.
-        let mut known = Known::default();
-        let answered = object("s-config", &[("config", "{}"), ("history", "[]")]);
-        known.learn(&answered, &vec![("history", Some("[]".to_owned()))], &names());
-        assert_eq!(known, Known::default());
-        let seen = Known::of(&Content { config: Some(answered), ..Content::default() });
-        assert_eq!(news(&known, &seen, Interest::LEADER), ["s-config"]);
-        // The watch has told of another request since ours was answered.
+        let mut known = KnownState::default();
+        let response = object("s-config", &[("config", "{}"), ("history", "[]")]);
+        known.record_write(&response, &vec![("history", Some("[]".to_owned()))], &names());
+        assert_eq!(known, KnownState::default());
+        let seen = KnownState::of(&Content { config: Some(response), ..Content::default() });
+        assert_eq!(changes(&known, &seen, Interest::LEADER), ["s-config"]);
+        // After the response to our write, the watch delivered another client's failover request.
         let (ours, theirs) = (object("s-failover", &[("member", "a")]), object("s-failover", &[("member", "b")]));
-        known.learn(&ours, &vec![("leader", None), ("member", Some("a".to_owned())), ("scheduled_at", None)], &names());
-        let seen = |failover: Arc<Object>| Known::of(&Content { failover: Some(failover), ..Content::default() });
-        assert!(news(&known, &seen(ours), Interest::LEADER).is_empty());
-        assert_eq!(news(&known, &seen(theirs), Interest::LEADER), ["s-failover"]);
+        known.record_write(&ours, &vec![("leader", None), ("member", Some("a".to_owned())), ("scheduled_at", None)], &names());
+        let seen = |failover: Arc<Object>| KnownState::of(&Content { failover: Some(failover), ..Content::default() });
+        assert!(changes(&known, &seen(ours), Interest::LEADER).is_empty());
+        assert_eq!(changes(&known, &seen(theirs), Interest::LEADER), ["s-failover"]);
     }
 
+    /// Recording a status write must not mark the lock annotations as known.
     #[test]
-    fn a_lock_of_ours_is_known_as_it_was_written_and_a_status_says_nothing_of_it() {
+    fn only_lock_writes_update_the_known_leader() {
         let lock = object("s-leader", &[("leader", "me"), ("acquireTime", "1"), ("optime", "7")]);
         let content = Content { leader: Some(Arc::clone(&lock)), holder: Some("me".to_owned()), ..Content::default() };
-        let mut known = Known::default();
-        known.learn(&lock, &vec![("optime", Some("7".to_owned())), ("slots", None)], &names());
-        assert_eq!(news(&known, &Known::of(&content), Interest::FOLLOWER), ["s-leader"]);
-        known.learn(&lock, &vec![("leader", Some("me".to_owned()))], &names());
-        assert_eq!(known, Known::of(&content));
-        // Released.
+        let mut known = KnownState::default();
+        known.record_write(&lock, &vec![("optime", Some("7".to_owned())), ("slots", None)], &names());
+        assert_eq!(changes(&known, &KnownState::of(&content), Interest::FOLLOWER), ["s-leader"]);
+        known.record_write(&lock, &vec![("leader", Some("me".to_owned()))], &names());
+        assert_eq!(known, KnownState::of(&content));
+        // Release the lock.
         let free = object("s-leader", &[("acquireTime", "1"), ("optime", "7")]);
-        known.learn(&free, &vec![("leader", None)], &names());
-        assert_eq!(known, Known::of(&Content { leader: Some(free), ..Content::default() }));
+        known.record_write(&free, &vec![("leader", None)], &names());
+        assert_eq!(known, KnownState::of(&Content { leader: Some(free), ..Content::default() }));
     }
 
     #[test]
-    fn a_position_is_news_for_followers_only() {
-        let at = |position: &str| Known { status: [Some(position.to_owned()), None, None], ..Known::default() };
-        assert_eq!(news(&at("1"), &at("2"), Interest::FOLLOWER), ["s-leader"]);
-        assert!(news(&at("1"), &at("2"), Interest::LEADER).is_empty());
+    fn leader_position_change_wakes_only_followers() {
+        let at = |position: &str| KnownState { status: [Some(position.to_owned()), None, None], ..KnownState::default() };
+        assert_eq!(changes(&at("1"), &at("2"), Interest::FOLLOWER), ["s-leader"]);
+        assert!(changes(&at("1"), &at("2"), Interest::LEADER).is_empty());
     }
 
+    /// A member's changes to its own pod never wake it.
     #[test]
-    fn members_are_news_when_they_appear_or_change_state_and_never_are_ourselves() {
+    fn new_member_or_state_change_wakes_other_members() {
         let (running, moved, stopped) = (r#"{"state":"running"}"#, r#"{"state":"running","xlog_location":5}"#, r#"{"state":"stopped"}"#);
-        assert_eq!(news(&Known::default(), &member("b", running), Interest::LEADER), ["b"]);
-        assert_eq!(news(&member("b", running), &member("b", stopped), Interest::LEADER), ["b"]);
-        assert!(news(&member("b", running), &member("b", moved), Interest::LEADER).is_empty());
-        let without_duty = r#"{"state":"running","tags":{"nosync":true}}"#;
-        assert_eq!(news(&member("b", running), &member("b", without_duty), Interest::LEADER), ["b"]);
-        assert!(news(&member("me", running), &member("me", stopped), Interest::LEADER).is_empty());
+        assert_eq!(changes(&KnownState::default(), &member("b", running), Interest::LEADER), ["b"]);
+        assert_eq!(changes(&member("b", running), &member("b", stopped), Interest::LEADER), ["b"]);
+        assert!(changes(&member("b", running), &member("b", moved), Interest::LEADER).is_empty());
+        let nosync = r#"{"state":"running","tags":{"nosync":true}}"#;
+        assert_eq!(changes(&member("b", running), &member("b", nosync), Interest::LEADER), ["b"]);
+        assert!(changes(&member("me", running), &member("me", stopped), Interest::LEADER).is_empty());
         let any = Interest { members: MemberInterest::Any, ..Interest::LEADER };
-        assert_eq!(news(&member("b", running), &member("b", moved), any), ["b"]);
-        assert_eq!(news(&member("b", running), &Known::default(), any), ["s-leader"]);
-        assert!(news(&member("b", running), &Known::default(), Interest::LEADER).is_empty());
+        assert_eq!(changes(&member("b", running), &member("b", moved), any), ["b"]);
+        assert_eq!(changes(&member("b", running), &KnownState::default(), any), ["s-leader"]);
+        assert!(changes(&member("b", running), &KnownState::default(), Interest::LEADER).is_empty());
     }
 }

@@ -7,16 +7,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Port;
 
-/// An Endpoints, a ConfigMap or a Pod. What is not named here is never written, and so stays as it is.
+/// An Endpoints, ConfigMap or Pod object. Patches never touch fields that are omitted here.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Object {
     pub(crate) metadata: Metadata,
-    /// Of Endpoints.
+    /// Set only for Endpoints.
     pub(crate) subsets: Option<Vec<Subset>>,
-    /// Of pods.
+    /// Set only for pods.
     pub(crate) spec: Spec,
-    /// Of pods.
+    /// Set only for pods.
     pub(crate) status: PodStatus,
 }
 
@@ -44,7 +44,7 @@ pub(crate) struct PodStatus {
     pub(crate) pod_ip: Option<String>,
 }
 
-/// Addresses and their ports.
+/// An Endpoints subset: a set of addresses and their ports.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Subset {
@@ -78,7 +78,7 @@ pub(crate) struct TargetRef {
     pub(crate) resource_version: Option<String>,
 }
 
-/// A list of objects.
+/// The response to a list request.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct List {
@@ -99,18 +99,18 @@ impl Object {
         Revision::new(&self.metadata.resource_version)
     }
 
-    /// A number to tell newer from older. Versions are said to mean nothing, but every server counts them up, and every
-    /// client that keeps a cache relies on it.
+    /// Returns the resource version as a number, for ordering. Versions are officially opaque, but every server increments them, and
+    /// every caching client relies on that.
     pub(crate) fn version(&self) -> u64 {
         version_number(&self.metadata.resource_version)
     }
 
-    /// Whether all of these annotations are as here; nothing means that it must be absent.
+    /// Returns whether the object has all of these annotation values. A `None` value requires the annotation to be absent.
     pub(crate) fn has(&self, annotations: &Annotations) -> bool {
         annotations.iter().all(|(name, value)| self.annotation(name) == value.as_deref())
     }
 
-    /// The addresses of the TCP port called `name`, as `host:port`.
+    /// Returns the addresses that expose the TCP port `name`, as `host:port`.
     pub(crate) fn addresses_of(&self, name: &str) -> Vec<String> {
         let mut found = Vec::new();
         for subset in self.subsets.iter().flatten() {
@@ -130,11 +130,11 @@ impl Object {
 }
 
 pub(crate) fn version_number(text: &str) -> u64 {
-    // One that is no number counts as newer than everything: the server said it last.
+    // A non-numeric version cannot be ordered, so the most recently received object counts as the newest.
     text.parse().unwrap_or(u64::MAX)
 }
 
-/// What annotations shall be; nothing removes one.
+/// Annotation values to write. `None` removes the annotation.
 pub(crate) type Annotations = Vec<(&'static str, Option<String>)>;
 
 /// The annotations of a cluster's objects.
@@ -169,9 +169,9 @@ pub(crate) mod annotation {
 /// The names of a cluster's objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Names {
-    /// The lock, `status` and `failsafe`.
+    /// The object that holds the lock, `status` and `failsafe`.
     pub(crate) leader: String,
-    /// `config`, `history` and `initialize`. The Service that keeps Endpoints from being collected is called the same.
+    /// The object for `config`, `history` and `initialize`. A Service of the same name protects the Endpoints from garbage collection.
     pub(crate) config: String,
     pub(crate) failover: String,
     pub(crate) sync: String,
@@ -179,7 +179,7 @@ pub(crate) struct Names {
 
 impl Names {
     pub(crate) fn new(scope: &str, group: Option<u32>, use_endpoints: bool) -> Self {
-        // A path of others; here a name, which has no slashes.
+        // In other stores the scope is a path. Object names cannot contain slashes, so they become hyphens.
         let scope: Vec<_> = scope.split('/').filter(|part| !part.is_empty()).collect();
         let base = scope.join("-") + &group.map(|group| format!("-{group}")).unwrap_or_default();
         Self {
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_leader_object_has_the_name_of_the_service_it_stands_behind() {
+    fn leader_endpoints_share_the_service_name() {
         let names = Names::new("batman", None, true);
         assert_eq!((names.leader.as_str(), names.config.as_str()), ("batman", "batman-config"));
         let names = Names::new("batman", None, false);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn api_servers_are_the_addresses_of_the_port_https() {
+    fn api_server_addresses_come_from_https_port() {
         let object: Object = serde_json::from_value(serde_json::json!({"subsets": [
             {"addresses": [{"ip": "10.0.0.1"}, {"ip": "fd00::1"}], "ports": [{"name": "x", "port": 1}, {"name": "https", "port": 6443, "protocol": "TCP"}]},
             {"addresses": [{"ip": "10.0.0.2"}], "ports": [{"name": "https", "port": 6444}]},
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn an_annotation_that_shall_be_absent_must_be() {
+    fn none_value_matches_only_absent_annotation() {
         let object: Object = serde_json::from_value(serde_json::json!({"metadata": {"annotations": {"leader": "a"}}})).unwrap();
         assert!(object.has(&vec![("leader", Some("a".to_owned())), ("optime", None)]));
         assert!(!object.has(&vec![("leader", None)]));

@@ -10,20 +10,20 @@ use crate::cache::Kind;
 use crate::config::Config;
 use crate::object::Annotations;
 
-/// The label that tells the groups of a Citus cluster apart.
+/// The label that identifies a group of a Citus cluster.
 pub(crate) const GROUP_LABEL: &str = "citus-group";
 
-/// What may stand in a path or a query as it is.
+/// The characters to percent-encode in a path or query: all except the unreserved characters.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
-/// Where things are, and what every object has.
+/// Builds the API paths and request bodies for one cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Paths {
     pub(crate) namespace: String,
     pub(crate) use_endpoints: bool,
-    /// On every object that is created.
+    /// The labels that are set on every created object.
     labels: BTreeMap<String, String>,
-    /// Escaped.
+    /// The label selector, percent-encoded.
     selector: String,
 }
 
@@ -42,7 +42,7 @@ impl Paths {
         format!("/api/v1/namespaces/{}/{name}", escaped(&self.namespace))
     }
 
-    /// Where objects are created.
+    /// Returns the path of the Endpoints or ConfigMaps collection, where objects are created.
     pub(crate) fn objects(&self) -> String {
         self.collection(if self.use_endpoints { "endpoints" } else { "configmaps" })
     }
@@ -55,12 +55,12 @@ impl Paths {
         format!("{}/{}", self.collection("pods"), escaped(name))
     }
 
-    /// Where Services are created.
+    /// Returns the path of the Services collection.
     pub(crate) fn services(&self) -> String {
         self.collection("services")
     }
 
-    /// What belongs to this cluster.
+    /// Returns the path and label selector that list this cluster's objects or pods.
     pub(crate) fn list(&self, kind: Kind) -> String {
         let collection = match kind {
             Kind::Objects => self.objects(),
@@ -69,7 +69,7 @@ impl Paths {
         format!("{collection}?labelSelector={}", self.selector)
     }
 
-    /// The object `name`, or what shall change about it.
+    /// Builds the body that creates or patches the object `name`. `more` is an additional top-level field.
     pub(crate) fn body(&self, name: &str, annotations: &Annotations, version: Option<&str>, more: Option<(&str, Value)>) -> Bytes {
         let annotations: Map<String, Value> =
             annotations.iter().map(|(name, value)| ((*name).to_owned(), value.clone().map_or(Value::Null, Value::String))).collect();
@@ -83,7 +83,7 @@ impl Paths {
         Bytes::from(body.to_string())
     }
 
-    /// A Service without addresses or a selector, so that only the agents change its Endpoints.
+    /// Builds a headless Service without a selector, so that only the agents modify its Endpoints.
     pub(crate) fn service(&self, name: &str) -> Bytes {
         let metadata = json!({"namespace": self.namespace, "name": name, "labels": self.labels});
         Bytes::from(json!({"metadata": metadata, "spec": {"clusterIP": "None"}}).to_string())
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_is_a_label_as_well() {
+    fn citus_group_is_added_as_a_label() {
         let paths = paths(json!({"labels": {"application": "patroni"}, "scope_label": "cluster"}), Some(1));
         assert_eq!(paths.object("demo-1-sync"), "/api/v1/namespaces/default/configmaps/demo-1-sync");
         let body: Value = serde_json::from_slice(&paths.body("x", &vec![("leader", None)], Some("5"), None)).unwrap();

@@ -9,20 +9,20 @@ use serde_json::{Value, json};
 use crate::config::PodLabels;
 use crate::object::{Object, annotation};
 
-/// The labels that a pod shall have; nothing means that it shall not have it.
+/// The desired labels of a pod. `None` means that the label must be absent.
 pub(crate) type Labels = BTreeMap<String, Option<String>>;
 
-/// The labels for what `record` says. `leads` is whether the lock is known to be ours.
+/// Computes the pod labels for `record`. `leads` is whether this member is known to hold the lock.
 pub(crate) fn labels(config: &PodLabels, record: &MemberRecord, leads: bool) -> Labels {
     let is = |state: ServerState| record.state.as_deref() == Some(state.as_str());
-    let said = record.role.as_deref();
+    let reported_role = record.role.as_deref();
     let (role, plain) = if leads {
-        let standby = said == Some(Role::StandbyLeader.as_str());
+        let standby = reported_role == Some(Role::StandbyLeader.as_str());
         (Some(if standby { config.standby_leader.as_str() } else { config.leader.as_str() }), Some(Role::Primary.as_str()))
-    } else if is(ServerState::Running) && said != Some(Role::Primary.as_str()) {
+    } else if is(ServerState::Running) && reported_role != Some(Role::Primary.as_str()) {
         // A Service must not select a primary that lacks the lock.
-        let replica = said == Some(Role::Replica.as_str());
-        (if replica { Some(config.follower.as_str()) } else { said }, said)
+        let replica = reported_role == Some(Role::Replica.as_str());
+        (if replica { Some(config.follower.as_str()) } else { reported_role }, reported_role)
     } else {
         (None, None)
     };
@@ -41,8 +41,8 @@ pub(crate) fn labels(config: &PodLabels, record: &MemberRecord, leads: bool) -> 
     labels
 }
 
-/// Whether the pod says and shows all this already.
-pub(crate) fn says(pod: &Object, labels: &Labels, status: &str) -> bool {
+/// Returns whether the pod already has these labels and an equivalent status annotation.
+pub(crate) fn is_up_to_date(pod: &Object, labels: &Labels, status: &str) -> bool {
     let parse = |text: &str| serde_json::from_str::<Value>(text).ok();
     let same = match (pod.annotation(annotation::STATUS).and_then(parse), parse(status)) {
         (Some(stored), Some(new)) => codec::same_value(&stored, &new),
@@ -51,11 +51,11 @@ pub(crate) fn says(pod: &Object, labels: &Labels, status: &str) -> bool {
     same && labels.iter().all(|(name, value)| pod.label(name) == value.as_deref())
 }
 
-/// The patch that applies both atomically. It removes only labels that exist.
+/// Builds a patch that updates the labels and the status atomically. The patch removes only labels that exist.
 pub(crate) fn patch(pod: Option<&Object>, labels: &Labels, status: &str) -> Value {
-    let is_there = |name: &str| pod.is_some_and(|pod| pod.label(name).is_some());
+    let exists = |name: &str| pod.is_some_and(|pod| pod.label(name).is_some());
     let changes: Labels =
-        labels.iter().filter(|(name, value)| value.is_some() || is_there(name)).map(|(n, v)| (n.clone(), v.clone())).collect();
+        labels.iter().filter(|(name, value)| value.is_some() || exists(name)).map(|(n, v)| (n.clone(), v.clone())).collect();
     json!({"metadata": {"labels": changes, "annotations": {annotation::STATUS: status}}})
 }
 
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_follow_the_table() {
+    fn role_labels_depend_on_state_role_and_lock() {
         let cases = [
             ("running", "standby_leader", true, Some("standby"), Some("primary")),
             ("running", "primary", true, Some("master"), Some("primary")),
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn bootstrap_labels_are_there_while_a_data_directory_is_made() {
+    fn bootstrap_labels_are_set_only_during_bootstrap() {
         for state in ["initializing new cluster", "running custom bootstrap script", "starting after custom bootstrap", "creating replica"]
         {
             assert_eq!(shown(state, "uninitialized", false)[2].as_deref(), Some("yes"), "{state}");
@@ -112,14 +112,14 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_says_the_same_in_another_order_is_left_alone() {
+    fn status_comparison_ignores_json_key_order() {
         let pod: Object = serde_json::from_value(json!({"metadata": {
             "labels": {"role": "replica", "other": "x"}, "annotations": {"status": r#"{"b": "1", "a": 2}"#}}}))
         .unwrap();
         let labels = Labels::from([("role".to_owned(), Some("replica".to_owned())), ("tmp".to_owned(), None)]);
-        assert!(says(&pod, &labels, r#"{"a":2,"b":"1"}"#));
-        assert!(!says(&pod, &labels, r#"{"a":3,"b":"1"}"#));
-        assert!(!says(&pod, &Labels::from([("role".to_owned(), None)]), r#"{"a":2,"b":"1"}"#));
-        assert!(!says(&Object::default(), &Labels::new(), "{}"));
+        assert!(is_up_to_date(&pod, &labels, r#"{"a":2,"b":"1"}"#));
+        assert!(!is_up_to_date(&pod, &labels, r#"{"a":3,"b":"1"}"#));
+        assert!(!is_up_to_date(&pod, &Labels::from([("role".to_owned(), None)]), r#"{"a":2,"b":"1"}"#));
+        assert!(!is_up_to_date(&Object::default(), &Labels::new(), "{}"));
     }
 }

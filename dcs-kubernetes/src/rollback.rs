@@ -1,7 +1,7 @@
 //! Detects that the API server's etcd was restored or wiped.
 //!
-//! Lists and reads are sent without a `resourceVersion`, so the API server answers them consistently. A version that is lower than
-//! one seen before is therefore evidence.
+//! Lists and reads are sent without a `resourceVersion`, so the API server serves them with strong consistency. A version lower than one
+//! seen before is therefore evidence of a rollback.
 
 use dcs_core::rollback::Baseline;
 
@@ -10,7 +10,7 @@ use crate::object::{List, Object};
 use crate::shared::Shared;
 
 impl Shared {
-    /// The baseline for a list or read that has not been sent yet.
+    /// Returns the baseline for a list or read. Call this before sending the request.
     pub(crate) fn baseline(&self, kind: Kind) -> Baseline {
         self.detector.baseline(prefix(kind))
     }
@@ -39,7 +39,7 @@ impl Shared {
         }
     }
 
-    /// Records an object from a write or a watch that began at the rollback count `rollbacks`.
+    /// Records an object from a write response or watch event. `rollbacks` is the rollback count when the write or watch began.
     pub(crate) fn record_change(&self, rollbacks: u64, kind: Kind, object: &Object) {
         if let Some((key, version)) = version(kind, object) {
             self.detector.record_change(rollbacks, &key, version);
@@ -49,7 +49,7 @@ impl Shared {
     fn roll_back(&self, baseline: &Baseline, evidence: &str) {
         if self.detector.report(baseline.rollbacks(), evidence) {
             self.cache.invalidate();
-            self.distrust.send_modify(|times| *times += 1);
+            self.relist.send_modify(|times| *times += 1);
         }
     }
 }
@@ -61,7 +61,7 @@ const fn prefix(kind: Kind) -> &'static str {
     }
 }
 
-/// The object's key in the detector, and its version.
+/// Returns the object's key in the rollback detector, and its numeric resource version.
 fn version(kind: Kind, object: &Object) -> Option<(String, u64)> {
     Some((format!("{}{}", prefix(kind), object.metadata.name), number(&object.metadata.resource_version)?))
 }

@@ -16,7 +16,7 @@ use crate::config::Config;
 use crate::object::Names;
 use crate::paths::Paths;
 
-/// What the watches need as well.
+/// The state that both the store and its watch tasks use.
 pub(crate) struct Shared {
     pub(crate) config: Mutex<Config>,
     pub(crate) names: Names,
@@ -27,8 +27,8 @@ pub(crate) struct Shared {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) jitter: Jitter,
     pub(crate) timing: Mutex<Timing>,
-    /// Changes when the watches shall list again, because what they told turned out to be wrong.
-    pub(crate) distrust: watch::Sender<u64>,
+    /// Incremented when the cache is found stale, which makes the watch tasks list again.
+    pub(crate) relist: watch::Sender<u64>,
     pub(crate) detector: Detector,
     pub(crate) own_writes: OwnWrites,
     pub(crate) once: Once,
@@ -40,14 +40,14 @@ impl Shared {
     }
 }
 
-/// Says each thing once.
+/// Logs each kind of message only once.
 #[derive(Default)]
 pub(crate) struct Once(Mutex<HashSet<&'static str>>);
 
 impl Once {
-    pub(crate) fn say(&self, what: &'static str, say: impl FnOnce()) {
-        if self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(what) {
-            say();
+    pub(crate) fn log(&self, key: &'static str, log: impl FnOnce()) {
+        if self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(key) {
+            log();
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The cluster in Kubernetes as a [`Dcs`].
+//! The [`Dcs`] implementation for Kubernetes.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fmt;
@@ -24,49 +24,49 @@ use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
 use crate::cache::{Cache, Content, Kind};
-use crate::client::{Ask, Client};
+use crate::client::{ApiRequest, Client};
 use crate::config::Config;
 use crate::error::{Class, Failure, STORE};
 use crate::freshness::Freshness;
-use crate::known::Known;
+use crate::known::KnownState;
 use crate::object::{Annotations, List, Names, Object, annotation};
 use crate::paths::{GROUP_LABEL, Paths};
 use crate::shared::{Once, Shared};
 use crate::view::{operation_of, view_of};
 use crate::watch::{both_listed, list, run};
 
-/// Who uses the store.
+/// The kind of client that uses the store, which determines how loads are served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Who {
-    /// An agent: watches, and reads from what the watches told.
+    /// An agent: runs watches and serves loads from the watch cache.
     Agent,
-    /// The control tool: lists everything whenever it loads.
+    /// The control tool: lists all objects and pods on every load.
     ControlTool,
 }
 
-/// One cluster in Kubernetes, as one member (or the control tool) sees it. Nothing is sent before it is used, and then from
-/// within a tokio runtime.
+/// A client for one cluster's state in Kubernetes, used by one member or by the control tool. It connects on first use, which requires a
+/// tokio runtime.
 pub struct Kubernetes {
     pub(crate) shared: Arc<Shared>,
     who: Who,
-    /// The watches, once they run. They end with this.
+    /// The watch tasks, once started. They are aborted when the store is dropped.
     watches: Mutex<Vec<AbortHandle>>,
-    /// Whether what the watches told is as good as asking.
+    /// Tracks whether the watch cache can replace a direct read.
     freshness: Mutex<Freshness>,
-    /// Holds one permit at most: a wake-up before a wait ends the next one.
+    /// Holds at most one permit, so a wake-up between waits ends the next wait.
     pub(crate) wake: Notify,
-    pub(crate) known: Mutex<Option<Known>>,
+    pub(crate) known: Mutex<Option<KnownState>>,
     pub(crate) claimed: Mutex<Option<(Annotations, LeaderLease)>>,
     pub(crate) site: Mutex<Option<String>>,
-    /// Damaged values that were reported already, so that each is reported once.
+    /// Damaged values that have already been logged, so that each is logged once.
     reported: Mutex<HashSet<String>>,
-    /// The Service that keeps Endpoints from being collected is still to be made.
+    /// Whether the Service that protects the Endpoints from garbage collection still has to be created.
     service_is_due: Mutex<bool>,
 }
 
 impl Kubernetes {
-    /// The cluster `scope` (with Citus its `group`) seen as the member `name`, whose pod has the same name. Leases are counted
-    /// on `clock`. Nothing is sent or read yet.
+    /// Creates a client for the cluster `scope` (with Citus, for its `group`) that acts as the member `name`. The member's pod must have
+    /// the same name. Leases are measured on `clock`. Does no I/O.
     pub fn new(config: Config, scope: &str, group: Option<u32>, name: MemberName, timing: Timing, clock: Arc<dyn Clock>, who: Who) -> Self {
         let names = Names::new(scope, group, config.use_endpoints);
         let paths = Paths::new(&config, scope, group);
@@ -82,7 +82,7 @@ impl Kubernetes {
             clock,
             jitter: Jitter::default(),
             timing: Mutex::new(timing),
-            distrust: watch::Sender::new(0),
+            relist: watch::Sender::new(0),
             detector: Detector::new(STORE),
             own_writes: OwnWrites::default(),
             once: Once::default(),
@@ -102,12 +102,12 @@ impl Kubernetes {
         }
     }
 
-    /// Applies what a reload may change: credentials, certificates, `bypass_api_service`, `retriable_http_codes` and what the Endpoints
-    /// shall point to. Names and labels stay as they were: a role label that is no longer updated would lead a Service to a former primary.
+    /// Applies the reloadable settings: credentials, certificates, `bypass_api_service`, `retriable_http_codes`, `pod_ip` and `ports`.
+    /// Names and labels are not reloaded, because a role label that is no longer updated would route a Service to a former primary.
     ///
     /// # Errors
     ///
-    /// New certificates or credentials cannot be read within `retry_timeout`. Nothing changes then.
+    /// Returns an error, and changes nothing, if the new certificates or credentials cannot be read within `retry_timeout`.
     pub async fn set_access(&self, config: &Config) -> Result<(), Error> {
         let client = &self.shared.client;
         client.check_access(&config.access).await.map_err(|failure| failure.into_error("read the credentials"))?;
@@ -118,7 +118,7 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// The `host:port` of the API server that is used now, once something has been sent.
+    /// Returns the `host:port` of the current API server, or `None` before the first request.
     pub fn server(&self) -> Option<String> {
         self.shared.client.server()
     }
@@ -127,7 +127,7 @@ impl Kubernetes {
         Tries::new(STORE, operation, deadline, &self.shared.jitter)
     }
 
-    /// Runs the watches, if they do not run yet.
+    /// Starts the watch tasks unless they are already running.
     pub(crate) fn watch(&self) {
         let mut watches = self.watches.lock().unwrap_or_else(PoisonError::into_inner);
         if watches.is_empty() {
@@ -138,13 +138,13 @@ impl Kubernetes {
     }
 
     /// Restarts the watches after they were found stale. The next load queries the server.
-    pub(crate) fn distrust_watches(&self) {
-        self.freshness().failed();
-        self.shared.distrust.send_modify(|times| *times += 1);
+    pub(crate) fn restart_watches(&self) {
+        self.freshness().mark_stale();
+        self.shared.relist.send_modify(|times| *times += 1);
     }
 
-    /// Makes sure that what is known is complete: agents wait for their watches, the control tool reads.
-    pub(crate) async fn know(&self, deadline: Deadline) -> Result<(), Failure> {
+    /// Ensures that the cache is populated. An agent waits for its watch tasks to list; the control tool sends the lists itself.
+    pub(crate) async fn ensure_listed(&self, deadline: Deadline) -> Result<(), Failure> {
         match self.who {
             Who::Agent => {
                 self.watch();
@@ -160,22 +160,22 @@ impl Kubernetes {
         objects.and(pods).map(drop)
     }
 
-    /// The groups that the labels of all objects and pods tell of.
+    /// Collects the Citus groups from the labels of all objects and pods, without retrying.
     async fn groups_once(&self, deadline: Deadline) -> Result<BTreeSet<u32>, Failure> {
         let mut groups = BTreeSet::new();
         for kind in [Kind::Objects, Kind::Pods] {
-            let list: List = self.shared.client.call(&Ask::get(self.shared.paths.list(kind)), deadline).await?;
+            let list: List = self.shared.client.call(&ApiRequest::get(self.shared.paths.list(kind)), deadline).await?;
             groups.extend(list.items.iter().flatten().filter_map(|object| parse_group(object.label(GROUP_LABEL)?)));
         }
         Ok(groups)
     }
 
-    /// Reads one object as it is now, into the cache.
+    /// Reads one object from the server and updates the cache.
     pub(crate) async fn read(&self, name: &str, deadline: Deadline) -> Result<Option<Arc<Object>>, Failure> {
-        let known = self.shared.cache.get(Kind::Objects, name);
-        let ask = Ask::get(self.shared.paths.object(name));
+        let cached = self.shared.cache.get(Kind::Objects, name);
+        let request = ApiRequest::get(self.shared.paths.object(name));
         let baseline = self.shared.baseline(Kind::Objects);
-        match self.shared.client.call::<Object>(&ask, deadline).await {
+        match self.shared.client.call::<Object>(&request, deadline).await {
             Ok(object) => {
                 self.shared.check_object(&baseline, &object);
                 if self.rollbacks() == baseline.rollbacks() {
@@ -186,61 +186,67 @@ impl Kubernetes {
                 Ok(self.shared.cache.get(Kind::Objects, name))
             }
             Err(failure) if failure.class == Class::Absent => {
-                if known.is_some() {
-                    // Only a list tells a deleted object from a rollback.
+                if cached.is_some() {
+                    // Only a list can distinguish a deleted object from a rollback.
                     self.verify(Kind::Objects, deadline).await?;
                 }
-                self.shared.cache.is_absent(Kind::Objects, name, known.as_deref());
+                self.shared.cache.record_absent(Kind::Objects, name, cached.as_deref());
                 Ok(self.shared.cache.get(Kind::Objects, name))
             }
             Err(failure) => Err(failure),
         }
     }
 
-    /// Sends a write of these annotations of the object `name`, and takes its answer into the cache.
-    pub(crate) async fn write(&self, name: &str, annotations: &Annotations, ask: &Ask, deadline: Deadline) -> Result<Arc<Object>, Failure> {
+    /// Sends `request`, which writes `annotations` to the object `name`, and caches the response.
+    pub(crate) async fn write(
+        &self,
+        name: &str,
+        annotations: &Annotations,
+        request: &ApiRequest,
+        deadline: Deadline,
+    ) -> Result<Arc<Object>, Failure> {
         let (own, rollbacks) = (self.shared.own_writes.begin(name), self.rollbacks());
-        let object: Object = self.shared.client.call(ask, deadline).await?;
+        let object: Object = self.shared.client.call(request, deadline).await?;
         self.shared.record_change(rollbacks, Kind::Objects, &object);
         self.shared.cache.apply(Kind::Objects, object.clone());
-        self.know_own_write(&object, annotations);
+        self.record_own_write(&object, annotations);
         drop(own);
         Ok(Arc::new(object))
     }
 
-    /// Sends a patch of our own pod, and takes its answer into the cache. What we say of ourselves is never news to us.
-    pub(crate) async fn write_pod(&self, ask: &Ask, deadline: Deadline) -> Result<(), Failure> {
-        let object: Object = self.shared.client.call(ask, deadline).await?;
+    /// Sends a patch of this member's pod and caches the response. Changes to its own pod never wake a member.
+    pub(crate) async fn write_pod(&self, request: &ApiRequest, deadline: Deadline) -> Result<(), Failure> {
+        let object: Object = self.shared.client.call(request, deadline).await?;
         self.shared.cache.apply(Kind::Pods, object);
         Ok(())
     }
 
     /// Marks these annotations of a write response as known, so that they wake no waiter. The cache may be newer by now, and other clients
     /// may have written the rest of the object.
-    pub(crate) fn know_own_write(&self, written: &Object, annotations: &Annotations) {
+    pub(crate) fn record_own_write(&self, written: &Object, annotations: &Annotations) {
         if let Some(known) = self.known().as_mut() {
-            known.learn(written, annotations, &self.shared.names);
+            known.record_write(written, annotations, &self.shared.names);
         }
     }
 
-    pub(crate) fn known(&self) -> MutexGuard<'_, Option<Known>> {
+    pub(crate) fn known(&self) -> MutexGuard<'_, Option<KnownState>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Everything that one load does, once.
+    /// Makes one attempt to load the cluster.
     async fn load_once(&self, deadline: Deadline) -> Result<Content, Failure> {
         let content = match self.who {
             Who::Agent => {
                 let rollbacks = self.rollbacks();
-                self.know(deadline).await?;
+                self.ensure_listed(deadline).await?;
                 self.shared.client.refresh_servers(deadline).await;
                 self.verify_if_due(deadline).await?;
-                let content = match self.remember() {
+                let content = match self.load_from_cache() {
                     Some(content) => content,
-                    None => self.ask(deadline).await?,
+                    None => self.load_from_server(deadline).await?,
                 };
                 if self.rollbacks() != rollbacks {
-                    // The content may be from both sides of the rollback. The next attempt lists everything.
+                    // The content may mix state from before and after the rollback. The next attempt lists everything.
                     return Err(Failure::not_sent("the store was rolled back during the load"));
                 }
                 content
@@ -250,33 +256,33 @@ impl Kubernetes {
                 self.shared.cache.content()
             }
         };
-        *self.known() = Some(Known::of(&content));
+        *self.known() = Some(KnownState::of(&content));
         Ok(content)
     }
 
-    /// The cached view, if it is fresh enough and the lock is held. Both are checked on one snapshot, because the lock may expire at any
+    /// Returns the cached content if it is fresh and the lock is held. Both are checked on one snapshot, because the lock may expire at any
     /// moment. The holder may be this member: its next renewal is conditional on the cached version, which proves more than a read.
-    fn remember(&self) -> Option<Content> {
+    fn load_from_cache(&self) -> Option<Content> {
         let now = self.shared.clock.now();
         let mut freshness = self.freshness();
-        let told = self.shared.cache.told();
+        let progress = self.shared.cache.progress();
         let content = self.shared.cache.content();
-        if content.holder.is_none() || !freshness.suffices(told, self.shared.timing().loop_wait, now) {
+        if content.holder.is_none() || !freshness.is_fresh(progress, self.shared.timing().loop_wait, now) {
             return None;
         }
-        freshness.loads(now);
+        freshness.record_load(now);
         Some(content)
     }
 
-    /// Reads the lock's object, and then everything else as the watches told it. So such a load cannot succeed without a server
-    /// that answers, shows the lock as it is, and finds out whether the watch still follows.
-    async fn ask(&self, deadline: Deadline) -> Result<Content, Failure> {
-        // Should it fail, or be given up half way.
-        self.freshness().failed();
+    /// Reads the leader object from the server and takes the other objects from the cache. Such a load requires a responsive server,
+    /// returns the current lock, and detects a stalled watch.
+    async fn load_from_server(&self, deadline: Deadline) -> Result<Content, Failure> {
+        // Mark the cache stale first, in case the read fails or is cancelled.
+        self.freshness().mark_stale();
         let version = match self.read(&self.shared.names.leader, deadline).await {
             Ok(object) => object.map_or(0, |object| object.version()),
-            Err(failure) if failure.class == Class::Denied && !failure.may_pass() => {
-                self.shared.once.say("get", || {
+            Err(failure) if failure.class == Class::Denied && !failure.is_transient() => {
+                self.shared.once.log("get", || {
                     tracing::warn!(error = %failure.cause, "reading the leader object is forbidden; relying on the watch");
                 });
                 return Ok(self.shared.cache.content());
@@ -284,15 +290,15 @@ impl Kubernetes {
             Err(failure) => return Err(failure),
         };
         let now = self.shared.clock.now();
-        let told = self.shared.cache.told().version;
-        let has_lost_track = {
+        let watch_version = self.shared.cache.progress().version;
+        let is_stalled = {
             let mut freshness = self.freshness();
-            freshness.loads(now);
-            freshness.has_lost_track(version, told, self.shared.timing().loop_wait, now)
+            freshness.record_load(now);
+            freshness.is_stalled(version, watch_version, self.shared.timing().loop_wait, now)
         };
-        if has_lost_track {
+        if is_stalled {
             tracing::info!("the watch cache differs from the API server; listing again");
-            self.distrust_watches();
+            self.restart_watches();
         }
         Ok(self.shared.cache.content())
     }
@@ -301,7 +307,7 @@ impl Kubernetes {
         self.freshness.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tells about damaged values, once.
+    /// Logs each damaged value once.
     fn report_damages(&self, view: &ClusterView) {
         let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::take(&mut *reported);
@@ -314,19 +320,19 @@ impl Kubernetes {
         }
     }
 
-    /// Without a Service of the same name, Endpoints are taken for left over and collected. That takes a while, so that whatever
-    /// else is to be done does not wait long for it.
+    /// Creates the Service for the config Endpoints if necessary. Kubernetes garbage-collects Endpoints that have no Service of the same
+    /// name. Collection is not immediate, so this waits at most a second and does not delay other work.
     pub(crate) async fn ensure_service(&self, deadline: Deadline) {
         if !*self.service_is_due.lock().unwrap_or_else(PoisonError::into_inner) {
             return;
         }
         let deadline = deadline.at_most(Duration::from_secs(1));
-        let ask = Ask {
+        let request = ApiRequest {
             method: Method::POST,
             path: self.shared.paths.services(),
             body: Some(("application/json", self.shared.paths.service(&self.shared.names.config))),
         };
-        let done = match self.shared.client.call::<Object>(&ask, deadline).await {
+        let done = match self.shared.client.call::<Object>(&request, deadline).await {
             Ok(_) => true,
             Err(failure) if failure.class == Class::Conflict => true,
             Err(failure) if failure.class == Class::Denied => {
@@ -346,36 +352,40 @@ impl Kubernetes {
         }
     }
 
-    /// The objects are being recreated, so the Service may be missing too.
+    /// Schedules the creation of the Service. The objects are being recreated, so the Service may be missing too.
     pub(crate) fn service_may_be_due(&self) {
         if self.shared.paths.use_endpoints {
             *self.service_is_due.lock().unwrap_or_else(PoisonError::into_inner) = true;
         }
     }
 
-    /// A patch of annotations, and of whatever else is in `more`, for the object `name`, which looks like `there`.
+    /// Builds a patch of `annotations` and the optional field `more` for the object `name`, whose last known state is `current`.
     ///
     /// Only existing annotations are removed. Servers before about 1.26 turn a removal on an object without annotations into an empty
     /// annotation, and an empty `initialize` means a bootstrap is running. A removal therefore carries the resource version that was seen.
     pub(crate) fn patch(
         &self,
         name: &str,
-        there: Option<&Object>,
+        current: Option<&Object>,
         annotations: &Annotations,
         version: Option<&str>,
         more: Option<(&str, Value)>,
-    ) -> Ask {
-        let is_there = |name: &str| there.is_some_and(|object| object.annotation(name).is_some());
-        let changes = annotations.iter().filter(|(name, value)| value.is_some() || is_there(name)).cloned().collect();
+    ) -> ApiRequest {
+        let exists = |name: &str| current.is_some_and(|object| object.annotation(name).is_some());
+        let changes = annotations.iter().filter(|(name, value)| value.is_some() || exists(name)).cloned().collect();
         let body = self.shared.paths.body(name, &changes, version, more);
-        Ask { method: Method::PATCH, path: self.shared.paths.object(name), body: Some(("application/strategic-merge-patch+json", body)) }
+        ApiRequest {
+            method: Method::PATCH,
+            path: self.shared.paths.object(name),
+            body: Some(("application/strategic-merge-patch+json", body)),
+        }
     }
 
-    /// A new object with annotations, and with whatever else is in `more`.
-    pub(crate) fn create(&self, name: &str, annotations: &Annotations, more: Option<(&str, Value)>) -> Ask {
-        let there = annotations.iter().filter(|(_, value)| value.is_some()).cloned().collect();
-        let body = self.shared.paths.body(name, &there, None, more);
-        Ask { method: Method::POST, path: self.shared.paths.objects(), body: Some(("application/json", body)) }
+    /// Builds a request that creates the object `name` with `annotations` and the optional field `more`.
+    pub(crate) fn create(&self, name: &str, annotations: &Annotations, more: Option<(&str, Value)>) -> ApiRequest {
+        let present = annotations.iter().filter(|(_, value)| value.is_some()).cloned().collect();
+        let body = self.shared.paths.body(name, &present, None, more);
+        ApiRequest { method: Method::POST, path: self.shared.paths.objects(), body: Some(("application/json", body)) }
     }
 }
 
@@ -430,7 +440,7 @@ impl Dcs for Kubernetes {
         self.renew(deadline).await
     }
 
-    /// The same as acquiring: there is no safe way to take a held lock.
+    /// Behaves like a normal acquisition, because a held lock cannot be taken safely.
     async fn take_leader(&self, deadline: Deadline) -> Result<Acquisition, Error> {
         self.acquire(deadline).await
     }
@@ -519,7 +529,7 @@ impl Dcs for Kubernetes {
         self.write_history(&history.to_string(), deadline).await
     }
 
-    /// There is no legacy key for the position here.
+    /// Ignores `legacy_optime`, because Kubernetes has no separate legacy key for the leader's position.
     async fn write_status(&self, status: &Status, _legacy_optime: bool, deadline: Deadline) -> Result<bool, Error> {
         self.write_changed_status(status, deadline).await
     }
@@ -561,30 +571,30 @@ impl Dcs for Kubernetes {
         self.shared.cache.set_ttl(timing.ttl);
         let before = std::mem::replace(&mut *self.shared.timing.lock().unwrap_or_else(PoisonError::into_inner), timing);
         if before.ttl != timing.ttl {
-            // The lock tells the former ttl until the next cycle: let that be now.
+            // The lock carries the old ttl until the next renewal, so start the next cycle now.
             self.wake();
         }
     }
 }
 
-/// Pauses before the next attempt, as long as the server asked for if it did; or gives up.
+/// Waits before the next attempt, honoring `Retry-After`. Returns the error if it is permanent or no time remains.
 pub(crate) async fn try_again(tries: &mut Tries<'_>, failure: Failure, operation: &'static str) -> Result<(), Error> {
-    let (pause, may_pass) = (failure.pause, failure.may_pass());
+    let (pause, is_transient) = (failure.pause, failure.is_transient());
     let error = failure.into_error(operation);
-    if may_pass { tries.again(error, pause).await } else { tries.after(error).await }
+    if is_transient { tries.again(error, pause).await } else { tries.after(error).await }
 }
 
-/// The error for "there was no time left to find out".
-pub(crate) fn undecided(operation: &'static str, words: &'static str) -> Error {
-    Error::new(STORE, operation, ErrorKind::Unavailable, Fate::Unknown).because(words)
+/// Returns the error for a write whose outcome could not be determined before the deadline.
+pub(crate) fn undecided(operation: &'static str, message: &'static str) -> Error {
+    Error::new(STORE, operation, ErrorKind::Unavailable, Fate::Unknown).because(message)
 }
 
-/// A media type and a text.
+/// Serializes `value` as a request body.
 pub(crate) fn json_bytes(value: &Value) -> Bytes {
     Bytes::from(value.to_string())
 }
 
-/// Annotations of a status; an empty one is removed.
+/// Converts a status to annotations. The annotation for an empty field is removed.
 pub(crate) fn status_annotations(status: &Status) -> Annotations {
     use crate::object::annotation::{OPTIME, RETAIN_SLOTS, SLOTS};
     let Ok(Value::Object(mut parts)) = serde_json::from_str(&codec::encode_status(status)) else { return Annotations::new() };

@@ -10,7 +10,7 @@ use http::Method;
 use serde_json::{Map, Value};
 
 use crate::cache::Kind;
-use crate::client::Ask;
+use crate::client::ApiRequest;
 use crate::error::Class;
 use crate::object::{Annotations, Object, annotation};
 use crate::pods;
@@ -19,7 +19,7 @@ use crate::store::{Kubernetes, json_bytes, status_annotations, try_again};
 /// The condition of a write.
 #[derive(Clone, Copy, Debug)]
 enum Expect<'a> {
-    /// None.
+    /// The write is unconditional.
     Any,
     /// The object does not exist.
     Absent,
@@ -33,13 +33,13 @@ impl<'a> Expect<'a> {
     }
 }
 
-/// What became of a write.
+/// The outcome of a write.
 #[derive(Debug)]
 enum Outcome {
     Applied(Arc<Object>),
     /// The condition does not hold.
     Refused,
-    /// There is no object, and nothing to put into one.
+    /// The write only removes annotations, and the object does not exist.
     Nothing,
 }
 
@@ -53,7 +53,7 @@ impl Outcome {
 }
 
 impl Kubernetes {
-    /// Writes annotations of the object `name`: into the one that is there, or into a new one.
+    /// Writes annotations to the object `name`, and creates the object if necessary.
     async fn put(
         &self,
         name: &str,
@@ -65,18 +65,18 @@ impl Kubernetes {
         let mut tries = self.tries(operation, deadline);
         let removes = annotations.iter().any(|(_, value)| value.is_none());
         let only_removes = annotations.iter().all(|(_, value)| value.is_none());
-        let mut there = self.shared.cache.get(Kind::Objects, name);
+        let mut current = self.shared.cache.get(Kind::Objects, name);
         if only_removes && matches!(expect, Expect::Any) {
-            // Mostly there is nothing to do.
-            there = self.read_now(name, &mut tries, operation, deadline).await?;
+            // The annotations are usually absent already, so read before writing.
+            current = self.read_with_retries(name, &mut tries, operation, deadline).await?;
         }
-        let mut looked_again = false;
+        let mut has_reread = false;
         loop {
-            let ask = match (expect, there.as_deref()) {
-                (Expect::Version(version), there) => self.patch(name, there, annotations, Some(version), None),
+            let request = match (expect, current.as_deref()) {
+                (Expect::Version(version), current) => self.patch(name, current, annotations, Some(version), None),
                 (Expect::Any, None) if only_removes => return Ok(Outcome::Nothing),
                 (Expect::Any, Some(object)) if only_removes && object.has(annotations) => {
-                    return Ok(there.map_or(Outcome::Nothing, Outcome::Applied));
+                    return Ok(current.map_or(Outcome::Nothing, Outcome::Applied));
                 }
                 // A removal needs the current object, so reread it if it has changed. This also holds for absent annotations, which another
                 // client may have added since.
@@ -92,7 +92,7 @@ impl Kubernetes {
                     self.create(name, annotations, None)
                 }
             };
-            let failure = match self.write(name, annotations, &ask, deadline).await {
+            let failure = match self.write(name, annotations, &request, deadline).await {
                 Ok(object) => return Ok(Outcome::Applied(object)),
                 Err(failure) => failure,
             };
@@ -100,31 +100,31 @@ impl Kubernetes {
             match (failure.class, expect) {
                 (Class::Conflict, Expect::Version(_) | Expect::Absent) if !applied_before => {
                     if matches!(expect, Expect::Version(_)) {
-                        self.distrust_watches();
+                        self.restart_watches();
                     }
                     return Ok(Outcome::Refused);
                 }
-                // Refused by what is there now, which may be what an earlier attempt of ours wrote.
+                // The conflicting version may come from an earlier attempt of this call.
                 (Class::Conflict, Expect::Version(_) | Expect::Absent) => {
-                    let there = self.read(name, deadline).await.map_err(|_| tries.undecided())?;
-                    return Ok(there.filter(|object| object.has(annotations)).map_or(Outcome::Refused, Outcome::Applied));
+                    let current = self.read(name, deadline).await.map_err(|_| tries.undecided())?;
+                    return Ok(current.filter(|object| object.has(annotations)).map_or(Outcome::Refused, Outcome::Applied));
                 }
                 (Class::Absent, Expect::Version(_)) => return Ok(Outcome::Refused),
-                // It came, went or changed since we looked.
+                // The object was created, deleted or modified since the last read.
                 (Class::Conflict | Class::Absent, Expect::Any) => {
-                    if looked_again {
+                    if has_reread {
                         tries.again(failure.into_error(operation), None).await?;
                     }
-                    looked_again = true;
-                    there = self.read_now(name, &mut tries, operation, deadline).await?;
+                    has_reread = true;
+                    current = self.read_with_retries(name, &mut tries, operation, deadline).await?;
                 }
                 _ => try_again(&mut tries, failure, operation).await?,
             }
         }
     }
 
-    /// Reads one object, again and again.
-    async fn read_now(
+    /// Reads one object from the server, retrying until the deadline.
+    async fn read_with_retries(
         &self,
         name: &str,
         tries: &mut Tries<'_>,
@@ -171,7 +171,7 @@ impl Kubernetes {
         ];
         let operation = "write the failover request";
         match self.put(&self.shared.names.failover, &annotations, Expect::of(expected), operation, deadline).await? {
-            // There was no request, and there is none.
+            // Clearing a failover request that does not exist succeeds.
             Outcome::Nothing => Ok(Write::Applied(Revision::new("0"))),
             outcome => Ok(outcome.into_write()),
         }
@@ -181,8 +181,8 @@ impl Kubernetes {
     pub(crate) async fn write_sync(&self, sync: &SyncRecord, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, Error> {
         let expect = expected.map_or(Expect::Absent, |revision| Expect::Version(revision.as_str()));
         let mut annotations = sync_annotations(sync);
-        // A write that changes nothing leaves the version alone; this changes in any case, so that a write that is made for a
-        // version is refused once another one has been made for it.
+        // A write that changes nothing keeps the resource version. This annotation always changes, so at most one conditional write
+        // succeeds for each version.
         annotations.extend(expected.map(|revision| (annotation::REPLACES, Some(revision.as_str().to_owned()))));
         let outcome = self.put(&self.shared.names.sync, &annotations, expect, "write the synchronous state", deadline);
         Ok(outcome.await?.into_write())
@@ -195,15 +195,15 @@ impl Kubernetes {
         Ok(!matches!(outcome, Outcome::Refused))
     }
 
-    /// The annotation shares its object with the configuration and the history, whose writers do not matter to it. So what
-    /// was refused is looked at before it is given up.
+    /// Writes the `initialize` annotation. It shares its object with the configuration and the history, so a conflict may come from an
+    /// unrelated write. After a conflict, the object is reread before the write is reported as refused.
     pub(crate) async fn write_initialize(&self, how: InitializeWrite, system_id: &str, deadline: Deadline) -> Result<Write, Error> {
         let operation = "write the initialize key";
         let name = &self.shared.names.config;
         let annotations = vec![(annotation::INITIALIZE, Some(system_id.to_owned()))];
         let mut tries = self.tries(operation, deadline);
         loop {
-            match self.know(deadline).await {
+            match self.ensure_listed(deadline).await {
                 Ok(()) => break,
                 Err(failure) => try_again(&mut tries, failure, operation).await?,
             }
@@ -211,21 +211,21 @@ impl Kubernetes {
         if how == InitializeWrite::Overwrite {
             return Ok(self.put(name, &annotations, Expect::Any, operation, deadline).await?.into_write());
         }
-        let mut there = self.shared.cache.get(Kind::Objects, name);
-        let mut looked_again = false;
+        let mut current = self.shared.cache.get(Kind::Objects, name);
+        let mut has_reread = false;
         loop {
-            let value = there.as_deref().and_then(|object| object.annotation(annotation::INITIALIZE));
+            let value = current.as_deref().and_then(|object| object.annotation(annotation::INITIALIZE));
             match value {
                 Some(_) if !tries.may_have_been_applied() => return Ok(Write::Refused),
                 // Every bootstrapping member writes the same empty value, so the writer is unknown.
                 Some("") => return Err(tries.undecided()),
                 Some(value) if value == system_id => {
-                    return Ok(there.map_or(Write::Refused, |object| Write::Applied(object.revision())));
+                    return Ok(current.map_or(Write::Refused, |object| Write::Applied(object.revision())));
                 }
                 Some(_) => return Ok(Write::Refused),
                 None => {}
             }
-            let ask = match there.as_deref() {
+            let request = match current.as_deref() {
                 Some(object) => self.patch(name, Some(object), &annotations, Some(&object.metadata.resource_version), None),
                 None => {
                     self.service_may_be_due();
@@ -233,15 +233,15 @@ impl Kubernetes {
                     self.create(name, &annotations, None)
                 }
             };
-            match self.write(name, &annotations, &ask, deadline).await {
+            match self.write(name, &annotations, &request, deadline).await {
                 Ok(object) => return Ok(Write::Applied(object.revision())),
                 Err(failure) if matches!(failure.class, Class::Conflict | Class::Absent) => {
-                    if looked_again {
+                    if has_reread {
                         tries.again(failure.into_error(operation), None).await?;
                     }
-                    looked_again = true;
-                    there = match self.read(name, deadline).await {
-                        Ok(there) => there,
+                    has_reread = true;
+                    current = match self.read(name, deadline).await {
+                        Ok(current) => current,
                         Err(failure) => {
                             try_again(&mut tries, failure, operation).await?;
                             continue;
@@ -269,11 +269,11 @@ impl Kubernetes {
         self.put_changed(&vec![(annotation::FAILSAFE, text)], "write the failsafe members", deadline).await
     }
 
-    /// Annotations of the leader's object, unless they are known to be so.
+    /// Writes annotations to the leader object, unless the cache shows the same values. Returns whether a write was needed.
     async fn put_changed(&self, annotations: &Annotations, operation: &'static str, deadline: Deadline) -> Result<bool, Error> {
         let name = &self.shared.names.leader;
-        let known = self.shared.cache.get(Kind::Objects, name);
-        if known.is_some_and(|object| annotations.iter().all(|(name, value)| says_the_same(object.annotation(name), value.as_deref()))) {
+        let cached = self.shared.cache.get(Kind::Objects, name);
+        if cached.is_some_and(|object| annotations.iter().all(|(name, value)| is_same_value(object.annotation(name), value.as_deref()))) {
             return Ok(false);
         }
         self.put(name, annotations, Expect::Any, operation, deadline).await?;
@@ -285,7 +285,7 @@ impl Kubernetes {
         let mut tries = self.tries(operation, deadline);
         let status = codec::encode_member(record);
         loop {
-            if let Err(failure) = self.know(deadline).await {
+            if let Err(failure) = self.ensure_listed(deadline).await {
                 try_again(&mut tries, failure, operation).await?;
                 continue;
             }
@@ -296,20 +296,20 @@ impl Kubernetes {
             };
             let name = self.shared.name.as_str();
             let pod = self.shared.cache.get(Kind::Pods, name);
-            if pod.as_ref().is_some_and(|pod| pods::says(pod, &labels, &status)) {
+            if pod.as_ref().is_some_and(|pod| pods::is_up_to_date(pod, &labels, &status)) {
                 self.ensure_service(deadline).await;
                 return Ok(Touched::Unchanged);
             }
             let body = json_bytes(&pods::patch(pod.as_deref(), &labels, &status));
             let media = "application/strategic-merge-patch+json";
-            let ask = Ask { method: Method::PATCH, path: self.shared.paths.pod(name), body: Some((media, body)) };
-            match self.write_pod(&ask, deadline).await {
+            let request = ApiRequest { method: Method::PATCH, path: self.shared.paths.pod(name), body: Some((media, body)) };
+            match self.write_pod(&request, deadline).await {
                 Ok(()) => {
                     self.ensure_service(deadline).await;
                     return Ok(Touched::Written);
                 }
                 Err(failure) if failure.class == Class::Absent => {
-                    self.shared.once.say("pod", || {
+                    self.shared.once.log("pod", || {
                         tracing::error!(
                             name,
                             namespace = self.shared.paths.namespace,
@@ -318,7 +318,7 @@ impl Kubernetes {
                     });
                     return Err(failure.into_error(operation));
                 }
-                // The server could not patch what changes all the time.
+                // The server could not apply the patch because of concurrent updates to the pod.
                 Err(failure) if failure.class == Class::Conflict => tries.again(failure.into_error(operation), None).await?,
                 Err(failure) => try_again(&mut tries, failure, operation).await?,
             }
@@ -327,10 +327,10 @@ impl Kubernetes {
 
     pub(crate) async fn delete_objects(&self, deadline: Deadline) -> Result<(), Error> {
         let operation = "delete the cluster";
-        let ask = Ask { method: Method::DELETE, path: self.shared.paths.list(Kind::Objects), body: None };
+        let request = ApiRequest { method: Method::DELETE, path: self.shared.paths.list(Kind::Objects), body: None };
         let mut tries = self.tries(operation, deadline);
         loop {
-            match self.shared.client.call::<Value>(&ask, deadline).await {
+            match self.shared.client.call::<Value>(&request, deadline).await {
                 Ok(_) => break,
                 Err(failure) => try_again(&mut tries, failure, operation).await?,
             }
@@ -343,7 +343,7 @@ impl Kubernetes {
 }
 
 fn sync_annotations(sync: &SyncRecord) -> Annotations {
-    // Sorted and joined as in every other store.
+    // Use the shared codec, so that standby names are sorted and joined as in every other store.
     let value: Value = serde_json::from_str(&codec::encode_sync(sync)).unwrap_or_default();
     let text = |name: &str| match value.get(name) {
         None | Some(Value::Null) => None,
@@ -353,8 +353,8 @@ fn sync_annotations(sync: &SyncRecord) -> Annotations {
     [annotation::LEADER, annotation::SYNC_STANDBY, annotation::QUORUM].into_iter().map(|name| (name, text(name))).collect()
 }
 
-/// The same text, or the same JSON.
-fn says_the_same(stored: Option<&str>, new: Option<&str>) -> bool {
+/// Returns whether two annotation values are both absent, identical, or equivalent JSON.
+fn is_same_value(stored: Option<&str>, new: Option<&str>) -> bool {
     let (Some(stored), Some(new)) = (stored, new) else { return stored.is_none() && new.is_none() };
     let parse = |text| serde_json::from_str::<Value>(text).ok();
     stored == new || matches!((parse(stored), parse(new)), (Some(stored), Some(new)) if codec::same_value(&stored, &new))
@@ -365,7 +365,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_synchronous_state_is_plain_text() {
+    fn sync_state_is_stored_as_plain_text() {
         let sync = SyncRecord { leader: Some("a".into()), standbys: vec!["c".into(), "b".into()], quorum: 2 };
         let expected = [("leader", Some("a")), ("sync_standby", Some("b,c")), ("quorum", Some("2"))];
         assert_eq!(sync_annotations(&sync), expected.map(|(name, text)| (name, text.map(str::to_owned))));
@@ -374,10 +374,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_absent_is_the_same_only_as_what_is_absent() {
-        assert!(says_the_same(None, None));
-        assert!(!says_the_same(Some("1"), None));
-        assert!(says_the_same(Some(r#"{"a": 1}"#), Some(r#"{"a":"1"}"#)));
-        assert!(!says_the_same(Some("x"), Some("y")));
+    fn value_comparison_handles_absent_and_equivalent_json() {
+        assert!(is_same_value(None, None));
+        assert!(!is_same_value(Some("1"), None));
+        assert!(is_same_value(Some(r#"{"a": 1}"#), Some(r#"{"a":"1"}"#)));
+        assert!(!is_same_value(Some("x"), Some("y")));
     }
 }

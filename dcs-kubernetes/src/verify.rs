@@ -1,5 +1,5 @@
-//! Bounds the age of the cache. A watch can stay open and deliver nothing, so a load lists again what was last listed more than
-//! 1.5 `loop_wait` ago. If that fails and the load continues, it reads the objects by name.
+//! Bounds the age of the cache. A watch can stay open and deliver no events, so a load relists any collection whose last list is older
+//! than 1.5 `loop_wait`. If the list fails and the load continues, the load reads the objects by name.
 
 use dcs_core::Deadline;
 
@@ -9,7 +9,7 @@ use crate::store::Kubernetes;
 use crate::watch::fetch;
 
 impl Kubernetes {
-    /// Lists each kind whose last list is too old, the older one first. The lists run in turn, so they need no further connection.
+    /// Lists each kind whose last list is too old, the older one first. The lists run sequentially, so they need no extra connection.
     pub(crate) async fn verify_if_due(&self, deadline: Deadline) -> Result<(), Failure> {
         let (cache, now) = (&self.shared.cache, self.shared.clock.now());
         let max_age = self.shared.timing().loop_wait * 3 / 2;
@@ -54,15 +54,15 @@ impl Kubernetes {
     /// Lists one kind into the cache, and restarts the watches if they are silent.
     pub(crate) async fn verify(&self, kind: Kind, deadline: Deadline) -> Result<(), Failure> {
         match fetch(&self.shared, kind, deadline).await {
-            Ok((list, asked)) => {
-                if self.shared.cache.verify(kind, list, asked) {
+            Ok((list, requested_at)) => {
+                if self.shared.cache.verify(kind, list, requested_at) {
                     tracing::info!(?kind, "the watch cache differs from the API server; listing again");
-                    self.distrust_watches();
+                    self.restart_watches();
                 }
                 Ok(())
             }
-            Err(failure) if failure.class == Class::Denied && !failure.may_pass() => {
-                self.shared.once.say("list", || {
+            Err(failure) if failure.class == Class::Denied && !failure.is_transient() => {
+                self.shared.once.log("list", || {
                     tracing::warn!(error = %failure.cause, ?kind, "listing is forbidden; a silent watch or a restore may go unnoticed");
                 });
                 Ok(())

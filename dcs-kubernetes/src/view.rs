@@ -8,28 +8,28 @@ use serde_json::{Map, Value};
 use crate::cache::Content;
 use crate::object::{Object, annotation};
 
-/// One key's value as another store would have it.
+/// A key and its value in the form that a key-value store would hold.
 struct Raw<'a> {
     key: Key<'a>,
     value: Vec<u8>,
     revision: Revision,
 }
 
-/// The operation record. It shares the object, and so the revision, of the configuration.
+/// Returns the operation record. It is stored in the configuration's object and so shares its revision.
 pub(crate) fn operation_of(content: &Content) -> OperationKey {
     let config = content.config.as_ref();
     config.map(|config| OperationKey::new(text_or(config, annotation::OPERATION, ""), config.revision())).unwrap_or_default()
 }
 
-/// The view of what one read returned. Never fails.
+/// Builds the cluster view from a cache snapshot. Never fails.
 pub(crate) fn view_of(content: &Content) -> ClusterView {
     let mut raws = Vec::new();
     if let Some(leader) = &content.leader {
-        // An object without a leader, or with one that has expired, is there to be patched, and says nothing.
+        // The object outlives a released or expired lock. In that case the view has no leader key.
         if let Some(holder) = &content.holder {
             raws.push(Raw::new(Key::Leader, holder, leader));
         }
-        if let Some(status) = gathered(leader, &[annotation::OPTIME, annotation::SLOTS, annotation::RETAIN_SLOTS]) {
+        if let Some(status) = annotations_as_json(leader, &[annotation::OPTIME, annotation::SLOTS, annotation::RETAIN_SLOTS]) {
             raws.push(Raw::new(Key::Status, &status, leader));
         }
         let failsafe = leader.annotation(annotation::FAILSAFE).filter(|text| !text.is_empty());
@@ -41,15 +41,15 @@ pub(crate) fn view_of(content: &Content) -> ClusterView {
         raws.extend(config.annotation(annotation::INITIALIZE).map(|text| Raw::new(Key::Initialize, text, config)));
     }
     if let Some(failover) = &content.failover {
-        let request = gathered(failover, &[annotation::LEADER, annotation::MEMBER, annotation::SCHEDULED_AT]);
+        let request = annotations_as_json(failover, &[annotation::LEADER, annotation::MEMBER, annotation::SCHEDULED_AT]);
         raws.extend(request.map(|request| Raw::new(Key::Failover, &request, failover)));
     }
     if let Some(sync) = &content.sync {
-        let state = gathered(sync, &[annotation::LEADER, annotation::SYNC_STANDBY, annotation::QUORUM]);
+        let state = annotations_as_json(sync, &[annotation::LEADER, annotation::SYNC_STANDBY, annotation::QUORUM]);
         raws.push(Raw::new(Key::Sync, state.as_deref().unwrap_or("{}"), sync));
     }
     for pod in &content.pods {
-        // A pod that has not said anything yet is a member without data.
+        // A pod that has not published a status yet is a member without data.
         raws.push(Raw::new(Key::Member(&pod.metadata.name), text_or(pod, annotation::STATUS, "{}"), pod));
     }
     codec::decode_view(raws.iter().map(|raw| (raw.key, RawValue { bytes: &raw.value, revision: &raw.revision, handle: None })))
@@ -61,17 +61,17 @@ impl<'a> Raw<'a> {
     }
 }
 
-/// Empty text is as good as none.
+/// Returns the annotation `name`, or `default` if it is missing or empty.
 fn text_or<'a>(object: &'a Object, name: &str, default: &'a str) -> &'a str {
     object.annotation(name).filter(|text| !text.is_empty()).unwrap_or(default)
 }
 
-/// Those of the annotations that are there, as a JSON object of texts; nothing if none is.
-fn gathered(object: &Object, names: &[&str]) -> Option<String> {
+/// Collects the non-empty annotations among `names` into a JSON object of strings. Returns `None` if there are none.
+fn annotations_as_json(object: &Object, names: &[&str]) -> Option<String> {
     let text = |name: &str| object.annotation(name).filter(|text| !text.is_empty());
-    let there = names.iter().filter_map(|name| Some(((*name).to_owned(), Value::from(text(name)?))));
-    let there: Map<String, Value> = there.collect();
-    (!there.is_empty()).then(|| Value::Object(there).to_string())
+    let present = names.iter().filter_map(|name| Some(((*name).to_owned(), Value::from(text(name)?))));
+    let present: Map<String, Value> = present.collect();
+    (!present.is_empty()).then(|| Value::Object(present).to_string())
 }
 
 #[cfg(test)]
@@ -89,12 +89,12 @@ mod tests {
     }
 
     #[test]
-    fn no_objects_are_the_empty_view() {
+    fn empty_cache_yields_empty_view() {
         assert!(view_of(&Content::default()).is_empty());
     }
 
     #[test]
-    fn every_annotation_is_read() {
+    fn view_includes_every_annotation() {
         let leader = object(
             "s",
             json!({"leader": "a", "optime": "42", "slots": r#"{"b":7}"#, "retain_slots": r#"["c"]"#, "failsafe": r#"{"a":"u"}"#}),
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_without_annotations_are_there_and_say_nothing() {
+    fn objects_without_annotations_yield_empty_values() {
         let bare = || Some(object("x", json!({})));
         let content = Content { leader: bare(), config: bare(), failover: bare(), sync: bare(), ..Content::default() };
         let view = view_of(&content);

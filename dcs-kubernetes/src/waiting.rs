@@ -5,13 +5,13 @@ use std::time::Duration;
 use dcs_core::{Change, ChangeKind, Changes, Deadline, Interest, Wake};
 use tokio::time::sleep_until;
 
-use crate::known::Known;
+use crate::known::KnownState;
 use crate::store::Kubernetes;
 
 /// The extra time that followers wait, so that they run just after the leader and see its writes.
 const FOLLOWER_DELAY: Duration = Duration::from_millis(500);
 
-/// A moment after the leader's time is over, it is.
+/// The delay after the lock's expiry time before it is checked again, so that the check sees the lock as expired.
 const AFTER_EXPIRY: Duration = Duration::from_millis(10);
 
 impl Kubernetes {
@@ -19,7 +19,7 @@ impl Kubernetes {
         let longer = if interest.status { FOLLOWER_DELAY } else { Duration::ZERO };
         let deadline = Deadline::after(timeout + longer);
         tokio::select! {
-            // A wake-up that is there already counts first.
+            // A pending wake-up takes priority.
             biased;
             () = self.wake.notified() => Wake::Changed,
             wake = self.changed(interest, deadline) => wake,
@@ -36,9 +36,9 @@ impl Kubernetes {
         let mut changes = self.shared.cache.changes();
         loop {
             changes.borrow_and_update();
-            if self.has_news(interest, deadline).await {
-                // Reported once is enough: if the next load fails, the one after that shows it all the same.
-                *self.known() = Some(Known::of(&self.shared.cache.content()));
+            if self.has_changes(interest, deadline).await {
+                // Report each change only once. If the next load fails, a later load still returns the change.
+                *self.known() = Some(KnownState::of(&self.shared.cache.content()));
                 return Wake::Changed;
             }
             if deadline.has_passed() {
@@ -54,23 +54,23 @@ impl Kubernetes {
         }
     }
 
-    async fn has_news(&self, interest: Interest, deadline: Deadline) -> bool {
-        let changes = self.news(interest);
+    async fn has_changes(&self, interest: Interest, deadline: Deadline) -> bool {
+        let changes = self.pending_changes(interest);
         if changes.keys.is_empty() {
             return false;
         }
-        // A watch can be faster than the answer to our own write that it reports.
+        // The watch event for this client's own write can arrive before the write's response.
         if !self.shared.own_writes.settle(&changes, deadline).await {
             return true;
         }
-        !self.news(interest).keys.is_empty()
+        !self.pending_changes(interest).keys.is_empty()
     }
 
-    fn news(&self, interest: Interest) -> Changes {
-        let now = Known::of(&self.shared.cache.content());
+    fn pending_changes(&self, interest: Interest) -> Changes {
+        let now = KnownState::of(&self.shared.cache.content());
         let known = self.known();
         let before = known.as_ref();
-        let names = before.map_or_else(Vec::new, |known| known.news(&now, interest, &self.shared.names, self.shared.name.as_str()));
+        let names = before.map_or_else(Vec::new, |known| known.changes(&now, interest, &self.shared.names, self.shared.name.as_str()));
         let keys = names.into_iter().map(|name| Change { key: name.to_owned(), kind: ChangeKind::Changed, revision: None, entry: None });
         Changes { keys: keys.collect(), ..Changes::default() }
     }
@@ -89,7 +89,7 @@ mod tests {
     use crate::store::Who;
 
     #[tokio::test]
-    async fn a_ttl_that_no_clock_can_add_to_the_present_does_not_end_the_agent() {
+    async fn huge_ttl_annotation_does_not_overflow_the_wait() {
         let section = json!({"labels": {"application": "quorate"}});
         let config = Config::from_section(section.as_object().unwrap()).unwrap().in_pod("/nowhere", "127.0.0.1", 1);
         let seconds = Duration::from_secs;
@@ -98,7 +98,7 @@ mod tests {
         let annotations = json!({"leader": "b", "ttl": u64::MAX.to_string()});
         let leader = json!({"metadata": {"name": "s-leader", "resourceVersion": "1", "annotations": annotations}});
         store.shared.cache.apply(Kind::Objects, serde_json::from_value(leader).unwrap());
-        *store.known() = Some(Known::of(&store.shared.cache.content()));
+        *store.known() = Some(KnownState::of(&store.shared.cache.content()));
         assert_eq!(store.wait_for(Interest::LEADER, Duration::from_millis(1)).await, Wake::TimedOut);
     }
 }

@@ -17,23 +17,23 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::cache::Kind;
-use crate::client::{Ask, next_chunk};
+use crate::client::{ApiRequest, next_chunk};
 use crate::error::{Class, Failure, Status, classify};
 use crate::object::{List, Metadata, Object, version_number};
 use crate::shared::Shared;
 
-/// Servers send a bookmark every minute.
-const LONGEST_SILENCE: Duration = Duration::from_secs(90);
-/// How long the server is asked to let one watch live.
-const LIFE: Duration = Duration::from_secs(300);
-/// The pause after a failure; up to twice as long, so that clients that failed together do not come back together.
+/// How long a watch may be silent before it is reopened. Servers send a bookmark every minute.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+/// The minimum `timeoutSeconds` of a watch request. Jitter extends it to at most twice as long.
+const WATCH_LIFETIME: Duration = Duration::from_secs(300);
+/// The delay after a failure. Jitter extends it to at most twice as long, so that clients do not all retry at the same time.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The pause between two watches that ended without having said anything.
+/// The delay before reopening a watch that ended without any event.
 const SHORT_PAUSE: Duration = Duration::from_millis(200);
-/// The longest line. An object in etcd has 1.5 MiB at most.
-const LONGEST_LINE: usize = 16 << 20;
+/// The maximum length of one event line. An object in etcd is at most 1.5 MiB.
+const MAX_LINE_LENGTH: usize = 16 << 20;
 
-/// One line of a watch.
+/// A watch event, sent as one line of JSON.
 #[derive(Deserialize)]
 struct Event {
     #[serde(rename = "type")]
@@ -41,7 +41,7 @@ struct Event {
     object: Value,
 }
 
-/// What a bookmark tells.
+/// The payload of a `BOOKMARK` event, which carries only a resource version.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Bookmark {
@@ -51,14 +51,14 @@ struct Bookmark {
 /// How a watch ended.
 enum End {
     /// Resume from this version.
-    At { version: String, said_something: bool },
+    At { version: String, received_event: bool },
     /// The version is too old, or the cache was found stale: list again.
     ListAgain,
 }
 
-/// Keeps the cache fresh until it is aborted.
+/// Keeps the cache up to date until the task is aborted.
 pub(crate) async fn run(shared: Arc<Shared>, kind: Kind) {
-    // Since when nothing has come in, and whether that has been said.
+    // When the current series of failures began, and whether a warning has been logged for it.
     let mut failing: Option<(Moment, bool)> = None;
     loop {
         let listed = shared.cache.times_listed(kind);
@@ -68,8 +68,8 @@ pub(crate) async fn run(shared: Arc<Shared>, kind: Kind) {
         }
         if let Err(failure) = outcome {
             let now = shared.clock.now();
-            let (since, said) = *failing.get_or_insert((now, false));
-            if !said && now - since > shared.timing().ttl {
+            let (since, warned) = *failing.get_or_insert((now, false));
+            if !warned && now - since > shared.timing().ttl {
                 tracing::warn!(error = %failure.cause, ?kind, "cannot watch the cluster; the cached state may be stale");
                 failing = Some((since, true));
             }
@@ -79,42 +79,42 @@ pub(crate) async fn run(shared: Arc<Shared>, kind: Kind) {
             let error = failure.into_error("watch the cluster");
             tracing::debug!(error = error.chain(), ?kind, "the watch failed; listing again");
             if !denied || shared.cache.is_listed() != Ok(true) {
-                let words = error.source.as_deref().map_or_else(String::new, |cause| dcs_core::chain(cause));
-                shared.cache.cannot_list(kind, error.kind, words);
+                let message = error.source.as_deref().map_or_else(String::new, |cause| dcs_core::chain(cause));
+                shared.cache.record_list_error(kind, error.kind, message);
             }
-            rest(&shared, pause).await;
+            sleep_unless_stale(&shared, pause).await;
         }
     }
 }
 
 /// Sleeps, but wakes early if the cache is found stale.
-async fn rest(shared: &Shared, pause: Duration) {
-    let mut distrust = shared.distrust.subscribe();
+async fn sleep_unless_stale(shared: &Shared, pause: Duration) {
+    let mut relist = shared.relist.subscribe();
     tokio::select! {
         () = tokio::time::sleep(pause) => {}
-        _ = distrust.changed() => {}
+        _ = relist.changed() => {}
     }
 }
 
 async fn list_and_watch(shared: &Shared, kind: Kind) -> Result<(), Failure> {
     let mut version = list(shared, kind, Deadline::after(shared.timing().retry_timeout)).await?;
     let rollbacks = shared.detector.count();
-    // After a rollback `version` is in the future, where a watch would wait silently.
+    // After a rollback, `version` is ahead of the server, and a watch from that version would wait silently.
     while shared.detector.count() == rollbacks {
         match watch(shared, kind, &version, rollbacks).await {
-            Ok(End::At { version: at, said_something }) => {
+            Ok(End::At { version: at, received_event }) => {
                 version = at;
-                if !said_something {
+                if !received_event {
                     tokio::time::sleep(SHORT_PAUSE).await;
                 }
             }
             Ok(End::ListAgain) => return Ok(()),
             Err(failure) if failure.class == Class::Denied => {
                 // With permission to list but not to watch, poll once per cycle.
-                shared.once.say("watch", || {
+                shared.once.log("watch", || {
                     tracing::warn!(error = %failure.cause, ?kind, "watching is forbidden; polling with list requests instead, which increases the API server's load");
                 });
-                rest(shared, shared.timing().loop_wait).await;
+                sleep_unless_stale(shared, shared.timing().loop_wait).await;
                 return Ok(());
             }
             // A lost connection loses no events: resume at another server.
@@ -128,49 +128,49 @@ async fn list_and_watch(shared: &Shared, kind: Kind) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Lists everything, as it is now, into the cache. Returns the version to watch from.
+/// Lists a collection from the server into the cache. Returns the resource version to watch from.
 pub(crate) async fn list(shared: &Shared, kind: Kind, deadline: Deadline) -> Result<String, Failure> {
-    let (list, asked) = fetch(shared, kind, deadline).await?;
+    let (list, requested_at) = fetch(shared, kind, deadline).await?;
     let version = list.metadata.resource_version.clone();
-    shared.cache.replace(kind, list, asked);
+    shared.cache.replace(kind, list, requested_at);
     Ok(version)
 }
 
-/// Lists everything as it is now, and checks the list for a rollback. Also returns when the list was requested.
+/// Lists a collection from the server and checks the list for a rollback. Also returns when the list was requested.
 pub(crate) async fn fetch(shared: &Shared, kind: Kind, deadline: Deadline) -> Result<(List, Moment), Failure> {
-    let ask = Ask::get(shared.paths.list(kind));
+    let request = ApiRequest::get(shared.paths.list(kind));
     loop {
-        let (baseline, asked) = (shared.baseline(kind), shared.clock.now());
-        let list: List = shared.client.call(&ask, deadline).await?;
+        let (baseline, requested_at) = (shared.baseline(kind), shared.clock.now());
+        let list: List = shared.client.call(&request, deadline).await?;
         if shared.accept_list(kind, &baseline, &list) {
-            return Ok((list, asked));
+            return Ok((list, requested_at));
         }
     }
 }
 
 async fn watch(shared: &Shared, kind: Kind, from: &str, rollbacks: u64) -> Result<End, Failure> {
     let mut switches = shared.client.switches();
-    let mut distrust = shared.distrust.subscribe();
+    let mut relist = shared.relist.subscribe();
     let timing = shared.timing();
-    let life = LIFE + shared.jitter.upto(LIFE);
-    let ask = Ask::get(format!(
+    let lifetime = WATCH_LIFETIME + shared.jitter.upto(WATCH_LIFETIME);
+    let request = ApiRequest::get(format!(
         "{}&watch=true&allowWatchBookmarks=true&resourceVersion={from}&timeoutSeconds={}",
         shared.paths.list(kind),
-        life.as_secs()
+        lifetime.as_secs()
     ));
-    let opening = shared.client.open(&ask, Deadline::after(timing.retry_timeout));
+    let opening = shared.client.open(&request, Deadline::after(timing.retry_timeout));
     let mut body = tokio::select! {
         body = opening => body?,
-        _ = distrust.changed() => return Ok(End::ListAgain),
+        _ = relist.changed() => return Ok(End::ListAgain),
     };
-    let _following = shared.cache.follow(kind);
-    let mut reader = Reader { shared, kind, rollbacks, version: from.to_owned(), said_something: false, line: Vec::new() };
+    let _watch_guard = shared.cache.mark_watch_open(kind);
+    let mut reader = Reader { shared, kind, rollbacks, version: from.to_owned(), received_event: false, line: Vec::new() };
     loop {
         let chunk = tokio::select! {
-            chunk = tokio::time::timeout(LONGEST_SILENCE, next_chunk(&mut body)) => chunk,
-            // A server that does not answer others will not report anything either.
+            chunk = tokio::time::timeout(IDLE_TIMEOUT, next_chunk(&mut body)) => chunk,
+            // A server that does not respond to other requests will not send events either.
             _ = switches.changed() => return Ok(reader.end()),
-            _ = distrust.changed() => return Ok(End::ListAgain),
+            _ = relist.changed() => return Ok(End::ListAgain),
         };
         match chunk {
             Ok(Some(Ok(chunk))) => {
@@ -178,26 +178,26 @@ async fn watch(shared: &Shared, kind: Kind, from: &str, rollbacks: u64) -> Resul
                     return Ok(end);
                 }
             }
-            // An end, a broken connection, silence: all the same.
+            // End of stream, a broken connection and an idle timeout all resume from the last version.
             Ok(Some(Err(_)) | None) | Err(_) => return Ok(reader.end()),
         }
     }
 }
 
-/// Cuts what comes into lines, and puts them into the cache.
+/// Splits the watch stream into events and applies them to the cache.
 struct Reader<'a> {
     shared: &'a Shared,
     kind: Kind,
     /// The rollback count when the watch was opened.
     rollbacks: u64,
     version: String,
-    said_something: bool,
+    received_event: bool,
     line: Vec<u8>,
 }
 
 impl Reader<'_> {
     fn end(self) -> End {
-        End::At { version: self.version, said_something: self.said_something }
+        End::At { version: self.version, received_event: self.received_event }
     }
 
     fn take(&mut self, chunk: &[u8]) -> Result<Option<End>, Failure> {
@@ -209,8 +209,8 @@ impl Reader<'_> {
                 return Ok(Some(end));
             }
         }
-        if self.line.len() > LONGEST_LINE {
-            return Err(Failure::strange("a watch event is too long"));
+        if self.line.len() > MAX_LINE_LENGTH {
+            return Err(Failure::unexpected("a watch event is too long"));
         }
         Ok(None)
     }
@@ -222,8 +222,8 @@ impl Reader<'_> {
         if self.shared.detector.count() != self.rollbacks {
             return Ok(Some(End::ListAgain));
         }
-        let event: Event = serde_json::from_slice(line).map_err(Failure::strange)?;
-        self.said_something = true;
+        let event: Event = serde_json::from_slice(line).map_err(Failure::unexpected)?;
+        self.received_event = true;
         match event.kind.as_str() {
             "ADDED" | "MODIFIED" => {
                 let (object, version) = object(event.object)?;
@@ -237,25 +237,25 @@ impl Reader<'_> {
                 self.reached(&version);
             }
             "BOOKMARK" => {
-                let bookmark: Bookmark = serde_json::from_value(event.object).map_err(Failure::strange)?;
+                let bookmark: Bookmark = serde_json::from_value(event.object).map_err(Failure::unexpected)?;
                 self.reached(&bookmark.metadata.resource_version);
             }
             "ERROR" => {
-                let words = event.object.to_string();
+                let message = event.object.to_string();
                 let status: Status = serde_json::from_value(event.object).unwrap_or_default();
                 tracing::debug!(code = status.code, reason = status.reason, kind = ?self.kind, "the API server ended the watch: {}", status.message);
                 return match classify(status.code, &status).0 {
                     Class::Expired => Ok(Some(End::ListAgain)),
-                    _ => Err(Failure::from_answer(status.code, None, words.as_bytes())),
+                    _ => Err(Failure::from_response(status.code, None, message.as_bytes())),
                 };
             }
-            // A kind of event that this version does not know says nothing about what is there.
+            // Ignore unknown event types: they carry no object state that this client can use.
             _ => {}
         }
         Ok(None)
     }
 
-    /// Everything up to here is in the cache.
+    /// Records that the cache includes all events up to `version`.
     fn reached(&mut self, version: &str) {
         if !version.is_empty() {
             self.version = version.to_owned();
@@ -264,9 +264,9 @@ impl Reader<'_> {
     }
 }
 
-/// An object, and its version.
+/// Parses an event's object, and returns it with its resource version.
 fn object(object: Value) -> Result<(Object, String), Failure> {
-    let object: Object = serde_json::from_value(object).map_err(Failure::strange)?;
+    let object: Object = serde_json::from_value(object).map_err(Failure::unexpected)?;
     let version = object.metadata.resource_version.clone();
     Ok((object, version))
 }
@@ -275,7 +275,7 @@ fn object(object: Value) -> Result<(Object, String), Failure> {
 ///
 /// # Errors
 ///
-/// Why they do not, if the server says that it will not be so, or when the time is over.
+/// Returns the list error immediately if it is permanent, and otherwise when the deadline expires.
 pub(crate) async fn both_listed(shared: &Shared, deadline: Deadline) -> Result<(), Failure> {
     let mut changes = shared.cache.changes();
     loop {
@@ -284,17 +284,17 @@ pub(crate) async fn both_listed(shared: &Shared, deadline: Deadline) -> Result<(
             Ok(true) => return Ok(()),
             Ok(false) => None,
             // A permanent rejection; anything else may be transient.
-            Err((ErrorKind::Denied, words)) => return Err(denied(words)),
-            Err((ErrorKind::Misconfigured, words)) => return Err(Failure::misconfigured(words)),
-            Err((_, words)) => Some(words),
+            Err((ErrorKind::Denied, message)) => return Err(denied(message)),
+            Err((ErrorKind::Misconfigured, message)) => return Err(Failure::misconfigured(message)),
+            Err((_, message)) => Some(message),
         };
         if deadline.bound("the list of the cluster's objects", changes.changed()).await.is_err() {
-            let words = problem.unwrap_or_else(|| "the cluster's objects could not be listed in time".to_owned());
-            return Err(Failure::not_sent(words));
+            let message = problem.unwrap_or_else(|| "the cluster's objects could not be listed in time".to_owned());
+            return Err(Failure::not_sent(message));
         }
     }
 }
 
-fn denied(words: String) -> Failure {
-    Failure { class: Class::Denied, fate: dcs_core::Fate::NotApplied, pause: None, cause: words.into() }
+fn denied(message: String) -> Failure {
+    Failure { class: Class::Denied, fate: dcs_core::Fate::NotApplied, pause: None, cause: message.into() }
 }

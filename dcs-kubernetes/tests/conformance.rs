@@ -1,5 +1,5 @@
-//! The conformance suite on real API servers: Endpoints and ConfigMaps, each on one server and on three that the client finds by
-//! itself.
+//! Runs the conformance suite on real API servers. Endpoints and ConfigMaps are each tested on one server, and on three servers that the
+//! client discovers itself.
 
 mod support;
 
@@ -20,7 +20,7 @@ use serde_json::{Map, Value, json};
 use store_servers::apiserver::{ADMIN, Api, Options, missing};
 use store_servers::conformance::{Client, Subject, Tier};
 use store_servers::{Servers, eventually};
-use support::{PATIENCE, TIMING, as_admin, labels, plural, section, with_kubeconfig};
+use support::{TIMING, WAIT_TIMEOUT, as_admin, labels, plural, section, with_kubeconfig};
 
 fn main() {
     let (one, three) = (Options::default(), Options { servers: 3, listed: true });
@@ -38,7 +38,7 @@ struct On {
     options: Options,
 }
 
-/// Every trial has a namespace of its own, because all its members have the same names, and so have their pods.
+/// Returns the trial's namespace. Each trial needs its own, because all trials use the same member names and thus the same pod names.
 fn namespace(scope: &str) -> String {
     format!("ns-{scope}")
 }
@@ -59,7 +59,7 @@ impl Subject for On {
 
     fn profile(&self) -> Profile {
         Profile {
-            // All annotations of one object together may have 256 KiB.
+            // The annotations of one object are limited to 256 KiB in total.
             largest_config: 200 << 10,
             too_large: Some(300 << 10),
             recreates_lock: false,
@@ -107,7 +107,7 @@ impl Subject for On {
         clock: Arc<dyn Clock>,
     ) -> Result<Client, BoxError> {
         let namespace = namespace(&who.scope);
-        let api = self.first_that_answers(servers).await?;
+        let api = self.first_ready_server(servers).await?;
         api.make_namespace(&namespace).await?;
         let mut section = section(&namespace, self.use_endpoints);
         let config = match through {
@@ -122,26 +122,27 @@ impl Subject for On {
         let agent = Arc::new(new(config, Arc::clone(&clock), Who::Agent));
         let reader = Arc::new(new(as_admin(servers, &section)?, clock, Who::ControlTool));
         let seen = Arc::clone(&agent);
-        // Agents have observed the lock for as long as they have been there.
+        // Load once, because an agent measures lock expiry from the time it starts observing the lock.
         agent.load(Deadline::after(TIMING.retry_timeout)).await?;
         let (scope, name) = (who.scope.clone(), who.name.clone());
-        let dcs = Staged { agent, reader, api, namespace, scope, name, has_a_pod: AtomicBool::new(false), rollbacks: AtomicU64::new(0) };
+        let dcs =
+            AgentWithPod { agent, reader, api, namespace, scope, name, has_a_pod: AtomicBool::new(false), rollbacks: AtomicU64::new(0) };
         Ok(Client { dcs: Arc::new(dcs), server_in_use: Box::new(move || seen.server()) })
     }
 
     async fn outside(&self, servers: &Servers, scope: &str, _: Arc<dyn Clock>) -> Result<Arc<dyn Outside>, BoxError> {
-        let api = self.first_that_answers(servers).await?;
+        let api = self.first_ready_server(servers).await?;
         let namespace = namespace(scope);
         api.make_namespace(&namespace).await?;
-        Ok(Arc::new(Hand { api, namespace, scope: scope.to_owned(), use_endpoints: self.use_endpoints }))
+        Ok(Arc::new(ExternalClient { api, namespace, scope: scope.to_owned(), use_endpoints: self.use_endpoints }))
     }
 }
 
 impl On {
-    async fn first_that_answers(&self, servers: &Servers) -> Result<Api, BoxError> {
+    async fn first_ready_server(&self, servers: &Servers) -> Result<Api, BoxError> {
         let all = (0..self.servers()).map(|index| Api::of(servers, index, ADMIN)).collect::<Result<Vec<_>, _>>()?;
-        // A frozen one never answers, and a busy one needs its time.
-        let first = eventually("an API server that answers", PATIENCE, || async {
+        // A frozen server never responds and a busy server is slow, so use a short timeout and retry.
+        let first = eventually("an API server that answers", WAIT_TIMEOUT, || async {
             for api in &all {
                 if let Ok(Ok((200, _))) = tokio::time::timeout(Duration::from_secs(1), api.ask("GET", "/readyz", "", None)).await {
                     return Ok(api.clone());
@@ -153,12 +154,12 @@ impl On {
     }
 }
 
-/// A member, and what stands around it in Kubernetes: somebody makes its pod, and removes it with the cluster.
+/// An agent, plus the pod management that Kubernetes would do: the pod is created for the member and deleted with the cluster.
 ///
-/// An agent reads what its watches told, which may be a moment behind what somebody else was just told to be written. The trials
-/// want to see it at once, so a load is repeated until it has everything that the strongest read had before it.
+/// An agent reads from its watch cache, which can briefly lag behind another client's acknowledged write. The trials expect to see such a
+/// write immediately, so a load is repeated until it includes everything that a preceding consistent read returned.
 #[derive(Debug)]
-struct Staged {
+struct AgentWithPod {
     agent: Arc<Kubernetes>,
     reader: Arc<Kubernetes>,
     api: Api,
@@ -170,21 +171,21 @@ struct Staged {
     rollbacks: AtomicU64,
 }
 
-impl Staged {
-    /// Somebody has made the pod before its agent says anything.
+impl AgentWithPod {
+    /// Creates the member's pod if necessary. In production, the pod exists before its agent publishes anything.
     async fn ensure_pod(&self) {
         let rollbacks = self.agent.rollbacks();
         if self.rollbacks.swap(rollbacks, Ordering::Relaxed) != rollbacks || !self.has_a_pod.load(Ordering::Relaxed) {
             let labels = labels(&self.scope);
             let made = self.api.make_pod(&self.namespace, &self.name, &labels, "10.1.2.3");
             made.await.expect("a pod can be made");
-            // Not before: a trial may have dropped this half way.
+            // Set the flag only after the pod exists, because a trial may cancel this future.
             self.has_a_pod.store(true, Ordering::Relaxed);
         }
     }
 }
 
-/// Whether `view` has everything that `strong` has, or something newer.
+/// Returns whether every value in `view` is at least as new as in `strong`.
 fn has_all(view: &ClusterView, strong: &ClusterView) -> bool {
     let newer = |seen: Option<&Revision>, wanted: Option<&Revision>| {
         let number = |revision: &Revision| revision.as_str().parse::<u64>().expect("versions are numbers");
@@ -193,7 +194,7 @@ fn has_all(view: &ClusterView, strong: &ClusterView) -> bool {
             (seen, wanted) => seen.is_some() == wanted.is_some(),
         }
     };
-    // Whoever sees no leader has asked, and may have seen one expire.
+    // A view without a leader comes from a direct read, and the agent may have seen the lock expire.
     let leader = view.leader.as_ref().is_none_or(|leader| newer(Some(&leader.revision), strong.leader.as_ref().map(|key| &key.revision)));
     let members = |view: &ClusterView| view.members.iter().map(|member| member.name.clone()).collect::<Vec<_>>();
     leader
@@ -205,7 +206,7 @@ fn has_all(view: &ClusterView, strong: &ClusterView) -> bool {
 }
 
 #[async_trait]
-impl Dcs for Staged {
+impl Dcs for AgentWithPod {
     fn store_name(&self) -> &'static str {
         self.agent.store_name()
     }
@@ -307,7 +308,7 @@ impl Dcs for Staged {
         self.agent.groups(deadline).await
     }
 
-    /// Whoever removes a cluster has removed its pods before.
+    /// Deletes the pods first, as an operator does before removing a cluster.
     async fn delete_cluster(&self, deadline: Deadline) -> Result<(), Error> {
         let pods = format!("/api/v1/namespaces/{}/pods", self.namespace);
         self.api.delete(&pods).await.expect("pods can be deleted");
@@ -328,41 +329,41 @@ impl Dcs for Staged {
     }
 }
 
-/// Keys as other stores have them, written as annotations.
-struct Hand {
+/// Gives the trials direct access to the stored state, by mapping the keys of other stores to annotations.
+struct ExternalClient {
     api: Api,
     namespace: String,
     scope: String,
     use_endpoints: bool,
 }
 
-/// Where a key is.
-enum Place {
+/// Where a key is stored in Kubernetes.
+enum Location {
     /// One annotation of an object.
     Annotation(String, &'static str),
-    /// Several annotations of an object, which are a JSON object elsewhere.
+    /// Several annotations of one object, which other stores keep as one JSON object.
     Several(String, &'static [&'static str]),
     Pod(String),
 }
 
-impl Hand {
-    fn place(&self, key: &str) -> Place {
+impl ExternalClient {
+    fn location(&self, key: &str) -> Location {
         let scope = &self.scope;
         let leader = if self.use_endpoints { scope.clone() } else { format!("{scope}-leader") };
         let config = format!("{scope}-config");
         match key {
-            "leader" => Place::Annotation(leader, "leader"),
-            "status" => Place::Several(leader, &["optime", "slots", "retain_slots"]),
-            "failsafe" => Place::Annotation(leader, "failsafe"),
-            "config" => Place::Annotation(config, "config"),
-            "history" => Place::Annotation(config, "history"),
-            "initialize" => Place::Annotation(config, "initialize"),
-            "failover" => Place::Several(format!("{scope}-failover"), &["leader", "member", "scheduled_at"]),
-            "sync" => Place::Several(format!("{scope}-sync"), &["leader", "sync_standby", "quorum"]),
+            "leader" => Location::Annotation(leader, "leader"),
+            "status" => Location::Several(leader, &["optime", "slots", "retain_slots"]),
+            "failsafe" => Location::Annotation(leader, "failsafe"),
+            "config" => Location::Annotation(config, "config"),
+            "history" => Location::Annotation(config, "history"),
+            "initialize" => Location::Annotation(config, "initialize"),
+            "failover" => Location::Several(format!("{scope}-failover"), &["leader", "member", "scheduled_at"]),
+            "sync" => Location::Several(format!("{scope}-sync"), &["leader", "sync_standby", "quorum"]),
             _ => match key.strip_prefix("members/").filter(|name| !name.contains('/')) {
-                Some(name) => Place::Pod(name.to_owned()),
-                // An object with the cluster's labels and a name that means nothing.
-                None => Place::Annotation(format!("{scope}-{}", key.replace('/', ".")), "value"),
+                Some(name) => Location::Pod(name.to_owned()),
+                // Any other key becomes an object with the cluster's labels and a name that the store ignores.
+                None => Location::Annotation(format!("{scope}-{}", key.replace('/', ".")), "value"),
             },
         }
     }
@@ -384,19 +385,19 @@ impl Hand {
 }
 
 #[async_trait]
-impl Outside for Hand {
+impl Outside for ExternalClient {
     async fn put(&self, key: &str, value: &[u8]) -> Result<(), BoxError> {
-        // An annotation is text, whatever else a value could be elsewhere.
+        // Annotations must be text, whereas other stores accept arbitrary bytes.
         let text = String::from_utf8_lossy(value).into_owned();
-        match self.place(key) {
-            Place::Annotation(object, name) => self.annotate(&object, json!({name: text})).await,
-            Place::Several(object, _) => {
+        match self.location(key) {
+            Location::Annotation(object, name) => self.annotate(&object, json!({name: text})).await,
+            Location::Several(object, _) => {
                 let parts: Map<String, Value> = serde_json::from_str(&text)?;
                 let plain = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
                 let parts: Map<_, _> = parts.iter().map(|(name, value)| (name.clone(), plain(value).into())).collect();
                 self.annotate(&object, Value::Object(parts)).await
             }
-            Place::Pod(name) => {
+            Location::Pod(name) => {
                 self.api.make_pod(&self.namespace, &name, &labels(&self.scope), "10.1.2.4").await?;
                 self.api.patch(&self.pod(&name), &json!({"metadata": {"annotations": {"status": text}}})).await?;
                 Ok(())
@@ -405,15 +406,15 @@ impl Outside for Hand {
     }
 
     async fn get(&self, key: &str) -> Result<Option<Entry>, BoxError> {
-        let (path, names) = match self.place(key) {
-            Place::Annotation(object, name) => (format!("{}/{object}", self.objects()), vec![name]),
-            Place::Several(object, names) => (format!("{}/{object}", self.objects()), names.to_vec()),
-            Place::Pod(name) => (self.pod(&name), vec!["status"]),
+        let (path, names) = match self.location(key) {
+            Location::Annotation(object, name) => (format!("{}/{object}", self.objects()), vec![name]),
+            Location::Several(object, names) => (format!("{}/{object}", self.objects()), names.to_vec()),
+            Location::Pod(name) => (self.pod(&name), vec!["status"]),
         };
         let Some(object) = self.api.get(&path).await? else { return Ok(None) };
         let annotations = &object["metadata"]["annotations"];
-        let there: Vec<_> = names.iter().filter_map(|name| Some((*name, annotations[*name].as_str()?))).collect();
-        let value = match there.as_slice() {
+        let present: Vec<_> = names.iter().filter_map(|name| Some((*name, annotations[*name].as_str()?))).collect();
+        let value = match present.as_slice() {
             [] => return Ok(None),
             [(_, only)] if names.len() == 1 => (*only).to_owned(),
             several => format!("{several:?}"),
@@ -423,13 +424,13 @@ impl Outside for Hand {
     }
 
     async fn delete(&self, key: &str) -> Result<(), BoxError> {
-        match self.place(key) {
-            Place::Annotation(object, name) => self.annotate(&object, json!({name: null})).await,
-            Place::Several(object, names) => {
+        match self.location(key) {
+            Location::Annotation(object, name) => self.annotate(&object, json!({name: null})).await,
+            Location::Several(object, names) => {
                 let nothing: Map<_, _> = names.iter().map(|name| ((*name).to_owned(), Value::Null)).collect();
                 self.annotate(&object, Value::Object(nothing)).await
             }
-            Place::Pod(name) => Ok(self.api.delete(&self.pod(&name)).await?),
+            Location::Pod(name) => Ok(self.api.delete(&self.pod(&name)).await?),
         }
     }
 }

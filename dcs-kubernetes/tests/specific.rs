@@ -1,8 +1,8 @@
-//! What only Kubernetes can do or get wrong: conflicts, subsets, labels, watches that expire, tokens, rights, and answers of every
-//! kind to every request.
+//! Kubernetes-specific tests: conflicts, subsets, labels, expired watches, tokens, permissions, and every kind of error response to every
+//! kind of request.
 //!
-//! All of these share one API server, which takes its time to start: under nextest, which runs every test in a process of its own,
-//! they are one test. One alone: `cargo test -p dcs-kubernetes --test specific -- NAME`.
+//! The tests share one API server, which is slow to start. Nextest runs each test in its own process, so there they are combined into one
+//! test. To run a single test: `cargo test -p dcs-kubernetes --test specific -- NAME`.
 
 mod support;
 
@@ -32,7 +32,7 @@ use serde_json::{Map, Value, json};
 use store_servers::apiserver::{ADMIN, Api, Options, missing};
 use store_servers::{Servers, eventually, report_not_run};
 use support::fault_proxy::FaultProxy;
-use support::{PATIENCE, TIMING, admin, as_admin, labels, plural, section, with_kubeconfig};
+use support::{TIMING, WAIT_TIMEOUT, admin, as_admin, labels, plural, section, with_kubeconfig};
 
 const SCOPE: &str = "demo";
 
@@ -49,56 +49,56 @@ fn all() -> Vec<(&'static str, Test)> {
     tests! {
         lock: {
             leader_and_address_change_in_one_request,
-            transitions_count_changes_of_leader_and_acquire_time_stays,
-            a_newcomer_waits_a_whole_ttl_before_it_takes_a_lock_that_nobody_renews,
-            a_renewal_whose_answer_was_lost_is_a_renewal,
-            an_acquisition_whose_answer_was_lost_is_won,
-            a_renewal_that_somebody_else_overtook_looks_and_goes_on,
-            a_deleted_lock_is_made_anew_by_its_holder,
-            a_leader_cycle_needs_three_requests_at_most,
-            an_election_without_pods_hands_the_lock_over,
+            transitions_and_acquire_time_change_only_with_leader,
+            new_member_waits_full_ttl_for_unrenewed_lock,
+            renewal_succeeds_despite_lost_response,
+            acquisition_succeeds_despite_lost_response,
+            renewal_rereads_and_retries_after_concurrent_write,
+            holder_recreates_deleted_leader_object,
+            leader_cycle_sends_at_most_three_requests,
+            election_transfers_the_lock_without_pods,
         }
         pods: {
-            labels_and_status_change_in_one_request_and_only_when_they_must,
-            a_member_without_a_pod_says_so,
+            pod_is_patched_atomically_and_only_on_change,
+            missing_pod_is_reported_as_misconfiguration,
         }
         values: {
-            configuration_history_and_initialize_do_not_remove_each_other,
-            two_clusters_in_one_namespace_do_not_mix,
-            groups_have_objects_of_their_own,
-            the_service_that_keeps_endpoints_is_made_once,
-            a_failover_request_replaces_one_that_was_not_seen,
+            config_history_and_initialize_writes_preserve_each_other,
+            clusters_in_one_namespace_are_isolated,
+            citus_groups_use_separate_objects,
+            service_for_config_endpoints_is_created_once,
+            failover_request_fully_replaces_unseen_request,
         }
         watching: {
-            an_expired_watch_is_listed_again_and_loses_nothing,
-            a_watch_that_ends_goes_on,
-            a_list_is_asked_for_again_in_the_next_cycle_whatever_pause_was_asked_for,
-            a_watch_that_tells_nothing_any_more_is_found_out,
-            silent_watches_do_not_freeze_the_view_and_are_replaced,
-            failing_lists_do_not_stop_a_leader_and_show_a_follower_no_old_view,
-            a_leader_without_lists_and_watches_reads_the_objects_directly,
-            a_cycle_asks_nothing_but_the_renewal_while_there_is_one_and_something_otherwise,
+            expired_watch_relists_without_missing_changes,
+            closed_watch_resumes_without_relisting,
+            list_retry_delay_is_capped_at_one_cycle,
+            stalled_watch_is_detected_and_recovers,
+            silent_watches_are_replaced_and_view_stays_current,
+            list_errors_fail_follower_loads_but_not_leader_loads,
+            leader_reads_by_name_when_lists_and_watches_fail,
+            loads_use_cache_only_while_renewals_arrive,
         }
         access: {
-            a_token_that_was_exchanged_is_read_again_at_once,
-            kubeconfigs_say_who_we_are_in_many_ways,
-            an_authority_that_nobody_knows_is_refused_by_name,
-            a_pod_finds_its_credentials_where_pods_do,
-            a_warning_of_the_server_is_passed_on_once,
-            no_error_tells_what_is_secret,
-            a_credential_program_that_hangs_is_run_once,
+            rotated_token_is_reread_after_first_rejection,
+            kubeconfig_authenticates_by_token_certificate_or_plugin,
+            untrusted_ca_fails_with_certificate_error,
+            pod_authenticates_with_service_account_files,
+            server_warning_is_logged_once,
+            errors_never_contain_secrets,
+            hung_credential_plugin_is_started_only_once,
         }
         rights: {
-            the_manifests_are_accepted_and_their_rights_are_enough,
-            every_right_that_is_missing_is_told_and_never_costs_the_lock,
-            without_the_right_to_see_the_api_servers_the_service_is_used,
+            manifests_apply_and_grant_sufficient_permissions,
+            missing_permission_is_reported_without_losing_the_lock,
+            forbidden_server_discovery_falls_back_to_api_service,
         }
         faults: {
-            no_answer_to_any_request_is_taken_for_a_lost_lock,
-            a_no_that_is_not_kubernetes_own_proves_nothing,
-            a_server_that_asks_to_wait_is_given_the_time,
-            configured_codes_are_tried_again,
-            the_server_says_no_in_the_words_that_the_table_of_errors_knows,
+            error_responses_never_count_as_lost_lock,
+            proxy_404_and_409_do_not_lose_the_lock,
+            client_honors_retry_after_header,
+            configured_status_codes_are_retried,
+            real_server_reasons_match_the_error_table,
         }
     }
 }
@@ -106,17 +106,17 @@ fn all() -> Vec<(&'static str, Test)> {
 fn main() {
     let arguments = Arguments::from_args();
     if let Some(lacking) = missing() {
-        // In a trial, so that only a run that selects this suite reports it.
+        // Report from inside a trial, so that only a run that selects this suite reports the missing server.
         let report = move || {
             report_not_run("what only Kubernetes can do or get wrong", &lacking);
             Ok(())
         };
         libtest_mimic::run(&arguments, vec![Trial::test("on_one_api_server", report)]).exit();
     }
-    // Servers end with the thread that started them, which is this one.
+    // The servers stop when the thread that started them exits, so start them on the main thread.
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let start = || Arc::new(runtime.block_on(Options::default().start()).expect("the API server starts"));
-    // Who only asks for the names need not wait for it.
+    // Listing the test names needs no server.
     let servers = (!arguments.list).then(start);
     let trials = |servers: &Option<Arc<Servers>>| {
         let trial = |(name, test): (&'static str, Test)| {
@@ -140,20 +140,20 @@ fn main() {
         trials(&servers)
     };
     let conclusion = libtest_mimic::run(&arguments, trials);
-    // Ending the process at once would leave the servers' data behind.
+    // Drop the servers first: exiting the process would leave their data directories behind.
     drop(servers);
     conclusion.exit()
 }
 
-/// A namespace of one test.
-struct Place {
+/// A separate namespace for one test, with an administrator's API client.
+struct Fixture {
     servers: Arc<Servers>,
     api: Api,
     namespace: String,
     use_endpoints: bool,
 }
 
-impl Place {
+impl Fixture {
     async fn with_endpoints(servers: Arc<Servers>) -> Result<Self, BoxError> {
         Self::new(servers, true).await
     }
@@ -173,12 +173,12 @@ impl Place {
         section(&self.namespace, self.use_endpoints)
     }
 
-    /// A member with a pod, which has loaded once and so observes.
+    /// Creates a member and its pod, and loads once so that the member's watches are running.
     async fn member(&self, name: &str, ip: &str) -> Result<Member, BoxError> {
         self.member_with(name, ip, as_admin(&self.servers, &self.section())?).await
     }
 
-    /// A member that reaches the server through `middle`.
+    /// Creates a member that connects through `proxy`.
     async fn member_behind(&self, name: &str, proxy: &FaultProxy) -> Result<Member, BoxError> {
         self.member_with(name, "10.0.0.9", self.config_through(proxy, &json!({"token": ADMIN}), &self.section())?).await
     }
@@ -191,7 +191,7 @@ impl Place {
     async fn member_with(&self, name: &str, ip: &str, config: Config) -> Result<Member, BoxError> {
         self.api.make_pod(&self.namespace, name, &labels(SCOPE), ip).await?;
         let member = self.without_pod(name, config);
-        member.dcs.load(member.soon()).await?;
+        member.dcs.load(member.deadline()).await?;
         Ok(member)
     }
 
@@ -228,51 +228,51 @@ struct Member {
 }
 
 impl Member {
-    fn soon(&self) -> Deadline {
+    fn deadline(&self) -> Deadline {
         Deadline::after(TIMING.retry_timeout)
     }
 
-    async fn wins(&self) -> Result<LeaderLease, BoxError> {
-        match self.dcs.attempt_to_acquire_leader(self.soon()).await? {
+    async fn acquire(&self) -> Result<LeaderLease, BoxError> {
+        match self.dcs.attempt_to_acquire_leader(self.deadline()).await? {
             Acquisition::Won(lease) => Ok(lease),
             Acquisition::Lost(holder) => Err(format!("{} lost the lock to {holder:?}", self.name).into()),
         }
     }
 
-    /// Takes the lock as soon as nobody holds it.
-    async fn eventually_wins(&self) {
-        eventually("the lock is free", PATIENCE, || async { self.wins().await.map(drop).map_err(|error| error.to_string()) }).await;
+    /// Acquires the lock as soon as it is free.
+    async fn eventually_acquire(&self) {
+        eventually("the lock is free", WAIT_TIMEOUT, || async { self.acquire().await.map(drop).map_err(|error| error.to_string()) }).await;
     }
 
     fn seen(&self) -> Leader {
         Leader { name: self.name.as_str().into(), revision: 0_u64.into(), handle: None }
     }
 
-    async fn renews(&self) -> Result<Renewal, Error> {
-        self.dcs.renew_leader(&self.seen(), self.soon()).await
+    async fn try_renew(&self) -> Result<Renewal, Error> {
+        self.dcs.renew_leader(&self.seen(), self.deadline()).await
     }
 
-    async fn keeps(&self) -> Outcome {
-        match self.renews().await? {
+    async fn renew(&self) -> Outcome {
+        match self.try_renew().await? {
             Renewal::Renewed(_) => Ok(()),
             Renewal::Lost => Err(format!("{} lost the lock", self.name).into()),
         }
     }
 
     async fn leader(&self) -> Result<Option<String>, BoxError> {
-        Ok(self.dcs.load(self.soon()).await?.leader.map(|leader| leader.name.to_string()))
+        Ok(self.dcs.load(self.deadline()).await?.leader.map(|leader| leader.name.to_string()))
     }
 
     fn record(&self, state: &str, role: &str) -> MemberRecord {
         MemberRecord { state: Some(state.to_owned()), role: Some(role.to_owned()), ..MemberRecord::default() }
     }
 
-    async fn touches(&self, state: &str, role: &str) -> Result<dcs_core::Touched, Error> {
-        self.dcs.touch_member(&self.record(state, role), self.soon()).await
+    async fn touch(&self, state: &str, role: &str) -> Result<dcs_core::Touched, Error> {
+        self.dcs.touch_member(&self.record(state, role), self.deadline()).await
     }
 }
 
-/// An annotation, as text.
+/// Returns the value of the annotation `name`.
 fn annotation<'a>(object: &'a Value, name: &str) -> Option<&'a str> {
     object["metadata"]["annotations"][name].as_str()
 }

@@ -1,4 +1,4 @@
-//! What members say about themselves.
+//! The labels and the status that members publish on their pods.
 
 use std::sync::Arc;
 
@@ -9,20 +9,20 @@ use store_servers::Servers;
 
 use crate::support::as_admin;
 use crate::support::fault_proxy::{FaultProxy, Request};
-use crate::{ADMIN, Outcome, Place, annotation};
+use crate::{ADMIN, Fixture, Outcome, annotation};
 
-pub(super) async fn labels_and_status_change_in_one_request_and_only_when_they_must(servers: Arc<Servers>) -> Outcome {
-    let place = Place::with_endpoints(Arc::clone(&servers)).await?;
-    let proxy = FaultProxy::before(&servers).await?;
-    let mut section = place.section();
+pub(super) async fn pod_is_patched_atomically_and_only_on_change(servers: Arc<Servers>) -> Outcome {
+    let fixture = Fixture::with_endpoints(Arc::clone(&servers)).await?;
+    let proxy = FaultProxy::start(&servers).await?;
+    let mut section = fixture.section();
     section.insert("leader_label_value".to_owned(), "master".into());
     section.insert("tmp_role_label".to_owned(), "tmp_role".into());
     section.insert("bootstrap_labels".to_owned(), json!({"boots": "yes"}));
-    let config = place.config_through(&proxy, &json!({"token": ADMIN}), &section)?;
-    let a = place.member_with("a", "10.0.0.1", config).await?;
-    // Labels keep their names through a reload.
+    let config = fixture.config_through(&proxy, &json!({"token": ADMIN}), &section)?;
+    let a = fixture.member_with("a", "10.0.0.1", config).await?;
+    // A reload does not change label names.
     section.insert("role_label".to_owned(), "another".into());
-    a.dcs.set_access(&place.config_through(&proxy, &json!({"token": ADMIN}), &section)?).await?;
+    a.dcs.set_access(&fixture.config_through(&proxy, &json!({"token": ADMIN}), &section)?).await?;
     let steps = [
         ("initializing new cluster", "uninitialized", false, None, None, Some("yes")),
         ("running", "replica", false, Some("replica"), Some("replica"), None),
@@ -34,46 +34,46 @@ pub(super) async fn labels_and_status_change_in_one_request_and_only_when_they_m
     let mut leads = false;
     for (state, role, leading, label, tmp, boots) in steps {
         if leading && !leads {
-            a.wins().await?;
+            a.acquire().await?;
         } else if leads && !leading {
-            assert!(a.dcs.release_leader(None, a.soon()).await?);
+            assert!(a.dcs.release_leader(None, a.deadline()).await?);
         }
         leads = leading;
         let before = proxy.count(Request::PatchPod);
-        let touched = a.touches(state, role).await?;
-        assert_eq!(a.touches(state, role).await?, Touched::Unchanged, "{state} {role}");
+        let touched = a.touch(state, role).await?;
+        assert_eq!(a.touch(state, role).await?, Touched::Unchanged, "{state} {role}");
         let patches = proxy.count(Request::PatchPod) - before;
         assert_eq!(patches, usize::from(touched == Touched::Written), "{state} {role}");
-        let pod = place.pod("a").await?;
+        let pod = fixture.pod("a").await?;
         let labels = &pod["metadata"]["labels"];
         assert_eq!((labels["role"].as_str(), labels["tmp_role"].as_str(), labels["boots"].as_str()), (label, tmp, boots), "{state} {role}");
         assert_eq!(annotation(&pod, "status"), Some(format!(r#"{{"state":"{state}","role":"{role}"}}"#).as_str()));
         assert_eq!(labels["cluster-name"], crate::SCOPE, "what others put there stays");
     }
-    // A label that somebody took away comes back.
-    assert_eq!(a.touches("running", "replica").await?, Touched::Written);
-    let path = format!("/api/v1/namespaces/{}/pods/a", place.namespace);
-    place.api.patch(&path, &json!({"metadata": {"labels": {"role": "something"}}})).await?;
-    store_servers::eventually("the label is put right", crate::PATIENCE, || async {
-        match a.touches("running", "replica").await {
+    // A label that another client overwrote is restored.
+    assert_eq!(a.touch("running", "replica").await?, Touched::Written);
+    let path = format!("/api/v1/namespaces/{}/pods/a", fixture.namespace);
+    fixture.api.patch(&path, &json!({"metadata": {"labels": {"role": "something"}}})).await?;
+    store_servers::eventually("the label is put right", crate::WAIT_TIMEOUT, || async {
+        match a.touch("running", "replica").await {
             Ok(Touched::Written) => Ok(()),
             other => Err(format!("{other:?}")),
         }
     })
     .await;
-    assert_eq!(place.pod("a").await?["metadata"]["labels"]["role"], "replica");
+    assert_eq!(fixture.pod("a").await?["metadata"]["labels"]["role"], "replica");
     Ok(())
 }
 
-pub(super) async fn a_member_without_a_pod_says_so(servers: Arc<Servers>) -> Outcome {
-    let place = Place::with_config_maps(Arc::clone(&servers)).await?;
-    let config: Config = as_admin(&servers, &place.section())?;
-    let a = place.without_pod("a", config);
-    a.dcs.load(a.soon()).await?;
-    let error = a.touches("running", "replica").await.err().ok_or("there is no pod")?;
+pub(super) async fn missing_pod_is_reported_as_misconfiguration(servers: Arc<Servers>) -> Outcome {
+    let fixture = Fixture::with_config_maps(Arc::clone(&servers)).await?;
+    let config: Config = as_admin(&servers, &fixture.section())?;
+    let a = fixture.without_pod("a", config);
+    a.dcs.load(a.deadline()).await?;
+    let error = a.touch("running", "replica").await.err().ok_or("there is no pod")?;
     assert_eq!((error.kind, error.fate), (ErrorKind::Misconfigured, Fate::NotApplied));
     assert!(error.chain().contains("404 NotFound"), "{}", error.chain());
-    // It can lead all the same: the lock is not on the pod. Its address is not known, so nothing is touched there.
-    a.wins().await?;
-    a.keeps().await
+    // The member can still lead, because the lock is not stored on the pod. Its address is unknown, so no subsets are written.
+    a.acquire().await?;
+    a.renew().await
 }

@@ -1,4 +1,4 @@
-//! What is kept beside the lock, and in whose objects.
+//! Values other than the lock, and the objects that store them.
 
 use std::sync::Arc;
 
@@ -10,133 +10,135 @@ use store_servers::Servers;
 
 use crate::support::fault_proxy::{FaultProxy, Request};
 use crate::support::{as_admin, labels};
-use crate::{Outcome, Place, SCOPE, annotation};
+use crate::{Fixture, Outcome, SCOPE, annotation};
 
-pub(super) async fn configuration_history_and_initialize_do_not_remove_each_other(servers: Arc<Servers>) -> Outcome {
-    let place = Place::with_config_maps(servers).await?;
-    let (a, b) = (place.member("a", "10.0.0.1").await?, place.member("b", "10.0.0.2").await?);
-    assert!(a.dcs.initialize(InitializeWrite::CreateOnly, "", a.soon()).await?.is_applied());
+pub(super) async fn config_history_and_initialize_writes_preserve_each_other(servers: Arc<Servers>) -> Outcome {
+    let fixture = Fixture::with_config_maps(servers).await?;
+    let (a, b) = (fixture.member("a", "10.0.0.1").await?, fixture.member("b", "10.0.0.2").await?);
+    assert!(a.dcs.initialize(InitializeWrite::CreateOnly, "", a.deadline()).await?.is_applied());
     let config = Map::from_iter([("ttl".to_owned(), 30.into())]);
-    // Written by different members, with and without having seen each other's.
-    b.dcs.set_config(&config, None, b.soon()).await?;
-    a.dcs.set_history(&json!([[1, 2, "x"]]), a.soon()).await?;
-    assert!(a.dcs.initialize(InitializeWrite::Overwrite, "7123456789012345678", a.soon()).await?.is_applied());
-    let object = place.object(&place.object_path("demo-config")).await?;
+    // Different members write the values, with and without having seen each other's writes.
+    b.dcs.set_config(&config, None, b.deadline()).await?;
+    a.dcs.set_history(&json!([[1, 2, "x"]]), a.deadline()).await?;
+    assert!(a.dcs.initialize(InitializeWrite::Overwrite, "7123456789012345678", a.deadline()).await?.is_applied());
+    let object = fixture.object(&fixture.object_path("demo-config")).await?;
     assert_eq!(annotation(&object, "config"), Some(r#"{"ttl":30}"#));
     assert_eq!(annotation(&object, "history"), Some(r#"[[1,2,"x"]]"#));
     assert_eq!(annotation(&object, "initialize"), Some("7123456789012345678"));
-    a.dcs.cancel_initialization(a.soon()).await?;
-    // A configuration that somebody changed does not keep anybody from founding the cluster.
+    a.dcs.cancel_initialization(a.deadline()).await?;
+    // A concurrent write to the config object does not prevent initialization.
     let empty = json!([]);
-    let (first, second) =
-        tokio::join!(b.dcs.set_history(&empty, b.soon()), a.dcs.initialize(InitializeWrite::CreateOnly, "7123456789012345679", a.soon()));
+    let (first, second) = tokio::join!(
+        b.dcs.set_history(&empty, b.deadline()),
+        a.dcs.initialize(InitializeWrite::CreateOnly, "7123456789012345679", a.deadline())
+    );
     first?;
     assert!(second?.is_applied());
-    let object = place.object(&place.object_path("demo-config")).await?;
+    let object = fixture.object(&fixture.object_path("demo-config")).await?;
     assert_eq!(annotation(&object, "config"), Some(r#"{"ttl":30}"#));
-    // Their version is one: a configuration that was read before the history changed is refused.
-    let seen = a.dcs.load(a.soon()).await?.config.ok_or("it is there")?;
-    a.dcs.set_history(&json!([[1, 3, "y"]]), a.soon()).await?;
-    assert_eq!(a.dcs.set_config(&config, Some(&seen.revision), a.soon()).await?, Write::Refused);
-    // One of another object is none of this.
-    let Write::Applied(of_sync) = a.dcs.set_sync(&dcs_core::model::SyncRecord::default(), None, a.soon()).await? else {
+    // The values share one version, so a configuration write based on a read from before the history changed is refused.
+    let seen = a.dcs.load(a.deadline()).await?.config.ok_or("it is there")?;
+    a.dcs.set_history(&json!([[1, 3, "y"]]), a.deadline()).await?;
+    assert_eq!(a.dcs.set_config(&config, Some(&seen.revision), a.deadline()).await?, Write::Refused);
+    // A revision of another object does not match either.
+    let Write::Applied(of_sync) = a.dcs.set_sync(&dcs_core::model::SyncRecord::default(), None, a.deadline()).await? else {
         return Err("it was free".into());
     };
-    assert_eq!(a.dcs.set_config(&config, Some(&of_sync), a.soon()).await?, Write::Refused);
+    assert_eq!(a.dcs.set_config(&config, Some(&of_sync), a.deadline()).await?, Write::Refused);
     Ok(())
 }
 
-pub(super) async fn two_clusters_in_one_namespace_do_not_mix(servers: Arc<Servers>) -> Outcome {
-    let place = Place::with_endpoints(Arc::clone(&servers)).await?;
-    let config = || as_admin(&servers, &place.section());
-    let (short, long) = (place.of("demo", None, "a", config()?), place.of("demo2", None, "b", config()?));
-    place.api.make_pod(&place.namespace, "a", &labels("demo"), "10.0.0.1").await?;
-    place.api.make_pod(&place.namespace, "b", &labels("demo2"), "10.0.0.2").await?;
+pub(super) async fn clusters_in_one_namespace_are_isolated(servers: Arc<Servers>) -> Outcome {
+    let fixture = Fixture::with_endpoints(Arc::clone(&servers)).await?;
+    let config = || as_admin(&servers, &fixture.section());
+    let (short, long) = (fixture.of("demo", None, "a", config()?), fixture.of("demo2", None, "b", config()?));
+    fixture.api.make_pod(&fixture.namespace, "a", &labels("demo"), "10.0.0.1").await?;
+    fixture.api.make_pod(&fixture.namespace, "b", &labels("demo2"), "10.0.0.2").await?;
     for member in [&short, &long] {
-        member.dcs.load(member.soon()).await?;
-        member.wins().await?;
-        member.touches("running", "primary").await?;
-        member.dcs.set_config(&Map::new(), None, member.soon()).await?;
+        member.dcs.load(member.deadline()).await?;
+        member.acquire().await?;
+        member.touch("running", "primary").await?;
+        member.dcs.set_config(&Map::new(), None, member.deadline()).await?;
     }
-    let view = short.dcs.load(short.soon()).await?;
+    let view = short.dcs.load(short.deadline()).await?;
     assert_eq!(view.members.iter().map(|member| member.name.as_str()).collect::<Vec<_>>(), ["a"]);
-    short.dcs.delete_cluster(short.soon()).await?;
+    short.dcs.delete_cluster(short.deadline()).await?;
     assert_eq!(long.leader().await?.as_deref(), Some("b"));
-    let view = short.dcs.load(short.soon()).await?;
+    let view = short.dcs.load(short.deadline()).await?;
     assert!(view.is_unlocked() && view.config.is_none());
     assert_eq!(view.members.len(), 1, "pods stay");
     Ok(())
 }
 
-pub(super) async fn groups_have_objects_of_their_own(servers: Arc<Servers>) -> Outcome {
-    let place = Place::with_config_maps(Arc::clone(&servers)).await?;
-    let config = || as_admin(&servers, &place.section());
-    let (zero, one) = (place.of("demo", Some(0), "a", config()?), place.of("demo", Some(1), "b", config()?));
+pub(super) async fn citus_groups_use_separate_objects(servers: Arc<Servers>) -> Outcome {
+    let fixture = Fixture::with_config_maps(Arc::clone(&servers)).await?;
+    let config = || as_admin(&servers, &fixture.section());
+    let (zero, one) = (fixture.of("demo", Some(0), "a", config()?), fixture.of("demo", Some(1), "b", config()?));
     for (member, group) in [(&zero, "0"), (&one, "1")] {
         let mut labels = labels("demo");
         labels["citus-group"] = group.into();
-        place.api.make_pod(&place.namespace, &member.name, &labels, "10.0.0.1").await?;
-        member.dcs.load(member.soon()).await?;
-        member.wins().await?;
-        let object = place.object(&place.object_path(&format!("demo-{group}-leader"))).await?;
+        fixture.api.make_pod(&fixture.namespace, &member.name, &labels, "10.0.0.1").await?;
+        member.dcs.load(member.deadline()).await?;
+        member.acquire().await?;
+        let object = fixture.object(&fixture.object_path(&format!("demo-{group}-leader"))).await?;
         assert_eq!(object["metadata"]["labels"], labels);
         assert_eq!(annotation(&object, "leader"), Some(member.name.as_str()));
     }
     Ok(())
 }
 
-pub(super) async fn the_service_that_keeps_endpoints_is_made_once(servers: Arc<Servers>) -> Outcome {
-    let place = Place::with_endpoints(Arc::clone(&servers)).await?;
-    let proxy = FaultProxy::before(&servers).await?;
-    let a = place.member_behind("a", &proxy).await?;
+pub(super) async fn service_for_config_endpoints_is_created_once(servers: Arc<Servers>) -> Outcome {
+    let fixture = Fixture::with_endpoints(Arc::clone(&servers)).await?;
+    let proxy = FaultProxy::start(&servers).await?;
+    let a = fixture.member_behind("a", &proxy).await?;
     for _ in 0..3 {
-        a.touches("running", "replica").await?;
+        a.touch("running", "replica").await?;
     }
     assert_eq!(proxy.count(Request::CreateService), 1);
-    let service = place.object(&format!("/api/v1/namespaces/{}/services/demo-config", place.namespace)).await?;
+    let service = fixture.object(&format!("/api/v1/namespaces/{}/services/demo-config", fixture.namespace)).await?;
     assert_eq!((&service["spec"]["clusterIP"], &service["spec"]["selector"]), (&json!("None"), &json!(null)));
     assert_eq!(service["metadata"]["labels"], labels("demo"));
-    // Asked for again when its Endpoints are made, and it exists.
-    a.dcs.set_config(&Map::new(), None, a.soon()).await?;
-    a.touches("running", "primary").await?;
+    // Creating the config Endpoints requests the Service again, which already exists.
+    a.dcs.set_config(&Map::new(), None, a.deadline()).await?;
+    a.touch("running", "primary").await?;
     assert_eq!(proxy.count(Request::CreateService), 2);
-    assert_eq!(proxy.answered(409), [Request::CreateService]);
+    assert_eq!(proxy.requests_with_status(409), [Request::CreateService]);
     Ok(())
 }
 
-/// A request of three parts that another one of one part replaces must not leave two of them behind.
-pub(super) async fn a_failover_request_replaces_one_that_was_not_seen(servers: Arc<Servers>) -> Outcome {
-    let place = Place::with_config_maps(Arc::clone(&servers)).await?;
-    let a = place.member("a", "10.0.0.1").await?;
-    let config = as_admin(&servers, &place.section())?;
-    // It sees what it has read, and nothing since.
+/// A failover request with one field must remove the other two fields of the request that it replaces.
+pub(super) async fn failover_request_fully_replaces_unseen_request(servers: Arc<Servers>) -> Outcome {
+    let fixture = Fixture::with_config_maps(Arc::clone(&servers)).await?;
+    let a = fixture.member("a", "10.0.0.1").await?;
+    let config = as_admin(&servers, &fixture.section())?;
+    // The control tool has no watches, so it knows only the state of its last load.
     let tool = Kubernetes::new(config, SCOPE, None, "ctl".into(), crate::TIMING, Arc::new(BootClock), Who::ControlTool);
     let scheduled = FailoverRequest {
         leader: Some("a".into()),
         candidate: Some("b".into()),
         scheduled_at: Some(ScheduledTime::new("2030-01-01T00:00:00Z".parse()?, jiff::tz::Offset::UTC)),
     };
-    let at_once = |name: &str| FailoverRequest { candidate: Some(name.into()), ..FailoverRequest::default() };
-    let path = place.object_path("demo-failover");
+    let immediate = |name: &str| FailoverRequest { candidate: Some(name.into()), ..FailoverRequest::default() };
+    let path = fixture.object_path("demo-failover");
     let stored = async || -> Result<[Option<String>; 3], dcs_core::BoxError> {
-        let object = place.object(&path).await?;
+        let object = fixture.object(&path).await?;
         Ok(["leader", "member", "scheduled_at"].map(|name| annotation(&object, name).map(str::to_owned)))
     };
-    // One that did not exist.
-    tool.load(a.soon()).await?;
-    assert!(a.dcs.set_failover(&scheduled, None, a.soon()).await?.is_applied());
+    // The object did not exist at the tool's last load.
+    tool.load(a.deadline()).await?;
+    assert!(a.dcs.set_failover(&scheduled, None, a.deadline()).await?.is_applied());
     assert!(stored().await?.iter().all(Option::is_some));
-    assert!(tool.set_failover(&at_once("c"), None, a.soon()).await?.is_applied());
+    assert!(tool.set_failover(&immediate("c"), None, a.deadline()).await?.is_applied());
     assert_eq!(stored().await?, [None, Some("c".to_owned()), None]);
-    // One that had less in it.
-    tool.load(a.soon()).await?;
-    assert!(a.dcs.set_failover(&scheduled, None, a.soon()).await?.is_applied());
-    assert!(tool.set_failover(&at_once("d"), None, a.soon()).await?.is_applied());
+    // The object had fewer annotations at the tool's last load.
+    tool.load(a.deadline()).await?;
+    assert!(a.dcs.set_failover(&scheduled, None, a.deadline()).await?.is_applied());
+    assert!(tool.set_failover(&immediate("d"), None, a.deadline()).await?.is_applied());
     assert_eq!(stored().await?, [None, Some("d".to_owned()), None]);
-    // One that is gone.
-    tool.load(a.soon()).await?;
-    a.dcs.delete_cluster(a.soon()).await?;
-    assert!(tool.set_failover(&at_once("e"), None, a.soon()).await?.is_applied());
+    // The object was deleted after the tool's last load.
+    tool.load(a.deadline()).await?;
+    a.dcs.delete_cluster(a.deadline()).await?;
+    assert!(tool.set_failover(&immediate("e"), None, a.deadline()).await?.is_applied());
     assert_eq!(stored().await?, [None, Some("e".to_owned()), None]);
     Ok(())
 }

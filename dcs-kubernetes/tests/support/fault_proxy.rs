@@ -1,6 +1,6 @@
 //! A proxy for the Kubernetes API that counts requests and injects faults into them.
 //!
-//! Clients reach it by plain HTTP, at the address of a kubeconfig like any other.
+//! Clients connect over plain HTTP, using an ordinary kubeconfig that names the proxy as the server.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -17,50 +17,50 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use store_servers::Servers;
 
-/// Which requests.
+/// The kinds of request that the proxy distinguishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Reading one of the cluster's objects.
+    /// A read of one of the cluster's objects.
     Get,
-    /// Listing.
+    /// A list of objects or pods.
     List,
-    /// Watching.
+    /// A watch of objects or pods.
     Watch,
-    /// Changing one of the cluster's objects.
+    /// A patch of one of the cluster's objects.
     Patch,
-    /// Creating one of them.
+    /// The creation of one of the cluster's objects.
     Create,
-    /// Changing a pod.
+    /// A patch of a pod.
     PatchPod,
-    /// Creating a Service.
+    /// The creation of a Service.
     CreateService,
-    /// Deleting.
+    /// Any deletion.
     Delete,
 }
 
-/// What happens to them.
+/// A fault to inject into a request.
 #[derive(Clone, Debug)]
 pub enum Fault {
-    /// An answer of our own; the server sees nothing of the request.
-    Answer(u16, &'static str),
-    /// The server does what it is asked, and this is the answer.
-    Instead(u16),
-    /// An answer of our own with headers.
+    /// Responds with this status and body, without forwarding the request.
+    Respond(u16, &'static str),
+    /// Forwards the request, then replaces the server's response with this status.
+    ApplyThenFail(u16),
+    /// Responds with this status and these headers, without forwarding the request.
     Headers(u16, &'static [(&'static str, &'static str)]),
-    /// The server's own answer, with a header more.
-    Beside(&'static str, &'static str),
-    /// Whoever has this token is told that nobody knows it.
-    Unknown(String),
+    /// Forwards the request and adds this header to the response.
+    AddHeader(&'static str, &'static str),
+    /// Responds with 401 to requests that carry this token.
+    RejectToken(String),
 }
 
 #[derive(Debug)]
 struct Rule {
     request: Request,
     fault: Fault,
-    /// How many times more.
+    /// The number of remaining injections.
     times: usize,
-    /// When a request last met with it.
-    met_at: Option<Moment>,
+    /// When the fault was last injected.
+    injected_at: Option<Moment>,
 }
 
 #[derive(Debug)]
@@ -71,7 +71,7 @@ struct Shared {
     seen: Mutex<Vec<(Request, u16)>>,
 }
 
-/// It works until it is dropped.
+/// A running proxy, which stops when it is dropped.
 #[derive(Debug)]
 pub struct FaultProxy {
     listener: Listener,
@@ -79,14 +79,14 @@ pub struct FaultProxy {
 }
 
 impl FaultProxy {
-    pub async fn before(servers: &Servers) -> Result<Self, BoxError> {
+    pub async fn start(servers: &Servers) -> Result<Self, BoxError> {
         let plan = servers.plan(0);
         let authority = plan.files.iter().find(|(name, _)| *name == "ca.crt").ok_or("it is no API server")?;
         let authority = reqwest::Certificate::from_pem(&authority.1)?;
         let client = reqwest::Client::builder().tls_certs_only([authority]).no_proxy().build()?;
         let shared =
             Arc::new(Shared { server: format!("https://{}", plan.address), client, rules: Mutex::default(), seen: Mutex::default() });
-        let app = TowerToHyperService::new(Router::new().fallback(pass_on).with_state(Arc::clone(&shared)));
+        let app = TowerToHyperService::new(Router::new().fallback(handle).with_state(Arc::clone(&shared)));
         let listener = Listener::start(move |client| http1::Builder::new().serve_connection(TokioIo::new(client), app.clone())).await?;
         Ok(Self { listener, shared })
     }
@@ -95,33 +95,33 @@ impl FaultProxy {
         self.listener.address()
     }
 
-    /// The next `times` requests of this kind meet with this.
-    pub fn meet(&self, request: Request, fault: Fault, times: usize) {
-        self.rules().push(Rule { request, fault, times, met_at: None });
+    /// Injects `fault` into the next `times` requests of this kind.
+    pub fn inject(&self, request: Request, fault: Fault, times: usize) {
+        self.rules().push(Rule { request, fault, times, injected_at: None });
     }
 
-    /// Everything goes through again.
+    /// Removes all faults, so that every request is forwarded again.
     pub fn heal(&self) {
         self.rules().clear();
     }
 
-    /// The kinds of request that are still to meet with something.
-    pub fn left(&self) -> Vec<Request> {
+    /// Returns the request kinds that still have a fault pending.
+    pub fn pending(&self) -> Vec<Request> {
         self.rules().iter().filter(|rule| rule.times > 0).map(|rule| rule.request).collect()
     }
 
-    /// When a request of this kind last met with something.
-    pub fn last_met(&self, request: Request) -> Option<Moment> {
-        self.rules().iter().filter(|rule| rule.request == request).filter_map(|rule| rule.met_at).max()
+    /// Returns when a fault was last injected into a request of this kind.
+    pub fn last_injected_at(&self, request: Request) -> Option<Moment> {
+        self.rules().iter().filter(|rule| rule.request == request).filter_map(|rule| rule.injected_at).max()
     }
 
-    /// How many requests of this kind have been answered.
+    /// Returns the number of requests of this kind that received a response.
     pub fn count(&self, request: Request) -> usize {
         self.seen().iter().filter(|(seen, _)| *seen == request).count()
     }
 
-    /// Those that were answered with this code.
-    pub fn answered(&self, code: u16) -> Vec<Request> {
+    /// Returns the kinds of the requests that received this status code.
+    pub fn requests_with_status(&self, code: u16) -> Vec<Request> {
         self.seen().iter().filter(|(_, seen)| *seen == code).map(|(request, _)| *request).collect()
     }
 
@@ -152,30 +152,30 @@ fn kind(method: &Method, uri: &Uri) -> Option<Request> {
     })
 }
 
-fn answer(code: u16, body: impl Into<Body>) -> Response<Body> {
+fn respond(code: u16, body: impl Into<Body>) -> Response<Body> {
     let mut response = Response::new(body.into());
     *response.status_mut() = StatusCode::from_u16(code).expect("a code");
     response
 }
 
-async fn pass_on(State(shared): State<Arc<Shared>>, method: Method, uri: Uri, headers: HeaderMap, body: Bytes) -> Response<Body> {
+async fn handle(State(shared): State<Arc<Shared>>, method: Method, uri: Uri, headers: HeaderMap, body: Bytes) -> Response<Body> {
     let kind = kind(&method, &uri);
     let fault = kind.and_then(|kind| fault_for(&shared, kind, &headers));
     let response = match fault {
-        Some(Fault::Answer(code, text)) => answer(code, text),
+        Some(Fault::Respond(code, text)) => respond(code, text),
         Some(Fault::Headers(code, more)) => {
-            let mut response = answer(code, "{}");
+            let mut response = respond(code, "{}");
             for (name, value) in more {
                 response.headers_mut().insert(*name, value.parse().expect("a header"));
             }
             response
         }
-        Some(Fault::Unknown(_)) => answer(401, r#"{"kind":"Status","code":401,"reason":"Unauthorized","message":"Unauthorized"}"#),
-        Some(Fault::Instead(code)) => {
+        Some(Fault::RejectToken(_)) => respond(401, r#"{"kind":"Status","code":401,"reason":"Unauthorized","message":"Unauthorized"}"#),
+        Some(Fault::ApplyThenFail(code)) => {
             let _ = forward(&shared, &method, &uri, &headers, body).await;
-            answer(code, "it was done, and you are not told")
+            respond(code, "it was done, and you are not told")
         }
-        Some(Fault::Beside(name, value)) => {
+        Some(Fault::AddHeader(name, value)) => {
             let mut response = forward(&shared, &method, &uri, &headers, body).await;
             response.headers_mut().insert(name, value.parse().expect("a header"));
             response
@@ -191,14 +191,14 @@ async fn pass_on(State(shared): State<Arc<Shared>>, method: Method, uri: Uri, he
 fn fault_for(shared: &Shared, kind: Request, headers: &HeaderMap) -> Option<Fault> {
     let mut rules = shared.rules.lock().unwrap_or_else(PoisonError::into_inner);
     let rule = rules.iter_mut().find(|rule| {
-        let meant = match &rule.fault {
-            Fault::Unknown(token) => headers.get("authorization").is_some_and(|value| *value == *format!("Bearer {token}")),
+        let applies = match &rule.fault {
+            Fault::RejectToken(token) => headers.get("authorization").is_some_and(|value| *value == *format!("Bearer {token}")),
             _ => true,
         };
-        rule.request == kind && rule.times > 0 && meant
+        rule.request == kind && rule.times > 0 && applies
     })?;
     rule.times -= 1;
-    rule.met_at = Some(BootClock.now());
+    rule.injected_at = Some(BootClock.now());
     Some(rule.fault.clone())
 }
 
@@ -209,12 +209,12 @@ async fn forward(shared: &Shared, method: &Method, uri: &Uri, headers: &HeaderMa
             request = request.header(name, value);
         }
     }
-    let Ok(response) = request.send().await else { return answer(502, "the API server does not answer") };
+    let Ok(response) = request.send().await else { return respond(502, "the API server does not answer") };
     let code = response.status().as_u16();
-    // A watch is passed on as it comes.
+    // Stream the body, so that watch events are forwarded as they arrive.
     let pieces = futures::stream::unfold(response, |mut response| async move {
         let piece = response.chunk().await.ok().flatten()?;
         Some((Ok::<_, Infallible>(piece), response))
     });
-    answer(code, Body::from_stream(pieces))
+    respond(code, Body::from_stream(pieces))
 }

@@ -1,4 +1,4 @@
-//! Clusters on a real API server, for the tests of this crate.
+//! Helpers that set up clusters on a real API server for this crate's tests.
 
 #![allow(dead_code, unreachable_pub, reason = "each test program uses its own part")]
 
@@ -14,33 +14,33 @@ use serde_json::{Map, Value, json};
 use store_servers::Servers;
 use store_servers::apiserver::{ADMIN, Api, kubeconfig_for};
 
-/// A renewal must come through on a busy machine, and an API server that starts takes its time.
+/// Timeouts long enough for a renewal on a busy machine, and for an API server that is still starting.
 pub const TIMING: Timing =
     Timing { ttl: Duration::from_secs(10), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(6) };
 
 /// For tests that count requests: the periodic lists are not due within a test.
-pub const CALM: Timing = Timing { loop_wait: Duration::from_secs(120), ..TIMING };
+pub const LONG_CYCLE: Timing = Timing { loop_wait: Duration::from_secs(120), ..TIMING };
 
-/// How long something may take that is awaited and not measured: nothing that works comes near it.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout for conditions that a test waits for but does not measure. A passing test stays far below it.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The plural of what holds the cluster's state.
+/// Returns the name of the API resource that stores the cluster's state.
 pub fn plural(use_endpoints: bool) -> &'static str {
     if use_endpoints { "endpoints" } else { "configmaps" }
 }
 
-/// The labels of everything of the cluster `scope`.
+/// Returns the labels of all objects and pods of the cluster `scope`.
 pub fn labels(scope: &str) -> Value {
     json!({"application": "quorate", "cluster-name": scope})
 }
 
-/// The section for a cluster in `namespace`.
+/// Returns the `kubernetes` section for a cluster in `namespace`.
 pub fn section(namespace: &str, use_endpoints: bool) -> Map<String, Value> {
     let section = json!({"namespace": namespace, "use_endpoints": use_endpoints, "labels": {"application": "quorate"}});
     section.as_object().cloned().expect("it is one")
 }
 
-/// Writes a kubeconfig, and makes the configuration that uses it.
+/// Writes a kubeconfig and returns a configuration that uses it.
 pub fn with_kubeconfig(servers: &Servers, section: &Map<String, Value>, address: SocketAddr, user: &Value) -> Result<Config, BoxError> {
     let config = kubeconfig_for(servers.plan(0), address, user);
     let path = new_file(servers, "kubeconfig");
@@ -48,22 +48,22 @@ pub fn with_kubeconfig(servers: &Servers, section: &Map<String, Value>, address:
     Ok(Config::from_section(section)?.with_kubeconfig(path))
 }
 
-/// A path that nobody else has, removed with the servers.
+/// Returns a unique path in a directory that is removed with the servers.
 pub fn new_file(servers: &Servers, name: &str) -> PathBuf {
     servers.directory().join(format!("{name}-{:016x}", fastrand::u64(..)))
 }
 
-/// The configuration of the administrator.
+/// Returns a configuration that authenticates as the administrator.
 pub fn as_admin(servers: &Servers, section: &Map<String, Value>) -> Result<Config, BoxError> {
     with_kubeconfig(servers, section, servers.addresses()[0], &json!({"token": ADMIN}))
 }
 
-/// The administrator's hands.
+/// Returns a raw API client that authenticates as the administrator.
 pub fn admin(servers: &Servers) -> Result<Api, BoxError> {
     Ok(Api::of(servers, 0, ADMIN)?)
 }
 
-/// A kubeconfig for a server that speaks plain HTTP, and where it is.
+/// Writes a kubeconfig for a plain HTTP server and returns its path.
 pub fn kubeconfig_by_http(servers: &Servers, address: SocketAddr, user: &Value) -> Result<PathBuf, BoxError> {
     let mut config = kubeconfig_for(servers.plan(0), address, user);
     config["clusters"][0]["cluster"] = json!({"server": format!("http://{address}")});
