@@ -1,4 +1,4 @@
-//! The current connection, and reconnecting.
+//! Manages the current connection and reconnects when it fails.
 //!
 //! ```text
 //!   any request  ──► connection in use ── lost, silent, other credentials ──► dial: the next server, the same session
@@ -6,7 +6,7 @@
 //!                          └── another ttl ──► sync, then dial ◄────────────────────┘ a new session
 //! ```
 //!
-//! There is one connection at a time. Dialing tries each server once, starting after the one that failed. It continues if the caller is
+//! There is one connection at a time. Dialing tries each server once, starting after the one that failed. A dial continues if its caller is
 //! cancelled, so that no half-open session is left behind.
 
 mod dialing;
@@ -29,10 +29,10 @@ use crate::exhibitor::Exhibitor;
 use crate::host::Host;
 use crate::session::Session;
 
-/// The longest path that every server has.
+/// The only path that is guaranteed to exist on every server.
 const ROOT: &str = "/";
 
-/// One store's way to ZooKeeper.
+/// The connection manager of one store. Clones share the connection and the session.
 #[derive(Clone)]
 pub(crate) struct Client(Arc<Inner>);
 
@@ -41,11 +41,11 @@ struct Inner {
     hosts: Hosts,
     settings: Mutex<Settings>,
     slot: Mutex<Slot>,
-    /// The serial of the connection in use.
+    /// The serial number of the current connection.
     in_use: watch::Sender<u64>,
-    /// How many requests and waits are under way.
+    /// The number of requests and waits in flight.
     users: watch::Sender<usize>,
-    /// When the last of them ended.
+    /// When the last request or wait ended.
     used: Mutex<Instant>,
 }
 
@@ -58,23 +58,23 @@ enum Hosts {
 struct Settings {
     timing: Timing,
     access: Arc<Access>,
-    /// Counts the changes of the access that need another connection.
+    /// Incremented whenever a change to the access settings requires a new connection.
     version: u64,
 }
 
 #[derive(Default)]
 struct Slot {
     connection: Option<Arc<Connection>>,
-    /// Lives as long as no server says that it does not.
+    /// The current session. It outlives connections, and is kept until it is reported expired or is abandoned.
     session: Option<Arc<Session>>,
     dialing: Option<Dialing>,
     /// Why the last dial failed.
     problem: Option<String>,
     serial: u64,
-    /// The server that is dialed first; set when the first one is.
+    /// The index of the server to dial first. Chosen at random on the first dial.
     first: Option<usize>,
     /// Sessions abandoned because our lock node may have replaced another member's.
-    disowned: Vec<i64>,
+    abandoned: Vec<i64>,
 }
 
 type Dialing = Shared<BoxFuture<'static, Result<(), Failure>>>;
@@ -82,9 +82,9 @@ type Dialing = Shared<BoxFuture<'static, Result<(), Failure>>>;
 /// Which session a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Need {
-    /// Any will do.
+    /// Any session, whatever its timeout.
     Any,
-    /// The one with the ttl that is wanted now: keys are bound to it.
+    /// A session that was opened with the currently configured ttl. Required for creating ephemeral nodes.
     CurrentTtl,
 }
 
@@ -145,38 +145,38 @@ impl Client {
         settings.access = Arc::new(access);
     }
 
-    /// The session, if there is one that no server has called gone.
+    /// Returns the current session, unless it was reported expired or was abandoned.
     pub(crate) fn session(&self) -> Option<Arc<Session>> {
         self.slot().session()
     }
 
-    /// The server in use.
+    /// Returns the `host:port` of the connected server.
     pub(crate) fn server(&self) -> Option<String> {
         let slot = self.slot();
         slot.connection.as_ref().filter(|connection| connection.lost().is_none()).map(|connection| connection.server.clone())
     }
 
-    /// The session of `connection` is left to expire. What is bound to it is not to be taken for ours again.
-    pub(crate) fn disown(&self, connection: &Connection) {
+    /// Abandons the session of `connection` and lets it expire. Its nodes are never treated as this client's again.
+    pub(crate) fn abandon_session(&self, connection: &Connection) {
         let mut slot = self.slot();
         let id = connection.session.id;
         tracing::warn!(
             session = format!("{id:#x}"),
             "the leader key was replaced, but its previous owner is unknown; abandoning the session until it expires"
         );
-        slot.disowned.push(id);
+        slot.abandoned.push(id);
         if slot.session.as_ref().is_some_and(|session| session.id == id) {
             slot.session = None;
         }
-        connection.give_up(&"its session was abandoned");
+        connection.close(&"its session was abandoned");
     }
 
-    pub(crate) fn is_disowned(&self, session: i64) -> bool {
-        self.slot().disowned.contains(&session)
+    pub(crate) fn is_abandoned(&self, session: i64) -> bool {
+        self.slot().abandoned.contains(&session)
     }
 
-    /// How long one server may take for one answer.
-    pub(crate) fn share(&self) -> Duration {
+    /// Returns the timeout for one request to one server.
+    pub(crate) fn request_timeout(&self) -> Duration {
         let servers = match &self.0.hosts {
             Hosts::Fixed(hosts) => hosts.len(),
             Hosts::Exhibitor(_) => 3,
@@ -185,31 +185,31 @@ impl Client {
         (self.timing().retry_timeout / parts).max(Duration::from_secs(1))
     }
 
-    /// Something was loaded: a time to ask who the servers are.
-    pub(crate) fn loads(&self) {
+    /// Called on every load. Refreshes the server list from Exhibitor if a poll is due.
+    pub(crate) fn on_load(&self) {
         if let Hosts::Exhibitor(exhibitor) = &self.0.hosts {
             exhibitor.refresh();
         }
     }
 
-    /// The client is used until this is dropped.
-    pub(crate) fn uses(&self) -> Use {
+    /// Marks the client as active until the returned guard is dropped.
+    pub(crate) fn mark_active(&self) -> ActivityGuard {
         self.0.users.send_modify(|count| *count += 1);
-        Use(self.clone())
+        ActivityGuard(self.clone())
     }
 
-    /// Completes when the client is used, or a connection after `serial` is in use.
-    pub(crate) async fn is_wanted(&self, serial: u64) {
+    /// Waits until the client is active, or until a connection newer than `serial` is established.
+    pub(crate) async fn wait_until_needed(&self, serial: u64) {
         let (mut users, mut in_use) = (self.0.users.subscribe(), self.0.in_use.subscribe());
-        // Errors would mean that the client is gone; this function holds it.
+        // These waits fail only if the client is dropped, which cannot happen while it is borrowed here.
         tokio::select! {
             _ = users.wait_for(|count| *count > 0) => {}
             _ = in_use.wait_for(|current| *current > serial) => {}
         }
     }
 
-    /// One request, or several at once, on the connection in use; see [`Connection::ask`].
-    pub(crate) async fn ask_on<T, F>(
+    /// Sends one request, or several pipelined requests, on `connection`. See [`Connection::send`].
+    pub(crate) async fn send_on<T, F>(
         &self,
         connection: &Connection,
         deadline: Deadline,
@@ -218,28 +218,28 @@ impl Client {
     where
         F: Future<Output = Result<T, Failure>>,
     {
-        let _use = self.uses();
-        connection.ask(&*self.0.clock, self.share(), deadline, request).await
+        let _use = self.mark_active();
+        connection.send(&*self.0.clock, self.request_timeout(), deadline, request).await
     }
 
-    /// A request that may be sent again: taken to the next server as long as there is time.
-    /// Returns the connection that answered beside the answer, for what has to be asked in the same session.
+    /// Sends an idempotent request, and retries it on the next server until the deadline.
+    /// Also returns the connection that responded, for follow-up requests that must use the same session.
     pub(crate) async fn read<T, F>(&self, deadline: Deadline, request: impl Fn(zk::Client) -> F) -> Result<(T, Arc<Connection>), Failure>
     where
         F: Future<Output = Result<T, Failure>>,
     {
         loop {
             let connection = self.connection(Need::Any, deadline).await?;
-            match self.ask_on(&connection, deadline, &request).await {
-                Ok((answer, _)) => return Ok((answer, connection)),
-                Err(failure) if failure.is_answer() || deadline.has_passed() => return Err(failure),
+            match self.send_on(&connection, deadline, &request).await {
+                Ok((response, _)) => return Ok((response, connection)),
+                Err(failure) if failure.is_server_response() || deadline.has_passed() => return Err(failure),
                 Err(failure) if connection.lost().is_none() => return Err(failure),
                 Err(failure) => tracing::debug!("trying the next ZooKeeper server: {failure}"),
             }
         }
     }
 
-    /// The connection in use; another one if there is none, if it was lost, or if it is not what is needed.
+    /// Returns the current connection. Dials if there is none, if it was lost, or if its session does not satisfy `need`.
     ///
     /// # Cancel safety
     ///
@@ -249,14 +249,14 @@ impl Client {
             let Settings { timing, version, .. } = self.settings().clone();
             let current = self.slot().usable(version);
             if let Some(connection) = current {
-                if need == Need::Any || connection.session.asked == timing.ttl {
+                if need == Need::Any || connection.session.requested_timeout == timing.ttl {
                     return Ok(connection);
                 }
-                self.leave(&connection, deadline).await?;
+                self.retire_session(&connection, deadline).await?;
             }
             let dialing = self.dial();
             let Ok(dialed) = deadline.bound("connect to ZooKeeper", dialing).await else {
-                // Nothing was sent. What is known of the servers is from an earlier dial.
+                // No request was sent. Report the error of the previous dial, if there is one.
                 let problem = self.slot().problem.clone();
                 return Err(Failure::Unreachable(problem.unwrap_or_else(|| "the servers timed out".to_owned())));
             };
@@ -264,21 +264,21 @@ impl Client {
         }
     }
 
-    /// Leaves a session whose ttl is not wanted any more. What was sent for it comes first: nothing may happen in its name once
-    /// its keys are bound to the next one.
-    async fn leave(&self, connection: &Connection, deadline: Deadline) -> Result<(), Failure> {
-        self.ask_on(connection, deadline, |client| async move { Ok(client.sync(ROOT).await?) }).await?;
-        tracing::info!(was = ?connection.session.asked, now = ?self.timing().ttl, "the ttl has changed; opening a new ZooKeeper session");
+    /// Retires a session whose ttl is outdated. A `sync` first waits for its outstanding requests, because none of them may execute after
+    /// the keys have moved to the next session.
+    async fn retire_session(&self, connection: &Connection, deadline: Deadline) -> Result<(), Failure> {
+        self.send_on(connection, deadline, |client| async move { Ok(client.sync(ROOT).await?) }).await?;
+        tracing::info!(was = ?connection.session.requested_timeout, now = ?self.timing().ttl, "the ttl has changed; opening a new ZooKeeper session");
         let mut slot = self.slot();
         if slot.session.as_ref().is_some_and(|session| session.id == connection.session.id) {
             slot.session = None;
         }
         drop(slot);
-        connection.give_up(&"the ttl has changed");
+        connection.close(&"the ttl has changed");
         Ok(())
     }
 
-    /// The dial that is under way, or a new one.
+    /// Returns the dial in flight, or starts a new one.
     fn dial(&self) -> Dialing {
         let mut slot = self.slot();
         if let Some(dialing) = slot.dialing.as_ref().filter(|dialing| dialing.peek().is_none()) {
@@ -286,7 +286,7 @@ impl Client {
         }
         let client = self.clone();
         let dialed = tokio::spawn(async move {
-            let outcome = client.go_through_servers().await;
+            let outcome = client.try_each_server().await;
             let mut slot = client.slot();
             slot.dialing = None;
             slot.problem = outcome.as_ref().err().map(|failure| match failure {
@@ -301,19 +301,19 @@ impl Client {
         dialing
     }
 
-    /// Tells when another connection is in use.
+    /// Returns a receiver that is notified when a new connection is established.
     pub(crate) fn switches(&self) -> watch::Receiver<u64> {
         self.0.in_use.subscribe()
     }
 }
 
 impl Slot {
-    /// The session, unless it is left to expire.
+    /// Returns the session, unless it was abandoned.
     fn session(&self) -> Option<Arc<Session>> {
-        self.session.clone().filter(|session| !self.disowned.contains(&session.id))
+        self.session.clone().filter(|session| !self.abandoned.contains(&session.id))
     }
 
-    /// The connection in use, if it is still good; takes note of how it ended if not.
+    /// Returns the current connection if it is still usable. Otherwise discards it, and also the session if that has expired.
     fn usable(&mut self, version: u64) -> Option<Arc<Connection>> {
         let connection = self.connection.take()?;
         match connection.lost() {
@@ -321,7 +321,7 @@ impl Slot {
                 self.connection = Some(Arc::clone(&connection));
                 return Some(connection);
             }
-            None => connection.give_up(&"the credentials have changed"),
+            None => connection.close(&"the credentials have changed"),
             Some(Loss::Connection) => tracing::debug!(server = connection.server, "the connection to ZooKeeper was lost"),
             Some(Loss::Session) => {
                 tracing::info!(session = format!("{:#x}", connection.session.id), "the ZooKeeper session expired");
@@ -334,10 +334,10 @@ impl Slot {
     }
 }
 
-/// A request or a wait that is under way.
-pub(crate) struct Use(Client);
+/// Marks the client as active for the duration of a request or wait.
+pub(crate) struct ActivityGuard(Client);
 
-impl Drop for Use {
+impl Drop for ActivityGuard {
     fn drop(&mut self) {
         *self.0.0.used.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
         self.0.0.users.send_modify(|count| *count -= 1);
@@ -352,7 +352,7 @@ async fn end_when_idle(client: Weak<Inner>, connection: Weak<Connection>) {
         None => return,
     };
     loop {
-        // An error means that the client is gone.
+        // An error means that the client was dropped.
         if users.wait_for(|count| *count == 0).await.is_err() {
             return;
         }
@@ -365,7 +365,7 @@ async fn end_when_idle(client: Weak<Inner>, connection: Weak<Connection>) {
             *inner.used.lock().unwrap_or_else(PoisonError::into_inner) + limit
         };
         if end <= Instant::now() {
-            current.give_up(&"it was idle for a cycle");
+            current.close(&"it was idle for a cycle");
             return;
         }
         drop((inner, current));

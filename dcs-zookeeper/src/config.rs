@@ -2,10 +2,10 @@
 //!
 //! | option | meaning |
 //! | --- | --- |
-//! | `hosts` | a list, or a comma-separated string, of `host:port`; `/path` after the last one is put in front of every key |
-//! | `use_ssl` | TLS; without it the next five are ignored |
+//! | `hosts` | a list, or a comma-separated string, of `host:port`; a `/path` after the last host is prepended to every key |
+//! | `use_ssl` | enables TLS; without it the next five options are ignored |
 //! | `cacert` | the CA file; by default the system trust store |
-//! | `cert`, `key` | the client's certificate; the key may be in the file of the certificate |
+//! | `cert`, `key` | the client certificate and its key; the key may be in the certificate's file |
 //! | `key_password` | the password of `key`, if that is encrypted |
 //! | `verify` | `false`: skip the host name check; the issuer is always verified |
 //! | `set_acls` | `scheme:identity`, or an `x509` principal, → list of `CREATE READ WRITE DELETE ADMIN ALL`, for every node that is created |
@@ -24,33 +24,33 @@ use serde_json::{Map, Value};
 
 use crate::host::{Host, parse_port};
 
-/// Still a point in time when it is added to the present.
-const LONGEST_POLL_INTERVAL: Duration = Duration::from_secs(365 * 24 * 3600);
+/// The upper limit of `poll_interval`, so that adding it to the current time cannot overflow.
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// How often Exhibitor is asked unless `poll_interval` says otherwise.
+/// The default `poll_interval` for Exhibitor.
 const POLL_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Where the servers are, how to be let in, and whom to let in.
+/// The server addresses, credentials and ACLs of a ZooKeeper store.
 #[derive(Clone)]
 pub struct Config {
-    /// The section that it was read from.
+    /// The name of the configuration section: `zookeeper` or `exhibitor`.
     pub(crate) section: &'static str,
     pub(crate) source: Source,
-    /// In front of every key: empty, or a path that does not end with a slash.
+    /// The chroot path that is prepended to every key. It is empty or has no trailing slash.
     pub(crate) root: String,
     pub(crate) access: Access,
 }
 
-/// Who knows the servers.
+/// The source of the server list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// The configuration.
+    /// A fixed list from the configuration.
     Hosts(Vec<Host>),
-    /// Exhibitor.
+    /// A list that is polled from Exhibitor.
     Exhibitor(ExhibitorConfig),
 }
 
-/// Where Exhibitor is.
+/// Exhibitor's hosts and port, and how often to poll it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ExhibitorConfig {
     pub(crate) hosts: Vec<String>,
@@ -58,17 +58,17 @@ pub(crate) struct ExhibitorConfig {
     pub(crate) poll_interval: Duration,
 }
 
-/// How servers let us in, and whom we let in. This part of a [`Config`] can be exchanged while the store is in use.
+/// The TLS settings, credentials and ACLs. This part of a [`Config`] can be replaced while the store is in use.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Access {
     pub(crate) tls: Option<ClientTls>,
-    /// Scheme and credential.
+    /// Pairs of authentication scheme and credential.
     pub(crate) auth: Vec<(String, String)>,
-    /// On every node that is created; empty means open to the world.
+    /// The ACL of every created node. If it is empty, all clients have full access.
     pub(crate) acls: Vec<Grant>,
 }
 
-/// A permission on a node.
+/// An ACL entry: a principal and its permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Grant {
     /// `scheme:identity`, or a principal of the scheme `x509`.
@@ -76,7 +76,7 @@ pub(crate) struct Grant {
     pub(crate) permissions: Vec<Permission>,
 }
 
-/// One thing that may be done with a node.
+/// A ZooKeeper ACL permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Permission {
     Create,
@@ -88,11 +88,11 @@ pub(crate) enum Permission {
 }
 
 impl Config {
-    /// Reads the `zookeeper:` section. Ignores unknown options and does no I/O.
+    /// Parses the `zookeeper:` section. Ignores unknown options and does no I/O.
     ///
     /// # Errors
     ///
-    /// An option has a wrong form, or no server is named.
+    /// Returns an error if an option is malformed or no server is configured.
     ///
     /// # Example
     ///
@@ -112,8 +112,8 @@ impl Config {
         Ok(Self { section: "zookeeper", source: Source::Hosts(hosts), root, access })
     }
 
-    /// Whether `other` names one of these servers too, with TLS if this has it. If not, its credentials and certificates are probably of
-    /// no use here.
+    /// Returns whether `other` has a server in common with this configuration and agrees on the use of TLS. Otherwise, the credentials
+    /// and certificates of `other` are unlikely to work with these servers.
     #[must_use]
     pub fn shares_servers_with(&self, other: &Self) -> bool {
         let shared = match (&self.source, &other.source) {
@@ -124,11 +124,11 @@ impl Config {
         shared && self.access.tls.is_some() == other.access.tls.is_some()
     }
 
-    /// Reads the `exhibitor:` section. Ignores unknown options and does no I/O.
+    /// Parses the `exhibitor:` section. Ignores unknown options and does no I/O.
     ///
     /// # Errors
     ///
-    /// An option has a wrong form, or no host or port is named.
+    /// Returns an error if an option is malformed, or if the hosts or the port are missing.
     pub fn from_exhibitor_section(section: &Map<String, Value>) -> Result<Self, OptionError> {
         let options = Options::new("exhibitor", section);
         let mut hosts = Vec::new();
@@ -144,13 +144,13 @@ impl Config {
         };
         let port = parse_port(&port).map_err(|problem| options.error("port", problem))?;
         let poll_interval =
-            options.number("poll_interval", 1)?.map_or(POLL_INTERVAL, |seconds| Duration::from_secs(seconds).min(LONGEST_POLL_INTERVAL));
+            options.number("poll_interval", 1)?.map_or(POLL_INTERVAL, |seconds| Duration::from_secs(seconds).min(MAX_POLL_INTERVAL));
         let source = Source::Exhibitor(ExhibitorConfig { hosts, port, poll_interval });
         Ok(Self { section: "exhibitor", source, root: String::new(), access: access(&options)? })
     }
 }
 
-/// The hosts, and the path after the last one.
+/// Parses `hosts` into the server list and the chroot path that may follow the last host.
 fn hosts(options: &Options<'_>) -> Result<(Vec<Host>, String), OptionError> {
     let texts = options.texts("hosts", "host:port")?;
     let mut root = String::new();
@@ -185,7 +185,7 @@ fn checked_root(path: &str) -> Result<String, String> {
     }
 }
 
-/// The client would end in the middle of a connection over a name that no certificate can be for.
+/// Rejects a name that is not a valid TLS server name. The client library would abort on it in the middle of connecting.
 fn check_name(options: &Options<'_>, name: &str) -> Result<(), OptionError> {
     match rustls_pki_types::ServerName::try_from(name) {
         Ok(_) => Ok(()),
@@ -212,7 +212,7 @@ fn tls(options: &Options<'_>) -> Result<ClientTls, OptionError> {
     Ok(ClientTls { ca, cert, key, key_password: options.text("key_password")?, verify, ..ClientTls::default() })
 }
 
-/// A mapping whose values are read by `read`.
+/// Parses the mapping option `key`, and converts each entry with `read`.
 fn mapping<T>(
     options: &Options<'_>,
     key: &'static str,
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_may_be_a_list_or_text_and_end_with_a_path() {
+    fn hosts_parse_from_list_or_string_with_chroot() {
         let both = "a:2181 b:2182".to_owned();
         assert_eq!(hosts_of(json!({"hosts": ["a", "b:2182", "a:2181"]})), (both.clone(), String::new()));
         assert_eq!(hosts_of(json!({"hosts": "a:2181, b:2182"})), (both.clone(), String::new()));
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn tls_options_count_only_with_use_ssl() {
+    fn tls_options_apply_only_with_use_ssl() {
         assert_eq!(read(json!({"hosts": "a", "cacert": "/ca", "verify": "nonsense"})).unwrap().access.tls, None);
         let tls = read(json!({"hosts": "a", "use_ssl": "on", "cert": "/c", "key": "/k", "key_password": 5})).unwrap().access.tls.unwrap();
         assert_eq!((tls.verify, tls.ca, tls.key_password.as_deref()), (Verify::Full, None, Some("5")));
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn permissions_are_read_in_any_case() {
+    fn acl_permissions_are_case_insensitive() {
         let config = read(json!({"hosts": "a", "set_acls": {"CN=pg": ["create", "Read"], "CN=ops": "all"}})).unwrap();
         let expected = [
             Grant { principal: "CN=pg".to_owned(), permissions: vec![Permission::Create, Permission::Read] },
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_never_shown() {
+    fn debug_output_omits_credentials() {
         let config =
             read(json!({"hosts": "a", "auth_data": {"digest": "user:secret"}, "use_ssl": true, "key_password": "secret"})).unwrap();
         assert_eq!(config.access.auth, [("digest".to_owned(), "user:secret".to_owned())]);
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn the_section_of_exhibitor_names_hosts_and_one_port() {
+    fn exhibitor_section_parses_hosts_port_and_poll_interval() {
         let config = read_exhibitor(json!({"hosts": ["e1", "e2"], "port": "8181"})).unwrap();
         let expected = ExhibitorConfig { hosts: vec!["e1".into(), "e2".into()], port: 8181, poll_interval: Duration::from_secs(300) };
         assert_eq!(config.source, Source::Exhibitor(expected));
@@ -350,13 +350,11 @@ mod tests {
         assert!(matches!(config.source, Source::Exhibitor(ExhibitorConfig { poll_interval, .. }) if poll_interval.as_secs() == 5));
         assert_eq!(config.access.auth.len(), 1);
         let config = read_exhibitor(json!({"hosts": "e1", "port": 1, "poll_interval": u64::MAX})).unwrap();
-        assert!(
-            matches!(config.source, Source::Exhibitor(ExhibitorConfig { poll_interval, .. }) if poll_interval == LONGEST_POLL_INTERVAL)
-        );
+        assert!(matches!(config.source, Source::Exhibitor(ExhibitorConfig { poll_interval, .. }) if poll_interval == MAX_POLL_INTERVAL));
     }
 
     #[test]
-    fn the_section_of_exhibitor_has_the_access_of_that_of_zookeeper() {
+    fn exhibitor_section_accepts_zookeeper_access_options() {
         let section = json!({
             "hosts": "a", "port": 1, "use_ssl": true, "cacert": "/ca", "cert": "/c", "key": "/k", "key_password": "p", "verify": false,
             "auth_data": {"digest": "u:p"}, "set_acls": {"CN=x": ["ALL"]},
@@ -365,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn every_complaint_names_its_key() {
+    fn every_option_error_names_its_key() {
         let cases = [
             (json!({}), "`zookeeper.hosts`: no server is configured; set it to a list of `host:port`"),
             (json!({"hosts": [5]}), "`zookeeper.hosts`: every element must be a string of the form `host:port`"),
@@ -397,8 +395,8 @@ mod tests {
             (json!({"hosts": "a", "set_acls": {"CN=x": []}}), "`zookeeper.set_acls`: the permissions of `CN=x` are missing"),
         ];
         for (section, expected) in cases {
-            let said = read(section).err().map(|error| error.to_string()).unwrap_or_default();
-            assert_eq!(said, expected);
+            let message = read(section).err().map(|error| error.to_string()).unwrap_or_default();
+            assert_eq!(message, expected);
         }
         let cases = [
             (json!({"port": 1}), "`exhibitor.hosts`: no host is configured; set it to the list of hosts that run Exhibitor"),

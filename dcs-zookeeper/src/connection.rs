@@ -1,9 +1,9 @@
 //! One connection to one server, opened by the client library and closed by this module.
 //!
-//! After a lost connection the library would pick a server itself, resend queued requests even if they were cancelled, and not restore the
-//! watch (0.11.2 restores only one-shot watches). So it gets one server at a time, and its task is aborted when the connection is lost or
-//! silent. Unsent requests are dropped, and a new connection resumes the session. A server rejects requests of an old connection once the
-//! session has moved.
+//! After a lost connection, the library would pick a server itself, resend queued requests even if they were cancelled, and not restore the
+//! watch (0.11.2 restores only one-shot watches). So the library is given one server at a time, and its task is aborted when the connection
+//! is lost or silent. Unsent requests are dropped, and a new connection resumes the session. A server rejects requests from an old
+//! connection once the session has moved.
 
 use std::fmt;
 use std::future::{Future, poll_fn};
@@ -24,30 +24,30 @@ use crate::session::Session;
 /// How a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Loss {
-    /// The connection is gone, or was given up. The session may live.
+    /// The connection failed or was closed. The session may still be alive.
     Connection,
-    /// The server said that the session is gone.
+    /// The server reported that the session has expired.
     Session,
 }
 
-/// A connection that was established, and may be lost by now.
+/// An established connection, which may since have been lost.
 pub(crate) struct Connection {
     pub(crate) serial: u64,
     /// The server, as `host:port`.
     pub(crate) server: String,
     pub(crate) session: Arc<Session>,
-    /// Which version of the access settings it was made with.
+    /// The version of the access settings that this connection was opened with.
     pub(crate) access: u64,
     client: zk::Client,
-    loss: Ending,
+    loss: LossSignal,
     task: AbortHandle,
 }
 
-/// How a connection ended, once it has. Its task is aborted only after that was noted.
+/// Records how a connection ended. The library's task is aborted only after the loss has been recorded.
 #[derive(Clone, Debug)]
-struct Ending {
+struct LossSignal {
     loss: watch::Sender<Option<Loss>>,
-    /// Held while it is noted, and while something is polled that must not be polled after that.
+    /// Held while recording the loss, and while polling a future that must not be polled after the loss.
     gate: Arc<Mutex<()>>,
 }
 
@@ -64,23 +64,23 @@ impl Drop for Connection {
     }
 }
 
-/// A client that was connected, with the task that the library runs for it.
+/// A connected library client and its background task.
 pub(crate) struct Connected {
     pub(crate) client: zk::Client,
     task: JoinHandle<()>,
-    loss: Ending,
+    loss: LossSignal,
 }
 
-/// Takes the task that the library wants to spawn.
+/// Intercepts the task that the library spawns, so that this module can abort it.
 #[derive(Default)]
-struct Catcher(Mutex<Option<JoinHandle<()>>>, Ending);
+struct TaskInterceptor(Mutex<Option<JoinHandle<()>>>, LossSignal);
 
-impl Spawn for Catcher {
+impl Spawn for TaskInterceptor {
     fn spawn(&self, task: Task) {
         let loss = self.1.clone();
         let handle = tokio::spawn(async move {
             let mut running = Box::into_pin(task.future);
-            // Declared later, so it is dropped first.
+            // Declared after `running`, so that it is dropped first.
             let mut cancelled = Cancelled(Some(loss));
             running.as_mut().await;
             cancelled.0 = None;
@@ -89,33 +89,33 @@ impl Spawn for Catcher {
     }
 }
 
-/// Notes the loss when the library's task is dropped unfinished, as in a runtime shutdown. A watch that is polled after that panics.
-struct Cancelled(Option<Ending>);
+/// Records the loss if the library's task is dropped unfinished, as in a runtime shutdown. Polling a watch after that would panic.
+struct Cancelled(Option<LossSignal>);
 
 impl Drop for Cancelled {
     fn drop(&mut self) {
         if let Some(loss) = &self.0 {
-            loss.note(Loss::Connection);
+            loss.record(Loss::Connection);
         }
     }
 }
 
-/// Connects to the one server in `server`.
+/// Connects to the single server `server`.
 ///
 /// # Cancel safety
 ///
-/// Dropping the future ends the connection. The session that it may have made expires.
+/// Dropping the future closes the connection. A session that was already created expires.
 pub(crate) async fn connect(connector: zk::Connector, server: &str) -> Result<Connected, zk::Error> {
-    let catcher = Catcher::default();
+    let interceptor = TaskInterceptor::default();
     let mut connecting = pin!(connector.connect(server));
     let client = poll_fn(|cx| {
-        let _scope = enter(&catcher);
+        let _scope = enter(&interceptor);
         connecting.as_mut().poll(cx)
     })
     .await?;
-    let task = catcher.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let task = interceptor.0.lock().unwrap_or_else(PoisonError::into_inner).take();
     let task = task.ok_or_else(|| zk::Error::UnexpectedError("the library has spawned no task".to_owned()))?;
-    Ok(Connected { client, task, loss: catcher.1.clone() })
+    Ok(Connected { client, task, loss: interceptor.1.clone() })
 }
 
 impl Connection {
@@ -126,7 +126,7 @@ impl Connection {
         tokio::spawn(async move {
             let abort = task.abort_handle();
             let found = tokio::select! {
-                // The task ends by itself after it has told why.
+                // The task publishes the session state before it exits, so check the state first.
                 biased;
                 state = states.changed() => match state {
                     zk::SessionState::Expired => Loss::Session,
@@ -134,45 +134,45 @@ impl Connection {
                 },
                 _ = task => Loss::Connection,
             };
-            loss.note(found);
+            loss.record(found);
             abort.abort();
         });
         connection
     }
 
-    /// How it ended, if it did.
+    /// Returns how the connection ended, or `None` while it is open.
     pub(crate) fn lost(&self) -> Option<Loss> {
-        self.loss.known()
+        self.loss.get()
     }
 
-    /// Comes back when it has ended.
+    /// Waits until the connection ends.
     pub(crate) async fn ended(&self) -> Loss {
-        self.loss.noted().await
+        self.loss.recorded().await
     }
 
-    /// What `future` comes back with, or how the connection ended before. It is not polled any more after that.
-    pub(crate) async fn until_it_ends<T>(&self, future: impl Future<Output = T>) -> Result<T, Loss> {
-        self.loss.or(future).await
+    /// Runs `future` until it completes or the connection ends. `future` is never polled after the connection has ended.
+    pub(crate) async fn run_until_lost<T>(&self, future: impl Future<Output = T>) -> Result<T, Loss> {
+        self.loss.run_until_lost(future).await
     }
 
-    /// Gives it up.
-    pub(crate) fn give_up(&self, why: &dyn fmt::Display) {
-        if self.loss.note(Loss::Connection) {
+    /// Closes the connection and logs the reason. The session stays alive.
+    pub(crate) fn close(&self, why: &dyn fmt::Display) {
+        if self.loss.record(Loss::Connection) {
             tracing::debug!(server = self.server, "closing the connection to ZooKeeper: {why}");
         }
         self.task.abort();
     }
 
-    /// Sends one request, or several at once, and waits for the answer: not beyond the deadline, and not beyond `share`, after
-    /// which the connection is given up. Returns when it was sent beside the answer.
+    /// Sends one request, or several pipelined requests, and returns the response and the send time. Waits until `deadline` or for
+    /// `request_timeout`, whichever ends first. If `request_timeout` elapses first, the connection is closed.
     ///
     /// # Cancel safety
     ///
-    /// What was sent is executed all the same.
-    pub(crate) async fn ask<T, F>(
+    /// The server still executes a request that was already sent.
+    pub(crate) async fn send<T, F>(
         &self,
         clock: &dyn Clock,
-        share: Duration,
+        request_timeout: Duration,
         deadline: Deadline,
         request: impl FnOnce(zk::Client) -> F,
     ) -> Result<(T, Moment), Failure>
@@ -183,34 +183,34 @@ impl Connection {
             return Err(self.failure(loss));
         }
         let sent_at = clock.now();
-        let limit = deadline.at_most(share);
-        let answer = limit.bound("wait for ZooKeeper's response", async {
+        let limit = deadline.at_most(request_timeout);
+        let response = limit.bound("wait for ZooKeeper's response", async {
             tokio::select! {
                 biased;
-                answer = request(self.client.clone()) => answer,
+                response = request(self.client.clone()) => response,
                 loss = self.ended() => Err(self.failure(loss)),
             }
         });
-        match answer.await {
-            Ok(Ok(answer)) => {
-                self.session.is_alive(sent_at);
-                Ok((answer, sent_at))
+        match response.await {
+            Ok(Ok(response)) => {
+                self.session.record_response(sent_at);
+                Ok((response, sent_at))
             }
             Ok(Err(failure)) => {
-                if failure.is_answer() {
-                    self.session.is_alive(sent_at);
+                if failure.is_server_response() {
+                    self.session.record_response(sent_at);
                 } else if failure.is_expiry() {
-                    self.loss.note(Loss::Session);
+                    self.loss.record(Loss::Session);
                     self.task.abort();
                 } else {
-                    self.give_up(&failure);
+                    self.close(&failure);
                 }
                 Err(failure)
             }
-            Err(late) if limit == deadline => Err(late.into()),
+            Err(expired) if limit == deadline => Err(expired.into()),
             Err(_) => {
-                let failure = Failure::Silent(self.server.clone(), share);
-                self.give_up(&failure);
+                let failure = Failure::Silent(self.server.clone(), request_timeout);
+                self.close(&failure);
                 Err(failure)
             }
         }
@@ -224,19 +224,19 @@ impl Connection {
     }
 }
 
-impl Default for Ending {
+impl Default for LossSignal {
     fn default() -> Self {
         Self { loss: watch::Sender::new(None), gate: Arc::default() }
     }
 }
 
-impl Ending {
+impl LossSignal {
     fn gate(&self) -> MutexGuard<'_, ()> {
         self.gate.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes how the connection ended, unless that is known already.
-    fn note(&self, found: Loss) -> bool {
+    /// Records how the connection ended. Returns `false` if a loss was already recorded.
+    fn record(&self, found: Loss) -> bool {
         let _gate = self.gate();
         self.loss.send_if_modified(|loss| {
             let first = loss.is_none();
@@ -245,11 +245,11 @@ impl Ending {
         })
     }
 
-    fn known(&self) -> Option<Loss> {
+    fn get(&self) -> Option<Loss> {
         *self.loss.borrow()
     }
 
-    async fn noted(&self) -> Loss {
+    async fn recorded(&self) -> Loss {
         let mut loss = self.loss.subscribe();
         match loss.wait_for(Option::is_some).await {
             Ok(loss) => loss.unwrap_or(Loss::Connection),
@@ -257,14 +257,14 @@ impl Ending {
         }
     }
 
-    async fn or<T>(&self, future: impl Future<Output = T>) -> Result<T, Loss> {
-        let (mut noted, mut future) = (pin!(self.noted()), pin!(future));
+    async fn run_until_lost<T>(&self, future: impl Future<Output = T>) -> Result<T, Loss> {
+        let (mut recorded, mut future) = (pin!(self.recorded()), pin!(future));
         poll_fn(|cx| {
-            if let Poll::Ready(loss) = noted.as_mut().poll(cx) {
+            if let Poll::Ready(loss) = recorded.as_mut().poll(cx) {
                 return Poll::Ready(Err(loss));
             }
             let _gate = self.gate();
-            match self.known() {
+            match self.get() {
                 Some(loss) => Poll::Ready(Err(loss)),
                 None => future.as_mut().poll(cx).map(Ok),
             }
@@ -281,18 +281,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_polled_once_the_end_is_noted() {
-        let ending = Ending::default();
+    fn future_is_not_polled_after_connection_loss() {
+        let signal = LossSignal::default();
         let polled = AtomicBool::new(false);
-        let mut waiting = pin!(ending.or(poll_fn(|_| {
+        let mut waiting = pin!(signal.run_until_lost(poll_fn(|_| {
             polled.store(true, Ordering::SeqCst);
-            assert!(ending.gate.try_lock().is_err(), "the end can be noted while it is polled");
+            assert!(signal.gate.try_lock().is_err(), "the end can be noted while it is polled");
             Poll::<()>::Pending
         })));
         let mut cx = Context::from_waker(Waker::noop());
         assert!(waiting.as_mut().poll(&mut cx).is_pending());
         assert!(polled.swap(false, Ordering::SeqCst));
-        assert!(ending.note(Loss::Session) && !ending.note(Loss::Connection));
+        assert!(signal.record(Loss::Session) && !signal.record(Loss::Connection));
         assert_eq!(waiting.as_mut().poll(&mut cx), Poll::Ready(Err(Loss::Session)));
         assert!(!polled.load(Ordering::SeqCst));
     }

@@ -1,4 +1,4 @@
-//! Diagnoses a failed connection. The client library hides the cause, so this module connects again without it.
+//! Diagnoses a failed connection. The client library hides the cause, so this module connects again without the library.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use tokio_rustls::TlsConnector;
 
 use crate::host::Host;
 
-/// How long looking may take.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// The timeout for the diagnostic connection.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Describes why `host` cannot be used.
 ///
@@ -19,12 +19,12 @@ const PATIENCE: Duration = Duration::from_secs(1);
 ///
 /// Dropping the future has no effect.
 pub(crate) async fn of(host: &Host, tls: Option<&ClientTls>) -> String {
-    let found = Deadline::after(PATIENCE).bound("a connection", look(host, tls)).await;
-    let found = found.unwrap_or_else(|_| format!("it does not answer in {PATIENCE:?}"));
+    let found = Deadline::after(PROBE_TIMEOUT).bound("a connection", probe(host, tls)).await;
+    let found = found.unwrap_or_else(|_| format!("it does not answer in {PROBE_TIMEOUT:?}"));
     format!("{host}: {found}")
 }
 
-async fn look(host: &Host, tls: Option<&ClientTls>) -> String {
+async fn probe(host: &Host, tls: Option<&ClientTls>) -> String {
     let stream = match TcpStream::connect((host.name.as_str(), host.port)).await {
         Ok(stream) => stream,
         Err(error) => return error.to_string(),

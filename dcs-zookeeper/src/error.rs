@@ -10,21 +10,21 @@ use zookeeper_client as zk;
 /// The name of the store in errors.
 pub(crate) const STORE: &str = "zookeeper";
 
-/// Why a request has no useful answer.
+/// The reason that a request failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum Failure {
-    /// The client library, or the server through it.
+    /// An error from the client library, or a server error that the library returned.
     #[error(transparent)]
     Client(#[from] zk::Error),
-    /// The connection ended while the request was under way.
+    /// The connection ended while the request was in flight.
     #[error("the connection to {0} was lost")]
     Lost(String),
-    /// Nothing was heard for as long as a server may take.
+    /// The server did not respond within the request timeout.
     #[error("no answer from {0} in {1:?}")]
     Silent(String, Duration),
-    /// The caller's time was over.
+    /// The caller's deadline expired.
     #[error(transparent)]
-    Late(#[from] DeadlineExpired),
+    Expired(#[from] DeadlineExpired),
     /// Nothing was sent: no server can be reached.
     #[error("no server can be reached: {0}")]
     Unreachable(String),
@@ -34,13 +34,13 @@ pub(crate) enum Failure {
     /// Nothing was sent: the certificates cannot be used.
     #[error(transparent)]
     Tls(Arc<TlsError>),
-    /// Every server refused who we say we are.
+    /// The servers rejected the client's credentials.
     #[error("the server refused our credentials (`auth_data`)")]
     Credentials,
-    /// Our session ended, and it is not known whose place the lock's node took.
+    /// The outcome or the lock's ownership is uncertain, for example because the replaced lock node may have been another member's.
     #[error("{0}")]
-    Unproved(&'static str),
-    /// An answer that makes no sense.
+    Uncertain(&'static str),
+    /// The response is incomplete or does not match the request.
     #[error("{0}")]
     Malformed(&'static str),
     /// The request is too large to be sent.
@@ -49,13 +49,13 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
-    /// The whole table.
-    pub(crate) fn judge(&self) -> (ErrorKind, Fate) {
+    /// Returns the error kind, and whether a write may have been applied.
+    pub(crate) fn classify(&self) -> (ErrorKind, Fate) {
         use ErrorKind::{Denied, Malformed, Misconfigured, Unavailable};
         use Fate::{NotApplied, Unknown};
         match self {
-            Self::Client(error) => judge(error),
-            Self::Lost(_) | Self::Silent(..) | Self::Late(_) | Self::Unproved(_) => (Unavailable, Unknown),
+            Self::Client(error) => classify(error),
+            Self::Lost(_) | Self::Silent(..) | Self::Expired(_) | Self::Uncertain(_) => (Unavailable, Unknown),
             Self::Unreachable(_) | Self::NoHosts(_) => (Unavailable, NotApplied),
             Self::Tls(_) | Self::TooLarge(_) => (Misconfigured, NotApplied),
             Self::Credentials => (Denied, NotApplied),
@@ -63,8 +63,8 @@ impl Failure {
         }
     }
 
-    /// Whether the server answered. Then it is not the connection that failed.
-    pub(crate) fn is_answer(&self) -> bool {
+    /// Returns whether this error is a response from the server, which means that the connection still works.
+    pub(crate) fn is_server_response(&self) -> bool {
         match self {
             Self::Client(error) => !matches!(
                 error,
@@ -83,14 +83,14 @@ impl Failure {
         }
     }
 
-    /// Whether it says that the session is gone.
+    /// Returns whether the server reported the session as expired.
     pub(crate) fn is_expiry(&self) -> bool {
         matches!(self, Self::Client(zk::Error::SessionExpired))
     }
 
-    /// The same as an error of `operation`.
+    /// Converts this failure into a `dcs_core` error for `operation`.
     pub(crate) fn during(self, operation: &'static str) -> Error {
-        let (kind, fate) = self.judge();
+        let (kind, fate) = self.classify();
         let error = Error::new(STORE, operation, kind, fate);
         match self {
             Self::Client(zk::Error::Unimplemented) => {
@@ -102,21 +102,21 @@ impl Failure {
     }
 }
 
-/// What the client library says.
-fn judge(error: &zk::Error) -> (ErrorKind, Fate) {
+/// Classifies an error of the client library.
+fn classify(error: &zk::Error) -> (ErrorKind, Fate) {
     use ErrorKind::{Denied, HandleGone, Malformed, Misconfigured, Unavailable};
     use Fate::{NotApplied, Unknown};
     match error {
-        // The server, or the client in its name, says that the session is over. It executes nothing for it any more.
+        // The server, or the library on its behalf, reports the session as expired. No further request of that session is executed.
         zk::Error::SessionExpired => (HandleGone, NotApplied),
-        // Another connection of ours has the session; this one's requests are refused.
+        // The session has moved to another connection, so the server rejects requests on this one.
         zk::Error::SessionMoved => (Unavailable, NotApplied),
         zk::Error::NoAuth | zk::Error::AuthFailed => (Denied, NotApplied),
         // Nothing was sent.
         zk::Error::NoHosts | zk::Error::Timeout => (Unavailable, NotApplied),
-        // The server refuses to work now.
+        // The server is temporarily unable to handle the request.
         zk::Error::NotReadOnly | zk::Error::Throttled | zk::Error::NoWatcher => (Unavailable, NotApplied),
-        // The server refuses such a request.
+        // The server rejects the request as invalid or unsupported.
         zk::Error::BadArguments(_)
         | zk::Error::InvalidAcl
         | zk::Error::QuotaExceeded
@@ -125,9 +125,9 @@ fn judge(error: &zk::Error) -> (ErrorKind, Fate) {
         | zk::Error::NoChildrenForEphemerals
         | zk::Error::NotEmpty
         | zk::Error::ReconfigDisabled => (Misconfigured, NotApplied),
-        // Conditions that did not hold. Callers make outcomes of them; where none was expected, the answer makes no sense.
+        // Failed preconditions. Callers that expect them handle them as results; anywhere else the response is malformed.
         zk::Error::NoNode | zk::Error::NodeExists | zk::Error::BadVersion => (Malformed, NotApplied),
-        // Sent, or perhaps sent. Codes that the client does not know are those of servers in trouble.
+        // The request was sent or may have been sent. Unknown error codes indicate a failing server.
         zk::Error::ConnectionLoss
         | zk::Error::ClientClosed
         | zk::Error::RuntimeInconsistent
@@ -135,7 +135,7 @@ fn judge(error: &zk::Error) -> (ErrorKind, Fate) {
         | zk::Error::UnexpectedError(_)
         | zk::Error::UnexpectedErrorCode(_)
         | zk::Error::Custom(_) => (Unavailable, Unknown),
-        // Errors of a later version of the library.
+        // Variants added by a later version of the library.
         _ => (Unavailable, Unknown),
     }
 }
@@ -144,9 +144,9 @@ fn judge(error: &zk::Error) -> (ErrorKind, Fate) {
 mod tests {
     use super::*;
 
-    /// What servers answer, as the library reads it from their codes, is tried with real answers in `tests/specific/errors.rs`.
+    /// `tests/specific/errors.rs` covers the library's decoding of server error codes, using real protocol responses.
     #[test]
-    fn the_table_of_errors() {
+    fn failures_map_to_error_kind_and_fate() {
         use ErrorKind::{Denied, HandleGone, Malformed, Misconfigured, Unavailable};
         use Fate::{NotApplied, Unknown};
         let server = || "zk1:2181".to_owned();
@@ -177,12 +177,12 @@ mod tests {
             (Failure::TooLarge(1 << 20), Misconfigured, NotApplied),
         ];
         for (failure, kind, fate) in rows {
-            assert_eq!(failure.judge(), (kind, fate), "{failure:?}");
+            assert_eq!(failure.classify(), (kind, fate), "{failure:?}");
         }
     }
 
     #[test]
-    fn only_the_word_of_a_server_ends_a_session() {
+    fn session_expires_only_on_server_response() {
         for error in [zk::Error::ConnectionLoss, zk::Error::SessionMoved, zk::Error::AuthFailed, zk::Error::Timeout] {
             assert!(!Failure::from(error).is_expiry());
         }
@@ -191,13 +191,13 @@ mod tests {
     }
 
     #[test]
-    fn a_cause_is_told_once_and_with_what_to_do() {
-        let said = Failure::from(zk::Error::NoAuth).during("write a key").chain();
+    fn error_message_states_cause_once_with_hint() {
+        let message = Failure::from(zk::Error::NoAuth).during("write a key").chain();
         assert_eq!(
-            said,
+            message,
             "write a key in zookeeper: the store refused access: the server denies access; see `auth_data`, `cert` and the ACLs of the nodes"
         );
-        let said = Failure::Silent("zk1:2181".to_owned(), Duration::from_secs(3)).during("write a key").chain();
-        assert_eq!(said, "write a key in zookeeper: the store is not available: no answer from zk1:2181 in 3s");
+        let message = Failure::Silent("zk1:2181".to_owned(), Duration::from_secs(3)).during("write a key").chain();
+        assert_eq!(message, "write a key in zookeeper: the store is not available: no answer from zk1:2181 in 3s");
     }
 }

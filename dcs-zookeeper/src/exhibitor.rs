@@ -1,7 +1,7 @@
 //! Discovers the ZooKeeper servers through Exhibitor.
 //!
-//! `GET http://HOST:PORT/exhibitor/v1/cluster/list` of any of its hosts answers `{"servers": ["a", "b"], "port": 2181}`. The
-//! hosts that it names are asked next time, and those of the configuration if none of them answers.
+//! `GET http://HOST:PORT/exhibitor/v1/cluster/list` on any Exhibitor host returns `{"servers": ["a", "b"], "port": 2181}`. The next poll
+//! queries the returned hosts first, and falls back to the configured hosts if none of them responds.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -14,31 +14,31 @@ use crate::config::ExhibitorConfig;
 use crate::error::Failure;
 use crate::host::Host;
 
-/// How long one host may take.
-const PATIENCE: Duration = Duration::from_millis(3100);
-/// More than any list of servers has.
-const LARGEST_ANSWER: usize = 1 << 20;
+/// The timeout for a request to one Exhibitor host.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(3100);
+/// The maximum response size, which exceeds any real server list.
+const MAX_RESPONSE_SIZE: usize = 1 << 20;
 
-/// Asks Exhibitor.
+/// A client for Exhibitor that caches the server list.
 #[derive(Clone, Debug)]
 pub(crate) struct Exhibitor(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     config: ExhibitorConfig,
-    known: Mutex<Known>,
+    known: Mutex<ServerCache>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct ServerCache {
     servers: Vec<Host>,
-    /// When it is asked again.
+    /// When the next poll is due.
     due: Option<Instant>,
-    /// A request is in flight.
-    asking: bool,
+    /// Whether a background poll is in flight.
+    polling: bool,
 }
 
-/// What Exhibitor answers.
+/// The body of Exhibitor's response.
 #[derive(Debug, Deserialize)]
 struct List {
     servers: Vec<String>,
@@ -50,11 +50,11 @@ impl Exhibitor {
         Self(Arc::new(Inner { config, known: Mutex::default() }))
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn known(&self) -> MutexGuard<'_, ServerCache> {
         self.0.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The last known servers; queries Exhibitor if there are none yet.
+    /// Returns the cached servers, or queries Exhibitor if there are none yet.
     ///
     /// # Cancel safety
     ///
@@ -64,7 +64,7 @@ impl Exhibitor {
         if !known.is_empty() {
             return Ok(known);
         }
-        self.ask().await
+        self.fetch().await
     }
 
     /// Queries Exhibitor in the background, if a poll is due and none is running.
@@ -72,31 +72,31 @@ impl Exhibitor {
         {
             let mut known = self.known();
             let due = known.due.is_none_or(|due| due <= Instant::now());
-            if known.asking || !due || known.servers.is_empty() {
+            if known.polling || !due || known.servers.is_empty() {
                 return;
             }
-            known.asking = true;
+            known.polling = true;
         }
         let exhibitor = self.clone();
         tokio::spawn(async move {
-            if let Err(failure) = exhibitor.ask().await {
+            if let Err(failure) = exhibitor.fetch().await {
                 tracing::info!("{failure}; keeping the previous server list");
             }
             let mut known = exhibitor.known();
-            known.asking = false;
-            // A failure is not asked after again before its time either.
+            known.polling = false;
+            // A failed poll also waits a full interval before the next attempt.
             known.due = Some(Instant::now() + exhibitor.0.config.poll_interval);
         });
     }
 
-    async fn ask(&self) -> Result<Vec<Host>, Failure> {
+    async fn fetch(&self) -> Result<Vec<Host>, Failure> {
         let ExhibitorConfig { hosts, port, poll_interval } = &self.0.config;
         let mut named: Vec<String> = self.known().servers.iter().map(|host| host.name.clone()).collect();
         let mut configured = hosts.clone();
         fastrand::shuffle(&mut named);
         fastrand::shuffle(&mut configured);
         configured.retain(|host| !named.contains(host));
-        let client = reqwest::Client::builder().timeout(PATIENCE).no_proxy().build();
+        let client = reqwest::Client::builder().timeout(REQUEST_TIMEOUT).no_proxy().build();
         let client = client.map_err(|error| Failure::NoHosts(format!("waiting on exhibitor: {error}")))?;
         let mut problem = "no host".to_owned();
         for host in named.into_iter().chain(configured) {
@@ -109,7 +109,7 @@ impl Exhibitor {
             };
             match list(&client, &host).await {
                 Ok(servers) => {
-                    self.take(&servers, *poll_interval);
+                    self.store_servers(&servers, *poll_interval);
                     return Ok(servers);
                 }
                 Err(wrong) => problem = format!("{host}: {wrong}"),
@@ -118,7 +118,7 @@ impl Exhibitor {
         Err(Failure::NoHosts(format!("waiting on exhibitor: {problem}")))
     }
 
-    fn take(&self, servers: &[Host], interval: Duration) {
+    fn store_servers(&self, servers: &[Host], interval: Duration) {
         let mut known = self.known();
         known.due = Some(Instant::now() + interval);
         if known.servers != servers {
@@ -134,7 +134,7 @@ async fn list(client: &reqwest::Client, host: &Host) -> Result<Vec<Host>, String
     let mut response = client.get(url).send().await.and_then(reqwest::Response::error_for_status).map_err(chain)?;
     let mut body = Vec::new();
     while let Some(piece) = response.chunk().await.map_err(chain)? {
-        answer::extend(&mut body, &piece, LARGEST_ANSWER).map_err(|error| error.to_string())?;
+        answer::extend(&mut body, &piece, MAX_RESPONSE_SIZE).map_err(|error| error.to_string())?;
     }
     let List { mut servers, port } =
         serde_json::from_slice(&body).map_err(|error| format!("its response is not a server list: {error}"))?;

@@ -1,4 +1,4 @@
-//! The sections `zookeeper` and `exhibitor`: one store, whose servers are listed by the configuration or by Exhibitor.
+//! Factories for the `zookeeper` and `exhibitor` sections. Both open the same store and differ only in the source of the server list.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::{Config, ZooKeeper};
 pub struct ZooKeeperFactory;
 
 impl ZooKeeperFactory {
-    /// The factory, for [`Registry::with`](dcs_core::registry::Registry::with).
+    /// Creates the factory, for [`Registry::with`](dcs_core::registry::Registry::with).
     pub const fn new() -> Self {
         Self
     }
@@ -58,7 +58,7 @@ impl Factory for ZooKeeperFactory {
 pub struct ExhibitorFactory;
 
 impl ExhibitorFactory {
-    /// The factory, for [`Registry::with`](dcs_core::registry::Registry::with).
+    /// Creates the factory, for [`Registry::with`](dcs_core::registry::Registry::with).
     pub const fn new() -> Self {
         Self
     }
@@ -96,7 +96,7 @@ impl Factory for ExhibitorFactory {
     }
 }
 
-/// Reads one of the two sections.
+/// The parser for the `zookeeper` or the `exhibitor` section.
 type Read = fn(&Map<String, Value>) -> Result<Config, OptionError>;
 
 fn open(config: &StoreConfig, read: Read) -> Result<Box<dyn Backend>, OpenError> {

@@ -4,19 +4,19 @@ use std::fmt;
 
 use dcs_core::host_port::{self, Bracketed};
 
-/// The port if none is given.
+/// ZooKeeper's default client port.
 pub(crate) const DEFAULT_PORT: u16 = 2181;
 
-/// One server by name or address.
+/// A server's host name or IP address, and its port.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Host {
-    /// Without brackets.
+    /// The host name or IP address, without IPv6 brackets.
     pub(crate) name: String,
     pub(crate) port: u16,
 }
 
 impl Host {
-    /// Reads `host`, `host:port`, `[::1]`, `[::1]:port` or a bare IPv6 address.
+    /// Parses `host`, `host:port`, `[::1]`, `[::1]:port` or a bare IPv6 address.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let (name, port) = host_port::split_or_ipv6(text.trim())?;
         if port.is_some() && name.contains(':') && !text.trim().starts_with('[') {
@@ -26,7 +26,7 @@ impl Host {
         Self::new(name, port)
     }
 
-    /// A name without a port in it, and a port.
+    /// Validates `name`, which must not include a port, and combines it with `port`.
     pub(crate) fn new(name: &str, port: u16) -> Result<Self, String> {
         if name.is_empty() {
             return Err("the name of the host is missing".to_owned());
@@ -50,7 +50,7 @@ impl fmt::Debug for Host {
     }
 }
 
-/// Reads a port.
+/// Parses a port number from 1 to 65535.
 pub(crate) fn parse_port(text: &str) -> Result<u16, String> {
     host_port::port(text.trim())
 }
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_read_with_and_without_port_and_brackets() {
+    fn hosts_parse_with_optional_port_and_brackets() {
         let cases = [
             ("zk1", "zk1:2181"),
             ("zk1:2182", "zk1:2182"),
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_host_is_refused_in_words() {
+    fn invalid_hosts_are_rejected_with_a_reason() {
         let cases = [
             ("", "the name of the host is missing"),
             (":2181", "the name of the host is missing"),

@@ -1,6 +1,6 @@
 //! Detects a restored or wiped ensemble.
 //!
-//! The client library does not expose the ensemble's zxid, so this module uses those of the nodes. The highest zxid of a subtree never
+//! The client library does not expose the ensemble's zxid, so this module uses the zxids of the nodes. The highest zxid of a subtree never
 //! decreases: a write raises the node's `mzxid`, and a deletion raises its parent's `pzxid`.
 
 use dcs_core::Deadline;
@@ -12,25 +12,25 @@ use crate::store::ZooKeeper;
 use crate::tree::Node;
 
 impl ZooKeeper {
-    /// Reads everything below `prefix`, and reports a rollback if the nodes show one.
+    /// Reads all nodes below `prefix`, and reports a rollback if their zxids show one.
     pub(crate) async fn load_checked(&self, prefix: &str, deadline: Deadline) -> Result<Vec<Node>, Failure> {
         let path = self.path(prefix.trim_end_matches('/'));
         let baseline = self.detector.baseline(&self.path(prefix));
         let mut nodes = self.load(prefix, deadline).await?;
         if self.evidence(&baseline, &path, &nodes, deadline).await?.is_some() {
-            // A deposed leader answers `sync` without a quorum, so the read may be stale.
+            // A deposed ZooKeeper leader responds to `sync` without a quorum, so the read may be stale.
             self.reach_quorum(&path, deadline).await?;
             nodes = self.load(prefix, deadline).await?;
             if let Some(evidence) = self.evidence(&baseline, &path, &nodes, deadline).await? {
                 self.detector.report(baseline.rollbacks(), &evidence);
             }
         }
-        // A load may take several requests. It certainly includes only what was seen before it began.
+        // A load may take several requests, so it is only guaranteed to include changes that were seen before it began.
         self.detector.record(&baseline, baseline.highest(), revisions(&nodes));
         Ok(nodes)
     }
 
-    /// Records an own write that was sent at the rollback count `rollbacks`.
+    /// Records a write by this client. `rollbacks` is the rollback count when the write was sent.
     pub(crate) fn record_write(&self, rollbacks: u64, path: &str, stat: &zk::Stat) {
         self.detector.record_change(rollbacks, path, number(stat.mzxid));
     }
@@ -47,7 +47,7 @@ impl ZooKeeper {
         Ok(now.map(|now| format!("the last zxid of {path} went back from {seen:#x} to {now:#x}")))
     }
 
-    /// The last change of the node at `path`, or of its nearest existing ancestor. `None` if the ACLs hide that node.
+    /// Returns the last zxid of the node at `path`, or of its nearest existing ancestor. Returns `None` if the ACLs hide that node.
     async fn last_change_at_or_above(&self, path: &str, deadline: Deadline) -> Result<Option<u64>, Failure> {
         let ancestors = path.rmatch_indices('/').map(|(at, _)| &path[..at.max(1)]);
         for path in [path].into_iter().chain(ancestors).collect::<Vec<_>>() {
@@ -79,12 +79,12 @@ fn revisions(nodes: &[Node]) -> impl Iterator<Item = (&str, u64)> {
     nodes.iter().map(|node| (node.path.as_str(), number(node.stat.mzxid)))
 }
 
-/// The zxid of the last change to a node or to its list of children.
+/// Returns the zxid of the last change to a node or to its list of children.
 fn last_change(stat: &zk::Stat) -> u64 {
     number(stat.mzxid.max(stat.pzxid))
 }
 
-/// ZooKeeper uses -1 for "none".
+/// Converts a zxid to an unsigned number. ZooKeeper's -1 for "none" becomes zero.
 fn number(zxid: i64) -> u64 {
     u64::try_from(zxid).unwrap_or_default()
 }

@@ -19,49 +19,49 @@ use dcs_core::model::HandleId;
 use dcs_core::{Handle, LeaderLease, Moment};
 use zookeeper_client::SessionInfo;
 
-/// What a follower of ZooKeeper's leader may hold back of the news that a session is alive: half a tick, which is one
-/// second with the usual `tickTime` of two.
-const RELAY: Duration = Duration::from_secs(1);
+/// The longest that a ZooKeeper follower delays reporting a live session to its leader: half a tick, which is one second with the usual
+/// `tickTime` of two seconds.
+const MAX_REPORT_DELAY: Duration = Duration::from_secs(1);
 
-/// A session.
+/// A ZooKeeper session and the leader lease that is derived from it.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) id: i64,
-    /// What resumes it.
+    /// The ID and password needed to resume the session on another connection.
     pub(crate) info: SessionInfo,
-    /// The ttl that was asked for.
-    pub(crate) asked: Duration,
-    proof: Mutex<Proof>,
-    /// The locks whose node a transaction may have replaced, while it is not known whose node that was.
+    /// The session timeout that the client requested, which is the ttl.
+    pub(crate) requested_timeout: Duration,
+    liveness: Mutex<Liveness>,
+    /// The lock keys with an unresolved replacement: a transaction may have replaced the node, and its previous owner is unknown.
     replacing: Mutex<HashSet<String>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Proof {
-    /// When the last request was sent that a server answered.
-    heard: Moment,
-    /// What the last connection was granted: every server clamps the session by its own limits, at every connect.
+struct Liveness {
+    /// The send time of the latest request that received a response.
+    last_contact: Moment,
+    /// The session timeout granted on the latest connection. Each server applies its own limits at every connect.
     granted: Duration,
-    /// How long it certainly lives after it was last heard of on that connection.
+    /// How long the session is guaranteed to live after a confirmed request on that connection.
     lifetime: Duration,
     lease: LeaderLease,
 }
 
-impl Proof {
+impl Liveness {
     fn new(granted: Duration, idle: Duration, sent_at: Moment) -> Self {
         let lifetime = lifetime(granted, idle);
-        Self { heard: sent_at, granted, lifetime, lease: LeaderLease::granted(sent_at, lifetime) }
+        Self { last_contact: sent_at, granted, lifetime, lease: LeaderLease::granted(sent_at, lifetime) }
     }
 
-    fn is_resumed(&mut self, granted: Duration, idle: Duration, sent_at: Moment) {
+    fn record_resume(&mut self, granted: Duration, idle: Duration, sent_at: Moment) {
         self.granted = granted;
         self.lifetime = lifetime(granted, idle);
         self.lease = self.lease.shortened_to(self.lifetime);
-        self.is_proved(sent_at);
+        self.extend_lease(sent_at);
     }
 
-    fn is_proved(&mut self, sent_at: Moment) -> LeaderLease {
-        self.heard = self.heard.max(sent_at);
+    fn extend_lease(&mut self, sent_at: Moment) -> LeaderLease {
+        self.last_contact = self.last_contact.max(sent_at);
         let lease = LeaderLease::granted(sent_at, self.lifetime);
         self.lease = self.lease.latest(lease);
         lease
@@ -69,24 +69,24 @@ impl Proof {
 }
 
 impl Session {
-    /// A session that a connection at `sent_at` made. `granted` is what the server gave it; `idle` is the longest time for
-    /// which the client says nothing to a server.
-    pub(crate) fn new(info: SessionInfo, asked: Duration, granted: Duration, idle: Duration, sent_at: Moment) -> Self {
-        let proof = Proof::new(asked.min(granted), idle, sent_at);
-        Self { id: info.id().0, info, asked, proof: Mutex::new(proof), replacing: Mutex::default() }
+    /// Creates a session from a connect request that was sent at `sent_at`. `granted` is the timeout that the server granted, and `idle`
+    /// is the client's ping interval.
+    pub(crate) fn new(info: SessionInfo, requested_timeout: Duration, granted: Duration, idle: Duration, sent_at: Moment) -> Self {
+        let liveness = Liveness::new(requested_timeout.min(granted), idle, sent_at);
+        Self { id: info.id().0, info, requested_timeout, liveness: Mutex::new(liveness), replacing: Mutex::default() }
     }
 
-    /// A connection at `sent_at` has resumed it, and from now on it lives as long as that connection was granted. Returns
-    /// what it was granted before.
-    pub(crate) fn is_resumed(&self, granted: Duration, idle: Duration, sent_at: Moment) -> Duration {
-        let mut proof = self.proof();
-        let before = proof.granted;
-        proof.is_resumed(self.asked.min(granted), idle, sent_at);
+    /// Records that a connect request sent at `sent_at` resumed the session. The timeout granted on that connection applies from now on.
+    /// Returns the previously granted timeout.
+    pub(crate) fn record_resume(&self, granted: Duration, idle: Duration, sent_at: Moment) -> Duration {
+        let mut liveness = self.liveness();
+        let before = liveness.granted;
+        liveness.record_resume(self.requested_timeout.min(granted), idle, sent_at);
         before
     }
 
-    fn proof(&self) -> MutexGuard<'_, Proof> {
-        self.proof.lock().unwrap_or_else(PoisonError::into_inner)
+    fn liveness(&self) -> MutexGuard<'_, Liveness> {
+        self.liveness.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn handle_id(&self) -> HandleId {
@@ -94,31 +94,31 @@ impl Session {
     }
 
     pub(crate) fn handle(&self) -> Handle {
-        Handle { id: self.handle_id(), lease: self.proof().lease }
+        Handle { id: self.handle_id(), lease: self.liveness().lease }
     }
 
-    /// When a request was sent that was the last to be answered.
-    pub(crate) fn heard(&self) -> Moment {
-        self.proof().heard
+    /// Returns the send time of the latest request that received a response.
+    pub(crate) fn last_contact(&self) -> Moment {
+        self.liveness().last_contact
     }
 
-    /// A request that was sent at `sent_at` was answered.
-    pub(crate) fn is_alive(&self, sent_at: Moment) {
-        let mut proof = self.proof();
-        proof.heard = proof.heard.max(sent_at);
+    /// Records a response to a request that was sent at `sent_at`. Does not extend the lease.
+    pub(crate) fn record_response(&self, sent_at: Moment) {
+        let mut liveness = self.liveness();
+        liveness.last_contact = liveness.last_contact.max(sent_at);
     }
 
-    /// A request that was sent at `sent_at` was answered by a majority, which would have refused it if the session were gone.
-    pub(crate) fn is_proved(&self, sent_at: Moment) -> LeaderLease {
-        self.proof().is_proved(sent_at)
+    /// Extends the lease after a quorum processed a request sent at `sent_at`. The quorum would have rejected an expired session.
+    pub(crate) fn extend_lease(&self, sent_at: Moment) -> LeaderLease {
+        self.liveness().extend_lease(sent_at)
     }
 
-    /// From now until [`Session::has_replaced`] it is not known whose node the lock `key` replaced.
-    pub(crate) fn begins_to_replace(&self, key: &str) {
+    /// Marks the replacement of the lock node `key` as unresolved until [`Session::resolve_replacement`] is called.
+    pub(crate) fn begin_replacement(&self, key: &str) {
         self.replacing().insert(key.to_owned());
     }
 
-    pub(crate) fn has_replaced(&self, key: &str) {
+    pub(crate) fn resolve_replacement(&self, key: &str) {
         self.replacing().remove(key);
     }
 
@@ -131,17 +131,17 @@ impl Session {
     }
 }
 
-/// A session as the contract names it: its number, as other agents read it from the nodes.
+/// Converts a session ID into a handle: the decimal number that other agents read from a node's `ephemeralOwner`.
 pub(crate) fn handle_id(session: i64) -> HandleId {
     HandleId::new(session.to_string())
 }
 
-/// What a proof of a session is worth: `granted`, less the age that the last news of it may have at ZooKeeper's leader.
+/// Returns the lease duration: `granted` minus the maximum age of the last session report at ZooKeeper's leader.
 ///
 /// A session is kept alive by its server's report to the leader every half tick, not by the requests that the leader executes. If the
 /// server is partitioned right after a request, the leader's last report can be as old as the client's last ping plus half a tick.
 fn lifetime(granted: Duration, idle: Duration) -> Duration {
-    granted.saturating_sub(idle).saturating_sub(RELAY.min(granted / 4))
+    granted.saturating_sub(idle).saturating_sub(MAX_REPORT_DELAY.min(granted / 4))
 }
 
 #[cfg(test)]
@@ -151,39 +151,39 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn a_proof_is_worth_less_than_the_session_by_what_the_leader_may_not_have_heard() {
+    fn lease_subtracts_ping_interval_and_report_delay() {
         assert_eq!(lifetime(30 * SECOND, 2 * SECOND), 27 * SECOND);
         assert_eq!(lifetime(2 * SECOND, SECOND), SECOND / 2);
         assert_eq!(lifetime(SECOND, 2 * SECOND), Duration::ZERO);
     }
 
-    fn worth(lease: LeaderLease) -> Duration {
+    fn duration(lease: LeaderLease) -> Duration {
         lease.valid_until() - lease.sent_at()
     }
 
     #[test]
-    fn a_resumed_session_is_worth_what_its_last_connection_was_granted() {
+    fn resumed_session_uses_latest_granted_timeout() {
         let at = |seconds| Moment::from_origin(seconds * SECOND);
-        let mut proof = Proof::new(30 * SECOND, 2 * SECOND, at(0));
-        assert_eq!(worth(proof.is_proved(at(5))), 27 * SECOND);
-        proof.is_resumed(10 * SECOND, 2 * SECOND, at(6));
-        assert_eq!((proof.lease.sent_at(), proof.lease.valid_until()), (at(6), at(13)), "a longer proof was kept");
-        assert_eq!(worth(proof.is_proved(at(7))), 7 * SECOND);
-        // What the connection before was asked is answered only now.
-        assert_eq!(worth(proof.is_proved(at(4))), 7 * SECOND);
-        assert_eq!(proof.lease.sent_at(), at(7));
-        // It pings less often.
-        proof.is_resumed(10 * SECOND, 4 * SECOND, at(8));
-        assert_eq!(worth(proof.is_proved(at(8))), 5 * SECOND);
-        proof.is_resumed(30 * SECOND, 2 * SECOND, at(9));
-        assert_eq!(worth(proof.is_proved(at(9))), 27 * SECOND);
+        let mut liveness = Liveness::new(30 * SECOND, 2 * SECOND, at(0));
+        assert_eq!(duration(liveness.extend_lease(at(5))), 27 * SECOND);
+        liveness.record_resume(10 * SECOND, 2 * SECOND, at(6));
+        assert_eq!((liveness.lease.sent_at(), liveness.lease.valid_until()), (at(6), at(13)), "a longer proof was kept");
+        assert_eq!(duration(liveness.extend_lease(at(7))), 7 * SECOND);
+        // A response to a request from the previous connection arrives late.
+        assert_eq!(duration(liveness.extend_lease(at(4))), 7 * SECOND);
+        assert_eq!(liveness.lease.sent_at(), at(7));
+        // The ping interval increases.
+        liveness.record_resume(10 * SECOND, 4 * SECOND, at(8));
+        assert_eq!(duration(liveness.extend_lease(at(8))), 5 * SECOND);
+        liveness.record_resume(30 * SECOND, 2 * SECOND, at(9));
+        assert_eq!(duration(liveness.extend_lease(at(9))), 27 * SECOND);
     }
 
     #[test]
-    fn a_proof_that_was_sent_after_the_connection_began_is_shortened_too() {
+    fn resume_also_shortens_lease_from_later_request() {
         let at = |seconds| Moment::from_origin(seconds * SECOND);
-        let mut proof = Proof::new(30 * SECOND, 2 * SECOND, at(8));
-        proof.is_resumed(10 * SECOND, 2 * SECOND, at(6));
-        assert_eq!((proof.lease.sent_at(), proof.lease.valid_until()), (at(8), at(15)));
+        let mut liveness = Liveness::new(30 * SECOND, 2 * SECOND, at(8));
+        liveness.record_resume(10 * SECOND, 2 * SECOND, at(6));
+        assert_eq!((liveness.lease.sent_at(), liveness.lease.valid_until()), (at(8), at(15)));
     }
 }

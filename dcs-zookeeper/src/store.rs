@@ -19,22 +19,22 @@ use crate::config::{Config, Grant, Permission};
 use crate::connection::Connection;
 use crate::error::Failure;
 use crate::session::handle_id;
-use crate::tree::{self, Node, Reading, Shapes};
+use crate::tree::{self, Node, Shapes, SubtreeRead};
 use crate::watch::Watcher;
 
-/// What one request may have by default (`jute.maxbuffer`), less what it needs around the value.
-const LARGEST_VALUE: usize = (1 << 20) - (8 << 10);
+/// The maximum value size: the default request limit (`jute.maxbuffer`) minus room for the rest of the request.
+const MAX_VALUE_SIZE: usize = (1 << 20) - (8 << 10);
 
-/// How often a key may appear and vanish between the requests of one write.
-const MOST_ATTEMPTS: usize = 4;
+/// The maximum number of attempts per write when other clients create or delete the key concurrently.
+const MAX_ATTEMPTS: usize = 4;
 
-/// An ensemble of ZooKeeper servers, as one agent or control tool sees it.
+/// A client for a ZooKeeper ensemble, used by one agent or control tool.
 ///
-/// Connects when it is first asked for something. Needs a tokio runtime then.
+/// It connects on first use, which requires a tokio runtime.
 pub struct ZooKeeper {
     pub(crate) client: Client,
     section: &'static str,
-    /// In front of every key.
+    /// The chroot path that is prepended to every key.
     root: String,
     shapes: Shapes,
     pub(crate) watcher: Watcher,
@@ -50,7 +50,7 @@ impl fmt::Debug for ZooKeeper {
 }
 
 impl ZooKeeper {
-    /// A store at the servers of `config`. Nothing is sent yet.
+    /// Creates a client for the servers in `config`. Does not connect yet.
     pub fn new(config: Config, timing: Timing, clock: Arc<dyn Clock>) -> Self {
         let client = Client::new(&config, timing, Arc::clone(&clock));
         let watcher = Watcher::new(client.clone(), config.root.clone());
@@ -66,20 +66,20 @@ impl ZooKeeper {
         }
     }
 
-    /// Applies the credentials, the certificates and the ACLs of `config`, without losing the session. The servers stay those that the
-    /// store was made with.
+    /// Applies the credentials, certificates and ACLs of `config` without losing the session. The server list is not changed: the
+    /// store keeps the servers that it was created with.
     ///
     /// # Errors
     ///
-    /// The certificates cannot be used; then nothing changes.
+    /// Returns an error, and changes nothing, if the certificates cannot be used.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future means that nothing changes.
+    /// Dropping the future leaves the settings unchanged.
     pub async fn set_access(&self, config: &Config) -> Result<(), dcs_core::tls::TlsError> {
         let access = config.access.clone();
         if let Some(tls) = access.tls.clone().filter(|tls| self.client.access().tls.as_ref() != Some(tls)) {
-            // A broken file must not cost a connection that works. What cannot be judged now shows at the next connection.
+            // A broken file must not replace a working connection. Problems that this check misses surface at the next connection.
             let made = tokio::task::spawn_blocking(move || tls.config()).await;
             made.map_or(Ok(()), |made| made.map(drop))?;
         }
@@ -90,35 +90,35 @@ impl ZooKeeper {
         Ok(())
     }
 
-    /// The server in use, as `host:port`, for logs and tests. Nothing before the first request and after a failure.
+    /// Returns the current server as `host:port`, for logs and tests. Returns `None` before the first request and after a failure.
     pub fn server(&self) -> Option<String> {
         self.client.server()
     }
 
-    /// Where `key` is in ZooKeeper.
+    /// Returns the ZooKeeper path of `key`, including the chroot.
     pub(crate) fn path(&self, key: &str) -> String {
         format!("{}{key}", self.root)
     }
 
-    /// The node as the contract wants to see it.
+    /// Converts a node into an [`Entry`].
     pub(crate) fn entry(&self, node: Node) -> Entry {
         let Node { path, data, stat } = node;
         let key = path.strip_prefix(&self.root).unwrap_or(&path).to_owned();
         Entry { key, value: data, revision: revision_of(&stat), handle: handle_of(&stat) }
     }
 
-    /// What every new node allows to whom.
+    /// Returns the ACL for newly created nodes.
     pub(crate) fn acls(&self) -> Acls {
         Acls(self.client.access().acls.iter().map(acl).collect())
     }
 
-    /// Reads one node, and says on which connection.
-    pub(crate) async fn look_at(&self, key: &str, deadline: Deadline) -> Result<(Option<Node>, Arc<Connection>), Failure> {
+    /// Reads one node, and also returns the connection that served the read.
+    pub(crate) async fn read_node(&self, key: &str, deadline: Deadline) -> Result<(Option<Node>, Arc<Connection>), Failure> {
         let path = self.path(key);
         let path = path.as_str();
         self.client
             .read(deadline, |client| async move {
-                // The read behind a `sync` shows everything that was acknowledged before it.
+                // A read that follows a `sync` sees every write that was acknowledged before the `sync`.
                 let (synced, node) = futures::join!(client.sync(path), tree::node(&client, path));
                 synced?;
                 node
@@ -126,24 +126,24 @@ impl ZooKeeper {
             .await
     }
 
-    /// Reads everything below `prefix`. Both kinds of reads begin with a `sync`, sent together with the first questions: a
-    /// server may be behind the others, and it costs no time of its own.
+    /// Reads all nodes below `prefix`. Relaxed and linearizable reads both begin with a `sync`, because a server may lag behind the
+    /// others. The `sync` is pipelined with the first batch of reads, so it adds no round trip.
     pub(crate) async fn load(&self, prefix: &str, deadline: Deadline) -> Result<Vec<Node>, Failure> {
         let path = self.path(prefix.trim_end_matches('/'));
         let path = path.as_str();
-        let mut reading = Reading::of(path, self.shapes.of(path));
+        let mut reading = SubtreeRead::of(path, self.shapes.of(path));
         let mut first = true;
-        while let Some(questions) = reading.questions() {
-            let answers = self.client.read(deadline, |client| async move {
+        while let Some(ops) = reading.ops() {
+            let results = self.client.read(deadline, |client| async move {
                 if !first {
-                    return tree::ask(&client, questions).await;
+                    return tree::multi_read(&client, ops).await;
                 }
-                // The read behind a `sync` shows everything that was acknowledged before it.
-                let (synced, answers) = futures::join!(client.sync(path), tree::ask(&client, questions));
+                // A read that follows a `sync` sees every write that was acknowledged before the `sync`.
+                let (synced, results) = futures::join!(client.sync(path), tree::multi_read(&client, ops));
                 synced?;
-                answers
+                results
             });
-            reading.take(answers.await?.0)?;
+            reading.take(results.await?.0)?;
             first = false;
         }
         let nodes = reading.nodes();
@@ -151,19 +151,19 @@ impl ZooKeeper {
         Ok(nodes)
     }
 
-    /// Makes every node above `path` that is not there.
-    pub(crate) async fn make_parents(&self, connection: &Connection, path: &str, deadline: Deadline) -> Result<(), Failure> {
+    /// Creates all missing ancestors of `path`.
+    pub(crate) async fn create_parents(&self, connection: &Connection, path: &str, deadline: Deadline) -> Result<(), Failure> {
         let acls = self.acls();
-        let made = self.client.ask_on(connection, deadline, |client| async move {
+        let created = self.client.send_on(connection, deadline, |client| async move {
             let options = zk::CreateMode::Persistent.with_acls(acls.get());
             let parents = path.match_indices('/').map(|(at, _)| &path[..at]).filter(|parent| !parent.is_empty());
-            // All are sent at once, the topmost first.
-            let made: Vec<_> = parents.map(|parent| client.create(parent, b"", &options)).collect();
+            // Pipeline the creates, starting with the topmost ancestor.
+            let created: Vec<_> = parents.map(|parent| client.create(parent, b"", &options)).collect();
             let mut denied = None;
-            for made in futures::future::join_all(made).await {
-                match made {
+            for created in futures::future::join_all(created).await {
+                match created {
                     Ok(_) | Err(zk::Error::NodeExists) => denied = None,
-                    // Where we may not create anything, it may be there already: then the one below it can be made.
+                    // An ancestor that the ACLs forbid creating may already exist, in which case creating its child can still succeed.
                     Err(zk::Error::NoAuth) => denied = Some(zk::Error::NoAuth),
                     Err(zk::Error::NoNode) if denied.is_some() => {}
                     Err(error) => return Err(error.into()),
@@ -171,10 +171,10 @@ impl ZooKeeper {
             }
             denied.map_or(Ok(()), |denied| Err(denied.into()))
         });
-        made.await.map(drop)
+        created.await.map(drop)
     }
 
-    /// Creates a node of that kind, and what is above it.
+    /// Creates a node with the given `mode`, and any missing ancestors.
     async fn create(
         &self,
         connection: &Connection,
@@ -184,19 +184,19 @@ impl ZooKeeper {
         deadline: Deadline,
     ) -> Result<zk::Stat, Failure> {
         let create = async || {
-            let (writing, rollbacks) = (self.watcher.writes(connection, path), self.detector.count());
+            let (writing, rollbacks) = (self.watcher.begin_write(connection, path), self.detector.count());
             let acls = self.acls();
-            let made = self
-                .client
-                .ask_on(connection, deadline, |client| async move { Ok(client.create(path, value, &mode.with_acls(acls.get())).await?.0) });
-            let (stat, _) = made.await?;
+            let created = self.client.send_on(connection, deadline, |client| async move {
+                Ok(client.create(path, value, &mode.with_acls(acls.get())).await?.0)
+            });
+            let (stat, _) = created.await?;
             self.record_write(rollbacks, path, &stat);
             writing.applied(1, Some(revision_of(&stat)));
             Ok(stat)
         };
         match create().await {
             Err(Failure::Client(zk::Error::NoNode)) => {
-                self.make_parents(connection, path, deadline).await?;
+                self.create_parents(connection, path, deadline).await?;
                 create().await
             }
             outcome => outcome,
@@ -211,16 +211,16 @@ impl ZooKeeper {
         version: Option<i32>,
         deadline: Deadline,
     ) -> Result<zk::Stat, Failure> {
-        let (writing, rollbacks) = (self.watcher.writes(connection, path), self.detector.count());
-        let set = self.client.ask_on(connection, deadline, |client| async move { Ok(client.set_data(path, value, version).await?) });
+        let (writing, rollbacks) = (self.watcher.begin_write(connection, path), self.detector.count());
+        let set = self.client.send_on(connection, deadline, |client| async move { Ok(client.set_data(path, value, version).await?) });
         let (stat, _) = set.await?;
         self.record_write(rollbacks, path, &stat);
         writing.applied(1, Some(revision_of(&stat)));
         Ok(stat)
     }
 
-    /// Puts another kind of node in the place of the one that is there, if it still has `version`.
-    async fn exchange(
+    /// Atomically replaces the node at `path` with a new node of the given `mode`, if the node still has `version`.
+    async fn recreate(
         &self,
         connection: &Connection,
         path: &str,
@@ -229,29 +229,29 @@ impl ZooKeeper {
         mode: zk::CreateMode,
         deadline: Deadline,
     ) -> Result<(), Failure> {
-        let writing = self.watcher.writes(connection, path);
+        let writing = self.watcher.begin_write(connection, path);
         let acls = self.acls();
-        let exchanged = self.client.ask_on(connection, deadline, |client| async move {
+        let recreated = self.client.send_on(connection, deadline, |client| async move {
             let mut transaction = client.new_multi_writer();
             transaction.add_delete(path, version)?;
             transaction.add_create(path, value, &mode.with_acls(acls.get()))?;
             transaction.commit().await.map_err(zk::Error::from)?;
             Ok(())
         });
-        exchanged.await?;
+        recreated.await?;
         writing.applied(2, None);
         Ok(())
     }
 
-    /// Writes whatever is there, as a node of our session if `bound`, else as a permanent one.
+    /// Writes `key` unconditionally: as an ephemeral node of this session if `bound`, otherwise as a persistent node.
     async fn write(&self, connection: &Connection, key: &str, value: &[u8], bound: bool, deadline: Deadline) -> Result<Revision, Failure> {
         let path = self.path(key);
         let (mode, owner) = if bound { (zk::CreateMode::Ephemeral, connection.session.id) } else { (zk::CreateMode::Persistent, 0) };
-        for _ in 0..MOST_ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             match self.set(connection, &path, value, None, deadline).await {
                 Ok(stat) if stat.ephemeral_owner == owner => return Ok(revision_of(&stat)),
-                Ok(stat) => match self.exchange(connection, &path, value, Some(stat.version), mode, deadline).await {
-                    // Not every server tells what a transaction has created; the next round writes it again, and says.
+                Ok(stat) => match self.recreate(connection, &path, value, Some(stat.version), mode, deadline).await {
+                    // Some servers omit the new node's stat from a transaction response. The next iteration rewrites the node to get it.
                     Ok(()) | Err(Failure::Client(zk::Error::BadVersion | zk::Error::NoNode | zk::Error::NodeExists)) => {}
                     Err(failure) => return Err(failure),
                 },
@@ -263,16 +263,16 @@ impl ZooKeeper {
                 Err(failure) => return Err(failure),
             }
         }
-        Err(Failure::Unproved("the key was created or deleted concurrently on every attempt"))
+        Err(Failure::Uncertain("the key was created or deleted concurrently on every attempt"))
     }
 
-    /// The version of the node with `expected`, if that is still there.
+    /// Reads the node and checks whether it still has the revision `expected`.
     ///
-    /// The version alone, which is all that ZooKeeper compares, would also fit a node that was deleted and made again. So this
-    /// looks first; what is left is a node that is deleted, made and written as often again between this look and the
-    /// write behind it.
+    /// ZooKeeper compares only the version, which would also match a node that was deleted and recreated. This read narrows the race. It
+    /// still misses a node that is deleted, recreated and written up to the same version between this read and the conditional
+    /// write.
     async fn version_of(&self, key: &str, expected: &Revision, deadline: Deadline) -> Result<Found, Failure> {
-        Ok(match self.look_at(key, deadline).await?.0 {
+        Ok(match self.read_node(key, deadline).await?.0 {
             None => Found::Nothing,
             Some(node) if revision_of(&node.stat) == *expected => Found::Expected(node.stat),
             Some(_) => Found::Other,
@@ -280,7 +280,7 @@ impl ZooKeeper {
     }
 
     async fn put_if(&self, key: &str, value: &[u8], expect: Expect<'_>, deadline: Deadline) -> Result<Write, Failure> {
-        if value.len() > LARGEST_VALUE {
+        if value.len() > MAX_VALUE_SIZE {
             return Err(Failure::TooLarge(value.len()));
         }
         match expect {
@@ -297,11 +297,11 @@ impl ZooKeeper {
                 }
             }
             Expect::Revision(expected) => {
-                let Found::Expected(there) = self.version_of(key, expected, deadline).await? else { return Ok(Write::Refused) };
+                let Found::Expected(current) = self.version_of(key, expected, deadline).await? else { return Ok(Write::Refused) };
                 let connection = self.client.connection(Need::Any, deadline).await?;
-                match self.set(&connection, &self.path(key), value, Some(there.version), deadline).await {
-                    Ok(stat) if stat.czxid == there.czxid => Ok(Write::Applied(revision_of(&stat))),
-                    Ok(_) => Err(Failure::Unproved("the key was deleted and recreated during the write")),
+                match self.set(&connection, &self.path(key), value, Some(current.version), deadline).await {
+                    Ok(stat) if stat.czxid == current.czxid => Ok(Write::Applied(revision_of(&stat))),
+                    Ok(_) => Err(Failure::Uncertain("the key was deleted and recreated during the write")),
                     Err(Failure::Client(zk::Error::BadVersion | zk::Error::NoNode)) => Ok(Write::Refused),
                     Err(failure) => Err(failure),
                 }
@@ -313,8 +313,8 @@ impl ZooKeeper {
         let version = match expect {
             Expect::Any => None,
             Expect::Absent => {
-                let (there, _) = self.look_at(key, deadline).await?;
-                return Ok(if there.is_some() { Deletion::Refused } else { Deletion::Absent });
+                let (current, _) = self.read_node(key, deadline).await?;
+                return Ok(if current.is_some() { Deletion::Refused } else { Deletion::Absent });
             }
             Expect::Revision(expected) => match self.version_of(key, expected, deadline).await? {
                 Found::Nothing => return Ok(Deletion::Absent),
@@ -333,7 +333,7 @@ impl ZooKeeper {
         version: Option<i32>,
         deadline: Deadline,
     ) -> Result<Deletion, Failure> {
-        let deleted = self.client.ask_on(connection, deadline, |client| async move { Ok(client.delete(path, version).await?) });
+        let deleted = self.client.send_on(connection, deadline, |client| async move { Ok(client.delete(path, version).await?) });
         match deleted.await {
             Ok(_) => Ok(Deletion::Deleted(None)),
             Err(Failure::Client(zk::Error::NoNode)) => Ok(Deletion::Absent),
@@ -346,10 +346,10 @@ impl ZooKeeper {
         let root = self.path(prefix.trim_end_matches('/'));
         loop {
             let nodes = self.load(prefix, deadline).await?;
-            // What is deepest comes first. In the order of their paths, nodes stand before what is below them.
+            // Delete the deepest nodes first. Parents sort before their children, so reverse the order.
             let paths: Vec<&str> = nodes.iter().rev().map(|node| node.path.as_str()).chain([root.as_str()]).collect();
             let connection = self.client.connection(Need::Any, deadline).await?;
-            let deleted = self.client.ask_on(&connection, deadline, |client| async move {
+            let deleted = self.client.send_on(&connection, deadline, |client| async move {
                 let requests: Vec<_> = paths.into_iter().map(|path| client.delete(path, None)).collect();
                 let mut all = true;
                 for deleted in futures::future::join_all(requests).await {
@@ -369,7 +369,7 @@ impl ZooKeeper {
     }
 }
 
-/// What was found where something was expected.
+/// The result of comparing a node with an expected revision.
 enum Found {
     Nothing,
     Expected(zk::Stat),
@@ -387,9 +387,9 @@ impl KeyValueStore for ZooKeeper {
             watch: WatchScope::Prefix,
             empties_sync: true,
             follower_delay: Duration::from_millis(500),
-            // A tick, and whatever the server needs to notice.
+            // One tick, plus the time that the server needs to detect the expiry.
             expiry_granularity: Duration::from_secs(2),
-            max_value: Some(LARGEST_VALUE),
+            max_value: Some(MAX_VALUE_SIZE),
             liveness_per_key: false,
         }
     }
@@ -411,7 +411,7 @@ impl KeyValueStore for ZooKeeper {
     }
 
     async fn read(&self, prefix: &str, _: Consistency, deadline: Deadline) -> Result<Snapshot, Error> {
-        self.client.loads();
+        self.client.on_load();
         let cursor = self.watcher.position();
         let nodes = self.load_checked(prefix, deadline).await.map_err(|failure| failure.during("load the cluster"))?;
         let entries = nodes.into_iter().filter(|node| !node.is_directory()).map(|node| self.entry(node)).collect();
@@ -419,7 +419,7 @@ impl KeyValueStore for ZooKeeper {
     }
 
     async fn get(&self, key: &str, deadline: Deadline) -> Result<Option<Entry>, Error> {
-        let (node, _) = self.look_at(key, deadline).await.map_err(|failure| failure.during("read a key"))?;
+        let (node, _) = self.read_node(key, deadline).await.map_err(|failure| failure.during("read a key"))?;
         Ok(node.map(|node| self.entry(node)))
     }
 
@@ -444,10 +444,10 @@ impl KeyValueStore for ZooKeeper {
         loop {
             let connection = self.client.connection(Need::CurrentTtl, deadline).await.map_err(|failure| failure.during(OPERATION))?;
             let session = &connection.session;
-            if self.client.now().saturating_since(session.heard()) < self.client.timing().loop_wait {
+            if self.client.now().saturating_since(session.last_contact()) < self.client.timing().loop_wait {
                 return Ok(session.handle());
             }
-            match self.client.ask_on(&connection, deadline, |client| async move { Ok(client.sync("/").await?) }).await {
+            match self.client.send_on(&connection, deadline, |client| async move { Ok(client.sync("/").await?) }).await {
                 Ok(_) => return Ok(session.handle()),
                 // The session is resumed or recreated.
                 Err(_) if connection.lost().is_some() && !deadline.has_passed() => {}
@@ -458,7 +458,7 @@ impl KeyValueStore for ZooKeeper {
 
     async fn put_bound(&self, key: &str, value: &[u8], deadline: Deadline) -> Result<Revision, Error> {
         const OPERATION: &str = "write a key with our session";
-        if value.len() > LARGEST_VALUE {
+        if value.len() > MAX_VALUE_SIZE {
             return Err(Failure::TooLarge(value.len()).during(OPERATION));
         }
         let write = async {
@@ -485,22 +485,22 @@ impl KeyValueStore for ZooKeeper {
     }
 
     async fn wait_for_changes(&self, prefix: &str, after: Cursor, deadline: Deadline) -> Result<Changes, Error> {
-        let _use = self.client.uses();
+        let _use = self.client.mark_active();
         Ok(self.watcher.wait(prefix, after, deadline).await)
     }
 }
 
-/// What a node's revision says: which node it is, and how often it was written. Either alone is had again by others.
+/// Returns a node's revision: its `czxid`, which identifies the node, and its version, which counts writes. Neither is unique alone.
 pub(crate) fn revision_of(stat: &zk::Stat) -> Revision {
     Revision::new(format!("{:x}.{}", stat.czxid, stat.version))
 }
 
-/// The session that a node is bound to; nothing if it is permanent.
+/// Returns the session that owns an ephemeral node, or `None` for a persistent node.
 pub(crate) fn handle_of(stat: &zk::Stat) -> Option<HandleId> {
     (stat.ephemeral_owner != 0).then(|| handle_id(stat.ephemeral_owner))
 }
 
-/// Owned, so that it can go into a request.
+/// An owned ACL list that can be moved into a request future.
 pub(crate) struct Acls(pub(crate) Vec<zk::Acl>);
 
 fn acl(grant: &Grant) -> zk::Acl {

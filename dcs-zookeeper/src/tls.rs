@@ -9,10 +9,10 @@ use zookeeper_client::{TlsCa, TlsCerts, TlsIdentity, TlsOptions};
 
 use crate::host::Host;
 
-/// Reads the files of `tls` and makes the options for a connection to `host`. Blocks.
+/// Reads the files named in `tls` and builds the options for a connection to `host`. Blocks.
 pub(crate) fn options(tls: &ClientTls, host: &Host) -> Result<TlsOptions, TlsError> {
-    // The library would end in the middle of a connection over such a name. Those of the configuration were checked when it
-    // was read; these are Exhibitor's.
+    // The library would abort in the middle of connecting if the name is not a valid TLS server name. Configured names were checked
+    // during parsing, so this check is for names from Exhibitor.
     ServerName::try_from(host.name.as_str()).map_err(setup)?;
     // Validate the files here, with the same errors as the other stores.
     tls.config()?;
@@ -28,7 +28,7 @@ pub(crate) fn options(tls: &ClientTls, host: &Host) -> Result<TlsOptions, TlsErr
         let key = tls.key.as_ref().unwrap_or(cert);
         let key = match private_key(key, tls.key_password.as_deref())? {
             PrivateKeyDer::Pkcs8(plain) => pem("PRIVATE KEY", plain.secret_pkcs8_der()),
-            // No other kind can have been encrypted.
+            // Only PKCS #8 keys can be encrypted, so other formats are passed through unchanged.
             _ => read(key)?,
         };
         certs = certs.with_identity(TlsIdentity::from_pem(&read(cert)?, &key).map_err(setup)?);
@@ -37,12 +37,12 @@ pub(crate) fn options(tls: &ClientTls, host: &Host) -> Result<TlsOptions, TlsErr
     match tls.verify {
         Verify::Full => Ok(options),
         #[expect(unsafe_code, reason = "asked for with `verify: false`; nothing about memory is unsafe in it")]
-        // SAFETY: the library marks this so because of who may listen in, which the configuration accepts.
+        // SAFETY: the library marks this unsafe only because it permits interception, a risk that the configuration accepts.
         Verify::Chain | Verify::Nothing => Ok(unsafe { options.with_no_hostname_verification() }),
     }
 }
 
-/// The CAs of the system trust store.
+/// Returns the CA certificates of the system trust store as PEM.
 fn system() -> Result<String, TlsError> {
     let all: String = rustls_native_certs::load_native_certs().certs.iter().map(|cert| pem("CERTIFICATE", cert)).collect();
     if all.is_empty() {
@@ -51,7 +51,7 @@ fn system() -> Result<String, TlsError> {
     Ok(all)
 }
 
-/// The library takes no other form.
+/// Encodes `der` as PEM, the only format that the library accepts.
 fn pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", base64::engine::general_purpose::STANDARD.encode(der))
 }

@@ -1,7 +1,7 @@
 //! Reads a subtree in as few requests as possible.
 //!
-//! A load requests all previously known nodes in one request, which the server answers atomically. Only new nodes cost another request. A
-//! node that is deleted meanwhile counts as absent.
+//! A load reads all previously known nodes in one request, which the server executes atomically. Only new nodes need another request. A
+//! node that is deleted during the load counts as absent.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Mutex, PoisonError};
@@ -11,12 +11,12 @@ use zookeeper_client as zk;
 use crate::error::Failure;
 
 /// The maximum reads per request. Clusters have a few dozen keys; this guards against foreign data under the prefix.
-const MOST_AT_ONCE: usize = 2000;
+const MAX_READS_PER_REQUEST: usize = 2000;
 
-/// Prefixes whose shape is remembered. A coordinator reads two.
-const MOST_SHAPES: usize = 8;
+/// The maximum number of prefixes whose shape is cached. A Citus coordinator reads two.
+const MAX_SHAPES: usize = 8;
 
-/// A node that was there.
+/// A node as returned by a read.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) path: String,
@@ -25,21 +25,21 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Whether it is only there because there is something below it.
+    /// Returns whether the node only serves as a parent: it has children and no data.
     pub(crate) fn is_directory(&self) -> bool {
         self.stat.num_children > 0 && self.data.is_empty()
     }
 }
 
-/// Which nodes were there last time, and whether they had children, by path read.
+/// For each loaded path, the nodes that the last load found and whether each had children.
 #[derive(Debug, Default)]
 pub(crate) struct Shapes(Mutex<HashMap<String, Shape>>);
 
 type Shape = BTreeMap<String, bool>;
 
-/// One question about one path.
+/// One operation of a multi-read request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Question {
+pub(crate) enum ReadOp {
     Data(String),
     Children(String),
 }
@@ -52,68 +52,68 @@ impl Shapes {
     pub(crate) fn remember(&self, path: &str, nodes: &[Node]) {
         let shape = nodes.iter().map(|node| (node.path.clone(), node.stat.num_children > 0)).collect();
         let mut shapes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if shapes.len() >= MOST_SHAPES && !shapes.contains_key(path) {
+        if shapes.len() >= MAX_SHAPES && !shapes.contains_key(path) {
             shapes.clear();
         }
         shapes.insert(path.to_owned(), shape);
     }
 }
 
-/// A read of every node below a path, which is not among them.
+/// The state of a read of all nodes below a path, excluding the node at that path.
 #[derive(Debug)]
-pub(crate) struct Reading {
+pub(crate) struct SubtreeRead {
     nodes: BTreeMap<String, Node>,
-    asked: BTreeSet<Question>,
-    next: Vec<Question>,
+    sent: BTreeSet<ReadOp>,
+    next: Vec<ReadOp>,
 }
 
-impl Reading {
-    /// Reads what is below `root`, where there was `shape` last time.
+impl SubtreeRead {
+    /// Starts a read below `root`. `shape` lists the nodes that the previous load found.
     pub(crate) fn of(root: &str, shape: Shape) -> Self {
-        let mut next = vec![Question::Children(root.to_owned())];
+        let mut next = vec![ReadOp::Children(root.to_owned())];
         for (path, has_children) in shape {
             if has_children {
-                next.push(Question::Children(path.clone()));
+                next.push(ReadOp::Children(path.clone()));
             }
-            next.push(Question::Data(path));
+            next.push(ReadOp::Data(path));
         }
-        Self { nodes: BTreeMap::new(), asked: BTreeSet::new(), next }
+        Self { nodes: BTreeMap::new(), sent: BTreeSet::new(), next }
     }
 
-    /// What is to be asked next; nothing if everything is known.
-    pub(crate) fn questions(&self) -> Option<&[Question]> {
+    /// Returns the next batch of read operations, or `None` when the subtree is complete.
+    pub(crate) fn ops(&self) -> Option<&[ReadOp]> {
         (!self.next.is_empty()).then_some(self.next.as_slice())
     }
 
-    /// Takes in the answers to [`Reading::questions`].
-    pub(crate) fn take(&mut self, answers: Vec<zk::MultiReadResult>) -> Result<(), Failure> {
-        let questions = std::mem::take(&mut self.next);
-        for (question, answer) in questions.iter().zip(answers) {
-            match (question, answer) {
-                (Question::Data(path), zk::MultiReadResult::Data { data, stat }) => {
+    /// Processes the results of the operations from [`SubtreeRead::ops`], and queues reads for newly found nodes.
+    pub(crate) fn take(&mut self, results: Vec<zk::MultiReadResult>) -> Result<(), Failure> {
+        let ops = std::mem::take(&mut self.next);
+        for (op, result) in ops.iter().zip(results) {
+            match (op, result) {
+                (ReadOp::Data(path), zk::MultiReadResult::Data { data, stat }) => {
                     if stat.num_children > 0 {
-                        self.next.push(Question::Children(path.clone()));
+                        self.next.push(ReadOp::Children(path.clone()));
                     }
                     self.nodes.insert(path.clone(), Node { path: path.clone(), data, stat });
                 }
-                (Question::Children(path), zk::MultiReadResult::Children { children }) => {
-                    self.next.extend(children.into_iter().map(|child| Question::Data(format!("{path}/{child}"))));
+                (ReadOp::Children(path), zk::MultiReadResult::Children { children }) => {
+                    self.next.extend(children.into_iter().map(|child| ReadOp::Data(format!("{path}/{child}"))));
                 }
-                // It has vanished, or was never there.
+                // The node was deleted or never existed.
                 (_, zk::MultiReadResult::Error { err: zk::Error::NoNode }) => {}
                 (_, zk::MultiReadResult::Error { err }) => return Err(err.into()),
                 _ => return Err(Failure::Malformed("the server sent a response of the wrong type")),
             }
         }
-        self.asked.extend(questions);
-        let Self { asked, next, .. } = self;
-        next.retain(|question| !asked.contains(question));
+        self.sent.extend(ops);
+        let Self { sent, next, .. } = self;
+        next.retain(|op| !sent.contains(op));
         next.sort();
         next.dedup();
         Ok(())
     }
 
-    /// Everything that was there, in the order of the paths.
+    /// Returns all nodes found, sorted by path.
     pub(crate) fn nodes(self) -> Vec<Node> {
         self.nodes.into_values().collect()
     }
@@ -121,8 +121,8 @@ impl Reading {
 
 /// Reads one node.
 pub(crate) async fn node(client: &zk::Client, path: &str) -> Result<Option<Node>, Failure> {
-    let question = [Question::Data(path.to_owned())];
-    match ask(client, &question).await?.pop() {
+    let op = [ReadOp::Data(path.to_owned())];
+    match multi_read(client, &op).await?.pop() {
         Some(zk::MultiReadResult::Data { data, stat }) => Ok(Some(Node { path: path.to_owned(), data, stat })),
         Some(zk::MultiReadResult::Error { err: zk::Error::NoNode }) => Ok(None),
         Some(zk::MultiReadResult::Error { err }) => Err(err.into()),
@@ -130,26 +130,26 @@ pub(crate) async fn node(client: &zk::Client, path: &str) -> Result<Option<Node>
     }
 }
 
-/// Sends all questions before it waits for the first answer.
-pub(crate) async fn ask(client: &zk::Client, questions: &[Question]) -> Result<Vec<zk::MultiReadResult>, Failure> {
+/// Sends the operations as multi-read requests, and pipelines all requests before awaiting the first response.
+pub(crate) async fn multi_read(client: &zk::Client, ops: &[ReadOp]) -> Result<Vec<zk::MultiReadResult>, Failure> {
     let mut requests = Vec::new();
-    for chunk in questions.chunks(MOST_AT_ONCE) {
+    for chunk in ops.chunks(MAX_READS_PER_REQUEST) {
         let mut reader = client.new_multi_reader();
-        for question in chunk {
-            match question {
-                Question::Data(path) => reader.add_get_data(path)?,
-                Question::Children(path) => reader.add_get_children(path)?,
+        for op in chunk {
+            match op {
+                ReadOp::Data(path) => reader.add_get_data(path)?,
+                ReadOp::Children(path) => reader.add_get_children(path)?,
             }
         }
         requests.push((chunk, reader.commit()));
     }
-    let mut found = Vec::with_capacity(questions.len());
+    let mut found = Vec::with_capacity(ops.len());
     for (chunk, request) in requests {
-        let answers = request.await?;
-        if answers.len() != chunk.len() {
+        let results = request.await?;
+        if results.len() != chunk.len() {
             return Err(Failure::Malformed("the server's response is incomplete"));
         }
-        found.extend(answers);
+        found.extend(results);
     }
     Ok(found)
 }
@@ -174,29 +174,29 @@ mod tests {
         }
     }
 
-    /// A server that has these nodes.
-    fn answers(there: &[&str], questions: &[Question]) -> Vec<zk::MultiReadResult> {
+    /// Simulates the results from a server that holds the nodes in `existing`.
+    fn results(existing: &[&str], ops: &[ReadOp]) -> Vec<zk::MultiReadResult> {
         let below = |path: &str| -> Vec<String> {
-            let children = there.iter().filter_map(|node| node.strip_prefix(path)?.strip_prefix('/'));
+            let children = existing.iter().filter_map(|node| node.strip_prefix(path)?.strip_prefix('/'));
             children.filter(|name| !name.contains('/')).map(str::to_owned).collect()
         };
-        let answer = |question: &Question| match question {
-            Question::Data(path) if there.contains(&path.as_str()) => {
+        let result = |op: &ReadOp| match op {
+            ReadOp::Data(path) if existing.contains(&path.as_str()) => {
                 zk::MultiReadResult::Data { data: path.clone().into_bytes(), stat: stat(below(path).len() as i32) }
             }
-            Question::Children(path) if there.contains(&path.as_str()) => zk::MultiReadResult::Children { children: below(path) },
+            ReadOp::Children(path) if existing.contains(&path.as_str()) => zk::MultiReadResult::Children { children: below(path) },
             _ => zk::MultiReadResult::Error { err: zk::Error::NoNode },
         };
-        questions.iter().map(answer).collect()
+        ops.iter().map(result).collect()
     }
 
-    fn read(there: &[&str], shape: Shape) -> (usize, Vec<String>, Shapes) {
-        let mut reading = Reading::of("/d", shape);
+    fn read(existing: &[&str], shape: Shape) -> (usize, Vec<String>, Shapes) {
+        let mut reading = SubtreeRead::of("/d", shape);
         let mut rounds = 0;
-        while let Some(questions) = reading.questions() {
+        while let Some(ops) = reading.ops() {
             rounds += 1;
-            let answers = answers(there, questions);
-            reading.take(answers).unwrap();
+            let results = results(existing, ops);
+            reading.take(results).unwrap();
         }
         let nodes = reading.nodes();
         let shapes = Shapes::default();
@@ -205,30 +205,30 @@ mod tests {
     }
 
     #[test]
-    fn what_was_there_before_is_read_in_one_round() {
-        let there = ["/d", "/d/config", "/d/members", "/d/members/a", "/d/members/b", "/other"];
-        let (_, paths, shapes) = read(&there, Shape::new());
-        assert_eq!(paths, &there[1..5]);
-        let (rounds, again, _) = read(&there, shapes.of("/d"));
+    fn known_nodes_are_read_in_one_round_trip() {
+        let existing = ["/d", "/d/config", "/d/members", "/d/members/a", "/d/members/b", "/other"];
+        let (_, paths, shapes) = read(&existing, Shape::new());
+        assert_eq!(paths, &existing[1..5]);
+        let (rounds, again, _) = read(&existing, shapes.of("/d"));
         assert_eq!((rounds, again), (1, paths));
     }
 
     #[test]
-    fn what_is_new_is_found_and_what_has_vanished_is_not_there() {
+    fn read_finds_new_nodes_and_omits_deleted_nodes() {
         let (_, _, shapes) = read(&["/d", "/d/config", "/d/members", "/d/members/a"], Shape::new());
-        let there = ["/d", "/d/leader", "/d/members", "/d/members/b", "/d/optime", "/d/optime/leader"];
-        let (_, paths, _) = read(&there, shapes.of("/d"));
-        assert_eq!(paths, &there[1..]);
+        let existing = ["/d", "/d/leader", "/d/members", "/d/members/b", "/d/optime", "/d/optime/leader"];
+        let (_, paths, _) = read(&existing, shapes.of("/d"));
+        assert_eq!(paths, &existing[1..]);
         assert_eq!(read(&[], shapes.of("/d")).1, Vec::<String>::new());
     }
 
     #[test]
-    fn an_answer_to_another_question_is_an_error() {
-        let mut reading = Reading::of("/d", Shape::new());
-        let answer = zk::MultiReadResult::Data { data: Vec::new(), stat: stat(0) };
-        assert!(matches!(reading.take(vec![answer]), Err(Failure::Malformed(_))));
-        let mut reading = Reading::of("/d", Shape::new());
-        let answer = zk::MultiReadResult::Error { err: zk::Error::NoAuth };
-        assert!(matches!(reading.take(vec![answer]), Err(Failure::Client(zk::Error::NoAuth))));
+    fn mismatched_or_denied_result_is_an_error() {
+        let mut reading = SubtreeRead::of("/d", Shape::new());
+        let result = zk::MultiReadResult::Data { data: Vec::new(), stat: stat(0) };
+        assert!(matches!(reading.take(vec![result]), Err(Failure::Malformed(_))));
+        let mut reading = SubtreeRead::of("/d", Shape::new());
+        let result = zk::MultiReadResult::Error { err: zk::Error::NoAuth };
+        assert!(matches!(reading.take(vec![result]), Err(Failure::Client(zk::Error::NoAuth))));
     }
 }

@@ -1,14 +1,14 @@
 //! A persistent recursive watch on the prefix, and a log of its events for waiters.
 //!
 //! ```text
-//!   task:  connection in use ─► addWatch ─► "something may have happened" ─► events ─► log ─► waiters
+//!   task:  connection in use ─► addWatch ─► unnamed change (missed events) ─► events ─► log ─► waiters
 //!             ▲                                                                │ another connection
 //!             └────────────────────────────────────────────────────────────────┘
 //! ```
 //!
 //! One request sets the watch for the life of the connection. ZooKeeper does not replay missed events, so each new watch starts with an
-//! unnamed change, and waiters read and compare. An event names only the node. Own writes are recognized by counting: each acknowledged
-//! write since the watch was set accounts for one event of that node.
+//! unnamed change, which makes waiters read and compare. An event names only the node. This client's own writes are recognized by counting:
+//! each acknowledged write since the watch was set accounts for one event of that node.
 //!
 //! Positions are local counters, because ZooKeeper before 3.9 does not report an event's zxid. They are valid for reads because the server
 //! sends an event before any read response that shows a later state.
@@ -29,32 +29,32 @@ use crate::client::{Client, Need};
 use crate::connection::Connection;
 use crate::error::Failure;
 
-/// A watch that breaks at once is not begun again before this.
-const LEAST_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum interval between attempts to set the watch.
+const MIN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum number of key names in the log. Clusters have a few dozen keys; this guards against foreign data under the prefix.
-const LONGEST_LOG: usize = 4096;
+const MAX_LOG_KEYS: usize = 4096;
 
-/// The watch of one store.
+/// Manages the watch task and the event log of one store.
 #[derive(Debug)]
 pub(crate) struct Watcher {
     client: Client,
-    /// In front of every key.
+    /// The chroot path that is prepended to every key.
     root: String,
     running: Mutex<Option<Running>>,
     own_writes: OwnWrites,
 }
 
-/// A write of our own, from before it is sent.
-pub(crate) struct Writing<'a> {
+/// Tracks a write by this client. Created before the write is sent.
+pub(crate) struct PendingWrite<'a> {
     key: String,
-    /// The log, if the watch was there already on the same connection, so that there will be events.
+    /// The log and the connection's serial, if the watch was already set on the same connection and will therefore report the write.
     seen_by: Option<(Arc<Log>, u64)>,
     _pending: OwnWrite<'a>,
 }
 
-impl Writing<'_> {
-    /// It was answered: it causes so many events, and left this revision.
+impl PendingWrite<'_> {
+    /// Records that the write was acknowledged, causes `events` watch events, and produced `revision`.
     pub(crate) fn applied(self, events: u64, revision: Option<Revision>) {
         if let Some((log, installed)) = &self.seen_by {
             log.count_own(&self.key, *installed, events, revision);
@@ -84,21 +84,21 @@ impl Watcher {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The position of a read that is sent now: it shows everything that has been seen.
+    /// Returns the cursor for a read that is sent now. Such a read reflects every event received so far.
     pub(crate) fn position(&self) -> Cursor {
         self.running().as_ref().map(|running| Cursor(running.log.entries().seen)).unwrap_or_default()
     }
 
-    /// The node at `path` is about to be written on `connection`.
-    pub(crate) fn writes(&self, connection: &Connection, path: &str) -> Writing<'_> {
+    /// Registers a write to `path` that is about to be sent on `connection`.
+    pub(crate) fn begin_write(&self, connection: &Connection, path: &str) -> PendingWrite<'_> {
         let key = path.strip_prefix(&self.root).unwrap_or(path).to_owned();
         let pending = self.own_writes.begin(&key);
         let log = self.running().as_ref().map(|running| Arc::clone(&running.log));
         let seen_by = log.filter(|log| log.entries().installed == Some(connection.serial)).map(|log| (log, connection.serial));
-        Writing { key, seen_by, _pending: pending }
+        PendingWrite { key, seen_by, _pending: pending }
     }
 
-    /// Waits until something under `prefix` has changed after `after`.
+    /// Waits for a change under `prefix` that is newer than the cursor `after`.
     ///
     /// # Cancel safety
     ///
@@ -108,21 +108,21 @@ impl Watcher {
         let mut changed = log.changed.subscribe();
         loop {
             if let Some(changes) = log.since(after.0) {
-                // Events come before the answers to the writes that caused them.
-                if self.own_writes.settle(&changes, deadline.at_most(self.client.share())).await {
+                // An event arrives before the response to the write that caused it, so wait for this client's writes in flight.
+                if self.own_writes.settle(&changes, deadline.at_most(self.client.request_timeout())).await {
                     continue;
                 }
                 return changes;
             }
-            // An error would mean that the log is gone; this function holds it.
+            // The channel cannot close, because this function holds the log.
             if deadline.bound("a change", changed.changed()).await.is_err() {
                 return log.since(after.0).unwrap_or(Changes { cursor: after, ..Changes::default() });
             }
         }
     }
 
-    /// The log of the running watch on `prefix`; a new one after `after` if there is none. A store watches one prefix; asking
-    /// for another one ends the first.
+    /// Returns the log of the watch on `prefix`, and starts a watch from `after` if none is running. A store watches only one prefix, so
+    /// a different prefix stops the previous watch.
     fn log(&self, prefix: &str, after: Cursor) -> Arc<Log> {
         let mut running = self.running();
         if let Some(running) = &*running
@@ -134,17 +134,17 @@ impl Watcher {
         let seen = running.as_ref().map(|running| running.log.entries().seen).unwrap_or_default().max(after.0);
         let log = Arc::new(Log::beginning_at(seen));
         let path = format!("{}{}", self.root, prefix.trim_end_matches('/'));
-        let task = tokio::spawn(follow(self.client.clone(), path, self.root.clone(), Arc::clone(&log)));
+        let task = tokio::spawn(run_watch(self.client.clone(), path, self.root.clone(), Arc::clone(&log)));
         *running = Some(Running { prefix: prefix.to_owned(), log: Arc::clone(&log), task });
         log
     }
 }
 
-/// What the watch has seen, counted.
+/// The events that the watch has received, numbered by a local counter.
 #[derive(Debug)]
 struct Log {
     entries: Mutex<Entries>,
-    /// Counts the additions.
+    /// Incremented on every addition, to wake waiters.
     changed: watch::Sender<u64>,
 }
 
@@ -152,23 +152,23 @@ struct Log {
 struct Entries {
     /// The last change of each key.
     changes: BTreeMap<String, (u64, Change)>,
-    /// Whatever happened up to here and after `named_after` is in `changes`.
+    /// The latest position. `changes` covers all events after `named_after` up to this position.
     seen: u64,
-    /// What happened up to here cannot be named.
+    /// The keys of changes up to this position are unknown.
     named_after: u64,
     /// The serial of the connection that the watch was set on.
     installed: Option<u64>,
-    /// Since then, by key.
+    /// Event counts per key since the watch was set.
     tallies: HashMap<String, Tally>,
 }
 
-/// What happened to one node.
+/// The event counts of one node.
 #[derive(Clone, Debug, Default)]
 struct Tally {
     events: u64,
-    /// How many of them are due to our own writes.
+    /// The number of events that this client's own writes account for.
     own: u64,
-    /// What the last one of these left.
+    /// The revision that this client's last write produced.
     revision: Option<Revision>,
 }
 
@@ -201,7 +201,7 @@ impl Log {
         let at = entries.seen;
         entries.tallies.entry(change.key.clone()).or_default().events += 1;
         entries.changes.insert(change.key.clone(), (at, change));
-        if entries.changes.len() > LONGEST_LOG {
+        if entries.changes.len() > MAX_LOG_KEYS {
             entries.changes.clear();
             entries.tallies.clear();
             entries.installed = None;
@@ -211,7 +211,7 @@ impl Log {
         self.changed.send_modify(|count| *count += 1);
     }
 
-    /// A write of our own was answered, which a watch that was set on connection `installed` sees.
+    /// Counts an acknowledged write by this client, if the watch is still the one set on connection `installed`.
     fn count_own(&self, key: &str, installed: u64, events: u64, revision: Option<Revision>) {
         let mut entries = self.entries();
         if entries.installed == Some(installed) {
@@ -221,7 +221,7 @@ impl Log {
         }
     }
 
-    /// The watch was set on connection `serial`. Something may have happened before that has no name.
+    /// Records that the watch was set on connection `serial`. Adds an unnamed change, because earlier events may have been missed.
     fn begin_on(&self, serial: u64) {
         let mut entries = self.entries();
         entries.installed = Some(serial);
@@ -234,57 +234,57 @@ impl Log {
 }
 
 impl Entries {
-    /// The revision that our own last write of `key` left, if no other client has written it since the watch was set.
+    /// Returns the revision of this client's last write to `key`, if no other client has written the key since the watch was set.
     fn own_revision(&self, key: &str) -> Option<Revision> {
         let tally = self.tallies.get(key)?;
         if tally.events <= tally.own { tally.revision.clone() } else { None }
     }
 }
 
-async fn follow(client: Client, path: String, root: String, log: Arc<Log>) {
+async fn run_watch(client: Client, path: String, root: String, log: Arc<Log>) {
     let mut serial = 0;
     loop {
         // An idle connection was closed; do not reopen it just for the watch.
-        client.is_wanted(serial).await;
+        client.wait_until_needed(serial).await;
         let begun = Instant::now();
-        let deadline = Deadline::after(client.share());
+        let deadline = Deadline::after(client.request_timeout());
         let stream = async {
             let connection = client.connection(Need::Any, deadline).await?;
             serial = connection.serial;
             stream(&client, &connection, &path, &root, &log).await
         };
         if let Err(failure) = stream.await {
-            if failure.judge().0 == dcs_core::ErrorKind::Unavailable {
+            if failure.classify().0 == dcs_core::ErrorKind::Unavailable {
                 tracing::debug!("the ZooKeeper watch failed: {failure}");
             } else {
                 tracing::warn!("ZooKeeper denied the watch request: {failure}");
             }
         }
-        tokio::time::sleep(LEAST_INTERVAL.saturating_sub(begun.elapsed())).await;
+        tokio::time::sleep(MIN_RETRY_INTERVAL.saturating_sub(begun.elapsed())).await;
     }
 }
 
-/// Watches on `connection` as long as that is the one in use.
+/// Sets the watch on `connection` and logs its events until the connection ends or is replaced.
 async fn stream(client: &Client, connection: &Connection, path: &str, root: &str, log: &Log) -> Result<(), Failure> {
     let mut switches = client.switches();
-    let deadline = Deadline::after(client.share());
+    let deadline = Deadline::after(client.request_timeout());
     let watch =
-        client.ask_on(connection, deadline, |client| async move { Ok(client.watch(path, zk::AddWatchMode::PersistentRecursive).await?) });
+        client.send_on(connection, deadline, |client| async move { Ok(client.watch(path, zk::AddWatchMode::PersistentRecursive).await?) });
     let (mut watch, _) = watch.await?;
     log.begin_on(connection.serial);
     loop {
         let event = tokio::select! {
             biased;
             _ = switches.wait_for(|serial| *serial > connection.serial) => return Ok(()),
-            // The library panics if it is asked after its task was aborted, which happens only once the end is noted.
-            event = connection.until_it_ends(watch.changed()) => event,
+            // The library panics if the watch is polled after its task was aborted. The abort always follows the recorded loss.
+            event = connection.run_until_lost(watch.changed()) => event,
         };
         let Ok(event) = event else { return Ok(()) };
         let kind = match event.event_type {
             zk::EventType::NodeCreated => ChangeKind::Created,
             zk::EventType::NodeDeleted => ChangeKind::Deleted,
             zk::EventType::NodeDataChanged => ChangeKind::Changed,
-            // Children are told of by themselves.
+            // Each child node produces its own event.
             zk::EventType::NodeChildrenChanged => continue,
             zk::EventType::Session => return Ok(()),
         };
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_reported_once_in_order_and_with_the_position_to_go_on_from() {
+    fn changes_are_reported_once_in_order_with_cursor() {
         let log = Log::beginning_at(10);
         assert_eq!(log.since(10), None);
         for key in ["b", "a", "b"] {
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_watch_may_have_missed_something() {
+    fn new_watch_reports_an_unnamed_change() {
         let log = Log::beginning_at(10);
         log.begin_on(1);
         let changes = log.since(10).unwrap();
@@ -328,19 +328,19 @@ mod tests {
     }
 
     #[test]
-    fn as_many_events_as_answered_writes_are_our_own() {
+    fn own_events_are_recognized_by_counting_acknowledged_writes() {
         let log = Log::beginning_at(0);
         let own = |number: u64| Some(Revision::from(number));
-        let told = |log: &Log| log.since(1).unwrap().keys[0].revision.clone();
+        let reported_revision = |log: &Log| log.since(1).unwrap().keys[0].revision.clone();
         log.begin_on(1);
         log.add(change("a"));
-        assert_eq!(told(&log), None, "not answered yet, or somebody else's");
+        assert_eq!(reported_revision(&log), None, "not answered yet, or somebody else's");
         log.count_own("a", 1, 1, own(7));
-        assert_eq!(told(&log), own(7));
+        assert_eq!(reported_revision(&log), own(7));
         log.add(change("a"));
-        assert_eq!(told(&log), None);
+        assert_eq!(reported_revision(&log), None);
         log.count_own("a", 1, 1, own(8));
-        assert_eq!(told(&log), own(8));
+        assert_eq!(reported_revision(&log), own(8));
         log.begin_on(2);
         log.count_own("a", 1, 1, own(9));
         log.add(change("a"));
@@ -349,9 +349,9 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_grows_too_long_forgets_names_but_not_that_something_happened() {
+    fn log_overflow_reports_an_unnamed_change() {
         let log = Log::beginning_at(0);
-        for number in 0..=LONGEST_LOG {
+        for number in 0..=MAX_LOG_KEYS {
             log.add(change(&number.to_string()));
         }
         assert!(log.since(5).unwrap().unnamed);

@@ -1,4 +1,4 @@
-//! The conformance suite on real ZooKeeper servers: one alone, and three.
+//! Runs the conformance suite on real ZooKeeper servers: a single server and a three-node ensemble.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ impl Subject for On {
     }
 
     fn profile(&self) -> Profile {
-        // One MiB is what a request may have with everything in it.
+        // The 1 MiB limit applies to the whole request, not just the value.
         Profile { largest_config: 1 << 19, too_large: Some(1 << 20), ..Profile::default() }
     }
 

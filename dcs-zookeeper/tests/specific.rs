@@ -1,4 +1,4 @@
-//! What only ZooKeeper can do or get wrong: sessions, nodes that are made again, access, its errors, Exhibitor.
+//! ZooKeeper-specific tests: sessions, recreated nodes, access control, error codes and Exhibitor.
 
 #[path = "specific/access.rs"]
 mod access;
@@ -27,18 +27,18 @@ const PREFIX: &str = "/service/demo/";
 const LEADER: &str = "/service/demo/leader";
 const MEMBER: &str = "/service/demo/members/a";
 
-/// Long enough for a busy machine to answer within one server's share of the time.
+/// Timeouts long enough for a server on a busy machine to respond within the request timeout.
 const TIMING: Timing = Timing { ttl: Duration::from_secs(8), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(9) };
 
-/// How late a session may end: a tick of the servers, and a busy machine.
-const GRAIN: Duration = Duration::from_secs(4);
+/// How late a session may expire: one server tick, plus a margin for a busy machine.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(4);
 
-/// Long enough for anything that works.
-fn soon() -> Deadline {
+/// Returns a deadline that any working operation meets.
+fn long_deadline() -> Deadline {
     Deadline::after(Duration::from_secs(20))
 }
 
-/// Whether `test` can run here; says so if not.
+/// Returns whether ZooKeeper is installed. If not, reports `test` as not run.
 fn can_run(test: &str) -> bool {
     let lacking = missing();
     lacking.iter().for_each(|lacking| report_not_run(test, lacking));
@@ -54,15 +54,15 @@ fn store(servers: &Servers) -> ZooKeeper {
     store_with(&json!({"hosts": servers.hosts()}), TIMING)
 }
 
-/// A client of the library, that is none of the members.
+/// Connects a plain library client that is independent of the members.
 async fn direct(servers: &Servers) -> zookeeper_client::Client {
     zookeeper_client::Client::connect(&servers.hosts().join(",")).await.expect("ZooKeeper serves")
 }
 
-/// Takes the lock, which is free. On a busy machine that may need more than one attempt.
-async fn wins(store: &ZooKeeper, owner: &str) {
+/// Acquires the lock, which must be free. Retries, because an attempt can time out on a busy machine.
+async fn acquire(store: &ZooKeeper, owner: &str) {
     eventually(&format!("{owner} wins"), Duration::from_secs(60), || async {
-        match store.acquire_lock(LEADER, owner, soon()).await {
+        match store.acquire_lock(LEADER, owner, long_deadline()).await {
             Ok(LockAttempt::Won(_)) => Ok(()),
             Ok(LockAttempt::Held(Some(entry))) if entry.handle == store.handle().map(|handle| handle.id) => Ok(()),
             Err(error) if error.kind == ErrorKind::Unavailable => Err(error.chain()),
@@ -73,28 +73,28 @@ async fn wins(store: &ZooKeeper, owner: &str) {
 }
 
 async fn entry(store: &ZooKeeper, key: &str) -> Option<Entry> {
-    store.get(key, soon()).await.unwrap_or_else(|error| panic!("{}", error.chain()))
+    store.get(key, long_deadline()).await.unwrap_or_else(|error| panic!("{}", error.chain()))
 }
 
 async fn existing(store: &ZooKeeper, key: &str) -> Entry {
     entry(store, key).await.unwrap_or_else(|| panic!("{key} does not exist"))
 }
 
-/// Renews what is stored, as a cycle does.
-async fn renews(store: &ZooKeeper, owner: &str) -> Result<LockRenewal, Error> {
-    let seen = match store.get(LEADER, soon()).await? {
+/// Reads the leader key and renews it, as the leader's cycle does.
+async fn renew(store: &ZooKeeper, owner: &str) -> Result<LockRenewal, Error> {
+    let seen = match store.get(LEADER, long_deadline()).await? {
         Some(seen) => seen,
         None => Entry { key: LEADER.to_owned(), value: owner.into(), revision: 1_u64.into(), handle: None },
     };
-    store.renew_lock(LEADER, owner, &seen, soon()).await
+    store.renew_lock(LEADER, owner, &seen, long_deadline()).await
 }
 
 fn is_kept(renewal: &Result<LockRenewal, Error>) -> bool {
     matches!(renewal, Ok(LockRenewal::Kept(_)))
 }
 
-async fn loads(store: &ZooKeeper) -> Result<usize, Error> {
-    store.read(PREFIX, Consistency::Relaxed, soon()).await.map(|snapshot| snapshot.entries.len())
+async fn load(store: &ZooKeeper) -> Result<usize, Error> {
+    store.read(PREFIX, Consistency::Relaxed, long_deadline()).await.map(|snapshot| snapshot.entries.len())
 }
 
 fn session(store: &ZooKeeper) -> String {

@@ -1,4 +1,4 @@
-//! Dialing: which server is tried, with which session, and for how long.
+//! Establishes connections: server order, session resumption and connection timeouts.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,51 +15,51 @@ use crate::host::Host;
 use crate::session::Session;
 
 impl Client {
-    /// Goes through the servers once, beginning after the one that was used last.
-    pub(super) async fn go_through_servers(&self) -> Result<(), Failure> {
+    /// Tries each server once, starting after the last server used.
+    pub(super) async fn try_each_server(&self) -> Result<(), Failure> {
         let hosts = match &self.0.hosts {
             Hosts::Fixed(hosts) => hosts.clone(),
             Hosts::Exhibitor(exhibitor) => exhibitor.servers().await?,
         };
         let settings = self.settings().clone();
         let first = *self.slot().first.get_or_insert_with(|| fastrand::usize(..hosts.len().max(1)));
-        let (mut unreachable, mut lasting) = (None, None);
+        let (mut unreachable, mut permanent) = (None, None);
         for offset in 0..hosts.len() {
             let index = (first + offset) % hosts.len();
             loop {
                 match self.try_host(&hosts[index], &settings).await {
                     Ok(connection) => {
-                        if self.use_from_now_on(connection, index) {
+                        if self.install_connection(connection, index) {
                             return Ok(());
                         }
-                        // Its session was left meanwhile: once more, with another one.
+                        // The session was abandoned during the dial. Retry this server with a new session.
                         continue;
                     }
-                    Err(Failure::Unreachable(said)) => {
-                        tracing::debug!("cannot use a ZooKeeper server: {said}");
+                    Err(Failure::Unreachable(message)) => {
+                        tracing::debug!("cannot use a ZooKeeper server: {message}");
                         unreachable.get_or_insert(index);
                     }
-                    Err(failure) => lasting = Some(failure),
+                    Err(failure) => permanent = Some(failure),
                 }
                 break;
             }
         }
-        Err(match (lasting, unreachable) {
+        Err(match (permanent, unreachable) {
             (Some(failure), _) => failure,
-            // The library keeps the cause to itself. Looking for it takes time, which the next server must not wait for.
+            // The library hides the cause. Diagnosis is slow, so it runs only after all servers have been tried.
             (None, Some(index)) => Failure::Unreachable(diagnosis::of(&hosts[index], settings.access.tls.as_ref()).await),
             (None, None) => Failure::NoHosts("no server is known".to_owned()),
         })
     }
 
-    /// `false`: its session was left while it was being resumed.
-    fn use_from_now_on(&self, connection: Connection, index: usize) -> bool {
+    /// Makes `connection` the current connection. Returns `false` if its session was abandoned while it was being resumed.
+    fn install_connection(&self, connection: Connection, index: usize) -> bool {
         let mut slot = self.slot();
-        if slot.disowned.contains(&connection.session.id) {
-            connection.give_up(&"its session was abandoned");
+        if slot.abandoned.contains(&connection.session.id) {
+            connection.close(&"its session was abandoned");
             return false;
         }
-        // After this one fails, the next one is tried first.
+        // If this server fails, the next dial starts with the following server.
         slot.first = Some(index + 1);
         slot.session = Some(Arc::clone(&connection.session));
         tracing::debug!(server = connection.server, session = format!("{:#x}", connection.session.id), "connected to ZooKeeper");
@@ -72,7 +72,7 @@ impl Client {
         true
     }
 
-    /// Connects to one host: to each of its addresses in turn, or by its name where a certificate has to be for it.
+    /// Connects to one host. Tries each of its addresses in order, or connects by name with TLS, where the certificate must match the name.
     async fn try_host(&self, host: &Host, settings: &Settings) -> Result<Connection, Failure> {
         let limit = connect_timeout(settings.timing);
         let unreachable = |error: &dyn fmt::Display| Failure::Unreachable(format!("{host}: {error}"));
@@ -80,7 +80,7 @@ impl Client {
             vec![format!("tcp+tls://{host}")]
         } else {
             let looked_up = Deadline::after(limit).bound("look up a name", tokio::net::lookup_host((host.name.as_str(), host.port)));
-            let addresses = looked_up.await.map_err(|late| unreachable(&late))?.map_err(|error| unreachable(&error))?;
+            let addresses = looked_up.await.map_err(|expired| unreachable(&expired))?.map_err(|error| unreachable(&error))?;
             addresses.map(|address| format!("tcp://{address}")).collect()
         };
         let mut failure = unreachable(&"the name has no address");
@@ -88,7 +88,7 @@ impl Client {
             match Deadline::after(limit).bound("connect", self.try_target(&target, host, settings)).await {
                 Ok(Ok(connection)) => return Ok(connection),
                 Ok(Err(error)) => failure = error,
-                Err(late) => failure = unreachable(&late),
+                Err(expired) => failure = unreachable(&expired),
             }
         }
         Err(failure)
@@ -122,10 +122,10 @@ impl Client {
         settings: &Settings,
         resume: Option<&Arc<Session>>,
     ) -> Result<Connection, Failure> {
-        let asked = resume.map_or(settings.timing.ttl, |session| session.asked);
-        let silence = silence(settings.timing);
+        let asked = resume.map_or(settings.timing.ttl, |session| session.requested_timeout);
+        let read_timeout = read_timeout(settings.timing);
         let mut connector =
-            zk::Client::connector().with_session_timeout(asked).with_connection_timeout(silence).with_fail_eagerly().with_detached();
+            zk::Client::connector().with_session_timeout(asked).with_connection_timeout(read_timeout).with_fail_eagerly().with_detached();
         for (scheme, credential) in &settings.access.auth {
             connector = connector.with_auth(scheme, credential.as_bytes());
         }
@@ -145,9 +145,9 @@ impl Client {
             error => Failure::Unreachable(format!("{host}: {error}")),
         })?;
         let granted = connected.client.session_timeout();
-        let idle = ping_interval(silence, granted);
+        let idle = ping_interval(read_timeout, granted);
         let (session, before) = match resume {
-            Some(session) => (Arc::clone(session), session.is_resumed(granted, idle, sent_at)),
+            Some(session) => (Arc::clone(session), session.record_resume(granted, idle, sent_at)),
             None => (Arc::new(Session::new(connected.client.session().clone(), asked, granted, idle, sent_at)), asked),
         };
         if granted < asked && granted != before {
@@ -160,9 +160,9 @@ impl Client {
             );
         }
         let connection = Connection::new(self.next_serial(), host.to_string(), session, settings.version, connected);
-        // A server may be behind the last one that we have read from. It must not show us an older state.
+        // This server may lag behind the previous one. A `sync` prevents it from returning older state.
         let caught_up = self
-            .ask_on(&connection, Deadline::after(connect_timeout(settings.timing)), |client| async move { Ok(client.sync(ROOT).await?) });
+            .send_on(&connection, Deadline::after(connect_timeout(settings.timing)), |client| async move { Ok(client.sync(ROOT).await?) });
         caught_up.await.map_err(|failure| match failure {
             failure if failure.is_expiry() => failure,
             failure => Failure::Unreachable(format!("{host}: {failure}")),
@@ -177,20 +177,20 @@ impl Client {
     }
 }
 
-/// How long connecting to one server may take.
+/// Returns the timeout for connecting to one server.
 fn connect_timeout(timing: Timing) -> Duration {
     (timing.retry_timeout / 2).max(Duration::from_secs(1))
 }
 
-/// How long a server may be silent, pings included.
-fn silence(timing: Timing) -> Duration {
+/// Returns how long a server may send nothing, not even a ping response, before the connection is closed.
+fn read_timeout(timing: Timing) -> Duration {
     connect_timeout(timing)
 }
 
-/// How often the library pings a server that was told to be given up after `silence`.
-fn ping_interval(silence: Duration, granted: Duration) -> Duration {
-    let silence = if silence > granted * 3 / 5 { granted * 2 / 5 } else { silence };
-    (silence * 3 / 8).min(Duration::from_secs(10))
+/// Returns the library's ping interval for the connection timeout `read_timeout` and the session timeout `granted`.
+fn ping_interval(read_timeout: Duration, granted: Duration) -> Duration {
+    let read_timeout = if read_timeout > granted * 3 / 5 { granted * 2 / 5 } else { read_timeout };
+    (read_timeout * 3 / 8).min(Duration::from_secs(10))
 }
 
 #[cfg(test)]
@@ -200,25 +200,25 @@ mod tests {
     use super::super::*;
     use super::*;
 
-    /// A connection to a server that always grants the same session and then disappears.
+    /// Connects to a mock server that always grants the same session and then closes the connection.
     async fn connection(serial: u64) -> Connection {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let target = format!("tcp://{}", listener.local_addr().unwrap());
         let serve = async {
             let (mut stream, _) = listener.accept().await.unwrap();
-            let mut answer = Vec::new();
+            let mut response = Vec::new();
             for number in [37_i32, 0, 8000] {
-                answer.extend(number.to_be_bytes());
+                response.extend(number.to_be_bytes());
             }
-            answer.extend(7_i64.to_be_bytes());
-            answer.extend(16_i32.to_be_bytes());
-            answer.extend([1; 16]);
-            answer.push(0);
-            // A session, and then a ping's answer.
-            for answer in [answer, [16_i32, -2, 0, 0, 0].map(i32::to_be_bytes).concat()] {
+            response.extend(7_i64.to_be_bytes());
+            response.extend(16_i32.to_be_bytes());
+            response.extend([1; 16]);
+            response.push(0);
+            // Send the connect response, then a ping response.
+            for response in [response, [16_i32, -2, 0, 0, 0].map(i32::to_be_bytes).concat()] {
                 let length = stream.read_i32().await.unwrap();
                 stream.read_exact(&mut vec![0; length as usize]).await.unwrap();
-                stream.write_all(&answer).await.unwrap();
+                stream.write_all(&response).await.unwrap();
             }
         };
         let ((), connected) = tokio::join!(serve, connect(zk::Client::connector().with_detached(), &target));
@@ -229,18 +229,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_session_that_was_left_is_not_brought_back_by_a_dial_that_was_under_way() {
+    async fn in_flight_dial_does_not_revive_abandoned_session() {
         let section = serde_json::json!({"hosts": "a"});
         let config = Config::from_section(section.as_object().unwrap()).unwrap();
         let second = Duration::from_secs(1);
         let timing = Timing { ttl: 8 * second, loop_wait: second, retry_timeout: second };
         let client = Client::new(&config, timing, Arc::new(dcs_core::BootClock));
-        assert!(client.use_from_now_on(connection(1).await, 0));
+        assert!(client.install_connection(connection(1).await, 0));
         let first = client.slot().connection.clone().unwrap();
         assert_eq!(client.session().map(|session| session.id), Some(7));
-        client.disown(&first);
+        client.abandon_session(&first);
         assert!(client.session().is_none());
-        assert!(!client.use_from_now_on(connection(2).await, 0));
+        assert!(!client.install_connection(connection(2).await, 0));
         assert!(client.session().is_none());
         assert_eq!(client.slot().connection.as_ref().map(|connection| connection.serial), Some(1));
         client.slot().session = Some(Arc::clone(&first.session));
@@ -248,17 +248,17 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_server_is_noticed_well_within_the_session() {
+    fn read_timeout_is_well_below_session_timeout() {
         let seconds = Duration::from_secs;
         let timing = |ttl, loop_wait, retry_timeout| Timing {
             ttl: seconds(ttl),
             loop_wait: seconds(loop_wait),
             retry_timeout: seconds(retry_timeout),
         };
-        assert_eq!(silence(timing(30, 10, 10)), seconds(5));
-        assert_eq!(silence(timing(5, 1, 1)), seconds(1));
+        assert_eq!(read_timeout(timing(30, 10, 10)), seconds(5));
+        assert_eq!(read_timeout(timing(5, 1, 1)), seconds(1));
         assert_eq!(ping_interval(seconds(5), seconds(30)), Duration::from_millis(1875));
-        // The library takes two fifths of a session that is too short for what it was told.
+        // If the connection timeout is too long for the session, the library uses two fifths of the session timeout instead.
         assert_eq!(ping_interval(seconds(5), seconds(4)), Duration::from_millis(600));
     }
 }

@@ -1,4 +1,4 @@
-//! Who is let in, who may touch the nodes, and where they are: certificates, credentials, ACLs, paths, addresses.
+//! Access to the servers and nodes: certificates, credentials, ACLs, chroot paths and addresses.
 
 use std::net::Ipv6Addr;
 use std::path::Path;
@@ -11,9 +11,11 @@ use store_servers::zookeeper::Options;
 use store_servers::{Servers, report_not_run};
 use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Permission};
 
-use crate::{LEADER, MEMBER, PREFIX, TIMING, can_run, direct, existing, is_kept, loads, renews, session, soon, store, store_with, wins};
+use crate::{
+    LEADER, MEMBER, PREFIX, TIMING, acquire, can_run, direct, existing, is_kept, load, long_deadline, renew, session, store, store_with,
+};
 
-/// A certificate in the form of an authority that signs others, and servers that have one of it.
+/// A test CA that signs certificates and starts servers that use them.
 struct Authority {
     workshop: Workshop,
     files: Files,
@@ -32,16 +34,16 @@ impl Authority {
         Some(Self { workshop, files })
     }
 
-    fn signs(&self, name: &str, names: &str) -> Files {
+    fn sign(&self, name: &str, names: &str) -> Files {
         self.workshop.signed_by(&self.files, name, names, "10")
     }
 
-    /// One server for 127.0.0.0/8 as a whole cannot have a certificate, so this one is reached by the name `localhost`.
+    /// Starts a TLS server on `localhost`, because a certificate cannot cover all of 127.0.0.0/8.
     async fn server(&self, names: &str, client_ca: bool) -> Servers {
         let options = Options {
             client_ca: client_ca.then(|| self.files.cert.clone()),
             address: Some(std::net::Ipv4Addr::LOCALHOST.into()),
-            ..Options::with_tls(&self.signs("server", names))
+            ..Options::with_tls(&self.sign("server", names))
         };
         options.start().await.expect("ZooKeeper starts")
     }
@@ -58,16 +60,16 @@ fn with(files: &Files) -> Value {
     json!({"cert": files.cert, "key": files.key})
 }
 
-/// The first handshakes of a server of Java take their time.
-async fn lets_in(section: &Value) -> dcs_zookeeper::ZooKeeper {
+/// Creates a store and waits until a load succeeds. The first TLS handshakes of a Java server are slow.
+async fn connect_ok(section: &Value) -> dcs_zookeeper::ZooKeeper {
     let store = store_with(section, TIMING);
-    let patience = std::time::Duration::from_secs(60);
-    store_servers::eventually("it lets us in", patience, || async { loads(&store).await.map_err(|error| error.chain()) }).await;
+    let timeout = std::time::Duration::from_secs(60);
+    store_servers::eventually("it lets us in", timeout, || async { load(&store).await.map_err(|error| error.chain()) }).await;
     store
 }
 
-async fn refusal(section: &Value) -> (ErrorKind, String) {
-    let outcome = store_with(section, TIMING).read(PREFIX, Consistency::Relaxed, soon()).await;
+async fn connect_error(section: &Value) -> (ErrorKind, String) {
+    let outcome = store_with(section, TIMING).read(PREFIX, Consistency::Relaxed, long_deadline()).await;
     let error = outcome.expect_err("it is refused");
     (error.kind, error.chain())
 }
@@ -77,23 +79,23 @@ async fn certificates_are_shown_and_verified_and_a_refusal_says_why() {
     let Some(authority) = Authority::make("certificates_are_shown_and_verified_and_a_refusal_says_why") else { return };
     let servers = authority.server("DNS:localhost", true).await;
     let ca = &authority.files.cert;
-    let client = authority.signs("client", "DNS:client");
+    let client = authority.sign("client", "DNS:client");
 
-    let good = lets_in(&section(&servers, ca, with(&client))).await;
-    wins(&good, "a").await;
-    assert!(is_kept(&renews(&good, "a").await));
+    let good = connect_ok(&section(&servers, ca, with(&client))).await;
+    acquire(&good, "a").await;
+    assert!(is_kept(&renew(&good, "a").await));
 
-    let (kind, said) = refusal(&section(&servers, ca, json!({}))).await;
+    let (kind, message) = connect_error(&section(&servers, ca, json!({}))).await;
     assert_eq!(kind, ErrorKind::Unavailable);
-    assert!(said.contains("Certificate"), "{said}");
+    assert!(message.contains("Certificate"), "{message}");
 
-    let stranger = authority.workshop.self_signed("stranger", "DNS:localhost");
-    let (_, said) = refusal(&section(&servers, &stranger.cert, with(&client))).await;
-    assert!(said.contains("UnknownIssuer"), "{said}");
+    let untrusted = authority.workshop.self_signed("stranger", "DNS:localhost");
+    let (_, message) = connect_error(&section(&servers, &untrusted.cert, with(&client))).await;
+    assert!(message.contains("UnknownIssuer"), "{message}");
 
-    let (kind, said) = refusal(&section(&servers, Path::new("/nowhere/ca.crt"), with(&client))).await;
+    let (kind, message) = connect_error(&section(&servers, Path::new("/nowhere/ca.crt"), with(&client))).await;
     assert_eq!(kind, ErrorKind::Misconfigured);
-    assert!(said.contains("cannot read `/nowhere/ca.crt`"), "{said}");
+    assert!(message.contains("cannot read `/nowhere/ca.crt`"), "{message}");
 }
 
 #[tokio::test]
@@ -101,25 +103,25 @@ async fn the_name_in_the_certificate_matters_unless_verify_is_off() {
     let Some(authority) = Authority::make("the_name_in_the_certificate_matters_unless_verify_is_off") else { return };
     let servers = authority.server("DNS:elsewhere", false).await;
     let ca = &authority.files.cert;
-    lets_in(&section(&servers, ca, json!({"verify": false}))).await;
-    let (_, said) = refusal(&section(&servers, ca, json!({}))).await;
-    assert!(said.contains("elsewhere") || said.contains("not valid for name"), "{said}");
-    let stranger = authority.workshop.self_signed("stranger", "DNS:localhost");
-    let (_, said) = refusal(&section(&servers, &stranger.cert, json!({"verify": false}))).await;
-    assert!(said.contains("UnknownIssuer"), "{said}");
+    connect_ok(&section(&servers, ca, json!({"verify": false}))).await;
+    let (_, message) = connect_error(&section(&servers, ca, json!({}))).await;
+    assert!(message.contains("elsewhere") || message.contains("not valid for name"), "{message}");
+    let untrusted = authority.workshop.self_signed("stranger", "DNS:localhost");
+    let (_, message) = connect_error(&section(&servers, &untrusted.cert, json!({"verify": false}))).await;
+    assert!(message.contains("UnknownIssuer"), "{message}");
 }
 
 #[tokio::test]
 async fn an_encrypted_key_lets_in_with_its_password() {
     let Some(authority) = Authority::make("an_encrypted_key_lets_in_with_its_password") else { return };
     let servers = authority.server("DNS:localhost", true).await;
-    let client = authority.signs("client", "DNS:client").encrypted("secret");
+    let client = authority.sign("client", "DNS:client").encrypted("secret");
     let with =
         |password| section(&servers, &authority.files.cert, json!({"cert": client.cert, "key": client.key, "key_password": password}));
-    lets_in(&with("secret")).await;
-    let (kind, said) = refusal(&with("another")).await;
+    connect_ok(&with("secret")).await;
+    let (kind, message) = connect_error(&with("another")).await;
     assert_eq!(kind, ErrorKind::Misconfigured);
-    assert!(said.contains("cannot be decrypted"), "{said}");
+    assert!(message.contains("cannot be decrypted"), "{message}");
 }
 
 #[tokio::test]
@@ -127,22 +129,22 @@ async fn new_nodes_allow_what_set_acls_says_and_nothing_else() {
     let Some(authority) = Authority::make("new_nodes_allow_what_set_acls_says_and_nothing_else") else { return };
     let servers = authority.server("DNS:localhost", true).await;
     let ca = &authority.files.cert;
-    let (ours, other) = (authority.signs("ours", "DNS:ours"), authority.signs("other", "DNS:other"));
+    let (ours, other) = (authority.sign("ours", "DNS:ours"), authority.sign("other", "DNS:other"));
     let mut all = with(&ours);
     all["set_acls"] = json!({"CN=ours": ["all"], "CN=other": ["READ", "create"], "ip:192.0.2.0/24": ["READ"]});
-    let a = lets_in(&section(&servers, ca, all)).await;
-    wins(&a, "a").await;
-    a.put_bound(MEMBER, b"{}", soon()).await.expect("written");
-    a.put("/service/demo/config", b"{}", Expect::Any, soon()).await.expect("written");
+    let a = connect_ok(&section(&servers, ca, all)).await;
+    acquire(&a, "a").await;
+    a.put_bound(MEMBER, b"{}", long_deadline()).await.expect("written");
+    a.put("/service/demo/config", b"{}", Expect::Any, long_deadline()).await.expect("written");
 
     let b = store_with(&section(&servers, ca, with(&other)), TIMING);
     assert_eq!(existing(&b, LEADER).await.value, b"a");
     for key in ["/service/demo/config", MEMBER] {
-        let error = b.put(key, b"stolen", Expect::Any, soon()).await.expect_err("it may not write");
+        let error = b.put(key, b"stolen", Expect::Any, long_deadline()).await.expect_err("it may not write");
         assert_eq!((error.kind, error.fate), (ErrorKind::Denied, dcs_core::Fate::NotApplied));
         assert!(error.chain().contains("set_acls") || error.chain().contains("ACLs"), "{}", error.chain());
     }
-    assert!(b.put("/service/demo/history", b"[]", Expect::Absent, soon()).await.expect("it may create").is_applied());
+    assert!(b.put("/service/demo/history", b"[]", Expect::Absent, long_deadline()).await.expect("it may create").is_applied());
 
     let tls = zookeeper_client::TlsOptions::new()
         .with_pem_ca(&std::fs::read_to_string(ca).expect("a file"))
@@ -175,24 +177,24 @@ async fn credentials_are_told_to_every_server_and_can_be_exchanged() {
     }
     let with_password = |password: &str| json!({"hosts": servers.hosts(), "auth_data": {"digest": format!("quorate:{password}")}});
 
-    let error = loads(&store(&servers)).await.expect_err("it may not look");
+    let error = load(&store(&servers)).await.expect_err("it may not look");
     assert_eq!(error.kind, ErrorKind::Denied);
     assert!(error.chain().contains("auth_data"), "{}", error.chain());
     let a = store_with(&with_password("wrong"), TIMING);
-    assert_eq!(a.acquire_lock(LEADER, "a", soon()).await.expect_err("it may not create").kind, ErrorKind::Denied);
+    assert_eq!(a.acquire_lock(LEADER, "a", long_deadline()).await.expect_err("it may not create").kind, ErrorKind::Denied);
 
-    // The right password after a reload, and the session stays.
+    // A reload with the correct password keeps the session.
     let before = session(&a);
     let right = with_password("secret");
     a.set_access(&Config::from_section(right.as_object().expect("it is one")).expect("a good section")).await.expect("taken over");
-    wins(&a, "a").await;
+    acquire(&a, "a").await;
     assert_eq!(session(&a), before);
 
-    // The next server is told, too.
+    // The credentials are also sent to the next server after a failover.
     let used = a.server().expect("a server is in use");
     servers.kill(servers.hosts().iter().position(|host| *host == used).expect("it is one of them"));
     store_servers::eventually("the lock is renewed elsewhere", TIMING.retry_timeout * 3, || async {
-        renews(&a, "a").await.map_err(|error| error.chain())
+        renew(&a, "a").await.map_err(|error| error.chain())
     })
     .await;
     assert_ne!(a.server(), Some(used));
@@ -206,9 +208,9 @@ async fn a_scheme_that_the_server_does_not_know_is_refused_for_good() {
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let section = json!({"hosts": servers.hosts(), "auth_data": {"nonsense": "x"}});
-    let (kind, said) = refusal(&section).await;
-    assert_eq!(kind, ErrorKind::Denied, "{said}");
-    assert!(said.contains("auth_data"), "{said}");
+    let (kind, message) = connect_error(&section).await;
+    assert_eq!(kind, ErrorKind::Denied, "{message}");
+    assert!(message.contains("auth_data"), "{message}");
 }
 
 #[tokio::test]
@@ -218,22 +220,22 @@ async fn everything_is_below_the_path_behind_the_hosts() {
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let a = store_with(&json!({"hosts": format!("{}/apps/pg", servers.hosts()[0])}), TIMING);
-    wins(&a, "a").await;
-    a.put_bound(MEMBER, b"{}", soon()).await.expect("written");
-    let snapshot = a.read(PREFIX, Consistency::Linearizable, soon()).await.expect("a read");
+    acquire(&a, "a").await;
+    a.put_bound(MEMBER, b"{}", long_deadline()).await.expect("written");
+    let snapshot = a.read(PREFIX, Consistency::Linearizable, long_deadline()).await.expect("a read");
     let mut keys: Vec<_> = snapshot.entries.iter().map(|entry| entry.key.as_str()).collect();
     keys.sort_unstable();
     assert_eq!(keys, [LEADER, MEMBER]);
-    assert!(loads(&store(&servers)).await.is_ok_and(|count| count == 0));
+    assert!(load(&store(&servers)).await.is_ok_and(|count| count == 0));
     assert!(direct(&servers).await.check_stat(&format!("/apps/pg{LEADER}")).await.expect("asked").is_some());
 
-    let cursor = a.wait_for_changes(PREFIX, snapshot.cursor, soon()).await.expect("the watch is set").cursor;
+    let cursor = a.wait_for_changes(PREFIX, snapshot.cursor, long_deadline()).await.expect("the watch is set").cursor;
     let other = store_with(&json!({"hosts": format!("{}/apps/pg", servers.hosts()[0])}), TIMING);
-    other.put("/service/demo/config", b"{}", Expect::Any, soon()).await.expect("written");
-    let changes = a.wait_for_changes(PREFIX, cursor, soon()).await.expect("a change");
+    other.put("/service/demo/config", b"{}", Expect::Any, long_deadline()).await.expect("written");
+    let changes = a.wait_for_changes(PREFIX, cursor, long_deadline()).await.expect("a change");
     assert_eq!(changes.keys.iter().map(|change| change.key.as_str()).collect::<Vec<_>>(), ["/service/demo/config"]);
-    a.delete_prefix(PREFIX, soon()).await.expect("deleted");
-    assert_eq!(loads(&a).await.expect("a load"), 0);
+    a.delete_prefix(PREFIX, long_deadline()).await.expect("deleted");
+    assert_eq!(load(&a).await.expect("a load"), 0);
 }
 
 #[tokio::test]
@@ -249,9 +251,9 @@ async fn ipv6_and_names_with_several_addresses_work() {
     let address = servers.addresses()[0];
     for host in [address.to_string(), format!("localhost:{}", address.port())] {
         let store = store_with(&json!({"hosts": host}), TIMING);
-        match loads(&store).await {
+        match load(&store).await {
             Ok(_) => assert_eq!(store.server(), Some(host)),
-            // `localhost` is not everywhere both.
+            // On some systems `localhost` does not resolve to the IPv6 address.
             Err(error) => assert!(host.starts_with("localhost") && error.chain().contains("refused"), "{}", error.chain()),
         }
     }

@@ -1,4 +1,4 @@
-//! Exhibitor, played by a small server of HTTP.
+//! Server discovery, tested against a small HTTP server that mocks Exhibitor.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,44 +12,44 @@ use store_servers::zookeeper::Options;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-use crate::{PREFIX, TIMING, can_run, existing, loads, session, soon, wins};
+use crate::{PREFIX, TIMING, acquire, can_run, existing, load, long_deadline, session};
 
-/// What Exhibitor answers, and how often it was asked.
+/// A mock Exhibitor with a configurable response and a request counter.
 struct Exhibitor {
     address: SocketAddr,
-    answer: Arc<Mutex<(String, usize)>>,
+    response: Arc<Mutex<(String, usize)>>,
 }
 
 impl Exhibitor {
-    async fn start(answer: &str) -> Self {
+    async fn start(response: &str) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
         let address = listener.local_addr().expect("an address");
-        let answer = Arc::new(Mutex::new((answer.to_owned(), 0)));
-        let told = Arc::clone(&answer);
+        let response = Arc::new(Mutex::new((response.to_owned(), 0)));
+        let shared = Arc::clone(&response);
         tokio::spawn(async move {
             while let Ok((mut client, _)) = listener.accept().await {
                 let mut request = vec![0; 4096];
                 let read = client.read(&mut request).await.unwrap_or_default();
                 let path_is_right = request[..read].starts_with(b"GET /exhibitor/v1/cluster/list HTTP/1.1\r\n");
                 let body = {
-                    let mut told = told.lock().unwrap_or_else(PoisonError::into_inner);
-                    told.1 += 1;
-                    told.0.clone()
+                    let mut shared = shared.lock().unwrap_or_else(PoisonError::into_inner);
+                    shared.1 += 1;
+                    shared.0.clone()
                 };
                 let status = if path_is_right { "200 OK" } else { "404 Not Found" };
                 let text = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
                 let _ = client.write_all(text.as_bytes()).await;
             }
         });
-        Self { address, answer }
+        Self { address, response }
     }
 
-    fn says(&self, answer: &Value) {
-        self.answer.lock().unwrap_or_else(PoisonError::into_inner).0 = answer.to_string();
+    fn set_response(&self, response: &Value) {
+        self.response.lock().unwrap_or_else(PoisonError::into_inner).0 = response.to_string();
     }
 
-    fn asked(&self) -> usize {
-        self.answer.lock().unwrap_or_else(PoisonError::into_inner).1
+    fn request_count(&self) -> usize {
+        self.response.lock().unwrap_or_else(PoisonError::into_inner).1
     }
 
     fn store(&self, hosts: &[&str]) -> ZooKeeper {
@@ -73,24 +73,24 @@ async fn servers_are_those_that_exhibitor_names_and_a_changed_list_is_used() {
     let addresses = servers.addresses();
     assert!(addresses.iter().all(|server| server.port() == addresses[0].port()), "{addresses:?}");
     let exhibitor = Exhibitor::start(&list(&addresses[..1]).to_string()).await;
-    // The first host is nobody's: the other one is asked.
+    // The first host is unreachable, so the client falls back to the second.
     let store = exhibitor.store(&["127.255.255.254", "127.0.0.1"]);
     assert_eq!(store.name(), "exhibitor");
-    loads(&store).await.expect("Exhibitor names a server");
-    wins(&store, "a").await;
+    load(&store).await.expect("Exhibitor names a server");
+    acquire(&store, "a").await;
     assert_eq!(store.server(), Some(servers.hosts()[0].clone()));
     let before = session(&store);
 
-    exhibitor.says(&list(&addresses[1..]));
-    let asked = exhibitor.asked();
+    exhibitor.set_response(&list(&addresses[1..]));
+    let request_count = exhibitor.request_count();
     eventually("Exhibitor is asked again while the store is loaded", TIMING.ttl * 4, || async {
-        loads(&store).await.map_err(|error| error.chain())?;
-        if exhibitor.asked() > asked { Ok(()) } else { Err(exhibitor.asked().to_string()) }
+        load(&store).await.map_err(|error| error.chain())?;
+        if exhibitor.request_count() > request_count { Ok(()) } else { Err(exhibitor.request_count().to_string()) }
     })
     .await;
     servers.kill(0);
     eventually("another server is used", TIMING.ttl * 4, || async {
-        loads(&store).await.map_err(|error| error.chain())?;
+        load(&store).await.map_err(|error| error.chain())?;
         store.server().filter(|server| servers.hosts()[1..].contains(server)).ok_or_else(|| format!("{:?}", store.server()))
     })
     .await;
@@ -102,23 +102,23 @@ async fn servers_are_those_that_exhibitor_names_and_a_changed_list_is_used() {
 async fn without_an_answer_of_exhibitor_there_is_no_server() {
     let exhibitor = Exhibitor::start("what?").await;
     let store = exhibitor.store(&["127.0.0.1"]);
-    for answer in ["what?", "{}", r#"{"servers": [], "port": 2181}"#, r#"{"servers": ["a"], "port": 0}"#] {
-        exhibitor.answer.lock().unwrap_or_else(PoisonError::into_inner).0 = answer.to_owned();
+    for response in ["what?", "{}", r#"{"servers": [], "port": 2181}"#, r#"{"servers": ["a"], "port": 0}"#] {
+        exhibitor.response.lock().unwrap_or_else(PoisonError::into_inner).0 = response.to_owned();
         let outcome = store.read(PREFIX, Consistency::Relaxed, Deadline::after(Duration::from_secs(2))).await;
         let error = outcome.expect_err("nobody names a server");
         assert_eq!(error.kind, ErrorKind::Unavailable);
-        assert!(error.chain().contains("waiting on exhibitor: 127.0.0.1"), "{answer}: {}", error.chain());
+        assert!(error.chain().contains("waiting on exhibitor: 127.0.0.1"), "{response}: {}", error.chain());
     }
     if !can_run("without_an_answer_of_exhibitor_there_is_no_server") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
-    exhibitor.says(&list(&servers.addresses()));
-    store.read(PREFIX, Consistency::Relaxed, soon()).await.expect("it is named now");
-    // What it named stays in use when it says nothing any more.
-    exhibitor.says(&json!("gone"));
+    exhibitor.set_response(&list(&servers.addresses()));
+    store.read(PREFIX, Consistency::Relaxed, long_deadline()).await.expect("it is named now");
+    // The last valid server list stays in use when Exhibitor returns an invalid response.
+    exhibitor.set_response(&json!("gone"));
     tokio::time::sleep(Duration::from_millis(1100)).await;
     for _ in 0..3 {
-        loads(&store).await.expect("the server is there");
+        load(&store).await.expect("the server is there");
     }
 }

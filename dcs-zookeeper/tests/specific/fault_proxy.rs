@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{Notify, mpsc};
 
-/// Requests by their code in the protocol.
+/// Opcodes of the ZooKeeper protocol.
 pub(crate) mod op {
     pub(crate) const DELETE: i32 = 2;
     pub(crate) const SET: i32 = 5;
@@ -24,22 +24,22 @@ pub(crate) mod op {
     pub(crate) const ADD_WATCH: i32 = 106;
 }
 
-/// What is done about one request.
+/// A fault to inject into one request.
 #[derive(Clone, Debug)]
-pub(crate) enum Trick {
-    /// It is answered with this code, and never gets to the server.
+pub(crate) enum Fault {
+    /// Responds with this error code, without forwarding the request.
     Refuse(i32),
-    /// It gets to the server, and is answered with this code.
+    /// Forwards the request, then replaces the response with this error code.
     Misreport(i32),
-    /// It gets to the server, and its answer vanishes.
-    Lose,
-    /// The connection ends instead.
+    /// Forwards the request and drops the response.
+    DropResponse,
+    /// Closes the connection without forwarding the request.
     Cut,
-    /// It gets to the server; the connection ends instead of the answer.
-    CutAnswer,
-    /// Its answer is noise.
+    /// Forwards the request, then closes the connection instead of delivering the response.
+    CutResponse,
+    /// Forwards the request and corrupts the response.
     Garble,
-    /// It gets to the server once it may.
+    /// Delays the request until the test releases it.
     Hold(Arc<Hold>),
 }
 
@@ -51,10 +51,10 @@ pub(crate) struct Hold {
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// The next request of that code, once.
-    tricks: Mutex<Vec<(i32, Trick)>>,
+    /// Pending faults. Each applies once, to the next request with its opcode.
+    faults: Mutex<Vec<(i32, Fault)>>,
     seen: Mutex<Vec<i32>>,
-    /// What connections are granted from now on, if it is not what the server says.
+    /// The session timeout to report on new connections, overriding the server's value.
     granted: Mutex<Option<Duration>>,
 }
 
@@ -80,27 +80,27 @@ impl FaultProxy {
         self.listener.address().to_string()
     }
 
-    /// Plays `trick` on the next request with this code.
-    pub(crate) fn play(&self, op: i32, trick: Trick) {
-        locked(&self.shared.tricks).push((op, trick));
+    /// Injects `fault` into the next request with the opcode `op`.
+    pub(crate) fn inject(&self, op: i32, fault: Fault) {
+        locked(&self.shared.faults).push((op, fault));
     }
 
-    /// Whether every trick has been played.
+    /// Returns whether all pending faults have been injected.
     pub(crate) fn is_idle(&self) -> bool {
-        locked(&self.shared.tricks).is_empty()
+        locked(&self.shared.faults).is_empty()
     }
 
-    /// New connections are granted sessions of this length, as by a server with other limits.
+    /// Reports this session timeout on new connections, as a server with different limits would.
     pub(crate) fn grant(&self, length: Duration) {
         *locked(&self.shared.granted) = Some(length);
     }
 
-    /// Forgets tricks that nobody fell for; returns whether there were any.
-    pub(crate) fn forget(&self) -> bool {
-        !std::mem::take(&mut *locked(&self.shared.tricks)).is_empty()
+    /// Discards the faults that were not injected. Returns whether there were any.
+    pub(crate) fn clear_pending(&self) -> bool {
+        !std::mem::take(&mut *locked(&self.shared.faults)).is_empty()
     }
 
-    /// What was asked since the last time, pings left out.
+    /// Returns the opcodes of the requests since the previous call, excluding pings.
     pub(crate) fn requests(&self) -> Vec<i32> {
         std::mem::take(&mut *locked(&self.shared.seen))
     }
@@ -124,17 +124,17 @@ fn error(xid: i32, code: i32) -> Vec<u8> {
     [&xid.to_be_bytes()[..], &0_i64.to_be_bytes(), &code.to_be_bytes()].concat()
 }
 
-/// One connection, until either side or a trick ends it.
+/// Proxies one connection until either side or an injected fault closes it.
 async fn serve(client: TcpStream, server: SocketAddr, shared: Arc<Shared>) {
     let Ok(server) = TcpStream::connect(server).await else { return };
     server.set_nodelay(true).expect("a socket");
     let ((mut from_client, to_client), (mut from_server, mut to_server)) = (client.into_split(), server.into_split());
-    let pending: Arc<Mutex<HashMap<i32, Trick>>> = Arc::default();
-    let (answers, outgoing) = mpsc::unbounded_channel::<Vec<u8>>();
+    let pending: Arc<Mutex<HashMap<i32, Fault>>> = Arc::default();
+    let (responses, outgoing) = mpsc::unbounded_channel::<Vec<u8>>();
 
     let granting = Arc::clone(&shared);
     let requests = {
-        let (pending, answers) = (Arc::clone(&pending), answers.clone());
+        let (pending, responses) = (Arc::clone(&pending), responses.clone());
         async move {
             send(&mut to_server, &frame(&mut from_client).await?).await?;
             loop {
@@ -143,18 +143,18 @@ async fn serve(client: TcpStream, server: SocketAddr, shared: Arc<Shared>) {
                 if op != op::PING {
                     locked(&shared.seen).push(op);
                 }
-                let trick = {
-                    let mut tricks = locked(&shared.tricks);
-                    let found = tricks.iter().position(|(on, _)| *on == op);
-                    found.map(|index| tricks.remove(index).1)
+                let fault = {
+                    let mut faults = locked(&shared.faults);
+                    let found = faults.iter().position(|(on, _)| *on == op);
+                    found.map(|index| faults.remove(index).1)
                 };
-                match trick {
-                    Some(Trick::Refuse(code)) => {
-                        let _ = answers.send(error(xid, code));
+                match fault {
+                    Some(Fault::Refuse(code)) => {
+                        let _ = responses.send(error(xid, code));
                         continue;
                     }
-                    Some(Trick::Cut) => return Ok::<(), io::Error>(()),
-                    Some(Trick::Hold(hold)) => {
+                    Some(Fault::Cut) => return Ok::<(), io::Error>(()),
+                    Some(Fault::Hold(hold)) => {
                         hold.arrived.notify_one();
                         hold.released.notified().await;
                     }
@@ -170,17 +170,17 @@ async fn serve(client: TcpStream, server: SocketAddr, shared: Arc<Shared>) {
         if let (Some(granted), Some(at)) = (*locked(&granting.granted), greeting.get_mut(4..8)) {
             at.copy_from_slice(&(granted.as_millis() as i32).to_be_bytes());
         }
-        let _ = answers.send(greeting);
+        let _ = responses.send(greeting);
         loop {
-            let answer = frame(&mut from_server).await?;
-            let xid = number(&answer, 0);
-            let trick = locked(&pending).remove(&xid);
-            match trick {
-                Some(Trick::Misreport(code)) => drop(answers.send(error(xid, code))),
-                Some(Trick::Lose) => {}
-                Some(Trick::CutAnswer) => return Ok::<(), io::Error>(()),
-                Some(Trick::Garble) => drop(answers.send([&answer[..16.min(answer.len())], b"\x7f\xff\xff\xff noise"].concat())),
-                _ => drop(answers.send(answer)),
+            let response = frame(&mut from_server).await?;
+            let xid = number(&response, 0);
+            let fault = locked(&pending).remove(&xid);
+            match fault {
+                Some(Fault::Misreport(code)) => drop(responses.send(error(xid, code))),
+                Some(Fault::DropResponse) => {}
+                Some(Fault::CutResponse) => return Ok::<(), io::Error>(()),
+                Some(Fault::Garble) => drop(responses.send([&response[..16.min(response.len())], b"\x7f\xff\xff\xff noise"].concat())),
+                _ => drop(responses.send(response)),
             }
         }
     };
@@ -192,9 +192,9 @@ async fn serve(client: TcpStream, server: SocketAddr, shared: Arc<Shared>) {
     }
 }
 
-async fn write_out(mut answers: mpsc::UnboundedReceiver<Vec<u8>>, mut to_client: OwnedWriteHalf) -> io::Result<()> {
-    while let Some(answer) = answers.recv().await {
-        send(&mut to_client, &answer).await?;
+async fn write_out(mut responses: mpsc::UnboundedReceiver<Vec<u8>>, mut to_client: OwnedWriteHalf) -> io::Result<()> {
+    while let Some(response) = responses.recv().await {
+        send(&mut to_client, &response).await?;
     }
     Ok(())
 }

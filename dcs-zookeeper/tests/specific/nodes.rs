@@ -1,4 +1,4 @@
-//! Nodes that are deleted and made again: their versions begin at zero each time.
+//! Nodes that are deleted and recreated. The version of each new node restarts at zero.
 
 use std::sync::Arc;
 
@@ -6,8 +6,8 @@ use dcs_core::{Deletion, Entry, Expect, KeyValueStore, LockAttempt, LockRenewal,
 use serde_json::json;
 use store_servers::zookeeper::Options;
 
-use crate::fault_proxy::{FaultProxy, Hold, Trick, op};
-use crate::{LEADER, MEMBER, TIMING, can_run, direct, entry, existing, is_kept, renews, session, soon, store, store_with, wins};
+use crate::fault_proxy::{Fault, FaultProxy, Hold, op};
+use crate::{LEADER, MEMBER, TIMING, acquire, can_run, direct, entry, existing, is_kept, long_deadline, renew, session, store, store_with};
 
 const CONFIG: &str = "/service/demo/config";
 
@@ -20,10 +20,12 @@ async fn of_two_writers_with_the_version_zero_one_wins() {
     let (a, b) = (store(&servers), store(&servers));
     for round in 0..20 {
         let key = format!("{CONFIG}{round}");
-        let Ok(Write::Applied(new)) = a.put(&key, b"new", Expect::Absent, soon()).await else { panic!("it is new") };
+        let Ok(Write::Applied(new)) = a.put(&key, b"new", Expect::Absent, long_deadline()).await else { panic!("it is new") };
         assert!(new.as_str().ends_with(".0"), "{new}");
-        let (one, other) =
-            tokio::join!(a.put(&key, b"a", Expect::Revision(&new), soon()), b.put(&key, b"b", Expect::Revision(&new), soon()));
+        let (one, other) = tokio::join!(
+            a.put(&key, b"a", Expect::Revision(&new), long_deadline()),
+            b.put(&key, b"b", Expect::Revision(&new), long_deadline())
+        );
         let won = [one, other].map(|write| write.expect("both are answered").is_applied());
         assert_eq!(won.iter().filter(|won| **won).count(), 1, "round {round}");
         assert_eq!(existing(&a, &key).await.value, if won[0] { b"a" } else { b"b" });
@@ -37,12 +39,12 @@ async fn a_revision_does_not_fit_a_node_that_was_made_again() {
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let a = store(&servers);
-    let Ok(Write::Applied(old)) = a.put(CONFIG, b"old", Expect::Absent, soon()).await else { panic!("it is new") };
-    assert_eq!(a.delete(CONFIG, Expect::Revision(&old), soon()).await.expect("deleted"), Deletion::Deleted(None));
-    let Ok(Write::Applied(new)) = a.put(CONFIG, b"new", Expect::Absent, soon()).await else { panic!("it is gone") };
+    let Ok(Write::Applied(old)) = a.put(CONFIG, b"old", Expect::Absent, long_deadline()).await else { panic!("it is new") };
+    assert_eq!(a.delete(CONFIG, Expect::Revision(&old), long_deadline()).await.expect("deleted"), Deletion::Deleted(None));
+    let Ok(Write::Applied(new)) = a.put(CONFIG, b"new", Expect::Absent, long_deadline()).await else { panic!("it is gone") };
     assert_ne!(old, new);
-    assert_eq!(a.put(CONFIG, b"late", Expect::Revision(&old), soon()).await.expect("answered"), Write::Refused);
-    assert_eq!(a.delete(CONFIG, Expect::Revision(&old), soon()).await.expect("answered"), Deletion::Refused);
+    assert_eq!(a.put(CONFIG, b"late", Expect::Revision(&old), long_deadline()).await.expect("answered"), Write::Refused);
+    assert_eq!(a.delete(CONFIG, Expect::Revision(&old), long_deadline()).await.expect("answered"), Deletion::Refused);
     assert_eq!(existing(&a, CONFIG).await, Entry { key: CONFIG.to_owned(), value: b"new".to_vec(), revision: new, handle: None });
 }
 
@@ -53,15 +55,15 @@ async fn a_key_that_belongs_to_a_session_becomes_permanent_and_the_reverse() {
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let (a, b) = (store(&servers), store(&servers));
-    let permanent = a.put(MEMBER, b"1", Expect::Any, soon()).await.expect("written");
-    let bound = a.put_bound(MEMBER, b"2", soon()).await.expect("written");
-    let there = existing(&b, MEMBER).await;
-    assert_eq!((there.value.as_slice(), &there.revision), (b"2".as_slice(), &bound));
-    assert_eq!(there.handle.map(|handle| handle.to_string()), Some(session(&a)));
-    let taken = b.put_bound(MEMBER, b"3", soon()).await.expect("written");
+    let permanent = a.put(MEMBER, b"1", Expect::Any, long_deadline()).await.expect("written");
+    let bound = a.put_bound(MEMBER, b"2", long_deadline()).await.expect("written");
+    let stored = existing(&b, MEMBER).await;
+    assert_eq!((stored.value.as_slice(), &stored.revision), (b"2".as_slice(), &bound));
+    assert_eq!(stored.handle.map(|handle| handle.to_string()), Some(session(&a)));
+    let taken = b.put_bound(MEMBER, b"3", long_deadline()).await.expect("written");
     assert_eq!(existing(&a, MEMBER).await.handle.map(|handle| handle.to_string()), Some(session(&b)));
     assert_ne!(bound, taken);
-    assert!(b.put(MEMBER, b"4", Expect::Any, soon()).await.expect("written").is_applied());
+    assert!(b.put(MEMBER, b"4", Expect::Any, long_deadline()).await.expect("written").is_applied());
     assert_eq!(existing(&a, MEMBER).await.handle, None);
     assert_ne!(permanent, Write::Applied(existing(&a, MEMBER).await.revision));
 }
@@ -73,23 +75,23 @@ async fn an_earlier_process_s_lock_is_taken_over_without_a_gap() {
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let (before, after) = (store(&servers), store(&servers));
-    wins(&before, "a").await;
+    acquire(&before, "a").await;
     let seen = existing(&before, LEADER).await;
     let stale = Entry { revision: 7_u64.into(), ..seen.clone() };
-    assert!(matches!(after.renew_lock(LEADER, "a", &stale, soon()).await, Ok(LockRenewal::Moved(now)) if now == seen));
+    assert!(matches!(after.renew_lock(LEADER, "a", &stale, long_deadline()).await, Ok(LockRenewal::Moved(now)) if now == seen));
     let watching = direct(&servers).await;
     let (stat, watch) = watching.check_and_watch_stat(LEADER).await.expect("watched");
     assert!(stat.is_some());
-    assert!(is_kept(&after.renew_lock(LEADER, "a", &seen, soon()).await));
-    // Nobody ever saw it missing: what the watch tells of is a write, which comes with the other two.
+    assert!(is_kept(&after.renew_lock(LEADER, "a", &seen, long_deadline()).await));
+    // The node was never missing: the first watch event is the `set`, which is atomic with the delete and the create.
     assert_eq!(watch.changed().await.event_type, zookeeper_client::EventType::NodeDataChanged);
     let now = existing(&before, LEADER).await;
     assert_eq!(now.handle.map(|handle| handle.to_string()), Some(session(&after)));
-    // The process of before does not get it back with what it saw.
-    assert!(matches!(before.renew_lock(LEADER, "a", &seen, soon()).await, Ok(LockRenewal::Moved(_))));
+    // The earlier process cannot regain the lock with its stale entry.
+    assert!(matches!(before.renew_lock(LEADER, "a", &seen, long_deadline()).await, Ok(LockRenewal::Moved(_))));
 }
 
-/// Between the look and the transaction the lock expires, and somebody else takes it. Both nodes have the version zero.
+/// Between the read and the transaction, the lock is freed and another member acquires it. Both nodes have version zero.
 #[tokio::test]
 async fn a_lock_taken_from_somebody_by_mistake_is_never_believed_in() {
     if !can_run("a_lock_taken_from_somebody_by_mistake_is_never_believed_in") {
@@ -97,28 +99,28 @@ async fn a_lock_taken_from_somebody_by_mistake_is_never_believed_in() {
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let proxy = FaultProxy::start(servers.addresses()[0]).await;
-    // The transaction is held up for as long as the others need.
-    let patient = Timing { retry_timeout: TIMING.retry_timeout * 5, ..TIMING };
-    let (before, after, b) = (store(&servers), store_with(&json!({"hosts": proxy.host()}), patient), store(&servers));
-    wins(&before, "a").await;
+    // Use a long timeout, because the transaction is delayed while the other clients act.
+    let long_timeout = Timing { retry_timeout: TIMING.retry_timeout * 5, ..TIMING };
+    let (before, after, b) = (store(&servers), store_with(&json!({"hosts": proxy.host()}), long_timeout), store(&servers));
+    acquire(&before, "a").await;
     let seen = existing(&after, LEADER).await;
     let hold = Arc::new(Hold::default());
-    proxy.play(op::MULTI, Trick::Hold(Arc::clone(&hold)));
+    proxy.inject(op::MULTI, Fault::Hold(Arc::clone(&hold)));
     let interfering = async {
         hold.arrived.notified().await;
-        before.release_lock(LEADER, &seen, soon()).await.expect("released");
-        wins(&b, "b").await;
+        before.release_lock(LEADER, &seen, long_deadline()).await.expect("released");
+        acquire(&b, "b").await;
         hold.released.notify_one();
     };
-    let (renewal, ()) = tokio::join!(after.renew_lock(LEADER, "a", &seen, soon()), interfering);
+    let (renewal, ()) = tokio::join!(after.renew_lock(LEADER, "a", &seen, long_deadline()), interfering);
     let error = renewal.expect_err("it is not known to be ours");
     assert!(error.chain().contains("another member took the lock"), "{}", error.chain());
-    // The other one has lost it, and is told so. Nobody gets it as long as it may still believe in it.
+    // The other member learns that it has lost the lock. No member gets the lock while that member's lease may still be valid.
     let theirs = Entry { value: b"b".to_vec(), ..existing(&b, LEADER).await };
-    assert!(matches!(b.renew_lock(LEADER, "b", &theirs, soon()).await, Ok(LockRenewal::Lost)));
+    assert!(matches!(b.renew_lock(LEADER, "b", &theirs, long_deadline()).await, Ok(LockRenewal::Lost)));
     let begun = tokio::time::Instant::now();
     let kept = store_servers::eventually("the lock is ours", TIMING.ttl * 4, || async {
-        match renews(&after, "a").await {
+        match renew(&after, "a").await {
             Ok(LockRenewal::Kept(_)) => Ok(begun.elapsed()),
             other => Err(format!("{other:?}")),
         }
@@ -133,19 +135,19 @@ async fn a_restarted_process_releases_the_lock_of_the_earlier_one() {
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let (before, after, b) = (store(&servers), store(&servers), store(&servers));
-    wins(&before, "a").await;
+    acquire(&before, "a").await;
     let held = existing(&after, LEADER).await;
-    assert_eq!(after.release_lock(LEADER, &held, soon()).await.expect("released"), Deletion::Deleted(None));
+    assert_eq!(after.release_lock(LEADER, &held, long_deadline()).await.expect("released"), Deletion::Deleted(None));
     assert_eq!(entry(&b, LEADER).await, None);
-    assert_eq!(after.release_lock(LEADER, &held, soon()).await.expect("answered"), Deletion::Absent);
-    wins(&b, "b").await;
+    assert_eq!(after.release_lock(LEADER, &held, long_deadline()).await.expect("answered"), Deletion::Absent);
+    acquire(&b, "b").await;
     let theirs = existing(&b, LEADER).await;
-    assert_eq!(after.release_lock(LEADER, &held, soon()).await.expect("answered"), Deletion::Refused);
-    assert_eq!(before.release_lock(LEADER, &held, soon()).await.expect("answered"), Deletion::Refused);
+    assert_eq!(after.release_lock(LEADER, &held, long_deadline()).await.expect("answered"), Deletion::Refused);
+    assert_eq!(before.release_lock(LEADER, &held, long_deadline()).await.expect("answered"), Deletion::Refused);
     assert_eq!(existing(&b, LEADER).await, theirs);
 }
 
-/// The version of the new owner's node is the one that the release compares.
+/// The new owner's node has the same version that the release is conditional on.
 #[tokio::test]
 async fn a_restarted_process_frees_no_lock_that_somebody_took_just_before_its_release() {
     if !can_run("a_restarted_process_frees_no_lock_that_somebody_took_just_before_its_release") {
@@ -153,33 +155,33 @@ async fn a_restarted_process_frees_no_lock_that_somebody_took_just_before_its_re
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let proxy = FaultProxy::start(servers.addresses()[0]).await;
-    // The request is held up for as long as the others need.
-    let patient = Timing { retry_timeout: TIMING.retry_timeout * 5, ..TIMING };
-    let (before, after) = (store(&servers), store_with(&json!({"hosts": proxy.host()}), patient));
+    // Use a long timeout, because the request is delayed while the other clients act.
+    let long_timeout = Timing { retry_timeout: TIMING.retry_timeout * 5, ..TIMING };
+    let (before, after) = (store(&servers), store_with(&json!({"hosts": proxy.host()}), long_timeout));
     let (b, c) = (store(&servers), store(&servers));
-    wins(&before, "a").await;
+    acquire(&before, "a").await;
     let held = existing(&after, LEADER).await;
     let hold = Arc::new(Hold::default());
     for op in [op::MULTI, op::DELETE] {
-        proxy.play(op, Trick::Hold(Arc::clone(&hold)));
+        proxy.inject(op, Fault::Hold(Arc::clone(&hold)));
     }
     let interfering = async {
         hold.arrived.notified().await;
-        before.release_lock(LEADER, &held, soon()).await.expect("released");
-        wins(&b, "b").await;
+        before.release_lock(LEADER, &held, long_deadline()).await.expect("released");
+        acquire(&b, "b").await;
         hold.released.notify_one();
     };
-    let (release, ()) = tokio::join!(after.release_lock(LEADER, &held, soon()), interfering);
+    let (release, ()) = tokio::join!(after.release_lock(LEADER, &held, long_deadline()), interfering);
     let error = release.expect_err("it was not ours any more");
     assert!(error.chain().contains("another member took the lock"), "{}", error.chain());
-    // It is nobody's until the session is gone, so that nobody leads beside the other one.
-    assert!(matches!(c.acquire_lock(LEADER, "c", soon()).await, Ok(LockAttempt::Held(_))));
-    let error = after.release_lock(LEADER, &existing(&c, LEADER).await, soon()).await.expect_err("it is left to expire");
+    // The lock stays unavailable until the abandoned session expires, so that no second leader overlaps with `b`.
+    assert!(matches!(c.acquire_lock(LEADER, "c", long_deadline()).await, Ok(LockAttempt::Held(_))));
+    let error = after.release_lock(LEADER, &existing(&c, LEADER).await, long_deadline()).await.expect_err("it is left to expire");
     assert!(error.chain().contains("expires with it"), "{}", error.chain());
     assert!(entry(&c, LEADER).await.is_some());
 }
 
-/// The deletion is delivered when its session has expired, and somebody else has a node with the same version.
+/// The delete is delivered after its session has expired and another member has created a node with the same version.
 #[tokio::test]
 async fn a_release_that_arrives_after_its_session_has_expired_deletes_nothing() {
     if !can_run("a_release_that_arrives_after_its_session_has_expired_deletes_nothing") {
@@ -188,14 +190,14 @@ async fn a_release_that_arrives_after_its_session_has_expired_deletes_nothing() 
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let proxy = FaultProxy::start(servers.addresses()[0]).await;
     let (a, b) = (store_with(&json!({"hosts": proxy.host()}), TIMING), store(&servers));
-    wins(&a, "a").await;
+    acquire(&a, "a").await;
     let held = existing(&a, LEADER).await;
     let hold = Arc::new(Hold::default());
-    proxy.play(op::DELETE, Trick::Hold(Arc::clone(&hold)));
-    assert!(a.release_lock(LEADER, &held, soon()).await.is_err());
+    proxy.inject(op::DELETE, Fault::Hold(Arc::clone(&hold)));
+    assert!(a.release_lock(LEADER, &held, long_deadline()).await.is_err());
     hold.arrived.notified().await;
     store_servers::eventually("b has the lock", TIMING.ttl * 4, || async {
-        match b.acquire_lock(LEADER, "b", soon()).await {
+        match b.acquire_lock(LEADER, "b", long_deadline()).await {
             Ok(LockAttempt::Won(_)) => Ok(()),
             other => Err(format!("{other:?}")),
         }
@@ -205,10 +207,10 @@ async fn a_release_that_arrives_after_its_session_has_expired_deletes_nothing() 
     assert!(theirs.revision.as_str().ends_with(".0"), "{theirs:?}");
     hold.released.notify_one();
     let again = store_servers::eventually("it is answered", TIMING.ttl * 4, || async {
-        a.release_lock(LEADER, &held, soon()).await.map_err(|error| error.chain())
+        a.release_lock(LEADER, &held, long_deadline()).await.map_err(|error| error.chain())
     });
     assert_eq!(again.await, Deletion::Refused);
-    assert!(is_kept(&b.renew_lock(LEADER, "b", &theirs, soon()).await));
+    assert!(is_kept(&b.renew_lock(LEADER, "b", &theirs, long_deadline()).await));
     assert_eq!(existing(&b, LEADER).await, theirs);
 }
 
@@ -220,20 +222,20 @@ async fn a_permanent_lock_with_our_name_becomes_bound_to_our_session() {
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let (a, b) = (store(&servers), store(&servers));
     for release in [false, true] {
-        b.put(LEADER, b"a", Expect::Any, soon()).await.expect("written");
+        b.put(LEADER, b"a", Expect::Any, long_deadline()).await.expect("written");
         let seen = existing(&a, LEADER).await;
         assert_eq!(seen.handle, None);
         if !release {
-            assert!(is_kept(&a.renew_lock(LEADER, "a", &seen, soon()).await));
+            assert!(is_kept(&a.renew_lock(LEADER, "a", &seen, long_deadline()).await));
             assert_eq!(existing(&b, LEADER).await.handle.map(|handle| handle.to_string()), Some(session(&a)));
         } else {
-            assert_eq!(a.release_lock(LEADER, &seen, soon()).await.expect("released"), Deletion::Deleted(None));
+            assert_eq!(a.release_lock(LEADER, &seen, long_deadline()).await.expect("released"), Deletion::Deleted(None));
             assert_eq!(entry(&b, LEADER).await, None);
         }
     }
 }
 
-/// The transaction that takes the lock over from an earlier process is executed, and its answer vanishes.
+/// The transaction that takes over the lock from an earlier process is executed, but its response is lost.
 #[tokio::test]
 async fn a_takeover_without_answer_is_not_believed_in_before_its_session_has_expired() {
     if !can_run("a_takeover_without_answer_is_not_believed_in_before_its_session_has_expired") {
@@ -242,16 +244,15 @@ async fn a_takeover_without_answer_is_not_believed_in_before_its_session_has_exp
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let proxy = FaultProxy::start(servers.addresses()[0]).await;
     let (before, after) = (store(&servers), store_with(&json!({"hosts": proxy.host()}), TIMING));
-    wins(&before, "a").await;
+    acquire(&before, "a").await;
     let seen = existing(&after, LEADER).await;
     let first = session(&after);
-    proxy.play(op::MULTI, Trick::CutAnswer);
-    assert!(after.renew_lock(LEADER, "a", &seen, soon()).await.is_err());
+    proxy.inject(op::MULTI, Fault::CutResponse);
+    assert!(after.renew_lock(LEADER, "a", &seen, long_deadline()).await.is_err());
     assert_eq!(existing(&before, LEADER).await.handle.map(|handle| handle.to_string()), Some(first.clone()));
-    assert!(renews(&after, "a").await.is_err());
-    let kept = store_servers::eventually("the lock is ours", TIMING.ttl * 4, || async {
-        renews(&after, "a").await.map_err(|error| error.chain())
-    });
+    assert!(renew(&after, "a").await.is_err());
+    let kept =
+        store_servers::eventually("the lock is ours", TIMING.ttl * 4, || async { renew(&after, "a").await.map_err(|error| error.chain()) });
     assert!(matches!(kept.await, LockRenewal::Kept(_)));
     assert_ne!(session(&after), first);
 }
@@ -264,10 +265,10 @@ async fn a_takeover_that_never_arrived_is_done_again() {
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let proxy = FaultProxy::start(servers.addresses()[0]).await;
     let (before, after) = (store(&servers), store_with(&json!({"hosts": proxy.host()}), TIMING));
-    wins(&before, "a").await;
+    acquire(&before, "a").await;
     let seen = existing(&after, LEADER).await;
-    proxy.play(op::MULTI, Trick::Cut);
-    assert!(after.renew_lock(LEADER, "a", &seen, soon()).await.is_err());
-    assert!(is_kept(&after.renew_lock(LEADER, "a", &seen, soon()).await));
+    proxy.inject(op::MULTI, Fault::Cut);
+    assert!(after.renew_lock(LEADER, "a", &seen, long_deadline()).await.is_err());
+    assert!(is_kept(&after.renew_lock(LEADER, "a", &seen, long_deadline()).await));
     assert_eq!(entry(&before, LEADER).await.and_then(|entry| entry.handle).map(|handle| handle.to_string()), Some(session(&after)));
 }

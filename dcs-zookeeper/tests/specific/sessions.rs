@@ -1,4 +1,4 @@
-//! Sessions: kept across servers, granted shorter than asked for, expired, changed.
+//! Sessions: failover between servers, shortened timeouts, expiry and ttl changes.
 
 use std::time::Duration;
 
@@ -7,13 +7,14 @@ use serde_json::json;
 use store_servers::eventually;
 use store_servers::zookeeper::Options;
 
-use crate::fault_proxy::{FaultProxy, Trick, op};
+use crate::fault_proxy::{Fault, FaultProxy, op};
 use crate::{
-    GRAIN, LEADER, MEMBER, PREFIX, TIMING, can_run, direct, entry, existing, is_kept, loads, renews, session, soon, store, store_with, wins,
+    EXPIRY_MARGIN, LEADER, MEMBER, PREFIX, TIMING, acquire, can_run, direct, entry, existing, is_kept, load, long_deadline, renew, session,
+    store, store_with,
 };
 
 #[tokio::test]
-async fn making_a_store_sends_nothing() {
+async fn creating_a_store_sends_no_request() {
     let proxy = FaultProxy::start("127.0.0.1:9".parse().expect("an address")).await;
     let store = store_with(&json!({"hosts": proxy.host()}), TIMING);
     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -28,8 +29,8 @@ async fn the_session_and_the_lock_survive_a_change_of_server() {
     }
     let servers = Options::three().start().await.expect("ZooKeeper starts");
     let (a, b) = (store(&servers), store(&servers));
-    wins(&a, "a").await;
-    a.put_bound(MEMBER, b"{}", soon()).await.expect("written");
+    acquire(&a, "a").await;
+    a.put_bound(MEMBER, b"{}", long_deadline()).await.expect("written");
     let (before, lock) = (session(&a), existing(&b, LEADER).await);
     let used = a.server().expect("a server is in use");
     let index = servers.hosts().iter().position(|host| *host == used).expect("it is one of them");
@@ -38,7 +39,7 @@ async fn the_session_and_the_lock_survive_a_change_of_server() {
     let renewal = eventually("the lock is renewed elsewhere", TIMING.retry_timeout * 2, || async {
         a.renew_lock(LEADER, "a", &lock, deadline).await.map_err(|error| error.chain())
     });
-    assert!(matches!(renewal.await, LockRenewal::Kept(grip) if grip.written.is_none()));
+    assert!(matches!(renewal.await, LockRenewal::Kept(held) if held.written.is_none()));
     assert_ne!(a.server(), Some(used));
     assert_eq!((session(&a), existing(&b, LEADER).await), (before, lock));
     assert!(entry(&b, MEMBER).await.is_some());
@@ -50,28 +51,30 @@ async fn a_frozen_server_is_left_within_its_share_of_the_time() {
         return;
     }
     let servers = Options::three().start().await.expect("ZooKeeper starts");
-    // A follower: without the leader nothing works before there is another one.
+    // Freeze a follower. Freezing ZooKeeper's leader would block all requests until a new leader is elected.
     let follower = (0..3)
-        .find(|index| store_servers::zookeeper::word(servers.addresses()[*index], "srvr").is_ok_and(|said| said.contains("Mode: follower")))
+        .find(|index| {
+            store_servers::zookeeper::word(servers.addresses()[*index], "srvr").is_ok_and(|output| output.contains("Mode: follower"))
+        })
         .expect("two of them follow");
     let hosts = servers.hosts();
     let a = store_with(&json!({"hosts": hosts[follower]}), TIMING);
-    loads(&a).await.expect("it serves");
+    load(&a).await.expect("it serves");
     drop(a);
     let a = store(&servers);
     let mut tries = 0;
     while a.server().as_ref() != Some(&hosts[follower]) {
-        // Which one is first is chance; with an idle cycle the connection ends, and the next one is another server's.
+        // The first server is random. An idle cycle closes the connection, and the next connection goes to another server.
         tries += 1;
         assert!(tries < 30, "it never uses {}", hosts[follower]);
         tokio::time::sleep(TIMING.loop_wait * 3 / 2).await;
-        loads(&a).await.expect("it serves");
+        load(&a).await.expect("it serves");
     }
-    wins(&a, "a").await;
+    acquire(&a, "a").await;
     let before = session(&a);
     servers.freeze(follower).await;
-    assert!(loads(&a).await.is_ok(), "one call reaches the next server");
-    assert!(is_kept(&renews(&a, "a").await));
+    assert!(load(&a).await.is_ok(), "one call reaches the next server");
+    assert!(is_kept(&renew(&a, "a").await));
     assert_eq!(session(&a), before);
     servers.thaw(follower);
 }
@@ -86,11 +89,11 @@ async fn a_session_granted_shorter_than_the_ttl_bounds_the_belief_in_the_lock() 
     let servers = options.start().await.expect("ZooKeeper starts");
     let timing = Timing { ttl: Duration::from_secs(30), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(6) };
     let (a, b) = (store_with(&json!({"hosts": servers.hosts()}), timing), store(&servers));
-    wins(&a, "a").await;
+    acquire(&a, "a").await;
     let lease = a.handle().expect("a session").lease;
     assert!(lease.valid_until() > lease.sent_at() && lease.valid_until() <= lease.sent_at() + granted, "{lease:?}");
-    // Nobody uses it any more: the lock is free about when the belief ends, and not before.
-    eventually("the lock is free", granted + timing.loop_wait + GRAIN, || async {
+    // The client is now idle. The lock becomes free soon after the lease ends, but not before.
+    eventually("the lock is free", granted + timing.loop_wait + EXPIRY_MARGIN, || async {
         match entry(&b, LEADER).await {
             None => Ok(()),
             Some(entry) => Err(format!("{entry:?}")),
@@ -100,7 +103,7 @@ async fn a_session_granted_shorter_than_the_ttl_bounds_the_belief_in_the_lock() 
     assert!(!lease.is_valid(BootClock.now()));
 }
 
-/// Every server clamps the session again when it is resumed there, and how often the client pings may have changed.
+/// Each server applies its own timeout limits when it resumes a session, and the client's ping interval may have changed.
 #[tokio::test]
 async fn a_resumed_session_is_believed_in_as_long_as_its_last_connection_was_granted() {
     if !can_run("a_resumed_session_is_believed_in_as_long_as_its_last_connection_was_granted") {
@@ -110,30 +113,30 @@ async fn a_resumed_session_is_believed_in_as_long_as_its_last_connection_was_gra
     let proxy = FaultProxy::start(servers.addresses()[0]).await;
     let timing = Timing { ttl: Duration::from_secs(20), retry_timeout: Duration::from_secs(6), ..TIMING };
     let a = store_with(&json!({"hosts": proxy.host()}), timing);
-    wins(&a, "a").await;
+    acquire(&a, "a").await;
     let (before, first) = (session(&a), a.handle().expect("a session").lease);
-    let worth = |lease: LeaderLease| lease.valid_until() - lease.sent_at();
+    let duration = |lease: LeaderLease| lease.valid_until() - lease.sent_at();
     let renewed = async || match eventually("the lock is renewed", Duration::from_secs(30), || async {
-        proxy.play(op::CREATE, Trick::Cut);
-        let _ = renews(&a, "a").await;
-        proxy.forget();
-        renews(&a, "a").await.map_err(|error| error.chain())
+        proxy.inject(op::CREATE, Fault::Cut);
+        let _ = renew(&a, "a").await;
+        proxy.clear_pending();
+        renew(&a, "a").await.map_err(|error| error.chain())
     })
     .await
     {
-        LockRenewal::Kept(grip) => grip.lease,
+        LockRenewal::Kept(held) => held.lease,
         other => panic!("{other:?}"),
     };
-    // The same limits: the same worth.
-    assert_eq!(worth(renewed().await), worth(first));
+    // With unchanged limits, the lease duration is unchanged.
+    assert_eq!(duration(renewed().await), duration(first));
     // The client pings less often.
     a.set_timing(Timing { retry_timeout: timing.retry_timeout * 2, ..timing });
     let lazier = renewed().await;
-    assert!(worth(lazier) < worth(first), "{lazier:?}");
+    assert!(duration(lazier) < duration(first), "{lazier:?}");
     let granted = Duration::from_secs(5);
     proxy.grant(granted);
     let shorter = renewed().await;
-    assert!(worth(shorter) < granted, "{shorter:?}");
+    assert!(duration(shorter) < granted, "{shorter:?}");
     assert!(shorter.valid_until() < lazier.valid_until(), "the test took too long to show anything");
     assert_eq!(a.handle().expect("a session").lease, shorter);
     assert_eq!(session(&a), before);
@@ -146,15 +149,15 @@ async fn a_lease_ends_before_the_session_can() {
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let a = store(&servers);
-    wins(&a, "a").await;
+    acquire(&a, "a").await;
     let granted = a.handle().expect("a session").lease;
     assert!(granted.valid_until() < granted.sent_at() + TIMING.ttl);
-    // A read is answered by a server that may be cut off from the others: it proves nothing about the lock.
-    loads(&a).await.expect("a load");
+    // A read may be served by a partitioned server, so it does not extend the lease.
+    load(&a).await.expect("a load");
     assert_eq!(a.handle().expect("a session").lease, granted);
-    let Ok(LockRenewal::Kept(grip)) = renews(&a, "a").await else { panic!("it is ours") };
-    assert!(grip.lease.sent_at() > granted.sent_at());
-    assert_eq!(a.handle().expect("a session").lease, grip.lease);
+    let Ok(LockRenewal::Kept(held)) = renew(&a, "a").await else { panic!("it is ours") };
+    assert!(held.lease.sent_at() > granted.sent_at());
+    assert_eq!(a.handle().expect("a session").lease, held.lease);
 }
 
 #[tokio::test]
@@ -165,7 +168,7 @@ async fn a_follower_cut_off_from_the_others_does_not_renew() {
     let servers = Options::three().start().await.expect("ZooKeeper starts");
     let hosts = servers.hosts();
     let a = store_with(&json!({"hosts": hosts[0]}), TIMING);
-    wins(&a, "a").await;
+    acquire(&a, "a").await;
     let seen = existing(&a, LEADER).await;
     servers.freeze(1).await;
     servers.freeze(2).await;
@@ -174,7 +177,7 @@ async fn a_follower_cut_off_from_the_others_does_not_renew() {
     servers.thaw(1);
     servers.thaw(2);
     eventually("the lock is renewed again", Duration::from_secs(30), || async {
-        a.renew_lock(LEADER, "a", &seen, soon()).await.map_err(|error| error.chain())
+        a.renew_lock(LEADER, "a", &seen, long_deadline()).await.map_err(|error| error.chain())
     })
     .await;
 }
@@ -186,11 +189,11 @@ async fn a_process_that_dies_frees_its_keys_and_not_before_its_time() {
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let (a, b) = (store(&servers), store(&servers));
-    wins(&a, "a").await;
-    a.put_bound(MEMBER, b"{}", soon()).await.expect("written");
+    acquire(&a, "a").await;
+    a.put_bound(MEMBER, b"{}", long_deadline()).await.expect("written");
     let sent = tokio::time::Instant::now();
-    assert!(is_kept(&renews(&a, "a").await));
-    // Whatever ends the process closes its connection without a word.
+    assert!(is_kept(&renew(&a, "a").await));
+    // A dying process closes its connection without closing the session.
     drop(a);
     eventually("both keys are gone", TIMING.ttl * 4, || async {
         match (entry(&b, LEADER).await, entry(&b, MEMBER).await) {
@@ -209,25 +212,25 @@ async fn an_expired_session_is_found_out_and_harms_no_new_owner() {
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let (a, b) = (store(&servers), store(&servers));
-    wins(&a, "a").await;
-    a.put_bound(MEMBER, b"{}", soon()).await.expect("written");
+    acquire(&a, "a").await;
+    a.put_bound(MEMBER, b"{}", long_deadline()).await.expect("written");
     let (before, seen) = (session(&a), existing(&a, LEADER).await);
-    // Idle for longer than the session lives, as a process that was stopped.
+    // `a` stays idle for longer than the session timeout, like a suspended process.
     eventually("b has the lock", TIMING.ttl * 4, || async {
-        match b.acquire_lock(LEADER, "b", soon()).await {
+        match b.acquire_lock(LEADER, "b", long_deadline()).await {
             Ok(dcs_core::LockAttempt::Won(_)) => Ok(()),
             other => Err(format!("{other:?}")),
         }
     })
     .await;
     let theirs = existing(&b, LEADER).await;
-    assert!(matches!(a.renew_lock(LEADER, "a", &seen, soon()).await, Ok(LockRenewal::Lost)));
+    assert!(matches!(a.renew_lock(LEADER, "a", &seen, long_deadline()).await, Ok(LockRenewal::Lost)));
     assert_eq!(existing(&b, LEADER).await, theirs);
     assert_ne!(session(&a), before);
-    // The member key comes back with the new session.
+    // The member key is recreated in the new session.
     assert!(entry(&b, MEMBER).await.is_none());
-    a.ensure_handle(soon()).await.expect("a session");
-    a.put_bound(MEMBER, b"{}", soon()).await.expect("written");
+    a.ensure_handle(long_deadline()).await.expect("a session");
+    a.put_bound(MEMBER, b"{}", long_deadline()).await.expect("written");
     assert_eq!(existing(&b, MEMBER).await.handle.map(|handle| handle.to_string()), Some(session(&a)));
 }
 
@@ -239,21 +242,21 @@ async fn an_expired_session_is_made_anew_at_every_call() {
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let proxy = FaultProxy::start(servers.addresses()[0]).await;
     let a = store_with(&json!({"hosts": proxy.host()}), TIMING);
-    wins(&a, "a").await;
+    acquire(&a, "a").await;
     for op in [op::CREATE, op::MULTI_READ] {
         let (before, seen) = (session(&a), existing(&a, LEADER).await);
-        proxy.play(op, Trick::Refuse(-112));
-        let renewal = a.renew_lock(LEADER, "a", &seen, soon()).await;
+        proxy.inject(op, Fault::Refuse(-112));
+        let renewal = a.renew_lock(LEADER, "a", &seen, long_deadline()).await;
         assert!(is_kept(&renewal), "{op}: {renewal:?}");
         assert_ne!(session(&a), before, "{op}");
         assert_eq!(existing(&a, LEADER).await.handle.map(|handle| handle.to_string()), Some(session(&a)), "{op}");
     }
-    proxy.play(op::SET, Trick::Refuse(-112));
-    let error = a.put_bound(MEMBER, b"{}", soon()).await.expect_err("the session is gone");
+    proxy.inject(op::SET, Fault::Refuse(-112));
+    let error = a.put_bound(MEMBER, b"{}", long_deadline()).await.expect_err("the session is gone");
     assert_eq!((error.kind, error.fate), (ErrorKind::HandleGone, dcs_core::Fate::NotApplied));
-    assert!(a.ensure_handle(soon()).await.is_ok() && a.put_bound(MEMBER, b"{}", soon()).await.is_ok());
-    proxy.play(op::MULTI_READ, Trick::Refuse(-112));
-    loads(&a).await.expect("a load goes on with another session");
+    assert!(a.ensure_handle(long_deadline()).await.is_ok() && a.put_bound(MEMBER, b"{}", long_deadline()).await.is_ok());
+    proxy.inject(op::MULTI_READ, Fault::Refuse(-112));
+    load(&a).await.expect("a load goes on with another session");
 }
 
 #[tokio::test]
@@ -263,21 +266,21 @@ async fn another_ttl_is_another_session_and_the_keys_move_to_it() {
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let (a, watching) = (store(&servers), direct(&servers).await);
-    wins(&a, "a").await;
-    a.put_bound(MEMBER, b"{}", soon()).await.expect("written");
+    acquire(&a, "a").await;
+    a.put_bound(MEMBER, b"{}", long_deadline()).await.expect("written");
     let (before, seen) = (session(&a), existing(&a, LEADER).await);
     a.set_timing(Timing { ttl: TIMING.ttl * 2, ..TIMING });
-    loads(&a).await.expect("reading needs no other session");
+    load(&a).await.expect("reading needs no other session");
     assert_eq!(session(&a), before);
-    assert!(is_kept(&a.renew_lock(LEADER, "a", &seen, soon()).await));
+    assert!(is_kept(&a.renew_lock(LEADER, "a", &seen, long_deadline()).await));
     let now = session(&a);
     assert_ne!(now, before);
-    // The member key stays until it is written again, and does not end with the old session then.
+    // The member key keeps its old session until the next write. After that write, it survives the old session's expiry.
     assert_eq!(existing(&a, MEMBER).await.handle.map(|handle| handle.to_string()), Some(before));
-    a.put_bound(MEMBER, b"{}", soon()).await.expect("written");
+    a.put_bound(MEMBER, b"{}", long_deadline()).await.expect("written");
     let begun = tokio::time::Instant::now();
-    while begun.elapsed() < TIMING.ttl + GRAIN {
-        assert!(is_kept(&renews(&a, "a").await));
+    while begun.elapsed() < TIMING.ttl + EXPIRY_MARGIN {
+        assert!(is_kept(&renew(&a, "a").await));
         assert!(watching.check_stat(MEMBER).await.expect("asked").is_some(), "it went with the old session");
         tokio::time::sleep(TIMING.loop_wait / 2).await;
     }
@@ -294,16 +297,16 @@ async fn while_nothing_can_be_reached_nothing_is_sent_later() {
     let servers = Options::default().start().await.expect("ZooKeeper starts");
     let (a, b) = (store(&servers), direct(&servers).await);
     let key = format!("{PREFIX}config");
-    loads(&a).await.expect("it serves");
+    load(&a).await.expect("it serves");
     servers.freeze(0).await;
     let late = a.put(&key, b"late", dcs_core::Expect::Any, Deadline::after(Duration::from_secs(3))).await;
     assert_eq!(late.expect_err("nothing answers").kind, ErrorKind::Unavailable);
-    // This one is begun when the connection has been given up: it never gets to a server.
+    // This write starts after the connection was closed, so it must never reach a server.
     let never = a.put(&key, b"never", dcs_core::Expect::Any, Deadline::after(Duration::from_secs(1))).await;
     let error = never.expect_err("nothing answers");
     assert_eq!(error.kind, ErrorKind::Unavailable);
     servers.thaw(0);
-    eventually("it serves again", Duration::from_secs(20), || async { loads(&a).await.map_err(|error| error.chain()) }).await;
+    eventually("it serves again", Duration::from_secs(20), || async { load(&a).await.map_err(|error| error.chain()) }).await;
     match b.get_data(&key).await {
         Ok((value, _)) => assert_ne!(value, b"never"),
         Err(error) => assert_eq!(error, zookeeper_client::Error::NoNode),
@@ -311,12 +314,12 @@ async fn while_nothing_can_be_reached_nothing_is_sent_later() {
 }
 
 #[tokio::test]
-async fn a_refused_connection_is_told_with_its_cause() {
+async fn connection_error_names_address_and_cause() {
     let store = store_with(&json!({"hosts": "127.0.0.1:1"}), TIMING);
-    let error = loads(&store).await.expect_err("nobody listens there");
+    let error = load(&store).await.expect_err("nobody listens there");
     assert_eq!((error.kind, error.fate), (ErrorKind::Unavailable, dcs_core::Fate::NotApplied));
     assert!(error.chain().contains("127.0.0.1:1") && error.chain().contains("Connection refused"), "{}", error.chain());
     let seen = Entry { key: LEADER.into(), value: b"a".into(), revision: 1_u64.into(), handle: None };
-    let error = store.renew_lock(LEADER, "a", &seen, soon()).await.expect_err("nobody listens there");
+    let error = store.renew_lock(LEADER, "a", &seen, long_deadline()).await.expect_err("nobody listens there");
     assert_eq!(error.kind, ErrorKind::Unavailable);
 }
