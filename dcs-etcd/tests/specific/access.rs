@@ -38,8 +38,8 @@ fn as_user(password: &str) -> Value {
 }
 
 #[tokio::test]
-async fn users_are_let_in_with_the_right_password_only() {
-    if !can_run("users_are_let_in_with_the_right_password_only") {
+async fn authentication_requires_the_correct_password() {
+    if !can_run("authentication_requires_the_correct_password") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -84,8 +84,8 @@ async fn users_are_let_in_with_the_right_password_only() {
 }
 
 #[tokio::test]
-async fn a_new_password_is_taken_up_without_losing_the_lock() {
-    if !can_run("a_new_password_is_taken_up_without_losing_the_lock") {
+async fn password_reload_keeps_the_lock() {
+    if !can_run("password_reload_keeps_the_lock") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -182,8 +182,8 @@ async fn tls_with_client_certificates() {
 }
 
 #[tokio::test]
-async fn other_certificates_are_taken_up_without_losing_the_lock_unless_they_cannot_be_used() {
-    let Some(workshop) = workshop("other_certificates_are_taken_up_without_losing_the_lock_unless_they_cannot_be_used") else { return };
+async fn certificate_reload_keeps_lock_and_rejects_bad_files() {
+    let Some(workshop) = workshop("certificate_reload_keeps_lock_and_rejects_bad_files") else { return };
     let ca = workshop.self_signed("authority", "DNS:authority");
     let signed = |name: &str, names: &str| workshop.signed_by(&ca, name, names, "10");
     let (server, first, second) = (signed("server", "IP:127.0.0.1"), signed("first", "DNS:first"), signed("second", "DNS:second"));
@@ -207,8 +207,8 @@ async fn other_certificates_are_taken_up_without_losing_the_lock_unless_they_can
 }
 
 #[tokio::test]
-async fn one_plain_self_signed_certificate_for_everything() {
-    let Some(workshop) = workshop("one_plain_self_signed_certificate_for_everything") else { return };
+async fn self_signed_certificate_serves_as_ca_server_and_client() {
+    let Some(workshop) = workshop("self_signed_certificate_serves_as_ca_server_and_client") else { return };
     let one = workshop.self_signed("everything", "DNS:localhost,IP:127.0.0.1");
     let options = Options { client_ca: Some(one.cert.clone()), ..Options::with_tls(&one) };
     let cluster = Cluster::start(&on_localhost(options)).await;
@@ -220,8 +220,8 @@ async fn one_plain_self_signed_certificate_for_everything() {
 }
 
 #[tokio::test]
-async fn certificates_that_prove_nothing_are_refused_with_the_reason() {
-    let Some(workshop) = workshop("certificates_that_prove_nothing_are_refused_with_the_reason") else { return };
+async fn invalid_server_certificate_is_rejected_with_reason() {
+    let Some(workshop) = workshop("invalid_server_certificate_is_rejected_with_reason") else { return };
     let ca = workshop.self_signed("authority", "DNS:authority");
     let other = workshop.self_signed("stranger", "DNS:stranger");
     let server = workshop.signed_by(&ca, "server", "DNS:etcd.example.com", "10");
@@ -248,8 +248,8 @@ async fn certificates_that_prove_nothing_are_refused_with_the_reason() {
 }
 
 #[tokio::test]
-async fn the_common_name_of_a_certificate_is_a_user() {
-    let Some(workshop) = workshop("the_common_name_of_a_certificate_is_a_user") else { return };
+async fn certificate_common_name_selects_the_user() {
+    let Some(workshop) = workshop("certificate_common_name_selects_the_user") else { return };
     let ca = workshop.self_signed("authority", "DNS:authority");
     let signed = |name: &str| workshop.signed_by(&ca, name, "DNS:localhost,IP:127.0.0.1", "10");
     let (server, known, unknown) = (signed("server"), signed("quorate"), signed("nobody"));

@@ -155,8 +155,8 @@ async fn survives(cluster: &Cluster, number: usize, code: i32, message: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hard_case_5_no_error_in_a_leaders_cycle_is_taken_for_a_lost_lock_or_a_dead_lease() {
-    if !can_run("hard_case_5_no_error_in_a_leaders_cycle_is_taken_for_a_lost_lock_or_a_dead_lease") {
+async fn hard_case_5_leader_keeps_lock_and_lease_through_errors() {
+    if !can_run("hard_case_5_leader_keeps_lock_and_lease_through_errors") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -185,8 +185,8 @@ async fn connects_and_removes(cluster: &Cluster, number: usize, code: i32, messa
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_error_of_a_new_connection_costs_the_lock_and_none_of_a_removal_is_hidden() {
-    if !can_run("no_error_of_a_new_connection_costs_the_lock_and_none_of_a_removal_is_hidden") {
+async fn connect_errors_keep_lock_and_delete_errors_surface() {
+    if !can_run("connect_errors_keep_lock_and_delete_errors_surface") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -234,8 +234,8 @@ async fn acquire_and_release(cluster: &Cluster, number: usize, code: i32, messag
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_error_makes_a_lock_lost_that_was_taken_or_taken_that_was_lost() {
-    if !can_run("no_error_makes_a_lock_lost_that_was_taken_or_taken_that_was_lost") {
+async fn acquire_and_release_stay_accurate_under_errors() {
+    if !can_run("acquire_and_release_stay_accurate_under_errors") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -245,8 +245,8 @@ async fn no_error_makes_a_lock_lost_that_was_taken_or_taken_that_was_lost() {
 
 /// Must hold: case 10
 #[tokio::test]
-async fn a_watch_that_is_refused_is_begun_again() {
-    if !can_run("a_watch_that_is_refused_is_begun_again") {
+async fn rejected_watch_is_restarted() {
+    if !can_run("rejected_watch_is_restarted") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;

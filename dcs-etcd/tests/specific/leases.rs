@@ -18,8 +18,8 @@ fn lease_of(entry: &dcs_core::Entry) -> i64 {
 }
 
 #[tokio::test]
-async fn member_and_leader_hang_on_one_lease_and_the_member_outlives_the_lock() {
-    if !can_run("member_and_leader_hang_on_one_lease_and_the_member_outlives_the_lock") {
+async fn member_key_shares_lease_and_survives_lock_release() {
+    if !can_run("member_key_shares_lease_and_survives_lock_release") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -36,8 +36,8 @@ async fn member_and_leader_hang_on_one_lease_and_the_member_outlives_the_lock() 
 }
 
 #[tokio::test]
-async fn hard_case_9_a_lease_revoked_by_hand_is_replaced_and_the_lock_taken_back_if_nobody_else_did() {
-    if !can_run("hard_case_9_a_lease_revoked_by_hand_is_replaced_and_the_lock_taken_back_if_nobody_else_did") {
+async fn hard_case_9_revoked_lease_is_replaced_and_free_lock_retaken() {
+    if !can_run("hard_case_9_revoked_lease_is_replaced_and_free_lock_retaken") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -68,8 +68,8 @@ async fn hard_case_9_a_lease_revoked_by_hand_is_replaced_and_the_lock_taken_back
 }
 
 #[tokio::test]
-async fn a_keepalive_that_finds_no_lease_is_never_a_proof_of_life() {
-    if !can_run("a_keepalive_that_finds_no_lease_is_never_a_proof_of_life") {
+async fn keepalive_never_confirms_a_revoked_lease() {
+    if !can_run("keepalive_never_confirms_a_revoked_lease") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -89,8 +89,8 @@ async fn a_keepalive_that_finds_no_lease_is_never_a_proof_of_life() {
 }
 
 #[tokio::test]
-async fn writing_with_a_dead_lease_says_so_and_changes_nothing() {
-    if !can_run("writing_with_a_dead_lease_says_so_and_changes_nothing") {
+async fn write_with_revoked_lease_fails_without_effect() {
+    if !can_run("write_with_revoked_lease_fails_without_effect") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -112,8 +112,8 @@ async fn writing_with_a_dead_lease_says_so_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn ten_unchanged_cycles_leave_the_lock_and_the_member_as_they_are() {
-    if !can_run("ten_unchanged_cycles_leave_the_lock_and_the_member_as_they_are") {
+async fn idle_cycles_do_not_rewrite_keys() {
+    if !can_run("idle_cycles_do_not_rewrite_keys") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -133,8 +133,8 @@ async fn ten_unchanged_cycles_leave_the_lock_and_the_member_as_they_are() {
 }
 
 #[tokio::test]
-async fn a_leaders_cycle_is_four_requests_and_a_followers_two() {
-    if !can_run("a_leaders_cycle_is_four_requests_and_a_followers_two") {
+async fn leader_cycle_sends_four_requests_and_follower_two() {
+    if !can_run("leader_cycle_sends_four_requests_and_follower_two") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -165,8 +165,8 @@ async fn a_leaders_cycle_is_four_requests_and_a_followers_two() {
 }
 
 #[tokio::test]
-async fn a_new_ttl_moves_the_keys_to_a_new_lease_without_losing_the_lock() {
-    if !can_run("a_new_ttl_moves_the_keys_to_a_new_lease_without_losing_the_lock") {
+async fn ttl_change_replaces_lease_and_keeps_lock() {
+    if !can_run("ttl_change_replaces_lease_and_keeps_lock") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -196,8 +196,8 @@ async fn a_new_ttl_moves_the_keys_to_a_new_lease_without_losing_the_lock() {
 }
 
 #[tokio::test]
-async fn a_lock_can_be_renewed_when_etcd_has_run_out_of_space() {
-    if !can_run("a_lock_can_be_renewed_when_etcd_has_run_out_of_space") {
+async fn renewal_succeeds_when_etcd_is_out_of_space() {
+    if !can_run("renewal_succeeds_when_etcd_is_out_of_space") {
         return;
     }
     let options = Options { more: vec!["--quota-backend-bytes=262144".to_owned()], ..Options::default() };

@@ -61,8 +61,8 @@ async fn warm(store: &Etcd, cluster: &Cluster) {
 }
 
 #[tokio::test]
-async fn an_idle_member_asks_nothing_but_that_its_lease_lives() {
-    if !can_run("an_idle_member_asks_nothing_but_that_its_lease_lives") {
+async fn idle_member_reads_from_the_mirror() {
+    if !can_run("idle_member_reads_from_the_mirror") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -90,8 +90,8 @@ async fn an_idle_member_asks_nothing_but_that_its_lease_lives() {
 }
 
 #[tokio::test]
-async fn who_never_waits_or_holds_no_lease_always_asks() {
-    if !can_run("who_never_waits_or_holds_no_lease_always_asks") {
+async fn client_without_watch_or_lease_reads_from_etcd() {
+    if !can_run("client_without_watch_or_lease_reads_from_etcd") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -110,8 +110,8 @@ async fn who_never_waits_or_holds_no_lease_always_asks() {
 }
 
 #[tokio::test]
-async fn the_mirror_is_verified_by_a_read_after_a_cycle_and_a_half() {
-    if !can_run("the_mirror_is_verified_by_a_read_after_a_cycle_and_a_half") {
+async fn aged_mirror_is_verified_by_a_direct_read() {
+    if !can_run("aged_mirror_is_verified_by_a_direct_read") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -132,8 +132,8 @@ async fn the_mirror_is_verified_by_a_read_after_a_cycle_and_a_half() {
 }
 
 #[tokio::test]
-async fn a_refused_write_makes_the_next_view_a_new_one() {
-    if !can_run("a_refused_write_makes_the_next_view_a_new_one") {
+async fn failed_conditional_write_invalidates_the_mirror() {
+    if !can_run("failed_conditional_write_invalidates_the_mirror") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -151,8 +151,8 @@ async fn a_refused_write_makes_the_next_view_a_new_one() {
 }
 
 #[tokio::test]
-async fn after_a_gap_in_the_watch_views_are_asked_for_and_then_right() {
-    if !can_run("after_a_gap_in_the_watch_views_are_asked_for_and_then_right") {
+async fn reads_are_current_after_a_watch_gap() {
+    if !can_run("reads_are_current_after_a_watch_gap") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -184,8 +184,8 @@ async fn after_a_gap_in_the_watch_views_are_asked_for_and_then_right() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_gone_serves_no_views() {
-    if !can_run("a_server_that_is_gone_serves_no_views") {
+async fn mirror_of_a_frozen_server_is_abandoned() {
+    if !can_run("mirror_of_a_frozen_server_is_abandoned") {
         return;
     }
     let cluster = Cluster::start(&Options { servers: 3, ..Options::default() }).await;
@@ -216,8 +216,8 @@ async fn a_server_that_is_gone_serves_no_views() {
 }
 
 #[tokio::test]
-async fn a_position_that_a_member_publishes_costs_the_others_no_request_and_its_state_wakes_them() {
-    if !can_run("a_position_that_a_member_publishes_costs_the_others_no_request_and_its_state_wakes_them") {
+async fn member_state_wakes_watchers_but_lsn_does_not() {
+    if !can_run("member_state_wakes_watchers_but_lsn_does_not") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;

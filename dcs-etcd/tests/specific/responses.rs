@@ -33,8 +33,8 @@ fn classify(error: &Error, fragment: &str) -> (ErrorKind, Fate) {
 }
 
 #[tokio::test]
-async fn what_is_too_large_is_refused_for_good_and_damages_nothing() {
-    for version in versions("what_is_too_large_is_refused_for_good_and_damages_nothing") {
+async fn oversized_value_is_rejected_without_effect() {
+    for version in versions("oversized_value_is_rejected_without_effect") {
         let cluster = Cluster::start(&Options { version, ..Options::default() }).await;
         let a = store(&cluster);
         a.put(MEMBER, b"small", Expect::Any, soon()).await.expect("it can be written");
@@ -47,8 +47,8 @@ async fn what_is_too_large_is_refused_for_good_and_damages_nothing() {
 }
 
 #[tokio::test]
-async fn without_a_majority_nothing_is_written_and_the_error_says_so() {
-    for version in versions("without_a_majority_nothing_is_written_and_the_error_says_so") {
+async fn requests_without_quorum_fail_as_unavailable() {
+    for version in versions("requests_without_quorum_fail_as_unavailable") {
         let cluster = Cluster::start(&Options { version, ..Options::three() }).await;
         let a = store(&cluster);
         assert_acquires(&a, "a").await;
@@ -80,8 +80,8 @@ async fn renew_by(store: &dcs_etcd::Etcd, deadline: Deadline) -> Result<LockRene
 }
 
 #[tokio::test]
-async fn three_hundred_members_and_a_large_configuration_are_read_and_watched() {
-    if !can_run("three_hundred_members_and_a_large_configuration_are_read_and_watched") {
+async fn cluster_above_4_mib_is_read_and_watched() {
+    if !can_run("cluster_above_4_mib_is_read_and_watched") {
         return;
     }
     // The total size exceeds gRPC's default message limit of 4 MiB.
@@ -129,16 +129,16 @@ async fn leads_on_short_tokens(options: Options) {
 }
 
 #[tokio::test]
-async fn tokens_that_expire_cost_a_leader_nothing() {
-    if versions("tokens_that_expire_cost_a_leader_nothing").contains(&Version::V35) {
+async fn leader_keeps_lock_when_simple_tokens_expire() {
+    if versions("leader_keeps_lock_when_simple_tokens_expire").contains(&Version::V35) {
         let more = ["--auth-token-ttl", "1"].map(str::to_owned).to_vec();
         leads_on_short_tokens(Options { version: Version::V35, more, ..Options::default() }).await;
     }
 }
 
 #[tokio::test]
-async fn signed_tokens_that_expire_cost_a_leader_nothing() {
-    const TEST: &str = "signed_tokens_that_expire_cost_a_leader_nothing";
+async fn leader_keeps_lock_when_jwt_tokens_expire() {
+    const TEST: &str = "leader_keeps_lock_when_jwt_tokens_expire";
     if !can_run(TEST) {
         return;
     }

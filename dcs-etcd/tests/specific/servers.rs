@@ -33,8 +33,8 @@ fn unused_address() -> String {
 }
 
 #[tokio::test]
-async fn a_silent_server_at_the_head_of_the_list_costs_its_share_once() {
-    if !can_run("a_silent_server_at_the_head_of_the_list_costs_its_share_once") {
+async fn unresponsive_first_server_delays_only_one_request() {
+    if !can_run("unresponsive_first_server_delays_only_one_request") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -121,8 +121,8 @@ async fn leader_behind(kind: &str, cluster: &Cluster) -> (Servers, dcs_etcd::Etc
 }
 
 #[tokio::test]
-async fn a_lock_is_won_kept_and_lost_behind_etcds_gateway() {
-    if !can_run("a_lock_is_won_kept_and_lost_behind_etcds_gateway") {
+async fn leader_lock_works_through_etcd_gateway() {
+    if !can_run("leader_lock_works_through_etcd_gateway") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -136,8 +136,8 @@ async fn a_lock_is_won_kept_and_lost_behind_etcds_gateway() {
 
 /// `etcd grpc-proxy` sends keepalives on its own schedule and relays those responses, so they do not confirm the client's request.
 #[tokio::test]
-async fn etcds_grpc_proxy_is_named_as_what_keeps_a_lock_from_being_renewed() {
-    if !can_run("etcds_grpc_proxy_is_named_as_what_keeps_a_lock_from_being_renewed") {
+async fn renewal_through_grpc_proxy_fails_with_hint() {
+    if !can_run("renewal_through_grpc_proxy_fails_with_hint") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -147,8 +147,8 @@ async fn etcds_grpc_proxy_is_named_as_what_keeps_a_lock_from_being_renewed() {
 }
 
 #[tokio::test]
-async fn servers_that_are_not_in_the_configuration_are_found() {
-    if !can_run("servers_that_are_not_in_the_configuration_are_found") {
+async fn member_list_discovers_unconfigured_servers() {
+    if !can_run("member_list_discovers_unconfigured_servers") {
         return;
     }
     let cluster = Cluster::start(&Options::three()).await;
@@ -170,8 +170,8 @@ async fn servers_that_are_not_in_the_configuration_are_found() {
 }
 
 #[tokio::test]
-async fn the_lock_survives_when_etcd_moves_its_leader() {
-    if !can_run("the_lock_survives_when_etcd_moves_its_leader") {
+async fn lock_survives_etcd_leadership_transfer() {
+    if !can_run("lock_survives_etcd_leadership_transfer") {
         return;
     }
     let cluster = Cluster::start(&Options::three()).await;
@@ -226,8 +226,8 @@ async fn ipv6_addresses_and_names_work() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_was_wiped_is_accepted_and_wakes_whoever_waits() {
-    if !can_run("a_cluster_that_was_wiped_is_accepted_and_wakes_whoever_waits") {
+async fn wiped_cluster_is_accepted_and_wakes_watchers() {
+    if !can_run("wiped_cluster_is_accepted_and_wakes_watchers") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;

@@ -50,8 +50,8 @@ async fn existing(store: &EtcdV2, key: &str) -> Entry {
 }
 
 #[tokio::test]
-async fn a_server_without_the_api_says_how_to_get_it_or_do_without() {
-    if !can_run("a_server_without_the_api_says_how_to_get_it_or_do_without") {
+async fn disabled_v2_api_yields_a_configuration_hint() {
+    if !can_run("disabled_v2_api_yields_a_configuration_hint") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -74,8 +74,8 @@ async fn retry_timeout_preserves_the_first_error() {
 }
 
 #[tokio::test]
-async fn both_apis_have_keys_of_their_own() {
-    if !can_run("both_apis_have_keys_of_their_own") {
+async fn v2_and_v3_have_separate_key_spaces() {
+    if !can_run("v2_and_v3_have_separate_key_spaces") {
         return;
     }
     let cluster = Cluster::start(&with_v2(Options::default())).await;
@@ -85,8 +85,8 @@ async fn both_apis_have_keys_of_their_own() {
 }
 
 #[tokio::test]
-async fn a_renewal_keeps_the_life_of_the_key_and_a_new_key_begins_another() {
-    if !can_run("a_renewal_keeps_the_life_of_the_key_and_a_new_key_begins_another") {
+async fn handle_survives_renewal_but_not_recreation() {
+    if !can_run("handle_survives_renewal_but_not_recreation") {
         return;
     }
     let cluster = Cluster::start(&with_v2(Options::default())).await;
@@ -113,8 +113,8 @@ async fn a_renewal_keeps_the_life_of_the_key_and_a_new_key_begins_another() {
 }
 
 #[tokio::test]
-async fn servers_that_are_not_in_the_configuration_are_found_by_machines() {
-    if !can_run("servers_that_are_not_in_the_configuration_are_found_by_machines") {
+async fn machines_endpoint_discovers_unconfigured_servers() {
+    if !can_run("machines_endpoint_discovers_unconfigured_servers") {
         return;
     }
     let cluster = Cluster::start(&with_v2(Options::three())).await;
@@ -146,8 +146,8 @@ async fn administer(cluster: &Cluster, method: reqwest::Method, path: &str, body
 }
 
 #[tokio::test]
-async fn users_are_let_in_with_the_right_password_only() {
-    if !can_run("users_are_let_in_with_the_right_password_only") {
+async fn authentication_requires_the_correct_password() {
+    if !can_run("authentication_requires_the_correct_password") {
         return;
     }
     let cluster = Cluster::start(&with_v2(Options::default())).await;
@@ -252,8 +252,8 @@ async fn writes_of_other_clusters_do_not_wake_a_follower() {
 }
 
 #[tokio::test]
-async fn what_the_watch_missed_for_good_is_told_as_unnamed() {
-    if !can_run("what_the_watch_missed_for_good_is_told_as_unnamed") {
+async fn history_overflow_is_reported_as_unnamed_change() {
+    if !can_run("history_overflow_is_reported_as_unnamed_change") {
         return;
     }
     let cluster = Cluster::start(&with_v2(Options::default())).await;
@@ -349,8 +349,8 @@ async fn survives(cluster: &Cluster, number: usize, response: &FakeResponse, may
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_answer_is_taken_for_a_lost_lock_unless_it_says_so() {
-    if !can_run("no_answer_is_taken_for_a_lost_lock_unless_it_says_so") {
+async fn error_responses_are_never_reported_as_lost_lock() {
+    if !can_run("error_responses_are_never_reported_as_lost_lock") {
         return;
     }
     let cluster = Cluster::start(&with_v2(Options::default())).await;
@@ -359,8 +359,8 @@ async fn no_answer_is_taken_for_a_lost_lock_unless_it_says_so() {
 }
 
 #[tokio::test]
-async fn a_leaders_cycle_is_four_requests_and_a_followers_two() {
-    if !can_run("a_leaders_cycle_is_four_requests_and_a_followers_two") {
+async fn leader_cycle_sends_four_requests_and_follower_two() {
+    if !can_run("leader_cycle_sends_four_requests_and_follower_two") {
         return;
     }
     let cluster = Cluster::start(&with_v2(Options::default())).await;

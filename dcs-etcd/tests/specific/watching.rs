@@ -32,8 +32,8 @@ async fn proxied_store(cluster: &Cluster) -> (Etcd, Proxy) {
 }
 
 #[tokio::test]
-async fn what_changes_is_named_with_the_revision_that_its_writer_was_told() {
-    if !can_run("what_changes_is_named_with_the_revision_that_its_writer_was_told") {
+async fn watch_reports_key_and_revision_of_each_write() {
+    if !can_run("watch_reports_key_and_revision_of_each_write") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -59,8 +59,8 @@ async fn what_changes_is_named_with_the_revision_that_its_writer_was_told() {
 }
 
 #[tokio::test]
-async fn an_expired_lease_reports_every_key_that_hung_on_it() {
-    if !can_run("an_expired_lease_reports_every_key_that_hung_on_it") {
+async fn lease_revocation_reports_every_attached_key() {
+    if !can_run("lease_revocation_reports_every_attached_key") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -79,8 +79,8 @@ async fn an_expired_lease_reports_every_key_that_hung_on_it() {
 }
 
 #[tokio::test]
-async fn a_broken_watch_plays_back_what_it_missed() {
-    if !can_run("a_broken_watch_plays_back_what_it_missed") {
+async fn interrupted_watch_replays_missed_events() {
+    if !can_run("interrupted_watch_replays_missed_events") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -104,8 +104,8 @@ async fn compact(direct: &mut Client, store: &Etcd) {
 }
 
 #[tokio::test]
-async fn a_compaction_while_the_watch_is_out_loses_no_wake_up() {
-    if !can_run("a_compaction_while_the_watch_is_out_loses_no_wake_up") {
+async fn compaction_during_watch_outage_still_wakes_waiters() {
+    if !can_run("compaction_during_watch_outage_still_wakes_waiters") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
@@ -140,8 +140,8 @@ async fn a_compaction_while_the_watch_is_out_loses_no_wake_up() {
 }
 
 #[tokio::test]
-async fn waiting_again_and_again_asks_etcd_nothing() {
-    if !can_run("waiting_again_and_again_asks_etcd_nothing") {
+async fn repeated_waits_send_no_requests() {
+    if !can_run("repeated_waits_send_no_requests") {
         return;
     }
     let cluster = Cluster::start(&Options::default()).await;
