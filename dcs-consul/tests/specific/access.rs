@@ -41,8 +41,8 @@ async fn reload_access(store: &Consul, servers: &Servers, options: Value) -> Res
 }
 
 #[tokio::test]
-async fn a_token_needs_just_the_rights_that_the_documentation_names() {
-    if !can_run("a_token_needs_just_the_rights_that_the_documentation_names") {
+async fn documented_acl_rules_cover_every_operation() {
+    if !can_run("documented_acl_rules_cover_every_operation") {
         return;
     }
     let servers = Options { acl: true, ..Options::default() }.start().await.expect("Consul starts");
@@ -86,8 +86,8 @@ async fn a_token_needs_just_the_rights_that_the_documentation_names() {
 /// Consul silently omits unreadable keys from a listing. An agent that mistook the result for an empty cluster would bootstrap
 /// a new one.
 #[tokio::test]
-async fn keys_that_may_not_be_read_are_no_empty_cluster() {
-    if !can_run("keys_that_may_not_be_read_are_no_empty_cluster") {
+async fn unreadable_keys_are_not_an_empty_cluster() {
+    if !can_run("unreadable_keys_are_not_an_empty_cluster") {
         return;
     }
     let servers = Options { acl: true, ..Options::default() }.start().await.expect("Consul starts");
@@ -114,8 +114,8 @@ async fn keys_that_may_not_be_read_are_no_empty_cluster() {
 }
 
 #[tokio::test]
-async fn a_new_token_is_taken_up_without_losing_the_lock() {
-    if !can_run("a_new_token_is_taken_up_without_losing_the_lock") {
+async fn token_reload_keeps_the_lock() {
+    if !can_run("token_reload_keeps_the_lock") {
         return;
     }
     let servers = Options { acl: true, ..Options::default() }.start().await.expect("Consul starts");
@@ -214,8 +214,8 @@ async fn tls_with_client_certificates() {
 }
 
 #[tokio::test]
-async fn other_certificates_are_taken_up_without_losing_the_lock_unless_they_cannot_be_used() {
-    let Some(workshop) = workshop("other_certificates_are_taken_up_without_losing_the_lock_unless_they_cannot_be_used") else { return };
+async fn certificate_reload_keeps_lock_and_rejects_bad_files() {
+    let Some(workshop) = workshop("certificate_reload_keeps_lock_and_rejects_bad_files") else { return };
     let ca = workshop.self_signed("authority", "DNS:authority");
     let signed = |name: &str, names: &str| workshop.signed_by(&ca, name, names, "10");
     let (server, first, second) = (signed("server", "IP:127.0.0.1"), signed("first", "DNS:first"), signed("second", "DNS:second"));
@@ -235,8 +235,8 @@ async fn other_certificates_are_taken_up_without_losing_the_lock_unless_they_can
 }
 
 #[tokio::test]
-async fn certificates_that_prove_nothing_are_refused_with_the_reason() {
-    let Some(workshop) = workshop("certificates_that_prove_nothing_are_refused_with_the_reason") else { return };
+async fn invalid_server_certificate_is_rejected_with_reason() {
+    let Some(workshop) = workshop("invalid_server_certificate_is_rejected_with_reason") else { return };
     let ca = workshop.self_signed("authority", "DNS:authority");
     let other = workshop.self_signed("stranger", "DNS:stranger");
     let server = workshop.signed_by(&ca, "server", "DNS:consul.example.com", "10");
@@ -269,8 +269,8 @@ async fn certificates_that_prove_nothing_are_refused_with_the_reason() {
 }
 
 #[tokio::test]
-async fn one_plain_self_signed_certificate_for_everything() {
-    let Some(workshop) = workshop("one_plain_self_signed_certificate_for_everything") else { return };
+async fn self_signed_certificate_serves_as_ca_server_and_client() {
+    let Some(workshop) = workshop("self_signed_certificate_serves_as_ca_server_and_client") else { return };
     let one = workshop.self_signed("everything", "DNS:localhost,IP:127.0.0.1");
     let servers = tls(&one, &one.cert, true).await;
     let a = over_tls(&servers, json!({"cacert": one.cert, "cert": one.cert, "key": one.key}));
@@ -279,8 +279,8 @@ async fn one_plain_self_signed_certificate_for_everything() {
 }
 
 #[tokio::test]
-async fn literal_ipv6_addresses_and_names_with_several_addresses_work() {
-    if !can_run("literal_ipv6_addresses_and_names_with_several_addresses_work") {
+async fn client_connects_by_ipv6_literal_and_dual_stack_name() {
+    if !can_run("client_connects_by_ipv6_literal_and_dual_stack_name") {
         return;
     }
     let servers = Options::on_ipv6().start().await.expect("Consul starts");

@@ -54,8 +54,8 @@ async fn service(admin: &AdminClient) -> Value {
 }
 
 #[tokio::test]
-async fn the_registration_moves_with_the_role() {
-    if !can_run("the_registration_moves_with_the_role") {
+async fn service_registration_follows_the_member_role() {
+    if !can_run("service_registration_follows_the_member_role") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
@@ -88,8 +88,8 @@ async fn the_registration_moves_with_the_role() {
 }
 
 #[tokio::test]
-async fn a_registration_is_sent_again_only_when_something_changed() {
-    if !can_run("a_registration_is_sent_again_only_when_something_changed") {
+async fn registration_is_resent_only_after_a_change() {
+    if !can_run("registration_is_resent_only_after_a_change") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
@@ -141,8 +141,8 @@ async fn a_registration_is_sent_again_only_when_something_changed() {
 }
 
 #[tokio::test]
-async fn a_failed_registration_fails_nothing_else_and_is_tried_again() {
-    if !can_run("a_failed_registration_fails_nothing_else_and_is_tried_again") {
+async fn failed_registration_is_non_fatal_and_retried() {
+    if !can_run("failed_registration_is_non_fatal_and_retried") {
         return;
     }
     let servers = Options { acl: true, ..Options::default() }.start().await.expect("Consul starts");
@@ -174,8 +174,8 @@ async fn a_failed_registration_fails_nothing_else_and_is_tried_again() {
 }
 
 #[tokio::test]
-async fn removing_what_consul_does_not_know_is_no_failure() {
-    if !can_run("removing_what_consul_does_not_know_is_no_failure") {
+async fn deregistering_an_unknown_service_succeeds() {
+    if !can_run("deregistering_an_unknown_service_succeeds") {
         return;
     }
     for acl in [false, true] {
@@ -193,8 +193,8 @@ async fn removing_what_consul_does_not_know_is_no_failure() {
 
 /// `Debug` output must redact the token even after a registration has been recorded.
 #[tokio::test]
-async fn the_token_of_a_registered_member_is_not_shown() {
-    if !can_run("the_token_of_a_registered_member_is_not_shown") {
+async fn debug_output_redacts_token_after_registration() {
+    if !can_run("debug_output_redacts_token_after_registration") {
         return;
     }
     let servers = Options { acl: true, ..Options::default() }.start().await.expect("Consul starts");
@@ -247,8 +247,8 @@ async fn resolve(server: SocketAddr, name: &str) -> Vec<Ipv4Addr> {
 }
 
 #[tokio::test]
-async fn dns_names_lead_to_the_member_in_its_role() {
-    if !can_run("dns_names_lead_to_the_member_in_its_role") {
+async fn dns_resolves_role_names_to_the_member() {
+    if !can_run("dns_resolves_role_names_to_the_member") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");

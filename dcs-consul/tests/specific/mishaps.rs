@@ -259,8 +259,8 @@ async fn check(server: SocketAddr, scope: String, operation: Operation, number: 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_mishap_to_any_request_becomes_a_wrong_answer() {
-    if !can_run("no_mishap_to_any_request_becomes_a_wrong_answer") {
+async fn injected_faults_never_produce_a_wrong_result() {
+    if !can_run("injected_faults_never_produce_a_wrong_result") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
@@ -292,8 +292,8 @@ async fn no_mishap_to_any_request_becomes_a_wrong_answer() {
 
 /// Injects the same faults below `KeyValueDcs`, which retries failed attempts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_survives_every_mishap() {
-    if !can_run("a_leader_survives_every_mishap") {
+async fn leader_keeps_lock_through_every_injected_fault() {
+    if !can_run("leader_keeps_lock_through_every_injected_fault") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");

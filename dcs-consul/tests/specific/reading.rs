@@ -20,8 +20,8 @@ async fn read_count(store: &Consul, consistency: Consistency) -> usize {
 }
 
 #[tokio::test]
-async fn the_configured_consistency_is_asked_for_and_the_control_tools_is_always_the_strongest() {
-    if !can_run("the_configured_consistency_is_asked_for_and_the_control_tools_is_always_the_strongest") {
+async fn only_relaxed_reads_use_the_configured_consistency() {
+    if !can_run("only_relaxed_reads_use_the_configured_consistency") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
@@ -53,8 +53,8 @@ async fn the_configured_consistency_is_asked_for_and_the_control_tools_is_always
 }
 
 #[tokio::test]
-async fn a_stale_answer_never_hides_an_own_write() {
-    if !can_run("a_stale_answer_never_hides_an_own_write") {
+async fn stale_reads_always_include_own_writes() {
+    if !can_run("stale_reads_always_include_own_writes") {
         return;
     }
     let servers = Options::three().start().await.expect("Consul starts");
@@ -91,8 +91,8 @@ async fn a_stale_answer_never_hides_an_own_write() {
 /// Counts the requests of an idle member. Patroni sends one more blocking query as a follower, and does not confirm the
 /// key as a leader.
 #[tokio::test]
-async fn an_idle_leader_needs_three_requests_a_cycle_and_a_follower_two() {
-    if !can_run("an_idle_leader_needs_three_requests_a_cycle_and_a_follower_two") {
+async fn idle_leader_sends_three_requests_and_follower_two() {
+    if !can_run("idle_leader_sends_three_requests_and_follower_two") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");

@@ -22,8 +22,8 @@ async fn session_of(admin: &AdminClient, store: &dcs_consul::Consul, key: &str) 
 }
 
 #[tokio::test]
-async fn a_session_lives_half_of_the_ttl_hangs_on_no_check_and_has_hardly_a_lock_delay() {
-    if !can_run("a_session_lives_half_of_the_ttl_hangs_on_no_check_and_has_hardly_a_lock_delay") {
+async fn session_has_half_ttl_no_checks_and_minimal_delay() {
+    if !can_run("session_has_half_ttl_no_checks_and_minimal_delay") {
         return;
     }
     let servers = Options { session_ttl_min: "10s", ..Options::default() }.start().await.expect("Consul starts");
@@ -36,8 +36,8 @@ async fn a_session_lives_half_of_the_ttl_hangs_on_no_check_and_has_hardly_a_lock
 }
 
 #[tokio::test]
-async fn a_server_that_allows_only_long_sessions_gets_one_and_the_lease_is_that_long() {
-    if !can_run("a_server_that_allows_only_long_sessions_gets_one_and_the_lease_is_that_long") {
+async fn server_minimum_ttl_extends_session_and_lease() {
+    if !can_run("server_minimum_ttl_extends_session_and_lease") {
         return;
     }
     let servers = Options { session_ttl_min: "30s", ..Options::default() }.start().await.expect("Consul starts");
@@ -58,8 +58,8 @@ async fn a_server_that_allows_only_long_sessions_gets_one_and_the_lease_is_that_
 }
 
 #[tokio::test]
-async fn a_refusal_that_does_not_tell_the_limit_is_followed_by_a_question_for_it() {
-    if !can_run("a_refusal_that_does_not_tell_the_limit_is_followed_by_a_question_for_it") {
+async fn minimum_ttl_is_queried_if_rejection_omits_it() {
+    if !can_run("minimum_ttl_is_queried_if_rejection_omits_it") {
         return;
     }
     let servers = Options { session_ttl_min: "30s", ..Options::default() }.start().await.expect("Consul starts");
@@ -80,8 +80,8 @@ async fn a_refusal_that_does_not_tell_the_limit_is_followed_by_a_question_for_it
 
 /// A huge minimum TTL in the rejection must not cause an overflow panic.
 #[tokio::test]
-async fn a_limit_that_nobody_can_calculate_with_is_taken_for_the_longest_that_consul_allows() {
-    if !can_run("a_limit_that_nobody_can_calculate_with_is_taken_for_the_longest_that_consul_allows") {
+async fn huge_minimum_ttl_is_capped_at_consul_maximum() {
+    if !can_run("huge_minimum_ttl_is_capped_at_consul_maximum") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
@@ -96,8 +96,8 @@ async fn a_limit_that_nobody_can_calculate_with_is_taken_for_the_longest_that_co
 
 /// Must hold: case 9
 #[tokio::test]
-async fn a_destroyed_session_takes_its_keys_along_and_the_next_renewal_brings_the_lock_back() {
-    if !can_run("a_destroyed_session_takes_its_keys_along_and_the_next_renewal_brings_the_lock_back") {
+async fn renewal_recreates_lock_after_session_is_destroyed() {
+    if !can_run("renewal_recreates_lock_after_session_is_destroyed") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
@@ -120,8 +120,8 @@ async fn a_destroyed_session_takes_its_keys_along_and_the_next_renewal_brings_th
 }
 
 #[tokio::test]
-async fn a_session_that_ends_between_renewal_and_write_is_made_anew() {
-    if !can_run("a_session_that_ends_between_renewal_and_write_is_made_anew") {
+async fn session_destroyed_before_a_write_is_recreated() {
+    if !can_run("session_destroyed_before_a_write_is_recreated") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
@@ -140,8 +140,8 @@ async fn a_session_that_ends_between_renewal_and_write_is_made_anew() {
 }
 
 #[tokio::test]
-async fn nobody_waits_for_consuls_lock_delay_after_a_session_was_destroyed() {
-    if !can_run("nobody_waits_for_consuls_lock_delay_after_a_session_was_destroyed") {
+async fn destroyed_session_frees_lock_without_default_delay() {
+    if !can_run("destroyed_session_frees_lock_without_default_delay") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
@@ -173,8 +173,8 @@ async fn nobody_waits_for_consuls_lock_delay_after_a_session_was_destroyed() {
 }
 
 #[tokio::test]
-async fn without_checks_a_session_outlives_its_agent_and_with_them_it_does_not() {
-    if !can_run("without_checks_a_session_outlives_its_agent_and_with_them_it_does_not") {
+async fn session_outlives_its_agent_only_without_checks() {
+    if !can_run("session_outlives_its_agent_only_without_checks") {
         return;
     }
     let servers = Options { servers: 1, agent: true, ..Options::default() }.start().await.expect("Consul starts");
@@ -204,8 +204,8 @@ async fn without_checks_a_session_outlives_its_agent_and_with_them_it_does_not()
 }
 
 #[tokio::test]
-async fn a_changed_ttl_moves_the_lock_to_a_new_session_in_one_step() {
-    if !can_run("a_changed_ttl_moves_the_lock_to_a_new_session_in_one_step") {
+async fn ttl_change_atomically_moves_lock_to_new_session() {
+    if !can_run("ttl_change_atomically_moves_lock_to_new_session") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
@@ -243,8 +243,8 @@ async fn a_changed_ttl_moves_the_lock_to_a_new_session_in_one_step() {
 
 /// Checks each row of the table in the documentation of `KeyValueStore::renew_lock`.
 #[tokio::test]
-async fn a_renewal_touches_only_what_it_may() {
-    if !can_run("a_renewal_touches_only_what_it_may") {
+async fn renewal_never_modifies_another_members_lock() {
+    if !can_run("renewal_never_modifies_another_members_lock") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
@@ -296,8 +296,8 @@ async fn a_renewal_touches_only_what_it_may() {
 }
 
 #[tokio::test]
-async fn values_larger_than_a_transaction_are_written_under_the_same_conditions() {
-    if !can_run("values_larger_than_a_transaction_are_written_under_the_same_conditions") {
+async fn large_values_keep_conditional_write_semantics() {
+    if !can_run("large_values_keep_conditional_write_semantics") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");

@@ -32,8 +32,8 @@ fn names(changes: &Changes) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn one_poll_serves_all_waits_until_something_changes() {
-    if !can_run("one_poll_serves_all_waits_until_something_changes") {
+async fn one_blocking_query_serves_consecutive_waits() {
+    if !can_run("one_blocking_query_serves_consecutive_waits") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
@@ -62,8 +62,8 @@ async fn one_poll_serves_all_waits_until_something_changes() {
 }
 
 #[tokio::test]
-async fn a_leader_is_told_which_changes_are_its_own_and_a_renewal_is_none() {
-    if !can_run("a_leader_is_told_which_changes_are_its_own_and_a_renewal_is_none") {
+async fn watch_reports_write_revisions_but_not_renewals() {
+    if !can_run("watch_reports_write_revisions_but_not_renewals") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
@@ -86,8 +86,8 @@ async fn a_leader_is_told_which_changes_are_its_own_and_a_renewal_is_none() {
 }
 
 #[tokio::test]
-async fn a_consul_restored_from_a_backup_hides_no_change() {
-    if !can_run("a_consul_restored_from_a_backup_hides_no_change") {
+async fn watch_detects_changes_after_snapshot_restore() {
+    if !can_run("watch_detects_changes_after_snapshot_restore") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
@@ -125,8 +125,8 @@ async fn a_consul_restored_from_a_backup_hides_no_change() {
 }
 
 #[tokio::test]
-async fn answers_without_an_index_are_an_error_and_do_not_make_the_watch_spin() {
-    if !can_run("answers_without_an_index_are_an_error_and_do_not_make_the_watch_spin") {
+async fn missing_index_header_fails_without_busy_loop() {
+    if !can_run("missing_index_header_fails_without_busy_loop") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
@@ -150,8 +150,8 @@ async fn answers_without_an_index_are_an_error_and_do_not_make_the_watch_spin() 
 }
 
 #[tokio::test]
-async fn a_broken_poll_is_an_error_and_the_next_wait_loses_nothing() {
-    if !can_run("a_broken_poll_is_an_error_and_the_next_wait_loses_nothing") {
+async fn wait_after_failed_query_misses_no_change() {
+    if !can_run("wait_after_failed_query_misses_no_change") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
@@ -171,8 +171,8 @@ async fn a_broken_poll_is_an_error_and_the_next_wait_loses_nothing() {
 }
 
 #[tokio::test]
-async fn a_poll_whose_connection_is_dead_is_given_up_once_a_load_shows_more() {
-    if !can_run("a_poll_whose_connection_is_dead_is_given_up_once_a_load_shows_more") {
+async fn stalled_query_is_replaced_after_newer_load() {
+    if !can_run("stalled_query_is_replaced_after_newer_load") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
@@ -197,8 +197,8 @@ async fn a_poll_whose_connection_is_dead_is_given_up_once_a_load_shows_more() {
 }
 
 #[tokio::test]
-async fn a_position_that_a_member_publishes_costs_the_others_no_request_and_its_state_wakes_them() {
-    if !can_run("a_position_that_a_member_publishes_costs_the_others_no_request_and_its_state_wakes_them") {
+async fn member_state_wakes_watchers_but_lsn_does_not() {
+    if !can_run("member_state_wakes_watchers_but_lsn_does_not") {
         return;
     }
     let servers = Options::default().start().await.expect("Consul starts");
