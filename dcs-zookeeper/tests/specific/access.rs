@@ -75,8 +75,8 @@ async fn connect_error(section: &Value) -> (ErrorKind, String) {
 }
 
 #[tokio::test]
-async fn certificates_are_shown_and_verified_and_a_refusal_says_why() {
-    let Some(authority) = Authority::make("certificates_are_shown_and_verified_and_a_refusal_says_why") else { return };
+async fn mutual_tls_works_and_failures_state_their_cause() {
+    let Some(authority) = Authority::make("mutual_tls_works_and_failures_state_their_cause") else { return };
     let servers = authority.server("DNS:localhost", true).await;
     let ca = &authority.files.cert;
     let client = authority.sign("client", "DNS:client");
@@ -99,8 +99,8 @@ async fn certificates_are_shown_and_verified_and_a_refusal_says_why() {
 }
 
 #[tokio::test]
-async fn the_name_in_the_certificate_matters_unless_verify_is_off() {
-    let Some(authority) = Authority::make("the_name_in_the_certificate_matters_unless_verify_is_off") else { return };
+async fn host_name_is_checked_unless_verify_is_off() {
+    let Some(authority) = Authority::make("host_name_is_checked_unless_verify_is_off") else { return };
     let servers = authority.server("DNS:elsewhere", false).await;
     let ca = &authority.files.cert;
     connect_ok(&section(&servers, ca, json!({"verify": false}))).await;
@@ -112,8 +112,8 @@ async fn the_name_in_the_certificate_matters_unless_verify_is_off() {
 }
 
 #[tokio::test]
-async fn an_encrypted_key_lets_in_with_its_password() {
-    let Some(authority) = Authority::make("an_encrypted_key_lets_in_with_its_password") else { return };
+async fn encrypted_client_key_requires_its_password() {
+    let Some(authority) = Authority::make("encrypted_client_key_requires_its_password") else { return };
     let servers = authority.server("DNS:localhost", true).await;
     let client = authority.sign("client", "DNS:client").encrypted("secret");
     let with =
@@ -125,8 +125,8 @@ async fn an_encrypted_key_lets_in_with_its_password() {
 }
 
 #[tokio::test]
-async fn new_nodes_allow_what_set_acls_says_and_nothing_else() {
-    let Some(authority) = Authority::make("new_nodes_allow_what_set_acls_says_and_nothing_else") else { return };
+async fn new_nodes_get_exactly_the_configured_acls() {
+    let Some(authority) = Authority::make("new_nodes_get_exactly_the_configured_acls") else { return };
     let servers = authority.server("DNS:localhost", true).await;
     let ca = &authority.files.cert;
     let (ours, other) = (authority.sign("ours", "DNS:ours"), authority.sign("other", "DNS:other"));
@@ -164,8 +164,8 @@ async fn new_nodes_allow_what_set_acls_says_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn credentials_are_told_to_every_server_and_can_be_exchanged() {
-    if !can_run("credentials_are_told_to_every_server_and_can_be_exchanged") {
+async fn credentials_are_reloadable_and_sent_to_every_server() {
+    if !can_run("credentials_are_reloadable_and_sent_to_every_server") {
         return;
     }
     let servers = Options::three().start().await.expect("ZooKeeper starts");
@@ -202,8 +202,8 @@ async fn credentials_are_told_to_every_server_and_can_be_exchanged() {
 }
 
 #[tokio::test]
-async fn a_scheme_that_the_server_does_not_know_is_refused_for_good() {
-    if !can_run("a_scheme_that_the_server_does_not_know_is_refused_for_good") {
+async fn unknown_auth_scheme_is_denied_permanently() {
+    if !can_run("unknown_auth_scheme_is_denied_permanently") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -214,8 +214,8 @@ async fn a_scheme_that_the_server_does_not_know_is_refused_for_good() {
 }
 
 #[tokio::test]
-async fn everything_is_below_the_path_behind_the_hosts() {
-    if !can_run("everything_is_below_the_path_behind_the_hosts") {
+async fn chroot_path_applies_to_all_operations() {
+    if !can_run("chroot_path_applies_to_all_operations") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");

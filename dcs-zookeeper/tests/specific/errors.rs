@@ -73,8 +73,8 @@ async fn assert_still_leads(a: &dcs_zookeeper::ZooKeeper, context: &str) {
 
 /// Must hold: case 5
 #[tokio::test]
-async fn no_error_at_any_call_costs_a_lock_that_is_held() {
-    if !can_run("no_error_at_any_call_costs_a_lock_that_is_held") {
+async fn held_lock_survives_any_fault_in_any_call() {
+    if !can_run("held_lock_survives_any_fault_in_any_call") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -157,8 +157,8 @@ async fn no_error_at_any_call_costs_a_lock_that_is_held() {
 }
 
 #[tokio::test]
-async fn a_lost_lock_is_lost_and_no_error() {
-    if !can_run("a_lost_lock_is_lost_and_no_error") {
+async fn renewal_returns_lost_after_another_member_acquires() {
+    if !can_run("renewal_returns_lost_after_another_member_acquires") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -172,8 +172,8 @@ async fn a_lost_lock_is_lost_and_no_error() {
 }
 
 #[tokio::test]
-async fn codes_of_the_server_are_told_in_the_words_of_all_stores() {
-    if !can_run("codes_of_the_server_are_told_in_the_words_of_all_stores") {
+async fn server_error_codes_map_to_common_error_kinds() {
+    if !can_run("server_error_codes_map_to_common_error_kinds") {
         return;
     }
     use ErrorKind::{Denied, Malformed, Misconfigured, Unavailable};
@@ -211,8 +211,8 @@ async fn codes_of_the_server_are_told_in_the_words_of_all_stores() {
 }
 
 #[tokio::test]
-async fn a_value_that_no_request_can_hold_is_not_sent() {
-    if !can_run("a_value_that_no_request_can_hold_is_not_sent") {
+async fn oversized_value_is_rejected_before_sending() {
+    if !can_run("oversized_value_is_rejected_before_sending") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -235,8 +235,8 @@ async fn a_value_that_no_request_can_hold_is_not_sent() {
 }
 
 #[tokio::test]
-async fn a_steady_cycle_asks_little_and_waiting_asks_nothing() {
-    if !can_run("a_steady_cycle_asks_little_and_waiting_asks_nothing") {
+async fn steady_cycle_sends_only_load_and_renewal_requests() {
+    if !can_run("steady_cycle_sends_only_load_and_renewal_requests") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -266,8 +266,8 @@ async fn leader_from_load(a: &dcs_zookeeper::ZooKeeper) -> dcs_core::Entry {
 }
 
 #[tokio::test]
-async fn a_server_too_old_for_the_watch_is_named() {
-    if !can_run("a_server_too_old_for_the_watch_is_named") {
+async fn unsupported_request_error_names_required_zookeeper_version() {
+    if !can_run("unsupported_request_error_names_required_zookeeper_version") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");

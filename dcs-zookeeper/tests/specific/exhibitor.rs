@@ -65,8 +65,8 @@ fn list(servers: &[SocketAddr]) -> Value {
 }
 
 #[tokio::test]
-async fn servers_are_those_that_exhibitor_names_and_a_changed_list_is_used() {
-    if !can_run("servers_are_those_that_exhibitor_names_and_a_changed_list_is_used") {
+async fn client_follows_changes_to_exhibitor_server_list() {
+    if !can_run("client_follows_changes_to_exhibitor_server_list") {
         return;
     }
     let servers = Options::three().start().await.expect("ZooKeeper starts");
@@ -99,7 +99,7 @@ async fn servers_are_those_that_exhibitor_names_and_a_changed_list_is_used() {
 }
 
 #[tokio::test]
-async fn without_an_answer_of_exhibitor_there_is_no_server() {
+async fn store_is_unavailable_until_exhibitor_lists_servers() {
     let exhibitor = Exhibitor::start("what?").await;
     let store = exhibitor.store(&["127.0.0.1"]);
     for response in ["what?", "{}", r#"{"servers": [], "port": 2181}"#, r#"{"servers": ["a"], "port": 0}"#] {
@@ -109,7 +109,7 @@ async fn without_an_answer_of_exhibitor_there_is_no_server() {
         assert_eq!(error.kind, ErrorKind::Unavailable);
         assert!(error.chain().contains("waiting on exhibitor: 127.0.0.1"), "{response}: {}", error.chain());
     }
-    if !can_run("without_an_answer_of_exhibitor_there_is_no_server") {
+    if !can_run("store_is_unavailable_until_exhibitor_lists_servers") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");

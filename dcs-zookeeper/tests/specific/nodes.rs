@@ -12,8 +12,8 @@ use crate::{LEADER, MEMBER, TIMING, acquire, can_run, direct, entry, existing, i
 const CONFIG: &str = "/service/demo/config";
 
 #[tokio::test]
-async fn of_two_writers_with_the_version_zero_one_wins() {
-    if !can_run("of_two_writers_with_the_version_zero_one_wins") {
+async fn only_one_concurrent_write_at_version_zero_succeeds() {
+    if !can_run("only_one_concurrent_write_at_version_zero_succeeds") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -33,8 +33,8 @@ async fn of_two_writers_with_the_version_zero_one_wins() {
 }
 
 #[tokio::test]
-async fn a_revision_does_not_fit_a_node_that_was_made_again() {
-    if !can_run("a_revision_does_not_fit_a_node_that_was_made_again") {
+async fn old_revision_does_not_match_recreated_node() {
+    if !can_run("old_revision_does_not_match_recreated_node") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -49,8 +49,8 @@ async fn a_revision_does_not_fit_a_node_that_was_made_again() {
 }
 
 #[tokio::test]
-async fn a_key_that_belongs_to_a_session_becomes_permanent_and_the_reverse() {
-    if !can_run("a_key_that_belongs_to_a_session_becomes_permanent_and_the_reverse") {
+async fn key_switches_between_ephemeral_and_persistent() {
+    if !can_run("key_switches_between_ephemeral_and_persistent") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -69,8 +69,8 @@ async fn a_key_that_belongs_to_a_session_becomes_permanent_and_the_reverse() {
 }
 
 #[tokio::test]
-async fn an_earlier_process_s_lock_is_taken_over_without_a_gap() {
-    if !can_run("an_earlier_process_s_lock_is_taken_over_without_a_gap") {
+async fn restarted_process_takes_over_its_lock_atomically() {
+    if !can_run("restarted_process_takes_over_its_lock_atomically") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -93,8 +93,8 @@ async fn an_earlier_process_s_lock_is_taken_over_without_a_gap() {
 
 /// Between the read and the transaction, the lock is freed and another member acquires it. Both nodes have version zero.
 #[tokio::test]
-async fn a_lock_taken_from_somebody_by_mistake_is_never_believed_in() {
-    if !can_run("a_lock_taken_from_somebody_by_mistake_is_never_believed_in") {
+async fn accidentally_replaced_lock_grants_no_lease() {
+    if !can_run("accidentally_replaced_lock_grants_no_lease") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -129,8 +129,8 @@ async fn a_lock_taken_from_somebody_by_mistake_is_never_believed_in() {
 }
 
 #[tokio::test]
-async fn a_restarted_process_releases_the_lock_of_the_earlier_one() {
-    if !can_run("a_restarted_process_releases_the_lock_of_the_earlier_one") {
+async fn restarted_process_releases_its_previous_lock() {
+    if !can_run("restarted_process_releases_its_previous_lock") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -149,8 +149,8 @@ async fn a_restarted_process_releases_the_lock_of_the_earlier_one() {
 
 /// The new owner's node has the same version that the release is conditional on.
 #[tokio::test]
-async fn a_restarted_process_frees_no_lock_that_somebody_took_just_before_its_release() {
-    if !can_run("a_restarted_process_frees_no_lock_that_somebody_took_just_before_its_release") {
+async fn racing_release_does_not_free_another_members_lock() {
+    if !can_run("racing_release_does_not_free_another_members_lock") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -183,8 +183,8 @@ async fn a_restarted_process_frees_no_lock_that_somebody_took_just_before_its_re
 
 /// The delete is delivered after its session has expired and another member has created a node with the same version.
 #[tokio::test]
-async fn a_release_that_arrives_after_its_session_has_expired_deletes_nothing() {
-    if !can_run("a_release_that_arrives_after_its_session_has_expired_deletes_nothing") {
+async fn release_after_session_expiry_deletes_nothing() {
+    if !can_run("release_after_session_expiry_deletes_nothing") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -215,8 +215,8 @@ async fn a_release_that_arrives_after_its_session_has_expired_deletes_nothing() 
 }
 
 #[tokio::test]
-async fn a_permanent_lock_with_our_name_becomes_bound_to_our_session() {
-    if !can_run("a_permanent_lock_with_our_name_becomes_bound_to_our_session") {
+async fn persistent_lock_with_own_name_becomes_ephemeral() {
+    if !can_run("persistent_lock_with_own_name_becomes_ephemeral") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -237,8 +237,8 @@ async fn a_permanent_lock_with_our_name_becomes_bound_to_our_session() {
 
 /// The transaction that takes over the lock from an earlier process is executed, but its response is lost.
 #[tokio::test]
-async fn a_takeover_without_answer_is_not_believed_in_before_its_session_has_expired() {
-    if !can_run("a_takeover_without_answer_is_not_believed_in_before_its_session_has_expired") {
+async fn unconfirmed_takeover_grants_no_lease_until_session_expires() {
+    if !can_run("unconfirmed_takeover_grants_no_lease_until_session_expires") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -258,8 +258,8 @@ async fn a_takeover_without_answer_is_not_believed_in_before_its_session_has_exp
 }
 
 #[tokio::test]
-async fn a_takeover_that_never_arrived_is_done_again() {
-    if !can_run("a_takeover_that_never_arrived_is_done_again") {
+async fn undelivered_takeover_is_retried() {
+    if !can_run("undelivered_takeover_is_retried") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");

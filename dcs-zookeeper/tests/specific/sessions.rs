@@ -23,8 +23,8 @@ async fn creating_a_store_sends_no_request() {
 }
 
 #[tokio::test]
-async fn the_session_and_the_lock_survive_a_change_of_server() {
-    if !can_run("the_session_and_the_lock_survive_a_change_of_server") {
+async fn session_and_lock_survive_server_failover() {
+    if !can_run("session_and_lock_survive_server_failover") {
         return;
     }
     let servers = Options::three().start().await.expect("ZooKeeper starts");
@@ -46,8 +46,8 @@ async fn the_session_and_the_lock_survive_a_change_of_server() {
 }
 
 #[tokio::test]
-async fn a_frozen_server_is_left_within_its_share_of_the_time() {
-    if !can_run("a_frozen_server_is_left_within_its_share_of_the_time") {
+async fn client_leaves_frozen_server_within_one_call() {
+    if !can_run("client_leaves_frozen_server_within_one_call") {
         return;
     }
     let servers = Options::three().start().await.expect("ZooKeeper starts");
@@ -80,8 +80,8 @@ async fn a_frozen_server_is_left_within_its_share_of_the_time() {
 }
 
 #[tokio::test]
-async fn a_session_granted_shorter_than_the_ttl_bounds_the_belief_in_the_lock() {
-    if !can_run("a_session_granted_shorter_than_the_ttl_bounds_the_belief_in_the_lock") {
+async fn short_granted_session_timeout_limits_the_lease() {
+    if !can_run("short_granted_session_timeout_limits_the_lease") {
         return;
     }
     let granted = Duration::from_secs(5);
@@ -105,8 +105,8 @@ async fn a_session_granted_shorter_than_the_ttl_bounds_the_belief_in_the_lock() 
 
 /// Each server applies its own timeout limits when it resumes a session, and the client's ping interval may have changed.
 #[tokio::test]
-async fn a_resumed_session_is_believed_in_as_long_as_its_last_connection_was_granted() {
-    if !can_run("a_resumed_session_is_believed_in_as_long_as_its_last_connection_was_granted") {
+async fn lease_follows_timeout_granted_on_latest_connection() {
+    if !can_run("lease_follows_timeout_granted_on_latest_connection") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -143,8 +143,8 @@ async fn a_resumed_session_is_believed_in_as_long_as_its_last_connection_was_gra
 }
 
 #[tokio::test]
-async fn a_lease_ends_before_the_session_can() {
-    if !can_run("a_lease_ends_before_the_session_can") {
+async fn lease_ends_before_session_can_expire() {
+    if !can_run("lease_ends_before_session_can_expire") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -161,8 +161,8 @@ async fn a_lease_ends_before_the_session_can() {
 }
 
 #[tokio::test]
-async fn a_follower_cut_off_from_the_others_does_not_renew() {
-    if !can_run("a_follower_cut_off_from_the_others_does_not_renew") {
+async fn renewal_fails_on_server_without_quorum() {
+    if !can_run("renewal_fails_on_server_without_quorum") {
         return;
     }
     let servers = Options::three().start().await.expect("ZooKeeper starts");
@@ -183,8 +183,8 @@ async fn a_follower_cut_off_from_the_others_does_not_renew() {
 }
 
 #[tokio::test]
-async fn a_process_that_dies_frees_its_keys_and_not_before_its_time() {
-    if !can_run("a_process_that_dies_frees_its_keys_and_not_before_its_time") {
+async fn dead_process_keys_expire_only_after_ttl() {
+    if !can_run("dead_process_keys_expire_only_after_ttl") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -206,8 +206,8 @@ async fn a_process_that_dies_frees_its_keys_and_not_before_its_time() {
 }
 
 #[tokio::test]
-async fn an_expired_session_is_found_out_and_harms_no_new_owner() {
-    if !can_run("an_expired_session_is_found_out_and_harms_no_new_owner") {
+async fn expired_session_does_not_disturb_new_lock_holder() {
+    if !can_run("expired_session_does_not_disturb_new_lock_holder") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -235,8 +235,8 @@ async fn an_expired_session_is_found_out_and_harms_no_new_owner() {
 }
 
 #[tokio::test]
-async fn an_expired_session_is_made_anew_at_every_call() {
-    if !can_run("an_expired_session_is_made_anew_at_every_call") {
+async fn every_operation_recovers_from_session_expiry() {
+    if !can_run("every_operation_recovers_from_session_expiry") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -260,8 +260,8 @@ async fn an_expired_session_is_made_anew_at_every_call() {
 }
 
 #[tokio::test]
-async fn another_ttl_is_another_session_and_the_keys_move_to_it() {
-    if !can_run("another_ttl_is_another_session_and_the_keys_move_to_it") {
+async fn ttl_change_moves_keys_to_new_session() {
+    if !can_run("ttl_change_moves_keys_to_new_session") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
@@ -290,8 +290,8 @@ async fn another_ttl_is_another_session_and_the_keys_move_to_it() {
 }
 
 #[tokio::test]
-async fn while_nothing_can_be_reached_nothing_is_sent_later() {
-    if !can_run("while_nothing_can_be_reached_nothing_is_sent_later") {
+async fn requests_are_not_queued_during_an_outage() {
+    if !can_run("requests_are_not_queued_during_an_outage") {
         return;
     }
     let servers = Options::default().start().await.expect("ZooKeeper starts");
