@@ -175,6 +175,7 @@ fn warn_once(state: &mut State, reason: String) {
     }
 }
 
+#[deny(clippy::missing_trait_methods, reason = "a wrapper must forward the provided methods too")]
 #[async_trait]
 impl Dcs for Registered {
     fn store_name(&self) -> &'static str {
@@ -203,6 +204,14 @@ impl Dcs for Registered {
 
     async fn release_leader(&self, last_lsn: Option<Lsn>, deadline: Deadline) -> Result<bool, Error> {
         self.cluster.release_leader(last_lsn, deadline).await
+    }
+
+    async fn alarms(&self, deadline: Deadline) -> Result<Vec<String>, Error> {
+        self.cluster.alarms(deadline).await
+    }
+
+    async fn hosts(&self, deadline: Deadline) -> Result<usize, Error> {
+        self.cluster.hosts(deadline).await
     }
 
     fn rollbacks(&self) -> u64 {

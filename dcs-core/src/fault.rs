@@ -323,6 +323,7 @@ macro_rules! request {
     }};
 }
 
+#[deny(clippy::missing_trait_methods, reason = "a wrapper must forward the provided methods too")]
 #[async_trait]
 impl KeyValueStore for FaultyStore {
     fn name(&self) -> &'static str {

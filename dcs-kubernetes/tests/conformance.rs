@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use dcs_core::conformance::{Need, Outside, Profile, Who as Member};
-use dcs_core::model::{Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberRecord, OperationKey, Revision, Status, SyncRecord};
+use dcs_core::model::{
+    Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, OperationKey, Revision, Sites, Status, SyncRecord,
+};
 use dcs_core::{
     Acquisition, BoxError, Clock, Dcs, Deadline, Entry, Error, InitializeWrite, Interest, Renewal, Timing, Touched, Wake, Write,
 };
@@ -326,6 +328,34 @@ impl Dcs for AgentWithPod {
 
     fn set_timing(&self, timing: Timing) {
         self.agent.set_timing(timing);
+    }
+
+    fn timing(&self) -> Option<Timing> {
+        self.agent.timing()
+    }
+
+    fn member_name(&self) -> Option<&MemberName> {
+        self.agent.member_name()
+    }
+
+    fn has_scope(&self, scope: &str) -> bool {
+        self.agent.has_scope(scope)
+    }
+
+    async fn update_announcement(&self, announcement: &Announcement, deadline: Deadline) -> Result<bool, Error> {
+        self.agent.update_announcement(announcement, deadline).await
+    }
+
+    fn set_site(&self, site: &str) {
+        self.agent.set_site(site);
+    }
+
+    fn sites(&self) -> Sites {
+        self.agent.sites()
+    }
+
+    async fn set_failover_to_site(&self, request: &FailoverRequest, site: &str, deadline: Deadline) -> Result<Write, Error> {
+        self.agent.set_failover_to_site(request, site, deadline).await
     }
 }
 

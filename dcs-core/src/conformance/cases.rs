@@ -6,8 +6,10 @@ use std::pin::Pin;
 use super::Need::{
     ExpiringMembers, Link, OneHandle, Outside, RequestCount, RestartAll, Revoke, StopAll, ThreeServers, UniqueRevisions, WatchOfEverything,
 };
-use super::{Harness, Need, Scene};
-use super::{cancel, content, elections, expiry, faults, kv_keys, kv_locks, leader, members, rollback, values, watched, watching};
+use super::{Feature, Harness, Need, Scene};
+use super::{
+    cancel, content, elections, expiry, faults, features, kv_keys, kv_locks, leader, members, rollback, values, watched, watching,
+};
 use crate::ErrorKind;
 use crate::model::Announcement;
 
@@ -37,11 +39,11 @@ impl Case {
 }
 
 macro_rules! cases {
-    ($($module:ident: { $($name:ident $([$($need:ident),+])? $(unless $lacks:ident)?,)+ })+) => {
+    ($($module:ident: { $($name:ident $([$($need:ident),+])? $(unless $lacks:ident $(($feature:ident))?)?,)+ })+) => {
         vec![$($(Case {
             name: stringify!($name),
             needs: &[$($($need),+)?],
-            lacks: |_harness| None$(.or_else(|| _harness.$lacks()))?,
+            lacks: |_harness| None$(.or_else(|| _harness.$lacks($(Feature::$feature)?)))?,
             run: |scene| Box::pin($module::$name(scene)),
         },)+)+]
     };
@@ -179,6 +181,7 @@ pub(super) fn all() -> Vec<Case> {
             k36_a_revoked_handle_proves_nothing [Revoke, OneHandle],
         }
         elections: {
+            a86_try_campaign_wins_a_lock_that_was_just_released,
             e01_every_leadership_has_a_higher_token_and_observers_see_its_value,
             e02_a_stalled_leader_cannot_take_the_token_of_its_successor,
             e03_only_the_current_leader_updates_its_value,
@@ -187,6 +190,12 @@ pub(super) fn all() -> Vec<Case> {
             s01_a_shorter_ttl_on_the_same_client_gives_no_second_leader [Link],
             s02_elections_on_one_client_hand_over_promptly,
             s03_an_abandoned_lock_expires_although_its_client_is_in_use,
+        }
+        features: {
+            p01_fencing_tokens_are_implemented unless lacks_feature(FencingTokens),
+            p02_sites_are_implemented unless lacks_feature(Sites),
+            p03_operations_are_implemented unless lacks_feature(Operations),
+            p04_identity_is_implemented unless lacks_feature(Identity),
         }
         cancel: {
             a71_dropping_any_future_leaves_the_client_usable,

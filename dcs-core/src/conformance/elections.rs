@@ -23,6 +23,20 @@ fn with_tokens(member: &Actor) -> Election {
     builder.value(format!("{}:80 \"é\"", member.name)).start().expect("the timing of the harness is usable")
 }
 
+/// A load may be stale, for example if it comes from a cache that a watch feeds. Only the acquisition can tell that the lock is held.
+pub(super) async fn a86_try_campaign_wins_a_lock_that_was_just_released(scene: Scene) {
+    let start = |member: Actor| Election::start(member.dcs, member.name, member.clock, member.timing);
+    let candidates = [start(scene.member("a").await), start(scene.member("b").await)];
+    for round in 0..100 {
+        // Each candidate leads twice in a row, so it follows both itself and the other one.
+        let (next, other) = (&candidates[round / 2 % 2], &candidates[1 - round / 2 % 2]);
+        let attempt = next.try_campaign().await.expect("the store can be used");
+        let leadership = attempt.unwrap_or_else(|| panic!("round {round}: the lock is free, but `try_campaign` returned `None`"));
+        assert!(other.try_campaign().await.expect("the store can be used").is_none(), "round {round}: the lock is held");
+        leadership.resign().await.expect("the lock is released");
+    }
+}
+
 pub(super) async fn e01_every_leadership_has_a_higher_token_and_observers_see_its_value(scene: Scene) {
     let observer = with_tokens(&scene.member("observer").await);
     let mut announcements = observer.announcements();

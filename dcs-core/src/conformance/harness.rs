@@ -54,6 +54,20 @@ impl Need {
     }
 }
 
+/// A group of [`Dcs`] methods that have defaults. The [adapter](crate::adapter) implements all of them for any [`KeyValueStore`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Feature {
+    /// [`Dcs::announce`], [`Dcs::update_announcement`] and [`Dcs::announcement`].
+    FencingTokens,
+    /// [`Dcs::set_site`], [`Dcs::sites`] and [`Dcs::set_failover_to_site`].
+    Sites,
+    /// [`Dcs::load_with_operation`] and [`Dcs::set_operation`], for upgrades and restores.
+    Operations,
+    /// [`Dcs::member_name`], [`Dcs::has_scope`] and [`Dcs::timing`], with which agents and elections refuse another member's `Dcs`.
+    Identity,
+}
+
 /// The harness does not provide the capability.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotOffered(pub Need);
@@ -137,6 +151,11 @@ pub trait Harness: Send + Sync {
     /// Why the stages cannot [silence a watch](Stage::silence_watches); `None` if they can.
     fn lacks_silent_watch(&self) -> Option<String> {
         Some("the harness cannot silence a watch".to_owned())
+    }
+
+    /// Why the backend deliberately lacks `feature`. By default it must have every feature, so that a forgotten method fails a trial.
+    fn lacks_feature(&self, _feature: Feature) -> Option<String> {
+        None
     }
 
     /// Builds the tokio runtime for one trial.

@@ -16,6 +16,7 @@
 //! | `k…` | the [`KeyValueStore`](crate::KeyValueStore) contract, on the bare client: conditions, atomicity, lease accounting |
 //! | `e…` | fencing tokens and published values |
 //! | `s…` | several elections on one client |
+//! | `p…` | that no [`Feature`] is lost to the default of a provided method, as in an incomplete wrapper |
 //!
 //! A trial that needs a capability which the harness or the store lacks is listed as ignored, with the reason. No trial covers
 //! Citus groups, credentials, TLS or running alongside Patroni.
@@ -32,6 +33,7 @@ mod content;
 mod elections;
 mod expiry;
 mod faults;
+mod features;
 mod kv_keys;
 mod kv_locks;
 mod leader;
@@ -45,7 +47,7 @@ use std::sync::Arc;
 
 use libtest_mimic::{Completion, Trial};
 
-pub use self::harness::{AsyncRevoke, Harness, KeyValueOutside, Link, Need, NotOffered, Outside, Profile, Stage, Who};
+pub use self::harness::{AsyncRevoke, Feature, Harness, KeyValueOutside, Link, Need, NotOffered, Outside, Profile, Stage, Who};
 pub use self::in_process::{InProcess, InVirtualTime};
 use self::scene::Scene;
 

@@ -163,13 +163,15 @@ impl Runner {
         let reacquire_delay = self.reacquire_after.saturating_since(self.clock.now());
         if let Some(error) = refusal::to_campaign(&*self.dcs, &self.me, &view) {
             Next::Wait(self.campaign_failed(error))
-        } else if view.is_unlocked() && !reacquire_delay.is_zero() && !once {
+        } else if once {
+            // The view may still show a lock that was just released. A campaign is woken by that change, but a single attempt is not.
+            Next::Acquire(margin)
+        } else if view.is_unlocked() && !reacquire_delay.is_zero() {
             Next::Wait(reacquire_delay)
         } else if view.is_unlocked() || is_mine {
             // A lock with this name may belong to an earlier process. The attempt then loses, and the lock expires.
             Next::Acquire(margin)
         } else {
-            self.inbox.lost();
             Next::Wait(self.timing.loop_wait)
         }
     }

@@ -1,19 +1,21 @@
 //! Tests the conformance kit: each store flaw must fail the trial that is meant to catch it.
 
 mod store;
+mod wrapper;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use dcs_core::adapter::KeyValueDcs;
-use dcs_core::conformance::{self, Harness, InProcess, InVirtualTime, Link, Need, Outside, Profile, Stage, Who};
+use dcs_core::conformance::{self, Feature, Harness, InProcess, InVirtualTime, Link, Need, Outside, Profile, Stage, Who};
 use dcs_core::keys::ClusterPath;
 use dcs_core::memory::{MAX_VALUE, Server};
 use dcs_core::{BoxError, Clock, Dcs, Entry, KeyValueStore, Timing};
 use libtest_mimic::{Arguments, Conclusion, Trial};
 
 use self::store::{Broken, Flaw};
+use self::wrapper::Forgetful;
 
 /// Each flaw, and the trial that catches it.
 const CAUGHT_BY: &[(Flaw, &str)] = &[
@@ -51,6 +53,22 @@ const CAUGHT_BY: &[(Flaw, &str)] = &[
     (Flaw::RenewsWithoutProof, "k36"),
 ];
 
+/// Each provided method of `Dcs`, and the trial that catches a wrapper without it.
+const FORGOTTEN: &[(&str, &str)] = &[
+    ("announce", "p01"),
+    ("update_announcement", "p01"),
+    ("announcement", "p01"),
+    ("set_site", "p02"),
+    ("sites", "p02"),
+    ("set_failover_to_site", "p02"),
+    ("load_with_operation", "p03"),
+    ("set_operation", "p03"),
+    ("member_name", "p04"),
+    ("has_scope", "p04"),
+    ("timing", "p04"),
+    ("evict_leader", "a79"),
+];
+
 fn main() {
     let caught = CAUGHT_BY.iter().map(|&(flaw, trial)| {
         Trial::test(format!("{trial}_catches_{flaw:?}"), move || match run(flaw, trial) {
@@ -65,7 +83,21 @@ fn main() {
             conclusion => Err(format!("{conclusion:?}").into()),
         })
     });
-    libtest_mimic::run(&Arguments::from_args(), caught.chain(sound).collect()).exit();
+    let forgotten = FORGOTTEN.iter().map(|&(method, trial)| {
+        Trial::test(format!("{trial}_catches_a_wrapper_without_{method}"), move || match run(Flaw::Forgets(method), trial) {
+            Conclusion { num_failed: 1, .. } => Ok(()),
+            conclusion => Err(format!("{conclusion:?}").into()),
+        })
+    });
+    let complete = Trial::test("complete_wrapper_passes", || match run(Flaw::Forgets("nothing"), "p") {
+        Conclusion { num_failed: 0, num_passed: 4, .. } => Ok(()),
+        conclusion => Err(format!("{conclusion:?}").into()),
+    });
+    let declared = Trial::test("declared_missing_feature_is_ignored", || match run(Flaw::DeclaresNoSites, "p") {
+        Conclusion { num_failed: 0, num_passed: 3, num_ignored: 1, .. } => Ok(()),
+        conclusion => Err(format!("{conclusion:?}").into()),
+    });
+    libtest_mimic::run(&Arguments::from_args(), caught.chain(sound).chain(forgotten).chain([complete, declared]).collect()).exit();
 }
 
 /// Runs the trials whose names start with `prefix` on a store with `flaw`.
@@ -116,6 +148,10 @@ impl Harness for Flawed<Arc<dyn Harness>> {
         need.disturbs_others().then(|| "the servers are not under test".to_owned())
     }
 
+    fn lacks_feature(&self, feature: Feature) -> Option<String> {
+        (self.1 == Flaw::DeclaresNoSites && feature == Feature::Sites).then(|| "it stores no sites".to_owned())
+    }
+
     fn runtime(&self) -> std::io::Result<tokio::runtime::Runtime> {
         self.0.runtime()
     }
@@ -127,6 +163,11 @@ impl Harness for Flawed<Arc<dyn Harness>> {
 
 impl Flawed<Arc<dyn Stage>> {
     fn wrap(&self, sound: Arc<dyn Dcs>, who: &Who) -> Result<Arc<dyn Dcs>, BoxError> {
+        match self.1 {
+            Flaw::Forgets(method) => return Ok(Arc::new(Forgetful::new(sound, method))),
+            Flaw::DeclaresNoSites => return Ok(Arc::new(Forgetful::new(sound, "set_failover_to_site"))),
+            _ => {}
+        }
         let store = Arc::new(Broken::new(sound.key_value_store().ok_or("no key-value store")?, self.clock(), self.1));
         Ok(Arc::new(KeyValueDcs::new(store, self.clock(), ClusterPath::new(None, &who.scope), who.name.as_str().into(), who.timing)))
     }

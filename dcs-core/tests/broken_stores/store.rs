@@ -27,6 +27,10 @@ pub(crate) enum Flaw {
     KeepsTheOldBinding,
     None,
     OverwritesOwnName,
+    /// A wrapper around the `Dcs` does not forward this method.
+    Forgets(&'static str),
+    /// The `Dcs` has no sites, and the harness declares that.
+    DeclaresNoSites,
     PrefixWithoutSlash,
     RebindsInTwoSteps,
     RecreatesInTwoSteps,
