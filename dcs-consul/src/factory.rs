@@ -81,7 +81,7 @@ struct ConsulBackend {
 impl Backend for ConsulBackend {
     fn dcs(&self, participant: &Participant) -> Arc<dyn Dcs> {
         match self.purpose {
-            Purpose::Member => register(&self.client, self.clusters.adapter(participant), &participant.scope),
+            Purpose::Member if !participant.is_tool() => register(&self.client, self.clusters.adapter(participant), &participant.scope),
             _ => self.clusters.dcs(participant),
         }
     }

@@ -119,6 +119,14 @@ impl ClusterPath {
         format!("{}term", self.prefix)
     }
 
+    /// The scope, relative to this path, of the cluster whose `initialize` or `config` key is `absolute`. Elections have neither key.
+    pub(crate) fn cluster_of<'a>(&self, absolute: &'a str) -> Option<&'a str> {
+        let (scope, key) = self.relative(absolute)?.rsplit_once('/')?;
+        // A member may be named `config`.
+        let is_member_key = scope.ends_with("/members");
+        (matches!(Key::parse(key)?, Key::Initialize | Key::Config) && !is_member_key).then_some(scope)
+    }
+
     pub(crate) fn operation_key(&self) -> String {
         format!("{}operation", self.prefix)
     }

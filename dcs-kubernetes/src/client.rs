@@ -11,10 +11,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use dcs_core::{Clock, Deadline, Moment, Timing, answer};
+use dcs_core::{BoxError, Clock, Deadline, Moment, Timing, answer};
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, RETRY_AFTER, USER_AGENT, WARNING};
 use http::{HeaderValue, Method, Request, Response, Uri};
-use hyper::body::{Body as _, Incoming};
+use hyper::body::{Body as HttpBody, Incoming};
 use hyper_util::client::legacy::Client as Pool;
 use hyper_util::rt::TokioExecutor;
 use kube::client::Body;
@@ -26,6 +26,7 @@ use crate::access::{AccessError, ConnectionSettings};
 use crate::config::Access;
 use crate::connect::Connector;
 use crate::error::{Class, Failure};
+use crate::host_client::HostClient;
 use crate::object::Object;
 
 /// The minimum timeout of one attempt.
@@ -78,7 +79,13 @@ enum BodyMode {
 /// The body of a successful response.
 enum ResponseBody {
     Complete(Vec<u8>),
-    Stream(Incoming),
+    Stream(BodyStream),
+}
+
+/// A response body that is still arriving.
+pub(crate) enum BodyStream {
+    Own(Incoming),
+    Host(Body),
 }
 
 /// Sends requests to the API servers and fails over between them.
@@ -158,7 +165,7 @@ impl Client {
 
     /// Checks that changed `access` settings can be loaded, so that a mistyped path does not replace working connections.
     pub(crate) async fn check_access(&self, access: &Access) -> Result<(), Failure> {
-        if self.state().access == *access {
+        if access.host_client.is_some() || self.state().access == *access {
             return Ok(());
         }
         let deadline = Deadline::after(self.state().timing.retry_timeout);
@@ -213,7 +220,7 @@ impl Client {
     /// # Cancel safety
     ///
     /// Dropping the future closes its connection.
-    pub(crate) async fn open(&self, api_request: &ApiRequest, deadline: Deadline) -> Result<Incoming, Failure> {
+    pub(crate) async fn open(&self, api_request: &ApiRequest, deadline: Deadline) -> Result<BodyStream, Failure> {
         match self.send(api_request, deadline, BodyMode::Stream).await? {
             ResponseBody::Stream(body) => Ok(body),
             ResponseBody::Complete(_) => Err(Failure::unexpected("expected a stream, got a complete response")),
@@ -222,6 +229,10 @@ impl Client {
 
     /// Tries the servers in order until one succeeds, or until an error occurs that another server would return as well.
     async fn send(&self, api_request: &ApiRequest, deadline: Deadline, mode: BodyMode) -> Result<ResponseBody, Failure> {
+        let host_client = self.state().access.host_client.clone();
+        if let Some(client) = host_client {
+            return self.send_through(&client, api_request, deadline.at_most(self.attempt_timeout()), mode).await;
+        }
         self.ensure_servers_listed(deadline).await?;
         let servers = self.servers();
         let mut tried = 0;
@@ -258,6 +269,22 @@ impl Client {
         }
     }
 
+    /// Makes one attempt through the host's client, which selects the server and manages the connections.
+    async fn send_through(
+        &self,
+        client: &HostClient,
+        api_request: &ApiRequest,
+        deadline: Deadline,
+        mode: BodyMode,
+    ) -> Result<ResponseBody, Failure> {
+        let request = finish_request(Request::builder().uri(&api_request.path), api_request)?;
+        let response = client.send(request, deadline).await.inspect_err(|_| {
+            // The watches may hang on the same server, so they reconnect.
+            self.switched.send_modify(|switches| *switches += 1);
+        })?;
+        self.read_response(response.map(BodyStream::Host), deadline, mode).await
+    }
+
     async fn attempt(
         &self,
         api_request: &ApiRequest,
@@ -275,6 +302,10 @@ impl Client {
             Ok(Err(error)) => return Err(Failure::no_response(error)),
             Err(expired) => return Err(Failure::no_response(expired)),
         };
+        self.read_response(response.map(BodyStream::Own), deadline, mode).await
+    }
+
+    async fn read_response(&self, response: Response<BodyStream>, deadline: Deadline, mode: BodyMode) -> Result<ResponseBody, Failure> {
         self.log_warnings(&response);
         let code = response.status().as_u16();
         if response.status().is_success() {
@@ -444,7 +475,7 @@ impl Client {
     }
 
     /// Logs each distinct `Warning` header once. API servers use this header for deprecation notices.
-    fn log_warnings(&self, response: &Response<Incoming>) {
+    fn log_warnings(&self, response: &Response<BodyStream>) {
         /// The maximum number of distinct warnings that are logged.
         const MAX_WARNINGS: usize = 100;
         for warning in response.headers().get_all(WARNING) {
@@ -494,15 +525,17 @@ fn build_request(api_request: &ApiRequest, server: &Uri, authorization: Option<H
     let authority = server.authority().ok_or_else(|| Failure::misconfigured("the server's address has no host"))?;
     let scheme = server.scheme_str().unwrap_or("https");
     let uri = format!("{scheme}://{authority}{base}{}", api_request.path);
-    let mut builder = Request::builder()
-        .method(api_request.method.clone())
-        .uri(uri)
-        .header(HOST, authority.as_str())
-        .header(ACCEPT, "application/json")
-        .header(USER_AGENT, concat!("quorate/", env!("CARGO_PKG_VERSION")));
+    let mut builder =
+        Request::builder().uri(uri).header(HOST, authority.as_str()).header(USER_AGENT, concat!("quorate/", env!("CARGO_PKG_VERSION")));
     if let Some(authorization) = authorization {
         builder = builder.header(AUTHORIZATION, authorization);
     }
+    finish_request(builder, api_request)
+}
+
+/// Adds the method and the body of `api_request`.
+fn finish_request(builder: http::request::Builder, api_request: &ApiRequest) -> Result<Request<Body>, Failure> {
+    let mut builder = builder.method(api_request.method.clone()).header(ACCEPT, "application/json");
     let body = match &api_request.body {
         Some((media, text)) => {
             builder = builder.header(CONTENT_TYPE, *media);
@@ -514,8 +547,7 @@ fn build_request(api_request: &ApiRequest, server: &Uri, authorization: Option<H
 }
 
 /// Reads a complete response body, up to `MAX_RESPONSE_SIZE` bytes.
-async fn collect(body: Incoming, deadline: Deadline) -> Result<Vec<u8>, Failure> {
-    let mut body = body;
+async fn collect(mut body: BodyStream, deadline: Deadline) -> Result<Vec<u8>, Failure> {
     let mut collected = Vec::new();
     loop {
         let chunk = deadline.bound("read the response body", next_chunk(&mut body)).await.map_err(Failure::no_response)?;
@@ -528,7 +560,14 @@ async fn collect(body: Incoming, deadline: Deadline) -> Result<Vec<u8>, Failure>
 }
 
 /// Returns the next data chunk of a body, or `None` at its end.
-pub(crate) async fn next_chunk(body: &mut Incoming) -> Option<Result<Bytes, hyper::Error>> {
+pub(crate) async fn next_chunk(body: &mut BodyStream) -> Option<Result<Bytes, BoxError>> {
+    match body {
+        BodyStream::Own(body) => Some(next_data(body).await?.map_err(BoxError::from)),
+        BodyStream::Host(body) => Some(next_data(body).await?.map_err(BoxError::from)),
+    }
+}
+
+async fn next_data<B: HttpBody<Data = Bytes> + Unpin>(body: &mut B) -> Option<Result<Bytes, B::Error>> {
     loop {
         match poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await? {
             Ok(frame) => {

@@ -29,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::error::STORE;
+use crate::host_client::HostClient;
 
 /// The directory where Kubernetes mounts a pod's service account credentials.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -59,6 +60,8 @@ pub(crate) struct Access {
     pub(crate) in_pod: Option<(String, u16)>,
     /// An explicit kubeconfig path, used even in a pod. If `None`, the environment determines the path.
     pub(crate) kubeconfig: Option<PathBuf>,
+    /// If set, it sends every request, and the other fields are unused.
+    pub(crate) host_client: Option<HostClient>,
 }
 
 /// The names and values of the labels that show a pod's role.
@@ -127,6 +130,7 @@ impl Config {
                 service_account: PathBuf::from(SERVICE_ACCOUNT),
                 in_pod: None,
                 kubeconfig: None,
+                host_client: None,
             },
         })
     }
@@ -150,6 +154,18 @@ impl Config {
     #[must_use]
     pub fn with_kubeconfig(mut self, path: impl Into<PathBuf>) -> Self {
         self.access.kubeconfig = Some(path.into());
+        self
+    }
+
+    /// Sends every request through `client`. See [`KubernetesFactory::with_client`](crate::KubernetesFactory::with_client).
+    #[must_use]
+    pub fn with_client(self, client: kube::Client) -> Self {
+        self.with_host_client(HostClient::new(client))
+    }
+
+    pub(crate) fn with_host_client(mut self, client: HostClient) -> Self {
+        self.access.host_client = Some(client);
+        self.bypass = false;
         self
     }
 }

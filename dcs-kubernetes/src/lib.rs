@@ -29,6 +29,7 @@ mod connect;
 mod error;
 mod factory;
 mod freshness;
+mod host_client;
 mod known;
 mod lock;
 mod object;
@@ -43,6 +44,9 @@ mod verify;
 mod view;
 mod waiting;
 mod watch;
+
+/// The version of `kube` whose client [`KubernetesFactory::with_client`] accepts.
+pub use kube;
 
 pub use crate::config::Config;
 pub use crate::factory::KubernetesFactory;

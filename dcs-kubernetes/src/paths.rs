@@ -69,6 +69,14 @@ impl Paths {
         format!("{collection}?labelSelector={}", self.selector)
     }
 
+    /// The list of the objects of every cluster: those with the configured labels and any scope.
+    pub(crate) fn list_all_scopes(&self, config: &Config) -> String {
+        let labels = config.labels.iter().filter(|(name, _)| **name != config.scope_label);
+        let mut selector: Vec<String> = labels.map(|(name, value)| format!("{name}={value}")).collect();
+        selector.push(config.scope_label.clone());
+        format!("{}?labelSelector={}", self.objects(), escaped(&selector.join(",")))
+    }
+
     /// Builds the body that creates or patches the object `name`. `more` is an additional top-level field.
     pub(crate) fn body(&self, name: &str, annotations: &Annotations, version: Option<&str>, more: Option<(&str, Value)>) -> Bytes {
         let annotations: Map<String, Value> =

@@ -170,6 +170,30 @@ impl Kubernetes {
         Ok(groups)
     }
 
+    /// The scopes of all PostgreSQL clusters whose objects have the configured labels.
+    pub(crate) async fn list_scopes(&self, deadline: Deadline) -> Result<BTreeSet<String>, Error> {
+        const OPERATION: &str = "list the clusters";
+        let config = self.shared.config.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let request = ApiRequest::get(self.shared.paths.list_all_scopes(&config));
+        let mut tries = self.tries(OPERATION, deadline);
+        let list: List = loop {
+            match self.shared.client.call(&request, deadline).await {
+                Ok(list) => break list,
+                Err(failure) => try_again(&mut tries, failure, OPERATION).await?,
+            }
+        };
+        // An election has neither annotation.
+        let is_cluster = |object: &&Object| object.annotation(annotation::INITIALIZE).or(object.annotation(annotation::CONFIG)).is_some();
+        Ok(list
+            .items
+            .iter()
+            .flatten()
+            .filter(is_cluster)
+            .filter_map(|object| object.label(&config.scope_label))
+            .map(str::to_owned)
+            .collect())
+    }
+
     /// Reads one object from the server and updates the cache.
     pub(crate) async fn read(&self, name: &str, deadline: Deadline) -> Result<Option<Arc<Object>>, Failure> {
         let cached = self.shared.cache.get(Kind::Objects, name);

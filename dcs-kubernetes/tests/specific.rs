@@ -10,6 +10,8 @@ mod support;
 mod access;
 #[path = "specific/faults.rs"]
 mod faults;
+#[path = "specific/host_client.rs"]
+mod host_client;
 #[path = "specific/lock.rs"]
 mod lock;
 #[path = "specific/pods.rs"]
@@ -78,6 +80,9 @@ fn all() -> Vec<(&'static str, Test)> {
             list_errors_fail_follower_loads_but_not_leader_loads,
             leader_reads_by_name_when_lists_and_watches_fail,
             loads_use_cache_only_while_renewals_arrive,
+        }
+        host_client: {
+            host_client_serves_elections_tools_and_the_cluster_list,
         }
         access: {
             rotated_token_is_reread_after_first_rejection,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::{HandleId, Lsn, MemberName, Revision, Timeline};
@@ -16,8 +17,8 @@ pub struct UnknownName(pub String);
 macro_rules! named {
     ($(#[$outer:meta])* $type:ident { $($(#[$inner:meta])* $variant:ident = $text:literal,)+ }) => {
         $(#[$outer])*
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-        pub enum $type { $($(#[$inner])* $variant,)+ }
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+        pub enum $type { $($(#[$inner])* #[serde(rename = $text)] $variant,)+ }
 
         impl $type {
             /// The text used in member keys and REST responses.
@@ -154,7 +155,8 @@ pub struct PendingRestart {
 }
 
 /// A node's tags, as configured or as published.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(transparent)]
 pub struct Tags(pub Map<String, Value>);
 
 impl Tags {

@@ -1,6 +1,7 @@
 //! The traits that a backend implements so that it can be opened by name.
 
 use std::any::Any;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
@@ -9,7 +10,8 @@ use async_trait::async_trait;
 use super::{OpenError, Participant, Purpose, StoreConfig, StoreUrl};
 use crate::adapter::KeyValueDcs;
 use crate::keys::ClusterPath;
-use crate::{Clock, Consistency, Dcs, KeyValueStore};
+use crate::tries::{Jitter, Tries};
+use crate::{Clock, Consistency, Dcs, Deadline, Error, ErrorKind, Fate, KeyValueStore, Timing};
 
 /// Opens one kind of store from its configuration section.
 #[async_trait]
@@ -76,6 +78,32 @@ pub trait Backend: Any + Send + Sync + fmt::Debug {
         None
     }
 
+    /// The scopes of the PostgreSQL clusters in `namespace`, which is the one that the backend was opened with. The default reads the
+    /// namespace through [`Dcs::key_value_store`].
+    ///
+    /// # Errors
+    ///
+    /// The store could not be read. The default fails with [`ErrorKind::Misconfigured`] if there is no key-value store.
+    async fn clusters(&self, namespace: Option<&str>, deadline: Deadline) -> Result<BTreeSet<String>, Error> {
+        const OPERATION: &str = "list the clusters";
+        // Every scope has the same client.
+        let dcs = self.dcs(&Participant::new("any", "", Timing::default()));
+        let Some(client) = dcs.key_value_store() else {
+            let error = Error::new(dcs.store_name(), OPERATION, ErrorKind::Misconfigured, Fate::NotApplied);
+            return Err(error.because("this backend does not implement `Backend::clusters`"));
+        };
+        let root = ClusterPath::new(namespace, "");
+        let jitter = Jitter::default();
+        let mut tries = Tries::new(client.name(), OPERATION, deadline, &jitter);
+        let snapshot = loop {
+            match tries.run(client.read(root.prefix(), Consistency::Linearizable, deadline)).await {
+                Ok(snapshot) => break snapshot,
+                Err(error) => tries.after(error).await?,
+            }
+        };
+        Ok(snapshot.entries.iter().filter_map(|entry| root.cluster_of(&entry.key)).map(str::to_owned).collect())
+    }
+
     /// Releases resources that need a graceful shutdown, such as files.
     async fn close(&self) {}
 }
@@ -100,8 +128,9 @@ impl KeyValueBackend {
     pub fn adapter(&self, participant: &Participant) -> KeyValueDcs {
         let path = ClusterPath::new(self.namespace.as_deref(), &participant.scope);
         let path = participant.group.map_or_else(|| path.clone(), |group| path.group(group));
+        let consistency = if participant.is_tool() { Consistency::Linearizable } else { self.consistency };
         KeyValueDcs::new(Arc::clone(&self.client), Arc::clone(&self.clock), path, participant.name.clone(), participant.timing)
-            .with_consistency(self.consistency)
+            .with_consistency(consistency)
     }
 }
 

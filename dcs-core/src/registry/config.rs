@@ -62,7 +62,7 @@ pub enum Purpose {
 pub struct Participant {
     /// The name of the cluster or election.
     pub scope: String,
-    /// The name of the member; empty for a tool.
+    /// The name of the member. It is empty for a tool, whose reads are linearizable on a store of any [`Purpose`].
     pub name: MemberName,
     /// The participant's timing.
     pub timing: Timing,
@@ -74,6 +74,11 @@ impl Participant {
     /// The member `name` of `scope`.
     pub fn new(scope: impl Into<String>, name: impl Into<MemberName>, timing: Timing) -> Self {
         Self { scope: scope.into(), name: name.into(), timing, group: None }
+    }
+
+    /// Whether this is a tool, which holds no lock and must see the latest writes.
+    pub fn is_tool(&self) -> bool {
+        self.name.as_str().is_empty()
     }
 }
 

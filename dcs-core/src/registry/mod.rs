@@ -13,6 +13,7 @@ mod spelling;
 mod url;
 
 use std::any::Any;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +25,7 @@ pub use self::backend::{Backend, Factory, KeyValueBackend};
 pub use self::config::{OpenError, Participant, Purpose, StoreConfig};
 pub use self::url::StoreUrl;
 use crate::seats::Seats;
-use crate::{Clock, Dcs, Deadline};
+use crate::{Clock, Dcs, Deadline, Error};
 
 /// How long a closing store waits for its elections to release the locks that no work relies on.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -162,6 +163,16 @@ impl Store {
 
     pub(crate) fn seats(&self) -> &Seats {
         &self.0.seats
+    }
+
+    /// The scopes of the PostgreSQL clusters in the store's namespace, whether or not their agents run. Elections are not listed. On a
+    /// key-value store this reads the whole namespace, and a Citus group appears as `SCOPE/GROUP`.
+    ///
+    /// # Errors
+    ///
+    /// The store could not be read by the deadline, or its backend cannot list clusters.
+    pub async fn clusters(&self, deadline: Deadline) -> Result<BTreeSet<String>, Error> {
+        self.0.backend.clusters(self.namespace(), deadline).await
     }
 
     pub(crate) fn closed(&self) -> watch::Receiver<bool> {

@@ -258,3 +258,16 @@ async fn closing_store_ends_only_its_elections() {
     assert_eq!(lead_once(&open(&server).await, "c").await, Some(2));
     assert!(server.clock().now() >= lease.valid_until(), "the work may run until its lease ends");
 }
+
+#[tokio::test(start_paused = true)]
+async fn store_lists_only_the_clusters_of_its_namespace() {
+    let server = server();
+    let (store, client) = (open(&server).await, server.client(Timing::default()));
+    assert!(store.clusters(Deadline::after(secs(1))).await.expect("listed").is_empty());
+    lead_once(&store, "alice").await;
+    let clusters = ["/jobs/a/initialize", "/jobs/a/config", "/jobs/b/config", "/jobs/citus/0/initialize", "/jobs/members/config"];
+    for key in clusters.into_iter().chain(["/jobs/a/members/config", "/jobs/config", "/jobs2/c/config", "/jobs/d/status"]) {
+        client.put(key, b"{}", Expect::Any, Deadline::after(secs(1))).await.expect("written");
+    }
+    assert_eq!(Vec::from_iter(store.clusters(Deadline::after(secs(1))).await.expect("listed")), ["a", "b", "citus/0", "members"]);
+}
