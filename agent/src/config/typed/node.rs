@@ -7,7 +7,7 @@ use dcs_core::registry::StoreConfig;
 use serde_json::{Map, Value, json};
 
 use super::{Tls, path, texts};
-use crate::config::{ConfigError, KeyError, KeyPlace, LocalConfig, node, review, stores};
+use crate::config::{ConfigError, KeyError, KeyPlace, LocalConfig, node, review, stores, validate::validate_built_node};
 
 /// Whether commits wait for standbys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,15 +53,32 @@ impl NodeBuilder {
         Self(self.0.with_store(store))
     }
 
-    /// The `host:port` at which PostgreSQL listens and is reached, and its data directory.
+    /// The `host:port` at which other nodes and clients reach PostgreSQL, and its data directory.
     pub fn postgres(self, address: impl ToString, data_dir: impl AsRef<Path>) -> Self {
-        let node = self.set(&["postgresql", "listen"], address.to_string()).set(&["postgresql", "connect_address"], address.to_string());
-        node.set(&["postgresql", "data_dir"], path(data_dir.as_ref()))
+        self.set(&["postgresql", "connect_address"], address.to_string()).set(&["postgresql", "data_dir"], path(data_dir.as_ref()))
     }
 
-    /// The `host:port` at which the REST API listens and is reached.
+    /// The `host:port` at which PostgreSQL listens, such as `0.0.0.0:5432`. The default is the address of [`postgres`](Self::postgres).
+    pub fn postgres_listen(self, address: impl ToString) -> Self {
+        self.set(&["postgresql", "listen"], address.to_string())
+    }
+
+    /// The `host:port` at which other nodes and clients reach the REST API.
     pub fn rest_api(self, address: impl ToString) -> Self {
-        self.set(&["restapi", "listen"], address.to_string()).set(&["restapi", "connect_address"], address.to_string())
+        self.set(&["restapi", "connect_address"], address.to_string())
+    }
+
+    /// The `host:port` at which the REST API listens, such as `0.0.0.0:8008`. The default is the address of [`rest_api`](Self::rest_api).
+    pub fn rest_listen(self, address: impl ToString) -> Self {
+        self.set(&["restapi", "listen"], address.to_string())
+    }
+
+    fn with_default_listen_address(self, section: &str) -> Self {
+        let listen = self.0.value(&format!("{section}.listen"));
+        match self.0.value(&format!("{section}.connect_address")).cloned() {
+            Some(address) if listen.is_none() => self.set(&[section, "listen"], address),
+            _ => self,
+        }
     }
 
     /// The directory of `initdb` and `postgres`. The default is to search `PATH`.
@@ -131,13 +148,14 @@ impl NodeBuilder {
         times.into_iter().fold(node, |node, (key, time)| node.set(&["bootstrap", "dcs", key], time.as_secs()))
     }
 
-    /// Checks the settings, without opening anything.
+    /// Checks the settings by the rules of `--validate-config`, without reading a file or contacting a server. It also accepts loopback
+    /// addresses and a node without a store. [`validate`](crate::config::validate()) inspects the host as well.
     ///
     /// # Errors
     ///
     /// A setting is missing or unusable. The error names its key in `patroni.yml`.
     pub fn build(self) -> Result<LocalConfig, ConfigError> {
-        let local = self.0;
+        let local = self.with_default_listen_address("postgresql").with_default_listen_address("restapi").0;
         let (settings, _) = node::effective(&local, &Map::new())?;
         let initial = settings.bootstrap.map(|bootstrap| bootstrap.dcs).unwrap_or_default();
         if let Some(mistake) = review::mistakes(&initial).into_iter().find(|mistake| mistake.is_invalid) {
@@ -145,6 +163,12 @@ impl NodeBuilder {
         }
         if let Ok(store) = local.store() {
             stores::check(&store)?;
+        }
+        let findings = validate_built_node(&local);
+        if let Some(first) = findings.first() {
+            // Each finding begins with its key.
+            let key = first.split(' ').next().unwrap_or_default().trim_matches('`').to_owned();
+            return Err(KeyError { key, place: KeyPlace::Unknown, problem: findings.join("\n"), hint: None }.into());
         }
         Ok(local)
     }

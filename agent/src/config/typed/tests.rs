@@ -62,3 +62,34 @@ fn a_mistake_is_named() {
         assert!(error.contains(expected), "{error}");
     }
 }
+
+#[test]
+fn build_refuses_what_validate_config_refuses() {
+    let without_users = || LocalConfig::builder("demo", "a").postgres("10.0.0.1:5432", "/nonexistent/data").rest_api("10.0.0.1:8008");
+    for (node, expected) in [
+        (without_users(), "postgresql.authentication"),
+        (without_users().superuser("postgres", "x"), "postgresql.authentication.replication"),
+        (without_users().replication_user("replicator", "x"), "postgresql.authentication.superuser"),
+        (node().postgres("0.0.0.0:5432", "/nonexistent/data"), "postgresql.connect_address"),
+        (node().postgres("*:5432", "/nonexistent/data"), "postgresql.connect_address"),
+        (node().rest_api("0.0.0.0:8008"), "restapi.connect_address"),
+        (node().rest_api("[::]:8008"), "restapi.connect_address"),
+        (node().superuser("postgres", "changeme"), "is a placeholder"),
+        (node().tag("nofailover", true).tag("failover_priority", 1), "Multiple of"),
+    ] {
+        let error = node.build().expect_err(expected).to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+    node().postgres("127.0.0.1:5432", "/nonexistent/data").rest_api("localhost:8008").build().expect("a cluster on one machine works");
+}
+
+#[test]
+fn listen_address_is_separate_from_the_published_one() {
+    let local = node().postgres_listen("0.0.0.0:5432").rest_listen("[::]:8008").rest_api("10.0.0.2:8008").build().unwrap();
+    let addresses = |section: &str| json!([local.tree()[section]["listen"], local.tree()[section]["connect_address"]]);
+    assert_eq!(addresses("postgresql"), json!(["0.0.0.0:5432", "10.0.0.1:5433"]));
+    assert_eq!(addresses("restapi"), json!(["[::]:8008", "10.0.0.2:8008"]));
+    assert_eq!(node().build().unwrap().tree()["postgresql"]["listen"], "10.0.0.1:5433");
+    let Err(crate::config::ConfigError::Key(error)) = node().rest_api("0.0.0.0:8008").build() else { panic!("it is refused") };
+    assert_eq!(error.key, "restapi.connect_address");
+}

@@ -9,7 +9,7 @@ use std::time::Duration;
 use ha_engine::settings::values;
 use serde_json::Value;
 
-use super::Context;
+use super::{Context, Subject};
 use crate::config::sections::address::split_host_port;
 
 /// Timeout after which a server counts as unreachable.
@@ -34,6 +34,14 @@ pub(super) fn is_loopback(address: &Value) -> bool {
 
 pub(super) fn connect_address(value: &Value, context: &Context) -> Result<(), String> {
     let (host, _) = host_port(value)?;
+    if !context.inspects_host() {
+        // Loopback passes, because a program may run a whole cluster on one machine.
+        let is_wildcard = host.is_empty() || host == "*" || host.parse().is_ok_and(|address: IpAddr| address.is_unspecified());
+        if is_wildcard || host.contains(',') {
+            return Err("other nodes cannot connect to it; give one address of this node, and set the listen address separately".to_owned());
+        }
+        return Ok(());
+    }
     if NOT_FOR_OTHERS.contains(&host.as_str()) && !(context.is_one_machine && is_loopback(value)) {
         return Err(r#"must not contain "127.0.0.1", "0.0.0.0", "*", "::1", "localhost""#.to_owned());
     }
@@ -56,16 +64,20 @@ pub(super) fn listen_on_several(value: &Value, context: &Context) -> Result<(), 
 
 /// Checks that the port is free, unless that check is disabled.
 fn is_free(host: &str, port: u16, context: &Context) -> Result<(), String> {
+    let Subject::ThisHost(options) = context.subject else { return Ok(()) };
     let host = if host == "*" || host.is_empty() { "localhost" } else { host };
     let addresses = resolve(host, port)?;
-    if !context.options.ignore_listen_port && addresses.iter().any(connects) {
+    if !options.ignore_listen_port && addresses.iter().any(connects) {
         return Err(format!("Port {port} is already in use."));
     }
     Ok(())
 }
 
-pub(super) fn reachable(value: &Value, _: &Context) -> Result<(), String> {
+pub(super) fn reachable(value: &Value, context: &Context) -> Result<(), String> {
     let (host, port) = host_port(value)?;
+    if !context.inspects_host() {
+        return Ok(());
+    }
     if resolve(&host, port)?.iter().any(connects) { Ok(()) } else { Err(format!("{} is not reachable", values::text(value))) }
 }
 
@@ -73,7 +85,7 @@ pub(super) fn reachable(value: &Value, _: &Context) -> Result<(), String> {
 pub(super) fn consul_host(value: &Value, context: &Context) -> Result<(), String> {
     const DEFAULT_PORT: u16 = 8500;
 
-    if context.consul.get("url").is_some() {
+    if context.consul.get("url").is_some() || !context.inspects_host() {
         return Ok(());
     }
     let text = values::text(value);
@@ -97,9 +109,12 @@ pub(super) fn reachable_list(value: &Value, context: &Context) -> Result<(), Str
 }
 
 /// Raft partners need not be running: one node has to start first.
-pub(super) fn resolvable_list(value: &Value, _: &Context) -> Result<(), String> {
+pub(super) fn resolvable_list(value: &Value, context: &Context) -> Result<(), String> {
     value.as_array().into_iter().flatten().try_for_each(|item| {
         let (host, port) = host_port(item)?;
+        if !context.inspects_host() {
+            return Ok(());
+        }
         resolve(&host, port).map(drop).map_err(|error| format!("{host}: {error}"))
     })
 }
@@ -174,6 +189,9 @@ pub(super) fn program(value: &Value, context: &Context) -> Result<(), String> {
     if name.is_empty() {
         return Err("is an empty string".to_owned());
     }
+    if !context.inspects_host() {
+        return Ok(());
+    }
     match find_program(name, &context.bin_dir) {
         Some(_) => Ok(()),
         None => Err(format!("does not contain '{name}' in '{}'", shown(&context.bin_dir))),
@@ -181,6 +199,10 @@ pub(super) fn program(value: &Value, context: &Context) -> Result<(), String> {
 }
 
 impl Context {
+    pub(super) fn inspects_host(&self) -> bool {
+        matches!(self.subject, Subject::ThisHost(_))
+    }
+
     fn bin_name<'a>(&'a self, program: &'a str) -> &'a str {
         self.bin_name.get(program).and_then(Value::as_str).unwrap_or(program)
     }
@@ -188,6 +210,9 @@ impl Context {
 
 /// What is missing in the directory of PostgreSQL's programs.
 pub(super) fn bin_directory(directory: &str, context: &Context) -> Vec<String> {
+    if !context.inspects_host() {
+        return Vec::new();
+    }
     if !directory.is_empty() {
         match fs::metadata(directory) {
             Err(_) => return vec![format!("Directory '{directory}' does not exist.")],
@@ -207,6 +232,9 @@ pub(super) fn data_dir(value: &Value, context: &Context) -> Result<(), String> {
     let text = value.as_str().unwrap_or_default();
     if text.is_empty() {
         return Err("is an empty string".to_owned());
+    }
+    if !context.inspects_host() {
+        return Ok(());
     }
     let directory = Path::new(text);
     if directory.exists() && !directory.is_dir() {

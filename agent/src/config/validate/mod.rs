@@ -60,25 +60,42 @@ fn validate_settings(local: &LocalConfig, options: ValidateOptions) -> Vec<Strin
     if has("raft") && !["name", "restapi", "postgresql", "bootstrap"].into_iter().any(has) {
         return validate_witness(local);
     }
+    let mut findings = node_findings(local, Subject::ThisHost(options));
+    findings.extend(router_doubts(local));
+    findings
+}
+
+/// The findings of [`validate`] for a node that is configured in code, apart from those that depend on the state of a host.
+pub(super) fn validate_built_node(local: &LocalConfig) -> Vec<String> {
+    [node_findings(local, Subject::SettingsOnly), security::placeholders(local.tree(), local.places())].concat()
+}
+
+fn node_findings(local: &LocalConfig, subject: Subject) -> Vec<String> {
     let postgresql = local.tree().get("postgresql").and_then(Value::as_object);
     let text = |key: &str| postgresql.and_then(|section| section.get(key)?.as_str()).unwrap_or_default().to_owned();
     let bin_name = postgresql.and_then(|section| section.get("bin_name")?.as_object().cloned()).unwrap_or_default();
     let consul = local.tree().get("consul").cloned().unwrap_or_default();
     let partners = local.value("raft.partner_addrs").and_then(Value::as_array);
     let is_one_machine = partners.is_some_and(|partners| !partners.is_empty() && partners.iter().all(checks::is_loopback));
-    let in_use = ha_engine::postgres::bin_dir_in_use(text("data_dir").as_ref(), text("bin_dir").as_ref());
+    let in_use = match subject {
+        Subject::ThisHost(_) => ha_engine::postgres::bin_dir_in_use(text("data_dir").as_ref(), text("bin_dir").as_ref()),
+        Subject::SettingsOnly => Ok(text("bin_dir").into()),
+    };
     let bin_dir = in_use.as_ref().map_or_else(|_| text("bin_dir"), |directory| directory.to_string_lossy().into_owned());
-    let context = Context { options, bin_dir, bin_name, consul, is_one_machine };
+    let context = Context { subject, bin_dir, bin_name, consul, is_one_machine };
     let tree = Value::Object(local.tree().clone());
     let low_ttl = tree.pointer("/bootstrap/dcs/quorate/low_ttl").and_then(values::bool_word).unwrap_or(false);
     // The rules know Patroni's stores only. Another one is checked by its factory, among the problems below.
     let has_other_store = local.store_sections().iter().any(|section| !STORES.contains(section) && local.tree().contains_key(*section));
-    let is_replaced = |outcome: &Outcome| has_other_store && outcome.value.is_none() && STORES.contains(&outcome.path.as_str());
+    // A host program may pass its own store to the agent.
+    let needs_no_section = has_other_store || !context.inspects_host();
+    let is_replaced = |outcome: &Outcome| needs_no_section && outcome.value.is_none() && STORES.contains(&outcome.path.as_str());
     let outcomes = rules::root(low_ttl).check(&tree, &context).into_iter().filter(|outcome| !outcome.is_fine() && !is_replaced(outcome));
     let (paths, mut findings): (Vec<String>, Vec<String>) =
         outcomes.filter_map(|outcome| Some((outcome.path.clone(), line(local, outcome)?))).unzip();
     // Now check the configuration as a whole, without repeating findings.
-    for problem in node::problems(local) {
+    let problems = if context.inspects_host() { node::problems(local) } else { Vec::new() };
+    for problem in problems {
         let key = match &problem {
             ConfigError::Key(error) => error.key.as_str(),
             _ => "",
@@ -89,7 +106,6 @@ fn validate_settings(local: &LocalConfig, options: ValidateOptions) -> Vec<Strin
         }
     }
     findings.extend(in_use.err().map(|error| error.to_string()));
-    findings.extend(router_doubts(local));
     findings
 }
 
@@ -143,9 +159,18 @@ fn line(local: &LocalConfig, outcome: Outcome) -> Option<String> {
     Some(format!("{place}{path} {value} {reason}"))
 }
 
+/// What is validated.
+#[derive(Clone, Copy, Debug)]
+enum Subject {
+    /// The settings, and the programs, directories, ports and servers that they name.
+    ThisHost(ValidateOptions),
+    /// No file is read and no connection is made.
+    SettingsOnly,
+}
+
 /// What checks may look at besides the value.
 struct Context {
-    options: ValidateOptions,
+    subject: Subject,
     bin_dir: String,
     bin_name: Map<String, Value>,
     consul: Value,
