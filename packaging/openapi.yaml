@@ -941,6 +941,7 @@ components:
           properties:
             version: {type: string}
             started: {$ref: "#/components/schemas/Time", description: When the agent started or was upgraded.}
+            config_revision: {type: string, description: The store's revision of the dynamic configuration that the agent has applied.}
             health: {$ref: "#/components/schemas/Health"}
             standing:
               type: object

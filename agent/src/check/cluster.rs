@@ -30,7 +30,7 @@ const OLDEST_SERVER: u64 = 130_000;
 const NO_STORE: &str = "store.unreachable";
 
 /// The result of a check.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Report {
     /// The name of the cluster.
@@ -54,7 +54,7 @@ pub struct Report {
 }
 
 /// What would happen if the leader's machine failed now.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Failover {
     /// The member that would take over.
@@ -93,6 +93,22 @@ impl Failover {
 }
 
 impl Report {
+    /// A report for a caller's tests, with the current time and without a leader or a successor. Assign fields to change that.
+    pub fn new(scope: impl Into<String>, findings: impl IntoIterator<Item = Finding>) -> Self {
+        let mut findings: Vec<Finding> = findings.into_iter().collect();
+        findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+        Self {
+            scope: scope.into(),
+            time: format!("{:.3}", jiff::Timestamp::now()),
+            status: status_of(&findings),
+            leader: None,
+            failover: Failover::none("the cluster has no leader"),
+            findings,
+            routers: Vec::new(),
+            last_backup: None,
+        }
+    }
+
     /// The highest severity; [`Severity::Info`] for a healthy cluster.
     pub fn severity(&self) -> Severity {
         self.findings.iter().map(|finding| finding.severity).max().unwrap_or(Info)
@@ -149,12 +165,13 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
     let leader = survey.view.as_ref().ok().and_then(ClusterView::leader_name).map(ToString::to_string);
     let last_backup = survey.diagnostics.iter().filter_map(|node| node.last_backup.clone()).max_by_key(|backup| backup.id);
     let time = format!("{now:.3}");
-    let mut report =
-        Report { scope: survey.scope.clone(), time, status: "ok".to_owned(), leader, failover, findings, routers, last_backup };
-    if report.severity() > Info {
-        report.severity().as_str().clone_into(&mut report.status);
-    }
-    report
+    Report { scope: survey.scope.clone(), time, status: status_of(&findings), leader, failover, findings, routers, last_backup }
+}
+
+/// `ok`, or the highest severity above [`Severity::Info`].
+fn status_of(findings: &[Finding]) -> String {
+    let highest = findings.iter().map(|finding| finding.severity).max();
+    highest.filter(|severity| *severity > Info).map_or("ok", Severity::as_str).to_owned()
 }
 
 /// Removes the findings with a code in `symptoms` from each member that has the finding `cause`.

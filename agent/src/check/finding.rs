@@ -65,6 +65,11 @@ pub struct Finding {
 }
 
 impl Finding {
+    /// A finding about the whole cluster, for a caller's tests.
+    pub fn new(severity: Severity, code: &str, cause: impl Into<String>, fix: impl Into<String>) -> Self {
+        severity.finding(code, cause, fix)
+    }
+
     pub(super) fn on(self, member: &str) -> Self {
         Self { member: Some(member.to_owned()), ..self }
     }

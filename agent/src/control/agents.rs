@@ -1,5 +1,8 @@
 //! The interface through which operations call the agents' REST APIs.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use async_trait::async_trait;
 use http::Method;
 use serde_json::Value;
@@ -33,6 +36,26 @@ pub trait Agents: Send + Sync {
     /// The URL of the agent that the configuration file belongs to, if it is a node's file.
     fn own_url(&self) -> Option<String> {
         None
+    }
+}
+
+/// Limits each read-only request. A request that changes something has its limit in `Session::send`, where a timeout is `Unfinished`.
+#[derive(Clone)]
+pub(super) struct WithTimeout {
+    pub(super) agents: Arc<dyn Agents>,
+    pub(super) timeout: Duration,
+}
+
+#[async_trait]
+impl Agents for WithTimeout {
+    async fn call(&self, method: Method, url: &str, body: Option<&Value>) -> Result<Answer, Unreachable> {
+        let limit = if method == Method::GET { self.timeout } else { Duration::MAX };
+        let response = tokio::time::timeout(limit, self.agents.call(method, url, body)).await;
+        response.map_err(|_| Unreachable(format!("{url}: no response within {limit:?}")))?
+    }
+
+    fn own_url(&self) -> Option<String> {
+        self.agents.own_url()
     }
 }
 

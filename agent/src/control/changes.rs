@@ -11,6 +11,7 @@ use dcs_core::model::{self, ClusterView, MemberName};
 use dcs_core::{Interest, MemberInterest};
 use futures::stream::{BoxStream, Stream, StreamExt as _};
 use ha_engine::decide::journal::Rule;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -31,7 +32,7 @@ const ASK: Duration = Duration::from_millis(500);
 const BACKLOG: usize = 64;
 
 /// The cluster after a change.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Change {
     /// The cluster now.
@@ -40,8 +41,15 @@ pub struct Change {
     pub leader: Option<LeaderChange>,
 }
 
+impl Change {
+    /// A change for a caller's tests.
+    pub fn new(topology: Topology, leader: Option<LeaderChange>) -> Self {
+        Self { topology, leader }
+    }
+}
+
 /// Another member has taken the leader lock.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LeaderChange {
     /// The last leader that the stream has seen.
@@ -52,8 +60,16 @@ pub struct LeaderChange {
     pub reason: Reason,
 }
 
+impl LeaderChange {
+    /// A leader change for a caller's tests.
+    pub fn new(old: Option<MemberName>, new: impl Into<MemberName>, reason: Reason) -> Self {
+        Self { old, new: new.into(), reason }
+    }
+}
+
 /// Why the leader has changed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Reason {
     /// A switchover was requested.

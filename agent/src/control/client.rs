@@ -5,12 +5,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dcs_core::Timing;
 use dcs_core::model::MemberName;
-use dcs_core::registry::{OpenError, StoreConfig};
+use dcs_core::registry::{OpenError, Participant, Store, StoreConfig};
 use ha_engine::EngineHandle;
 use serde_json::{Value, json};
 
-use super::agents::Agents;
+use super::agents::{Agents, WithTimeout};
 use super::changes::Changes;
 use super::config::Config;
 use super::error::{Error, ErrorKind};
@@ -20,6 +21,7 @@ use super::rest_client::RestClient;
 use super::rolling::Step;
 use super::session::{Cluster, STEP, Session};
 use super::settings::Settings;
+use super::settle::OtherAgents;
 use super::topology::Topology;
 use super::{Assessment, Backup, Operation, OperationRequest, check, open};
 use crate::check::Report;
@@ -29,27 +31,29 @@ use crate::config::{ConfigError, Environment, LocalConfig};
 
 /// Observes and controls one cluster. Clones share the connections.
 ///
-/// Every operation returns when it has ended, or with an [`Error`] that tells a refusal from a failure. Dropping its future stops the wait;
-/// a request that has been sent still takes effect. A rolling restart stops after its current step.
+/// Every operation returns when it has ended and the next call can see its effect, or with an [`Error`] that tells a refusal from a failure.
+/// Dropping its future stops the wait; a request that has been sent still takes effect. A rolling restart stops after its current step.
 #[derive(Clone)]
 pub struct Client {
     cluster: Cluster,
-    agents: Arc<dyn Agents>,
-    timeout: Duration,
+    agents: WithTimeout,
 }
 
 /// The settings of a [`Client`], from [`Client::builder`].
 #[derive(Debug)]
 #[must_use = "call `open` to get the client"]
-pub struct ClientBuilder(Result<LocalConfig, Error>);
+pub struct ClientBuilder {
+    config: Result<LocalConfig, Error>,
+    shared_store: Option<Store>,
+}
 
 impl ClientBuilder {
     fn with(self, change: impl FnOnce(LocalConfig) -> LocalConfig) -> Self {
-        Self(self.0.map(change))
+        Self { config: self.config.map(change), ..self }
     }
 
     fn refused(error: OpenError) -> Self {
-        Self(Err(Error::new(ErrorKind::Settings, error.message)))
+        Self { config: Err(Error::new(ErrorKind::Settings, error.message)), shared_store: None }
     }
 
     /// The store, from one of the [typed builders](crate::config::typed).
@@ -64,6 +68,11 @@ impl ClientBuilder {
     /// The store, as a URL such as `etcd3://host:2379/namespace`.
     pub fn url(self, url: &str) -> Self {
         crate::builtin_stores().read_url(url).map_or_else(Self::refused, |store| self.store(store))
+    }
+
+    /// A store that is already open, in place of one that the client opens. The client uses its connections and its namespace.
+    pub fn shared_store(self, store: &Store) -> Self {
+        Self { shared_store: Some(store.clone()), ..self }
     }
 
     /// The credentials of the agents' REST API.
@@ -84,14 +93,14 @@ impl ClientBuilder {
     ///
     /// [`ErrorKind::Settings`].
     pub async fn open(self) -> Result<Client, Error> {
-        Client::from_config(self.0?).await
+        Client::open(&self.config?, self.shared_store).await
     }
 }
 
 impl Client {
     /// Prepares a client of the cluster `scope`.
     pub fn builder(scope: &str) -> ClientBuilder {
-        ClientBuilder(Ok(LocalConfig::empty().with_setting(&["scope"], scope)))
+        ClientBuilder { config: Ok(LocalConfig::empty().with_setting(&["scope"], scope)), shared_store: None }
     }
 
     /// Opens the cluster `scope` in the store at `url`. Agents that require credentials or TLS need [`Client::builder`].
@@ -101,6 +110,16 @@ impl Client {
     /// [`ErrorKind::Settings`].
     pub async fn from_url(url: &str, scope: &str) -> Result<Self, Error> {
         Self::builder(scope).url(url).open().await
+    }
+
+    /// Opens the cluster `scope` in a store that is already open, such as one of [`Store::clusters`]. Agents that require credentials or
+    /// TLS need [`Client::builder`] and [`ClientBuilder::shared_store`].
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Settings`].
+    pub async fn from_store(store: &Store, scope: &str) -> Result<Self, Error> {
+        Self::builder(scope).shared_store(store).open().await
     }
 
     /// Opens the cluster of a node's or `quoratectl`'s configuration file. The `PATRONI_*` variables override the file.
@@ -124,15 +143,30 @@ impl Client {
     ///
     /// [`ErrorKind::Settings`].
     pub async fn from_config(config: LocalConfig) -> Result<Self, Error> {
-        let settings = Settings::of(&config);
+        Self::open(&config, None).await
+    }
+
+    async fn open(config: &LocalConfig, shared_store: Option<Store>) -> Result<Self, Error> {
+        let mut settings = Settings::of(config);
         let scope =
             settings.scope.clone().ok_or_else(|| Error::new(ErrorKind::Settings, "`scope` is missing; set it to the cluster's name"))?;
-        let agents = RestClient::new(&config, false)?;
+        let agents = RestClient::new(config, false)?;
         // Otherwise a bad certificate file would look like unreachable agents.
         agents.client().await.map_err(|error| Error::new(ErrorKind::Settings, error.0))?;
         let group = settings.citus_group.or(settings.citus.then_some(0));
-        let opened = open::store(&config, &scope, group).await?;
-        let cluster = Cluster { _store: Some(Arc::new(opened.access)), ..Cluster::new(&scope, group, opened.dcs, settings) };
+        let (dcs, store) = match shared_store {
+            Some(store) if store.is_closed() => return Err(Error::new(ErrorKind::Settings, "the store is closed; open it again")),
+            Some(store) => {
+                let dcs = store.dcs(&Participant::new(&scope, "", Timing::default()));
+                dcs.store_name().clone_into(&mut settings.servers);
+                (dcs, store)
+            }
+            None => {
+                let opened = open::store(config, &scope, group).await?;
+                (opened.dcs, opened.access.into_store())
+            }
+        };
+        let cluster = Cluster { _store: Some(store), ..Cluster::new(&scope, group, dcs, settings) };
         Ok(Self::new(cluster, Arc::new(agents)))
     }
 
@@ -144,34 +178,30 @@ impl Client {
     }
 
     pub(crate) fn new(cluster: Cluster, agents: Arc<dyn Agents>) -> Self {
-        Self { cluster, agents, timeout: STEP }
+        Self { cluster, agents: WithTimeout { agents, timeout: STEP } }
     }
 
-    /// The same client with another limit for each request and each wait. The default is 10 minutes.
+    /// The same client with another limit for each wait and each request, to an agent or to the store. The default is 10 minutes. A store
+    /// request also ends after twice `retry_timeout`.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Self {
-        Self { timeout, ..self }
+        Self { cluster: Cluster { timeout, ..self.cluster }, agents: WithTimeout { timeout, ..self.agents } }
     }
 
     fn session(&self) -> Session<'_> {
-        Session { cluster: &self.cluster, agents: &*self.agents, limit: Some(self.timeout) }
+        Session { cluster: &self.cluster, agents: &self.agents, limit: Some(self.agents.timeout) }
     }
 
     /// The members and their roles.
     pub async fn topology(&self) -> Result<Topology, Error> {
-        let view = self.cluster.view().await?;
-        if view.is_empty() {
-            let problem = format!("the store has no cluster `{}`; check the scope and the namespace", self.cluster.name);
-            return Err(Error::new(ErrorKind::NoCluster, problem));
-        }
-        Ok(Topology::of(&view))
+        Ok(Topology::of(&self.cluster.existing_view().await?))
     }
 
     /// Watches the cluster. The first item is the current topology, and each later one differs from it in some field.
     ///
     /// A slow consumer skips to the newest topology, and still gets the last 64 leader changes.
     pub fn changes(&self) -> Changes {
-        Changes::start(self.cluster.clone(), Arc::clone(&self.agents))
+        Changes::start(self.cluster.clone(), Arc::new(self.agents.clone()))
     }
 
     /// Moves the leader, and waits until the new one accepts writes. If the leader's agent is unreachable, the request goes into the store.
@@ -197,7 +227,15 @@ impl Client {
 
     /// Restarts the server of `member`, and waits until it runs.
     pub async fn restart(&self, member: &str, restart: Restart) -> Result<(), Error> {
-        self.session().restart(&self.session().member(member).await?, &restart).await
+        let session = self.session();
+        let names = [member.to_owned()];
+        let member = session.member(member).await?;
+        if restart.pending {
+            session.await_config(&names, OtherAgents::before_pending_restart(std::slice::from_ref(&member))).await?;
+        }
+        session.restart(&member, &restart).await?;
+        session.await_member_keys(&names).await;
+        Ok(())
     }
 
     /// Restarts the members that meet the conditions, one at a time, with a switchover for the leader. Returns the leader at the end.
@@ -206,12 +244,16 @@ impl Client {
             progress(step);
             Ok(())
         };
-        self.session().rolling_restart(self.cluster.view().await?, restart, report).await
+        let leader = self.session().rolling_restart(self.cluster.existing_view().await?, restart, report).await?;
+        self.session().await_member_keys(&[]).await;
+        Ok(leader)
     }
 
     /// Replaces the data of the replica `member` with a new copy, and waits until its server runs. The copy itself has no time limit.
     pub async fn reinitialize(&self, member: &str, how: Reinitialize) -> Result<(), Error> {
-        self.session().reinitialize(&self.session().member(member).await?, how).await
+        self.session().reinitialize(&self.session().member(member).await?, how).await?;
+        self.session().await_member_keys(&[member.to_owned()]).await;
+        Ok(())
     }
 
     /// Has the agent of `member` read its files again. Fails with [`ErrorKind::Invalid`] if it cannot apply them.
@@ -230,7 +272,7 @@ impl Client {
     }
 
     async fn set_pause(&self, pause: bool) -> Result<(), Error> {
-        let view = self.cluster.view().await?;
+        let view = self.cluster.existing_view().await?;
         self.session().request_pause(&view, pause).await?;
         self.session().await_pause(&view, pause).await
     }
@@ -240,8 +282,14 @@ impl Client {
         self.session().config().await
     }
 
-    /// Merges `patch` into the dynamic configuration if that is still `base`; `null` removes a key. Fails with [`ErrorKind::Conflict`] if it
-    /// has changed, and with [`ErrorKind::Invalid`] if the agents would not use a value as written.
+    /// Merges `patch` into the dynamic configuration if that is still `base`; `null` removes a key. Returns when the running
+    /// members have applied it.
+    ///
+    /// # Errors
+    ///
+    /// Nothing is stored after [`ErrorKind::Conflict`] (it has changed), [`ErrorKind::Invalid`] (the agents would not use a value as
+    /// written), and [`ErrorKind::Unauthorized`] or [`ErrorKind::Unreachable`] (PostgreSQL could not try the change). After
+    /// [`ErrorKind::Unfinished`] the patch is stored, and a member has not applied it.
     pub async fn patch_config(&self, base: &Config, patch: &Value) -> Result<Config, Error> {
         self.session().patch_config(base, patch).await
     }
@@ -254,7 +302,11 @@ impl Client {
 
     /// The current or last major upgrade, restore or rehearsal.
     pub async fn operation(&self) -> Result<Option<Operation>, Error> {
-        Ok(self.session().operation().await?.1)
+        let (view, operation) = self.session().operation().await?;
+        if operation.is_none() {
+            self.cluster.check_exists(&view)?;
+        }
+        Ok(operation)
     }
 
     /// Runs the checks of `request` on every member, and changes nothing. An upgrade is rehearsed on a copy of the schema.
@@ -271,6 +323,7 @@ impl Client {
     /// Cuts over, and waits until the members are back in service. The agents go on if the future is dropped. The client's timeout applies
     /// to each phase, except those that depend on the size of the data.
     pub async fn complete_operation(&self, prepared: &Operation, mut progress: impl FnMut(&Operation) + Send) -> Result<Operation, Error> {
+        self.cluster.existing_view().await?;
         self.session().complete_operation(prepared, &mut progress).await
     }
 
@@ -282,7 +335,7 @@ impl Client {
     /// Whether the cluster would survive the loss of its primary. An unreachable store or member is a finding.
     pub async fn check(&self) -> Report {
         let (cluster, is_citus) = (std::future::ready(Ok(self.cluster.clone())), self.cluster.settings.citus);
-        check::report(&*self.agents, &self.cluster.name, cluster, is_citus, &[], jiff::Timestamp::now).await
+        check::report(&self.agents, &self.cluster.name, cluster, is_citus, &[], jiff::Timestamp::now).await
     }
 }
 

@@ -8,17 +8,14 @@ use dcs_core::model::{ClusterView, Member, MemberName, Revision};
 use ha_engine::operation::{Operation, Phase};
 use http::Method;
 use serde_json::{Map, Value, json};
-use tokio::time::{Instant, sleep};
 
 use super::error::{Error, ErrorKind};
 use super::session::{self, Session};
+use super::settle::OtherAgents;
 use crate::config::review;
 use crate::format::bounded;
 use crate::format::python;
 use crate::format::status_json::config_of;
-
-/// The interval for polling the members' modes.
-const POLL: Duration = Duration::from_secs(1);
 
 /// The dynamic configuration at one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,13 +52,19 @@ impl Session<'_> {
         }
     }
 
-    /// Merges `patch` into `base`, and stores the result unless the patch adds an invalid value or `base` is outdated.
+    /// Merges `patch` into `base`, and stores the result unless the patch adds an invalid value or `base` is outdated. Then waits until the
+    /// members have applied it.
     pub(super) async fn patch_config(self, base: &Config, patch: &Value) -> Result<Config, Error> {
         let patch = patch.as_object().ok_or_else(|| Error::new(ErrorKind::Invalid, "the patch must be a JSON object"))?;
+        self.cluster.existing_view().await?;
         let mut document = base.document.clone();
         merge_patch(&mut document, patch);
         let with_servers = review::concerns_servers(&base.document, &document);
-        let found = self.review(&document, with_servers).await?.mistakes;
+        let review = self.review(&document, with_servers).await?;
+        if let Some(error) = review.trial_error {
+            return Err(Error { message: format!("the patch was not applied: {}", error.message), ..error });
+        }
+        let found = review.mistakes;
         let known = self.review(&base.document, with_servers && !found.is_empty()).await?.mistakes;
         let mut invalid = Vec::new();
         for mistake in found.into_iter().filter(|mistake| !known.contains(mistake)) {
@@ -74,7 +77,10 @@ impl Session<'_> {
         if !invalid.is_empty() {
             return Err(Error::new(ErrorKind::Invalid, format!("the patch was not applied: {}", invalid.join("; "))));
         }
-        self.replace_config(&base.revision, document).await
+        let stored = self.replace_config(&base.revision, document).await?;
+        let applied = self.await_config(&[], OtherAgents::Await).await;
+        applied.map_err(|error| Error::new(ErrorKind::Unfinished, format!("the patch is stored, but {error}")))?;
+        Ok(stored)
     }
 
     /// Has the first reachable member enter or leave maintenance mode.
@@ -104,10 +110,10 @@ impl Session<'_> {
     pub(crate) async fn await_pause(self, before: &ClusterView, pause: bool) -> Result<(), Error> {
         let known = |name: &MemberName| before.member(name).filter(|member| member.record.api_url.is_some());
         let loop_wait = loop_wait(before);
-        let end = Instant::now() + Duration::from_secs(loop_wait.into());
+        let wait = self.wait();
         loop {
             let view = self.cluster.view().await?;
-            let is_late = Instant::now() >= end;
+            let is_late = wait.elapsed() >= Duration::from_secs(loop_wait.into());
             let is_missing = |member: &&Member| {
                 member.record.pause != pause && known(&member.name).is_some_and(|known| !is_late || known.revision != member.revision)
             };
@@ -119,7 +125,7 @@ impl Session<'_> {
                 let problem = format!("{} members didn't recognized pause state after {loop_wait} seconds", missing.join(", "));
                 return Err(Error::new(ErrorKind::Unfinished, problem));
             }
-            sleep(POLL).await;
+            wait.again(format!("{} has not applied the mode", missing.join(", "))).await?;
         }
     }
 }

@@ -15,6 +15,9 @@ use crate::format::status_json::config_of;
 const NOT_SUPPORTED: &str = "Server does not support this operation";
 /// How long a read of the store may predate the request.
 const STALE: Duration = Duration::from_secs(2);
+/// How long the agent may ignore liveness probes before the request goes into the store. It is well below the usual `ttl`, so the request
+/// is stored before a frozen leader's lock expires, and the candidate wins the election.
+const FALLBACK_AFTER: Duration = Duration::from_secs(5);
 
 /// A planned change of the leader. The default lets the cluster choose the successor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -70,7 +73,7 @@ impl Kind {
 
 /// What a handover may resort to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Latitude {
+pub(crate) enum Latitude {
     /// Only the agent takes the request.
     None,
     /// The store takes it if the agent is unreachable.
@@ -167,12 +170,13 @@ impl<'a> Checks<'a> {
 
 impl Session<'_> {
     /// Sends the request to the leader, or to the candidate if there is none. Returns the agent's text.
-    pub(crate) async fn request_handover(self, view: &ClusterView, request: &Request) -> Result<String, Error> {
+    pub(crate) async fn request_handover(self, view: &ClusterView, request: &Request, latitude: Latitude) -> Result<String, Error> {
+        let probe_timeout = if latitude >= Latitude::Store { FALLBACK_AFTER } else { session::PROBE_TIMEOUT };
         let member = session::leader(view).or_else(|| view.member(&request.candidate.as_deref()?.into()).cloned());
         let (member, body) = (member.ok_or_else(|| Error::new(ErrorKind::Unreachable, "no leader or candidate found"))?, request.body());
-        let answer = match self.send(&member, Method::POST, request.kind.word(), Some(&body)).await {
+        let answer = match self.send_probing(&member, Method::POST, request.kind.word(), Some(&body), probe_timeout).await {
             Err(error) if request.kind == Kind::Switchover && error.status == Some(501) && error.message.contains(NOT_SUPPORTED) => {
-                self.send(&member, Method::POST, "failover", Some(&body)).await
+                self.send_probing(&member, Method::POST, "failover", Some(&body), probe_timeout).await
             }
             answer => answer,
         };
@@ -193,7 +197,7 @@ impl Session<'_> {
 
     /// Checks and sends the request, and waits until the new leader serves.
     pub(super) async fn hand_over(self, mut request: Request, latitude: Latitude) -> Result<Handover, Error> {
-        let view = self.cluster.view().await?;
+        let view = self.cluster.existing_view().await?;
         let checks = Checks { cluster: &self.cluster.name, view: &view, kind: request.kind, site: request.site.as_deref() };
         if request.kind == Kind::Switchover {
             request.leader = Some(checks.leader(request.leader.as_deref())?.to_owned());
@@ -204,10 +208,14 @@ impl Session<'_> {
             let problem = format!("{candidate} is not a synchronous standby and may lack commits; choose another, or use `force_failover`");
             return Err(Error::new(ErrorKind::MayLoseCommits, problem));
         }
-        match self.request_handover(&view, &request).await {
+        match self.request_handover(&view, &request, latitude).await {
             Err(error) if error.kind == ErrorKind::Unreachable && latitude >= Latitude::Store => {
-                tracing::warn!("{error}; writing the {} request into the store", request.kind.word());
-                self.store_handover(&request).await?;
+                // A request that is stored after another member has taken over would cause a second change of leader.
+                let now = self.cluster.view().await?;
+                if now.is_unlocked() || now.leader_name() == view.leader_name() {
+                    tracing::warn!("{error}; writing the {} request into the store", request.kind.word());
+                    self.store_handover(&request).await?;
+                }
             }
             // The agent stops waiting after two cycles.
             Err(error) if error.kind != ErrorKind::Unfinished || error.status.is_none() => return Err(error),

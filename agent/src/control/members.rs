@@ -91,7 +91,7 @@ pub(crate) fn is_cloning(status: &Value) -> bool {
 impl Session<'_> {
     pub(super) async fn member(self, name: &str) -> Result<Member, Error> {
         let unknown = || Error::new(ErrorKind::UnknownMember, format!("{name} is not a member of cluster {}", self.cluster.name));
-        self.cluster.view().await?.member(&name.into()).cloned().ok_or_else(unknown)
+        self.cluster.existing_view().await?.member(&name.into()).cloned().ok_or_else(unknown)
     }
 
     /// Requests a restart, and returns the response.

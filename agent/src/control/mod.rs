@@ -1,4 +1,5 @@
-//! Observes and controls a cluster, as `quoratectl` does. The agents may be Quorate's or Patroni's.
+//! Observes and controls a cluster, as `quoratectl` does. The agents may be Quorate's or Patroni's. See the
+//! [guide](crate::guides::control).
 //!
 //! ```no_run
 //! use agent::control::{Client, Switchover};
@@ -30,6 +31,7 @@ pub(crate) mod rest_client;
 pub(crate) mod rolling;
 pub(crate) mod session;
 pub(crate) mod settings;
+pub(crate) mod settle;
 #[cfg(test)]
 mod tests;
 mod topology;

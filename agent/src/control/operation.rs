@@ -42,8 +42,8 @@ impl Session<'_> {
     /// Sends a request to the first agent that responds. Each of these requests may be repeated.
     pub(super) async fn ask<T: DeserializeOwned>(self, route: &str, body: Value) -> Result<T, Error> {
         let this = if route == "check" { self } else { Self { limit: self.limit.or(Some(REQUEST)), ..self } };
-        let mut failure = Error::new(ErrorKind::NoCluster, format!("cluster {} has no members; check its name", self.cluster.name));
-        for member in leader_first(&self.cluster.view().await?) {
+        let mut failure = Error::new(ErrorKind::Unreachable, format!("no agent of cluster {} is running", self.cluster.name));
+        for member in leader_first(&self.cluster.existing_view().await?) {
             failure = match this.send(&member, Method::POST, &format!("operation/{route}"), Some(&body)).await {
                 Ok(answer) => return serde_json::from_str(&answer.text).map_err(|error| Error::new(ErrorKind::Failed, error.to_string())),
                 Err(error) if error.kind == ErrorKind::Unsupported => {
@@ -84,7 +84,7 @@ impl Session<'_> {
             return self.start_operation(request, observer).await;
         };
         // The operator has not seen its final result. `start` refuses members that are not back.
-        let members = self.await_members(&last, || Wait::new(RECOVERY)).await;
+        let members = self.await_members(&last, || self.wait_at_most(RECOVERY)).await;
         let loss = self.unlogged_loss(&last, &members).await?.map(|loss| format!("since the earlier {} began, {loss}", last.request));
         let started = match self.acknowledge_rollback(&last).await? {
             Some(damage) => Err(Error::new(ErrorKind::Failed, format!("the earlier {} was rolled back, but {damage}", last.request))),
@@ -165,7 +165,7 @@ impl Session<'_> {
 
     /// Fails with what is still amiss after the rollback. The running agents have verified their old data by then.
     async fn await_rollback(self, operation: &Operation) -> Result<(), Error> {
-        let members = self.await_members(operation, || Wait::new(RECOVERY)).await;
+        let members = self.await_members(operation, || self.wait_at_most(RECOVERY)).await;
         let loss = self.unlogged_loss(operation, &members).await?;
         let members = match (members, loss) {
             (Ok(_), None) => Ok(()),

@@ -24,6 +24,8 @@ const VALIDATION: Duration = Duration::from_secs(5);
 pub(crate) struct Review {
     pub(crate) mistakes: Vec<Mistake>,
     pub(crate) unchecked: Vec<String>,
+    /// Why the servers did not try the document although they could have: the client was denied, or reached no agent.
+    pub(crate) trial_error: Option<Error>,
 }
 
 impl Session<'_> {
@@ -57,13 +59,9 @@ impl Session<'_> {
     /// Reviews `document`. If `with_servers` is set, each member's PostgreSQL tries it too.
     pub(crate) async fn review(self, document: &Map<String, Value>, with_servers: bool) -> Result<Review, Error> {
         let members = if with_servers { self.cluster.view().await?.members } else { Vec::new() };
-        let (asking, body) = (Self { limit: Some(VALIDATION), ..self }, Value::Object(document.clone()));
+        let (asking, body) = (self.at_most(VALIDATION), Value::Object(document.clone()));
         let answers = join_all(members.iter().map(|member| asking.send(member, Method::POST, "validate", Some(&body)))).await;
-        let validation = |answer: Result<Answer, Error>| {
-            let parsed = answer.ok().and_then(|answer| serde_json::from_str::<Validation>(&answer.text).ok());
-            let reason = "whether PostgreSQL accepts the settings: the agent is unreachable or too old, or refuses the request";
-            parsed.unwrap_or_else(|| Validation { unchecked: vec![reason.to_owned()], ..Validation::default() })
-        };
+        let trial_error = trial_error(&members, &answers);
         let validations: Vec<Validation> = answers.into_iter().map(validation).collect();
         // Each text appears once, after the members that report it.
         let merged = |part: fn(&Validation) -> &Vec<String>| {
@@ -76,8 +74,35 @@ impl Session<'_> {
         let mut mistakes = review::mistakes_given(document, &validations.iter().map(|it| &it.uncatalogued).collect::<Vec<_>>());
         mistakes.extend(merged(|it| &it.rejected).map(|text| Mistake { text, is_invalid: true }));
         mistakes.extend(merged(|it| &it.warnings).map(|text| Mistake { text, is_invalid: false }));
-        Ok(Review { mistakes, unchecked: merged(|it| &it.unchecked).collect() })
+        Ok(Review { mistakes, unchecked: merged(|it| &it.unchecked).collect(), trial_error })
     }
+}
+
+fn validation(answer: Result<Answer, Error>) -> Validation {
+    let parsed = match answer {
+        Ok(answer) => serde_json::from_str(&answer.text).ok(),
+        // The agent could not derive its settings from the document.
+        Err(Error { status: Some(422), message, .. }) => Some(Validation { rejected: vec![message], ..Validation::default() }),
+        Err(_) => None,
+    };
+    let reason = "whether PostgreSQL accepts the settings: the agent is unreachable or too old, or refuses the request";
+    parsed.unwrap_or_else(|| Validation { unchecked: vec![reason.to_owned()], ..Validation::default() })
+}
+
+/// See [`Review::trial_error`]. A member that is down must not block a change, and neither must Patroni, which has no trial.
+fn trial_error(members: &[Member], answers: &[Result<Answer, Error>]) -> Option<Error> {
+    let failures: Vec<(&Member, &Error)> =
+        members.iter().zip(answers).filter_map(|(member, answer)| Some((member, answer.as_ref().err()?))).collect();
+    if let Some((member, error)) = failures.iter().find(|(_, error)| error.kind == ErrorKind::Unauthorized) {
+        let message = format!("{} denied the request to try the settings; check the REST credentials: {}", member.name, error.message);
+        return Some(Error { message, ..(*error).clone() });
+    }
+    let has_verdict = failures.len() < members.len() || failures.iter().any(|(_, error)| error.is_refusal());
+    if has_verdict {
+        return None;
+    }
+    let (member, error) = failures.first()?;
+    Some(Error::new(ErrorKind::Unreachable, format!("no agent could try the settings; {}: {error}", member.name)))
 }
 
 fn printable(text: &str) -> String {

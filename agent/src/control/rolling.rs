@@ -18,6 +18,7 @@ use super::error::{Error, ErrorKind};
 use super::handover::{Kind, Latitude, Request};
 use super::members::{Restart, version_number};
 use super::session::{STEP, Session, Wait};
+use super::settle::OtherAgents;
 use crate::check::{self, Diagnostics, Responses};
 use crate::format::status_json::{Status, config_of};
 
@@ -64,6 +65,8 @@ impl Session<'_> {
     ) -> Result<MemberName, Error> {
         let older_than = restart.older_than.as_deref().map(version_number).transpose()?;
         let (leader, limit) = (first_leader(&self.cluster.name, &view)?, self.limit.unwrap_or(STEP));
+        let others = if restart.pending { OtherAgents::before_pending_restart(&view.members) } else { OtherAgents::Ignore };
+        self.await_config(&[], others).await?;
         let members = view.members.into_iter().filter(|member| !member.record.other.contains_key(FORMER_DATA)).collect();
         let plan = Plan { session: Self { limit: Some(limit), ..self }, limit, members, leader, older_than, restart };
         Run { plan, progress: &mut progress, has_begun: false }.restart_all().await

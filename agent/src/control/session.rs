@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dcs_core::model::{ClusterView, Member, MemberRecord};
+use dcs_core::registry::Store;
 use dcs_core::{Dcs, Deadline};
 use ha_engine::EngineHandle;
 use http::Method;
@@ -13,12 +14,15 @@ use tokio::time::{sleep, timeout};
 use super::agents::{self, Agents, Answer};
 use super::error::{Error, ErrorKind};
 use super::settings::Settings;
-use crate::config::stores::Access;
 
 /// The interval between two checks of a condition.
 pub(super) const POLL: Duration = Duration::from_millis(200);
 /// The timeout of a status request.
 const STATUS: Duration = Duration::from_secs(5);
+/// The interval between two liveness probes of an agent that is working on a request.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long those probes may go without a response before the agent counts as unreachable.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long one step may take, unless the caller sets a limit.
 pub(super) const STEP: Duration = Duration::from_secs(600);
 
@@ -35,21 +39,38 @@ pub struct Cluster {
     /// The engine that `dcs` belongs to, if any.
     pub(super) engine: Option<EngineHandle>,
     /// Keeps the store of `dcs` open.
-    pub(super) _store: Option<Arc<Access>>,
+    pub(super) _store: Option<Store>,
+    /// The caller's limit for one store operation.
+    pub(super) timeout: Duration,
 }
 
 impl Cluster {
     pub(crate) fn new(name: &str, group: Option<u32>, dcs: Arc<dyn Dcs>, settings: Settings) -> Self {
-        Self { name: name.to_owned(), group, dcs, settings, engine: None, _store: None }
+        Self { name: name.to_owned(), group, dcs, settings, engine: None, _store: None, timeout: Duration::MAX }
     }
 
     /// The deadline for one store operation.
     pub fn deadline(&self) -> Deadline {
-        Deadline::after(self.settings.patience())
+        Deadline::after(self.settings.patience().min(self.timeout))
     }
 
     pub(crate) async fn view(&self) -> Result<ClusterView, Error> {
         self.view_by(self.deadline()).await
+    }
+
+    /// The view, unless the store has no cluster of this name.
+    pub(crate) async fn existing_view(&self) -> Result<ClusterView, Error> {
+        let view = self.view().await?;
+        self.check_exists(&view)?;
+        Ok(view)
+    }
+
+    /// Fails if `view` has none of the keys that only a cluster has. An election of this name has just a leader.
+    pub(crate) fn check_exists(&self, view: &ClusterView) -> Result<(), Error> {
+        if view.initialize.is_some() || view.config.is_some() || !view.members.is_empty() {
+            return Ok(());
+        }
+        Err(Error::new(ErrorKind::NoCluster, format!("the store has no cluster `{}`; check the scope and the namespace", self.name)))
     }
 
     pub(crate) async fn view_by(&self, deadline: Deadline) -> Result<ClusterView, Error> {
@@ -82,10 +103,47 @@ pub(crate) struct Session<'a> {
 impl Session<'_> {
     /// Sends a request to the member's agent. An error status is an error.
     pub(super) async fn send(self, member: &Member, method: Method, endpoint: &str, body: Option<&Value>) -> Result<Answer, Error> {
-        let (url, limit) = (agents::url(member, Some(endpoint))?, self.limit.unwrap_or(Duration::MAX));
+        self.send_probing(member, method, endpoint, body, PROBE_TIMEOUT).await
+    }
+
+    /// Like [`Session::send`]. A request can take minutes, and a frozen agent keeps the connection open, so only liveness probes tell
+    /// the two apart. The agent is unreachable once they get no response for `probe_timeout`.
+    pub(super) async fn send_probing(
+        self,
+        member: &Member,
+        method: Method,
+        endpoint: &str,
+        body: Option<&Value>,
+        probe_timeout: Duration,
+    ) -> Result<Answer, Error> {
+        let url = agents::url(member, Some(endpoint))?;
+        let liveness_url = agents::url(member, Some("liveness"))?;
+        let limit = self.limit.unwrap_or(Duration::MAX);
         let late = |_| Error::new(ErrorKind::Unfinished, format!("no response within {} s; it may still be in progress", limit.as_secs()));
-        let answer = timeout(limit, self.agents.call(method, &url, body)).await.map_err(late)??;
+        let answer = tokio::select! {
+            biased;
+            answer = timeout(limit, self.agents.call(method, &url, body)) => answer.map_err(late)??,
+            () = self.until_unresponsive(&liveness_url, probe_timeout) => {
+                let problem = format!("{url}: the agent has not responded to any probe for {} s", probe_timeout.as_secs());
+                return Err(Error::new(ErrorKind::Unreachable, problem));
+            }
+        };
         if (200..300).contains(&answer.status) { Ok(answer) } else { Err(answer.into()) }
+    }
+
+    /// Returns when requests for `url` have had no response, of any status, for `probe_timeout`.
+    async fn until_unresponsive(self, url: &str, probe_timeout: Duration) {
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            let response = async {
+                while self.agents.call(Method::GET, url, None).await.is_err() {
+                    sleep(PROBE_INTERVAL).await;
+                }
+            };
+            if timeout(probe_timeout, response).await.is_err() {
+                return;
+            }
+        }
     }
 
     /// The member's `GET /patroni`.
@@ -99,6 +157,16 @@ impl Session<'_> {
 
     pub(super) fn wait(self) -> Wait {
         Wait::new(self.limit.unwrap_or(STEP))
+    }
+
+    /// A wait of `limit`, or of the session's limit if that is shorter.
+    pub(super) fn wait_at_most(self, limit: Duration) -> Wait {
+        self.at_most(limit).wait()
+    }
+
+    /// The same session with `limit`, unless its own is shorter.
+    pub(super) fn at_most(self, limit: Duration) -> Self {
+        Self { limit: Some(self.limit.map_or(limit, |own| own.min(limit))), ..self }
     }
 }
 

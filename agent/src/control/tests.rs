@@ -1,5 +1,7 @@
 //! The client over an in-memory store, with scripted agents.
 
+mod unattended;
+
 use std::time::Duration;
 
 use serde_json::json;

@@ -2,11 +2,12 @@
 
 use dcs_core::model::{self, ClusterView, Lsn, MemberName, ServerState, Tags, Timeline};
 use ha_engine::decide::observation::STREAMING;
+use serde::{Deserialize, Serialize};
 
 use crate::format::cluster_json::{self, Modes};
 
 /// A cluster, as its members last published it. They do so every `loop_wait`.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Topology {
     /// The holder of the leader lock. Its server may still be being promoted.
@@ -18,7 +19,7 @@ pub struct Topology {
 }
 
 /// One member.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Member {
     /// Its name.
@@ -46,7 +47,8 @@ pub struct Member {
 }
 
 /// The role of a member, as `quoratectl list` shows it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Role {
     /// It holds the leader lock.
@@ -62,6 +64,14 @@ pub enum Role {
 }
 
 impl Topology {
+    /// A topology for a caller's tests. The member with a leader's role is the leader, and the cluster is not paused.
+    pub fn new(members: impl IntoIterator<Item = Member>) -> Self {
+        let mut members: Vec<Member> = members.into_iter().collect();
+        members.sort_by(|one, other| one.name.cmp(&other.name));
+        let leader = members.iter().find(|member| matches!(member.role, Role::Leader | Role::StandbyLeader));
+        Self { leader: leader.map(|leader| leader.name.clone()), paused: false, members }
+    }
+
     pub(super) fn of(view: &ClusterView) -> Self {
         let modes = Modes::of_view(view, Modes::default());
         let members = view.members.iter().map(|member| Member::of(view, modes, member)).collect();
@@ -86,6 +96,24 @@ impl Topology {
 }
 
 impl Member {
+    /// A healthy member for a caller's tests: it runs on timeline 1, and streams without lag unless it leads. Assign fields to change that.
+    pub fn new(name: impl Into<MemberName>, role: Role) -> Self {
+        let follows = !matches!(role, Role::Leader | Role::StandbyLeader);
+        Self {
+            name: name.into(),
+            role,
+            state: Some(ServerState::Running),
+            streaming: follows,
+            timeline: Some(Timeline(1)),
+            lag: follows.then_some(0),
+            pending_restart: false,
+            site: None,
+            tags: Tags::default(),
+            conn_url: None,
+            api_url: None,
+        }
+    }
+
     fn of(view: &ClusterView, modes: Modes, member: &model::Member) -> Self {
         let (record, follows) = (&member.record, view.leader_name() != Some(&member.name));
         let replayed = record.replay_lsn.or(record.xlog_location).filter(|lsn| follows && *lsn != Lsn::ZERO);

@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use dcs_core::adapter::KeyValueDcs;
 use dcs_core::codec::{RawValue, decode_view};
+use dcs_core::fault::{Connection, FaultyStore, Plan};
 use dcs_core::keys::{ClusterPath, Key};
 use dcs_core::memory::Server;
 use dcs_core::model::{ClusterView, MemberName, Revision};
@@ -174,6 +176,12 @@ impl Tool {
         self
     }
 
+    /// Delays the response to each request that contains `pattern`. A delay of hours stands for a frozen agent.
+    pub(crate) fn slow(self, pattern: &str, delay: Duration) -> Self {
+        self.agents.lock().delays.push((pattern.to_owned(), delay));
+        self
+    }
+
     /// Adds a server with this result. Other servers are unreachable.
     pub(crate) fn database(mut self, host: &str, answer: Result<databases::Outcome, Refusal>) -> Self {
         self.databases.answers.push((host.to_owned(), answer));
@@ -189,6 +197,15 @@ impl Tool {
     pub(crate) fn client(&self) -> Client {
         let dcs = self.server.dcs(ClusterPath::new(None, "demo"), MemberName::from(""), timing());
         Client::new(Cluster::new("demo", None, dcs, self.settings.clone()), Arc::new(self.agents.clone()))
+    }
+
+    /// Like [`Tool::client`], on a store that never responds.
+    pub(crate) fn client_without_store(&self) -> Client {
+        let plan = Plan::new(Duration::from_secs(10));
+        plan.set_connection(Connection::Silent);
+        let store = FaultyStore::new(self.server.client(timing()), plan);
+        let dcs = KeyValueDcs::new(store, Arc::clone(self.server.clock()), ClusterPath::new(None, "demo"), MemberName::from(""), timing());
+        Client::new(Cluster::new("demo", None, Arc::new(dcs), self.settings.clone()), Arc::new(self.agents.clone()))
     }
 
     /// Runs a command line, without the program's name.
@@ -349,6 +366,7 @@ struct Scripted(Arc<Mutex<Script>>);
 struct Script {
     scripts: Vec<(String, Answer)>,
     effects: Vec<(String, Arc<Server>, String, String)>,
+    delays: Vec<(String, Duration)>,
     seen: Vec<String>,
     own_url: Option<String>,
 }
@@ -367,6 +385,10 @@ impl Agents for Scripted {
 
     async fn call(&self, method: Method, url: &str, body: Option<&Value>) -> Result<Answer, Unreachable> {
         let request = format!("{method} {url}");
+        let delay = self.lock().delays.iter().find(|(pattern, _)| request.contains(pattern)).map(|(_, delay)| *delay);
+        if let Some(delay) = delay {
+            tokio::time::sleep(delay).await;
+        }
         let effects: Vec<_> = self.lock().effects.iter().filter(|effect| effect.0 == request).cloned().collect();
         for (_, server, key, value) in effects {
             put(&server, &key, &value).await;

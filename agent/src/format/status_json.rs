@@ -38,6 +38,16 @@ impl<'a> Status<'a> {
         self.0["server_version"].as_u64()
     }
 
+    /// The revision of the dynamic configuration that its agent has applied. Patroni and Quorate 0.1.1 report none.
+    pub(crate) fn config_revision(self) -> Option<&'a str> {
+        self.0["quorate"]["config_revision"].as_str()
+    }
+
+    /// When its agent last read the store, in Unix seconds.
+    pub(crate) fn last_store_read(self) -> Option<u64> {
+        self.0["dcs_last_seen"].as_u64()
+    }
+
     /// The end of its WAL.
     pub(crate) fn received(self) -> u64 {
         self.position("received_location").max(self.replayed())

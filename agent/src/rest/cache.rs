@@ -168,6 +168,8 @@ impl Cache {
         timeline: Option<Timeline>,
         any_report: bool,
     ) -> Arc<Status> {
+        // Read before the local state, which must include the pending restarts of this revision.
+        let applied_config = self.handle.applied_config();
         let view_is_fresh = snapshot.fresh_view(self.handle.clock().now()).is_some();
         let (failsafe, health) = (self.handle.failsafe_is_active(), self.handle.health());
         let log = self.log.get().map(LogHandle::queue_state).filter(|queue| queue.waiting > USUAL_QUEUE);
@@ -194,6 +196,9 @@ impl Cache {
         body["quorate"]["health"] = health_json(&health);
         if let Some(standing) = self.handle.standing() {
             body["quorate"]["standing"] = standing.to_json();
+        }
+        if let Some(revision) = applied_config {
+            body["quorate"]["config_revision"] = revision.as_str().into();
         }
         if let Some(started) = self.started {
             body["quorate"]["started"] = format!("{started:.3}").into();

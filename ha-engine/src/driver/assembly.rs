@@ -124,6 +124,7 @@ pub(super) struct Published {
     pub(super) last_view: watch::Sender<Option<Arc<ClusterView>>>,
     pub(super) fencing: watch::Sender<Fencing>,
     pub(super) standing: watch::Sender<Option<Standing>>,
+    pub(super) applied_config: watch::Sender<Option<Revision>>,
     pub(super) wal_status: watch::Sender<Arc<WalStatus>>,
     pub(super) message: String,
     /// The decision journal.
@@ -217,6 +218,7 @@ impl Engine {
             last_view: self.published.last_view.subscribe(),
             fencing: self.published.fencing.subscribe(),
             standing: self.published.standing.subscribe(),
+            applied_config: self.published.applied_config.subscribe(),
             wal_status: self.published.wal_status.subscribe(),
             health: self.prober.subscribe(),
             last_reload: self.config.last_reload.subscribe(),
@@ -273,6 +275,7 @@ impl Published {
             last_view: watch::Sender::default(),
             fencing: watch::Sender::default(),
             standing: watch::Sender::default(),
+            applied_config: watch::Sender::default(),
             wal_status: watch::Sender::default(),
             message: String::new(),
             journal: Journal::default(),

@@ -195,6 +195,7 @@ pub struct EngineHandle {
     pub(crate) last_view: watch::Receiver<Option<Arc<ClusterView>>>,
     pub(crate) fencing: watch::Receiver<Fencing>,
     pub(crate) standing: watch::Receiver<Option<Standing>>,
+    pub(crate) applied_config: watch::Receiver<Option<dcs_core::model::Revision>>,
     pub(crate) wal_status: watch::Receiver<Arc<WalStatus>>,
     pub(crate) work: PrimaryWork,
     pub(crate) site: Option<String>,
@@ -228,6 +229,7 @@ impl EngineHandle {
             last_view: watch::Sender::default().subscribe(),
             fencing: watch::Sender::default().subscribe(),
             standing: watch::Sender::default().subscribe(),
+            applied_config: watch::Sender::default().subscribe(),
             wal_status: watch::Sender::default().subscribe(),
             work: PrimaryWork::default(),
             site: None,
@@ -243,6 +245,11 @@ impl EngineHandle {
     #[doc(hidden)]
     pub fn routers(&self) -> &Routers {
         &self.routers
+    }
+
+    /// The revision of the last dynamic configuration that the engine has finished applying. The local state shows its pending restarts.
+    pub fn applied_config(&self) -> Option<dcs_core::model::Revision> {
+        self.applied_config.borrow().clone()
     }
 
     /// This node's site, if it has one.

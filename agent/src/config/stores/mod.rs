@@ -83,6 +83,10 @@ impl Access {
         self.store.reload(config(settings)).await.map_err(|error| located(settings, &error))
     }
 
+    pub(crate) fn into_store(self) -> Store {
+        self.store
+    }
+
     /// Closes the store. An embedded Raft node transfers leadership and closes its files.
     pub async fn close(self) {
         self.store.close().await;

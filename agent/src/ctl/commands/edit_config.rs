@@ -128,6 +128,10 @@ pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_
     if !options.quiet {
         show(context, &diff::unified(&before, &after)).await?;
     }
+    // `patronictl` needs only the store for this command, so the change goes ahead.
+    if let Some(error) = &found.trial_error {
+        tracing::warn!("PostgreSQL has not tried the change: {error}");
+    }
     for mistake in found.mistakes {
         if options.force {
             tracing::warn!("{}", mistake.text);
@@ -147,7 +151,8 @@ pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_
     context.console.line("Configuration changed")
 }
 
-fn preview(context: &mut Context, diff: &str, Review { mistakes, unchecked }: &Review, restarts: BTreeSet<String>) -> Result<(), Failure> {
+fn preview(context: &mut Context, diff: &str, review: &Review, restarts: BTreeSet<String>) -> Result<(), Failure> {
+    let Review { mistakes, unchecked, .. } = review;
     context.console.write(diff)?;
     for mistake in mistakes {
         context.console.line(format!("{}: {}", if mistake.is_invalid { "Invalid" } else { "Warning" }, mistake.text))?;

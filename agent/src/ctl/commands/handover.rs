@@ -4,7 +4,7 @@ use dcs_core::model::ScheduledTime;
 use ha_engine::settings::GlobalConfig;
 
 use crate::console::failure::Failure;
-use crate::control::handover::{self, Checks, Request};
+use crate::control::handover::{self, Checks, Latitude, Request};
 use crate::control::{Error, ErrorKind};
 use crate::ctl::context::{Cluster, Context};
 use crate::ctl::groups::Part;
@@ -68,6 +68,7 @@ pub(super) async fn run(
         Part::Whole | Part::Group(_) => (cluster, groups.first()),
     };
 
+    cluster.warn_unless_exists(&view);
     let checks = Checks { cluster: &cluster.name, view: &view, kind: kind.bare(), site: site.as_deref() };
     let dialog = Dialog { checks, modes: summary::modes(&view), kind: &kind, force };
     let leader = dialog.leader(context).await?;
@@ -76,7 +77,7 @@ pub(super) async fn run(
     let request = Request { kind: kind.bare(), leader, site: site.clone(), candidate, at };
     dialog.confirm(context, request.at).await?;
 
-    match context.on(&cluster).request_handover(&view, &request).await {
+    match context.on(&cluster).request_handover(&view, &request, Latitude::Store).await {
         Ok(text) => {
             // Report success first: later steps may fail.
             let now = context.time.event();

@@ -10,7 +10,7 @@ use crate::ctl::context::Context;
 pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     options.pg_version.as_deref().map(version_number).transpose()?;
     let cluster = context.open_one(&options.target).await?;
-    let view = cluster.load().await?;
+    let view = cluster.existing_view().await?;
     context.show_members(&cluster, &cluster.seen(&view))?;
     rolling::first_leader(&cluster.name, &view)?;
     let question = format!("Are you sure you want to restart all members of {}, one at a time?", cluster.name);

@@ -1,7 +1,11 @@
 //! The control client and its example on real clusters.
 
 use agent::control::{Changes, Client, ErrorKind, Reason, Reinitialize, Reloaded, Restart, Severity, Step, Switchover};
+use agent::{Environment, LocalConfig};
 use anyhow::{Context, Result, ensure};
+use dcs_core::Deadline;
+use dcs_core::registry::{Purpose, StoreConfig};
+use nix::sys::signal::Signal;
 use serde_json::json;
 use tests::agents::{beside_us, runnable_by_all};
 use tests::poll::{self, PATIENCE};
@@ -68,15 +72,14 @@ pub(crate) async fn operate(cluster: &Cluster, reloaded: Reloaded) -> Result<()>
     let base = client.config().await?;
     client.patch_config(&base, &json!({"postgresql": {"parameters": {"max_connections": 61}}})).await?;
     ensure_error_kind(client.patch_config(&base, &json!({"ttl": 60})).await, ErrorKind::Conflict)?;
-    poll::until("a restart is pending", PATIENCE, async || {
-        ensure!(client.topology().await?.members.iter().all(|member| member.pending_restart));
-        Ok(())
-    })
-    .await?;
+    let topology = client.topology().await?;
+    ensure!(topology.members.iter().all(|member| member.pending_restart), "{topology:?}");
     let mut steps = Vec::new();
     ensure!(client.rolling_restart(Restart::default().if_pending(), |step| steps.push(step)).await? == b.name.as_str());
     ensure!(steps[0] == Step::Restarting(b.name.as_str().into()), "{steps:?}");
     ensure!(a.ask("SHOW max_connections").await? == "61" && b.ask("SHOW max_connections").await? == "61");
+    let topology = client.topology().await?;
+    ensure!(topology.members.iter().all(|member| !member.pending_restart), "{topology:?}");
     next_leader(&mut changes, a, b, Reason::Switchover).await
 }
 
@@ -112,6 +115,59 @@ async fn client_waits_for_every_operation_to_complete(store: StoreKind) -> Resul
         ensure!(client.reload(&node.name).await? == Reloaded::Applied);
     }
     // A manual failover of an asynchronous cluster may lose the last commits.
+    cluster.finish(Loss::SUDDEN_DEATH).await
+}
+
+/// The tool has one open store, which also runs an election. `dcs-kubernetes` tests the same on its own store.
+#[scenario(extended(etcd, raft, consul, zookeeper, etcd_v2))]
+async fn fleet_tool_reconfigures_and_fails_over_a_frozen_leader(store: StoreKind) -> Result<()> {
+    if skip::unless_quorate("it is about our own crate")? {
+        return Ok(());
+    }
+    let secured = json!({"restapi": {"authentication": {"username": "ops", "password": "api-secret"}}});
+    let cluster = Cluster::builder().store(store).members(3).unhurried().local(&secured).start().await?;
+    if store == StoreKind::Raft {
+        cluster.eventually_all_vote().await?;
+    }
+    let leader = cluster.leader().await?;
+    let candidate = cluster.another(leader)?;
+    let settings = LocalConfig::load(Some(&leader.file()), Environment::default())?.store()?;
+    let mut config = StoreConfig::new(settings.section, settings.options.clone());
+    config.namespace.clone_from(&settings.namespace);
+    if store == StoreKind::Raft {
+        // The section names the leader's own node, which this process must not start.
+        config.purpose = Purpose::Tool;
+    }
+    let opened = agent::builtin_stores().open(config).await?;
+    let election = opened.election(format!("{}-tool", settings.scope), "alice").start()?;
+    let _leadership = election.campaign().await?;
+    let clusters = opened.clusters(Deadline::after(PATIENCE)).await?;
+    ensure!(clusters.iter().eq([&settings.scope]), "{clusters:?}");
+    ensure_error_kind(Client::from_store(&opened, "typo").await?.resume().await, ErrorKind::NoCluster)?;
+
+    let anonymous = Client::from_store(&opened, &settings.scope).await?;
+    let client = Client::builder(&settings.scope).shared_store(&opened).credentials("ops", "api-secret").open().await?;
+    let base = client.config().await?;
+    let invalid = json!({"postgresql": {"parameters": {"datestyle": "nonsense"}}});
+    ensure_error_kind(anonymous.patch_config(&base, &invalid).await, ErrorKind::Unauthorized)?;
+    ensure_error_kind(client.patch_config(&base, &invalid).await, ErrorKind::Invalid)?;
+    let patched = client.patch_config(&base, &json!({"postgresql": {"parameters": {"work_mem": "7MB"}}})).await?;
+    ensure!(client.config().await? == patched);
+    for node in cluster.nodes() {
+        ensure!(node.ask("SHOW work_mem").await? == "7MB", "{} has not applied the patch", node.name);
+    }
+
+    candidate.change_file(|file| settings::merge(file, &json!({"tags": {"rack": "r1"}})))?;
+    client.reload(&candidate.name).await?;
+    let topology = client.topology().await?;
+    ensure!(topology.member(&candidate.name).is_some_and(|member| member.tags.0.contains_key("rack")), "{topology:?}");
+
+    leader.signal_agent(Signal::SIGSTOP)?;
+    let moved = timeout(PATIENCE, client.failover(&candidate.name)).await.context("the client waits for the frozen agent");
+    leader.signal_agent(Signal::SIGCONT)?;
+    ensure!(moved??.new_leader == candidate.name.as_str());
+    candidate.execute("CREATE TABLE moved ()").await?;
+    cluster.eventually_follows(leader, candidate).await?;
     cluster.finish(Loss::SUDDEN_DEATH).await
 }
 

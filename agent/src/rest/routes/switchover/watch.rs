@@ -90,7 +90,8 @@ pub(super) async fn until_done(app: &App, before: Option<MemberName>, candidate:
                 Observation::Pending => seen = true,
                 Observation::Gone if seen || started.elapsed() >= PERIOD => {
                     if before.as_ref() == Some(&app.handle.me) {
-                        await_journal(app).await;
+                        // A cycle that refuses a request clears the key before it publishes the reason.
+                        let _ = tokio::time::timeout(NEXT_CYCLE, app.next_load()).await;
                     }
                     return Outcome::Failed;
                 }
@@ -99,13 +100,6 @@ pub(super) async fn until_done(app: &App, before: Option<MemberName>, candidate:
             Err(error) => tracing::debug!("While waiting for a new leader: {}", error.chain()),
         }
     }
-}
-
-/// Waits until the engine has loaded the cluster again. A cycle that refuses a request clears the key before it publishes the reason.
-async fn await_journal(app: &App) {
-    let (now, mut snapshots) = (app.handle.clock().now(), app.handle.subscribe());
-    app.handle.wake();
-    let _ = tokio::time::timeout(NEXT_CYCLE, snapshots.wait_for(|snapshot| snapshot.view_loaded_at > Some(now))).await;
 }
 
 #[cfg(test)]

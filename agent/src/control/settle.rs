@@ -1,0 +1,100 @@
+//! Waits until the members have applied and published a change, so that the next call sees its effect.
+//!
+//! A member whose agent does not respond is not awaited. It applies the stored configuration when it starts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use dcs_core::model::{ClusterView, Member, MemberName};
+use futures::future::join_all;
+
+use super::config::loop_wait;
+use super::error::Error;
+use super::session::Session;
+use crate::format::status_json::Status;
+
+/// The time that a member may take beyond two cycles.
+const ALLOWANCE: Duration = Duration::from_secs(30);
+
+/// How to treat agents that do not report which configuration they have applied: Patroni and Quorate 0.1.1 or older.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OtherAgents {
+    /// Wait for a full cycle of each, which takes up to twice `loop_wait`.
+    Await,
+    Ignore,
+}
+
+impl OtherAgents {
+    /// The choice before a restart that has the condition `if_pending`. Only a member without a pending restart could be skipped wrongly.
+    pub(super) fn before_pending_restart(members: &[Member]) -> Self {
+        if members.iter().all(|member| member.record.pending_restart.is_some()) { Self::Ignore } else { Self::Await }
+    }
+}
+
+impl Session<'_> {
+    /// Waits until the members in `names`, or all if it is empty, have applied the stored configuration and published its effect.
+    pub(crate) async fn await_config(self, names: &[String], others: OtherAgents) -> Result<(), Error> {
+        let mut store_reads = BTreeMap::<MemberName, BTreeSet<u64>>::new();
+        let is_done = |view: &ClusterView, member: &Member, status: Status<'_>| {
+            // Agents ignore an empty or damaged configuration.
+            let Some(config) = view.config.as_ref().filter(|config| config.data.as_ref().is_some_and(|data| !data.is_empty())) else {
+                return true;
+            };
+            if let Some(applied) = status.config_revision() {
+                return applied == config.revision.as_str() && publishes_pending_restart(member, status);
+            }
+            let Some(last_read) = status.last_store_read().filter(|_| others == OtherAgents::Await) else {
+                return true;
+            };
+            // The first read may predate the write. The second finds the configuration, and its cycle has ended by the third.
+            let reads = store_reads.entry(member.name.clone()).or_default();
+            reads.insert(last_read);
+            reads.len() >= 3 && publishes_pending_restart(member, status)
+        };
+        self.await_each(names, "has not applied the configuration; read its log", is_done).await
+    }
+
+    /// Waits until the member keys in `names`, or all if it is empty, show the result of a restart. The restart has succeeded even if a
+    /// key is late, so that is only logged.
+    pub(super) async fn await_member_keys(self, names: &[String]) {
+        let is_done = |_: &ClusterView, member: &Member, status: Status<'_>| {
+            member.record.is_running() == status.is_running() && publishes_pending_restart(member, status)
+        };
+        if let Err(error) = self.await_each(names, "has not updated its member key", is_done).await {
+            tracing::warn!("{error}");
+        }
+    }
+
+    /// Polls each member until `is_done` has held for it once.
+    async fn await_each(
+        self,
+        names: &[String],
+        problem: &str,
+        mut is_done: impl FnMut(&ClusterView, &Member, Status<'_>) -> bool + Send,
+    ) -> Result<(), Error> {
+        let mut view = self.cluster.view().await?;
+        let wait = self.wait_at_most(ALLOWANCE + 2 * Duration::from_secs(loop_wait(&view).into()));
+        let mut awaited: Vec<MemberName> = view.members.iter().map(|member| member.name.clone()).collect();
+        awaited.retain(|member| names.is_empty() || names.iter().any(|name| member == name.as_str()));
+        loop {
+            let members: Vec<&Member> = awaited.iter().filter_map(|name| view.member(name)).collect();
+            let statuses = join_all(members.iter().map(|member| self.status(member))).await;
+            awaited.clear();
+            for (member, status) in members.into_iter().zip(statuses) {
+                if status.is_ok_and(|status| !is_done(&view, member, Status(&status))) {
+                    awaited.push(member.name.clone());
+                }
+            }
+            let Some(late) = awaited.first() else {
+                return Ok(());
+            };
+            wait.again(format!("{late} {problem}")).await?;
+            // After a failed read, the next round uses the previous view.
+            view = self.cluster.view().await.unwrap_or(view);
+        }
+    }
+}
+
+fn publishes_pending_restart(member: &Member, status: Status<'_>) -> bool {
+    member.record.pending_restart.is_some() == status.flag("pending_restart")
+}
