@@ -10,6 +10,8 @@ pub mod control;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod ctl;
 mod format;
+#[cfg(any(doc, doctest))]
+pub mod guides;
 mod process;
 #[cfg(feature = "raft")]
 mod raft;
@@ -68,12 +70,3 @@ pub use crate::raft::recover as raft_recover;
 pub use crate::supervise::builder::AgentBuilder;
 pub use crate::supervise::guard::run_lease_guard_if_requested;
 pub use crate::supervise::{Agent, StartError};
-
-// Compiles the guide's examples, and runs those that need no server.
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/embedding.md")]
-mod embedding_guide {}
-
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/control.md")]
-mod control_guide {}

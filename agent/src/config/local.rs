@@ -70,6 +70,7 @@ impl LocalConfig {
     /// # Errors
     ///
     /// It cannot be read or parsed.
+    #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn load_unchecked(path: Option<&Path>, environment: Environment) -> Result<Self, ConfigError> {
         let loaded = source::load(path, &environment)?;
         Ok(Self::new(loaded.origin, &loaded.tree, loaded.warnings, environment))
@@ -157,6 +158,7 @@ impl LocalConfig {
     /// # Errors
     ///
     /// They cannot be read or parsed, or have vanished.
+    #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn read_again(&self) -> Result<Option<Self>, ConfigError> {
         match self.path() {
             Some(path) if !path.exists() => {
@@ -171,6 +173,7 @@ impl LocalConfig {
     }
 
     /// Where it came from.
+    #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn origin(&self) -> &Origin {
         &self.origin
     }
@@ -196,6 +199,7 @@ impl LocalConfig {
     }
 
     /// The section `citus`, if it is complete. An incomplete one, a variable alone for example, counts as none.
+    #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn citus(&self) -> Option<&Value> {
         self.tree.get("citus").filter(|section| merge::is_citus(section))
     }
@@ -235,11 +239,13 @@ impl LocalConfig {
     }
 
     /// The environment at start.
+    #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn environment(&self) -> &Environment {
         &self.environment
     }
 
     /// Whether both say the same.
+    #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn says_the_same_as(&self, other: &Self) -> bool {
         self.tree.len() == other.tree.len()
             && self.tree.iter().all(|(key, value)| other.tree.get(key).is_some_and(|other| deep_equal(value, other)))
@@ -259,6 +265,7 @@ impl LocalConfig {
     /// # Errors
     ///
     /// A key is missing or unusable.
+    #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn rest_api(&self) -> Result<(RestApiSettings, Vec<String>), ConfigError> {
         Ok(RestApiSettings::read(&self.root())?)
     }
@@ -268,6 +275,7 @@ impl LocalConfig {
     /// # Errors
     ///
     /// A key is unusable.
+    #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn ctl(&self) -> Result<CtlSettings, ConfigError> {
         Ok(CtlSettings::read(&self.root())?)
     }
@@ -286,6 +294,7 @@ impl LocalConfig {
     /// # Errors
     ///
     /// A key is unusable.
+    #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn log(&self) -> Result<(LogSettings, Vec<String>), ConfigError> {
         Ok(LogSettings::read(&self.root())?)
     }
@@ -295,6 +304,7 @@ impl LocalConfig {
     /// # Errors
     ///
     /// No store is configured, or a key is missing or unusable.
+    #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn store(&self) -> Result<StoreSettings, ConfigError> {
         self.read_store(true)
     }
@@ -304,6 +314,7 @@ impl LocalConfig {
     /// # Errors
     ///
     /// As for [`LocalConfig::store`].
+    #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn store_for_control_tool(&self) -> Result<StoreSettings, ConfigError> {
         self.read_store(false)
     }
@@ -314,6 +325,7 @@ impl LocalConfig {
     /// # Errors
     ///
     /// There is no such section.
+    #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
     pub fn raft(&self) -> Result<StoreSettings, ConfigError> {
         Ok(StoreSettings::read_raft(&self.root(), &self.places, &self.stores)?)
     }

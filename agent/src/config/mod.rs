@@ -39,26 +39,41 @@ pub mod stores;
 mod tree;
 pub mod typed;
 mod validate;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod yaml;
 
 pub(crate) use self::commands::validate_config_with;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::commands::{generate_config, generate_sample_config, validate_config};
-pub use self::env::{CONFIGURATION, Environment, PREFIX};
+pub use self::env::Environment;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use self::env::{CONFIGURATION, PREFIX};
 pub use self::error::{ConfigError, KeyError, KeyPlace};
 pub(crate) use self::files::{HERE, quoted};
 pub(crate) use self::generate::running::{OWN_PARAMETERS, RunningServer};
 pub use self::local::LocalConfig;
 pub(crate) use self::overrides::Override;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::reload::AgentSettings;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::sections::address::{NotAnAddress, split_host_port, url};
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::sections::ctl::CtlSettings;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::sections::log::{DEFAULT_FORMAT, LogField, LogFile, LogFormat, LogLevel, LogSettings, control_tool_level};
 pub(crate) use self::sections::operation::time_target;
 pub(crate) use self::sections::rest_api::RestTimeouts;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::sections::rest_api::{BasicAuth, RestApiSettings, RestListen, RestTls, ServerTokens, VerifyClient};
 pub(crate) use self::sections::router::{Database, RouterSettings};
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::sections::store::{STORES, StoreSettings};
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::source::Origin;
-pub use self::tree::{Content, Entry, Mapping, Node, Place, Places, Source, deep_equal};
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use self::tree::{Content, Entry, Mapping, Node, Places, deep_equal};
+pub use self::tree::{Place, Source};
 pub(crate) use self::validate::USUAL_LOWEST_TTL;
-pub use self::validate::{ValidateOptions, printed, validate};
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub use self::validate::printed;
+pub use self::validate::{ValidateOptions, validate};

@@ -1,0 +1,33 @@
+//! Tutorials: [embedding] the agent or an election, and [controlling](control) a cluster. Their examples are compiled as tests.
+//!
+//! # The manual
+//!
+//! The guides also link to the operator's manual, which is not part of this documentation. It is in the repository's `docs` directory.
+
+// The files are links to pages of the manual. Markdown uses the first definition of a link, so these replace the relative ones there.
+
+/// [control]: crate::guides::control
+/// [lease-guard]: crate::guides#the-manual
+/// [sites]: crate::guides#the-manual
+/// [cluster-operations]: crate::guides#the-manual
+/// [many-elections]: crate::guides#the-manual
+/// [preflight]: crate::guides#the-manual
+/// [planned-stops]: crate::guides#the-manual
+/// [failsafe-limits]: crate::guides#the-manual
+///
+#[doc = include_str!("../guides/embedding.md")]
+pub mod embedding {}
+
+/// [dependencies]: crate::guides::embedding#dependencies
+/// [opening-a-store]: crate::guides::embedding#opening-a-store
+/// [sharing-a-client]: crate::guides::embedding#sharing-a-client
+/// [minor-upgrades]: crate::guides#the-manual
+/// [check]: crate::guides#the-manual
+/// [backups]: crate::guides#the-manual
+/// [checking-a-change]: crate::guides#the-manual
+/// [preflight]: crate::guides#the-manual
+/// [rest-api]: crate::guides#the-manual
+/// [cluster-operations]: crate::guides#the-manual
+///
+#[doc = include_str!("../guides/control.md")]
+pub mod control {}
