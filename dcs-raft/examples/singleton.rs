@@ -51,7 +51,7 @@ async fn main() -> Result<(), BoxError> {
     Ok(())
 }
 
-/// Runs `command` until it exits, the leadership ends, or `stop` completes. Returns whether it was `stop`.
+/// Runs `command` until it exits, the leadership ends, or `stop` completes. Returns true if `stop` completed.
 async fn supervise(command: &[String], leadership: &Leadership, stop: impl Future<Output = ()>) -> Result<bool, BoxError> {
     let token = leadership.fencing_token().ok_or("the election has no tokens")?;
     let mut child =

@@ -1,4 +1,4 @@
-//! What one acknowledged write costs on a disk: `cargo run --release -p dcs-raft --example storage_cost -- DIRECTORY`.
+//! Measures the latency of one durable write: `cargo run --release -p dcs-raft --example storage_cost -- DIRECTORY`.
 
 use std::path::Path;
 use std::process::ExitCode;

@@ -1,4 +1,4 @@
-//! A small replicated key-value store. One process is one node; a terminal each.
+//! A small replicated key-value store. Each process is one node; run each in its own terminal.
 //!
 //! ```sh
 //! cargo run -p dcs-raft --example store -- 127.0.0.1:7001 127.0.0.1:7002,127.0.0.1:7003 /tmp/store1
@@ -6,9 +6,9 @@
 //! cargo run -p dcs-raft --example store -- 127.0.0.1:7003 127.0.0.1:7001,127.0.0.1:7002 /tmp/store3
 //! ```
 //!
-//! Each reads commands: `put KEY VALUE`, `get KEY`, `delete KEY`, `list [PREFIX]`, `status`. What one of them writes the
-//! others read at once, and it is still there when all of them were stopped. Without arguments it is a node alone that keeps
-//! its files only while it runs.
+//! Each node reads commands: `put KEY VALUE`, `get KEY`, `delete KEY`, `list [PREFIX]`, `status`. A write on one node is immediately
+//! visible on the others, and survives a restart of all nodes. Without arguments, the program runs a single node in a temporary
+//! directory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const TIMING: Timing = Timing { ttl: Duration::from_secs(30), loop_wait: Duration::from_secs(10), retry_timeout: Duration::from_secs(10) };
 
-async fn answer(line: &str, node: &Node, store: &RaftStore) -> Outcome<String> {
+async fn run_command(line: &str, node: &Node, store: &RaftStore) -> Outcome<String> {
     let deadline = Deadline::after(TIMING.retry_timeout);
     let mut words = line.splitn(3, ' ');
     let text = |value: Vec<u8>| String::from_utf8_lossy(&value).into_owned();
@@ -65,7 +65,7 @@ async fn main() -> Outcome<()> {
     let store = RaftStore::new(node.cluster(), TIMING, Arc::new(BootClock));
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     while let Some(line) = lines.next_line().await? {
-        match answer(line.trim(), &node, &store).await {
+        match run_command(line.trim(), &node, &store).await {
             Ok(text) => println!("{text}"),
             Err(error) => println!("error: {error}"),
         }

@@ -17,24 +17,24 @@ use crate::message::{ChangedKeys, Request, Response};
 use crate::status::Status;
 
 /// The timeout of one attempt. A retry at another node does not restart the work.
-const ATTEMPT: Duration = Duration::from_millis(1_200);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_200);
 
-/// The pause before asking again.
-const PAUSE: Duration = Duration::from_millis(50);
+/// The delay before a retry.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Proposals that are under way at once. Fewer than nodes remember: so a slow one seldom holds up those that come after it.
-const AT_ONCE: usize = ProposalId::WINDOW / 2;
+/// Maximum proposals in flight. It is half the nodes' deduplication window, so a slow proposal rarely blocks later ones.
+const MAX_IN_FLIGHT: usize = ProposalId::WINDOW / 2;
 
 /// A request target: the embedded node or a remote one.
 #[async_trait]
-pub(crate) trait Ask: Send + Sync + fmt::Debug {
-    /// Asks once.
-    async fn ask(&self, request: &Request, deadline: Deadline) -> Result<Response, AskError>;
+pub(crate) trait RequestTarget: Send + Sync + fmt::Debug {
+    /// Sends the request once, without retrying.
+    async fn send_once(&self, request: &Request, deadline: Deadline) -> Result<Response, AttemptError>;
 }
 
-/// There is no answer.
+/// The reason why an attempt got no response.
 #[derive(Debug)]
-pub(crate) enum AskError {
+pub(crate) enum AttemptError {
     /// The request was not sent.
     NotSent(BoxError),
     /// Authentication failed: the password or certificates do not match.
@@ -43,58 +43,58 @@ pub(crate) enum AskError {
     Unanswered(BoxError),
 }
 
-/// What a client is, whomever it asks.
+/// The retry and proposal numbering logic that embedded and remote clients share.
 #[derive(Debug)]
 pub(crate) struct Client<A> {
-    ask: A,
+    target: A,
     id: u64,
     numbers: Numbers,
-    places: Semaphore,
+    permits: Semaphore,
 }
 
-impl<A: Ask> Client<A> {
-    pub(crate) fn new(ask: A) -> Self {
-        Self { ask, id: fastrand::u64(1..), numbers: Numbers::default(), places: Semaphore::new(AT_ONCE) }
+impl<A: RequestTarget> Client<A> {
+    pub(crate) fn new(target: A) -> Self {
+        Self { target, id: fastrand::u64(1..), numbers: Numbers::default(), permits: Semaphore::new(MAX_IN_FLIGHT) }
     }
 
-    /// Who is asked.
-    pub(crate) fn asked(&self) -> &A {
-        &self.ask
+    /// The node, or set of nodes, that receives the requests.
+    pub(crate) fn target(&self) -> &A {
+        &self.target
     }
 
-    /// Retries until a node responds. The fate says whether any attempt may have been accepted.
-    pub(crate) async fn ask_until_answered(&self, request: &Request, deadline: Deadline) -> Result<Response, ClusterError> {
-        let mut may_be_taken = false;
+    /// Retries until a node responds or the deadline passes. The error variant shows whether any attempt may have been accepted.
+    pub(crate) async fn request_with_retry(&self, request: &Request, deadline: Deadline) -> Result<Response, ClusterError> {
+        let mut may_be_accepted = false;
         loop {
-            let attempt = if may_be_repeated(request) { deadline.at_most(ATTEMPT) } else { deadline };
-            let problem = match self.ask.ask(request, attempt).await {
+            let attempt = if is_safe_to_retry(request) { deadline.at_most(ATTEMPT_TIMEOUT) } else { deadline };
+            let problem = match self.target.send_once(request, attempt).await {
                 Ok(Response::Unknown(problem)) => {
-                    may_be_taken = true;
+                    may_be_accepted = true;
                     tracing::debug!("the outcome of a Raft request is unknown; retrying: {problem}");
                     problem.into()
                 }
                 Ok(Response::Refused(problem)) => {
                     let problem = problem.into();
-                    return Err(if may_be_taken { ClusterError::NoAnswer(problem) } else { ClusterError::NotTaken(problem) });
+                    return Err(if may_be_accepted { ClusterError::NoAnswer(problem) } else { ClusterError::NotTaken(problem) });
                 }
                 Ok(response) => return Ok(response),
-                Err(AskError::NotSent(problem)) => problem,
-                Err(AskError::Denied(problem)) if !may_be_taken => return Err(ClusterError::Denied(problem)),
-                Err(AskError::Denied(problem) | AskError::Unanswered(problem)) => {
-                    may_be_taken = true;
+                Err(AttemptError::NotSent(problem)) => problem,
+                Err(AttemptError::Denied(problem)) if !may_be_accepted => return Err(ClusterError::Denied(problem)),
+                Err(AttemptError::Denied(problem) | AttemptError::Unanswered(problem)) => {
+                    may_be_accepted = true;
                     problem
                 }
             };
-            if deadline.remaining() <= PAUSE {
-                return Err(if may_be_taken { ClusterError::NoAnswer(problem) } else { ClusterError::NotTaken(problem) });
+            if deadline.remaining() <= RETRY_DELAY {
+                return Err(if may_be_accepted { ClusterError::NoAnswer(problem) } else { ClusterError::NotTaken(problem) });
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
 
 /// Whether the request is safe to retry while the first attempt may still run. A membership change that was applied is rejected on retry.
-fn may_be_repeated(request: &Request) -> bool {
+fn is_safe_to_retry(request: &Request) -> bool {
     match request {
         Request::Propose { .. } | Request::Read { .. } | Request::Discover | Request::Status | Request::Wait { .. } => true,
         Request::Join { .. } | Request::Remove { .. } | Request::Transfer { .. } => false,
@@ -102,36 +102,36 @@ fn may_be_repeated(request: &Request) -> bool {
 }
 
 #[async_trait]
-impl<A: Ask> Cluster for Client<A> {
+impl<A: RequestTarget> Cluster for Client<A> {
     async fn propose(&self, transaction: Transaction, deadline: Deadline) -> Result<Reply, ClusterError> {
         let late = |expired: dcs_core::DeadlineExpired| ClusterError::NotTaken(expired.into());
-        let waited = deadline.bound("wait for earlier proposals", self.places.acquire()).await.map_err(late)?;
-        let _place = waited.map_err(|closed| ClusterError::NotTaken(closed.into()))?;
-        // Until the proposal has an answer, or is given up.
+        let waited = deadline.bound("wait for earlier proposals", self.permits.acquire()).await.map_err(late)?;
+        let _permit = waited.map_err(|closed| ClusterError::NotTaken(closed.into()))?;
+        // The number stays reserved until the proposal gets a response or is abandoned.
         let number = deadline.bound("wait for earlier proposals", self.numbers.take()).await.map_err(late)?;
         let proposal = ProposalId { client: self.id, number: number.value };
-        match self.ask_until_answered(&Request::Propose { proposal, transaction }, deadline).await? {
+        match self.request_with_retry(&Request::Propose { proposal, transaction }, deadline).await? {
             Response::Applied(reply) => Ok(reply),
             _ => Err(ClusterError::Nonsense),
         }
     }
 
     async fn read(&self, prefix: &str, deadline: Deadline) -> Result<Keys, ClusterError> {
-        match self.ask_until_answered(&Request::Read { prefix: prefix.to_owned() }, deadline).await? {
+        match self.request_with_retry(&Request::Read { prefix: prefix.to_owned() }, deadline).await? {
             Response::Keys { keys, index } => Ok(Keys { keys, index }),
             _ => Err(ClusterError::Nonsense),
         }
     }
 
     async fn node_status(&self, deadline: Deadline) -> Result<Option<Status>, ClusterError> {
-        match self.ask_until_answered(&Request::Status, deadline).await? {
+        match self.request_with_retry(&Request::Status, deadline).await? {
             Response::Status(status) => Ok(Some(*status)),
             _ => Err(ClusterError::Nonsense),
         }
     }
 
     async fn lost_majority(&self, deadline: Deadline) -> Option<String> {
-        match self.ask.ask(&Request::Status, deadline).await {
+        match self.target.send_once(&Request::Status, deadline).await {
             Ok(Response::Status(status)) => status.lost_majority(),
             _ => None,
         }
@@ -140,14 +140,14 @@ impl<A: Ask> Cluster for Client<A> {
     async fn wait(&self, prefix: &str, after: u64, deadline: Deadline) -> Result<ChangedKeys, ClusterError> {
         let milliseconds = u64::try_from(deadline.remaining().as_millis()).unwrap_or(u64::MAX);
         let request = Request::Wait { prefix: prefix.to_owned(), after, milliseconds };
-        // The answer takes as long as the wait, and its way.
-        let answered = self.ask.ask(&request, Deadline::after(deadline.remaining() + ATTEMPT)).await;
-        match answered {
+        // Allow for the wait itself plus one round trip.
+        let result = self.target.send_once(&request, Deadline::after(deadline.remaining() + ATTEMPT_TIMEOUT)).await;
+        match result {
             Ok(Response::Changes(changes)) => Ok(changes),
             Ok(Response::Unknown(problem) | Response::Refused(problem)) => Err(ClusterError::NoAnswer(problem.into())),
             Ok(_) => Err(ClusterError::Nonsense),
-            Err(AskError::Denied(problem)) => Err(ClusterError::Denied(problem)),
-            Err(AskError::NotSent(problem) | AskError::Unanswered(problem)) => Err(ClusterError::NoAnswer(problem)),
+            Err(AttemptError::Denied(problem)) => Err(ClusterError::Denied(problem)),
+            Err(AttemptError::NotSent(problem) | AttemptError::Unanswered(problem)) => Err(ClusterError::NoAnswer(problem)),
         }
     }
 }

@@ -7,122 +7,121 @@ use serde::{Deserialize, Serialize};
 
 use crate::identity::{ClusterId, NodeId, ProposalId};
 
-/// What a log entry holds.
+/// The payload of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// The log clock when the leader took the proposal, in milliseconds. Never less than that of the entry before.
+    /// The log clock when the leader accepted the proposal, in milliseconds. Never less than the previous entry's time.
     pub time_ms: u64,
-    /// Whose proposal it is. Those of the leader itself have none.
+    /// The client's proposal id. `None` for entries that the leader itself proposes.
     pub proposal: Option<ProposalId>,
-    /// What it does.
+    /// The command to apply.
     pub command: Command,
 }
 
-/// What an entry of the log does.
+/// A command of the replicated state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Nothing but moving the log clock: what is due expires.
+    /// Only advances the log clock, which expires the handles that are due.
     Tick,
-    /// Looks and writes.
+    /// Checks conditions, then reads or writes keys and handles.
     Transaction(Transaction),
-    /// Says who the members are, beside a change of the configuration of voters.
+    /// Updates the member list, together with the corresponding Raft configuration change.
     Membership(MembershipChange),
 }
 
-/// Looks at keys and handles, then does one of two lists of operations.
+/// Checks conditions on keys and handles, then runs one of two lists of operations.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
-    /// All of them must hold.
+    /// The conditions to check before any operation runs.
     pub conditions: Vec<Condition>,
-    /// Done if they hold.
+    /// The operations to run if all conditions hold.
     pub then: Vec<Operation>,
-    /// Done if they do not.
+    /// The operations to run if any condition fails.
     pub otherwise: Vec<Operation>,
 }
 
-/// Something that must hold when the transaction is applied.
+/// A condition that is checked when the transaction is applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
     /// The key exists.
     Exists {
-        /// The key.
+        /// The key to check.
         key: String,
     },
     /// The key does not exist.
     Absent {
-        /// The key.
+        /// The key to check.
         key: String,
     },
     /// The key exists with this value.
     Value {
-        /// The key.
+        /// The key to check.
         key: String,
-        /// Its value.
+        /// The expected value.
         value: Vec<u8>,
     },
     /// The key exists and was last written at this revision.
     Revision {
-        /// The key.
+        /// The key to check.
         key: String,
-        /// Its revision.
+        /// The expected revision.
         revision: u64,
     },
     /// The key exists and is bound to this handle.
     BoundTo {
-        /// The key.
+        /// The key to check.
         key: String,
-        /// The handle.
+        /// The expected handle.
         handle: u64,
     },
-    /// The handle is alive.
+    /// The handle has neither expired nor been revoked.
     Alive {
-        /// The handle.
+        /// The handle to check.
         handle: u64,
     },
 }
 
-/// Something that a transaction does.
+/// One operation of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
-    /// Answers with one key.
+    /// Reads one key.
     Get {
-        /// The key.
+        /// The key to read.
         key: String,
     },
-    /// Writes a key. Answered [`Done::HandleGone`], and nothing is written, if it is to be bound to a handle that is not
-    /// alive.
+    /// Writes a key. If `handle` has expired or was revoked, the operation writes nothing and returns [`Done::HandleGone`].
     Put {
-        /// The key.
+        /// The key to write.
         key: String,
-        /// Its value.
+        /// The new value.
         value: Vec<u8>,
-        /// The handle that it lives and dies with; permanent without.
+        /// The handle (lease) that the key expires with. `None` makes the key permanent.
         handle: Option<u64>,
     },
     /// Deletes a key.
     Delete {
-        /// The key.
+        /// The key to delete.
         key: String,
     },
     /// Deletes every key that begins with the prefix.
     DeletePrefix {
-        /// The prefix.
+        /// The prefix of the keys to delete.
         prefix: String,
     },
-    /// Makes a handle, which lives `ttl_ms` from this entry's time. A handle has the name of its entry, so a second grant in
-    /// one transaction is answered [`Done::HandleGone`] and does nothing.
+    /// Creates a handle (lease) that expires `ttl_ms` after this entry's time. The handle's id is the entry's index, so a second grant
+    /// in the same transaction has no effect and returns [`Done::HandleGone`].
     Grant {
-        /// How long it lives without being refreshed, in milliseconds; at least one.
+        /// The time to live without a refresh, in milliseconds. Zero is treated as one.
         ttl_ms: u64,
     },
-    /// Lets a handle live its whole time from this entry's time on.
+    /// Restarts a handle's full ttl from this entry's time.
     Refresh {
-        /// The handle.
+        /// The handle to refresh.
         handle: u64,
     },
-    /// Ends a handle, and deletes the keys that are bound to it.
+    /// Revokes a handle and deletes the keys that are bound to it.
     Revoke {
-        /// The handle.
+        /// The handle to revoke.
         handle: u64,
     },
 }
@@ -130,81 +129,81 @@ pub enum Operation {
 /// One stored key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredKey {
-    /// The key.
+    /// The full key name.
     pub key: String,
-    /// Its value.
+    /// The stored value.
     pub value: Vec<u8>,
-    /// The index of the log entry that wrote it.
+    /// The index of the log entry that last wrote the key.
     pub revision: u64,
-    /// The handle that it is bound to.
+    /// The handle that the key is bound to. `None` for a permanent key.
     pub handle: Option<u64>,
 }
 
-/// The answer to a transaction.
+/// The result of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reply {
-    /// The index of the entry that applied it: the revision of every key it wrote, and the name of the handle it made.
+    /// The index of the transaction's log entry. It is also the revision of each written key and the id of a granted handle.
     pub index: u64,
     /// Whether the conditions held.
     pub held: bool,
-    /// The answers to the operations that were done, in their order.
+    /// The results of the executed operations, in order.
     pub done: Vec<Done>,
 }
 
-/// The answer to one operation.
+/// The result of one operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Done {
-    /// What a get found.
+    /// The key that a get found, or `None` if the key does not exist.
     Found(Option<StoredKey>),
-    /// A put was done.
+    /// A put wrote its key.
     Written,
-    /// How many keys a deletion found and deleted.
+    /// The number of keys that a deletion removed.
     Deleted(u64),
-    /// A handle was made, or refreshed, or ended.
+    /// The handle with this id was granted, refreshed or revoked.
     Handle(u64),
-    /// The handle is not alive; the operation did nothing.
+    /// The handle does not exist, so the operation had no effect.
     HandleGone,
 }
 
-/// A node, as all nodes know it.
+/// An entry of the replicated member list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The node. That of a node which has not come yet, when a cluster was founded without it, is a placeholder.
+    /// The node id. A node that was unreachable when the cluster was founded has a placeholder id until it joins.
     pub id: NodeId,
-    /// Where it is reached: `host:port`.
+    /// The node's advertised address, as `host:port`.
     pub address: String,
     /// A placeholder: the node was counted when the cluster was founded and has not joined yet.
     pub absent: bool,
 }
 
-/// What a change of the configuration of voters means for the list of members.
+/// A change to the member list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MembershipChange {
-    /// A node is added, first without a vote.
+    /// Adds a node as a learner, which does not vote.
     Add(Member),
-    /// A node has caught up and votes from now on; the node whose place it takes goes at the same moment.
+    /// Promotes a learner that has caught up to a voter. The member that it replaces is removed in the same step.
     Promote {
-        /// The node.
+        /// The learner to promote.
         id: NodeId,
-        /// The one with the same address that it replaces.
+        /// The former member with the same address, if there is one.
         instead_of: Option<NodeId>,
     },
     /// Removes a node permanently.
     Remove(NodeId),
-    /// A node is reached somewhere else.
+    /// Changes a node's address.
     Move {
-        /// The node.
+        /// The node that moved.
         id: NodeId,
-        /// Where it is reached from now on: `host:port`.
+        /// The new address, as `host:port`.
         address: String,
     },
 }
 
-/// What a cluster begins with.
+/// The id and the initial members of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Foundation {
-    /// The new cluster.
+    /// The id of the new cluster.
     pub cluster: ClusterId,
-    /// Its first members; all of them vote.
+    /// The initial members. All of them are voters.
     pub members: Vec<Member>,
 }

@@ -13,7 +13,8 @@
 //! | `snapshot_entries` | the number of log entries between snapshots; 10000 by default |
 //!
 //! The first five are Patroni's. So are `append_entries_period` and `min_timeout`, in seconds, which apply if the two options in
-//! milliseconds are absent. Patroni's other timeouts are validated and have no effect. Numbers are also parsed from strings, for environment variables.
+//! milliseconds are absent. Patroni's other timeouts are validated and have no effect. Numbers are also parsed from strings, for
+//! environment variables.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -24,36 +25,36 @@ use serde_json::{Map, Value};
 
 use crate::transport::{Address, SecuritySettings, TlsFiles, TransportError};
 
-/// The section that these options stand in.
+/// The name of the configuration section.
 const SECTION: &str = "raft";
 
 /// The bounds of the default heartbeat interval. Heartbeats are nearly all the work of an idle node.
-const HEARTBEAT: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(200));
+const DEFAULT_HEARTBEAT_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(200));
 
 /// The default minimum election timeout.
-const ELECTION: Duration = Duration::from_millis(1_000);
+const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// After how many entries a snapshot takes the place of the log.
+/// The default number of log entries between snapshots.
 const SNAPSHOT_ENTRIES: u64 = 10_000;
 
-/// Where the nodes are, and how they talk.
+/// The parsed `raft:` section: addresses, storage, security and timing.
 #[derive(Clone)]
 pub struct Config {
-    /// Where the others reach this node; nothing for a mere client.
+    /// The address at which the other nodes reach this one. `None` for a client without a node.
     pub self_addr: Option<Address>,
-    /// Where it listens, if that is somewhere else.
+    /// The address to listen on, if it differs from `self_addr`.
     pub bind_addr: Option<Address>,
-    /// The other nodes that are known from the start.
+    /// The addresses of the other nodes, from `partner_addrs`.
     pub partners: Vec<Address>,
-    /// Where the node keeps what it must not forget.
+    /// The directory for the node's persistent state.
     pub data_dir: PathBuf,
-    /// How connections are protected.
+    /// The password and certificates that protect connections.
     pub security: SecuritySettings,
-    /// How often the leader shows that it is there.
+    /// The interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// How long the others wait for it, at least, before they elect another one; at most twice as long.
+    /// The minimum time without a heartbeat before a follower starts an election. The maximum is twice as long.
     pub election: Duration,
-    /// After how many entries a snapshot takes the place of the log.
+    /// The number of log entries after which the log is compacted into a snapshot.
     pub snapshot_entries: u64,
 }
 
@@ -62,7 +63,7 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// An option has a wrong form, or no node is configured.
+    /// An option is malformed, or no node is configured.
     ///
     /// # Example
     ///
@@ -86,8 +87,8 @@ impl Config {
         }
         let (period, min_timeout) = section.patroni_timeouts()?;
         let heartbeat = section.milliseconds("heartbeat_ms", 10)?.or(period);
-        let election = section.milliseconds("election_ms", 50)?.or(min_timeout).unwrap_or(ELECTION);
-        let heartbeat = heartbeat.unwrap_or_else(|| (election / 5).clamp(HEARTBEAT.0, HEARTBEAT.1));
+        let election = section.milliseconds("election_ms", 50)?.or(min_timeout).unwrap_or(DEFAULT_ELECTION_TIMEOUT);
+        let heartbeat = heartbeat.unwrap_or_else(|| (election / 5).clamp(DEFAULT_HEARTBEAT_RANGE.0, DEFAULT_HEARTBEAT_RANGE.1));
         if election < heartbeat * 3 {
             let problem = format!("it must be at least three times `heartbeat_ms`, which is {}", heartbeat.as_millis());
             return Err(section.0.error("election_ms", problem));
@@ -117,7 +118,7 @@ impl fmt::Debug for Config {
     }
 }
 
-/// What only this section has.
+/// Parsers for the option types that are specific to this section.
 struct Section<'a>(Options<'a>);
 
 impl Section<'_> {
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn partners_may_be_a_list_or_text_and_may_name_the_node_itself() {
+    fn partner_addrs_parse_without_self_or_duplicates() {
         for partners in [json!(["a:1", "b:2", "c:3"]), json!("a:1, b:2,c:3"), json!(["b:2", "c:3", "b:2"])] {
             let config = read(json!({"self_addr": "a:1", "partner_addrs": partners})).unwrap();
             let texts: Vec<String> = config.partners.iter().map(Address::to_string).collect();
@@ -207,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn patronis_timeouts_apply_unless_ours_are_set() {
+    fn patroni_timeouts_apply_unless_overridden() {
         let mut section = json!({"self_addr": "a:1", "append_entries_period": "0.25", "min_timeout": 2, "max_timeout": 3});
         let timing =
             |section: &Value| read(section.clone()).map(|config| (config.heartbeat.as_millis(), config.election.as_millis())).unwrap();
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_heartbeat_follows_the_election_timeout() {
+    fn default_heartbeat_scales_with_election_timeout() {
         for (election, heartbeat) in [(300, 100), (500, 100), (750, 150), (1_000, 200), (10_000, 200)] {
             let config = read(json!({"self_addr": "a:1", "election_ms": election})).unwrap();
             assert_eq!(config.heartbeat.as_millis(), heartbeat, "election_ms: {election}");
@@ -225,14 +226,14 @@ mod tests {
     }
 
     #[test]
-    fn a_mere_client_needs_partners() {
+    fn client_config_requires_partner_addrs() {
         assert!(read(json!({"partner_addrs": "a:1"})).unwrap().self_addr.is_none());
         let error = read(json!({"data_dir": "/tmp"})).unwrap_err().to_string();
         assert!(error.starts_with("`raft`: no node is configured"), "{error}");
     }
 
     #[test]
-    fn what_cannot_be_used_is_named() {
+    fn invalid_option_error_names_the_option() {
         let cases = [
             (json!({"self_addr": "a"}), "raft.self_addr"),
             (json!({"self_addr": "a:1", "bind_addr": "0.0.0.0:x"}), "raft.bind_addr"),

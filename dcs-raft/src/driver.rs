@@ -17,11 +17,11 @@ use crate::replica::{Outlet, Replica, ReplicaError};
 use crate::storage::Storage;
 use crate::transport::{LinkReport, PeerLinks};
 
-/// How many inputs wait. Frames beyond that are lost, as on any network; requests are answered that nothing is known.
-const WAITING: usize = 4096;
+/// Capacity of the input queue. When it is full, frames are dropped, as on any network, and requests get an unknown outcome.
+const QUEUE_CAPACITY: usize = 4096;
 
-/// How many inputs are taken before what they made necessary is written, all at once.
-const TOGETHER: usize = 512;
+/// Maximum number of inputs that are processed as one batch and share a disk write.
+const MAX_BATCH: usize = 512;
 
 enum Input {
     Frame(NodeId, Box<PeerFrame>),
@@ -29,7 +29,7 @@ enum Input {
     Stop,
 }
 
-/// The replica in its thread. Ends with its owner.
+/// A handle to the replica's thread. Dropping it ends the thread.
 #[derive(Debug)]
 pub(crate) struct Driver {
     inputs: SyncSender<Input>,
@@ -44,21 +44,22 @@ impl Driver {
     ///
     /// # Errors
     ///
-    /// The system has no room for another thread.
+    /// The operating system cannot create another thread.
     pub(crate) fn start<S: Storage + 'static>(
         replica: Replica<S>,
         links: Arc<PeerLinks>,
         clock: Arc<dyn Clock>,
         heartbeat: Duration,
     ) -> std::io::Result<Self> {
-        let (inputs, queue) = sync_channel(WAITING);
+        let (inputs, queue) = sync_channel(QUEUE_CAPACITY);
         let changes = ChangeLog::new(replica.state().applied());
         let (members_sender, members) = watch::channel(replica.state().members().clone());
         let (ended_sender, ended) = watch::channel(None);
-        let mut post = Post { links, changes: changes.clone(), members: members_sender, asked: HashMap::new(), last_token: 0 };
+        let mut dispatcher =
+            Dispatcher { links, changes: changes.clone(), members: members_sender, pending: HashMap::new(), last_token: 0 };
         let thread = std::thread::Builder::new().name("raft".to_owned()).spawn(move || {
-            post.members(replica.state().members());
-            let why = match run(replica, &queue, &mut post, &*clock, heartbeat) {
+            dispatcher.members(replica.state().members());
+            let reason = match run(replica, &queue, &mut dispatcher, &*clock, heartbeat) {
                 Ok(()) => "it was stopped".to_owned(),
                 Err(error) => {
                     let problem = chain(&error);
@@ -66,34 +67,34 @@ impl Driver {
                     problem
                 }
             };
-            ended_sender.send_replace(Some(why));
+            ended_sender.send_replace(Some(reason));
         })?;
         Ok(Self { inputs, thread: Mutex::new(Some(thread)), ended, members, changes })
     }
 
-    /// Hands in a frame of another node.
+    /// Queues a frame from another node, or drops the frame if the queue is full.
     pub(crate) fn frame(&self, from: NodeId, frame: PeerFrame) {
         if let Err(TrySendError::Full(_)) = self.inputs.try_send(Input::Frame(from, Box::new(frame))) {
             tracing::debug!("the Raft node is overloaded; dropped a frame from node {from}");
         }
     }
 
-    /// Asks the replica, which answers in its own time, or says that nothing is known.
+    /// Submits a request to the replica and waits for the response. The outcome is unknown if the replica is overloaded or has stopped.
     pub(crate) async fn request(&self, request: Request) -> Response {
-        let (answer, answered) = oneshot::channel();
-        match self.inputs.try_send(Input::Request(request, answer)) {
-            Ok(()) => answered.await.unwrap_or_else(|_| self.unknown()),
+        let (sender, receiver) = oneshot::channel();
+        match self.inputs.try_send(Input::Request(request, sender)) {
+            Ok(()) => receiver.await.unwrap_or_else(|_| self.unknown()),
             Err(TrySendError::Full(_)) => Response::Unknown("this Raft node is overloaded".to_owned()),
             Err(TrySendError::Disconnected(_)) => self.unknown(),
         }
     }
 
     fn unknown(&self) -> Response {
-        let why = self.ended.borrow().clone();
-        Response::Unknown(format!("the Raft node stopped: {}", why.as_deref().unwrap_or("its thread exited")))
+        let reason = self.ended.borrow().clone();
+        Response::Unknown(format!("the Raft node stopped: {}", reason.as_deref().unwrap_or("its thread exited")))
     }
 
-    /// Which keys changed lately.
+    /// The log of recently changed keys.
     pub(crate) fn changes(&self) -> &ChangeLog {
         &self.changes
     }
@@ -103,22 +104,22 @@ impl Driver {
         self.members.borrow().clone()
     }
 
-    /// Waits until the thread has ended, and says why.
+    /// Waits until the thread has exited, and returns the reason.
     pub(crate) async fn ended(&self) -> String {
         let mut ended = self.ended.clone();
         match ended.wait_for(Option::is_some).await {
-            Ok(why) => why.clone().unwrap_or_default(),
+            Ok(reason) => reason.clone().unwrap_or_default(),
             Err(_) => "its thread exited".to_owned(),
         }
     }
 
-    /// Ends the thread, and waits until it has, or until the deadline: a thread that waits for a disk which does not answer
-    /// cannot be ended.
+    /// Stops the thread and waits for it to exit, at most until the deadline: a thread that is blocked on an unresponsive disk cannot
+    /// be interrupted.
     pub(crate) async fn stop(&self, deadline: Deadline) {
         let inputs = self.inputs.clone();
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         let ended = tokio::task::spawn_blocking(move || {
-            // It errs if the thread has ended by itself.
+            // Sending fails only if the thread has already exited.
             let _ = inputs.send(Input::Stop);
             thread.map(JoinHandle::join)
         });
@@ -131,7 +132,7 @@ impl Driver {
 fn run<S: Storage>(
     mut replica: Replica<S>,
     queue: &Receiver<Input>,
-    post: &mut Post,
+    dispatcher: &mut Dispatcher,
     clock: &dyn Clock,
     heartbeat: Duration,
 ) -> Result<(), ReplicaError> {
@@ -143,15 +144,15 @@ fn run<S: Storage>(
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         };
         let now = clock.now();
-        for input in first.into_iter().chain(queue.try_iter()).take(TOGETHER) {
+        for input in first.into_iter().chain(queue.try_iter()).take(MAX_BATCH) {
             match input {
                 Input::Frame(from, frame) => {
-                    post.links.heard(from);
-                    replica.frame(now, from, *frame, post);
+                    dispatcher.links.heard(from);
+                    replica.frame(now, from, *frame, dispatcher);
                 }
-                Input::Request(request, answer) => {
-                    let token = post.expect(answer);
-                    replica.request(now, token, request, post);
+                Input::Request(request, sender) => {
+                    let token = dispatcher.register(sender);
+                    replica.request(now, token, request, dispatcher);
                 }
                 Input::Stop => return Ok(()),
             }
@@ -160,39 +161,39 @@ fn run<S: Storage>(
             // After a long pause, deliver one tick instead of hundreds, so that the leader's heartbeat can arrive before an election
             // starts.
             next_tick = now + heartbeat;
-            replica.tick(now, post);
-            for (node, report) in post.links.take_reports() {
+            replica.tick(now, dispatcher);
+            for (node, report) in dispatcher.links.take_reports() {
                 match report {
                     LinkReport::FramesLost => replica.lost_frames(node),
                     LinkReport::SnapshotLost => replica.lost_snapshot(node),
-                    // Whether it arrived shows in what the node answers.
+                    // The peer's next response shows whether the snapshot arrived.
                     LinkReport::SnapshotSent => {}
                 }
             }
         }
-        replica.settle(now, post)?;
+        replica.settle(now, dispatcher)?;
     }
 }
 
-/// Where the wishes of the replica go.
-struct Post {
+/// Delivers the replica's output to the peer links, the change log and the waiting callers.
+struct Dispatcher {
     links: Arc<PeerLinks>,
     changes: ChangeLog,
     members: watch::Sender<BTreeMap<NodeId, Member>>,
-    /// Who waits for the answer to which request.
-    asked: HashMap<u64, oneshot::Sender<Response>>,
+    /// The response channel of each pending request, by token.
+    pending: HashMap<u64, oneshot::Sender<Response>>,
     last_token: u64,
 }
 
-impl Post {
-    fn expect(&mut self, answer: oneshot::Sender<Response>) -> u64 {
+impl Dispatcher {
+    fn register(&mut self, sender: oneshot::Sender<Response>) -> u64 {
         self.last_token += 1;
-        self.asked.insert(self.last_token, answer);
+        self.pending.insert(self.last_token, sender);
         self.last_token
     }
 }
 
-impl Outlet for Post {
+impl Outlet for Dispatcher {
     fn send(&mut self, to: NodeId, frame: PeerFrame) {
         self.links.send(to, frame);
     }
@@ -204,9 +205,9 @@ impl Outlet for Post {
                 peer.connected = links.get(&peer.id).is_some_and(|link| link.connected);
             }
         }
-        if let Some(answer) = self.asked.remove(&token) {
+        if let Some(sender) = self.pending.remove(&token) {
             // The caller may be gone.
-            let _ = answer.send(response);
+            let _ = sender.send(response);
         }
     }
 
@@ -237,7 +238,7 @@ mod tests {
     use crate::transport::{LocalNode, Security, SecuritySettings};
 
     #[tokio::test]
-    async fn what_comes_while_much_is_taken_at_once_is_answered_as_well() {
+    async fn requests_beyond_one_batch_all_get_responses() {
         let (id, cluster, address) = (NodeId(1), ClusterId(1), "node1:2222".to_owned());
         let disk = MemoryDisk::new(id);
         let members = vec![Member { id, address: address.clone(), absent: false }];
@@ -248,19 +249,19 @@ mod tests {
         let security = Arc::new(Security::new(SecuritySettings::default()).await.unwrap());
         let links = Arc::new(PeerLinks::new(LocalNode { id, address, cluster }, security, tokio::runtime::Handle::current()));
         let members = watch::Sender::new(BTreeMap::new());
-        let mut post = Post { links, changes: ChangeLog::new(0), members, asked: HashMap::new(), last_token: 0 };
+        let mut dispatcher = Dispatcher { links, changes: ChangeLog::new(0), members, pending: HashMap::new(), last_token: 0 };
 
-        let (inputs, queue) = sync_channel(WAITING);
-        let ask = |_| {
-            let (answer, answered) = oneshot::channel();
-            inputs.send(Input::Request(Request::Discover, answer)).unwrap();
-            answered
+        let (inputs, queue) = sync_channel(QUEUE_CAPACITY);
+        let submit = |_| {
+            let (sender, receiver) = oneshot::channel();
+            inputs.send(Input::Request(Request::Discover, sender)).unwrap();
+            receiver
         };
-        let answers: Vec<_> = (0..=2 * TOGETHER).map(ask).collect();
+        let receivers: Vec<_> = (0..=2 * MAX_BATCH).map(submit).collect();
         drop(inputs);
-        run(replica, &queue, &mut post, &BootClock, Duration::from_secs(1)).unwrap();
-        for answered in answers {
-            assert!(matches!(answered.await, Ok(Response::Identity(_))));
+        run(replica, &queue, &mut dispatcher, &BootClock, Duration::from_secs(1)).unwrap();
+        for receiver in receivers {
+            assert!(matches!(receiver.await, Ok(Response::Identity(_))));
         }
     }
 }

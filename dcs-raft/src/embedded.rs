@@ -14,7 +14,7 @@ use dcs_core::{Clock, Deadline};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::client::{Ask, AskError, Client};
+use crate::client::{AttemptError, Client, RequestTarget};
 use crate::cluster::Cluster;
 use crate::command::Foundation;
 use crate::config::Config;
@@ -28,33 +28,33 @@ use crate::transport::{
 };
 use crate::{membership, witness};
 
-/// The longest that a client is let wait in one request.
-const LONGEST_WAIT: Duration = Duration::from_secs(120);
+/// The upper limit on the duration of one `Wait` request.
+const MAX_WAIT: Duration = Duration::from_secs(120);
 
-/// How long a leader that stops may take to hand over.
-const HAND_OVER: Duration = Duration::from_secs(1);
+/// The timeout for transferring leadership when the leader stops.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long its thread may take to end.
-const STOP: Duration = Duration::from_secs(5);
+/// The timeout for stopping the replica's thread.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A node cannot be started.
+/// The node failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A node needs `self_addr`.
+    /// `self_addr` is not configured.
     #[error("`raft.self_addr` is missing; set it to the address at which the other nodes reach this one")]
     NoAddress,
-    /// Its storage cannot be opened.
+    /// The node's storage cannot be opened.
     #[error(transparent)]
     Storage(#[from] OpenError),
-    /// Passwords or certificates cannot be used.
+    /// The password or the certificates are invalid.
     #[error(transparent)]
     Security(#[from] SecurityError),
-    /// It cannot listen.
+    /// The node cannot listen on its address.
     #[error(transparent)]
     Listen(#[from] TransportError),
 }
 
-/// The node in this process. It works as long as this lives.
+/// The Raft node in this process. It runs until this value is stopped or dropped.
 #[derive(Debug)]
 pub struct Node {
     shared: Arc<Shared>,
@@ -63,7 +63,7 @@ pub struct Node {
     announcing: Option<Background>,
 }
 
-/// What connections, clients and the assembling task have in common.
+/// The state that the listener, the local clients and the background task share.
 #[derive(Debug)]
 struct Shared {
     config: Config,
@@ -76,9 +76,9 @@ struct Shared {
     cluster: watch::Sender<Option<ClusterId>>,
     /// Set while the replica runs.
     member: watch::Sender<Option<Arc<Membership>>>,
-    /// Why it has none yet.
+    /// The reason why the replica is not running yet.
     waiting_for: watch::Sender<String>,
-    /// Why it takes part no more, if so.
+    /// The reason why the node stopped participating, once it has.
     ended: watch::Sender<Option<String>>,
 }
 
@@ -89,7 +89,7 @@ struct Membership {
     links: Arc<PeerLinks>,
     /// The nodes that connected as members of this cluster. A connection may date from a foundation that this node has
     /// discarded, and its frames must not reach the replica.
-    welcomed: RwLock<BTreeSet<NodeId>>,
+    accepted_peers: RwLock<BTreeSet<NodeId>>,
 }
 
 impl Membership {
@@ -127,8 +127,8 @@ impl Node {
             waiting_for: watch::Sender::new("peer discovery has not run yet".to_owned()),
             ended: watch::Sender::new(None),
         });
-        let door = Arc::new(Door(Arc::clone(&shared)));
-        let listener = Listener::start(&bind, security, door, Limits::default()).await?;
+        let acceptor = Arc::new(Acceptor(Arc::clone(&shared)));
+        let listener = Listener::start(&bind, security, acceptor, Limits::default()).await?;
         warn_if_exposed(listener.local_address(), &shared.config.security);
         let assembling = Background(tokio::spawn(Arc::clone(&shared).assemble(storage, remembered)));
         Ok(Self { shared, listener, assembling, announcing: None })
@@ -145,22 +145,22 @@ impl Node {
         Ok(node)
     }
 
-    /// Where the others reach it.
+    /// The address at which the other nodes reach this one.
     pub fn address(&self) -> &Address {
         &self.shared.address
     }
 
-    /// Asks the node. Without a cluster most requests are answered that nothing is known.
+    /// Sends a request to this node. Until the node belongs to a cluster, most requests return an unknown outcome.
     pub async fn request(&self, request: Request) -> Response {
-        self.shared.answer(request).await
+        self.shared.handle_request(request).await
     }
 
-    /// A handle for asking how the node is.
+    /// Returns a handle for querying the node's status.
     pub fn handle(&self) -> NodeHandle {
         NodeHandle(Arc::clone(&self.shared))
     }
 
-    /// Waits until the node can take part no more (its storage is damaged, say), and says why. It is not restarted by itself.
+    /// Waits until the node fails permanently, for example with damaged storage, and returns the reason. There is no automatic restart.
     ///
     /// # Cancel safety
     ///
@@ -168,48 +168,48 @@ impl Node {
     pub async fn ended(&self) -> String {
         let mut ended = self.shared.ended.subscribe();
         // The sender lives as long as this node.
-        let why = ended.wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
-        why.unwrap_or_default()
+        let reason = ended.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
+        reason.unwrap_or_default()
     }
 
-    /// Reads certificates and password again, for connections that are made from now on.
+    /// Reloads the certificates and the password. Only new connections use them.
     ///
     /// # Errors
     ///
-    /// They cannot be used; what there was stays in force.
+    /// The new settings are invalid. The previous settings stay in effect.
     pub async fn reload(&self, config: &Config) -> Result<(), SecurityError> {
         self.shared.security.reload(config.security.clone()).await?;
         warn_if_exposed(self.listener.local_address(), &config.security);
         Ok(())
     }
 
-    /// The cluster as this node sees it, for a [`RaftStore`](crate::store::RaftStore). May outlive the node: then nothing is
-    /// answered any more.
+    /// Returns a client that sends its requests to this node, for a [`RaftStore`](crate::store::RaftStore). The client may outlive the
+    /// node; its requests then fail.
     pub fn cluster(&self) -> Arc<dyn Cluster> {
         Arc::new(Client::new(Local(Arc::clone(&self.shared))))
     }
 
-    /// Hands over if it leads, and ends. Its files are closed when this returns.
+    /// Transfers leadership if this node is the leader, then stops the node. Its files are closed when this returns.
     pub async fn stop(mut self) {
         drop(self.announcing.take());
-        self.hand_over().await;
+        self.transfer_leadership().await;
         self.assembling.0.abort();
         // This task owns the files until there is a cluster. It was aborted, so its result is irrelevant.
         let _ended = (&mut self.assembling.0).await;
         self.listener.stop().await;
         // Handles have no driver of their own: later requests fail because the node has stopped.
         if let Some(member) = self.shared.member() {
-            member.driver.stop(Deadline::after(STOP)).await;
+            member.driver.stop(Deadline::after(STOP_TIMEOUT)).await;
         }
     }
 
-    async fn hand_over(&self) {
-        let deadline = Deadline::after(HAND_OVER);
+    async fn transfer_leadership(&self) {
+        let deadline = Deadline::after(TRANSFER_TIMEOUT);
         let leads = async || match self.request(Request::Status).await {
             Response::Status(status) => status.role == NodeRole::Leader && status.peers.iter().any(|peer| peer.voter),
             _ => false,
         };
-        let handed_over = async {
+        let transferred = async {
             if !leads().await || !matches!(self.request(Request::Transfer { to: None }).await, Response::Done) {
                 return;
             }
@@ -217,30 +217,30 @@ impl Node {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        if deadline.bound("hand over", handed_over).await.is_err() {
+        if deadline.bound("hand over", transferred).await.is_err() {
             tracing::info!("the Raft leadership transfer timed out; the remaining nodes will elect a leader");
         }
     }
 }
 
-/// Asks a node in this process how it is. May outlive the node.
+/// A handle for querying the status of a node in this process. It may outlive the node.
 #[derive(Clone, Debug)]
 pub struct NodeHandle(Arc<Shared>);
 
 impl NodeHandle {
-    /// Why partners refuse this node, if the remaining ones cannot form a majority with it.
+    /// The reasons why partners reject this node, if the remaining partners cannot form a majority with it.
     pub(crate) async fn refusals(&self) -> Option<String> {
         let survey = self.0.survey().await;
         (survey.refusals.len() * 2 >= survey.roster.size()).then(|| survey.refusals.join("; "))
     }
 
-    /// How the node is.
+    /// Returns the node's status.
     ///
     /// # Errors
     ///
     /// The node has no cluster yet, has stopped, or timed out.
     pub async fn status(&self, deadline: Deadline) -> Result<Status, String> {
-        match deadline.bound("ask the Raft node", self.0.answer(Request::Status)).await {
+        match deadline.bound("ask the Raft node", self.0.handle_request(Request::Status)).await {
             Ok(Response::Status(status)) => Ok(*status),
             Ok(Response::Unknown(problem) | Response::Refused(problem)) => Err(problem),
             Ok(_) => Err("unexpected response type".to_owned()),
@@ -249,7 +249,7 @@ impl NodeHandle {
     }
 }
 
-/// A task that ends with the node.
+/// A background task that is aborted when the node is dropped.
 #[derive(Debug)]
 struct Background(JoinHandle<()>);
 
@@ -275,11 +275,11 @@ impl Shared {
         }
     }
 
-    async fn answer(&self, request: Request) -> Response {
+    async fn handle_request(&self, request: Request) -> Response {
         match (request, self.member()) {
             (Request::Discover, _) => Response::Identity(self.identity()),
             (Request::Wait { prefix, after, milliseconds }, Some(member)) => {
-                let deadline = Deadline::after(Duration::from_millis(milliseconds).min(LONGEST_WAIT));
+                let deadline = Deadline::after(Duration::from_millis(milliseconds).min(MAX_WAIT));
                 // A long wait must not keep the links of a discarded foundation open.
                 let changes = member.driver.changes().clone();
                 drop(member);
@@ -293,7 +293,7 @@ impl Shared {
     }
 }
 
-/// Warns if other machines can reach a listener that authenticates no one.
+/// Warns if other machines can reach a listener that has no authentication.
 fn warn_if_exposed(listener: SocketAddr, security: &SecuritySettings) {
     if security.password.is_none() && security.tls.is_none() && !listener.ip().to_canonical().is_loopback() {
         tracing::warn!(
@@ -303,7 +303,7 @@ fn warn_if_exposed(listener: SocketAddr, security: &SecuritySettings) {
     }
 }
 
-/// Does something that blocks, beside the runtime.
+/// Runs `action` on the blocking thread pool and propagates its panic.
 async fn blocking<T: Send + 'static>(action: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(action).await {
         Ok(value) => value,
@@ -313,11 +313,11 @@ async fn blocking<T: Send + 'static>(action: impl FnOnce() -> T + Send + 'static
     }
 }
 
-/// Who connects to this node.
-struct Door(Arc<Shared>);
+/// Handles this node's incoming connections.
+struct Acceptor(Arc<Shared>);
 
 #[async_trait]
-impl Accept for Door {
+impl Accept for Acceptor {
     async fn welcome(&self, introduction: &Introduction) -> Welcome {
         let Some(member) = self.0.member() else {
             return Welcome::Refused(format!("this node is not a member of a cluster: {}", *self.0.waiting_for.borrow()));
@@ -335,32 +335,32 @@ impl Accept for Door {
                 self.0.id
             ));
         }
-        member.welcomed.write().unwrap_or_else(PoisonError::into_inner).insert(introduction.from);
+        member.accepted_peers.write().unwrap_or_else(PoisonError::into_inner).insert(introduction.from);
         member.links.introduce(introduction.from, &introduction.address);
         Welcome::Accepted
     }
 
     async fn frame(&self, from: NodeId, frame: PeerFrame) {
         if let Some(member) = self.0.member()
-            && member.welcomed.read().unwrap_or_else(PoisonError::into_inner).contains(&from)
+            && member.accepted_peers.read().unwrap_or_else(PoisonError::into_inner).contains(&from)
         {
             member.driver.frame(from, frame);
         }
     }
 
     async fn answer(&self, request: Request) -> Response {
-        self.0.answer(request).await
+        self.0.handle_request(request).await
     }
 }
 
-/// The node in this process, as its own agent asks it.
+/// The request target for clients in the same process as the node.
 #[derive(Debug)]
 struct Local(Arc<Shared>);
 
 #[async_trait]
-impl Ask for Local {
-    async fn ask(&self, request: &Request, deadline: Deadline) -> Result<Response, AskError> {
-        let answered = deadline.bound("ask the Raft node", self.0.answer(request.clone())).await;
-        answered.map_err(|expired| AskError::Unanswered(expired.into()))
+impl RequestTarget for Local {
+    async fn send_once(&self, request: &Request, deadline: Deadline) -> Result<Response, AttemptError> {
+        let result = deadline.bound("ask the Raft node", self.0.handle_request(request.clone())).await;
+        result.map_err(|expired| AttemptError::Unanswered(expired.into()))
     }
 }

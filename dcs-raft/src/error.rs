@@ -5,7 +5,7 @@ use dcs_core::{Error, ErrorKind, Fate};
 use crate::STORE;
 use crate::cluster::ClusterError;
 
-/// The store's error for one of the cluster.
+/// Maps a cluster error to a store error, including whether the write may have been applied.
 pub(crate) fn failed(operation: &'static str, error: ClusterError) -> Error {
     let (kind, fate) = match &error {
         ClusterError::NotTaken(_) => (ErrorKind::Unavailable, Fate::NotApplied),
@@ -16,7 +16,7 @@ pub(crate) fn failed(operation: &'static str, error: ClusterError) -> Error {
     Error::new(STORE, operation, kind, fate).because(error)
 }
 
-/// The handle is gone, and nothing was written.
+/// The error for a write that was not applied because the handle has expired or was revoked.
 pub(crate) fn handle_gone(operation: &'static str) -> Error {
     Error::new(STORE, operation, ErrorKind::HandleGone, Fate::NotApplied)
 }
@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_say_what_became_of_the_write() {
+    fn cluster_errors_map_to_kind_and_fate() {
         let cases = [
             (ClusterError::NotTaken("refused".into()), ErrorKind::Unavailable, Fate::NotApplied),
             (ClusterError::NoAnswer("silent".into()), ErrorKind::Unavailable, Fate::Unknown),

@@ -1,4 +1,4 @@
-//! The section `raft`: a node in this process, or a client of other nodes.
+//! Opens the `raft` section, either as a node in this process or as a client of other nodes.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::{Config, Node, NodeHandle, RaftStore, RemoteCluster};
 pub struct RaftFactory;
 
 impl RaftFactory {
-    /// The factory, for [`Registry::with`](dcs_core::registry::Registry::with).
+    /// Creates the factory, for [`Registry::with`](dcs_core::registry::Registry::with).
     pub const fn new() -> Self {
         Self
     }
@@ -69,7 +69,7 @@ impl Factory for RaftFactory {
         Ok(Box::new(RaftBackend { clusters, handle, nodes: Mutex::new(Some(nodes)) }))
     }
 
-    /// Its nodes come and go while it runs.
+    /// Always true: nodes join and leave a running cluster, so different addresses do not imply a different store.
     fn is_same_store(&self, _: &StoreConfig, _: &StoreConfig) -> Result<bool, OpenError> {
         Ok(true)
     }
@@ -79,12 +79,12 @@ impl Factory for RaftFactory {
     }
 }
 
-/// What [`RaftFactory`] opens. [`Store::backend`](dcs_core::registry::Store::backend) returns it.
+/// The backend that [`RaftFactory`] opens. [`Store::backend`](dcs_core::registry::Store::backend) returns it.
 #[derive(Debug)]
 pub struct RaftBackend {
     clusters: KeyValueBackend,
     handle: Option<NodeHandle>,
-    /// `None` once it is closed.
+    /// `None` after the backend is closed.
     nodes: Mutex<Option<Nodes>>,
 }
 
@@ -95,7 +95,7 @@ enum Nodes {
 }
 
 impl RaftBackend {
-    /// The node that this process is, if it is one.
+    /// The node in this process, or `None` if the process is only a client.
     pub fn node(&self) -> Option<NodeHandle> {
         self.handle.clone()
     }

@@ -2,7 +2,7 @@
 //!
 //! The first node uses `data_dir` itself, and each further node a subdirectory named after its address. A file beside the storage
 //! records the address of its node. A node whose address no directory records may have moved, and then takes over an idle directory of
-//! its cluster. That is safe whichever it takes, because a node's identity and its votes are in one locked file.
+//! its cluster. Any such directory is safe to take, because a node's identity and its votes are in one locked file.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -16,22 +16,22 @@ use crate::storage::{OpenError, RedbStorage, Remembered};
 use crate::transport::Address;
 
 /// The file with the `self_addr` of a directory's node.
-const OWNER: &str = "raft.addr";
-/// The beginning of a subdirectory's name.
+const OWNER_FILE: &str = "raft.addr";
+/// The name prefix of a node's subdirectory.
 const PREFIX: &str = "raft-";
 
 /// Opens the storage of the node at `address`, or creates one. Also returns its directory. Blocks.
 pub(crate) fn open(config: &Config, address: &Address) -> Result<(PathBuf, RedbStorage, Remembered), OpenError> {
     let failed = |source: io::Error| OpenError::Io { place: config.data_dir.join(FILE_NAME).display().to_string(), source: source.into() };
     Directory::new(&config.data_dir).ensure().map_err(failed)?;
-    // Nodes that start together choose one after the other.
-    let turn = File::open(&config.data_dir).map_err(failed)?;
-    turn.lock().map_err(failed)?;
+    // The lock makes nodes that start concurrently choose their directories one at a time.
+    let directory_lock = File::open(&config.data_dir).map_err(failed)?;
+    directory_lock.lock().map_err(failed)?;
     let directory = find(config, address);
     if !directory.exists() {
         tracing::info!(
             "`raft.data_dir` holds another node's files, so {address} starts as a new node in {}; if those files are its own, stop it, \
-             remove that subdirectory and write {address} into the `{OWNER}` beside them",
+             remove that subdirectory and write {address} into the `{OWNER_FILE}` beside them",
             directory.display()
         );
     }
@@ -39,12 +39,12 @@ pub(crate) fn open(config: &Config, address: &Address) -> Result<(PathBuf, RedbS
     if owner(&directory) != Some(address.to_string())
         && let Err(error) = record_owner(&directory, address)
     {
-        tracing::warn!("cannot write `{}`: {error}; other nodes cannot share this `raft.data_dir`", directory.join(OWNER).display());
+        tracing::warn!("cannot write `{}`: {error}; other nodes cannot share this `raft.data_dir`", directory.join(OWNER_FILE).display());
     }
     Ok((directory, storage, remembered))
 }
 
-/// The directory of the node at `address`. It may not exist yet. Blocks.
+/// Returns the directory of the node at `address`, which may not exist yet. Performs blocking I/O.
 pub fn find(config: &Config, address: &Address) -> PathBuf {
     let (root, me) = (&config.data_dir, address.to_string());
     let entries = fs::read_dir(root).into_iter().flatten().flatten();
@@ -62,7 +62,7 @@ pub fn find(config: &Config, address: &Address) -> PathBuf {
     for directory in &taken {
         match recovery::inspect(directory) {
             Ok(report) => idle.extend(former_address(&report, config, address, taken.len() > 1).map(|former| (directory, former))),
-            // Earlier versions record no owner and share no directory. If the file is unusable, opening it reports why.
+            // Earlier versions record no owner and share no directory. If the file is unusable, opening it reports the cause.
             Err(_) if owner(directory).is_none() => return directory.clone(),
             Err(RecoveryError::Open(OpenError::InUse { .. }) | RecoveryError::NotFounded { .. } | RecoveryError::NoStorage { .. }) => {}
             Err(error) => tracing::warn!("ignoring the files of another Raft node: {}", dcs_core::chain(&error)),
@@ -115,15 +115,15 @@ fn unused_subdirectory(root: &Path, address: &Address, taken: &[PathBuf]) -> Pat
 }
 
 fn owner(directory: &Path) -> Option<String> {
-    fs::read_to_string(directory.join(OWNER)).ok().map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
+    fs::read_to_string(directory.join(OWNER_FILE)).ok().map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
 }
 
 fn record_owner(directory: &Path, address: &Address) -> io::Result<()> {
-    let new = directory.join(format!("{OWNER}.new"));
+    let new = directory.join(format!("{OWNER_FILE}.new"));
     let mut file = File::create(&new)?;
     writeln!(file, "{address}")?;
     file.sync_all()?;
-    fs::rename(new, directory.join(OWNER))?;
+    fs::rename(new, directory.join(OWNER_FILE))?;
     File::open(directory)?.sync_all()
 }
 
@@ -143,7 +143,7 @@ mod tests {
         open(&config, config.self_addr.as_ref().unwrap()).map(|(_, storage, remembered)| (storage, remembered.id))
     }
 
-    /// Founds a cluster of the ports 1 to 3, of which the first `local` share `root`. Returns their IDs; all are stopped.
+    /// Founds a cluster on ports 1 to 3, of which the first `local` nodes share `root`. Stops these nodes and returns their ids.
     fn cluster(root: &Path, local: u16) -> Vec<NodeId> {
         let nodes: Vec<_> = (1..=local).map(|port| start(root, port, &[1, 2, 3]).unwrap()).collect();
         let id = |index: usize| nodes.get(index).map_or(NodeId(index as u64), |(_, id)| *id);
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_share_a_directory_find_their_own_storage_in_any_order() {
+    fn shared_data_dir_resolves_in_any_start_order() {
         let root = tempfile::tempdir().unwrap();
         let ids = cluster(root.path(), 3);
         let running: Vec<_> = [3, 1, 2].map(|port| start(root.path(), port, &[1, 2, 3]).unwrap()).into();
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_on_another_port_keeps_its_identity() {
+    fn node_keeps_identity_after_port_change() {
         let root = tempfile::tempdir().unwrap();
         let ids = cluster(root.path(), 3);
         assert_eq!(start(root.path(), 9, &[1, 3]).unwrap().1, ids[1], "the only one that is not a partner");
@@ -171,8 +171,9 @@ mod tests {
         assert_eq!(start(root.path(), 8, &[1, 3, 9]).unwrap().1, ids[2], "the only idle one, although it is still listed");
     }
 
+    /// The existing storage belongs to a stopped partner, or to a node of another cluster.
     #[test]
-    fn a_new_node_leaves_the_storage_of_a_stopped_partner_or_of_another_cluster_alone() {
+    fn new_node_does_not_adopt_foreign_storage() {
         for (port, partners) in [(2, [1, 3]), (11, [12, 13])] {
             let root = tempfile::tempdir().unwrap();
             let first = cluster(root.path(), 1)[0];
@@ -182,11 +183,11 @@ mod tests {
     }
 
     #[test]
-    fn storage_without_a_recorded_owner_opens_as_before() {
+    fn storage_without_owner_file_still_opens() {
         for port in [1, 9] {
             let root = tempfile::tempdir().unwrap();
             let first = cluster(root.path(), 1)[0];
-            fs::remove_file(root.path().join(OWNER)).unwrap();
+            fs::remove_file(root.path().join(OWNER_FILE)).unwrap();
             let running = RedbStorage::open(root.path()).unwrap();
             assert!(matches!(start(root.path(), port, &[1, 2, 3]), Err(OpenError::InUse { .. })));
             drop(running);
@@ -195,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_with_another_members_former_address_keeps_its_storage() {
+    fn host_keeps_storage_after_taking_another_members_address() {
         for absent in [false, true] {
             let root = tempfile::tempdir().unwrap();
             let (mut storage, id) = start(root.path(), 1, &[]).unwrap();

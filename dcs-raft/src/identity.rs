@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// One node with one set of files. A node that lost its files comes back under another id, so that a vote it may have
-/// given and forgotten is never given twice.
+/// Identifies one node with one set of files. A node that lost its files rejoins under a new id, so it cannot vote a second time in
+/// a term whose vote it has lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
@@ -15,8 +15,8 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// The nodes that were founded together, and those that joined them. Chosen at random when a cluster is founded: nodes
-/// of two clusters never talk to each other, whatever their addresses are.
+/// Identifies a cluster: its founding nodes and all nodes that joined later. The id is chosen at random at founding, and nodes with
+/// different cluster ids reject each other's peer connections, whatever their addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u128);
 
@@ -26,17 +26,17 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// One proposal of one client. Sent as often as it takes; applied once.
+/// Identifies one proposal of one client. The client may send the proposal repeatedly; the cluster applies it at most once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ProposalId {
-    /// The client: chosen at random when it is made.
+    /// The client id, chosen at random when the client is created.
     pub client: u64,
-    /// Which of its proposals, counted from one. A client has at most [`ProposalId::WINDOW`] under way at once, and none
-    /// of them is further than that behind the latest: whatever is, it has given up, and it will not be applied.
+    /// The client's sequence number, starting at one. A client's proposals in flight are all within [`ProposalId::WINDOW`] of its
+    /// latest number. An older proposal counts as abandoned and is never applied.
     pub number: u64,
 }
 
 impl ProposalId {
-    /// How many proposals of one client are remembered.
+    /// The deduplication window: the number of proposals that the nodes track per client.
     pub const WINDOW: usize = 64;
 }

@@ -1,10 +1,10 @@
 //! The handle (lease) to which this client's member key and leader key are bound.
 //!
 //! ```text
-//!            granted                refreshed, alone or in one transaction with the lock
-//!   none ───────────────► held ────────────────────────────────────► held, counted from before it was sent
-//!    ▲                     │ "the handle is gone"
-//!    └─────────────────────┘ (a changed ttl replaces the handle; the old one ends by itself)
+//!            granted          refreshed, alone or in one transaction with the lock
+//!   none ───────────────► held ────────────────────────────────────► held, counted from before the request was sent
+//!    ▲                     │ expired or revoked
+//!    └─────────────────────┘ (a changed ttl replaces the handle; the old one expires)
 //! ```
 //!
 //! This module only holds the state; `store.rs` sends the requests.
@@ -17,9 +17,9 @@ use dcs_core::{Clock, Handle, LeaderLease, Moment, Timing};
 
 use crate::command::Operation;
 
-/// Remembers the handle and the last proof of its life.
+/// Tracks the current handle and the time of its last confirmed refresh.
 #[derive(Debug)]
-pub(crate) struct Keeper {
+pub(crate) struct LeaseTracker {
     clock: Arc<dyn Clock>,
     slot: Mutex<Slot>,
 }
@@ -30,13 +30,13 @@ struct Slot {
     held: Option<Held>,
 }
 
-/// A handle that was alive.
+/// A handle that the cluster granted, with its last confirmed lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Held {
     pub(crate) id: u64,
-    /// How long it lives without being refreshed, as this client counts.
+    /// The time to live without a refresh, as this client counts it.
     ttl: Duration,
-    /// Until when it certainly lives.
+    /// The period during which the handle is guaranteed not to expire.
     pub(crate) lease: LeaderLease,
 }
 
@@ -46,31 +46,31 @@ impl Held {
     }
 }
 
-/// A handle as the contract names it.
+/// Converts a handle number to the id type of `dcs-core`.
 pub(crate) fn handle_id(handle: u64) -> HandleId {
     HandleId::new(handle.to_string())
 }
 
-/// The operation that makes a handle for leases of `ttl`.
+/// Builds the operation that creates a handle for leases of `ttl`.
 ///
-/// The log clock counts whole milliseconds. What it cuts off from the time of the grant must not end the handle before
-/// the lease ends that is counted from before it was sent: so the handle lives one longer.
+/// The log clock truncates the time of the grant to whole milliseconds. The handle gets one extra millisecond, so that it never
+/// expires before the client's lease, which is counted from before the request was sent.
 pub(crate) fn grant(ttl: Duration) -> Operation {
     let milliseconds = ttl.as_nanos().div_ceil(1_000_000).saturating_add(1);
     Operation::Grant { ttl_ms: u64::try_from(milliseconds).unwrap_or(u64::MAX) }
 }
 
-impl Keeper {
+impl LeaseTracker {
     pub(crate) fn new(timing: Timing, clock: Arc<dyn Clock>) -> Self {
         Self { clock, slot: Mutex::new(Slot { timing, held: None }) }
     }
 
     fn slot(&self) -> MutexGuard<'_, Slot> {
-        // Nothing panics while it is held.
+        // No code panics while holding this lock.
         self.slot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What a request that is sent now proves is counted from here.
+    /// The clock on which leases are measured.
     pub(crate) fn clock(&self) -> Arc<dyn Clock> {
         Arc::clone(&self.clock)
     }
@@ -87,29 +87,29 @@ impl Keeper {
         self.slot().timing = timing;
     }
 
-    /// The handle, as last proved. It may have another lifetime than is wanted now.
+    /// The current handle, as last confirmed. Its ttl may differ from the configured ttl.
     pub(crate) fn held(&self) -> Option<Held> {
         self.slot().held
     }
 
-    /// The handle, if it has the lifetime that is wanted now.
+    /// The current handle, if its ttl matches the configured ttl.
     pub(crate) fn usable(&self) -> Option<Held> {
         let slot = self.slot();
         slot.held.filter(|held| held.ttl == slot.timing.ttl)
     }
 
-    /// The handle, if it is usable and was proved less than `loop_wait` ago.
+    /// The current handle, if it is usable and was confirmed less than `loop_wait` ago.
     pub(crate) fn fresh(&self) -> Option<Held> {
         let loop_wait = self.timing().loop_wait;
         self.usable().filter(|held| self.now() - held.lease.sent_at() < loop_wait)
     }
 
-    /// A request that was sent at `sent_at` made handle `id`, with leases of `ttl`, in the place of `before`.
+    /// Records that a request sent at `sent_at` created handle `id` with `ttl`, replacing `before`. Returns the handle to use.
     pub(crate) fn granted(&self, before: Option<Held>, id: u64, ttl: Duration, sent_at: Moment) -> Held {
         let new = Held { id, ttl, lease: LeaderLease::granted(sent_at, ttl) };
         let mut slot = self.slot();
         match slot.held {
-            // Another task was faster. Keys must not hang on two handles; ours ends unused.
+            // Another task got a handle first. All keys must share one handle, so the new one expires unused.
             Some(other) if Some(other.id) != before.map(|held| held.id) && other.ttl == ttl => other,
             _ => {
                 slot.held = Some(new);
@@ -119,21 +119,21 @@ impl Keeper {
         }
     }
 
-    /// A request that was sent at `sent_at` refreshed `held`.
-    pub(crate) fn proved(&self, held: Held, sent_at: Moment) -> Held {
-        let proved = Held { lease: LeaderLease::granted(sent_at, held.ttl), ..held };
+    /// Records that a request sent at `sent_at` refreshed `held`.
+    pub(crate) fn refreshed(&self, held: Held, sent_at: Moment) -> Held {
+        let refreshed = Held { lease: LeaderLease::granted(sent_at, held.ttl), ..held };
         let mut slot = self.slot();
-        // Answers may come out of order.
+        // Responses may arrive out of order.
         if let Some(current) = &mut slot.held
             && current.id == held.id
             && current.lease.sent_at() <= sent_at
         {
-            *current = proved;
+            *current = refreshed;
         }
-        proved
+        refreshed
     }
 
-    /// The cluster said that handle `id` does not exist.
+    /// Discards handle `id`, which no longer exists in the cluster.
     pub(crate) fn forget(&self, id: u64) {
         let mut slot = self.slot();
         if slot.held.is_some_and(|held| held.id == id) {

@@ -1,7 +1,7 @@
 //! Decides whether a node without a cluster founds one, joins one or waits.
 //!
 //! Nodes are counted by id, so a node that is configured under several addresses counts once. The node with the smallest
-//! `self_addr` founds the cluster, once a majority answers and none of them has a cluster. A partner that does not answer
+//! `self_addr` founds the cluster, once a majority responds and none of them has a cluster. A partner that does not respond
 //! becomes a voter under a placeholder id, which it takes over when it starts.
 //!
 //! Two founders cannot produce two working clusters: each foundation needs a majority of all nodes, and a node holds one
@@ -18,14 +18,14 @@ use crate::transport::Endpoint;
 #[derive(Clone, Debug)]
 pub(crate) struct Probe {
     pub(crate) endpoint: Endpoint,
-    pub(crate) answer: Option<Partner>,
+    pub(crate) response: Option<Partner>,
 }
 
-/// A node that answered.
+/// A node that responded to the query.
 #[derive(Clone, Debug)]
 pub(crate) struct Partner {
     pub(crate) identity: Identity,
-    /// Whether it reported a term above zero: its cluster has reached a majority at least once.
+    /// Whether the node reported a term above zero, which means that its cluster has reached a majority at least once.
     pub(crate) has_elected: bool,
 }
 
@@ -34,24 +34,24 @@ pub(crate) struct Partner {
 pub(crate) struct Roster {
     id: NodeId,
     address: String,
-    /// The other nodes that answered.
+    /// The other nodes that responded.
     partners: Vec<Partner>,
-    /// The nodes that did not answer.
+    /// The nodes that did not respond.
     missing: Vec<Endpoint>,
     /// The missing node that is expected to found the cluster, if any.
     missing_founder: Option<String>,
-    /// A configuration mistake that prevents telling two nodes apart.
+    /// A configuration mistake that makes two nodes indistinguishable.
     conflict: Option<String>,
 }
 
-/// What a node without a cluster does next.
+/// The next action of a node without a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// It founds a cluster of these addresses; the nodes that answered have an id.
+    /// Found a cluster of these addresses. Only the nodes that responded have an id.
     Found(Vec<(String, Option<NodeId>)>),
-    /// It asks the node at this address to add it.
+    /// Send a join request to the node at this address.
     JoinThrough(String),
-    /// It waits, for the reason given.
+    /// Wait, for the given reason.
     Wait(String),
 }
 
@@ -59,11 +59,11 @@ impl Roster {
     /// Groups the probes of node `id`, whose `self_addr` is `own`, by node.
     pub(crate) fn new(id: NodeId, own: Endpoint, probes: Vec<Probe>) -> Self {
         let address = own.to_string();
-        let (mut partners, mut silent, mut reached) = (Vec::<Partner>::new(), Vec::new(), vec![own.clone()]);
+        let (mut partners, mut unreachable, mut reached) = (Vec::<Partner>::new(), Vec::new(), vec![own.clone()]);
         let (mut spellings_differ, mut conflict) = (false, None);
-        for Probe { endpoint, answer } in probes {
-            let Some(partner) = answer else {
-                silent.push(endpoint);
+        for Probe { endpoint, response } in probes {
+            let Some(partner) = response else {
+                unreachable.push(endpoint);
                 continue;
             };
             spellings_differ |= endpoint.to_string() != partner.identity.address;
@@ -78,11 +78,11 @@ impl Roster {
             }
         }
         // The most specific addresses come first, so that a name with several hosts behind it does not merge those hosts.
-        silent.sort_by_key(|endpoint| (endpoint.sockets().is_empty(), endpoint.sockets().len(), endpoint.to_string()));
+        unreachable.sort_by_key(|endpoint| (endpoint.sockets().is_empty(), endpoint.sockets().len(), endpoint.to_string()));
         let mut missing: Vec<Endpoint> = Vec::new();
-        for (position, endpoint) in silent.iter().enumerate() {
+        for (position, endpoint) in unreachable.iter().enumerate() {
             let is_counted = endpoint.is_loopback_alias_of(&own)
-                || reached.iter().chain(&silent[..position]).any(|counted| endpoint.covers(counted))
+                || reached.iter().chain(&unreachable[..position]).any(|counted| endpoint.covers(counted))
                 || partners.iter().any(|partner| partner.identity.address == endpoint.to_string());
             if !is_counted {
                 missing.push(endpoint.clone());
@@ -100,7 +100,7 @@ impl Roster {
         Self { id, address, partners, missing_founder: missing_founder.map(Endpoint::to_string), missing, conflict }
     }
 
-    /// The other nodes that answered.
+    /// The other nodes that responded.
     pub(crate) fn partners(&self) -> &[Partner] {
         &self.partners
     }
@@ -110,7 +110,7 @@ impl Roster {
         1 + self.partners.len() + self.missing.len()
     }
 
-    /// Whether this node and those that answered are a majority.
+    /// Whether this node and the nodes that responded form a majority.
     pub(crate) fn has_majority(&self) -> bool {
         1 + self.partners.len() > self.missing.len()
     }
@@ -122,8 +122,8 @@ impl Roster {
         members.min_by_key(|partner| (!partner.has_elected, partner.identity.cluster))
     }
 
-    /// The next step. With `patient` the founder also waits for missing nodes that it does not need for a majority.
-    pub(crate) fn next_step(&self, patient: bool) -> Step {
+    /// Decides the next step. With `wait_for_all`, the founder also waits for missing nodes that it does not need for a majority.
+    pub(crate) fn next_step(&self, wait_for_all: bool) -> Step {
         if let Some(member) = self.preferred() {
             return Step::JoinThrough(member.identity.address.clone());
         }
@@ -142,7 +142,7 @@ impl Roster {
             return wait_for(founder, "is waiting for a majority of its partners");
         }
         let missing: Vec<String> = self.missing.iter().map(Endpoint::to_string).collect();
-        if !self.has_majority() || (patient && !missing.is_empty()) {
+        if !self.has_majority() || (wait_for_all && !missing.is_empty()) {
             return Step::Wait(format!(
                 "there is no cluster yet; this node founds it once all nodes are reachable, or a majority for a few seconds: {} \
                  of {} are reachable, missing: {}",
@@ -155,12 +155,12 @@ impl Roster {
         Step::Found(nodes.into_iter().collect())
     }
 
-    /// The configuration mistake that prevents telling two nodes apart, if there is one.
+    /// The configuration mistake that makes two nodes indistinguishable, if there is one.
     pub(crate) fn conflict(&self) -> Option<&str> {
         self.conflict.as_deref()
     }
 
-    /// Why a node that has neither voted nor stored an entry should not keep or accept `foundation`.
+    /// The reason, if any, why a node that has neither voted nor stored an entry should not keep or accept `foundation`.
     pub(crate) fn objection(&self, foundation: &Foundation) -> Option<String> {
         let cluster = Some(foundation.cluster);
         if self.partners.iter().any(|partner| partner.has_elected && partner.identity.cluster == cluster) {
@@ -172,7 +172,7 @@ impl Roster {
         if let Some(rival) = self.preferred().filter(|rival| rival.has_elected || rival.identity.cluster < cluster) {
             return Some(format!("{} belongs to another cluster", rival.identity.address));
         }
-        // Changing a member needs a leader, and a leader may need that member.
+        // Updating a member's id or address needs a leader, and electing a leader may need that member.
         let mut nodes =
             self.partners.iter().map(|partner| (partner.identity.id, &partner.identity.address)).chain([(self.id, &self.address)]);
         let changed = nodes.find(|(id, address)| {
@@ -193,14 +193,14 @@ fn describe_conflict(known: (NodeId, &String), new: (NodeId, &String)) -> String
     }
 }
 
-/// Why a cluster with this foundation can never elect a leader. Earlier versions wrote such foundations when
-/// `partner_addrs` and `self_addr` spelled a node differently.
+/// The reason, if any, why a cluster with this foundation can never elect a leader. Earlier versions wrote such foundations when
+/// `partner_addrs` and `self_addr` spelled a node's address differently.
 pub(crate) fn defect(foundation: &Foundation) -> Option<String> {
     let (placeholders, all) = (foundation.members.iter().filter(|member| member.absent).count(), foundation.members.len());
     (placeholders * 2 >= all).then(|| format!("{placeholders} of its {all} voters are placeholders, so it can never elect a leader"))
 }
 
-/// The foundation of a cluster of these nodes. Those without an id get a placeholder.
+/// Builds the foundation of a cluster of `nodes`. A node without an id gets a placeholder id.
 pub(crate) fn foundation(cluster: ClusterId, nodes: Vec<(String, Option<NodeId>)>, mut placeholder: impl FnMut() -> NodeId) -> Foundation {
     let members =
         nodes.into_iter().map(|(address, id)| Member { absent: id.is_none(), id: id.unwrap_or_else(&mut placeholder), address }).collect();

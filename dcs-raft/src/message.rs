@@ -7,29 +7,29 @@ use crate::command::{Foundation, Reply, StoredKey, Transaction};
 use crate::identity::{ClusterId, NodeId, ProposalId};
 use crate::status::Status;
 
-/// What a node sends to another one. Nothing is answered on the same connection: an answer is a frame on the way back.
+/// A message from one node to another. Peer connections are one-way, so a response travels as a frame on the reverse connection.
 /// Frames may be lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerFrame {
     /// A message of the Raft protocol.
     Raft(RaftMessage),
-    /// A request that only the leader can serve, from a node that is not.
+    /// A request that only the leader can serve, forwarded by a node that is not the leader.
     Forward {
-        /// What the answer will carry.
+        /// The correlation token, which the response repeats.
         token: u64,
-        /// The request.
+        /// The forwarded request.
         request: Request,
     },
-    /// The answer to a forwarded request.
+    /// The response to a forwarded request.
     Answer {
-        /// That of the request.
+        /// The token of the forwarded request.
         token: u64,
-        /// The answer.
+        /// The leader's response.
         response: Response,
     },
 }
 
-/// A message of the Raft protocol; the fields are those of the protocol, and only `node` gives them meaning.
+/// A message of the Raft protocol. The fields mirror the protocol's, and only the `node` module interprets them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the names are those of the Raft protocol")]
 pub struct RaftMessage {
@@ -53,56 +53,56 @@ pub struct RaftMessage {
 /// An entry of the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEntry {
-    /// Its place, counted from one.
+    /// The position in the log, starting at one.
     pub index: u64,
-    /// The term of the leader that took it.
+    /// The term of the leader that appended the entry.
     pub term: u64,
-    /// What kind of entry it is; only `node` gives it meaning.
+    /// The entry type. Only the `node` module interprets it.
     pub kind: u8,
-    /// What it holds.
+    /// The payload: an encoded record, or a configuration change.
     pub data: Vec<u8>,
-    /// What goes with it.
+    /// The encoded record that accompanies a configuration change.
     pub context: Vec<u8>,
 }
 
-/// The configuration of voters. Only `node` gives it meaning.
+/// The Raft configuration: voters and learners. Only the `node` module interprets it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Configuration {
-    /// Who votes.
+    /// The ids of the voters.
     pub voters: Vec<u64>,
-    /// Who receives the log and does not vote.
+    /// The ids of the nodes that receive the log but do not vote.
     pub learners: Vec<u64>,
-    /// Who also has to agree while the configuration changes.
+    /// The previous voters, whose majority is also required during a joint configuration.
     pub voters_outgoing: Vec<u64>,
-    /// Who becomes a learner when the change is over.
+    /// The voters that become learners when the joint configuration ends.
     pub learners_next: Vec<u64>,
-    /// Whether the change ends by itself.
+    /// Whether the leader ends the joint configuration automatically.
     pub auto_leave: bool,
 }
 
-/// The state as of some entry, in place of the log up to there.
+/// A snapshot of the state, which replaces the log up to its index.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotData {
-    /// The last entry that is in it.
+    /// The index of the last entry that the snapshot includes.
     pub index: u64,
     /// The term of that entry.
     pub term: u64,
     /// The configuration of voters after that entry.
     pub configuration: Configuration,
-    /// The state, as `state` encodes it.
+    /// The state, as encoded by the `state` module.
     pub state: Vec<u8>,
 }
 
-/// The first thing that is said on a connection, after it was made safe.
+/// The first message on a connection, sent after the security handshake.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Hello {
     /// A node that will send [`PeerFrame`]s.
     Peer {
-        /// Who it is.
+        /// The sender's node id.
         from: NodeId,
-        /// Where it is reached.
+        /// The sender's advertised address.
         address: String,
-        /// Whom it wants to talk to.
+        /// The id of the node that the sender expects to reach.
         to: NodeId,
         /// The cluster that both belong to.
         cluster: ClusterId,
@@ -111,7 +111,7 @@ pub enum Hello {
     Client,
 }
 
-/// The answer to a [`Hello`].
+/// The response to a [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Welcome {
     /// The connection is accepted.
@@ -120,44 +120,44 @@ pub enum Welcome {
     Refused(String),
 }
 
-/// What a client can ask.
+/// A request from a client to a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Who are you? Answered by every node, also one that has no cluster.
+    /// Requests the node's identity. Every node responds, even one without a cluster.
     Discover,
-    /// Apply this.
+    /// Proposes a transaction.
     Propose {
-        /// Whose it is. The same proposal may come several times, by several ways.
+        /// The id for deduplication. The same proposal may arrive several times, through different nodes.
         proposal: ProposalId,
-        /// What is to be done.
+        /// The transaction to apply.
         transaction: Transaction,
     },
-    /// Every key that begins with the prefix, with every write in it that was acknowledged before this was sent.
+    /// Reads every key under the prefix. The result includes every write that was acknowledged before the request was sent.
     Read {
-        /// The prefix.
+        /// The prefix of the keys to read.
         prefix: String,
     },
-    /// Which keys under the prefix changed after this cursor? Answered when something has, or when the time is over.
+    /// Waits for changes under the prefix after a cursor. The node responds at the first change or at the timeout.
     Wait {
-        /// The prefix.
+        /// The prefix of the keys to watch.
         prefix: String,
-        /// The last index that the client knows of.
+        /// The cursor: the last log index that the client has seen.
         after: u64,
-        /// The longest to wait.
+        /// The timeout of the wait.
         milliseconds: u64,
     },
-    /// How are you?
+    /// Requests the node's status.
     Status,
-    /// A node that has no cluster asks to be part of this one.
+    /// Adds a node to this cluster, or updates the address of a member.
     Join {
-        /// Who it is.
+        /// The id of the joining node.
         id: NodeId,
-        /// Where it is reached.
+        /// The advertised address of the joining node.
         address: String,
     },
-    /// An operator removes a node.
+    /// Removes a member, at an operator's request.
     Remove {
-        /// Where it was reached.
+        /// The address of the member to remove.
         address: String,
     },
     /// Transfers Raft leadership.
@@ -167,27 +167,27 @@ pub enum Request {
     },
 }
 
-/// What is answered.
+/// A node's response to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
-    /// Who this node is.
+    /// The identity of the responding node.
     Identity(Identity),
     /// A transaction was applied.
     Applied(Reply),
-    /// What was read.
+    /// The result of a read.
     Keys {
-        /// The keys.
+        /// The keys under the requested prefix.
         keys: Vec<StoredKey>,
-        /// Every change up to here is in them.
+        /// The keys reflect every change up to this log index.
         index: u64,
     },
-    /// What changed.
+    /// The result of a wait.
     Changes(ChangedKeys),
-    /// How this node is.
+    /// The status of the responding node.
     Status(Box<Status>),
-    /// A node was added: this is what its cluster began with.
+    /// The joining node is a member. Carries the foundation of the cluster.
     Joined(Foundation),
-    /// It was done.
+    /// The removal was applied, or the leadership transfer was started.
     Done,
     /// The request was not and will not be applied. The text gives the reason and a hint.
     Refused(String),
@@ -195,50 +195,50 @@ pub enum Response {
     Unknown(String),
 }
 
-/// Who a node is.
+/// A node's identity, as returned by [`Request::Discover`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The node.
+    /// The node id.
     pub id: NodeId,
-    /// Where it is reached.
+    /// The node's advertised address.
     pub address: String,
-    /// Its cluster, if it has one.
+    /// The node's cluster, if it belongs to one.
     pub cluster: Option<ClusterId>,
-    /// The members of its cluster that it knows of.
+    /// The addresses in the node's member list.
     pub members: Vec<String>,
-    /// What it would found or join a cluster with, if it has none.
+    /// The configured partners, with which a node without a cluster founds or joins one.
     pub partners: Vec<String>,
 }
 
-/// Which keys changed.
+/// The keys that changed after a cursor.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedKeys {
     /// The keys, oldest change first.
     pub keys: Vec<ChangedKey>,
-    /// The cursor was too far back: more may have changed than is named.
+    /// The cursor is older than the change log, so `keys` may omit changes.
     pub incomplete: bool,
-    /// The last index that is in this answer.
+    /// The last log index that this response covers, and the cursor for the next wait.
     pub index: u64,
 }
 
 /// One changed key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedKey {
-    /// The key.
+    /// The full key name.
     pub key: String,
-    /// The entry that changed it.
+    /// The index of the entry that changed the key.
     pub index: u64,
-    /// What happened to it.
+    /// The kind of change.
     pub kind: ChangedHow,
 }
 
-/// What happened to a key.
+/// The kind of change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChangedHow {
-    /// It did not exist before.
+    /// The key did not exist before.
     Created,
-    /// It was written again.
+    /// An existing key was overwritten.
     Written,
-    /// It was deleted, or its handle ended.
+    /// The key was deleted, or its handle expired or was revoked.
     Deleted,
 }

@@ -2,33 +2,33 @@
 
 use crate::command::Record;
 
-/// The version that is written.
+/// The format version that this program writes.
 const VERSION: u8 = 1;
 
-/// An entry of the log that cannot be read.
+/// A log entry cannot be decoded.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// It has a version that this program does not know.
+    /// The entry has a version that this program does not support.
     #[error("it has version {found}; this program supports version {VERSION}")]
     Version {
         /// The version of the entry.
         found: u8,
     },
-    /// It is not what it claims to be.
+    /// The entry's bytes are not a valid record.
     #[error("it is damaged: {0}")]
     Damaged(String),
 }
 
-/// The bytes of a record.
+/// Encodes a record, prefixed with the format version.
 pub fn encode(record: &Record) -> Vec<u8> {
     postcard::to_extend(record, vec![VERSION]).expect("a record has no part that postcard cannot write, and memory grows")
 }
 
-/// The record in some bytes.
+/// Decodes a record.
 ///
 /// # Errors
 ///
-/// They are of another version, or damaged.
+/// The bytes have an unsupported version or are damaged.
 pub fn decode(bytes: &[u8]) -> Result<Record, RecordError> {
     match bytes.split_first() {
         Some((&VERSION, rest)) => postcard::from_bytes(rest).map_err(|error| RecordError::Damaged(error.to_string())),
@@ -37,7 +37,7 @@ pub fn decode(bytes: &[u8]) -> Result<Record, RecordError> {
     }
 }
 
-/// The time of the record in some bytes, if there is one.
+/// The log clock time of an encoded record. `None` if the record cannot be decoded.
 pub(crate) fn time_of(bytes: &[u8]) -> Option<u64> {
     decode(bytes).ok().map(|record| record.time_ms)
 }

@@ -1,11 +1,11 @@
 //! Forms a new cluster from one node's files after a permanent loss of quorum.
 //!
-//! Only a majority knows every acknowledged write. Recovery loses the entries that this node did not receive, and commits those it did,
+//! Only a majority holds every acknowledged write. Recovery loses the entries that this node did not receive, and commits those it did,
 //! even if they were never acknowledged. It is therefore never automatic: an operator runs it on one stopped node after reading the
 //! [`Report`].
 //!
 //! ```text
-//!   old log   1 ─────── commit ─────── last              what others may have had: lost
+//!   old log   1 ─────── commit ─────── last              later entries on other nodes: lost
 //!                │ all of it is applied  │
 //!   new log      └───────────────────────┴──── gap ───► one snapshot, another cluster, one member
 //! ```
@@ -33,39 +33,39 @@ use crate::storage::medium::{Directory, Medium};
 use crate::storage::{HardState, OpenError, RedbStorage, Remembered, WriteError};
 use crate::transport::Address;
 
-/// How far behind the end of the old log the new one begins: more entries than others can have had beyond it. At a hundred a
-/// second that is a third of a year.
+/// The index gap between the end of the old log and the start of the new one. It exceeds the number of entries that other nodes can be
+/// ahead: at 100 entries per second, it covers a third of a year.
 pub(crate) const GAP: u64 = 1_000_000_000;
 
-/// What a stopped node has.
+/// A summary of a stopped node's storage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// The file.
+    /// The path of the storage file.
     pub place: String,
-    /// The node.
+    /// The node id.
     pub node: NodeId,
-    /// Its cluster.
+    /// The id of the node's cluster.
     pub cluster: ClusterId,
-    /// The members, as of the end of its log.
+    /// The members, as of the end of the node's log.
     pub members: Vec<Member>,
-    /// The term that it has seen.
+    /// The latest term that the node has seen.
     pub term: u64,
-    /// The last entry of its log: whatever came after it may be lost.
+    /// The index of the last entry in the node's log. A recovery loses any later entries.
     pub last_index: u64,
     /// The last entry known to be committed. Later entries may have been acknowledged, or discarded by the other nodes.
     pub commit: u64,
-    /// The last entry that is in its snapshot.
+    /// The index of the last entry that the node's snapshot includes.
     pub snapshot_index: u64,
-    /// The log clock at the end of its log, in milliseconds.
+    /// The log clock at the end of the node's log, in milliseconds.
     pub clock_ms: u64,
-    /// How many keys there are at the end of its log.
+    /// The number of keys at the end of the node's log.
     pub keys: usize,
-    /// Where the storage of the old cluster was kept, after a new one was formed.
+    /// The path at which the old storage was preserved. Set only after a new cluster was formed.
     pub kept: Option<String>,
 }
 
 impl Report {
-    /// What a recovery from this node may lose, for the operator.
+    /// Describes for the operator which data a recovery from this node may lose.
     pub fn what_may_be_lost(&self) -> Vec<String> {
         let others = self.members.iter().filter(|member| member.id != self.node).map(|member| member.address.as_str());
         let others: Vec<&str> = others.collect();
@@ -88,70 +88,70 @@ impl Report {
     }
 }
 
-/// A new cluster was not formed.
+/// Inspection or recovery failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
-    /// There is nothing to recover.
+    /// The data directory has no storage file.
     #[error("there is no Raft storage `{place}`\n\nhint: check `raft.data_dir`")]
     NoStorage {
-        /// Where it should be.
+        /// The expected path of the storage file.
         place: String,
     },
     /// The node has never been part of a cluster.
     #[error("the Raft storage `{place}` belongs to no cluster yet: it holds nothing")]
     NotFounded {
-        /// The file.
+        /// The path of the storage file.
         place: String,
     },
-    /// It cannot be opened; a running node, for instance, has it open.
+    /// The storage cannot be opened, for example because a running node has locked it.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// What is in it cannot be read.
+    /// The snapshot or a log entry cannot be decoded.
     #[error(transparent)]
     Unreadable(#[from] ReplicaError),
-    /// The new one was not written. Unless the medium is broken the old one is still in its place; [`inspect`] tells.
+    /// Writing the new storage failed. Unless the disk is faulty, the old storage is still in place; [`inspect`] shows which one is.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
 
-/// Looks at what a stopped node has in its data directory.
+/// Summarizes the storage in the data directory of a stopped node.
 ///
 /// # Errors
 ///
-/// There is nothing, it cannot be read, or the node is running.
+/// The storage is missing or unreadable, or the node is running.
 pub fn inspect(data_dir: &Path) -> Result<Report, RecoveryError> {
-    Ok(Old::open(Box::new(Directory::new(data_dir)))?.report)
+    Ok(OldStorage::open(Box::new(Directory::new(data_dir)))?.report)
 }
 
-/// Forms a new cluster from what a stopped node has in its data directory, with this node as its only member, reached at
-/// `self_addr`. Others join it once they are started without their old files. The old storage is kept beside the new one:
-/// the report, which is that of the old storage, says where.
+/// Forms a new cluster from the data directory of a stopped node. That node becomes the only member, at `self_addr`. The other
+/// nodes join once they are started without their old files. The old storage is preserved beside the new one; the returned report
+/// describes the old storage and gives its path.
 ///
-/// It happens as a whole or not at all, even if the power fails meanwhile.
+/// The operation is atomic, even across a power failure.
 ///
 /// # Errors
 ///
-/// There is nothing to begin with, the node is running, or the new storage was not written.
+/// The storage is missing or unreadable, the node is running, or writing the new storage failed.
 pub fn form_new_cluster(data_dir: &Path, self_addr: &Address) -> Result<Report, RecoveryError> {
     form_on(Box::new(Directory::new(data_dir)), self_addr, ClusterId(fastrand::u128(..)))
 }
 
 fn form_on(medium: Box<dyn Medium>, self_addr: &Address, cluster: ClusterId) -> Result<Report, RecoveryError> {
-    let old = Old::open(medium)?;
+    let old = OldStorage::open(medium)?;
     let member = Member { id: old.report.node, address: self_addr.to_string(), absent: false };
     let new = old.as_new_cluster(&Foundation { cluster, members: vec![member] });
     let kept = old.storage.replace_with(&new)?;
     Ok(Report { kept: Some(kept), ..old.report })
 }
 
-/// What there is, locked as long as this lives.
-struct Old {
+/// The existing storage and its contents. The file stays locked until this value is dropped.
+struct OldStorage {
     storage: RedbStorage,
     report: Report,
     state: State,
 }
 
-impl Old {
+impl OldStorage {
     fn open(medium: Box<dyn Medium>) -> Result<Self, RecoveryError> {
         let place = medium.place();
         let Some((storage, remembered)) = RedbStorage::open_if_there(medium)? else {
@@ -180,7 +180,7 @@ impl Old {
         let index = self.report.last_index.saturating_add(GAP);
         let configuration = Configuration { voters: vec![self.report.node.0], ..Configuration::default() };
         let state = self.state.clone().founded_anew(foundation, index).encode();
-        // No entry has a higher term than its node has seen.
+        // No entry has a higher term than the node's current term.
         let term = self.report.term.max(1);
         Remembered {
             id: self.report.node,
@@ -192,7 +192,7 @@ impl Old {
     }
 }
 
-/// The state with everything that is in the log, whether it is known to be committed or not.
+/// Rebuilds the state from the snapshot and the whole log, including entries that are not known to be committed.
 fn state_of(remembered: &Remembered, foundation: &Foundation) -> Result<State, ReplicaError> {
     let mut state = match &remembered.snapshot {
         Some(snapshot) => State::decode(&snapshot.state).map_err(|source| ReplicaError::Snapshot { index: snapshot.index, source })?,

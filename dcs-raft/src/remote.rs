@@ -7,88 +7,88 @@ use async_trait::async_trait;
 use dcs_core::Deadline;
 use tokio::sync::OnceCell;
 
-use crate::client::{Ask, AskError, Client};
+use crate::client::{AttemptError, Client, RequestTarget};
 use crate::cluster::{Cluster, ClusterError};
 use crate::config::Config;
 use crate::message::{Request, Response};
 use crate::transport::{Address, ClientConnection, RequestError, Security, SecurityError, SecuritySettings, TransportError};
 
-/// How long it may take to reach a node, before the next one is tried.
-const CONNECT: Duration = Duration::from_secs(1);
+/// The timeout for connecting to one node before the client tries the next.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The nodes of a cluster, asked from outside: by a control tool, or by an agent that has no node of its own.
+/// A client of nodes in other processes, for a control tool or an agent without its own node.
 #[derive(Clone, Debug)]
 pub struct RemoteCluster(Arc<Client<Remote>>);
 
 impl RemoteCluster {
-    /// The nodes that a configuration names, its own among them. Nothing is sent yet.
+    /// Creates a client of all nodes in `config`, including `self_addr`. It connects at the first request.
     pub fn new(config: &Config) -> Self {
         let nodes = config.self_addr.iter().chain(&config.partners).cloned().collect();
         Self(Arc::new(Client::new(Remote::new(nodes, config.security.clone()))))
     }
 
-    /// The cluster, for a [`RaftStore`](crate::store::RaftStore).
+    /// Returns this client as a [`Cluster`], for a [`RaftStore`](crate::store::RaftStore).
     pub fn cluster(&self) -> Arc<dyn Cluster> {
         Arc::clone(&self.0) as _
     }
 
-    /// Reads certificates and password again, for connections that are made from now on.
+    /// Reloads the certificates and the password. Only new connections use them.
     ///
     /// # Errors
     ///
-    /// They cannot be used; what there was stays in force.
+    /// The new settings are invalid. The previous settings stay in effect.
     pub async fn reload(&self, config: &Config) -> Result<(), SecurityError> {
-        self.0.asked().reload(config.security.clone()).await
+        self.0.target().reload(config.security.clone()).await
     }
 
-    /// Makes what connections need, which takes a while if there is a password. Otherwise the first request does it, in its own time.
+    /// Loads the certificates and derives the password key, which is slow. Otherwise the first request does so, within its deadline.
     ///
     /// # Errors
     ///
-    /// Certificates or password cannot be used.
+    /// The certificates or the password are invalid.
     pub async fn prepare(&self) -> Result<(), ClusterError> {
-        self.0.asked().security().await.map(drop).map_err(cluster_error)
+        self.0.target().security().await.map(drop).map_err(cluster_error)
     }
 
-    /// The node that it is connected to, and asks next.
+    /// The address of the connected node, which receives the next request.
     pub fn node_in_use(&self) -> Option<Address> {
-        let remote = self.0.asked();
+        let remote = self.0.target();
         let current = remote.current();
         current.connection.as_ref().filter(|connection| !connection.is_closed())?;
         remote.nodes.get(current.node).cloned()
     }
 
-    /// Asks one node after the other until one of them answers.
+    /// Sends a request, failing over from node to node until one responds.
     ///
     /// # Errors
     ///
-    /// None did, or what is asked for is refused.
+    /// No node responded before the deadline, or the request was refused.
     pub async fn request(&self, request: &Request, deadline: Deadline) -> Result<Response, ClusterError> {
-        self.0.ask_until_answered(request, deadline).await
+        self.0.request_with_retry(request, deadline).await
     }
 
-    /// Asks the node at `address` itself, once.
+    /// Sends a request once, directly to the node at `address`.
     ///
     /// # Errors
     ///
-    /// It does not answer.
+    /// The node is unreachable, rejects this client, or does not respond.
     pub async fn request_of(&self, address: &Address, request: &Request, deadline: Deadline) -> Result<Response, ClusterError> {
-        self.0.asked().ask_node(address, request, deadline).await.map_err(cluster_error)
+        self.0.target().request_node(address, request, deadline).await.map_err(cluster_error)
     }
 }
 
-/// The nodes that are known, one of which is in use.
+/// The configured nodes and the connection to the current one.
 #[derive(Debug)]
 struct Remote {
     nodes: Vec<Address>,
     settings: SecuritySettings,
-    /// Made of the settings when it is first needed, which takes a while if there is a password.
+    /// Built from `settings` on first use, because deriving the password key is slow.
     security: OnceCell<Security>,
     current: std::sync::Mutex<Current>,
     connecting: tokio::sync::Mutex<()>,
 }
 
-/// Names the node whose certificate was refused, or that refused ours.
+/// A TLS error with the node whose certificate this client rejected, or that rejected this client's.
 #[derive(Debug, thiserror::Error)]
 #[error("TLS failed with the node at {node}")]
 struct TlsFailure {
@@ -98,13 +98,13 @@ struct TlsFailure {
 
 #[derive(Debug, Default)]
 struct Current {
-    /// Which of the nodes is in use, or will be tried next.
+    /// The index of the node that is in use, or will be tried next.
     node: usize,
     connection: Option<Arc<ClientConnection>>,
 }
 
 impl Remote {
-    /// A client of these nodes. Nothing is sent yet.
+    /// Creates a client that starts with a random one of `nodes`. It does not connect yet.
     fn new(nodes: Vec<Address>, settings: SecuritySettings) -> Self {
         let first = if nodes.is_empty() { 0 } else { fastrand::usize(..nodes.len()) };
         let current = Current { node: first, connection: None };
@@ -117,9 +117,9 @@ impl Remote {
         }
     }
 
-    async fn security(&self) -> Result<&Security, AskError> {
+    async fn security(&self) -> Result<&Security, AttemptError> {
         let made = self.security.get_or_try_init(|| Security::new(self.settings.clone())).await;
-        made.map_err(|error| AskError::Denied(error.into()))
+        made.map_err(|error| AttemptError::Denied(error.into()))
     }
 
     async fn reload(&self, settings: SecuritySettings) -> Result<(), SecurityError> {
@@ -127,11 +127,11 @@ impl Remote {
         security.reload(settings).await
     }
 
-    async fn ask_node(&self, node: &Address, request: &Request, deadline: Deadline) -> Result<Response, AskError> {
-        let connection = ClientConnection::open(node, self.security().await?, deadline)
-            .await
-            .map_err(|error| if error.needs_a_person() { AskError::Denied(error.into()) } else { AskError::NotSent(error.into()) })?;
-        connection.request(request, deadline).await.map_err(ask_error)
+    async fn request_node(&self, node: &Address, request: &Request, deadline: Deadline) -> Result<Response, AttemptError> {
+        let connection = ClientConnection::open(node, self.security().await?, deadline).await.map_err(|error| {
+            if error.needs_operator() { AttemptError::Denied(error.into()) } else { AttemptError::NotSent(error.into()) }
+        })?;
+        connection.request(request, deadline).await.map_err(attempt_error)
     }
 
     fn current(&self) -> std::sync::MutexGuard<'_, Current> {
@@ -143,11 +143,11 @@ impl Remote {
     }
 
     /// The connection in use, or a new one to the first node that can be reached.
-    async fn connection(&self, deadline: Deadline) -> Result<Arc<ClientConnection>, AskError> {
+    async fn connection(&self, deadline: Deadline) -> Result<Arc<ClientConnection>, AttemptError> {
         if let Some(connection) = self.open_connection() {
             return Ok(connection);
         }
-        let late = |expired: dcs_core::DeadlineExpired| AskError::NotSent(expired.into());
+        let late = |expired: dcs_core::DeadlineExpired| AttemptError::NotSent(expired.into());
         let _only_one_connects = deadline.bound("wait for a connection", self.connecting.lock()).await.map_err(late)?;
         if let Some(connection) = self.open_connection() {
             return Ok(connection);
@@ -158,7 +158,7 @@ impl Remote {
         let mut tls_failure = None;
         let mut refusals = 0;
         for node in (first..first + self.nodes.len()).map(|node| node % self.nodes.len()) {
-            match ClientConnection::open(&self.nodes[node], security, deadline.at_most(CONNECT)).await {
+            match ClientConnection::open(&self.nodes[node], security, deadline.at_most(CONNECT_TIMEOUT)).await {
                 Ok(connection) => {
                     let connection = Arc::new(connection);
                     *self.current() = Current { node, connection: Some(Arc::clone(&connection)) };
@@ -166,7 +166,7 @@ impl Remote {
                 }
                 Err(error) => {
                     tracing::debug!("cannot use the node at {}: {}", self.nodes[node], error.chain());
-                    refusals += usize::from(error.needs_a_person());
+                    refusals += usize::from(error.needs_operator());
                     match error {
                         TransportError::Tls(source) => tls_failure = Some(TlsFailure { node: self.nodes[node].clone(), source }),
                         other => last_problem = Some(other),
@@ -179,14 +179,14 @@ impl Remote {
         }
         // A node that is down must not hide that the others have expired certificates.
         Err(match tls_failure.map(Into::into).or(last_problem.map(Into::into)) {
-            Some(error) if refusals == self.nodes.len() => AskError::Denied(error),
-            Some(error) => AskError::NotSent(error),
-            None => AskError::NotSent("no node is known".into()),
+            Some(error) if refusals == self.nodes.len() => AttemptError::Denied(error),
+            Some(error) => AttemptError::NotSent(error),
+            None => AttemptError::NotSent("no node is known".into()),
         })
     }
 
-    /// The next request goes to the next node.
-    fn leave(&self, connection: &Arc<ClientConnection>) {
+    /// Drops `connection` if it is still current, so that the next request goes to the next node.
+    fn fail_over(&self, connection: &Arc<ClientConnection>) {
         let mut current = self.current();
         if current.connection.as_ref().is_some_and(|used| Arc::ptr_eq(used, connection)) {
             *current = Current { node: (current.node + 1) % self.nodes.len().max(1), connection: None };
@@ -195,36 +195,36 @@ impl Remote {
 }
 
 #[async_trait]
-impl Ask for Remote {
-    async fn ask(&self, request: &Request, deadline: Deadline) -> Result<Response, AskError> {
+impl RequestTarget for Remote {
+    async fn send_once(&self, request: &Request, deadline: Deadline) -> Result<Response, AttemptError> {
         let connection = self.connection(deadline).await?;
         match connection.request(request, deadline).await {
             Ok(response) => {
                 if matches!(response, Response::Unknown(_)) {
                     // A partitioned node keeps responding this way.
-                    self.leave(&connection);
+                    self.fail_over(&connection);
                 }
                 Ok(response)
             }
             Err(error) => {
-                self.leave(&connection);
-                Err(ask_error(error))
+                self.fail_over(&connection);
+                Err(attempt_error(error))
             }
         }
     }
 }
 
-fn cluster_error(error: AskError) -> ClusterError {
+fn cluster_error(error: AttemptError) -> ClusterError {
     match error {
-        AskError::NotSent(problem) => ClusterError::NotTaken(problem),
-        AskError::Denied(problem) => ClusterError::Denied(problem),
-        AskError::Unanswered(problem) => ClusterError::NoAnswer(problem),
+        AttemptError::NotSent(problem) => ClusterError::NotTaken(problem),
+        AttemptError::Denied(problem) => ClusterError::Denied(problem),
+        AttemptError::Unanswered(problem) => ClusterError::NoAnswer(problem),
     }
 }
 
-fn ask_error(error: RequestError) -> AskError {
+fn attempt_error(error: RequestError) -> AttemptError {
     match error {
-        RequestError::NotSent(error) => AskError::NotSent(error.into()),
-        RequestError::Unanswered(error) => AskError::Unanswered(error.into()),
+        RequestError::NotSent(error) => AttemptError::NotSent(error.into()),
+        RequestError::Unanswered(error) => AttemptError::Unanswered(error.into()),
     }
 }

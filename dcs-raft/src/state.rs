@@ -1,10 +1,10 @@
 //! The replicated state machine: keys, handles, members and applied proposals.
 //!
 //! ```text
-//!   entries of the log, one after the other          the same on every node
+//!   entries of the log, in order                     the same on every node
 //!   ─────────────────────────────────────── apply ──► keys, handles, log clock, members
 //!                                            │
-//!                                            └──────► the answer, and which keys changed
+//!                                            └──────► the reply and the changed keys
 //! ```
 //!
 //! It is deterministic: time comes from the entries, and there is no randomness, I/O or hash map order. The same entries produce the same
@@ -37,44 +37,44 @@ use crate::message::{ChangedHow, ChangedKey};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     cluster: ClusterId,
-    /// The last entry that is in it.
+    /// The index of the last applied entry.
     applied: u64,
     /// The log clock, in milliseconds.
     clock_ms: u64,
     keys: BTreeMap<String, Stored>,
     handles: BTreeMap<u64, Life>,
     members: BTreeMap<NodeId, Member>,
-    /// Who was removed or replaced, the latest at the end: it does not come back under its id.
+    /// The ids of removed or replaced nodes, oldest first. A node cannot rejoin under such an id.
     removed: VecDeque<NodeId>,
     recent: Recent,
 }
 
-/// How many removed nodes are remembered.
-const REMOVED: usize = 1024;
+/// The maximum number of removed node ids that the state retains.
+const MAX_REMOVED: usize = 1024;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Stored {
     value: Vec<u8>,
-    /// The entry that wrote it.
+    /// The index of the entry that last wrote the key.
     revision: u64,
-    /// An entry of `handles`, always.
+    /// The handle that the key is bound to. It always exists in `State::handles`.
     handle: Option<u64>,
 }
 
-/// The life of a handle.
+/// A handle's ttl and expiry time on the log clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Life {
     ttl_ms: u64,
     expires_at_ms: u64,
 }
 
-/// What an entry did.
+/// The effects of applying one entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
     /// The command's result. `None` for a tick, and for a duplicate proposal whose first result was evicted: it was not applied again, and
     /// its outcome is unknown.
     pub reply: Option<Reply>,
-    /// The keys that changed, in the order in which they did. Those of handles that ended come first.
+    /// The changed keys, in order. The keys of expired handles come first.
     pub changes: Vec<ChangedKey>,
 }
 
@@ -101,9 +101,9 @@ impl State {
         Self { handles, applied: index, ..Self { keys: self.keys, recent: self.recent, clock_ms, ..Self::founded(foundation) } }
     }
 
-    /// Does what the entry at `index` says: first what is due at its time expires, then its command.
+    /// Applies the entry at `index`: first expires the handles that are due at the entry's time, then runs its command.
     ///
-    /// An entry that is in the state already does nothing.
+    /// An entry that was already applied has no effect.
     pub fn apply(&mut self, index: u64, record: &Record) -> Applied {
         if index <= self.applied {
             return Applied::default();
@@ -112,7 +112,7 @@ impl State {
         self.clock_ms = self.clock_ms.max(record.time_ms);
         let mut changes = Vec::new();
         self.expire(&mut changes);
-        self.recent.forget_silent(self.clock_ms);
+        self.recent.evict_idle(self.clock_ms);
         if let Some(proposal) = record.proposal
             && !self.recent.is_new(proposal, index, self.clock_ms)
         {
@@ -132,17 +132,17 @@ impl State {
         Applied { reply, changes }
     }
 
-    /// The entry at `index` has no record: it says nothing about keys or members, and has no time.
+    /// Advances past an entry without a record. Keys, members and the log clock stay unchanged.
     pub fn skip(&mut self, index: u64) {
         self.applied = self.applied.max(index);
     }
 
-    /// What was answered to a proposal that was applied already, if that is remembered.
+    /// The cached reply to a proposal that was already applied, unless the reply has been evicted.
     pub fn recall(&self, proposal: ProposalId) -> Option<Reply> {
         self.recent.recall(proposal).cloned()
     }
 
-    /// The last entry that is in the state.
+    /// The index of the last applied entry.
     pub fn applied(&self) -> u64 {
         self.applied
     }
@@ -152,37 +152,37 @@ impl State {
         self.clock_ms
     }
 
-    /// The cluster whose state this is.
+    /// The id of the cluster that this state belongs to.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// The members.
+    /// The current members, by node id.
     pub fn members(&self) -> &BTreeMap<NodeId, Member> {
         &self.members
     }
 
-    /// Whether the node was a member once, and was removed or replaced.
+    /// Whether the node is a former member that was removed or replaced.
     pub fn was_removed(&self, id: NodeId) -> bool {
         self.removed.contains(&id)
     }
 
-    /// When the next handle ends on the log clock, if it is not refreshed.
+    /// The earliest expiry time of any handle, on the log clock.
     pub fn due_ms(&self) -> Option<u64> {
         self.handles.values().map(|life| life.expires_at_ms).min()
     }
 
-    /// One key.
+    /// Looks up one key.
     pub fn get(&self, key: &str) -> Option<StoredKey> {
         self.keys.get(key).map(|stored| stored.named(key))
     }
 
-    /// How many keys there are.
+    /// The number of stored keys.
     pub fn key_count(&self) -> usize {
         self.keys.len()
     }
 
-    /// Every key that begins with `prefix`, in their order.
+    /// Every key that begins with `prefix`, in key order.
     pub fn keys_with_prefix(&self, prefix: &str) -> Vec<StoredKey> {
         self.range(prefix).map(|(key, stored)| stored.named(key)).collect()
     }
@@ -191,7 +191,7 @@ impl State {
         self.keys.range::<str, _>((Bound::Included(prefix), Bound::Unbounded)).take_while(move |(key, _)| key.starts_with(prefix))
     }
 
-    /// Ends the handles whose time has come.
+    /// Removes the expired handles and their keys.
     fn expire(&mut self, changes: &mut Vec<ChangedKey>) {
         let now = self.clock_ms;
         let before = self.handles.len();
@@ -201,12 +201,12 @@ impl State {
         }
     }
 
-    /// Deletes every key for which `doomed` holds, in their order. Returns how many.
-    fn delete_where(&mut self, changes: &mut Vec<ChangedKey>, doomed: impl Fn(&str, &Stored) -> bool) -> u64 {
+    /// Deletes the keys that match `should_delete`, in key order. Returns their number.
+    fn delete_where(&mut self, changes: &mut Vec<ChangedKey>, should_delete: impl Fn(&str, &Stored) -> bool) -> u64 {
         let index = self.applied;
         let before = changes.len();
         self.keys.retain(|key, stored| {
-            let kept = !doomed(key, stored);
+            let kept = !should_delete(key, stored);
             if !kept {
                 changes.push(ChangedKey { key: key.clone(), index, kind: ChangedHow::Deleted });
             }
@@ -215,7 +215,7 @@ impl State {
         u64::try_from(changes.len() - before).unwrap_or(u64::MAX)
     }
 
-    /// Deletes the keys whose handle has ended, in their order.
+    /// Deletes the keys whose handle no longer exists, in key order.
     fn delete_unbound(&mut self, changes: &mut Vec<ChangedKey>) {
         let handles = std::mem::take(&mut self.handles);
         self.delete_where(changes, |_, stored| stored.handle.is_some_and(|handle| !handles.contains_key(&handle)));
@@ -254,7 +254,7 @@ impl State {
                 Done::Deleted(found.into())
             }
             Operation::DeletePrefix { prefix } => Done::Deleted(self.delete_where(changes, |key, _| key.starts_with(prefix))),
-            // The name of a handle is the index of its entry, so one entry makes one handle at most.
+            // A handle's id is the index of its entry, so an entry can create at most one handle.
             Operation::Grant { ttl_ms } if std::mem::take(may_grant) => {
                 self.handles.insert(self.applied, Life::new((*ttl_ms).max(1), self.clock_ms));
                 Done::Handle(self.applied)
@@ -288,7 +288,7 @@ impl State {
         Done::Written
     }
 
-    /// Who is not a member is neither promoted nor moved: the change came after the removal.
+    /// Applies a membership change. Promoting or moving a non-member has no effect: the node was removed before the change.
     fn change_members(&mut self, change: &MembershipChange) {
         match change {
             MembershipChange::Add(member) => drop(self.members.insert(member.id, member.clone())),
@@ -314,7 +314,7 @@ impl State {
     fn remove_member(&mut self, id: NodeId) {
         if self.members.remove(&id).is_some() {
             self.removed.push_back(id);
-            while self.removed.len() > REMOVED {
+            while self.removed.len() > MAX_REMOVED {
                 self.removed.pop_front();
             }
         }

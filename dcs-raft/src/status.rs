@@ -4,61 +4,61 @@ use serde::{Deserialize, Serialize};
 
 use crate::identity::{ClusterId, NodeId};
 
-/// A node without a leader asks every voter more often than this.
-const SILENT_MS: u64 = 3_000;
+/// A voter counts as unreachable after this long without a frame. A node without a leader contacts every voter more often.
+const UNREACHABLE_AFTER_MS: u64 = 3_000;
 
-/// What a node is in its cluster.
+/// A node's role in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeRole {
-    /// It takes the proposals.
+    /// The node accepts proposals and replicates them.
     Leader,
-    /// It follows a leader, or waits for one.
+    /// The node follows a leader, or waits for one.
     Follower,
-    /// It asks for votes.
+    /// The node is requesting votes.
     Candidate,
-    /// It receives the log and does not vote.
+    /// The node receives the log but does not vote.
     Learner,
-    /// It was removed by an operator.
+    /// An operator removed the node.
     Removed,
 }
 
-/// How a node is.
+/// The status of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// The node.
+    /// The node id.
     pub id: NodeId,
-    /// Where it is reached.
+    /// The node's advertised address.
     pub address: String,
-    /// Its cluster.
+    /// The id of the node's cluster.
     pub cluster: ClusterId,
-    /// What it is there.
+    /// The node's current role.
     pub role: NodeRole,
-    /// The address of the leader that it knows.
+    /// The address of the leader, if the node knows one.
     pub leader: Option<String>,
-    /// The term.
+    /// The node's current Raft term.
     pub term: u64,
-    /// The last entry that it knows a majority to have.
+    /// The index of the last entry that the node knows to be committed.
     pub commit: u64,
-    /// The last entry that it applied.
+    /// The index of the last applied entry.
     pub applied: u64,
-    /// The last entry of its log.
+    /// The index of the last entry in the node's log.
     pub last_index: u64,
-    /// The last entry that is in its snapshot, and no longer in the log.
+    /// The index of the last entry that was compacted into the snapshot.
     pub snapshot_index: u64,
-    /// Whether the node has quorum: a leader hears from a majority, a follower from a leader.
+    /// Whether the node has quorum: a leader receives responses from a majority, and a follower receives messages from a leader.
     pub has_quorum: bool,
-    /// Whether a change of the members is under way: until it is over the majority of those before it is needed as well.
+    /// Whether a membership change is in progress. Until it completes, a majority of the previous voters is also required.
     pub changing: bool,
     /// The log clock, in milliseconds.
     pub clock_ms: u64,
     /// The other members.
     pub peers: Vec<PeerStatus>,
-    /// How long it has been running, in milliseconds.
+    /// The node's uptime, in milliseconds.
     pub uptime_ms: u64,
-    /// The version of its program.
+    /// The version of the node's program.
     pub version: String,
-    /// Why it cannot write to its storage, if it cannot.
+    /// The error of the last storage write, while the node cannot write.
     pub storage_problem: Option<String>,
 }
 
@@ -67,7 +67,7 @@ impl Status {
     pub(crate) fn lost_majority(&self) -> Option<String> {
         let voters = || self.peers.iter().filter(|peer| peer.voter);
         // A frozen node, or one behind a link that drops packets, stays connected for a while.
-        let is_silent = |peer: &PeerStatus| !self.has_quorum && peer.last_contact_ms.is_none_or(|ago| ago > SILENT_MS);
+        let is_silent = |peer: &PeerStatus| !self.has_quorum && peer.last_contact_ms.is_none_or(|ago| ago > UNREACHABLE_AFTER_MS);
         let unreachable: Vec<&str> = voters().filter(|peer| !peer.connected || is_silent(peer)).map(|peer| peer.address.as_str()).collect();
         let total = voters().count() + usize::from(!matches!(self.role, NodeRole::Learner | NodeRole::Removed));
         let (reachable, needed) = (total - unreachable.len(), total / 2 + 1);
@@ -83,20 +83,20 @@ impl Status {
 /// Another member, as a node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStatus {
-    /// The member.
+    /// The member's node id.
     pub id: NodeId,
-    /// Where it is reached.
+    /// The member's advertised address.
     pub address: String,
-    /// Whether it votes.
+    /// Whether the member is a voter.
     pub voter: bool,
-    /// It was counted in when the cluster was founded, and has not come yet.
+    /// Whether the member is a placeholder for a node that was counted at founding and has not joined yet.
     pub absent: bool,
-    /// Whether there is a connection to it.
+    /// Whether this node has a connection to the member.
     pub connected: bool,
-    /// The last entry that it is known to have; only the leader knows.
+    /// The index of the last entry that the member is known to have. Only the leader reports it.
     pub match_index: Option<u64>,
-    /// The next entry that it will be sent; only the leader knows.
+    /// The index of the next entry to send to the member. Only the leader reports it.
     pub next_index: Option<u64>,
-    /// How long ago it was last heard of, in milliseconds.
+    /// The time since the last frame from the member, in milliseconds.
     pub last_contact_ms: Option<u64>,
 }

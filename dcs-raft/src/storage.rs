@@ -1,6 +1,6 @@
 //! A node's persistent state: identity, term, vote, log and snapshot.
 //!
-//! | module | what it is about |
+//! | module | contents |
 //! |---|---|
 //! | [`RedbStorage`] (`redb`) | the storage of a real node: one file, one transaction per batch |
 //! | `outline` | validates a batch and computes the resulting log bounds |
@@ -31,80 +31,80 @@ use crate::command::Foundation;
 use crate::identity::NodeId;
 use crate::message::{LogEntry, SnapshotData};
 
-/// The term, the vote in it, and how far the log is known to be committed.
+/// The Raft hard state: current term, vote and commit index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
-    /// The term.
+    /// The current term.
     pub term: u64,
     /// The node voted for in that term; 0 for none.
     pub vote: u64,
-    /// The last entry that is known to be committed.
+    /// The index of the last entry that is known to be committed.
     pub commit: u64,
 }
 
-/// Everything that a node remembered.
+/// A node's complete persistent state, as loaded from its storage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remembered {
-    /// The node.
+    /// The node id.
     pub id: NodeId,
-    /// What its cluster began with; nothing as long as it has none.
+    /// The foundation of the node's cluster. `None` until the node founds or joins one.
     pub foundation: Option<Foundation>,
-    /// The term and vote.
+    /// The term, vote and commit index.
     pub hard_state: HardState,
-    /// The snapshot.
+    /// The latest snapshot, if there is one.
     pub snapshot: Option<SnapshotData>,
-    /// The log behind the snapshot, without gaps: the first entry is the one after the snapshot's.
+    /// The log entries, without gaps, starting directly after the snapshot.
     pub entries: Vec<LogEntry>,
 }
 
 impl Remembered {
-    /// What a node remembers that was never before.
+    /// The empty state of a new node.
     pub fn of_new(id: NodeId) -> Self {
         Self { id, foundation: None, hard_state: HardState::default(), snapshot: None, entries: Vec::new() }
     }
 
-    /// The batch that an empty storage is to be written to remember this.
+    /// The batch that reproduces this state in an empty storage.
     fn as_batch(&self) -> Batch {
         Batch { hard_state: Some(self.hard_state), snapshot: self.snapshot.clone(), forget_through: None, entries: self.entries.clone() }
     }
 }
 
-/// What is written at once: all of it is on stable storage when the write returns, or none of it ever was.
+/// An atomic write. The whole batch is on stable storage when the write succeeds, and it is never stored in part.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// The new term, vote and commit.
+    /// The new term, vote and commit index.
     pub hard_state: Option<HardState>,
-    /// A snapshot that came from the leader, or that the node made of its own state.
+    /// A snapshot that the node received from the leader or took of its own state.
     pub snapshot: Option<SnapshotData>,
-    /// The log up to this entry is no longer needed. Beyond the snapshot only together with a new snapshot, and then for
-    /// the whole log: what was there has nothing to do with the new beginning.
+    /// Discards the log up to this index. An index past the snapshot is valid only together with a new snapshot, and must then cover
+    /// the whole log, because the old entries do not continue that snapshot.
     pub forget_through: Option<u64>,
-    /// New entries. They replace everything from the first of them on.
+    /// New entries. They replace all stored entries from their first index on.
     pub entries: Vec<LogEntry>,
 }
 
-/// A write that did not succeed. Nothing of the batch may have been written, or all of it: the same batch is written
-/// again before anything else.
+/// A write failed. The batch may be stored completely or not at all, so the caller must retry the same batch before writing any
+/// other.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot write to the Raft storage `{place}`")]
 pub struct WriteError {
-    /// Where it is.
+    /// The path of the storage file.
     pub place: String,
-    /// Why.
+    /// The underlying error.
     #[source]
     pub source: dcs_core::BoxError,
 }
 
-/// Where a node keeps what it must not forget. Calls block until the medium has answered.
+/// Durable storage for a node's Raft state. Calls block until the disk has completed the write.
 pub trait Storage: Send + std::fmt::Debug {
     /// Permanently records the node's cluster. Allowed once.
     ///
     /// # Errors
     ///
-    /// It was not written, or may have been.
+    /// The write failed. The foundation may still have been stored.
     fn found(&mut self, foundation: &Foundation) -> Result<(), WriteError>;
 
-    /// Writes a batch to stable storage, all or nothing.
+    /// Writes a batch to stable storage atomically.
     ///
     /// # Errors
     ///

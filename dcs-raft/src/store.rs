@@ -22,36 +22,36 @@ use self::rollback::{History, Position};
 use crate::cluster::{Cluster, ClusterError};
 use crate::command::{Condition, Done, Operation, Reply, StoredKey, Transaction};
 use crate::error::{failed, handle_gone};
-use crate::lease::{self, Held, Keeper, handle_id};
+use crate::lease::{self, Held, LeaseTracker, handle_id};
 use crate::message::{ChangedHow, ChangedKey};
 use crate::{STORE, witness};
 
-/// The longest pause between two diagnoses of a slow request, and the limit of one.
-const DIAGNOSE: Duration = Duration::from_secs(1);
+/// The maximum interval between two quorum checks during a slow request, and the timeout of one check.
+const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The largest value that is taken, in bytes: a mebibyte, and room for what is around it.
+/// The maximum size of a value, in bytes: 1 MiB, plus 64 KiB for the encoding around it.
 pub const MAX_VALUE: usize = (1 << 20) + (64 << 10);
 
-/// How long a report about a key that is being written waits for the answer to that write.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// The maximum time that a change notification waits for the response to this client's own write of the same key.
+const OWN_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The embedded store, as one agent or control tool sees it.
+/// A key-value client of the Raft cluster, for one agent or control tool.
 #[derive(Debug)]
 pub struct RaftStore {
     cluster: Arc<dyn Cluster>,
-    keeper: Keeper,
+    leases: LeaseTracker,
     own_writes: OwnWrites,
     history: History,
 }
 
 impl RaftStore {
-    /// The store of `cluster`. Leases are counted on `clock`. Nothing is sent yet.
+    /// Creates a store on `cluster`, without sending a request. Leases are measured on `clock`.
     pub fn new(cluster: Arc<dyn Cluster>, timing: Timing, clock: Arc<dyn Clock>) -> Self {
-        Self { cluster, keeper: Keeper::new(timing, clock), own_writes: OwnWrites::default(), history: History::default() }
+        Self { cluster, leases: LeaseTracker::new(timing, clock), own_writes: OwnWrites::default(), history: History::default() }
     }
 
-    /// Waits for `request`. While it is slow, asks whether the majority is lost, so that a timeout can name the cause.
-    async fn ask<T>(
+    /// Waits for `request`. While the request is slow, checks whether the majority is lost, so that a timeout can name the cause.
+    async fn with_diagnosis<T>(
         &self,
         operation: &'static str,
         request: impl Future<Output = Result<T, ClusterError>>,
@@ -59,18 +59,18 @@ impl RaftStore {
     ) -> Result<T, Error> {
         let mut diagnosis = None;
         let diagnose = async {
-            let pause = (deadline.remaining() / 3).clamp(DIAGNOSE / 10, DIAGNOSE);
+            let pause = (deadline.remaining() / 3).clamp(DIAGNOSIS_INTERVAL / 10, DIAGNOSIS_INTERVAL);
             loop {
                 tokio::time::sleep(pause).await;
-                diagnosis = self.cluster.lost_majority(Deadline::after(DIAGNOSE)).await;
+                diagnosis = self.cluster.lost_majority(Deadline::after(DIAGNOSIS_INTERVAL)).await;
             }
         };
-        let answer = tokio::select! {
+        let result = tokio::select! {
             biased;
-            answer = deadline.bound(operation, request) => answer.unwrap_or_else(|late| Err(ClusterError::NoAnswer(late.into()))),
+            result = deadline.bound(operation, request) => result.unwrap_or_else(|late| Err(ClusterError::NoAnswer(late.into()))),
             never = diagnose => never,
         };
-        answer.map_err(|error| failed(operation, error)).map_err(|error| match diagnosis {
+        result.map_err(|error| failed(operation, error)).map_err(|error| match diagnosis {
             Some(diagnosis) if error.kind == ErrorKind::Unavailable => {
                 Error::new(STORE, operation, error.kind, error.fate).because(diagnosis)
             }
@@ -81,11 +81,11 @@ impl RaftStore {
     async fn propose(&self, operation: &'static str, transaction: Transaction, deadline: Deadline) -> Result<Reply, Error> {
         let sent = self.history.position();
         let (then, otherwise) = (deletions(&transaction.then), deletions(&transaction.otherwise));
-        let reply = self.ask(operation, self.cluster.propose(transaction, deadline), deadline).await?;
-        // The index of a reply to another request is no evidence of a rollback.
+        let reply = self.with_diagnosis(operation, self.cluster.propose(transaction, deadline), deadline).await?;
+        // Validate the reply first: the index of a mismatched reply is no evidence of a rollback.
         let expected = if reply.held { then } else { otherwise };
-        if !fits(&reply, &expected) {
-            return Err(nonsense(operation));
+        if !matches_operations(&reply, &expected) {
+            return Err(unexpected_reply(operation));
         }
         self.observe(sent, reply.index, None);
         if self.rollbacks() != sent.rollbacks {
@@ -98,48 +98,48 @@ impl RaftStore {
     /// Records a response. A rollback discards the handle: handles are log indices, which the cluster may then reuse.
     fn observe(&self, sent: Position, index: u64, evidence: Option<String>) {
         if self.history.observe(sent, index, evidence)
-            && let Some(held) = self.keeper.held()
+            && let Some(held) = self.leases.held()
         {
-            self.keeper.forget(held.id);
+            self.leases.forget(held.id);
         }
     }
 
     async fn read_keys(&self, operation: &'static str, prefix: &str, deadline: Deadline) -> Result<Snapshot, Error> {
-        let keys = self.ask(operation, self.cluster.read(prefix, deadline), deadline).await?;
+        let keys = self.with_diagnosis(operation, self.cluster.read(prefix, deadline), deadline).await?;
         Ok(Snapshot { entries: keys.keys.into_iter().map(entry).collect(), cursor: Cursor(keys.index) })
     }
 
-    /// A new handle.
+    /// Creates a new handle.
     async fn grant(&self, deadline: Deadline) -> Result<Held, Error> {
         const OPERATION: &str = "create a lease";
-        let (before, ttl, sent_at) = (self.keeper.held(), self.keeper.timing().ttl, self.keeper.now());
+        let (before, ttl, sent_at) = (self.leases.held(), self.leases.timing().ttl, self.leases.now());
         let transaction = Transaction { then: vec![lease::grant(ttl)], ..Transaction::default() };
         let reply = self.propose(OPERATION, transaction, deadline).await?;
         match reply.done[..] {
-            [Done::Handle(id)] => Ok(self.keeper.granted(before, id, ttl, sent_at)),
-            _ => Err(nonsense(OPERATION)),
+            [Done::Handle(id)] => Ok(self.leases.granted(before, id, ttl, sent_at)),
+            _ => Err(unexpected_reply(OPERATION)),
         }
     }
 
-    /// The handle, refreshed now; nothing if it is gone.
+    /// Refreshes the handle. Returns `None` if it has expired or was revoked.
     async fn refresh(&self, held: Held, deadline: Deadline) -> Result<Option<Held>, Error> {
         const OPERATION: &str = "refresh the lease";
-        let sent_at = self.keeper.now();
+        let sent_at = self.leases.now();
         let transaction = Transaction { then: vec![Operation::Refresh { handle: held.id }], ..Transaction::default() };
         let reply = self.propose(OPERATION, transaction, deadline).await?;
         match reply.done[..] {
-            [Done::Handle(_)] => Ok(Some(self.keeper.proved(held, sent_at))),
+            [Done::Handle(_)] => Ok(Some(self.leases.refreshed(held, sent_at))),
             [Done::HandleGone] => {
-                self.keeper.forget(held.id);
+                self.leases.forget(held.id);
                 Ok(None)
             }
-            _ => Err(nonsense(OPERATION)),
+            _ => Err(unexpected_reply(OPERATION)),
         }
     }
 
-    /// The handle that the lock is to be bound to. The transaction that does so will tell whether it is alive.
+    /// Returns the handle to bind the lock to, creating one if necessary. The lock's transaction checks that the handle still exists.
     async fn handle_for_lock(&self, deadline: Deadline) -> Result<Held, Error> {
-        match self.keeper.usable() {
+        match self.leases.usable() {
             Some(held) => Ok(held),
             None => self.grant(deadline).await,
         }
@@ -167,7 +167,7 @@ impl RaftStore {
             [Done::Deleted(_)] if reply.held => Ok(Deletion::Deleted(Some(Revision::from(reply.index)))),
             [Done::Found(None)] => Ok(Deletion::Absent),
             [Done::Found(Some(_))] => Ok(Deletion::Refused),
-            _ => Err(nonsense(operation)),
+            _ => Err(unexpected_reply(operation)),
         }
     }
 }
@@ -190,11 +190,11 @@ impl KeyValueStore for RaftStore {
     }
 
     fn set_timing(&self, timing: Timing) {
-        self.keeper.set_timing(timing);
+        self.leases.set_timing(timing);
     }
 
     fn fork(&self, timing: Timing) -> Option<Arc<dyn KeyValueStore>> {
-        Some(Arc::new(Self::new(Arc::clone(&self.cluster), timing, self.keeper.clock())))
+        Some(Arc::new(Self::new(Arc::clone(&self.cluster), timing, self.leases.clock())))
     }
 
     fn rollbacks(&self) -> u64 {
@@ -202,7 +202,7 @@ impl KeyValueStore for RaftStore {
     }
 
     async fn hosts(&self, deadline: Deadline) -> Result<usize, Error> {
-        self.ask("count the nodes", witness::count_others(&*self.cluster, deadline), deadline).await
+        self.with_diagnosis("count the nodes", witness::count_others(&*self.cluster, deadline), deadline).await
     }
 
     async fn check_for_rollback(&self, prefix: &str, deadline: Deadline) -> Result<(), Error> {
@@ -243,7 +243,7 @@ impl KeyValueStore for RaftStore {
         match reply.done[..] {
             [Done::Written] if reply.held => Ok(Write::Applied(Revision::from(reply.index))),
             [] if !reply.held => Ok(Write::Refused),
-            _ => Err(nonsense(OPERATION)),
+            _ => Err(unexpected_reply(OPERATION)),
         }
     }
 
@@ -258,14 +258,14 @@ impl KeyValueStore for RaftStore {
     }
 
     fn handle(&self) -> Option<Handle> {
-        self.keeper.held().map(|held| held.handle())
+        self.leases.held().map(|held| held.handle())
     }
 
     async fn ensure_handle(&self, deadline: Deadline) -> Result<Handle, Error> {
-        if let Some(held) = self.keeper.fresh() {
+        if let Some(held) = self.leases.fresh() {
             return Ok(held.handle());
         }
-        if let Some(held) = self.keeper.usable()
+        if let Some(held) = self.leases.usable()
             && let Some(held) = self.refresh(held, deadline).await?
         {
             return Ok(held.handle());
@@ -276,17 +276,17 @@ impl KeyValueStore for RaftStore {
     async fn put_bound(&self, key: &str, value: &[u8], deadline: Deadline) -> Result<Revision, Error> {
         const OPERATION: &str = "write a key with our lease";
         check_size(OPERATION, key, value)?;
-        let held = self.keeper.held().ok_or_else(|| handle_gone(OPERATION))?;
+        let held = self.leases.held().ok_or_else(|| handle_gone(OPERATION))?;
         let then = vec![put(key, value, Some(held.id))];
         let _writing = self.own_writes.begin(key);
         let reply = self.propose(OPERATION, Transaction { then, ..Transaction::default() }, deadline).await?;
         match reply.done[..] {
             [Done::Written] => Ok(Revision::from(reply.index)),
             [Done::HandleGone] => {
-                self.keeper.forget(held.id);
+                self.leases.forget(held.id);
                 Err(handle_gone(OPERATION))
             }
-            _ => Err(nonsense(OPERATION)),
+            _ => Err(unexpected_reply(OPERATION)),
         }
     }
 
@@ -313,7 +313,7 @@ impl KeyValueStore for RaftStore {
             Ok(Changes { keys, unnamed: changed.incomplete, cursor: Cursor(changed.index).max(after) })
         };
         let changes = wait().await?;
-        if !self.own_writes.settle(&changes, deadline.at_most(PATIENCE)).await {
+        if !self.own_writes.settle(&changes, deadline.at_most(OWN_WRITE_TIMEOUT)).await {
             return Ok(changes);
         }
         // Own writes have received their responses by now, before the caller is woken.
@@ -325,7 +325,7 @@ fn put(key: &str, value: &[u8], handle: Option<u64>) -> Operation {
     Operation::Put { key: key.to_owned(), value: value.to_vec(), handle }
 }
 
-/// Nothing if no key can have this revision.
+/// Parses a revision as a log index. Returns `None` for a revision that no key in this store can have.
 fn number(revision: &Revision) -> Option<u64> {
     revision.as_str().parse().ok()
 }
@@ -359,12 +359,12 @@ fn deletions(operations: &[Operation]) -> Vec<bool> {
 }
 
 /// Whether `reply` has one result per operation, and reports a deletion only where one was requested.
-fn fits(reply: &Reply, deletions: &[bool]) -> bool {
+fn matches_operations(reply: &Reply, deletions: &[bool]) -> bool {
     reply.done.len() == deletions.len()
         && reply.done.iter().zip(deletions).all(|(done, removes)| *removes || !matches!(done, Done::Deleted(_)))
 }
 
-/// The reply is not one to what was proposed.
-fn nonsense(operation: &'static str) -> Error {
+/// The error for a reply that does not match the proposed transaction.
+fn unexpected_reply(operation: &'static str) -> Error {
     failed(operation, ClusterError::Nonsense)
 }

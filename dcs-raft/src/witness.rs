@@ -1,4 +1,4 @@
-//! Tells witnesses from the nodes whose processes also become members of a cluster.
+//! Distinguishes witnesses, which only vote, from nodes whose processes also register as cluster members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use crate::identity::NodeId;
 
 /// A witness stores an empty value under this prefix and its node ID. A cluster's keys begin with a slash, so they cannot collide.
 const PREFIX: &str = "witnesses/";
-const ATTEMPT: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_secs(1);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// For this long after a node's start, a partner without a connection may still be connecting.
 const CONNECTING_MS: u64 = 10_000;
 
@@ -20,11 +20,11 @@ fn key(id: NodeId) -> String {
     format!("{PREFIX}{}", id.0)
 }
 
-/// Stores that node `id` is a witness, once the cluster has a majority.
+/// Records that node `id` is a witness, retrying until the cluster has a majority.
 pub(crate) async fn announce(cluster: Arc<dyn Cluster>, id: NodeId) {
     let put = Transaction { then: vec![Operation::Put { key: key(id), value: Vec::new(), handle: None }], ..Transaction::default() };
-    while cluster.propose(put.clone(), Deadline::after(ATTEMPT)).await.is_err() {
-        tokio::time::sleep(PAUSE).await;
+    while cluster.propose(put.clone(), Deadline::after(ATTEMPT_TIMEOUT)).await.is_err() {
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 

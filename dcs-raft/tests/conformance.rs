@@ -1,5 +1,5 @@
-//! The conformance suite on Raft nodes, alone and three: processes of their own that clients reach over the network, and
-//! nodes in the process of their clients.
+//! The conformance suite on clusters of one and three Raft nodes. The nodes run either as separate processes that clients reach over
+//! the network, or inside the client's process.
 
 mod support;
 
@@ -66,7 +66,7 @@ impl AsyncRevoke for Revoke {
     }
 }
 
-/// Nodes in processes of their own.
+/// Runs each node as a separate process.
 struct Processes {
     count: usize,
     name: &'static str,
@@ -94,7 +94,7 @@ impl Subject for Processes {
         requests_are_counted_elsewhere(need)
     }
 
-    /// They are small.
+    /// Raft nodes are lightweight, so several clusters can run concurrently.
     fn own_servers(&self) -> usize {
         4
     }
@@ -144,7 +144,7 @@ impl Subject for Processes {
     }
 }
 
-/// Nodes in the process of their clients, each of which asks one of them and no other.
+/// Runs the nodes inside the test process. Each client uses exactly one node.
 #[derive(Clone, Copy)]
 struct Embedded {
     count: usize,
@@ -184,7 +184,7 @@ impl Harness for Embedded {
     }
 }
 
-/// Nodes for all trials of this process, on a runtime that lives as long as it does.
+/// The nodes that all trials of this process share, on a runtime that lasts until the process exits.
 struct Running(Vec<Node>);
 
 impl Running {
@@ -193,7 +193,7 @@ impl Running {
         let runtime =
             RUNTIME.get_or_init(|| tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime"));
         let starting = async move {
-            // Addresses and files as for nodes of their own; they end with this process.
+            // Allocate addresses and directories as for separate processes. The nodes stop when this process exits.
             let places = Nodes::prepare(Options::of(count));
             let mut nodes = Vec::new();
             for node in 0..count {
@@ -201,7 +201,7 @@ impl Running {
                 nodes.push(Node::start(config, Arc::new(BootClock)).await.expect("a node"));
             }
             places.serve().await;
-            // The files of open nodes may go: nobody starts these nodes again.
+            // The files can be deleted while they are open, because these nodes are never restarted.
             drop(places);
             Arc::new(Self(nodes))
         };

@@ -1,4 +1,4 @@
-//! The warning about a listener without authentication. It has a test program of its own because it reads the global log.
+//! Tests the warning about a listener without authentication. This is a separate test binary because it captures the global log.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use dcs_raft::{Config, Node};
 use serde_json::json;
 
 #[tokio::test]
-async fn only_a_listener_off_loopback_without_authentication_is_reported() {
+async fn only_unauthenticated_non_loopback_listener_logs_warning() {
     let log = tempfile::NamedTempFile::new().unwrap();
     tracing_subscriber::fmt().with_env_filter("warn").with_writer(Arc::new(log.reopen().unwrap())).init();
     let warnings = || std::fs::read_to_string(log.path()).unwrap().matches("WITHOUT AUTHENTICATION").count();

@@ -1,4 +1,4 @@
-//! The majority is lost for good, and one node goes on: over real sockets and files.
+//! Recovery from one node after a permanent loss of the majority, over real sockets and files.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -17,11 +17,11 @@ use store_servers::{Network, eventually};
 
 const TIMING: Timing = Timing { ttl: Duration::from_secs(6), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(10) };
 
-/// Long enough for anything that works, on a machine that is busy with something else.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// A timeout that only a failing test reaches, even on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Site {
-    /// Its addresses stay free while their nodes are down.
+    /// Reserves the addresses while their nodes are down.
     _network: Network,
     addresses: Vec<String>,
     directory: tempfile::TempDir,
@@ -50,7 +50,7 @@ impl Site {
     }
 }
 
-/// What was logged.
+/// The captured log output.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
 
@@ -81,7 +81,7 @@ impl std::io::Write for Log {
 }
 
 fn deadline() -> Deadline {
-    Deadline::after(PATIENCE)
+    Deadline::after(TIMEOUT)
 }
 
 fn store(node: &Node) -> RaftStore {
@@ -100,11 +100,11 @@ async fn keys(node: &Node) -> Vec<String> {
     keys
 }
 
-/// Asks a node until what it says is as it should be.
-async fn until(what: &str, node: &Node, fits: impl Fn(&Status) -> bool) -> Status {
-    eventually(what, PATIENCE, || async {
+/// Polls a node's status until `condition` holds.
+async fn until(what: &str, node: &Node, condition: impl Fn(&Status) -> bool) -> Status {
+    eventually(what, TIMEOUT, || async {
         match status(node).await {
-            Some(status) if fits(&status) => Ok(status),
+            Some(status) if condition(&status) => Ok(status),
             other => Err(format!("{other:#?}")),
         }
     })
@@ -126,7 +126,7 @@ async fn cluster(node: &Node) -> Option<ClusterId> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_of_three_goes_on_alone_takes_in_new_nodes_and_refuses_old_ones() {
+async fn recovered_cluster_admits_new_nodes_and_rejects_old() {
     let log = Log::begin();
     let site = Site::of_three();
     let mut nodes = Vec::new();
@@ -160,10 +160,10 @@ async fn one_of_three_goes_on_alone_takes_in_new_nodes_and_refuses_old_ones() {
     put(&survivor, "/key/new").await;
     written.push("/key/new".to_owned());
 
-    // An old node with its old files.
+    // Start a former member with its old files.
     let old = site.start(0).await;
     let refusal = format!("this node belongs to another cluster, {}; if that cluster was recovered", alone.cluster);
-    eventually("the old node is refused", PATIENCE, || async {
+    eventually("the old node is refused", TIMEOUT, || async {
         if log.contains(&refusal) { Ok(()) } else { Err("it does not say so".to_owned()) }
     })
     .await;
@@ -171,7 +171,7 @@ async fn one_of_three_goes_on_alone_takes_in_new_nodes_and_refuses_old_ones() {
     assert!(status(&survivor).await.expect("a member").peers.is_empty(), "the old node was let in");
     old.stop().await;
 
-    // The same without them, and another one.
+    // Start both former members with empty data directories.
     let again = site.start_in(0, &site.directory.path().join("fresh")).await;
     let other = site.start_in(1, &site.directory.path().join("fresh too")).await;
     until("three voters", &survivor, |status| status.peers.len() == 2 && status.peers.iter().all(|peer| peer.voter)).await;
@@ -179,7 +179,7 @@ async fn one_of_three_goes_on_alone_takes_in_new_nodes_and_refuses_old_ones() {
         assert_eq!(cluster(node).await, Some(alone.cluster));
         assert_eq!(keys(node).await, written);
     }
-    // It is a cluster that survives the loss of one again.
+    // The new cluster tolerates the loss of one node again.
     survivor.stop().await;
     put(&again, "/key/newer").await;
 }

@@ -1,5 +1,5 @@
-//! The conformance suite on the replicated state and the store around it, in virtual time and without Raft: what fails
-//! here is a fault of theirs and of nobody else's.
+//! The conformance suite on the state machine and `RaftStore`, in virtual time and without Raft. A failure here is a bug in one of
+//! these two.
 
 mod local;
 
@@ -15,8 +15,8 @@ use dcs_raft::store::MAX_VALUE;
 
 use self::local::Local;
 
-/// Long enough for what is applied at once.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// A generous timeout, because proposals are applied immediately.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 fn main() {
     // Handles live a millisecond longer than their leases.
@@ -41,7 +41,7 @@ impl InProcess for OneNode {
     async fn revoke(&self, entry: &Entry) -> Result<(), BoxError> {
         let handle = entry.handle.as_ref().ok_or(NotOffered(Need::Revoke))?.as_str().parse()?;
         let then = vec![Operation::Revoke { handle }];
-        self.0.client().propose(Transaction { then, ..Transaction::default() }, Deadline::after(PATIENCE)).await?;
+        self.0.client().propose(Transaction { then, ..Transaction::default() }, Deadline::after(TIMEOUT)).await?;
         Ok(())
     }
 }

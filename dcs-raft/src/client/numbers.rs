@@ -1,4 +1,4 @@
-//! The numbers of one client's proposals.
+//! Allocates the sequence numbers of one client's proposals.
 //!
 //! Nodes treat a number that is [`ProposalId::WINDOW`] behind the latest as abandoned and never apply it. So while a proposal is being
 //! retried, no number is allocated that would push it out of the window.
@@ -12,18 +12,18 @@ use crate::identity::ProposalId;
 
 #[derive(Debug, Default)]
 pub(super) struct Numbers {
-    given: Mutex<Given>,
-    ended: Notify,
+    allocated: Mutex<Allocated>,
+    released: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Given {
+struct Allocated {
     last: u64,
-    /// Those of the proposals that are under way.
-    open: BTreeSet<u64>,
+    /// The numbers of the proposals in flight.
+    in_flight: BTreeSet<u64>,
 }
 
-/// The number of a proposal that is under way until this is dropped.
+/// A reserved proposal number. The proposal counts as in flight until this guard is dropped.
 #[derive(Debug)]
 pub(super) struct Number<'a> {
     numbers: &'a Numbers,
@@ -31,44 +31,44 @@ pub(super) struct Number<'a> {
 }
 
 impl Numbers {
-    /// The next number, once it may be given out.
+    /// Allocates the next number, waiting while it would push a proposal in flight out of the window.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future has no effect.
     pub(super) async fn take(&self) -> Number<'_> {
         loop {
-            // It hears of every end from here on, not only once it is awaited.
-            let ended = self.ended.notified();
-            let taken = self.given().take();
+            // `notified` receives every `notify_waiters` call from its creation on, even before it is awaited.
+            let released = self.released.notified();
+            let taken = self.allocated().take();
             if let Some(value) = taken {
                 return Number { numbers: self, value };
             }
-            ended.await;
+            released.await;
         }
     }
 
-    fn given(&self) -> MutexGuard<'_, Given> {
-        self.given.lock().unwrap_or_else(PoisonError::into_inner)
+    fn allocated(&self) -> MutexGuard<'_, Allocated> {
+        self.allocated.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Given {
+impl Allocated {
     fn take(&mut self) -> Option<u64> {
         let next = self.last + 1;
-        if self.open.first().is_some_and(|oldest| next - oldest >= ProposalId::WINDOW as u64) {
+        if self.in_flight.first().is_some_and(|oldest| next - oldest >= ProposalId::WINDOW as u64) {
             return None;
         }
         self.last = next;
-        self.open.insert(next);
+        self.in_flight.insert(next);
         Some(next)
     }
 }
 
 impl Drop for Number<'_> {
     fn drop(&mut self) {
-        self.numbers.given().open.remove(&self.value);
-        self.numbers.ended.notify_waiters();
+        self.numbers.allocated().in_flight.remove(&self.value);
+        self.numbers.released.notify_waiters();
     }
 }
 
@@ -80,9 +80,9 @@ mod tests {
 
     use super::*;
 
-    /// Later proposals overtook it, and it was taken for given up while it was still repeated.
+    /// If later proposals pushed a slow one out of the window, the nodes would treat it as abandoned while its client still retries.
     #[tokio::test(start_paused = true)]
-    async fn a_slow_proposal_never_falls_behind_what_nodes_remember() {
+    async fn slow_proposal_stays_within_deduplication_window() {
         let numbers = Numbers::default();
         let (first, slow) = (numbers.take().await, numbers.take().await);
         drop(first);

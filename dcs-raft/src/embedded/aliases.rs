@@ -8,15 +8,15 @@ use std::time::Duration;
 use dcs_core::Deadline;
 use futures::future::join_all;
 
-use super::discover::ASK;
+use super::discover::QUERY_TIMEOUT;
 use super::{Membership, Shared};
 use crate::identity::NodeId;
 use crate::message::{Request, Response};
 use crate::status::{PeerStatus, Status};
 use crate::transport::{Address, Endpoint};
 
-/// How long lookups may delay a request. The joining node waits [`ASK`] in all.
-const LOOKUP: Duration = Duration::from_secs(1);
+/// The maximum delay that lookups add to a request. The joining node waits [`QUERY_TIMEOUT`] in total.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Shared {
     /// Serves `Join`. If the new node replaces a placeholder or a lost node that is listed under another spelling, that
@@ -34,14 +34,14 @@ impl Shared {
 
     /// The disconnected member whose address leads to the new node `id`.
     async fn predecessor(&self, member: &Membership, id: NodeId, address: &str) -> Option<NodeId> {
-        let deadline = Deadline::after(LOOKUP);
+        let deadline = Deadline::after(LOOKUP_TIMEOUT);
         let status = member.status().await?;
         let mut lookups = Vec::new();
         for peer in status.peers.iter().filter(|peer| !peer.connected) {
             lookups.push(async move {
                 let (listed, joining): (Address, _) = (peer.address.parse().ok()?, [address]);
-                let (aliases, answer) = tokio::join!(listed.aliases_among(&joining, deadline), self.node_at(&listed, deadline));
-                answer.map_or(!aliases.is_empty(), |node| node.id == id).then_some(peer.id)
+                let (aliases, identity) = tokio::join!(listed.aliases_among(&joining, deadline), self.node_at(&listed, deadline));
+                identity.map_or(!aliases.is_empty(), |node| node.id == id).then_some(peer.id)
             });
         }
         join_all(lookups).await.into_iter().flatten().next()
@@ -74,16 +74,16 @@ impl Shared {
 
     /// The listed address of another voter that the address of `peer` leads to.
     async fn voter_behind<'a>(&self, peer: &PeerStatus, status: &'a Status) -> Option<&'a str> {
-        // With equal addresses the leader is about to replace one by the other, and `Remove` could hit either.
+        // If two members have the same address, the leader is about to replace one with the other, and `Remove` could hit either.
         if status.address == peer.address || status.peers.iter().any(|other| other.id != peer.id && other.address == peer.address) {
             return None;
         }
         let others = status.peers.iter().filter(|other| other.voter && !other.absent && other.id != peer.id);
         let mut voters = others.map(|other| (other.id, other.address.as_str())).chain([(status.id, status.address.as_str())]);
-        let (listed, deadline): (Address, _) = (peer.address.parse().ok()?, Deadline::after(ASK));
-        let (answer, endpoint, own) =
+        let (listed, deadline): (Address, _) = (peer.address.parse().ok()?, Deadline::after(QUERY_TIMEOUT));
+        let (identity, endpoint, own) =
             tokio::join!(self.node_at(&listed, deadline), Endpoint::resolve(&listed, deadline), Endpoint::resolve(&self.address, deadline));
-        match answer {
+        match identity {
             Some(node) => voters.find(|(id, _)| *id == node.id).map(|(_, address)| address),
             None => endpoint.is_loopback_alias_of(&own).then_some(status.address.as_str()),
         }
@@ -95,7 +95,7 @@ pub(super) async fn remove(member: &Membership, address: String) -> Response {
     let members = member.driver.members();
     let listed: Vec<&str> = members.values().map(|member| member.address.as_str()).collect();
     let address = match address.parse::<Address>() {
-        Ok(given) => match given.aliases_among(&listed, Deadline::after(LOOKUP)).await[..] {
+        Ok(given) => match given.aliases_among(&listed, Deadline::after(LOOKUP_TIMEOUT)).await[..] {
             [only] => only.to_owned(),
             _ => address,
         },

@@ -8,8 +8,8 @@ use std::time::Duration;
 use dcs_core::{Deadline, chain};
 use tokio::time::{Instant, sleep};
 
-use super::discover::{ASK, Survey};
-use super::{Membership, STOP, Shared, blocking};
+use super::discover::{QUERY_TIMEOUT, Survey};
+use super::{Membership, STOP_TIMEOUT, Shared, blocking};
 use crate::command::{Foundation, Member};
 use crate::driver::Driver;
 use crate::identity::{ClusterId, NodeId};
@@ -20,20 +20,20 @@ use crate::status::{NodeRole, Status};
 use crate::storage::{HardState, OpenError, RedbStorage, Remembered, Storage as _, WriteError};
 use crate::transport::{Address, LocalNode, PeerLinks};
 
-/// The pause between two surveys of a node without a cluster.
-const LOOK_AGAIN: Duration = Duration::from_millis(300);
+/// The interval at which a node without a cluster queries its partners.
+const SURVEY_INTERVAL: Duration = Duration::from_millis(300);
 
 /// How long a founder with a majority waits for the remaining nodes. Until they join, the cluster tolerates fewer failures.
 const WAIT_FOR_ALL: Duration = Duration::from_secs(5);
 
-/// How often the log repeats that a node has no cluster.
-const SAY_AGAIN: Duration = Duration::from_secs(10);
+/// The interval at which a node logs that it still has no cluster.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How often a member checks for an unusable foundation, changed addresses and duplicate placeholders.
-const REPAIR: Duration = Duration::from_secs(2);
+const REPAIR_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How often a member checks that the others list it correctly.
-const CHECK: Duration = Duration::from_secs(10);
+const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 enum AssembleError {
@@ -67,22 +67,22 @@ fn locate_peers(member: &Membership, roster: &Roster) {
 }
 
 impl Shared {
-    /// Runs until the node can no longer take part.
+    /// Runs the node until it fails permanently, then publishes the reason.
     pub(super) async fn assemble(self: Arc<Self>, storage: RedbStorage, remembered: Remembered) {
-        let why = self.take_part(storage, remembered).await.unwrap_or_else(|error| {
+        let reason = self.participate(storage, remembered).await.unwrap_or_else(|error| {
             let problem = chain(&error);
             tracing::error!("this node cannot participate in the Raft cluster: {problem}");
             self.waiting_for.send_replace(problem.clone());
             problem
         });
-        self.ended.send_replace(Some(why));
+        self.ended.send_replace(Some(reason));
     }
 
-    /// Returns why the replica ended.
-    async fn take_part(&self, mut storage: RedbStorage, mut remembered: Remembered) -> Result<String, AssembleError> {
+    /// Founds or joins a cluster and runs the replica. Returns the reason why the replica stopped.
+    async fn participate(&self, mut storage: RedbStorage, mut remembered: Remembered) -> Result<String, AssembleError> {
         let mut objection = remembered.foundation.as_ref().and_then(membership::defect);
         loop {
-            // The storage decides: the node may have voted after the objection was raised.
+            // Check the storage again: the node may have voted after the objection was raised.
             if let Some(objection) = objection.filter(|_| is_unused(&remembered)) {
                 let blank = Remembered::of_new(self.id);
                 let kept = blocking(move || storage.replace_with(&blank)).await?;
@@ -94,10 +94,10 @@ impl Shared {
             }
             let member = self.become_member(storage, remembered).await?;
             objection = tokio::select! {
-                why = member.driver.ended() => return Ok(why),
+                reason = member.driver.ended() => return Ok(reason),
                 objection = self.maintain(&member) => Some(objection),
             };
-            member.driver.stop(Deadline::after(STOP)).await;
+            member.driver.stop(Deadline::after(STOP_TIMEOUT)).await;
             self.member.send_replace(None);
             drop(member);
             (storage, remembered) = self.open_storage().await?;
@@ -136,20 +136,20 @@ impl Shared {
         let local = LocalNode { id: self.id, address: self.address.to_string(), cluster: foundation.cluster };
         let links = Arc::new(PeerLinks::new(local, Arc::clone(&self.security), tokio::runtime::Handle::current()));
         let driver = Driver::start(replica, Arc::clone(&links), Arc::clone(&self.clock), self.config.heartbeat)?;
-        let member = Arc::new(Membership { foundation, driver, links, welcomed: Default::default() });
+        let member = Arc::new(Membership { foundation, driver, links, accepted_peers: Default::default() });
         self.member.send_replace(Some(Arc::clone(&member)));
         Ok(member)
     }
 
     /// Waits until there is a cluster to found or to join.
     async fn find_cluster(&self) -> Foundation {
-        let mut said: Option<Instant> = None;
+        let mut last_logged: Option<Instant> = None;
         let mut majority_since: Option<Instant> = None;
         loop {
             let Survey { roster, refusals } = self.survey().await;
             majority_since = roster.has_majority().then(|| majority_since.unwrap_or_else(Instant::now));
-            let patient = majority_since.is_none_or(|since| since.elapsed() < WAIT_FOR_ALL);
-            let mut problem = match roster.next_step(patient) {
+            let wait_for_all = majority_since.is_none_or(|since| since.elapsed() < WAIT_FOR_ALL);
+            let mut problem = match roster.next_step(wait_for_all) {
                 Step::Found(nodes) => {
                     tracing::info!("this node founds a Raft cluster of {} nodes", nodes.len());
                     return membership::foundation(ClusterId(fastrand::u128(..)), nodes, || NodeId(fastrand::u64(1..)));
@@ -158,12 +158,12 @@ impl Shared {
                     Ok(foundation) => return foundation,
                     Err(problem) => problem,
                 },
-                Step::Wait(why) => why,
+                Step::Wait(reason) => reason,
             };
-            // Without these, a partner that refuses the password would look like one that is down.
+            // Without the refusals, a partner that rejects the password would appear to be down.
             refusals.iter().for_each(|refusal| problem.push_str(&format!("; {refusal}")));
-            if said.is_none_or(|said| said.elapsed() >= SAY_AGAIN) {
-                said = Some(Instant::now());
+            if last_logged.is_none_or(|last_logged| last_logged.elapsed() >= LOG_INTERVAL) {
+                last_logged = Some(Instant::now());
                 if refusals.is_empty() && roster.conflict().is_none() {
                     tracing::info!("{problem}");
                 } else {
@@ -171,7 +171,7 @@ impl Shared {
                 }
             }
             self.waiting_for.send_replace(problem);
-            sleep(LOOK_AGAIN).await;
+            sleep(SURVEY_INTERVAL).await;
         }
     }
 
@@ -187,8 +187,8 @@ impl Shared {
         Ok(foundation)
     }
 
-    /// Refuses files of another cluster than the partners': clients would get answers from the wrong store. The partners are
-    /// asked only if the files and the configuration list different members.
+    /// Rejects files that belong to a different cluster than the partners', because clients would be served from the wrong store. The
+    /// partners are queried only if the files and the configuration list different members.
     async fn check_files(&self, cluster: ClusterId, members: &BTreeMap<NodeId, Member>) -> Result<(), AssembleError> {
         let is_member = |address: &Address| members.values().any(|member| member.address == address.to_string());
         if is_member(&self.address) && self.config.partners.iter().all(is_member) {
@@ -198,7 +198,7 @@ impl Shared {
         if roster.partners().iter().any(|partner| partner.identity.cluster == Some(cluster)) {
             return Ok(());
         }
-        // A partner whose cluster has never held an election leaves that cluster by itself.
+        // A partner whose cluster has never held an election discards that cluster automatically.
         let mut established = roster.partners().iter().filter(|partner| partner.has_elected);
         match established.find_map(|partner| Some((partner.identity.address.clone(), partner.identity.cluster?))) {
             Some((partner, theirs)) => Err(AssembleError::OtherCluster { ours: cluster, partner, theirs }),
@@ -210,7 +210,7 @@ impl Shared {
     async fn maintain(&self, member: &Membership) -> String {
         let mut checked = Instant::now();
         loop {
-            sleep(REPAIR).await;
+            sleep(REPAIR_INTERVAL).await;
             let Some(status) = member.status().await else { continue };
             let is_unused = status.term == 0 && status.last_index == 0;
             if is_unused || (status.leader.is_none() && status.role != NodeRole::Removed) {
@@ -225,24 +225,24 @@ impl Shared {
             if status.role == NodeRole::Leader {
                 self.remove_duplicate_placeholders(member, &status).await;
             }
-            if checked.elapsed() >= CHECK {
+            if checked.elapsed() >= MEMBERSHIP_CHECK_INTERVAL {
                 checked = Instant::now();
                 self.check_membership(member, &status).await;
             }
         }
     }
 
-    /// Has the leader update this node's address in the member list, if it has changed.
+    /// Requests that the leader update this node's address in the member list, if the address has changed.
     async fn record_address(&self, member: &Membership) {
         let address = self.address.to_string();
         let Some(former) = member.driver.members().remove(&self.id).filter(|listed| listed.address != address) else { return };
         tracing::info!("this Raft node has moved from {} to {address}", former.address);
         let recorded =
-            Deadline::after(ASK).bound("record the address", member.driver.request(Request::Join { id: self.id, address })).await;
+            Deadline::after(QUERY_TIMEOUT).bound("record the address", member.driver.request(Request::Join { id: self.id, address })).await;
         tracing::debug!("the response to the new address: {recorded:?}");
     }
 
-    /// A node without a leader may have been removed, or the others may list it under a former address.
+    /// Checks whether this node was removed or is listed under a former address. Either can leave it without a leader.
     async fn check_membership(&self, member: &Membership, status: &Status) {
         match status.role {
             NodeRole::Removed => {

@@ -1,4 +1,4 @@
-//! Asks other nodes who they are.
+//! Queries other nodes for their identity.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ use crate::message::{Identity, Request, Response};
 use crate::transport::{Address, ClientConnection, Endpoint};
 
 /// How long one node may take to identify itself or to add another node.
-pub(super) const ASK: Duration = Duration::from_secs(3);
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What the partners answered.
+/// The results of querying all partners.
 #[derive(Debug)]
 pub(super) struct Survey {
     pub(super) roster: Roster,
@@ -22,32 +22,32 @@ pub(super) struct Survey {
     pub(super) refusals: Vec<String>,
 }
 
-/// A node did not answer.
+/// The reason why a query to a node failed.
 #[derive(Debug)]
-struct Unanswered {
+struct QueryError {
     problem: String,
-    needs_a_person: bool,
+    needs_operator: bool,
 }
 
 impl Shared {
     /// Queries every entry of `partner_addrs`.
     pub(super) async fn survey(&self) -> Survey {
-        let deadline = Deadline::after(ASK);
+        let deadline = Deadline::after(QUERY_TIMEOUT);
         let probe = |address| async move { tokio::join!(Endpoint::resolve(address, deadline), self.partner_at(address, deadline)) };
         let (own, results) = tokio::join!(Endpoint::resolve(&self.address, deadline), join_all(self.config.partners.iter().map(probe)));
         let (mut probes, mut refusals) = (Vec::new(), Vec::new());
-        for (endpoint, answer) in results {
-            match &answer {
+        for (endpoint, response) in results {
+            match &response {
                 Ok(_) => {}
-                Err(Unanswered { problem, needs_a_person: true }) => refusals.push(format!("{endpoint}: {problem}")),
-                Err(Unanswered { problem, .. }) => tracing::debug!("cannot identify the Raft node at {endpoint}: {problem}"),
+                Err(QueryError { problem, needs_operator: true }) => refusals.push(format!("{endpoint}: {problem}")),
+                Err(QueryError { problem, .. }) => tracing::debug!("cannot identify the Raft node at {endpoint}: {problem}"),
             }
-            probes.push(Probe { endpoint, answer: answer.ok() });
+            probes.push(Probe { endpoint, response: response.ok() });
         }
         Survey { roster: Roster::new(self.id, own, probes), refusals }
     }
 
-    async fn partner_at(&self, address: &Address, deadline: Deadline) -> Result<Partner, Unanswered> {
+    async fn partner_at(&self, address: &Address, deadline: Deadline) -> Result<Partner, QueryError> {
         let connection = self.connect(address, deadline).await?;
         let identity = identify(&connection, deadline).await?;
         let has_elected = identity.cluster.is_some()
@@ -55,16 +55,16 @@ impl Shared {
         Ok(Partner { identity, has_elected })
     }
 
-    /// The node that answers at `address`.
+    /// The identity of the node at `address`, if one responds.
     pub(super) async fn node_at(&self, address: &Address, deadline: Deadline) -> Option<Identity> {
         identify(&self.connect(address, deadline).await.ok()?, deadline).await.ok()
     }
 
-    /// Asks `member` to add this node, or to record its new address.
+    /// Sends `member` a request to add this node, or to record its new address.
     pub(super) async fn join_through(&self, member: &str) -> Result<Foundation, String> {
-        let deadline = Deadline::after(ASK);
+        let deadline = Deadline::after(QUERY_TIMEOUT);
         let member = member.parse::<Address>().map_err(|error| error.chain())?;
-        let connection = self.connect(&member, deadline).await.map_err(|unanswered| unanswered.problem)?;
+        let connection = self.connect(&member, deadline).await.map_err(|error| error.problem)?;
         let request = Request::Join { id: self.id, address: self.address.to_string() };
         match connection.request(&request, deadline).await.map_err(|error| chain(&error))? {
             Response::Joined(foundation) => Ok(foundation),
@@ -73,17 +73,17 @@ impl Shared {
         }
     }
 
-    async fn connect(&self, node: &Address, deadline: Deadline) -> Result<ClientConnection, Unanswered> {
+    async fn connect(&self, node: &Address, deadline: Deadline) -> Result<ClientConnection, QueryError> {
         let opened = ClientConnection::open(node, &self.security, deadline).await;
-        opened.map_err(|error| Unanswered { problem: error.chain(), needs_a_person: error.needs_a_person() })
+        opened.map_err(|error| QueryError { problem: error.chain(), needs_operator: error.needs_operator() })
     }
 }
 
-async fn identify(connection: &ClientConnection, deadline: Deadline) -> Result<Identity, Unanswered> {
+async fn identify(connection: &ClientConnection, deadline: Deadline) -> Result<Identity, QueryError> {
     let problem = match connection.request(&Request::Discover, deadline).await {
         Ok(Response::Identity(identity)) => return Ok(identity),
         Ok(_) => "unexpected response type".to_owned(),
         Err(error) => chain(&error),
     };
-    Err(Unanswered { problem, needs_a_person: false })
+    Err(QueryError { problem, needs_operator: false })
 }

@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 /// The leader's view of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Liveness {
-    /// It responded within the last election timeout.
+    /// The peer responded within the last election timeout.
     Active,
-    /// It has not responded, but the term or its membership began less than an election timeout ago.
+    /// The peer has not responded, but the term or its membership began less than an election timeout ago.
     Unknown,
-    /// It has not responded for an election timeout.
+    /// The peer has not responded for an election timeout.
     Down,
 }
 
-/// The record of one peer.
+/// Whether one peer has responded, and how long ago.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Contact {
     responded: bool,

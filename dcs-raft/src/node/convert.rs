@@ -29,7 +29,7 @@ fn from_raft(mut message: Message) -> RaftMessage {
     }
 }
 
-/// Nothing if the message is of a kind that this version does not know.
+/// Returns `None` if the message or one of its entries has a type that this version does not know.
 pub(super) fn to_raft(message: RaftMessage) -> Option<Message> {
     let entries: Option<Vec<Entry>> = message.entries.into_iter().map(entry_to_raft).collect();
     Some(Message {
@@ -122,10 +122,10 @@ pub(super) fn hard_state_to_raft(state: crate::storage::HardState) -> HardState 
     HardState { term: state.term, vote: state.vote, commit: state.commit, ..HardState::default() }
 }
 
-/// The change of voters that a committed entry asks for. An empty one ends a joint configuration.
+/// Decodes the configuration change in a committed entry. An empty change ends a joint configuration.
 pub(super) fn change_from_entry(entry: &Entry) -> Option<ConfChangeV2> {
-    // Changes of the first version are never proposed. The bytes were made by the same crate on the leader and carry the
-    // storage's checksum: nothing else is known to get here.
+    // This crate never proposes the older `ConfChange` format. The leader encoded these bytes with the same library and the storage
+    // checksums them, so decoding is not expected to fail.
     let parsed = ConfChangeV2::parse_from_bytes(&entry.data);
     parsed.inspect_err(|error| tracing::error!("cannot decode the membership change in entry {}: {error}", entry.index)).ok()
 }

@@ -12,21 +12,21 @@ use crate::storage::{HardState, Remembered};
 pub(super) struct Log {
     hard_state: HardState,
     configuration: ConfState,
-    /// In place of everything up to its index. Index 0 without state if nothing was ever forgotten.
+    /// Replaces all entries up to its index. Empty, with index 0, until the first compaction.
     snapshot: Snapshot,
-    /// The entry at the front follows the snapshot.
+    /// The entries after the snapshot, in order.
     entries: VecDeque<Entry>,
 }
 
 impl Log {
     pub(super) fn new(remembered: &Remembered, configuration: &Configuration) -> Self {
         let snapshot = remembered.snapshot.as_ref().map(convert::snapshot_to_raft).unwrap_or_default();
-        let behind = snapshot.get_metadata().index;
+        let snapshot_index = snapshot.get_metadata().index;
         let entries: VecDeque<Entry> =
-            remembered.entries.iter().filter(|entry| entry.index > behind).cloned().filter_map(convert::entry_to_raft).collect();
+            remembered.entries.iter().filter(|entry| entry.index > snapshot_index).cloned().filter_map(convert::entry_to_raft).collect();
         // Version 0.1.0 could leave the commit index several configuration changes behind. A leader appends a change only after the
         // previous one has committed, so all but the last are committed.
-        let implied = entries.iter().rev().filter(|entry| is_change(entry)).nth(1).map_or(behind, |entry| entry.index);
+        let implied = entries.iter().rev().filter(|entry| is_change(entry)).nth(1).map_or(snapshot_index, |entry| entry.index);
         let commit = remembered.hard_state.commit.max(implied);
         let hard_state = HardState { commit, ..remembered.hard_state };
         Self { hard_state, configuration: convert::configuration_to_raft(configuration), snapshot, entries }
@@ -36,7 +36,7 @@ impl Log {
         self.snapshot.get_metadata().index
     }
 
-    /// Whom the snapshot names; nothing if there is none.
+    /// The voters and learners that the snapshot lists. `None` if there is no snapshot.
     pub(super) fn snapshot_configuration(&self) -> Option<&ConfState> {
         (self.snapshot_index() > 0).then(|| self.snapshot.get_metadata().get_conf_state())
     }
@@ -45,7 +45,7 @@ impl Log {
         self.snapshot_index() + self.entries.len() as u64
     }
 
-    /// Takes over what has just been written.
+    /// Copies the snapshot, hard state and entries of a `Ready` that has just been persisted.
     pub(super) fn take(&mut self, ready: &Ready) {
         if !ready.snapshot().is_empty() {
             self.snapshot = ready.snapshot().clone();
@@ -67,11 +67,11 @@ impl Log {
         self.configuration = configuration;
     }
 
-    /// Forgets everything that is in a snapshot of the own state.
+    /// Drops the entries that a snapshot of this node's own state covers.
     pub(super) fn compact(&mut self, snapshot: &SnapshotData) {
-        let forgotten = snapshot.index.saturating_sub(self.snapshot_index());
-        let forgotten = usize::try_from(forgotten).unwrap_or(usize::MAX).min(self.entries.len());
-        self.entries.drain(..forgotten);
+        let compacted = snapshot.index.saturating_sub(self.snapshot_index());
+        let compacted = usize::try_from(compacted).unwrap_or(usize::MAX).min(self.entries.len());
+        self.entries.drain(..compacted);
         self.snapshot = convert::snapshot_to_raft(snapshot);
     }
 
@@ -119,7 +119,7 @@ impl Storage for Log {
     }
 
     fn snapshot(&self, request_index: u64, _: u64) -> Result<Snapshot> {
-        // A follower needs one if it lacks what was forgotten, and what was forgotten is in this one.
+        // A follower needs a snapshot only if it lacks compacted entries, and this snapshot covers all of them.
         if self.snapshot_index() == 0 || self.snapshot_index() < request_index {
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }

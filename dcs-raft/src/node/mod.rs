@@ -1,4 +1,4 @@
-//! The Raft protocol of one node: the only module that knows the `raft` crate.
+//! The Raft protocol of one node. This is the only module that uses the `raft` crate.
 //!
 //! It does no I/O: writes and messages are returned as [`Work`], and [`Node::written`] reports a completed write. Version 0.7.0 of the
 //! crate needs three precautions: it never forwards followers' proposals, reads are confirmed by a majority, and election timeouts are
@@ -25,14 +25,14 @@ use crate::identity::NodeId;
 use crate::message::{Configuration, LogEntry, RaftMessage, SnapshotData};
 use crate::storage::{Batch, HardState, Remembered};
 
-/// How large one message of log entries gets, about, in bytes.
-const MESSAGE_SIZE: u64 = 1 << 20;
+/// The approximate size limit of one append message, in bytes.
+const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 
-/// How many bytes of proposals a leader takes before a majority has any of them.
-const UNCOMMITTED: u64 = 64 << 20;
+/// The limit on uncommitted proposals in the leader's log, in bytes.
+const MAX_UNCOMMITTED_BYTES: u64 = 64 << 20;
 
-/// Messages to one follower that are under way at once.
-const INFLIGHT: usize = 128;
+/// Maximum append messages in flight to one follower.
+const MAX_IN_FLIGHT: usize = 128;
 
 /// A tick is one heartbeat.
 const HEARTBEAT_TICKS: usize = 1;
@@ -41,12 +41,12 @@ const HEARTBEAT_TICKS: usize = 1;
 const RESPONSES: [MessageType; 3] =
     [MessageType::MsgRequestVoteResponse, MessageType::MsgAppendResponse, MessageType::MsgHeartbeatResponse];
 
-/// How long a follower waits for its leader.
+/// The parameters of the election timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Pace {
-    /// The shortest time without a heartbeat after which a follower asks for votes, in ticks.
+pub(crate) struct ElectionTiming {
+    /// The minimum time without a heartbeat before a follower starts an election, in ticks.
     pub(crate) election_ticks: usize,
-    /// What makes the nodes' timeouts differ from each other.
+    /// The seed that makes the nodes' timeouts differ from each other.
     pub(crate) seed: u64,
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct Pace {
 #[error("the Raft log cannot be used: {0}")]
 pub struct NodeError(String);
 
-/// What a node is at the moment.
+/// A node's current Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
     Leader,
@@ -63,56 +63,56 @@ pub(crate) enum Role {
     Candidate,
 }
 
-/// What has to be done now. First `at_once` is sent, then `batch` is written, then [`Node::written`] tells the rest.
+/// The node's pending output. The caller sends `send_first`, persists `batch`, and then calls [`Node::written`] for the rest.
 #[derive(Debug)]
 pub(crate) struct Work {
-    /// May be sent before anything is written.
-    pub(crate) at_once: Vec<RaftMessage>,
-    /// What must be on stable storage before anything else happens. Nothing, if nothing must.
+    /// Messages that may be sent before the batch is persisted.
+    pub(crate) send_first: Vec<RaftMessage>,
+    /// The data that must be on stable storage before the node continues. `None` if no write is needed.
     pub(crate) batch: Option<Batch>,
-    /// A snapshot of the leader that takes the place of the state.
+    /// A snapshot from the leader that replaces the state.
     pub(crate) snapshot: Option<SnapshotData>,
-    /// Reads that may be served once everything up to an entry is applied.
+    /// Confirmed reads, each with its context and the index that must be applied before the read is served.
     pub(crate) reads: Vec<(Vec<u8>, u64)>,
     ready: Ready,
 }
 
-/// What may be done once the work was written.
+/// The messages and entries that are released once the [`Work`] is persisted.
 pub(crate) struct Written {
     pub(crate) messages: Vec<RaftMessage>,
     /// Entries to apply, in order.
     pub(crate) committed: Vec<Committed>,
 }
 
-/// An entry that a majority has.
+/// A committed entry, which a majority has stored.
 pub(crate) struct Committed {
     pub(crate) index: u64,
-    /// What the entry holds; nothing in the first entry of a term, and at the end of a joint configuration.
+    /// The encoded record. `None` for the first entry of a term and for the entry that ends a joint configuration.
     pub(crate) record: Option<Vec<u8>>,
-    /// The change of voters, to be handed to [`Node::apply_change`].
+    /// The configuration change to pass to [`Node::apply_change`].
     pub(crate) change: Option<ConfChangeV2>,
 }
 
-/// What the leader knows about the log of another node.
+/// The leader's view of a peer's replication progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PeerProgress {
     pub(crate) matched: u64,
     pub(crate) next: u64,
     pub(crate) liveness: Liveness,
-    /// The ticks since its last response.
+    /// The ticks since the peer's last response.
     pub(crate) silent_ticks: usize,
 }
 
 pub(crate) struct Node {
     raw: RawNode<Log>,
-    pace: Pace,
+    timing: ElectionTiming,
     contacts: Contacts,
     /// The commit index that a restart finds once the pending [`Work`] is written.
     durable_commit: u64,
-    /// For how many ticks each of these nodes has been about to receive a snapshot.
-    receiving: BTreeMap<u64, usize>,
-    /// How many messages were dropped because no node would send them.
-    refused: u64,
+    /// For each peer with a pending snapshot, the number of ticks that the snapshot has been pending.
+    pending_snapshots: BTreeMap<u64, usize>,
+    /// The number of messages that were dropped as invalid.
+    invalid_messages: u64,
 }
 
 impl std::fmt::Debug for Node {
@@ -122,17 +122,17 @@ impl std::fmt::Debug for Node {
 }
 
 impl Node {
-    /// The node as it was when it last wrote. `configuration` is that of its snapshot, or of its foundation.
-    pub(crate) fn new(remembered: &Remembered, configuration: &Configuration, pace: Pace) -> Result<Self, NodeError> {
+    /// Restores the node from its persistent state. `configuration` comes from the snapshot, or else from the foundation.
+    pub(crate) fn new(remembered: &Remembered, configuration: &Configuration, timing: ElectionTiming) -> Result<Self, NodeError> {
         let log = Log::new(remembered, configuration);
         let config = Config {
             id: remembered.id.0,
-            election_tick: pace.election_ticks,
+            election_tick: timing.election_ticks,
             heartbeat_tick: HEARTBEAT_TICKS,
             applied: log.snapshot_index(),
-            max_size_per_msg: MESSAGE_SIZE,
-            max_inflight_msgs: INFLIGHT,
-            max_uncommitted_size: UNCOMMITTED,
+            max_size_per_msg: MAX_MESSAGE_BYTES,
+            max_inflight_msgs: MAX_IN_FLIGHT,
+            max_uncommitted_size: MAX_UNCOMMITTED_BYTES,
             check_quorum: true,
             pre_vote: true,
             read_only_option: ReadOnlyOption::Safe,
@@ -140,54 +140,56 @@ impl Node {
         };
         let raw = RawNode::new(&config, log, &logger::into_tracing()).map_err(|error| NodeError(error.to_string()))?;
         let durable_commit = raw.raft.raft_log.committed;
-        let mut node = Self { raw, pace, contacts: Contacts::default(), durable_commit, receiving: BTreeMap::new(), refused: 0 };
+        let mut node =
+            Self { raw, timing, contacts: Contacts::default(), durable_commit, pending_snapshots: BTreeMap::new(), invalid_messages: 0 };
         node.set_timeout();
         Ok(node)
     }
 
-    /// One heartbeat's time has passed.
+    /// Advances the node by one heartbeat interval.
     pub(crate) fn tick(&mut self) {
         self.contacts.tick(self.term(), self.raw.raft.prs().iter().map(|(id, _)| *id));
         self.raw.tick();
-        self.notice_lost_snapshots();
+        self.expire_pending_snapshots();
         self.set_timeout();
     }
 
     /// Raft sends nothing to a node while its snapshot is pending. A snapshot not delivered within an election timeout counts as lost, and
     /// the node is probed again.
-    fn notice_lost_snapshots(&mut self) {
+    fn expire_pending_snapshots(&mut self) {
         let leads = self.role() == Role::Leader;
         let receive = |state: ProgressState| leads && state == ProgressState::Snapshot;
-        let receiving: Vec<u64> = self.raw.raft.prs().iter().filter(|(_, progress)| receive(progress.state)).map(|(id, _)| *id).collect();
-        self.receiving.retain(|id, _| receiving.contains(id));
-        for id in receiving {
-            let ticks = self.receiving.entry(id).or_default();
+        let pending_snapshots: Vec<u64> =
+            self.raw.raft.prs().iter().filter(|(_, progress)| receive(progress.state)).map(|(id, _)| *id).collect();
+        self.pending_snapshots.retain(|id, _| pending_snapshots.contains(id));
+        for id in pending_snapshots {
+            let ticks = self.pending_snapshots.entry(id).or_default();
             *ticks += 1;
-            if *ticks > self.pace.election_ticks {
-                self.receiving.remove(&id);
+            if *ticks > self.timing.election_ticks {
+                self.pending_snapshots.remove(&id);
                 self.raw.report_snapshot(id, SnapshotStatus::Failure);
             }
         }
     }
 
-    /// Takes a message of another node.
+    /// Validates and processes a message from another node.
     pub(crate) fn step(&mut self, message: RaftMessage) {
         let Some(message) = convert::to_raft(message) else {
             tracing::debug!("dropped a Raft message of an unknown type");
             return;
         };
-        // Proposals are forwarded by `replica`, which knows whether they were done. What only a node may tell itself is
-        // refused by the crate.
+        // `replica` forwards proposals itself, because it tracks their outcome. The `raft` crate rejects message types that are only
+        // valid locally.
         if message.msg_type == MessageType::MsgPropose {
             return;
         }
         if !plausible::is_plausible(&message, &self.raw.raft) {
-            self.refused += 1;
+            self.invalid_messages += 1;
             // Invalid messages come in bursts, so log them at exponentially growing intervals.
-            if self.refused.is_power_of_two() {
+            if self.invalid_messages.is_power_of_two() {
                 tracing::warn!(
                     "dropped an invalid Raft message; {} so far, the last claiming to be from node {}",
-                    self.refused,
+                    self.invalid_messages,
                     message.from
                 );
             }
@@ -202,12 +204,12 @@ impl Node {
         self.set_timeout();
     }
 
-    /// Puts an entry at the end of the log. Only a leader can; the answer is whether it did.
+    /// Appends an entry to the log. Returns false if this node is not the leader or the `raft` crate drops the proposal.
     pub(crate) fn propose(&mut self, data: Vec<u8>) -> bool {
         self.role() == Role::Leader && self.raw.propose(Vec::new(), data).is_ok()
     }
 
-    /// Puts a change of voters at the end of the log, together with what it holds. Only a leader can, one at a time.
+    /// Appends a membership change with its record. Returns false if this node is not the leader or another change is in progress.
     pub(crate) fn propose_change(&mut self, change: &MembershipChange, data: Vec<u8>) -> bool {
         let Some(change) = configuration_change(change) else {
             return self.propose(data);
@@ -215,17 +217,17 @@ impl Node {
         self.role() == Role::Leader && !self.is_changing() && self.raw.propose_conf_change(data, change).is_ok()
     }
 
-    /// Whether a change of voters is under way.
+    /// Whether a configuration change is in progress.
     pub(crate) fn is_changing(&self) -> bool {
         self.raw.raft.has_pending_conf() || !self.raw.raft.prs().conf().to_conf_state().voters_outgoing.is_empty()
     }
 
-    /// Asks a majority whether the leader is still the leader. The answer is in [`Work::reads`]; there may be none.
+    /// Starts a read index check, in which a majority confirms the leader. The result appears in [`Work::reads`], unless it is lost.
     pub(crate) fn read_index(&mut self, context: Vec<u8>) {
         self.raw.read_index(context);
     }
 
-    /// Hands over to another node that is up to date, if this one leads.
+    /// Starts a leadership transfer to an up-to-date `node`, if this node is the leader.
     pub(crate) fn transfer_to(&mut self, node: NodeId) {
         self.raw.transfer_leader(node.0);
     }
@@ -238,18 +240,18 @@ impl Node {
         self.set_timeout();
     }
 
-    /// A snapshot did not arrive.
+    /// Reports that a snapshot did not reach `node`.
     pub(crate) fn lost_snapshot(&mut self, node: NodeId) {
-        self.receiving.remove(&node.0);
+        self.pending_snapshots.remove(&node.0);
         self.raw.report_snapshot(node.0, SnapshotStatus::Failure);
     }
 
-    /// Messages to a node were lost.
-    pub(crate) fn is_unreachable(&mut self, node: NodeId) {
+    /// Reports that messages to `node` were lost.
+    pub(crate) fn report_unreachable(&mut self, node: NodeId) {
         self.raw.report_unreachable(node.0);
     }
 
-    /// What has to be done now.
+    /// Takes the node's pending output, if there is any.
     pub(crate) fn work(&mut self) -> Option<Work> {
         if !self.raw.has_ready() {
             return None;
@@ -269,7 +271,7 @@ impl Node {
             });
         }
         let reads = ready.take_read_states().into_iter().map(|state| (state.request_ctx, state.index)).collect();
-        Some(Work { at_once: convert::messages(ready.take_messages()), batch, snapshot, reads, ready })
+        Some(Work { send_first: convert::messages(ready.take_messages()), batch, snapshot, reads, ready })
     }
 
     /// Continues after the work was persisted.
@@ -285,19 +287,19 @@ impl Node {
         Written { messages, committed: committed.into_iter().map(read_entry).collect() }
     }
 
-    /// Everything up to this entry was applied.
+    /// Reports that all entries up to `index` are applied.
     pub(crate) fn applied(&mut self, index: u64) {
         self.raw.advance_apply_to(index);
     }
 
-    /// Carries out a change of voters that was committed.
+    /// Applies a committed configuration change.
     pub(crate) fn apply_change(&mut self, change: &ConfChangeV2) -> Result<(), NodeError> {
         let state = self.raw.apply_conf_change(change).map_err(|error| NodeError(error.to_string()))?;
         self.raw.mut_store().set_configuration(state);
         Ok(())
     }
 
-    /// The log up to the entry of this snapshot is forgotten, once the snapshot was written.
+    /// Drops the log up to the snapshot's index. The snapshot must already be persisted.
     pub(crate) fn compacted(&mut self, snapshot: &SnapshotData) {
         self.raw.mut_store().compact(snapshot);
     }
@@ -307,7 +309,7 @@ impl Node {
         self.raw.raft.raft_log.term(index).ok()
     }
 
-    /// What the entries behind `index` hold, as far as they are records.
+    /// The encoded records of the entries after `index`. Entries without a record are skipped.
     pub(crate) fn records_after(&self, index: u64) -> Vec<Vec<u8>> {
         let log = &self.raw.raft.raft_log;
         let entries = log.slice(index + 1, log.last_index() + 1, None, raft::GetEntriesContext::empty(false)).unwrap_or_default();
@@ -322,7 +324,7 @@ impl Node {
         }
     }
 
-    /// The leader that it knows of.
+    /// The current leader, if this node knows one.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         (self.raw.raft.leader_id != raft::INVALID_ID).then_some(NodeId(self.raw.raft.leader_id))
     }
@@ -330,7 +332,7 @@ impl Node {
     /// Whether the longest election timeout has passed without a message from the leader. A voter campaigns before that, but a learner or a
     /// removed node keeps its last leader indefinitely.
     pub(crate) fn is_leader_silent(&self) -> bool {
-        self.raw.raft.election_elapsed >= 2 * self.pace.election_ticks
+        self.raw.raft.election_elapsed >= 2 * self.timing.election_ticks
     }
 
     pub(crate) fn term(&self) -> u64 {
@@ -349,7 +351,7 @@ impl Node {
         self.raw.store().snapshot_index()
     }
 
-    /// Whether there is a snapshot, made before one of the nodes was added: the protocol does not let it take that.
+    /// Whether the snapshot predates the addition of a current member. Raft makes a node reject a snapshot that does not list it.
     pub(crate) fn snapshot_lacks_a_node(&self) -> bool {
         let Some(named) = self.raw.store().snapshot_configuration() else { return false };
         let Configuration { voters, learners, .. } = self.configuration();
@@ -357,8 +359,7 @@ impl Node {
         !voters.iter().chain(&learners).all(names)
     }
 
-    /// Whether the leader has an entry of its own term that a majority has: before that it does not know what is
-    /// committed.
+    /// Whether an entry of the current term is committed. Until then, a new leader does not know the true commit index.
     pub(crate) fn has_committed_in_its_term(&self) -> bool {
         self.raw.raft.commit_to_current_term()
     }
@@ -367,14 +368,14 @@ impl Node {
         convert::configuration_from_raft(self.raw.raft.prs().conf().to_conf_state())
     }
 
-    /// What the leader knows about another node.
+    /// The replication progress of `node`. `None` unless this node is the leader.
     pub(crate) fn progress(&self, node: NodeId) -> Option<PeerProgress> {
         if self.role() != Role::Leader {
             return None;
         }
         let progress = self.raw.raft.prs().get(node.0)?;
         let contact = self.contacts.get(self.term(), node.0);
-        let liveness = contact.liveness(self.pace.election_ticks);
+        let liveness = contact.liveness(self.timing.election_ticks);
         Some(PeerProgress { matched: progress.matched, next: progress.next_idx, liveness, silent_ticks: contact.silent_ticks })
     }
 
@@ -387,16 +388,19 @@ impl Node {
     /// than timeouts, they are drawn from the seed.
     fn set_timeout(&mut self) {
         let raft = &mut self.raw.raft;
-        let (spread, voters) = (self.pace.election_ticks as u64, raft.prs().conf().voters().ids());
+        let (spread, voters) = (self.timing.election_ticks as u64, raft.prs().conf().voters().ids());
         let (count, rank) = (voters.len() as u64, voters.iter().filter(|id| *id < raft.id).count() as u64);
-        let drawn =
-            if (1..=spread).contains(&count) { 1 + (rank + mix(raft.term) % count) % count } else { mix(self.pace.seed ^ mix(raft.term)) };
+        let drawn = if (1..=spread).contains(&count) {
+            1 + (rank + mix(raft.term) % count) % count
+        } else {
+            mix(self.timing.seed ^ mix(raft.term))
+        };
         let drawn = drawn % spread;
-        raft.set_randomized_election_timeout(self.pace.election_ticks + usize::try_from(drawn).unwrap_or_default());
+        raft.set_randomized_election_timeout(self.timing.election_ticks + usize::try_from(drawn).unwrap_or_default());
     }
 }
 
-/// A well mixed function of one number (the finalizer of SplitMix64).
+/// Hashes one number with the finalizer of SplitMix64.
 fn mix(value: u64) -> u64 {
     let mut value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -404,7 +408,7 @@ fn mix(value: u64) -> u64 {
     value ^ (value >> 31)
 }
 
-/// The change of voters that goes with a change of members; nothing if voters do not change.
+/// The Raft configuration change for a membership change. `None` if the voters and learners stay the same.
 fn configuration_change(change: &MembershipChange) -> Option<ConfChangeV2> {
     let single =
         |kind: ConfChangeType, node: NodeId| ConfChangeSingle { change_type: kind, node_id: node.0, ..ConfChangeSingle::default() };
@@ -421,7 +425,7 @@ fn configuration_change(change: &MembershipChange) -> Option<ConfChangeV2> {
     Some(ConfChangeV2 { transition: ConfChangeTransition::Auto, changes: changes.into(), ..ConfChangeV2::default() })
 }
 
-/// What an entry of the log holds; an error if it is of a kind that this version does not know.
+/// Returns the encoded record of a log entry. Fails if the entry has a type that this version does not know.
 pub(crate) fn record_of(entry: &LogEntry) -> Result<Option<Vec<u8>>, NodeError> {
     let unknown = || NodeError(format!("entry {} has the unknown type {}", entry.index, entry.kind));
     convert::entry_to_raft(entry.clone()).map(|entry| read_entry(entry).record).ok_or_else(unknown)

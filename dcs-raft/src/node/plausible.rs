@@ -10,33 +10,33 @@ use raft::{Raft, StateRole};
 
 use super::log::Log;
 
-/// No log and no term gets this far, and what is added to smaller numbers does not overflow.
-const END: u64 = 1 << 56;
+/// An upper bound that no real index or term reaches. Arithmetic on smaller numbers cannot overflow.
+const NUMBER_LIMIT: u64 = 1 << 56;
 
-/// Whether a node of this cluster can have sent `message` to this one.
+/// Whether a correct node of this cluster could have sent `message` to this node.
 pub(super) fn is_plausible(message: &Message, raft: &Raft<Log>) -> bool {
     let Message { term, log_term, index, commit, commit_term, reject_hint, request_snapshot, .. } = *message;
-    if [term, log_term, index, commit, commit_term, reject_hint, request_snapshot].iter().any(|number| *number >= END) {
+    if [term, log_term, index, commit, commit_term, reject_hint, request_snapshot].iter().any(|number| *number >= NUMBER_LIMIT) {
         return false;
     }
     match message.msg_type {
-        // Followers pass these on, and do not say in which term.
+        // Followers forward read index requests without a term.
         MessageType::MsgReadIndex => term == 0 && message.entries.len() == 1,
         _ if term == 0 => false,
         MessageType::MsgAppend => is_plausible_append(message),
         MessageType::MsgHeartbeat => term < raft.term || commit <= raft.raft_log.last_index(),
         MessageType::MsgSnapshot => is_plausible_snapshot(message.get_snapshot(), term),
-        // No follower has more of a leader's log than the leader.
+        // A follower cannot acknowledge entries beyond the end of the leader's log.
         MessageType::MsgAppendResponse => raft.state != StateRole::Leader || term != raft.term || index <= raft.raft_log.last_index(),
-        // Only a leader is asked to hand over.
+        // Transfer requests are only sent to a leader.
         MessageType::MsgTransferLeader => raft.state == StateRole::Leader,
-        // No node of ours has a priority.
+        // This crate never sets an election priority.
         MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => message.priority == 0,
         _ => true,
     }
 }
 
-/// Entries follow the one before them, and each other.
+/// Whether the entries follow the message's index without gaps and have valid terms.
 fn is_plausible_append(message: &Message) -> bool {
     let follows = |(entry, index): (&raft::eraftpb::Entry, u64)| entry.index == index && (1..=message.term).contains(&entry.term);
     (message.index == 0) == (message.log_term == 0) && message.entries.iter().zip(message.index + 1..).all(follows)
@@ -44,7 +44,9 @@ fn is_plausible_append(message: &Message) -> bool {
 
 fn is_plausible_snapshot(snapshot: &Snapshot, term: u64) -> bool {
     let metadata = snapshot.get_metadata();
-    (1..END).contains(&metadata.index) && (1..=term).contains(&metadata.term) && is_plausible_configuration(metadata.get_conf_state())
+    (1..NUMBER_LIMIT).contains(&metadata.index)
+        && (1..=term).contains(&metadata.term)
+        && is_plausible_configuration(metadata.get_conf_state())
 }
 
 /// Whether no node is listed twice and there is a voter.

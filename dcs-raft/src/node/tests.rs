@@ -7,7 +7,7 @@ use protobuf::ProtobufEnum as _;
 use super::*;
 use crate::storage::Remembered;
 
-/// Small numbers, which fit together now and then, and impossible ones.
+/// Mostly small numbers, which sometimes form a valid message, and a few impossibly large ones.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![20 => 0..7_u64, 1 => any::<u64>(), 1 => Just(u64::MAX), 1 => Just(u64::MAX - 1)]
 }
@@ -22,7 +22,7 @@ fn entry() -> impl Strategy<Value = LogEntry> {
     })
 }
 
-/// Entries as they come when nothing is wrong with them.
+/// Mostly consecutive entries as a correct leader sends them, and sometimes arbitrary ones.
 fn entries() -> impl Strategy<Value = Vec<LogEntry>> {
     let in_order = (0..6_u64, 1..4_u64, vec(vec(any::<u8>(), 0..3), 0..4)).prop_map(|(before, term, data)| {
         let entry = |(index, data)| LogEntry { index, term, kind: 0, data, context: Vec::new() };
@@ -70,10 +70,10 @@ fn message() -> impl Strategy<Value = RaftMessage> {
     )
 }
 
-/// What happens to a node.
+/// An input to the node under test.
 #[derive(Clone, Debug)]
 enum Step {
-    Hears(Box<RaftMessage>),
+    Receives(Box<RaftMessage>),
     Ticks(u8),
     IsElected,
     Proposes,
@@ -82,7 +82,7 @@ enum Step {
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        12 => message().prop_map(|message| Step::Hears(Box::new(message))),
+        12 => message().prop_map(|message| Step::Receives(Box::new(message))),
         1 => (1..30_u8).prop_map(Step::Ticks),
         1 => Just(Step::IsElected),
         1 => Just(Step::Proposes),
@@ -90,7 +90,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Does everything that has to be done; an error ends the node in order, as `replica` does.
+/// Processes all pending work. An error stops the node cleanly, as it does in `replica`.
 fn settle(node: &mut Node) -> Result<(), NodeError> {
     while let Some(mut work) = node.work() {
         let snapshot = work.snapshot.take();
@@ -108,7 +108,7 @@ fn settle(node: &mut Node) -> Result<(), NodeError> {
     Ok(())
 }
 
-/// The other two vote for it.
+/// Starts an election and delivers the pre-vote and the vote of node 2, which make a majority.
 fn elect(node: &mut Node) -> Result<(), NodeError> {
     node.campaign();
     for kind in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
@@ -122,21 +122,21 @@ fn elect(node: &mut Node) -> Result<(), NodeError> {
 
 proptest! {
     #[test]
-    fn no_message_of_anybody_makes_a_node_panic(steps in vec(step(), 1..40)) {
+    fn arbitrary_messages_never_panic_the_node(steps in vec(step(), 1..40)) {
         let configuration = Configuration { voters: vec![1, 2, 3], ..Configuration::default() };
         let entry = |index| LogEntry { index, term: 1, ..LogEntry::default() };
         let hard_state = HardState { term: 1, vote: 0, commit: 2 };
         let remembered = Remembered { hard_state, entries: (1..4).map(entry).collect(), ..Remembered::of_new(NodeId(1)) };
-        let mut node = Node::new(&remembered, &configuration, Pace { election_ticks: 10, seed: 7 }).unwrap();
+        let mut node = Node::new(&remembered, &configuration, ElectionTiming { election_ticks: 10, seed: 7 }).unwrap();
         for step in steps {
-            let gone_on = match step {
-                Step::Hears(message) => { node.step(*message); Ok(()) }
+            let result = match step {
+                Step::Receives(message) => { node.step(*message); Ok(()) }
                 Step::Ticks(times) => { (0..times).for_each(|_| node.tick()); Ok(()) }
                 Step::IsElected => elect(&mut node),
                 Step::Proposes => { node.propose(vec![7]); Ok(()) }
                 Step::Reads => { node.read_index(vec![8]); Ok(()) }
             };
-            if gone_on.and_then(|()| settle(&mut node)).is_err() {
+            if result.and_then(|()| settle(&mut node)).is_err() {
                 break;
             }
         }
@@ -144,9 +144,9 @@ proptest! {
 }
 
 #[test]
-fn a_node_that_is_not_lied_to_can_be_elected() {
+fn valid_votes_elect_the_node() {
     let configuration = Configuration { voters: vec![1, 2, 3], ..Configuration::default() };
-    let mut node = Node::new(&Remembered::of_new(NodeId(1)), &configuration, Pace { election_ticks: 10, seed: 7 }).unwrap();
+    let mut node = Node::new(&Remembered::of_new(NodeId(1)), &configuration, ElectionTiming { election_ticks: 10, seed: 7 }).unwrap();
     elect(&mut node).unwrap();
     settle(&mut node).unwrap();
     assert_eq!(node.role(), Role::Leader);

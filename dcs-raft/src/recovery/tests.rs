@@ -27,7 +27,7 @@ fn put(key: &str, handle: Option<u64>) -> Operation {
     Operation::Put { key: key.to_owned(), value: b"x".to_vec(), handle }
 }
 
-/// A node of three with four entries, two of which it knows to be committed.
+/// Writes the storage of one of three nodes: four entries, of which two are known to be committed.
 fn fill(mut storage: RedbStorage) {
     storage.found(&foundation()).unwrap();
     let entries = vec![
@@ -63,7 +63,7 @@ fn cluster_of(remembered: &Remembered) -> ClusterId {
 }
 
 #[test]
-fn a_report_says_what_there_is_and_what_may_be_lost() {
+fn inspect_reports_contents_and_possible_losses() {
     let directory = tempfile::tempdir().unwrap();
     fill(on(directory.path()).unwrap().0);
     let report = inspect(directory.path()).unwrap();
@@ -75,7 +75,7 @@ fn a_report_says_what_there_is_and_what_may_be_lost() {
 }
 
 #[test]
-fn the_new_cluster_has_everything_that_the_node_had_and_nobody_else() {
+fn new_cluster_has_all_keys_and_one_member() {
     let disk = disk(1);
     let report = form_on(Box::new(disk.clone()), &address(), NEW).unwrap();
     assert!(report.kept.is_some());
@@ -95,7 +95,7 @@ fn the_new_cluster_has_everything_that_the_node_had_and_nobody_else() {
 }
 
 #[test]
-fn a_power_failure_at_any_moment_leaves_the_old_cluster_or_the_new_one() {
+fn recovery_is_atomic_across_power_failure() {
     let (mut old, mut new) = (0, 0);
     for operations in 1.. {
         let disk = disk(operations);
@@ -116,7 +116,7 @@ fn a_power_failure_at_any_moment_leaves_the_old_cluster_or_the_new_one() {
                 new += 1;
             }
         }
-        // It can be done again, whatever there is.
+        // Recovery can be repeated, whichever storage survived.
         form_on(Box::new(disk.clone()), &address(), ClusterId(3)).unwrap();
         assert_eq!(cluster_of(&remembered(&disk)), ClusterId(3));
         if finished {
@@ -127,20 +127,20 @@ fn a_power_failure_at_any_moment_leaves_the_old_cluster_or_the_new_one() {
 }
 
 #[test]
-fn every_storage_that_was_replaced_is_kept() {
+fn recovery_preserves_every_replaced_file() {
     let directory = tempfile::tempdir().unwrap();
     fill(on(directory.path()).unwrap().0);
     let before = fs::read(directory.path().join("raft.db")).unwrap();
     let kept: Vec<String> = (0..2).map(|_| form_new_cluster(directory.path(), &address()).unwrap().kept.unwrap()).collect();
     assert!(kept[0].ends_with("raft.db.before-recovery-1") && kept[1].ends_with("raft.db.before-recovery-2"), "{kept:?}");
     assert_eq!(fs::read(&kept[0]).unwrap().len(), before.len());
-    // What was kept can be used again.
+    // A preserved file can be restored.
     fs::rename(&kept[0], directory.path().join("raft.db")).unwrap();
     assert_eq!(inspect(directory.path()).unwrap().cluster, OLD);
 }
 
 #[test]
-fn without_a_cluster_there_is_nothing_to_form_one_from() {
+fn recovery_rejects_missing_or_unfounded_storage() {
     let directory = tempfile::tempdir().unwrap();
     let missing = directory.path().join("missing");
     assert!(matches!(inspect(&missing), Err(RecoveryError::NoStorage { .. })));
@@ -153,7 +153,7 @@ fn without_a_cluster_there_is_nothing_to_form_one_from() {
 }
 
 #[test]
-fn a_storage_that_is_open_is_left_alone() {
+fn recovery_rejects_storage_in_use() {
     let directory = tempfile::tempdir().unwrap();
     fill(on(directory.path()).unwrap().0);
     let running = RedbStorage::open(directory.path()).unwrap();

@@ -23,7 +23,7 @@ impl<S: Storage> Replica<S> {
                     outlet.members(self.state.members());
                 }
                 let joined = Response::Joined(self.foundation.clone());
-                self.questions.applied(&record, applied.reply, &joined, outlet);
+                self.pending.applied(&record, applied.reply, &joined, outlet);
             }
             None => self.state.skip(entry.index),
         }
@@ -31,7 +31,7 @@ impl<S: Storage> Replica<S> {
         Ok(())
     }
 
-    /// A snapshot of the leader takes the place of the state.
+    /// Replaces the state with a snapshot from the leader.
     pub(super) fn install(&mut self, snapshot: &SnapshotData, outlet: &mut impl Outlet) -> Result<(), ReplicaError> {
         self.state = State::decode(&snapshot.state).map_err(|source| ReplicaError::Snapshot { index: snapshot.index, source })?;
         self.node.applied(snapshot.index);

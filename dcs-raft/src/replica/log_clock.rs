@@ -9,14 +9,14 @@ use dcs_core::Moment;
 /// can renew their leases before any expires.
 const SHORT_ELECTION: Duration = Duration::from_secs(4);
 
-/// The leader's part of it. The log remembers the rest: every entry carries the time at which it was taken.
+/// The leader's running clock. The log persists the clock's value: every entry carries the time at which it was proposed.
 #[derive(Debug, Default)]
 pub(super) struct LogClock {
     running: Option<Running>,
     applied: Option<Applied>,
 }
 
-/// An entry, and a time by which this node had applied it. Its leader had given it its time before that.
+/// An entry index and a time by which this node had applied the entry. The leader timestamped the entry before that time.
 #[derive(Clone, Copy, Debug)]
 struct Applied {
     index: u64,
@@ -29,13 +29,13 @@ struct Running {
     /// The time of the last entry of the log when this node became the leader.
     base_ms: u64,
     since: Moment,
-    /// The last time that was given to an entry.
+    /// The latest timestamp that was assigned to an entry.
     last_ms: u64,
 }
 
 impl LogClock {
     /// Notes that the entry `index` was applied before `now`.
-    pub(super) fn see_applied(&mut self, index: u64, now: Moment) {
+    pub(super) fn record_applied(&mut self, index: u64, now: Moment) {
         if self.applied.is_none_or(|applied| applied.index != index) {
             self.applied = Some(Applied { index, by: now });
         }
@@ -56,7 +56,7 @@ impl LogClock {
         self.running.as_ref().is_some_and(|running| running.term == term)
     }
 
-    /// The time for a new entry; nothing if this node does not lead.
+    /// Returns the timestamp for a new entry, or `None` if this node is not the leader.
     pub(super) fn stamp(&mut self, now: Moment) -> Option<u64> {
         let running = self.running.as_mut()?;
         let passed = u64::try_from((now - running.since).as_millis()).unwrap_or(u64::MAX);
@@ -70,15 +70,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn new_leader_counts_only_a_short_election_after_the_newest_entry() {
+    fn new_leader_adds_only_short_elections_to_clock() {
         let at = |millis| Moment::ZERO + Duration::from_millis(millis);
         for (newest, elected_ms, expected) in
             [(Some(7), 2500, 51_500), (Some(7), 5001, 50_000), (Some(8), 2500, 50_000), (None, 2500, 50_000)]
         {
             let mut clock = LogClock::default();
-            clock.see_applied(6, at(0));
-            clock.see_applied(7, at(1000));
-            clock.see_applied(7, at(2000));
+            clock.record_applied(6, at(0));
+            clock.record_applied(7, at(1000));
+            clock.record_applied(7, at(2000));
             clock.start(2, 50_000, newest, at(elected_ms));
             assert_eq!(clock.stamp(at(elected_ms)), Some(expected), "{newest:?} at {elected_ms} ms");
         }

@@ -2,16 +2,16 @@
 //! persists to a [`Storage`].
 //!
 //! ```text
-//!   tick, frame, request ──► Node (Raft) ──► settle: write ──► apply ──► answers, frames, changed keys
+//!   tick, frame, request ──► Node (Raft) ──► settle: write ──► apply ──► responses, frames, changed keys
 //! ```
 //!
 //! Inputs are only queued. [`Replica::settle`] processes them, so that many inputs share one write. The simulation drives it exactly as
 //! [`driver`](crate::driver) does.
 
 mod apply;
-mod duties;
+mod leader;
 mod log_clock;
-mod questions;
+mod pending;
 mod status;
 
 use std::collections::BTreeMap;
@@ -19,22 +19,22 @@ use std::collections::BTreeMap;
 use dcs_core::Moment;
 
 use self::log_clock::LogClock;
-use self::questions::Questions;
+use self::pending::PendingRequests;
 use crate::command::{Foundation, Member};
 use crate::identity::NodeId;
 use crate::message::{ChangedKey, Configuration, PeerFrame, Request, Response, SnapshotData};
-use crate::node::{Node, NodeError, Pace, Role, Work};
+use crate::node::{ElectionTiming, Node, NodeError, Role, Work};
 use crate::state::{DecodeError, State};
 use crate::storage::{Batch, Remembered, Storage};
 
-/// How a replica is set up.
+/// The settings of a replica.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Where this node is reached, `host:port`.
+    /// This node's advertised address, as `host:port`.
     pub address: String,
-    /// How many ticks without a sign of the leader make a node ask for votes; at most twice as many.
+    /// The minimum number of ticks without a message from the leader before an election. The maximum is twice as many.
     pub election_ticks: u32,
-    /// After how many entries a snapshot takes the place of the log.
+    /// The number of log entries after which the log is compacted into a snapshot.
     pub snapshot_entries: u64,
     /// A random seed, different for each node and each start. It varies the election timeouts, and keeps request ids distinct from those
     /// before a restart, whose responses may still arrive.
@@ -47,59 +47,59 @@ pub enum ReplicaError {
     /// The node has no cluster yet.
     #[error("the node does not belong to a cluster yet")]
     NotFounded,
-    /// The Raft library refuses the log.
+    /// The Raft library rejected the log.
     #[error(transparent)]
     Node(#[from] NodeError),
     /// The snapshot cannot be read.
     #[error("the snapshot at entry {index} cannot be read")]
     Snapshot {
-        /// The last entry in it.
+        /// The index of the last entry that the snapshot includes.
         index: u64,
-        /// Why.
+        /// The decoding error.
         #[source]
         source: DecodeError,
     },
     /// An entry of the log cannot be read: it was written by a newer version.
     #[error("entry {index} of the log cannot be read: {problem}\n\nhint: upgrade this node to the version that the other nodes run")]
     Record {
-        /// The entry.
+        /// The index of the entry.
         index: u64,
-        /// Why.
+        /// The decoding error.
         problem: String,
     },
 }
 
-/// What a replica wants done.
+/// Receives a replica's output: frames, responses and change notifications.
 pub trait Outlet {
-    /// Sends a frame to another node. It may be lost.
+    /// Sends a frame to another node. The frame may be lost.
     fn send(&mut self, to: NodeId, frame: PeerFrame);
-    /// Answers the request that came with this token. Each is answered once.
+    /// Delivers the response to the request with this token. Each request gets one response.
     fn answer(&mut self, token: u64, response: Response);
-    /// These keys changed, in this order; everything up to `index` is applied.
+    /// Reports that the entry at `index` was applied and changed `keys`, in this order.
     fn changed(&mut self, index: u64, keys: Vec<ChangedKey>);
-    /// A snapshot took the place of the state: any key may have changed.
+    /// Reports that a snapshot up to `index` replaced the state. Any key may have changed.
     fn replaced(&mut self, index: u64);
-    /// These are the members from now on.
+    /// Reports the new member list.
     fn members(&mut self, members: &BTreeMap<NodeId, Member>);
 }
 
-/// What has to be written before anything else happens.
+/// Data that must be persisted before the replica continues.
 #[derive(Debug)]
 enum Unwritten {
     Work(Box<Work>),
     Compaction(SnapshotData),
 }
 
-/// A write that failed.
+/// A failed write that awaits its retry.
 #[derive(Debug)]
-struct Stuck {
+struct FailedWrite {
     unwritten: Unwritten,
     problem: String,
-    /// When it was tried last.
+    /// The tick of the last attempt.
     tick: u64,
 }
 
-/// One node.
+/// One node's Raft state, replicated state and pending requests.
 #[derive(Debug)]
 pub struct Replica<S> {
     id: NodeId,
@@ -109,12 +109,12 @@ pub struct Replica<S> {
     storage: S,
     state: State,
     clock: LogClock,
-    questions: Questions,
-    /// What could not be written yet. Nothing else happens as long as there is something.
-    stuck: Option<Stuck>,
-    /// When each other node was last heard of.
-    heard: BTreeMap<NodeId, Moment>,
-    /// What was last said in the log about who leads.
+    pending: PendingRequests,
+    /// The failed write, if there is one. The replica is suspended until the retry succeeds.
+    failed_write: Option<FailedWrite>,
+    /// The arrival time of the last frame from each peer.
+    last_contact: BTreeMap<NodeId, Moment>,
+    /// The term and leader that were last logged.
     announced: Option<(u64, Option<NodeId>)>,
     /// The last term whose leader was seen to commit an entry.
     serving_term: u64,
@@ -123,11 +123,11 @@ pub struct Replica<S> {
 }
 
 impl<S: Storage> Replica<S> {
-    /// The node as it remembers itself.
+    /// Restores a replica from its persistent state.
     ///
     /// # Errors
     ///
-    /// It belongs to no cluster, or what it remembers cannot be used.
+    /// The node belongs to no cluster, or its persistent state is invalid.
     pub fn new(remembered: Remembered, storage: S, options: Options, now: Moment) -> Result<Self, ReplicaError> {
         let foundation = remembered.foundation.clone().ok_or(ReplicaError::NotFounded)?;
         let (state, configuration) = match &remembered.snapshot {
@@ -137,23 +137,23 @@ impl<S: Storage> Replica<S> {
             }
             None => (State::founded(&foundation), founding_configuration(&foundation)),
         };
-        let pace = Pace { election_ticks: options.election_ticks.max(2) as usize, seed: options.seed ^ remembered.id.0 };
-        let mut node = Node::new(&remembered, &configuration, pace)?;
+        let timing = ElectionTiming { election_ticks: options.election_ticks.max(2) as usize, seed: options.seed ^ remembered.id.0 };
+        let mut node = Node::new(&remembered, &configuration, timing)?;
         // No other vote is needed, so the election can start now. The `raft` crate refuses if a committed change of voters awaits replay.
         if configuration.voters == [remembered.id.0] && configuration.voters_outgoing.is_empty() {
             node.campaign();
         }
         Ok(Self {
             id: remembered.id,
-            questions: Questions::numbered_from(options.seed),
+            pending: PendingRequests::numbered_from(options.seed),
             options,
             foundation,
             node,
             storage,
             state,
             clock: LogClock::default(),
-            stuck: None,
-            heard: BTreeMap::new(),
+            failed_write: None,
+            last_contact: BTreeMap::new(),
             announced: None,
             serving_term: 0,
             started: now,
@@ -161,12 +161,12 @@ impl<S: Storage> Replica<S> {
         })
     }
 
-    /// The node.
+    /// This node's id.
     pub fn id(&self) -> NodeId {
         self.id
     }
 
-    /// What its cluster began with.
+    /// The id and the initial members of this node's cluster.
     pub fn foundation(&self) -> &Foundation {
         &self.foundation
     }
@@ -176,30 +176,30 @@ impl<S: Storage> Replica<S> {
         &self.state
     }
 
-    /// Ends the replica; what it remembered is in here.
+    /// Consumes the replica and returns its storage.
     pub fn into_storage(self) -> S {
         self.storage
     }
 
-    /// One heartbeat's time has passed.
+    /// Advances the replica by one heartbeat interval.
     pub fn tick(&mut self, now: Moment, outlet: &mut impl Outlet) {
         self.ticks += 1;
-        self.clock.see_applied(self.state.applied(), now);
-        if self.stuck.is_some() {
-            // A node that cannot write keeps silent, so that others can take over.
-            self.questions.expire(self.ticks, self.patience(), outlet);
+        self.clock.record_applied(self.state.applied(), now);
+        if self.failed_write.is_some() {
+            // A node that cannot write sends no heartbeats or votes, so that another node can take over.
+            self.pending.expire(self.ticks, self.request_timeout(), outlet);
             return;
         }
         self.node.tick();
-        self.questions.expire(self.ticks, self.patience(), outlet);
-        self.repeat_reads(questions::READ_AGAIN);
-        self.do_duties(now);
+        self.pending.expire(self.ticks, self.request_timeout(), outlet);
+        self.retry_reads(pending::READ_RETRY_TICKS);
+        self.run_leader_tasks(now);
     }
 
-    /// A frame of another node came.
+    /// Processes a frame from another node.
     pub fn frame(&mut self, now: Moment, from: NodeId, frame: PeerFrame, outlet: &mut impl Outlet) {
-        self.heard.insert(from, now);
-        if self.stuck.is_some() {
+        self.last_contact.insert(from, now);
+        if self.failed_write.is_some() {
             return;
         }
         match frame {
@@ -208,42 +208,42 @@ impl<S: Storage> Replica<S> {
                     self.node.step(message);
                 }
             }
-            PeerFrame::Forward { token, request } => self.serve(now, questions::Asker::Node { node: from, token }, request, outlet),
-            PeerFrame::Answer { token, response } => self.questions.answered(token, response, outlet),
+            PeerFrame::Forward { token, request } => self.serve(now, pending::Requester::Node { node: from, token }, request, outlet),
+            PeerFrame::Answer { token, response } => self.pending.relay_response(token, response, outlet),
         }
     }
 
     /// Submits a local request. The response comes through the outlet, with the same token.
     pub fn request(&mut self, now: Moment, token: u64, request: Request, outlet: &mut impl Outlet) {
-        self.serve(now, questions::Asker::Here(token), request, outlet);
+        self.serve(now, pending::Requester::Local(token), request, outlet);
     }
 
-    /// Frames for a node were lost, or may have been.
+    /// Reports that frames to `node` were lost, or may have been.
     pub fn lost_frames(&mut self, node: NodeId) {
-        if self.stuck.is_none() {
-            self.node.is_unreachable(node);
+        if self.failed_write.is_none() {
+            self.node.report_unreachable(node);
         }
     }
 
-    /// A snapshot for a node was lost, or may have been.
+    /// Reports that a snapshot to `node` was lost, or may have been.
     pub fn lost_snapshot(&mut self, node: NodeId) {
-        if self.stuck.is_none() {
+        if self.failed_write.is_none() {
             self.node.lost_snapshot(node);
         }
     }
 
-    /// Does what the inputs since the last time made necessary: writes, sends, applies, answers.
+    /// Processes the effects of all inputs since the last call: persists, sends frames, applies entries and responds.
     ///
     /// # Errors
     ///
     /// A fatal error. A failed write is not fatal: it is retried after the next tick.
     pub fn settle(&mut self, now: Moment, outlet: &mut impl Outlet) -> Result<(), ReplicaError> {
         let ticks = self.ticks;
-        if let Some(stuck) = self.stuck.take_if(|stuck| stuck.tick != ticks) {
-            self.write(stuck.unwritten, Some(stuck.problem), outlet)?;
+        if let Some(failed_write) = self.failed_write.take_if(|failed_write| failed_write.tick != ticks) {
+            self.write(failed_write.unwritten, Some(failed_write.problem), outlet)?;
         }
-        while self.stuck.is_none() {
-            self.notice_leader(now, outlet);
+        while self.failed_write.is_none() {
+            self.track_leader(now, outlet);
             let Some(mut work) = self.node.work() else {
                 match self.due_snapshot() {
                     Some(snapshot) => self.write(Unwritten::Compaction(snapshot), None, outlet)?,
@@ -251,7 +251,7 @@ impl<S: Storage> Replica<S> {
                 }
                 continue;
             };
-            for message in std::mem::take(&mut work.at_once) {
+            for message in std::mem::take(&mut work.send_first) {
                 outlet.send(NodeId(message.to), PeerFrame::Raft(message));
             }
             self.write(Unwritten::Work(Box::new(work)), None, outlet)?;
@@ -277,15 +277,15 @@ impl<S: Storage> Replica<S> {
             if before.as_ref() != Some(&problem) {
                 tracing::error!("{problem}; this node is suspended until it can write again");
             }
-            self.questions.give_up_all("the Raft storage of this node cannot be written to", outlet);
-            self.stuck = Some(Stuck { unwritten, problem, tick: self.ticks });
+            self.pending.fail_all("the Raft storage of this node cannot be written to", outlet);
+            self.failed_write = Some(FailedWrite { unwritten, problem, tick: self.ticks });
             return Ok(());
         }
         if before.is_some() {
             tracing::info!("the Raft storage is writable again; this node has resumed");
         }
         match unwritten {
-            Unwritten::Work(work) => self.go_on(*work, outlet),
+            Unwritten::Work(work) => self.after_write(*work, outlet),
             Unwritten::Compaction(snapshot) => {
                 tracing::debug!("compacted the Raft log up to entry {} into a snapshot", snapshot.index);
                 self.node.compacted(&snapshot);
@@ -294,8 +294,8 @@ impl<S: Storage> Replica<S> {
         }
     }
 
-    /// Continues after a write.
-    fn go_on(&mut self, mut work: Work, outlet: &mut impl Outlet) -> Result<(), ReplicaError> {
+    /// Sends the messages, applies the entries and serves the reads that waited for `work` to be persisted.
+    fn after_write(&mut self, mut work: Work, outlet: &mut impl Outlet) -> Result<(), ReplicaError> {
         let (snapshot, reads) = (work.snapshot.take(), std::mem::take(&mut work.reads));
         let written = self.node.written(work);
         for message in written.messages {
@@ -305,21 +305,21 @@ impl<S: Storage> Replica<S> {
             self.install(&snapshot, outlet)?;
         }
         for (context, index) in reads {
-            self.questions.confirmed(&context, index);
+            self.pending.confirmed(&context, index);
         }
         for entry in written.committed {
             self.apply(entry, outlet)?;
         }
-        self.questions.read(&self.state, outlet);
+        self.pending.read(&self.state, outlet);
         Ok(())
     }
 
-    /// Says once who leads, and stops waiting for answers that cannot come any more.
-    fn notice_leader(&mut self, now: Moment, outlet: &mut impl Outlet) {
+    /// Handles a leader change: starts or stops the log clock, logs the new leader once, and fails requests that can get no response.
+    fn track_leader(&mut self, now: Moment, outlet: &mut impl Outlet) {
         let leads = self.node.role() == Role::Leader;
         if !leads {
             self.clock.stop();
-            self.questions.give_up_proposals("the node that accepted the proposal is no longer the leader", outlet);
+            self.pending.fail_proposals("the node that accepted the proposal is no longer the leader", outlet);
         } else if !self.clock.runs_in(self.node.term()) {
             let last = self.node.records_after(self.state.applied()).iter().filter_map(|bytes| crate::record::time_of(bytes)).max();
             let newest = last.is_none().then(|| self.state.applied());
@@ -328,7 +328,7 @@ impl<S: Storage> Replica<S> {
         let now_known = (self.node.term(), self.node.leader());
         if self.announced != Some(now_known) && now_known.1.is_some() {
             self.announced = Some(now_known);
-            self.questions.give_up_forwarded("the leader has changed", outlet);
+            self.pending.fail_forwarded("the leader has changed", outlet);
             if leads {
                 tracing::info!("this node leads the Raft cluster, term {}", now_known.0);
             } else {
@@ -343,9 +343,9 @@ impl<S: Storage> Replica<S> {
         // A leader drops reads until it has committed an entry.
         if self.serving_term != now_known.0 && self.node.has_committed_in_its_term() {
             self.serving_term = now_known.0;
-            self.repeat_reads(0);
+            self.retry_reads(0);
         }
-        self.ask_parked(now, outlet);
+        self.retry_parked(now, outlet);
     }
 
     /// A snapshot, if the log has grown long or a member was added since the last one: a node rejects a snapshot that does not list it.
@@ -359,8 +359,8 @@ impl<S: Storage> Replica<S> {
         Some(SnapshotData { index: applied, term, configuration: self.node.configuration(), state: self.state.encode() })
     }
 
-    /// After how many ticks a request is answered that nothing is known about it: two elections' time.
-    fn patience(&self) -> u64 {
+    /// The number of ticks after which a pending request gets an unknown outcome: twice the longest election timeout.
+    fn request_timeout(&self) -> u64 {
         u64::from(self.options.election_ticks) * 4
     }
 }

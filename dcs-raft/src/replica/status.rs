@@ -9,7 +9,7 @@ use crate::status::{NodeRole, PeerStatus, Status};
 use crate::storage::Storage;
 
 impl<S: Storage> Replica<S> {
-    /// Who the node is.
+    /// Returns the node's identity and member list.
     pub fn identity(&self) -> Identity {
         Identity {
             id: self.id,
@@ -20,28 +20,28 @@ impl<S: Storage> Replica<S> {
         }
     }
 
-    /// How the node is. Whether there are connections only their owner knows.
+    /// Returns the node's status. `connected` is false for every peer; the caller, which owns the connections, fills it in.
     pub fn status(&self, now: Moment) -> Status {
         let configuration = self.node.configuration();
         let votes = |id: u64| configuration.voters.contains(&id) || configuration.voters_outgoing.contains(&id);
-        // A node that cannot write takes no part, and knows nothing of what the others do meanwhile.
-        let takes_part = self.stuck.is_none();
-        // Who has applied nothing was let in, and has not heard of it yet.
+        // A node that cannot write is suspended, so its view of the cluster may be stale.
+        let participates = self.failed_write.is_none();
+        // A node that has applied no entry has just joined, and has not yet received the entry that adds it.
         let role = if !self.state.members().contains_key(&self.id) && self.state.applied() > 0 {
             NodeRole::Removed
         } else if !votes(self.id.0) {
             NodeRole::Learner
         } else {
             match self.node.role() {
-                Role::Leader if takes_part => NodeRole::Leader,
+                Role::Leader if participates => NodeRole::Leader,
                 Role::Leader => NodeRole::Follower,
                 Role::Follower => NodeRole::Follower,
                 Role::Candidate => NodeRole::Candidate,
             }
         };
         let active = configuration.voters.iter().filter(|id| self.is_active(crate::identity::NodeId(**id))).count();
-        let leader = self.node.leader().filter(|_| takes_part && !self.node.is_leader_silent());
-        let has_quorum = takes_part
+        let leader = self.node.leader().filter(|_| participates && !self.node.is_leader_silent());
+        let has_quorum = participates
             && match self.node.role() {
                 Role::Leader => active > configuration.voters.len() / 2,
                 Role::Follower => leader.is_some(),
@@ -57,7 +57,7 @@ impl<S: Storage> Replica<S> {
                 connected: false,
                 match_index: progress.map(|progress| progress.matched),
                 next_index: progress.map(|progress| progress.next),
-                last_contact_ms: self.heard.get(&member.id).map(|heard| milliseconds(now, *heard)),
+                last_contact_ms: self.last_contact.get(&member.id).map(|last_contact| milliseconds(now, *last_contact)),
             }
         });
         Status {
@@ -77,7 +77,7 @@ impl<S: Storage> Replica<S> {
             peers: peers.collect(),
             uptime_ms: milliseconds(now, self.started),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            storage_problem: self.stuck.as_ref().map(|stuck| stuck.problem.clone()),
+            storage_problem: self.failed_write.as_ref().map(|failed_write| failed_write.problem.clone()),
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Deduplicates proposals.
 //!
-//! A client retries an unanswered proposal, and both copies may arrive. The first is applied; later ones get its result.
+//! A client retries a proposal that got no response, and both copies may arrive. The first is applied; later ones get its result.
 //!
 //! The record is bounded. A proposal that may have been applied is never applied again, though its result may be lost. The exception is a
-//! client that was evicted after a silence longer than any frame stays in transit.
+//! client that was evicted after being idle for longer than any frame stays in transit.
 
 use std::collections::BTreeMap;
 
@@ -12,48 +12,48 @@ use serde::{Deserialize, Serialize};
 use crate::command::{Done, Reply};
 use crate::identity::ProposalId;
 
-/// A client that was silent for so long, on the log clock, is forgotten.
-pub(super) const FORGET_AFTER_MS: u64 = 10 * 60 * 1000;
-/// Of more clients than this the ones that were silent longest are forgotten.
-pub(super) const MOST_CLIENTS: usize = 4096;
-/// The answers that are remembered take this much, about, before the oldest of them are forgotten. They travel with every
-/// snapshot; and a few of them can be as large as the values that they tell of.
-pub(super) const MOST_BYTES: usize = 4 << 20;
+/// A client is evicted after this long without a proposal, on the log clock.
+pub(super) const CLIENT_IDLE_TIMEOUT_MS: u64 = 10 * 60 * 1000;
+/// The maximum number of tracked clients. Beyond it, the least recently active client is evicted.
+pub(super) const MAX_CLIENTS: usize = 4096;
+/// The approximate size limit of the cached replies. Beyond it, the oldest are evicted. The cache is part of every snapshot, and a
+/// reply can be as large as the values that it contains.
+pub(super) const MAX_REPLY_BYTES: usize = 4 << 20;
 
-/// The proposals that were applied lately.
+/// The recently applied proposals and their cached replies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Recent {
     clients: BTreeMap<u64, Client>,
-    /// By the index of the entry that was answered.
+    /// The cached replies, by entry index.
     answers: BTreeMap<u64, Reply>,
-    /// What `answers` take. Not part of a snapshot: it follows from them.
+    /// The approximate size of `answers`. It is recomputed instead of being stored in a snapshot.
     #[serde(skip)]
     bytes: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Client {
-    /// The last entry that it proposed, and its time.
+    /// The index and the time of the client's last proposal.
     heard_at: u64,
     heard_ms: u64,
-    /// The highest number of any of its proposals.
+    /// The client's highest proposal number.
     highest: u64,
-    /// The entries that applied its proposals, by their numbers.
+    /// The entry index of each applied proposal, by proposal number.
     applied: BTreeMap<u64, u64>,
 }
 
 impl Client {
-    /// Whether a number is so far behind that its proposal was applied and forgotten, or given up.
+    /// Whether `number` has left the deduplication window. Its proposal was either applied and evicted, or abandoned.
     fn is_past(&self, number: u64) -> bool {
         number <= self.highest.saturating_sub(ProposalId::WINDOW as u64)
     }
 }
 
 impl Recent {
-    /// Notes that an entry at `index` has this proposal. Whether it was not applied before, nor given up by its client.
+    /// Records that the entry at `index` carries `proposal`. Returns true unless the proposal is a duplicate or was abandoned.
     pub(super) fn is_new(&mut self, proposal: ProposalId, index: u64, now_ms: u64) -> bool {
-        if !self.clients.contains_key(&proposal.client) && self.clients.len() >= MOST_CLIENTS {
-            self.forget_longest_silent();
+        if !self.clients.contains_key(&proposal.client) && self.clients.len() >= MAX_CLIENTS {
+            self.evict_least_recent();
         }
         let client = self.clients.entry(proposal.client).or_insert_with(|| Client {
             heard_at: index,
@@ -69,20 +69,20 @@ impl Recent {
             let past = client.highest.saturating_sub(ProposalId::WINDOW as u64);
             let kept = client.applied.split_off(&past.saturating_add(1));
             for index in std::mem::replace(&mut client.applied, kept).into_values() {
-                self.forget_answer(index);
+                self.evict_reply(index);
             }
         }
         new
     }
 
-    /// Remembers the answer to the proposal that was new just now.
+    /// Caches the reply to the proposal that `is_new` has just accepted.
     pub(super) fn remember(&mut self, reply: &Reply) {
         self.bytes += size(reply);
         self.answers.insert(reply.index, reply.clone());
-        while self.bytes > MOST_BYTES
+        while self.bytes > MAX_REPLY_BYTES
             && let Some((&oldest, _)) = self.answers.first_key_value()
         {
-            self.forget_answer(oldest);
+            self.evict_reply(oldest);
         }
     }
 
@@ -91,42 +91,42 @@ impl Recent {
         self.answers.get(index)
     }
 
-    /// Forgets the clients that have been silent for long.
-    pub(super) fn forget_silent(&mut self, now_ms: u64) {
-        let silent = |client: &Client| client.heard_ms.saturating_add(FORGET_AFTER_MS) <= now_ms;
-        let gone: Vec<u64> = self.clients.iter().filter(|(_, client)| silent(client)).map(|(id, _)| *id).collect();
+    /// Evicts the clients that have been idle for `CLIENT_IDLE_TIMEOUT_MS`.
+    pub(super) fn evict_idle(&mut self, now_ms: u64) {
+        let is_idle = |client: &Client| client.heard_ms.saturating_add(CLIENT_IDLE_TIMEOUT_MS) <= now_ms;
+        let gone: Vec<u64> = self.clients.iter().filter(|(_, client)| is_idle(client)).map(|(id, _)| *id).collect();
         for client in gone {
-            self.forget(client);
+            self.evict(client);
         }
     }
 
-    fn forget_longest_silent(&mut self) {
+    fn evict_least_recent(&mut self) {
         let longest = self.clients.iter().min_by_key(|(_, client)| client.heard_at).map(|(id, _)| *id);
         if let Some(client) = longest {
-            self.forget(client);
+            self.evict(client);
         }
     }
 
-    fn forget(&mut self, client: u64) {
+    fn evict(&mut self, client: u64) {
         let Some(client) = self.clients.remove(&client) else { return };
         for index in client.applied.into_values() {
-            self.forget_answer(index);
+            self.evict_reply(index);
         }
     }
 
-    fn forget_answer(&mut self, index: u64) {
+    fn evict_reply(&mut self, index: u64) {
         if let Some(reply) = self.answers.remove(&index) {
             self.bytes = self.bytes.saturating_sub(size(&reply));
         }
     }
 
-    /// Counts what a snapshot does not tell.
+    /// Recomputes `bytes`, which a snapshot does not store.
     pub(super) fn count(&mut self) {
         self.bytes = self.answers.values().map(size).sum();
     }
 }
 
-/// What an answer takes, about.
+/// The approximate size of a reply, in bytes.
 fn size(reply: &Reply) -> usize {
     let of = |done: &Done| match done {
         Done::Found(Some(found)) => 32 + found.key.len() + found.value.len(),

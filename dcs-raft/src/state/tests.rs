@@ -1,6 +1,6 @@
 //! Table tests for conditions, operations and expiry.
 
-use super::recent::{FORGET_AFTER_MS, MOST_BYTES, MOST_CLIENTS};
+use super::recent::{CLIENT_IDLE_TIMEOUT_MS, MAX_CLIENTS, MAX_REPLY_BYTES};
 use super::*;
 
 const TTL: u64 = 1_000;
@@ -14,7 +14,7 @@ fn empty() -> State {
     State::founded(&Foundation { cluster: ClusterId(7), members: vec![member(1, "one:1"), absent] })
 }
 
-/// A state and the time at which its next entry comes.
+/// A state and the timestamp for its next entry.
 struct Log {
     state: State,
     now: u64,
@@ -77,7 +77,7 @@ fn changed(key: &str, index: u64, kind: ChangedHow) -> ChangedKey {
 }
 
 #[test]
-fn conditions_hold_as_they_say() {
+fn each_condition_selects_the_expected_branch() {
     let mut log = Log::new();
     let handle = log.grant(TTL);
     let other = log.grant(TTL);
@@ -119,7 +119,7 @@ fn conditions_hold_as_they_say() {
 }
 
 #[test]
-fn all_conditions_must_hold() {
+fn transaction_requires_all_conditions() {
     let mut log = Log::new();
     log.put("/a", None);
     let exists = |key: &str| Condition::Exists { key: key.to_owned() };
@@ -130,7 +130,7 @@ fn all_conditions_must_hold() {
 }
 
 #[test]
-fn conditions_are_judged_before_the_first_operation() {
+fn conditions_are_checked_before_any_operation() {
     let mut log = Log::new();
     let conditions = vec![Condition::Absent { key: "/a".to_owned() }];
     let (reply, changes) =
@@ -142,7 +142,7 @@ fn conditions_are_judged_before_the_first_operation() {
 }
 
 #[test]
-fn operations_do_as_they_say() {
+fn each_operation_returns_expected_result_and_changes() {
     let mut log = Log::new();
     let handle = log.grant(TTL);
     let revision = log.put("/x/a", Some(handle));
@@ -177,7 +177,7 @@ fn operations_do_as_they_say() {
 }
 
 #[test]
-fn a_put_that_is_refused_leaves_the_key_as_it_was() {
+fn put_with_missing_handle_leaves_key_unchanged() {
     let mut log = Log::new();
     log.put("/a", None);
     let before = log.state.get("/a");
@@ -186,7 +186,7 @@ fn a_put_that_is_refused_leaves_the_key_as_it_was() {
 }
 
 #[test]
-fn a_key_lives_with_the_handle_that_it_was_last_written_with() {
+fn key_expires_with_handle_of_last_write() {
     let mut log = Log::new();
     let (short, long) = (log.grant(TTL), log.grant(TTL * 10));
     log.put("/moved", Some(short));
@@ -201,8 +201,9 @@ fn a_key_lives_with_the_handle_that_it_was_last_written_with() {
     assert_eq!(log.keys(), ["/freed"]);
 }
 
+/// Expiry also deletes the keys in key order, whichever handle they are bound to.
 #[test]
-fn handles_end_at_their_time_before_the_entry_does_anything_and_in_the_order_of_the_keys() {
+fn due_handles_expire_before_the_command_runs() {
     let mut log = Log::new();
     let (late, soon) = (log.grant(TTL), log.grant(TTL - 1));
     for (key, handle) in [("/c", late), ("/a", soon), ("/b", late)] {
@@ -222,7 +223,7 @@ fn handles_end_at_their_time_before_the_entry_does_anything_and_in_the_order_of_
 }
 
 #[test]
-fn a_refreshed_handle_lives_its_whole_time_from_then_on() {
+fn refresh_restarts_the_full_ttl() {
     let mut log = Log::new();
     let handle = log.grant(TTL);
     log.put("/a", Some(handle));
@@ -235,7 +236,7 @@ fn a_refreshed_handle_lives_its_whole_time_from_then_on() {
 }
 
 #[test]
-fn one_transaction_grants_one_handle() {
+fn transaction_grants_at_most_one_handle() {
     let mut log = Log::new();
     let grant = || Operation::Grant { ttl_ms: TTL };
     assert_eq!(log.perform(vec![grant(), grant(), grant()]), [Done::Handle(1), Done::HandleGone, Done::HandleGone]);
@@ -243,7 +244,7 @@ fn one_transaction_grants_one_handle() {
 }
 
 #[test]
-fn a_handle_without_a_time_to_live_lives_for_a_millisecond() {
+fn zero_ttl_handle_expires_after_one_millisecond() {
     let mut log = Log::new();
     let handle = log.grant(0);
     log.put("/a", Some(handle));
@@ -251,7 +252,7 @@ fn a_handle_without_a_time_to_live_lives_for_a_millisecond() {
 }
 
 #[test]
-fn a_clock_at_its_end_does_not_overflow() {
+fn expiry_time_saturates_instead_of_overflowing() {
     let mut log = Log::new();
     log.now = u64::MAX - 1;
     let handle = log.grant(u64::MAX);
@@ -273,7 +274,7 @@ fn prefixes_are_compared_byte_by_byte() {
 }
 
 #[test]
-fn an_entry_that_is_in_the_state_already_does_nothing() {
+fn reapplied_entry_has_no_effect() {
     let mut log = Log::new();
     log.put("/a", None);
     let before = log.state.clone();
@@ -286,7 +287,7 @@ fn an_entry_that_is_in_the_state_already_does_nothing() {
 }
 
 #[test]
-fn members_come_are_promoted_move_and_go() {
+fn membership_changes_update_the_member_list() {
     let mut log = Log::new();
     let mut change = |change| {
         let applied = log.apply(None, Command::Membership(change));
@@ -303,7 +304,7 @@ fn members_come_are_promoted_move_and_go() {
     assert_eq!(promoted, [first.clone(), entry(3, "two:1", false)]);
     let moved = change(MembershipChange::Move { id: NodeId(3), address: "two:2".to_owned() });
     assert_eq!(moved, [first.clone(), entry(3, "two:2", false)]);
-    // An unknown member.
+    // Changes for an unknown member have no effect.
     assert_eq!(change(MembershipChange::Promote { id: NodeId(9), instead_of: Some(NodeId(1)) }), moved);
     assert_eq!(change(MembershipChange::Move { id: NodeId(9), address: "x:1".to_owned() }), moved);
     assert_eq!(change(MembershipChange::Remove(NodeId(9))), moved);
@@ -321,7 +322,7 @@ fn append(key: &str) -> Command {
 }
 
 #[test]
-fn a_repeated_proposal_is_answered_again_and_not_applied_again() {
+fn duplicate_proposal_returns_cached_reply_without_reapplying() {
     let mut log = Log::new();
     let first = log.apply(proposal(1, 1), append("/a"));
     log.perform(vec![delete("/a")]);
@@ -329,12 +330,12 @@ fn a_repeated_proposal_is_answered_again_and_not_applied_again() {
     assert_eq!(again, Applied { reply: first.reply.clone(), changes: vec![] });
     assert_eq!(log.state.recall(ProposalId { client: 1, number: 1 }), first.reply);
     assert_eq!(log.keys(), [""; 0]);
-    // That of another client is another one.
+    // The same number from another client is a different proposal.
     assert_eq!(log.apply(proposal(2, 1), append("/a")).changes.len(), 1);
 }
 
 #[test]
-fn what_is_due_expires_even_when_a_proposal_is_repeated() {
+fn duplicate_proposal_still_expires_due_handles() {
     let mut log = Log::new();
     log.apply(proposal(1, 1), append("/a"));
     let handle = log.grant(TTL);
@@ -346,7 +347,7 @@ fn what_is_due_expires_even_when_a_proposal_is_repeated() {
 }
 
 #[test]
-fn proposals_of_one_client_may_come_in_any_order() {
+fn out_of_order_proposals_are_applied() {
     let mut log = Log::new();
     let window = ProposalId::WINDOW as u64;
     assert_eq!(log.apply(proposal(1, window), append("/last")).changes.len(), 1);
@@ -354,7 +355,7 @@ fn proposals_of_one_client_may_come_in_any_order() {
 }
 
 #[test]
-fn a_proposal_that_is_too_old_to_tell_is_not_applied() {
+fn proposal_outside_deduplication_window_is_not_applied() {
     let mut log = Log::new();
     let window = ProposalId::WINDOW as u64;
     for number in 2..=window + 1 {
@@ -368,24 +369,24 @@ fn a_proposal_that_is_too_old_to_tell_is_not_applied() {
 }
 
 #[test]
-fn a_silent_client_is_forgotten() {
+fn idle_client_is_evicted() {
     let mut log = Log::new();
     log.apply(proposal(1, 1), append("/a"));
     log.apply(proposal(2, 1), append("/a"));
-    log.now += FORGET_AFTER_MS - 1;
-    // To ask again is a sign of life as well.
+    log.now += CLIENT_IDLE_TIMEOUT_MS - 1;
+    // A retry also counts as activity.
     assert!(log.apply(proposal(1, 1), append("/a")).reply.is_some());
     log.tick(log.now + 1);
     assert!(log.state.recall(ProposalId { client: 1, number: 1 }).is_some());
     assert_eq!(log.state.recall(ProposalId { client: 2, number: 1 }), None);
-    log.tick(log.now + FORGET_AFTER_MS);
+    log.tick(log.now + CLIENT_IDLE_TIMEOUT_MS);
     assert_eq!(log.state.recent, Recent::default(), "nothing is left of either");
 }
 
 #[test]
-fn of_too_many_clients_the_longest_silent_are_forgotten() {
+fn client_limit_evicts_least_recently_active_client() {
     let mut log = Log::new();
-    for client in 0..MOST_CLIENTS as u64 {
+    for client in 0..MAX_CLIENTS as u64 {
         log.apply(proposal(client, 1), Command::Transaction(Transaction::default()));
     }
     log.apply(proposal(0, 2), Command::Transaction(Transaction::default()));
@@ -395,9 +396,9 @@ fn of_too_many_clients_the_longest_silent_are_forgotten() {
 }
 
 #[test]
-fn large_answers_are_forgotten_first_come_first_but_never_applied_again() {
+fn proposal_with_evicted_reply_is_not_reapplied() {
     let mut log = Log::new();
-    let large = "x".repeat(MOST_BYTES / 3);
+    let large = "x".repeat(MAX_REPLY_BYTES / 3);
     log.perform(vec![put("/large", &large, None)]);
     let read = || {
         let then = vec![Operation::Get { key: "/large".to_owned() }, put("/read", "", None)];
@@ -410,13 +411,13 @@ fn large_answers_are_forgotten_first_come_first_but_never_applied_again() {
     assert_eq!(log.apply(proposal(1, 1), read()), Applied::default());
     assert!(log.apply(proposal(1, 3), read()).reply.is_some());
     assert_eq!(log.state.get("/read").map(|stored| stored.revision), revision);
-    assert!(log.state.encode().len() < MOST_BYTES + 2 * large.len());
+    assert!(log.state.encode().len() < MAX_REPLY_BYTES + 2 * large.len());
     let decoded = State::decode(&log.state.encode());
     assert_eq!(decoded, Ok(log.state), "a snapshot counts them the same");
 }
 
 #[test]
-fn bytes_that_are_no_state_are_refused_with_a_reason() {
+fn invalid_snapshot_is_rejected_with_a_reason() {
     let mut log = Log::new();
     let handle = log.grant(TTL);
     log.put("/a", Some(handle));

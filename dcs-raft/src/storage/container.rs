@@ -1,4 +1,4 @@
-//! The file around the database.
+//! The storage file's layout: a format header and two seals, followed by the database.
 //!
 //! ```text
 //! 0       4096    8192    12288
@@ -32,36 +32,36 @@ const DATABASE: u64 = 3 * BLOCK;
 const FORMAT_LENGTH: usize = MAGIC.len() + 8;
 const SEAL_LENGTH: usize = 12;
 
-/// What the first block of a file says.
+/// The result of checking a file's format header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
-    /// It can be opened.
+    /// This program supports the format version.
     Known,
-    /// A newer program wrote it.
+    /// A newer program wrote the file, with this format version.
     Newer(u32),
-    /// It is not a storage of this program, or no longer.
+    /// The file is not a Raft storage, or its header is damaged.
     Unreadable(&'static str),
 }
 
-/// A seal that does not fit the database.
+/// The seals do not match the database's commit number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SealError {
-    /// The database fell back.
+    /// The database fell back to a commit before the acknowledged one.
     #[error("it holds only commit {found}, but commit {sealed} was acknowledged")]
     Behind { found: u64, sealed: u64 },
-    /// What was acknowledged last is not known.
+    /// One seal is unreadable, and it may have recorded a later commit than the database has.
     #[error("a seal cannot be read, and commit {found} may not be the last one that was acknowledged")]
     Uncertain { found: u64 },
-    /// The seals are of another time than the database, or than each other.
+    /// The seals are not consecutive, or the database is more than one commit ahead of them.
     #[error("its seals {seals:?} do not belong to its commit {found}")]
     Foreign { seals: [u64; 2], found: u64 },
-    /// Nothing is known about what was acknowledged.
+    /// Both seals are unreadable, so the last acknowledged commit is unknown.
     #[error("neither of its seals can be read")]
     Gone,
 }
 
-/// Whether everything that was acknowledged is in a database that is at this commit.
-pub(crate) fn judge(seals: [Option<u64>; 2], found: u64) -> Result<(), SealError> {
+/// Checks that a database at commit `found` contains every commit that the seals record as acknowledged.
+pub(crate) fn check_seals(seals: [Option<u64>; 2], found: u64) -> Result<(), SealError> {
     let sealed = match seals {
         [Some(even), Some(odd)] => {
             if even.abs_diff(odd) != 1 {
@@ -69,7 +69,7 @@ pub(crate) fn judge(seals: [Option<u64>; 2], found: u64) -> Result<(), SealError
             }
             even.max(odd)
         }
-        // What the other one said was one less or one more.
+        // The unreadable seal was one lower or one higher. Assume the higher.
         [Some(known), None] | [None, Some(known)] => {
             if found <= known {
                 return Err(SealError::Uncertain { found });
@@ -87,7 +87,7 @@ pub(crate) fn judge(seals: [Option<u64>; 2], found: u64) -> Result<(), SealError
     }
 }
 
-/// A file with a database and its seals in it.
+/// A file that holds a database and its seals.
 #[derive(Clone, Debug)]
 pub(crate) struct Container {
     file: Arc<dyn StorageBackend>,
@@ -99,7 +99,7 @@ impl Container {
         Self { file, sync_failed: Arc::default() }
     }
 
-    /// Writes the first blocks of a new file, whose database will be at commit 1.
+    /// Writes the header and the seals of a new file, whose database will be at commit 1.
     pub(crate) fn format(&self) -> io::Result<()> {
         let mut block = [0; FORMAT_LENGTH];
         let (text, sum) = block.split_at_mut(FORMAT_LENGTH - 4);
@@ -112,9 +112,9 @@ impl Container {
         self.seal(1)
     }
 
-    /// Reads the first block.
+    /// Reads and validates the format header.
     pub(crate) fn read_format(&self) -> io::Result<Format> {
-        // A database of no length would be taken for a new one.
+        // redb would treat an empty database as a new one.
         if self.file.len()? <= DATABASE {
             return Ok(Format::Unreadable("it is truncated"));
         }
@@ -136,12 +136,12 @@ impl Container {
         })
     }
 
-    /// What the database library reads and writes.
+    /// The part of the file that redb reads and writes.
     pub(crate) fn database(&self) -> impl StorageBackend + use<> {
         Database { container: self.clone() }
     }
 
-    /// The seals that can be read.
+    /// Reads both seals. An unreadable seal is `None`.
     pub(crate) fn seals(&self) -> io::Result<[Option<u64>; 2]> {
         Ok([self.read_seal(0)?, self.read_seal(1)?])
     }
@@ -155,13 +155,13 @@ impl Container {
         Ok((bytes == seal_bytes(sequence) && sequence % 2 == slot).then_some(sequence))
     }
 
-    /// Says that this commit is on stable storage; the seal itself is, once this returns.
+    /// Records that commit `sequence` is on stable storage. The seal is synced before this returns.
     pub(crate) fn seal(&self, sequence: u64) -> io::Result<()> {
         self.write(BLOCK * (sequence % 2 + 1), &seal_bytes(sequence))?;
         self.sync()
     }
 
-    /// Makes both seals say that the database is at this commit, which was read from stable storage.
+    /// Brings both seals up to date with commit `sequence`, which was read from stable storage.
     pub(crate) fn settle(&self, sequence: u64) -> io::Result<()> {
         let seals = self.seals()?;
         for wanted in [sequence.saturating_sub(1), sequence] {
@@ -172,13 +172,13 @@ impl Container {
         Ok(())
     }
 
-    /// Whether a sync failed. What was written before it may never reach the medium, although it can be read: later syncs
-    /// do not try again. So nothing more is written that could refer to it, and the file stays as the medium has it.
+    /// Whether a sync has failed. Data written before that sync may be readable but never reach the disk, because later syncs do not
+    /// retry it. All further writes are therefore rejected, so that the file on disk never refers to such data.
     pub(crate) fn sync_failed(&self) -> bool {
         self.sync_failed.load(Ordering::Acquire)
     }
 
-    /// Locks the file, until it is closed, without opening the database. The answer is false if another process has it.
+    /// Locks the file until it is closed, without opening the database. Returns false if another process holds the lock.
     pub(crate) fn lock(&self) -> io::Result<bool> {
         match self.file.try_lock_range(Bound::Unbounded, Bound::Unbounded) {
             Ok(locked) => Ok(locked),
@@ -188,7 +188,7 @@ impl Container {
         }
     }
 
-    /// A copy in memory of what can be read.
+    /// Copies the file's readable contents into memory.
     pub(crate) fn copy(&self) -> io::Result<Arc<dyn StorageBackend>> {
         let length = self.file.len()?;
         let mut content = vec![0; usize::try_from(length).map_err(io::Error::other)?];
@@ -230,7 +230,7 @@ fn seal_bytes(sequence: u64) -> [u8; SEAL_LENGTH] {
     bytes
 }
 
-/// The part of the file that is the database. Locks are those of the whole file.
+/// The database part of the file. Its locks apply to the whole file.
 #[derive(Debug)]
 struct Database {
     container: Container,
@@ -291,20 +291,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_database_may_be_one_commit_ahead_of_its_seals_and_never_behind() {
-        assert_eq!(judge([Some(8), Some(7)], 8), Ok(()));
-        assert_eq!(judge([Some(8), Some(9)], 10), Ok(()));
-        assert_eq!(judge([Some(8), Some(9)], 8), Err(SealError::Behind { found: 8, sealed: 9 }));
-        assert_eq!(judge([Some(8), Some(9)], 11), Err(SealError::Foreign { seals: [8, 9], found: 11 }));
-        assert_eq!(judge([Some(8), Some(11)], 11), Err(SealError::Foreign { seals: [8, 11], found: 11 }));
+    fn database_must_match_seal_or_lead_by_one() {
+        assert_eq!(check_seals([Some(8), Some(7)], 8), Ok(()));
+        assert_eq!(check_seals([Some(8), Some(9)], 10), Ok(()));
+        assert_eq!(check_seals([Some(8), Some(9)], 8), Err(SealError::Behind { found: 8, sealed: 9 }));
+        assert_eq!(check_seals([Some(8), Some(9)], 11), Err(SealError::Foreign { seals: [8, 9], found: 11 }));
+        assert_eq!(check_seals([Some(8), Some(11)], 11), Err(SealError::Foreign { seals: [8, 11], found: 11 }));
     }
 
     #[test]
-    fn an_unreadable_seal_is_taken_for_the_newest() {
-        // A crash while seal 9 was written: the commit was on stable storage.
-        assert_eq!(judge([Some(8), None], 9), Ok(()));
-        // Either an old seal was lost, or the newest one and the commit that it spoke of.
-        assert_eq!(judge([Some(8), None], 8), Err(SealError::Uncertain { found: 8 }));
-        assert_eq!(judge([None, None], 8), Err(SealError::Gone));
+    fn unreadable_seal_is_assumed_to_be_newest() {
+        // A crash during the write of seal 9: commit 9 was already on stable storage.
+        assert_eq!(check_seals([Some(8), None], 9), Ok(()));
+        // Either the older seal was lost, or the newer seal together with its commit.
+        assert_eq!(check_seals([Some(8), None], 8), Err(SealError::Uncertain { found: 8 }));
+        assert_eq!(check_seals([None, None], 8), Err(SealError::Gone));
     }
 }

@@ -13,61 +13,60 @@ use ::redb::backends::FileBackend;
 /// The name of the file in its directory.
 pub const FILE_NAME: &str = "raft.db";
 
-/// The name, before a number, under which a replaced file is kept.
+/// The name prefix under which a replaced file is preserved. A number follows it.
 const KEPT_NAME: &str = "raft.db.before-recovery-";
 
-/// A place for one file, which is made whole or not at all.
+/// The location of one storage file, which is created and replaced atomically.
 pub trait Medium: Debug + Send {
-    /// What the file is called in messages.
+    /// The file's name for use in messages.
     fn place(&self) -> String;
 
-    /// The file, if there is one.
+    /// Opens the storage file. Returns `None` if it does not exist.
     ///
     /// # Errors
     ///
-    /// It may be there, and cannot be read.
+    /// The file may exist but cannot be opened.
     fn open(&self) -> io::Result<Option<Arc<dyn StorageBackend>>>;
 
-    /// A new, empty file beside it.
+    /// Creates an empty temporary file beside the storage file.
     ///
     /// # Errors
     ///
-    /// It cannot be made.
+    /// The file cannot be created.
     fn create(&self) -> io::Result<Fresh>;
 
-    /// Puts a new file that was written and synced in its place, durably. The answer is false if `replace` is not set
-    /// and there is a file already, which is left alone.
+    /// Durably installs a written and synced temporary file as the storage file. If a storage file exists and `replace` is false,
+    /// returns false and leaves that file unchanged.
     ///
     /// # Errors
     ///
-    /// It was not done, or it may not last.
+    /// The file was not installed, or the installation may not be durable.
     fn install(&self, fresh: &Fresh, replace: bool) -> io::Result<bool>;
 
-    /// Gives the file that is in its place a second name, durably: there it stays when another file takes its place. The
-    /// answer is that name.
+    /// Durably links the storage file under a second name, which preserves it when another file is installed. Returns that name.
     ///
     /// # Errors
     ///
-    /// It was not done, or it may not last.
+    /// The link was not created, or may not be durable.
     fn keep(&self) -> io::Result<String>;
 
-    /// Removes a new file that will not be put in its place.
+    /// Removes a temporary file that will not be installed.
     fn discard(&self, fresh: &Fresh);
 
-    /// Removes what earlier processes did not put in its place. Only called by who has the file locked.
+    /// Removes temporary files that earlier processes left behind. The caller must hold the lock on the storage file.
     fn sweep(&self);
 }
 
-/// A new file that is not in its place yet.
+/// A temporary file that is not installed yet.
 #[derive(Debug)]
 pub struct Fresh {
-    /// The file.
+    /// The open file.
     pub file: Arc<dyn StorageBackend>,
-    /// What it is called until it is in its place.
+    /// The file's temporary name.
     pub name: String,
 }
 
-/// A directory of the operating system.
+/// A directory in the real file system.
 #[derive(Debug)]
 pub(crate) struct Directory {
     path: PathBuf,
@@ -89,7 +88,7 @@ impl Directory {
         }
     }
 
-    /// Makes the directory, and makes it last: a directory is as durable as its entry in the one above.
+    /// Creates the directory durably: a new directory survives a crash only once its parent is synced.
     pub(crate) fn ensure(&self) -> io::Result<()> {
         if self.path.is_dir() {
             return Ok(());
@@ -97,7 +96,7 @@ impl Directory {
         let missing: Vec<&Path> = self.path.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists()).collect();
         DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
         for made in missing {
-            sync_above(made)?;
+            sync_parent(made)?;
         }
         Ok(())
     }
@@ -107,8 +106,8 @@ fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Makes the entry of a directory in the one above durable, as far as this user may open that one.
-fn sync_above(path: &Path) -> io::Result<()> {
+/// Syncs the parent of `path`, unless this user has no permission to open the parent.
+fn sync_parent(path: &Path) -> io::Result<()> {
     match sync_directory(&path.join("..")) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         result => result,
@@ -127,9 +126,9 @@ impl Medium for Directory {
     fn open(&self) -> io::Result<Option<Arc<dyn StorageBackend>>> {
         match OpenOptions::new().read(true).write(true).open(self.file()) {
             Ok(file) => {
-                // The process that created it may have been killed before it was durable.
+                // The process that created the file may have been killed before it synced the directory.
                 sync_directory(&self.path)?;
-                sync_above(&self.path)?;
+                sync_parent(&self.path)?;
                 backend(file).map(Some)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -149,7 +148,7 @@ impl Medium for Directory {
         if replace {
             fs::rename(&new, &file)?;
         } else {
-            // Unlike a rename, a link never takes the place of a file that another process made meanwhile.
+            // Unlike a rename, a link never overwrites a file that another process has created in the meantime.
             match fs::hard_link(&new, &file) {
                 Err(_) if file.exists() => return Ok(false),
                 linked => linked?,

@@ -7,20 +7,20 @@ use crate::identity::NodeId;
 use crate::storage::outline::{Change, Outline};
 use crate::storage::{Batch, BatchError, Remembered, Storage, WriteError};
 
-/// How the next write fails.
+/// A fault to inject into the next write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// There is no room, and nothing is written. The storage can be written again.
+    /// The disk is full and stores nothing. Later writes can succeed.
     Full,
-    /// The write fails although all of it is there. The storage can be written again.
+    /// The write reports an error although it was stored completely. Later writes can succeed.
     Unsure,
-    /// The node loses power before anything is there. Every write fails until the storage is opened again.
+    /// Power fails before any data is stored. Every write fails until the storage is reopened.
     CrashBefore,
     /// Power fails after the whole write but before its acknowledgement. Every write fails until the storage is reopened.
     CrashAfter,
 }
 
-/// What survives a node: a disk, as it were. Clones are the same disk.
+/// An in-memory disk that outlives its node. Clones share the same disk.
 #[derive(Clone, Debug)]
 pub struct MemoryDisk {
     disk: Arc<Mutex<Disk>>,
@@ -32,7 +32,7 @@ struct Disk {
     remembered: Remembered,
     fault: Option<Fault>,
     crashed: bool,
-    /// Which storage may write: the one that was opened last.
+    /// The number of `open` calls. Only the most recently opened storage may write.
     opened: u64,
     writes: u64,
 }
@@ -45,14 +45,14 @@ pub struct MemoryStorage {
 }
 
 impl MemoryDisk {
-    /// The disk of a new node.
+    /// Creates an empty disk for a new node.
     pub fn new(id: NodeId) -> Self {
         let remembered = Remembered::of_new(id);
         let disk = Disk { outline: Outline::default(), remembered, fault: None, crashed: false, opened: 0, writes: 0 };
         Self { disk: Arc::new(Mutex::new(disk)) }
     }
 
-    /// Opens the storage, after which one that was opened before cannot write any more.
+    /// Opens the storage. Any storage that was opened earlier can no longer write.
     pub fn open(&self) -> (MemoryStorage, Remembered) {
         let mut disk = self.lock();
         disk.crashed = false;
@@ -60,22 +60,22 @@ impl MemoryDisk {
         (MemoryStorage { disk: self.clone(), opened: disk.opened }, disk.remembered.clone())
     }
 
-    /// The next write fails in this way, or no longer does.
+    /// Injects a fault into the next write, or clears it with `None`.
     pub fn set_fault(&self, fault: Option<Fault>) {
         self.lock().fault = fault;
     }
 
-    /// What is on the disk.
+    /// A copy of the state on the disk.
     pub fn remembered(&self) -> Remembered {
         self.lock().remembered.clone()
     }
 
-    /// Whether the node lost power in a write, and was not opened since.
+    /// Whether power failed during a write and the storage has not been reopened since.
     pub fn is_crashed(&self) -> bool {
         self.lock().crashed
     }
 
-    /// How many writes were done.
+    /// The number of writes that were stored.
     pub fn writes(&self) -> u64 {
         self.lock().writes
     }

@@ -3,65 +3,65 @@
 
 use crate::storage::{Batch, HardState};
 
-/// A batch that a node must not write. Nothing of it was written.
+/// An invalid batch. No part of it was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
     /// Entries are missing between the log and the batch, or inside the batch.
     #[error("entry {found} does not follow entry {previous}")]
     Gap {
-        /// The entry before.
+        /// The index of the preceding entry.
         previous: u64,
-        /// The entry that was to follow.
+        /// The index of the entry that does not follow it.
         found: u64,
     },
     /// An entry that is already in the snapshot would be replaced.
     #[error("entry {index} is in the snapshot up to entry {snapshot}")]
     Settled {
-        /// The entry.
+        /// The index of the entry.
         index: u64,
         /// The last entry in the snapshot.
         snapshot: u64,
     },
-    /// The terms of the log would go back.
+    /// An entry has a lower term than its predecessor.
     #[error("entry {index} of term {term} comes after one of term {previous}")]
     TermGoesBack {
-        /// The entry.
+        /// The index of the entry.
         index: u64,
-        /// Its term.
+        /// The entry's term.
         term: u64,
-        /// The term of the entry before.
+        /// The term of the preceding entry.
         previous: u64,
     },
-    /// A snapshot that is older than the one that is there.
+    /// The batch's snapshot is older than the stored one.
     #[error("a snapshot up to entry {found} after one up to entry {previous}")]
     SnapshotGoesBack {
-        /// The one that is there.
+        /// The index of the stored snapshot.
         previous: u64,
-        /// The one of the batch.
+        /// The index of the batch's snapshot.
         found: u64,
     },
-    /// The log would begin behind the entry after the snapshot.
+    /// Compaction would leave a gap between the snapshot and the log.
     #[error("entries up to {through} cannot be compacted: the snapshot ends at {snapshot}")]
     Needed {
-        /// What was to be forgotten.
+        /// The index up to which the batch would discard the log.
         through: u64,
         /// The last entry in the snapshot.
         snapshot: u64,
     },
-    /// Another term, or another vote in the same term, than was promised.
+    /// The batch lowers the stored term, or changes the vote within a term.
     #[error("{found:?} contradicts the stored term and vote {promised:?}")]
     PromiseBroken {
-        /// What is there.
+        /// The stored hard state.
         promised: HardState,
-        /// What the batch says.
+        /// The batch's hard state.
         found: HardState,
     },
-    /// More would be committed than is in the log.
+    /// The commit index is past the end of the log.
     #[error("entry {commit} cannot be committed: the log ends at {last}")]
     CommitBeyondLog {
-        /// The commit.
+        /// The commit index.
         commit: u64,
-        /// The last entry.
+        /// The index of the last entry.
         last: u64,
     },
     /// The node belongs to another cluster already.
@@ -69,7 +69,7 @@ pub enum BatchError {
     FoundedBefore,
 }
 
-/// What is in a storage, without the contents.
+/// A storage's hard state and log bounds, without the entries or the snapshot data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Outline {
     pub(crate) hard_state: HardState,
@@ -79,27 +79,27 @@ pub(crate) struct Outline {
     pub(crate) last_term: u64,
 }
 
-/// What a batch does to the log, and what is there afterwards.
+/// The effect of a batch on the log, and the resulting outline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Change {
-    /// Entries up to here go.
+    /// Entries up to this index are deleted.
     pub(crate) forget_through: u64,
-    /// Entries from here on go, before those of the batch come.
+    /// Entries from this index on are deleted before the batch's entries are appended.
     pub(crate) replace_from: u64,
     pub(crate) outline: Outline,
 }
 
 impl Outline {
-    /// What is there after a batch. Writing the same batch twice is the same as writing it once.
+    /// Validates a batch and computes its effect. Writing a batch is idempotent.
     ///
-    /// `term_of` answers with the term of an entry that is in the log.
+    /// `term_of` returns the term of a stored entry.
     pub(crate) fn after<E: From<BatchError>>(
         &self,
         batch: &Batch,
         mut term_of: impl FnMut(u64) -> Result<Option<u64>, E>,
     ) -> Result<Change, E> {
         let mut next = *self;
-        // The log up to here is gone, and from `replace_from` on.
+        // The log is deleted up to `forget_through` and from `replace_from` on.
         let mut forget_through = self.snapshot_index;
         let mut replace_from = self.last_index + 1;
 
@@ -160,7 +160,7 @@ impl Outline {
             }
             next.hard_state = state;
         }
-        // What is in a snapshot is committed, whether that was written by itself or not.
+        // A snapshot contains only committed entries, even if the hard state does not record that yet.
         next.hard_state.commit = next.hard_state.commit.max(next.snapshot_index);
         if next.hard_state.commit > next.last_index {
             return Err(BatchError::CommitBeyondLog { commit: next.hard_state.commit, last: next.last_index }.into());
@@ -187,7 +187,7 @@ mod tests {
     use crate::message::{LogEntry, SnapshotData};
 
     /// A snapshot up to entry 10 of term 2, and entries 11 to 20 of term 3.
-    const THERE: Outline = Outline {
+    const STORED: Outline = Outline {
         hard_state: HardState { term: 4, vote: 7, commit: 15 },
         snapshot_index: 10,
         snapshot_term: 2,
@@ -196,7 +196,7 @@ mod tests {
     };
 
     fn after(batch: &Batch) -> Result<Change, BatchError> {
-        THERE.after(batch, |_| Ok(Some(3)))
+        STORED.after(batch, |_| Ok(Some(3)))
     }
 
     fn entry(index: u64, term: u64) -> LogEntry {
@@ -208,30 +208,30 @@ mod tests {
     }
 
     #[test]
-    fn entries_replace_everything_from_their_first_on() {
+    fn new_entries_replace_the_log_suffix() {
         let change = after(&Batch { entries: vec![entry(16, 4)], ..Batch::default() }).unwrap();
         assert_eq!((change.replace_from, change.outline.last_index, change.outline.last_term), (16, 16, 4));
     }
 
     #[test]
-    fn the_nodes_own_snapshot_keeps_the_log_behind_it() {
+    fn own_snapshot_keeps_later_entries() {
         let change = after(&Batch { snapshot: snapshot(14, 3), ..Batch::default() }).unwrap();
         assert_eq!((change.forget_through, change.replace_from), (14, 21));
         assert_eq!((change.outline.snapshot_index, change.outline.last_index), (14, 20));
     }
 
     #[test]
-    fn a_snapshot_of_another_history_drops_the_whole_log() {
+    fn diverging_snapshot_drops_the_whole_log() {
         let other_term = after(&Batch { snapshot: snapshot(15, 5), ..Batch::default() }).unwrap();
         assert_eq!((other_term.replace_from, other_term.outline.last_index, other_term.outline.last_term), (16, 15, 5));
         let ahead = after(&Batch { snapshot: snapshot(30, 3), ..Batch::default() }).unwrap();
         assert_eq!((ahead.replace_from, ahead.outline.last_index, ahead.outline.hard_state.commit), (31, 30, 30));
-        let said = Batch { snapshot: snapshot(15, 3), forget_through: Some(u64::MAX), entries: vec![entry(16, 3)], ..Batch::default() };
-        assert_eq!(after(&said).unwrap().outline.last_index, 16);
+        let explicit = Batch { snapshot: snapshot(15, 3), forget_through: Some(u64::MAX), entries: vec![entry(16, 3)], ..Batch::default() };
+        assert_eq!(after(&explicit).unwrap().outline.last_index, 16);
     }
 
     #[test]
-    fn what_could_not_be_opened_again_is_refused() {
+    fn inconsistent_batches_are_rejected() {
         let refused = |batch: Batch| after(&batch).unwrap_err();
         assert_eq!(refused(Batch { entries: vec![entry(22, 3)], ..Batch::default() }), BatchError::Gap { previous: 20, found: 22 });
         assert_eq!(

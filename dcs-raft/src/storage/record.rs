@@ -14,10 +14,10 @@ pub(crate) struct RecordError {
     what: &'static str,
 }
 
-/// Where a record lies: the table, and what it is called there.
+/// A record's location: its table and its key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Place {
-    /// One of a few single records.
+    /// A named record in the `singles` table.
     Single(&'static str),
     /// An entry of the log.
     Entry(u64),
@@ -70,10 +70,10 @@ pub(crate) fn decode<T: DeserializeOwned>(place: Place, bytes: &[u8]) -> Result<
     }
 }
 
-/// What the database says about itself, written with every batch.
+/// The database's metadata record, which is written with every batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Head {
-    /// Which commit this is, counted from when the file was made.
+    /// The commit number, counted from the creation of the file.
     pub(crate) sequence: u64,
     term: u64,
     vote: u64,
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_is_read_only_where_it_was_written_and_only_whole() {
+    fn misplaced_or_damaged_record_is_rejected() {
         let bytes = encode(Place::Entry(7), &"something".to_owned()).unwrap();
         assert_eq!(decode::<String>(Place::Entry(7), &bytes).unwrap(), "something");
         assert_eq!(decode::<String>(Place::Entry(8), &bytes).unwrap_err().to_string(), "entry 8 of the log does not match its checksum");

@@ -16,7 +16,7 @@ use dcs_core::BoxError;
 use crate::command::Foundation;
 use crate::identity::NodeId;
 use crate::message::{LogEntry, SnapshotData};
-use crate::storage::container::{Container, FORMAT_VERSION, Format, SealError, judge};
+use crate::storage::container::{Container, FORMAT_VERSION, Format, SealError, check_seals};
 use crate::storage::medium::{Directory, Medium};
 use crate::storage::outline::{Change, Outline};
 use crate::storage::record::{self, Head, Place, RecordError};
@@ -30,34 +30,34 @@ const NODE: &str = "node";
 const FOUNDATION: &str = "foundation";
 const SNAPSHOT: &str = "snapshot";
 
-/// The log is small and is read once: the library needs no more than what one transaction touches.
-const CACHE: usize = 16 << 20;
+/// The size of redb's cache. The log is small and is read only on opening, so the cache need only hold one transaction's pages.
+const CACHE_BYTES: usize = 16 << 20;
 
-/// A storage in one file.
+/// A [`Storage`] in one redb file.
 #[derive(Debug)]
 pub struct RedbStorage {
     medium: Box<dyn Medium>,
     id: NodeId,
     state: State,
-    /// A file whose place was taken by a new one. It stays locked, for another process that opened it just before that.
+    /// The file that a new one replaced. It stays locked, in case another process opened it just before the replacement.
     replaced: Option<Unsynced>,
 }
 
-/// After a failure the library refuses everything: it has to be opened again.
+/// The state of the database. After a failure, redb rejects all operations until it is reopened.
 #[derive(Debug)]
 enum State {
     Open(Opened),
-    /// The file is as it should be, whether the batch is in it or not.
+    /// A write failed. The file is consistent, with or without the batch, and can be reopened.
     Closed,
-    /// What was written may be readable, and yet not on the medium: all of it is written again, to a new file. Until then
-    /// the old one is not written, and stays locked.
+    /// A sync failed, so readable data may not be on disk. All data must be rewritten to a new file. Until then, the old file stays
+    /// locked and is not written.
     Unsynced(Unsynced),
 }
 
 #[derive(Debug)]
 struct Unsynced {
     container: Container,
-    /// What has it locked, unless the container itself has.
+    /// The open database that holds the file lock. `None` if the container holds the lock itself.
     _opened: Option<Opened>,
 }
 
@@ -69,47 +69,47 @@ struct Opened {
 }
 
 impl RedbStorage {
-    /// Opens the storage in a directory. The first time, directory and storage are made, with a new node in it, and are
-    /// durable when this returns.
+    /// Opens the storage in a directory. The first call creates the directory and the storage, with a new node id. Both are durable
+    /// when this returns.
     ///
     /// # Errors
     ///
-    /// See [`OpenError`]. A storage that is opened holds everything that was ever acknowledged, and what was returned
-    /// here.
+    /// See [`OpenError`]. A storage that opens successfully contains every acknowledged write, and all state that an earlier call
+    /// returned.
     pub fn open(directory: &Path) -> Result<(Self, Remembered), OpenError> {
         let medium = Directory::new(directory);
         let id = random_id().map_err(|source| OpenError::Io { place: medium.place(), source })?;
         Self::open_on(Box::new(medium), id)
     }
 
-    /// Opens the storage that lies somewhere else. If there is none, it is made for this node.
+    /// Opens the storage on `medium`. If there is none, creates one with the node id `fresh`.
     ///
     /// # Errors
     ///
     /// See [`OpenError`].
     pub fn open_on(medium: Box<dyn Medium>, fresh: NodeId) -> Result<(Self, Remembered), OpenError> {
         let failed = |failure: Failure| failure.into_open_error(medium.place());
-        let there = match load_if_there(&*medium).map_err(failed)? {
-            Some(there) => Some(there),
+        let existing = match load_if_there(&*medium).map_err(failed)? {
+            Some(existing) => Some(existing),
             None => {
-                make(&*medium, &Remembered::of_new(fresh), false).map_err(failed)?;
+                create_file(&*medium, &Remembered::of_new(fresh), false).map_err(failed)?;
                 load_if_there(&*medium).map_err(failed)?
             }
         };
-        match there {
+        match existing {
             Some((opened, remembered)) => Ok(Self::of(medium, opened, remembered)),
             None => Err(failed(io::Error::from(io::ErrorKind::NotFound).into())),
         }
     }
 
-    /// Opens the storage that is there. Makes none.
+    /// Opens an existing storage. Returns `None` instead of creating one.
     ///
     /// # Errors
     ///
     /// See [`OpenError`].
     pub(crate) fn open_if_there(medium: Box<dyn Medium>) -> Result<Option<(Self, Remembered)>, OpenError> {
-        let there = load_if_there(&*medium).map_err(|failure| failure.into_open_error(medium.place()))?;
-        Ok(there.map(|(opened, remembered)| Self::of(medium, opened, remembered)))
+        let existing = load_if_there(&*medium).map_err(|failure| failure.into_open_error(medium.place()))?;
+        Ok(existing.map(|(opened, remembered)| Self::of(medium, opened, remembered)))
     }
 
     fn of(medium: Box<dyn Medium>, opened: Opened, remembered: Remembered) -> (Self, Remembered) {
@@ -117,12 +117,12 @@ impl RedbStorage {
         (Self { medium, id: remembered.id, state: State::Open(opened), replaced: None }, remembered)
     }
 
-    /// Puts a new storage with this in it in the place of this one, all at once. This one is kept under another name, which
-    /// is the answer. It stays locked until then: no node works on either meanwhile.
+    /// Atomically replaces this storage with a new one that contains `remembered`. Returns the name under which the old file is
+    /// preserved. The old file stays locked throughout, so no node can use either file in the meantime.
     ///
     /// # Errors
     ///
-    /// Either of them is in its place.
+    /// The replacement failed. Either the old or the new file is installed.
     pub(crate) fn replace_with(self, remembered: &Remembered) -> Result<String, WriteError> {
         let replaced = || {
             let fresh = self.medium.create()?;
@@ -139,10 +139,10 @@ impl RedbStorage {
         replaced().map_err(|failure: Failure| WriteError { place: self.medium.place(), source: failure.into() })
     }
 
-    /// Does something with the open database, which is opened again first if it has to be.
+    /// Runs `action` on the database, reopening the database first if an earlier write failed.
     fn attempt(&mut self, action: impl FnOnce(&mut Opened) -> Result<(), Failure>) -> Result<(), WriteError> {
         let result = self.opened().and_then(action);
-        // What the storage itself would not do leaves it as it was.
+        // A rejected batch leaves the database usable. Any other failure requires reopening it.
         if matches!(&result, Err(failure) if !matches!(failure, Failure::Batch(_))) {
             self.state = match mem::replace(&mut self.state, State::Closed) {
                 State::Open(opened) if opened.container.sync_failed() => {
@@ -159,17 +159,17 @@ impl RedbStorage {
         if !matches!(self.state, State::Open(_)) {
             if let State::Unsynced(old) = &self.state {
                 let (_, remembered) = load(Container::new(old.container.copy()?))?;
-                make(&*self.medium, &remembered, true)?;
+                create_file(&*self.medium, &remembered, true)?;
             }
             let file = self.medium.open()?.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
-            // From here on the new file is in its place; whatever happens to it, the old one is history.
+            // The new file is installed. The old one is never used again, even if loading the new one fails.
             let before = mem::replace(&mut self.state, State::Closed);
             if let State::Unsynced(old) = before {
                 self.replaced = Some(old);
             }
             let container = Container::new(file);
             let loaded = load(container.clone());
-            // A failed reopen released the lock; if another process holds it now, the file is theirs.
+            // A failed reopen released the lock. If another process holds it now, that process owns the file.
             if loaded.is_err() && container.sync_failed() && container.lock()? {
                 self.state = State::Unsynced(Unsynced { container, _opened: None });
             }
@@ -209,7 +209,7 @@ impl Storage for RedbStorage {
 }
 
 impl Opened {
-    /// Commits what the action does, and seals it. Nothing was done if the action fails.
+    /// Runs `action` in a transaction, then commits and seals it. The transaction is aborted if `action` fails.
     fn commit(&mut self, action: impl FnOnce(&WriteTransaction, &Head) -> Result<Outline, Failure>) -> Result<(), Failure> {
         let mut transaction = self.database.begin_write()?;
         transaction.set_durability(Durability::Immediate).map_err(|error| Failure::Damaged(error.to_string()))?;
@@ -227,14 +227,14 @@ impl Opened {
             }
             Err(failure) => match (failure, transaction.abort()) {
                 (Failure::Batch(_), Err(error)) => Err(error.into()),
-                // After a failed write the library refuses to abort as well; the reason is what failed first.
+                // After a failed write, redb also fails the abort. Report the original failure.
                 (failure, _) => Err(failure),
             },
         }
     }
 }
 
-/// Carries out a batch inside a transaction.
+/// Applies a batch within a transaction.
 fn apply(transaction: &WriteTransaction, before: &Outline, batch: &Batch) -> Result<Outline, Failure> {
     let mut log = transaction.open_table(LOG)?;
     let Change { forget_through, replace_from, outline } = before.after(batch, |index| term_of(&log, index))?;
@@ -262,13 +262,13 @@ fn put<T: serde::Serialize>(singles: &mut Table<'_, &str, &[u8]>, name: &'static
 
 fn builder() -> Builder {
     let mut builder = Builder::new();
-    builder.set_cache_size(CACHE);
+    builder.set_cache_size(CACHE_BYTES);
     builder.set_check_integrity_on_open(true);
     builder
 }
 
-/// Makes a new file with everything in it, and puts it in its place.
-fn make(medium: &dyn Medium, remembered: &Remembered, replace: bool) -> Result<(), Failure> {
+/// Writes `remembered` to a temporary file and installs it as the storage file.
+fn create_file(medium: &dyn Medium, remembered: &Remembered, replace: bool) -> Result<(), Failure> {
     let fresh = medium.create()?;
     let installed = fill(Arc::clone(&fresh.file), remembered).and_then(|()| Ok(medium.install(&fresh, replace)?));
     if !matches!(installed, Ok(true)) {
@@ -291,7 +291,7 @@ fn fill(file: Arc<dyn StorageBackend>, remembered: &Remembered) -> Result<(), Fa
         }
         Ok(outline)
     })?;
-    // Closed in order, so that what is put in its place is a whole file.
+    // Close the database cleanly, so that the installed file is complete.
     opened.database.close()?;
     Ok(())
 }
@@ -300,7 +300,7 @@ fn load_if_there(medium: &dyn Medium) -> Result<Option<(Opened, Remembered)>, Fa
     medium.open()?.map(|file| load(Container::new(file))).transpose()
 }
 
-/// Opens a file, checks everything in it, and makes sure that what is returned lasts.
+/// Opens a file, validates its contents, and seals the loaded commit so that the returned state is durable.
 fn load(container: Container) -> Result<(Opened, Remembered), Failure> {
     match container.read_format()? {
         Format::Known => (),
@@ -309,13 +309,13 @@ fn load(container: Container) -> Result<(Opened, Remembered), Failure> {
     }
     let database = builder().create_with_backend(container.database())?;
     let (head, remembered) = read(&database)?;
-    judge(container.seals()?, head.sequence)?;
-    // The file may contain an unacknowledged commit. From now on it counts.
+    check_seals(container.seals()?, head.sequence)?;
+    // The file may contain an unacknowledged commit. Sealing it prevents a later rollback.
     container.settle(head.sequence)?;
     Ok((Opened { database, container, head }, remembered))
 }
 
-/// Reads everything, and checks that it belongs together.
+/// Reads all records and checks that they are consistent.
 fn read(database: &Database) -> Result<(Head, Remembered), Failure> {
     let transaction = database.begin_read()?;
     let singles = transaction.open_table(SINGLES)?;
@@ -341,7 +341,7 @@ fn read(database: &Database) -> Result<(Head, Remembered), Failure> {
         entries.push(entry);
     }
     let remembered = Remembered { id, foundation, hard_state: outline.hard_state, snapshot, entries };
-    // What is there must be what one batch could have written to an empty storage, and must be all that was written.
+    // The contents must form a valid batch for an empty storage, and must match the bounds in the head record.
     let Change { outline: rebuilt, .. } = Outline::default().after(&remembered.as_batch(), |_| Ok::<_, BatchError>(None))?;
     if rebuilt != outline {
         return Err(Failure::Damaged(format!("its log ends with entry {}, not {}", rebuilt.last_index, outline.last_index)));
@@ -368,7 +368,7 @@ fn random_id() -> Result<NodeId, BoxError> {
     }
 }
 
-/// What can go wrong with the file.
+/// An internal storage error, later converted to an `OpenError` or a `WriteError`.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
     #[error(transparent)]
@@ -413,7 +413,7 @@ impl From<RecordError> for Failure {
 impl From<StorageError> for Failure {
     fn from(error: StorageError) -> Self {
         match error {
-            // These two kinds are how a file that is too short, or not a database, shows itself.
+            // redb uses these two error kinds for a file that is truncated or is not a database.
             StorageError::Io(error) if !matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData) => {
                 Self::Io(error)
             }

@@ -12,9 +12,9 @@ use crate::storage::medium::{Fresh, Medium};
 
 const SECTOR: usize = 512;
 const BLOCK: usize = 4096;
-const IN_PLACE: &str = "raft.db";
+const FILE_NAME: &str = "raft.db";
 
-/// A disk with one storage on it. Clones are the same disk.
+/// A simulated disk with one storage on it. Clones share the same disk.
 #[derive(Clone, Debug)]
 pub struct SimDisk {
     disk: Arc<Mutex<Disk>>,
@@ -22,15 +22,15 @@ pub struct SimDisk {
 
 #[derive(Debug)]
 struct Disk {
-    chance: fastrand::Rng,
-    /// By name. A replaced file stays readable through its open handles.
+    rng: fastrand::Rng,
+    /// The index in `files` for each file name. A replaced file stays readable through its open handles.
     names: BTreeMap<String, usize>,
     files: Vec<File>,
-    /// How many times the power came back: what was open before is not any more.
+    /// The number of times that power was restored. Handles from an earlier boot are invalid.
     boots: u64,
     operations: u64,
     power_fails_at: Option<u64>,
-    dark: bool,
+    power_off: bool,
     capacity: Option<usize>,
     failing_syncs: u64,
     breaks_at: Option<u64>,
@@ -38,13 +38,13 @@ struct Disk {
 
 #[derive(Debug, Default)]
 struct File {
-    /// What a reader sees.
+    /// The contents that reads return, like the page cache.
     cached: Vec<u8>,
-    /// What is on the disk for sure.
+    /// The contents that are certain to survive a power failure.
     durable: Vec<u8>,
-    /// What has changed since.
+    /// The changes since the last sync.
     pending: Vec<Pending>,
-    /// The blocks that take room: a file that was made longer is not filled.
+    /// The allocated blocks. Extending a file leaves it sparse.
     blocks: BTreeSet<usize>,
 }
 
@@ -70,16 +70,16 @@ impl Pending {
 }
 
 impl SimDisk {
-    /// An empty disk; the seed decides what a power failure leaves.
+    /// Creates an empty disk. The seed determines which unsynced sectors survive a power failure.
     pub fn new(seed: u64) -> Self {
         let disk = Disk {
-            chance: fastrand::Rng::with_seed(seed),
+            rng: fastrand::Rng::with_seed(seed),
             names: BTreeMap::new(),
             files: Vec::new(),
             boots: 0,
             operations: 0,
             power_fails_at: None,
-            dark: false,
+            power_off: false,
             capacity: None,
             failing_syncs: 0,
             breaks_at: None,
@@ -87,59 +87,59 @@ impl SimDisk {
         Self { disk: Arc::new(Mutex::new(disk)) }
     }
 
-    /// The power fails when this many more operations (writes, syncs, changes of a length) have been done.
+    /// Schedules a power failure after this many more operations (writes, syncs and length changes).
     pub fn cut_power_after(&self, operations: u64) {
         let mut disk = self.lock();
         disk.power_fails_at = Some(disk.operations + operations);
     }
 
-    /// The power fails now.
+    /// Cuts the power immediately.
     pub fn cut_power(&self) {
         self.lock().cut_power();
     }
 
-    /// Whether the power is off. Then every operation fails.
+    /// Whether the power is off, in which case every operation fails.
     pub fn is_dark(&self) -> bool {
-        self.lock().dark
+        self.lock().power_off
     }
 
-    /// The power comes back, and the disk works again. What was open before stays useless.
+    /// Restores the power and clears the scheduled faults. Files that were open before must be reopened.
     pub fn restore_power(&self) {
         let mut disk = self.lock();
-        if !disk.dark {
+        if !disk.power_off {
             disk.cut_power();
         }
-        disk.dark = false;
+        disk.power_off = false;
         disk.power_fails_at = None;
         disk.failing_syncs = 0;
         disk.breaks_at = None;
         disk.boots += 1;
     }
 
-    /// Limits how many blocks of 4096 bytes all files together may hold; no limit without.
+    /// Limits the total size of all files, in blocks of 4096 bytes. `None` removes the limit.
     pub fn set_capacity(&self, blocks: Option<usize>) {
         self.lock().capacity = blocks;
     }
 
-    /// How many files there are.
+    /// The number of files on the disk.
     pub fn files(&self) -> usize {
         self.lock().names.len()
     }
 
-    /// The next syncs fail. What they should have written can still be read, but any of it is lost when the power fails,
-    /// even if a later sync succeeds: this is what Linux does.
+    /// Makes the next `count` syncs fail. As on Linux, their data stays readable, but any of it may be lost in a power failure, even
+    /// if a later sync succeeds.
     pub fn fail_syncs(&self, count: u64) {
         self.lock().failing_syncs = count;
     }
 
-    /// One operation fails, after this many more were done: a write that may have been done all the same, a change of a
-    /// length that was not, or a sync as with [`SimDisk::fail_syncs`].
+    /// Makes one operation fail after `operations` more have run. A failed write may still take effect, a failed length change does
+    /// not, and a failed sync behaves as in [`SimDisk::fail_syncs`].
     pub fn fail_after(&self, operations: u64) {
         let mut disk = self.lock();
         disk.breaks_at = Some(disk.operations + operations + 1);
     }
 
-    /// How many operations were done.
+    /// The number of operations so far.
     pub fn operations(&self) -> u64 {
         self.lock().operations
     }
@@ -147,13 +147,13 @@ impl SimDisk {
     /// The content of the storage's file, as a reader sees it.
     pub fn content(&self) -> Option<Vec<u8>> {
         let disk = self.lock();
-        disk.names.get(IN_PLACE).map(|file| disk.files[*file].cached.clone())
+        disk.names.get(FILE_NAME).map(|file| disk.files[*file].cached.clone())
     }
 
-    /// Puts another content into the storage's file, durably.
+    /// Durably replaces the content of the storage's file.
     pub fn set_content(&self, content: &[u8]) {
         let mut disk = self.lock();
-        let file = disk.add(IN_PLACE);
+        let file = disk.add(FILE_NAME);
         disk.files[file].cached = content.to_vec();
         disk.files[file].durable = content.to_vec();
     }
@@ -177,7 +177,7 @@ impl Disk {
 
     /// Counts one operation, during which the power may fail.
     fn operation(&mut self) -> io::Result<()> {
-        if self.dark {
+        if self.power_off {
             return Err(io::Error::other("the power is off"));
         }
         self.operations += 1;
@@ -188,18 +188,18 @@ impl Disk {
         Ok(())
     }
 
-    /// Counts one operation, which may fail by itself.
+    /// Counts one operation, which may also be the one that `fail_after` selected.
     fn fallible_operation(&mut self) -> io::Result<()> {
         self.operation()?;
         if self.breaks_at == Some(self.operations) { Err(io::Error::other("the disk did not take it")) } else { Ok(()) }
     }
 
     fn cut_power(&mut self) {
-        self.dark = true;
+        self.power_off = true;
         for file in &mut self.files {
-            let survives = *self.chance.choice([0.0, 0.1, 0.5, 0.9, 1.0].iter()).unwrap_or(&0.5);
+            let survives = *self.rng.choice([0.0, 0.1, 0.5, 0.9, 1.0].iter()).unwrap_or(&0.5);
             for pending in file.pending.drain(..) {
-                if self.chance.f64() < survives {
+                if self.rng.f64() < survives {
                     pending.apply(&mut file.durable);
                 }
             }
@@ -207,8 +207,8 @@ impl Disk {
         }
     }
 
-    /// Takes the room that a write needs.
-    fn take_room(&mut self, file: usize, at: usize, length: usize) -> io::Result<()> {
+    /// Allocates the blocks for a write, or fails if the disk is full.
+    fn allocate(&mut self, file: usize, at: usize, length: usize) -> io::Result<()> {
         let needed = at / BLOCK..(at + length).div_ceil(BLOCK);
         if let Some(capacity) = self.capacity {
             let used: usize = self.names.values().map(|file| self.files[*file].blocks.len()).sum();
@@ -224,21 +224,21 @@ impl Disk {
 
 impl Medium for SimDisk {
     fn place(&self) -> String {
-        IN_PLACE.to_owned()
+        FILE_NAME.to_owned()
     }
 
     fn open(&self) -> io::Result<Option<Arc<dyn StorageBackend>>> {
         let disk = self.lock();
-        if disk.dark {
+        if disk.power_off {
             return Err(io::Error::other("the power is off"));
         }
-        Ok(disk.names.get(IN_PLACE).map(|file| self.handle(*file, disk.boots)))
+        Ok(disk.names.get(FILE_NAME).map(|file| self.handle(*file, disk.boots)))
     }
 
     fn create(&self) -> io::Result<Fresh> {
         let mut disk = self.lock();
         disk.operation()?;
-        let name = format!("{IN_PLACE}.{}.new", disk.files.len());
+        let name = format!("{FILE_NAME}.{}.new", disk.files.len());
         let file = disk.add(&name);
         Ok(Fresh { file: self.handle(file, disk.boots), name })
     }
@@ -246,19 +246,19 @@ impl Medium for SimDisk {
     fn install(&self, fresh: &Fresh, replace: bool) -> io::Result<bool> {
         let mut disk = self.lock();
         disk.operation()?;
-        if !replace && disk.names.contains_key(IN_PLACE) {
+        if !replace && disk.names.contains_key(FILE_NAME) {
             return Ok(false);
         }
         let Some(file) = disk.names.remove(&fresh.name) else { return Err(io::ErrorKind::NotFound.into()) };
-        disk.names.insert(IN_PLACE.to_owned(), file);
+        disk.names.insert(FILE_NAME.to_owned(), file);
         Ok(true)
     }
 
     fn keep(&self) -> io::Result<String> {
         let mut disk = self.lock();
         disk.operation()?;
-        let Some(file) = disk.names.get(IN_PLACE).copied() else { return Err(io::ErrorKind::NotFound.into()) };
-        let kept = format!("{IN_PLACE}.kept.{}", disk.names.len());
+        let Some(file) = disk.names.get(FILE_NAME).copied() else { return Err(io::ErrorKind::NotFound.into()) };
+        let kept = format!("{FILE_NAME}.kept.{}", disk.names.len());
         disk.names.insert(kept.clone(), file);
         Ok(kept)
     }
@@ -282,7 +282,7 @@ struct Handle {
 impl Handle {
     fn with<T>(&self, action: impl FnOnce(&mut Disk) -> io::Result<T>) -> io::Result<T> {
         let mut disk = self.disk.lock();
-        if disk.boots != self.boot || disk.dark {
+        if disk.boots != self.boot || disk.power_off {
             return Err(io::Error::other("the power was off"));
         }
         action(&mut disk)
@@ -323,7 +323,7 @@ impl StorageBackend for Handle {
             disk.failing_syncs = disk.failing_syncs.saturating_sub(1);
             let file = &mut disk.files[self.file];
             for pending in file.pending.drain(..) {
-                if !fails || disk.chance.bool() {
+                if !fails || disk.rng.bool() {
                     pending.apply(&mut file.durable);
                 }
             }
@@ -334,7 +334,7 @@ impl StorageBackend for Handle {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.with(|disk| {
             let mut at = usize::try_from(offset).map_err(io::Error::other)?;
-            disk.take_room(self.file, at, data.len())?;
+            disk.allocate(self.file, at, data.len())?;
             let mut rest = data;
             let mut sectors = Vec::new();
             while !rest.is_empty() {
@@ -348,7 +348,7 @@ impl StorageBackend for Handle {
                 sector.apply(&mut file.cached);
                 file.pending.push(sector);
             }
-            // After it, so that a write during which the power fails may be on the disk in part.
+            // Fail only after buffering the sectors, so that a power failure can leave a partial write on the disk.
             disk.fallible_operation()
         })
     }

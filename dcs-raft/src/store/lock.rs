@@ -2,7 +2,7 @@
 //!
 //! | step | if | then | otherwise |
 //! | --- | --- | --- | --- |
-//! | [`Step::Confirm`] | the key is ours and bound to our handle | refresh | refresh, and say what is there |
+//! | [`Step::Confirm`] | the key is ours and bound to our handle | refresh | refresh, and return the key |
 //! | [`Step::Rebind`] | it has this revision, and our handle is alive | refresh, write | the same |
 //! | [`Step::Create`] | it does not exist, and our handle is alive | refresh, write | the same |
 //! | [`Step::Take`] | our handle is alive | refresh, write | the same |
@@ -10,7 +10,7 @@
 use dcs_core::model::Revision;
 use dcs_core::{Deadline, Entry, Error, ErrorKind, Fate, HeldLock, LockAttempt, LockRenewal};
 
-use super::{RaftStore, entry, nonsense, number, put};
+use super::{RaftStore, entry, number, put, unexpected_reply};
 use crate::STORE;
 use crate::command::{Condition, Done, Operation, Transaction};
 use crate::error::handle_gone;
@@ -18,31 +18,31 @@ use crate::lease::{Held, handle_id};
 
 const RENEW: &str = "renew the leader lock";
 
-/// More steps than any history of the key asks for, unless it changes all the time.
-const MOST_STEPS: usize = 6;
+/// Maximum transactions per renewal. Only a key or handle that changes continuously needs more.
+const MAX_STEPS: usize = 6;
 
-/// What is tried.
+/// One transaction on the lock key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Prove that the key is ours and bound to our handle. Leaves it as it is.
+    /// Verify that the key is ours and bound to our handle, without writing it.
     Confirm,
     /// Bind the key to our handle, if it still has this revision.
     Rebind(u64),
     /// Create the key if it is absent.
     Create,
-    /// Write the key, whatever is there.
+    /// Write the key unconditionally.
     Take,
 }
 
-/// What came of it.
+/// The result of a [`Step`].
 enum Outcome {
     /// The key is ours and bound to our handle.
     Ours(HeldLock),
-    /// It was left alone.
-    Left {
-        /// What is there.
+    /// A condition failed, and the key was not written.
+    Unchanged {
+        /// The current entry of the key, if it exists.
         found: Option<Entry>,
-        /// Our handle is gone.
+        /// Whether our handle has expired or was revoked.
         handle_gone: bool,
     },
 }
@@ -65,7 +65,7 @@ impl Step {
             Self::Take => None,
         };
         let of_handle = match self {
-            // Then it is alive as well.
+            // A key can only be bound to a live handle, so this condition implies `Alive`.
             Self::Confirm => Condition::BoundTo { key: named(), handle },
             Self::Rebind(_) | Self::Create | Self::Take => Condition::Alive { handle },
         };
@@ -80,16 +80,16 @@ impl Step {
 }
 
 impl RaftStore {
-    /// Writes the lock as `step` says, once more with a new handle if ours turns out to be gone.
+    /// Writes the lock with `step`. If our handle has expired, retries once with a new handle.
     pub(super) async fn attempt_to_lock(&self, step: Step, key: &str, owner: &str, deadline: Deadline) -> Result<LockAttempt, Error> {
         let _writing = self.own_writes.begin(key);
         for _ in 0..2 {
             let held = self.handle_for_lock(deadline).await?;
             match self.step(step, key, owner, held, deadline).await? {
-                Outcome::Ours(grip) => return Ok(LockAttempt::Won(grip)),
-                Outcome::Left { found: Some(entry), .. } if step == Step::Create => return Ok(LockAttempt::Held(Some(entry))),
-                Outcome::Left { handle_gone: true, .. } => {}
-                Outcome::Left { handle_gone: false, .. } => return Err(nonsense(step.operation())),
+                Outcome::Ours(held_lock) => return Ok(LockAttempt::Won(held_lock)),
+                Outcome::Unchanged { found: Some(entry), .. } if step == Step::Create => return Ok(LockAttempt::Held(Some(entry))),
+                Outcome::Unchanged { handle_gone: true, .. } => {}
+                Outcome::Unchanged { handle_gone: false, .. } => return Err(unexpected_reply(step.operation())),
             }
         }
         Err(handle_gone(step.operation()))
@@ -103,10 +103,10 @@ impl RaftStore {
             Some(revision) if seen.value == owner.as_bytes() && seen.handle != Some(handle_id(held.id)) => Step::Rebind(revision),
             _ => Step::Confirm,
         };
-        for _ in 0..MOST_STEPS {
+        for _ in 0..MAX_STEPS {
             let (found, handle_gone) = match self.step(step, key, owner, held, deadline).await? {
-                Outcome::Ours(grip) => return Ok(LockRenewal::Kept(grip)),
-                Outcome::Left { found, handle_gone } => (found, handle_gone),
+                Outcome::Ours(held_lock) => return Ok(LockRenewal::Kept(held_lock)),
+                Outcome::Unchanged { found, handle_gone } => (found, handle_gone),
             };
             step = match found {
                 None => Step::Create,
@@ -121,30 +121,30 @@ impl RaftStore {
                 held = self.handle_for_lock(deadline).await?;
             }
         }
-        // Each step was answered, and none of them wrote.
+        // Every step got a response and none wrote the key, so the renewal was certainly not applied.
         let error = Error::new(STORE, RENEW, ErrorKind::Unavailable, Fate::NotApplied);
         Err(error.because("the lock or the lease changed concurrently on every attempt"))
     }
 
     async fn step(&self, step: Step, key: &str, owner: &str, held: Held, deadline: Deadline) -> Result<Outcome, Error> {
-        let sent_at = self.keeper.now();
+        let sent_at = self.leases.now();
         let reply = self.propose(step.operation(), step.transaction(key, owner, held), deadline).await?;
         match (reply.held, &reply.done[..]) {
             (true, [Done::Handle(_), written @ ..]) if matches!(written, [] | [Done::Written]) => {
-                let lease = self.keeper.proved(held, sent_at).lease;
+                let lease = self.leases.refreshed(held, sent_at).lease;
                 let written = (!written.is_empty()).then(|| Revision::from(reply.index));
                 Ok(Outcome::Ours(HeldLock { lease, written }))
             }
             (false, [refreshed @ (Done::Handle(_) | Done::HandleGone), Done::Found(found)]) => {
                 let handle_gone = *refreshed == Done::HandleGone;
                 if handle_gone {
-                    self.keeper.forget(held.id);
+                    self.leases.forget(held.id);
                 } else {
-                    self.keeper.proved(held, sent_at);
+                    self.leases.refreshed(held, sent_at);
                 }
-                Ok(Outcome::Left { found: found.clone().map(entry), handle_gone })
+                Ok(Outcome::Unchanged { found: found.clone().map(entry), handle_gone })
             }
-            _ => Err(nonsense(step.operation())),
+            _ => Err(unexpected_reply(step.operation())),
         }
     }
 }

@@ -9,7 +9,7 @@ use dcs_core::rollback::Detector;
 use crate::STORE;
 use crate::recovery::GAP;
 
-/// What one client has seen of the log.
+/// The highest log index and the rollbacks that one client has observed.
 #[derive(Debug)]
 pub(super) struct History {
     pub(super) detector: Detector,
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_recovery_is_a_rollback_for_clients_that_knew_the_old_cluster() {
+    fn recovery_index_gap_is_reported_as_rollback() {
         let history = History::default();
         assert!(!history.observe(history.position(), GAP + 100, None), "the first response");
         assert!(history.observe(history.position(), 2 * GAP + 90, None));
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn responses_may_overtake_each_other_also_across_a_rollback() {
+    fn reordered_responses_cause_no_false_rollback() {
         let history = History::default();
         let first = history.position();
         assert!(!history.observe(first, 100, None) && !history.observe(first, 99, None));

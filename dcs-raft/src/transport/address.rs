@@ -1,4 +1,4 @@
-//! Where a node is reached.
+//! The network address of a node.
 
 use std::fmt;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -22,12 +22,12 @@ impl Address {
         &self.host
     }
 
-    /// The port.
+    /// The TCP port.
     pub const fn port(&self) -> u16 {
         self.port
     }
 
-    /// At least one socket address. Never cached, because DNS records change.
+    /// Resolves the host to at least one socket address. The result is never cached, because DNS records change.
     pub(super) async fn resolve(&self, deadline: Deadline) -> Result<Vec<SocketAddr>, TransportError> {
         let resolve = |source| TransportError::Resolve { host: self.host.clone(), source };
         let looked_up = tokio::net::lookup_host((self.host.as_str(), self.port));
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_a_host_and_a_port_and_is_written_as_it_was_read() {
+    fn address_round_trips_through_parse_and_display() {
         for (text, host, port) in [("db1:2222", "db1", 2222), ("10.0.0.1:1", "10.0.0.1", 1), ("[fe80::1]:65535", "fe80::1", 65535)] {
             let address: Address = text.parse().unwrap();
             assert_eq!((address.host(), address.port(), address.to_string().as_str()), (host, port, text));
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_an_address_is_said() {
+    fn invalid_address_error_states_the_problem() {
         for (text, problem) in [
             ("db1", "the port is missing"),
             (":2222", "the host is missing"),

@@ -9,42 +9,42 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::address::Address;
 use super::error::TransportError;
-use super::link::welcomed;
+use super::link::await_welcome;
 use super::secure::{Reader, Security, Writer};
 use super::{Task, frame, lock, socket};
 use crate::message::{Hello, Request, Response};
 
-/// How long the other side may take to receive a request.
-const SEND: Duration = Duration::from_secs(10);
-/// How many requests wait for being sent.
-const WAITING: usize = 16;
+/// The timeout for writing one request to the connection.
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// The capacity of the queue of unsent requests.
+const QUEUE_CAPACITY: usize = 16;
 
-/// A request has no answer.
+/// A request got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
-    /// It was not sent, and will not be.
+    /// The request was not sent, and will not be.
     #[error("the request was not sent")]
     NotSent(#[source] TransportError),
-    /// It was sent, or may still be; whether it is carried out is not known.
+    /// The request was sent, or may still be. Its outcome is unknown.
     #[error("the request was not answered")]
     Unanswered(#[source] TransportError),
 }
 
-/// A connection to one node, for any number of requests at once. Dropping it ends it.
+/// A connection to one node that multiplexes any number of requests. Dropping it closes the connection.
 #[derive(Debug)]
 pub struct ClientConnection {
     requests: mpsc::Sender<(u64, Vec<u8>)>,
-    waiting: Arc<Waiting>,
+    pending: Arc<PendingRequests>,
     checksummed: bool,
     _task: Task,
 }
 
-/// Who waits for which answer.
+/// The response channels of the pending requests, by request number.
 #[derive(Debug, Default)]
-struct Waiting(Mutex<Answers>);
+struct PendingRequests(Mutex<ResponseSenders>);
 
 #[derive(Debug, Default)]
-struct Answers {
+struct ResponseSenders {
     last: u64,
     by_number: HashMap<u64, oneshot::Sender<Response>>,
 }
@@ -54,107 +54,107 @@ impl ClientConnection {
     ///
     /// # Errors
     ///
-    /// It cannot be reached in time, or one of the two does not want the other.
+    /// The node is not reachable before the deadline, or either side rejects the handshake.
     ///
     /// # Cancel safety
     ///
-    /// The attempt is given up.
+    /// Dropping the future aborts the connection attempt.
     pub async fn open(address: &Address, security: &Security, deadline: Deadline) -> Result<Self, TransportError> {
         let tcp = socket::connect(address, deadline).await?;
         let (mut reader, mut writer) = security.connect(tcp, address.host(), deadline).await?.split();
         writer.send(&Hello::Client, deadline).await?;
-        welcomed(&mut reader, deadline).await?;
-        let (requests, queue) = mpsc::channel(WAITING);
-        let waiting = Arc::<Waiting>::default();
+        await_welcome(&mut reader, deadline).await?;
+        let (requests, queue) = mpsc::channel(QUEUE_CAPACITY);
+        let pending = Arc::<PendingRequests>::default();
         let checksummed = writer.is_checksummed();
-        let task = Task(tokio::spawn(run(reader, writer, queue, Arc::clone(&waiting))));
-        Ok(Self { requests, waiting, checksummed, _task: task })
+        let task = Task(tokio::spawn(run(reader, writer, queue, Arc::clone(&pending))));
+        Ok(Self { requests, pending, checksummed, _task: task })
     }
 
-    /// Whether nothing can be asked any more.
+    /// Whether the connection has closed and accepts no more requests.
     pub fn is_closed(&self) -> bool {
         self.requests.is_closed()
     }
 
     #[cfg(test)]
-    pub(super) fn nothing_is_waited_for(&self) -> bool {
-        lock(&self.waiting.0).by_number.is_empty()
+    pub(super) fn has_no_pending_requests(&self) -> bool {
+        lock(&self.pending.0).by_number.is_empty()
     }
 
-    /// Asks, and waits for the answer.
+    /// Sends a request and waits for the response.
     ///
     /// # Errors
     ///
-    /// There is no answer; the error says whether the request may be carried out all the same.
+    /// No response arrived. The error variant shows whether the request may still be applied.
     ///
     /// # Cancel safety
     ///
     /// The request may or may not be applied. The connection stays usable.
     pub async fn request(&self, request: &Request, deadline: Deadline) -> Result<Response, RequestError> {
-        let asked = self.waiting.ask();
+        let in_flight = self.pending.register();
         let mut bytes = Vec::new();
-        frame::encode(&(asked.number, request), self.checksummed, &mut bytes).map_err(RequestError::NotSent)?;
-        match deadline.bound("send a request", self.requests.send((asked.number, bytes))).await {
+        frame::encode(&(in_flight.number, request), self.checksummed, &mut bytes).map_err(RequestError::NotSent)?;
+        match deadline.bound("send a request", self.requests.send((in_flight.number, bytes))).await {
             Err(expired) => return Err(RequestError::NotSent(expired.into())),
             Ok(Err(_closed)) => return Err(RequestError::NotSent(TransportError::Closed)),
             Ok(Ok(())) => {}
         }
-        match asked.answered(deadline).await {
+        match in_flight.response(deadline).await {
             Ok(response) => Ok(response),
             Err(error) => Err(RequestError::Unanswered(error)),
         }
     }
 }
 
-impl Waiting {
-    fn ask(&self) -> Asked<'_> {
-        let (sender, answer) = oneshot::channel();
-        let mut answers = lock(&self.0);
-        answers.last += 1;
-        let number = answers.last;
-        answers.by_number.insert(number, sender);
-        Asked { number, answer, waiting: self }
+impl PendingRequests {
+    fn register(&self) -> InFlight<'_> {
+        let (sender, receiver) = oneshot::channel();
+        let mut senders = lock(&self.0);
+        senders.last += 1;
+        let number = senders.last;
+        senders.by_number.insert(number, sender);
+        InFlight { number, receiver, pending: self }
     }
 
-    fn is_waited_for(&self, number: u64) -> bool {
+    fn is_pending(&self, number: u64) -> bool {
         lock(&self.0).by_number.contains_key(&number)
     }
 
-    fn answer(&self, number: u64, response: Response) {
-        let asked = lock(&self.0).by_number.remove(&number);
-        if let Some(asked) = asked {
+    fn complete(&self, number: u64, response: Response) {
+        let sender = lock(&self.0).by_number.remove(&number);
+        if let Some(sender) = sender {
             // This fails only if the caller is gone.
-            let _unwanted = asked.send(response);
+            let _unwanted = sender.send(response);
         }
     }
 }
 
-/// A request that has no answer yet; forgotten when it is dropped.
-struct Asked<'a> {
+/// A request that awaits its response. Dropping it unregisters the request.
+struct InFlight<'a> {
     number: u64,
-    answer: oneshot::Receiver<Response>,
-    waiting: &'a Waiting,
+    receiver: oneshot::Receiver<Response>,
+    pending: &'a PendingRequests,
 }
 
-impl Asked<'_> {
-    async fn answered(mut self, deadline: Deadline) -> Result<Response, TransportError> {
-        deadline.bound("wait for the response", &mut self.answer).await?.map_err(|_gone| TransportError::Closed)
+impl InFlight<'_> {
+    async fn response(mut self, deadline: Deadline) -> Result<Response, TransportError> {
+        deadline.bound("wait for the response", &mut self.receiver).await?.map_err(|_gone| TransportError::Closed)
     }
 }
 
-impl Drop for Asked<'_> {
+impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        lock(&self.waiting.0).by_number.remove(&self.number);
+        lock(&self.pending.0).by_number.remove(&self.number);
     }
 }
 
-/// Sends and receives, at once: the other side may only take the next request when its answer was taken.
-async fn run(mut reader: Reader, mut writer: Writer, mut queue: mpsc::Receiver<(u64, Vec<u8>)>, waiting: Arc<Waiting>) {
+/// Sends and receives concurrently, because the node may not read the next request until its response has been read.
+async fn run(mut reader: Reader, mut writer: Writer, mut queue: mpsc::Receiver<(u64, Vec<u8>)>, pending: Arc<PendingRequests>) {
     let send = async {
         while let Some((number, bytes)) = queue.recv().await {
             // Skip requests whose caller is gone.
-            if waiting.is_waited_for(number) {
-                writer.send_encoded(&bytes, Deadline::after(SEND)).await?;
+            if pending.is_pending(number) {
+                writer.send_encoded(&bytes, Deadline::after(SEND_TIMEOUT)).await?;
             }
         }
         Ok(())
@@ -162,7 +162,7 @@ async fn run(mut reader: Reader, mut writer: Writer, mut queue: mpsc::Receiver<(
     let receive = async {
         loop {
             let (number, response) = reader.next().await?;
-            waiting.answer(number, response);
+            pending.complete(number, response);
         }
     };
     let ended: Result<(), TransportError> = tokio::select! {
@@ -174,5 +174,5 @@ async fn run(mut reader: Reader, mut writer: Writer, mut queue: mpsc::Receiver<(
     }
     // Fail all pending requests.
     queue.close();
-    lock(&waiting.0).by_number.clear();
+    lock(&pending.0).by_number.clear();
 }

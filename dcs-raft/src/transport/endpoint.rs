@@ -39,7 +39,7 @@ impl Endpoint {
     }
 
     /// Whether this is a local name of the node in this process, whose `self_addr` is `own`. Debian resolves the machine's
-    /// own name to 127.0.1.1, where a node that is bound to a network interface does not answer.
+    /// own name to 127.0.1.1, where a node that is bound to a network interface does not listen.
     pub(crate) fn is_loopback_alias_of(&self, own: &Self) -> bool {
         let all_on = |endpoint: &Self, loopback: bool| {
             !endpoint.sockets.is_empty() && endpoint.sockets.iter().all(|socket| socket.ip().is_loopback() == loopback)

@@ -4,96 +4,96 @@ use dcs_core::DeadlineExpired;
 
 use super::kind::Kind;
 
-/// A connection was not made, or is over.
+/// A connection could not be established, or has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum TransportError {
-    /// A setting is no address.
+    /// A setting is not a valid address.
     #[error("`{address}` is not an address: {problem}")]
     Address {
-        /// What was given.
+        /// The invalid text.
         address: String,
-        /// What is wrong with it.
+        /// The reason why the text is invalid.
         problem: &'static str,
     },
-    /// A name means nothing.
+    /// A host name does not resolve.
     #[error("cannot resolve `{host}`")]
     Resolve {
-        /// The name.
+        /// The host name.
         host: String,
-        /// Why.
+        /// The resolver's error.
         #[source]
         source: std::io::Error,
     },
-    /// An address does not answer.
+    /// The TCP connection failed or timed out.
     #[error("cannot connect to {address}")]
     Connect {
-        /// The address.
+        /// The remote address.
         address: String,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
-    /// An address cannot be listened on.
+    /// Binding the listener failed.
     #[error("cannot listen on {address}")]
     Listen {
-        /// The address.
+        /// The local address.
         address: String,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
-    /// The other side is something else.
+    /// The peer uses a different protocol.
     #[error("the peer does not use Quorate's Raft protocol")]
     Foreign,
-    /// The other side is older or newer.
+    /// The peer uses a different version of the protocol.
     #[error("the peer uses protocol version {theirs}; this side uses version {ours}")]
     Version {
-        /// Our version.
+        /// This side's protocol version.
         ours: u16,
-        /// Theirs.
+        /// The peer's protocol version.
         theirs: u16,
     },
-    /// One side is protected in another way than the other.
+    /// The two sides use different security modes.
     #[error(
         "this side is configured with {ours}, the peer with {theirs}; `raft.password` and `raft.tls` must be set consistently on \
          all nodes"
     )]
     Security {
-        /// What protects our side.
+        /// This side's security mode.
         ours: Kind,
-        /// What protects theirs.
+        /// The peer's security mode.
         theirs: Kind,
     },
-    /// TLS does not accept the other side, or what it says.
+    /// The TLS handshake failed, or a TLS record was invalid.
     #[error("TLS failed")]
     Tls(#[source] std::io::Error),
     /// The peer has another password, or the connection is intercepted.
     #[error("peer authentication failed: `raft.password` differs, or the connection is intercepted")]
     Password,
-    /// The other side does not want this one.
+    /// The peer rejected this connection, for the given reason.
     #[error("the peer refused: {0}")]
     Refused(String),
-    /// More was said at once than is allowed.
+    /// A frame exceeds the size limit.
     #[error("a frame of {size} bytes exceeds the limit of {limit}")]
     TooLarge {
-        /// How much it was.
+        /// The size of the frame, in bytes.
         size: usize,
-        /// How much it may be.
+        /// The limit, in bytes.
         limit: usize,
     },
-    /// Bytes changed on their way.
+    /// A frame was corrupted in transit.
     #[error("received a frame with a wrong checksum")]
     Damaged,
-    /// What was said has no meaning.
+    /// A frame cannot be decoded.
     #[error("cannot decode a frame")]
     Malformed(#[source] postcard::Error),
-    /// The other side ended the connection.
+    /// The peer closed the connection.
     #[error("the peer closed the connection")]
     Closed,
-    /// The connection ended by itself.
+    /// The connection failed with an I/O error.
     #[error("the connection was lost")]
     Broken(#[source] std::io::Error),
-    /// Nothing happened for too long.
+    /// An operation timed out.
     #[error(transparent)]
     Deadline(#[from] DeadlineExpired),
 }
@@ -122,7 +122,7 @@ impl TransportError {
     }
 
     /// Whether retrying is useless until an operator changes a setting.
-    pub(crate) const fn needs_a_person(&self) -> bool {
+    pub(crate) const fn needs_operator(&self) -> bool {
         matches!(
             self,
             Self::Address { .. }
@@ -135,17 +135,17 @@ impl TransportError {
         )
     }
 
-    /// What reading or writing ended with.
+    /// Classifies an I/O error from a read or a write.
     pub(super) fn from_io(error: std::io::Error) -> Self {
         match error.kind() {
             std::io::ErrorKind::UnexpectedEof => Self::Closed,
-            // What rustls says about bytes that are not the other side's: a record that does not decrypt, an alert.
+            // rustls uses this kind for TLS errors, such as an alert or a record that does not decrypt.
             std::io::ErrorKind::InvalidData => Self::Tls(error),
             _ => Self::Broken(error),
         }
     }
 
-    /// The whole chain in one line, for a log line that stands alone.
+    /// Formats the error and all its causes on one line, for logging.
     pub fn chain(&self) -> String {
         dcs_core::chain(self)
     }

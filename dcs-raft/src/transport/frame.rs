@@ -9,18 +9,18 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use super::error::TransportError;
 
 /// The frame size limit before the peer is identified.
-pub(super) const STRANGER_LIMIT: usize = 64 << 10;
-/// The largest frame afterwards.
+pub(super) const UNIDENTIFIED_LIMIT: usize = 64 << 10;
+/// The frame size limit after the peer is identified.
 pub(super) const LIMIT: usize = 64 << 20;
 
-/// Space for a large frame is made as its bytes arrive, so that a length alone costs nothing.
+/// The read buffer grows in steps of this size as bytes arrive, so a length prefix alone cannot force a large allocation.
 const CHUNK: usize = 64 << 10;
-/// A buffer that one large frame left behind is not kept for the small ones.
-const KEPT: usize = 1 << 20;
+/// After a frame larger than this, the read buffer is released instead of reused.
+const MAX_RETAINED_BUFFER: usize = 1 << 20;
 const LENGTH: usize = 4;
 const CHECKSUM: usize = 4;
 
-/// Puts a frame behind what is in `out`. Nothing is put there if it fails.
+/// Appends a frame to `out`. On error, `out` is unchanged.
 pub(super) fn encode<T: Serialize>(message: &T, checksummed: bool, out: &mut Vec<u8>) -> Result<(), TransportError> {
     let body = postcard::to_stdvec(message).map_err(TransportError::Malformed)?;
     let length = u32::try_from(body.len()).ok().filter(|_| body.len() <= LIMIT);
@@ -43,21 +43,21 @@ pub(super) struct FrameReader<R> {
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
-    /// Reads from a stranger.
+    /// Creates a reader with the size limit for unidentified peers.
     pub(super) fn new(io: R, checksummed: bool) -> Self {
-        Self { io, buffer: BytesMut::new(), limit: STRANGER_LIMIT, checksummed }
+        Self { io, buffer: BytesMut::new(), limit: UNIDENTIFIED_LIMIT, checksummed }
     }
 
-    /// The other side is no stranger any more.
+    /// Raises the size limit after the peer has been identified.
     pub(super) fn allow_large(&mut self) {
         self.limit = LIMIT;
     }
 
-    /// The next message. Waits for it as long as it takes.
+    /// Reads the next message, without a timeout.
     ///
     /// # Cancel safety
     ///
-    /// What was read so far is kept for the next call.
+    /// A partially read frame stays buffered for the next call.
     pub(super) async fn next<T: DeserializeOwned>(&mut self) -> Result<T, TransportError> {
         loop {
             if let Some(message) = self.take()? {
@@ -82,7 +82,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             return Ok(None);
         }
         let mut frame = self.buffer.split_to(header + size);
-        if self.buffer.is_empty() && frame.len() > KEPT {
+        if self.buffer.is_empty() && frame.len() > MAX_RETAINED_BUFFER {
             self.buffer = BytesMut::new();
         }
         frame.advance(LENGTH);
@@ -105,12 +105,12 @@ pub(super) struct FrameWriter<W> {
 }
 
 impl<W: AsyncWrite + Unpin> FrameWriter<W> {
-    /// Writes to the other side.
+    /// Creates a writer, which adds a checksum to each frame if `checksummed` is set.
     pub(super) const fn new(io: W, checksummed: bool) -> Self {
         Self { io, checksummed }
     }
 
-    /// Whether [`encode`] is to add checksums.
+    /// Whether frames for this writer need a checksum from [`encode`].
     pub(super) const fn is_checksummed(&self) -> bool {
         self.checksummed
     }
@@ -119,18 +119,18 @@ impl<W: AsyncWrite + Unpin> FrameWriter<W> {
     ///
     /// # Cancel safety
     ///
-    /// None: the connection cannot be used any more.
+    /// Not cancel safe: a frame may be partially written, which makes the connection unusable.
     pub(super) async fn send<T: Serialize>(&mut self, message: &T, deadline: Deadline) -> Result<(), TransportError> {
         let mut bytes = Vec::new();
         encode(message, self.checksummed, &mut bytes)?;
         self.send_encoded(&bytes, deadline).await
     }
 
-    /// Writes what [`encode`] made.
+    /// Writes frames that [`encode`] produced.
     ///
     /// # Cancel safety
     ///
-    /// None: the connection cannot be used any more.
+    /// Not cancel safe: a frame may be partially written, which makes the connection unusable.
     pub(super) async fn send_encoded(&mut self, bytes: &[u8], deadline: Deadline) -> Result<(), TransportError> {
         let write = async {
             self.io.write_all(bytes).await?;
@@ -174,7 +174,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_written_is_read_and_nothing_else(
+        fn frames_round_trip_unchanged(
             messages in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..200), 0..8),
             checksummed: bool,
         ) {
@@ -184,7 +184,7 @@ mod tests {
         }
 
         #[test]
-        fn a_changed_byte_is_noticed_where_there_is_a_checksum(
+        fn checksum_detects_a_changed_byte(
             message in proptest::collection::vec(any::<u8>(), 1..200),
             place: prop::sample::Index,
             change in 1_u8..,
@@ -197,15 +197,15 @@ mod tests {
         }
 
         #[test]
-        fn garbage_is_an_error_and_no_more(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn random_bytes_never_panic_the_reader(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             run(read_all(&bytes, false));
         }
 
         #[test]
-        fn what_is_no_message_of_ours_is_an_error_and_no_more(
+        fn random_payload_never_panics_message_decoding(
             bytes in proptest::collection::vec(prop_oneof![0..12_u8, any::<u8>()], 0..300),
         ) {
-            // As a frame of the right length, so that all of it is read.
+            // Use the correct length prefix, so that all the bytes reach the decoder.
             let mut frame = u32::try_from(bytes.len()).unwrap().to_be_bytes().to_vec();
             frame.extend(bytes);
             let reader = || FrameReader::new(&frame[..], false);
@@ -215,8 +215,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_frame_that_is_too_large_is_refused_by_its_length_alone() {
-        for (allowed, limit) in [(false, STRANGER_LIMIT), (true, LIMIT)] {
+    async fn oversized_frame_is_rejected_by_length_prefix() {
+        for (allowed, limit) in [(false, UNIDENTIFIED_LIMIT), (true, LIMIT)] {
             let length = u32::try_from(limit).unwrap() + 1;
             let bytes = length.to_be_bytes();
             let mut reader = FrameReader::new(&bytes[..], false);
@@ -224,13 +224,13 @@ mod tests {
                 reader.allow_large();
             }
             let error = reader.next::<Vec<u8>>().await.unwrap_err();
-            assert!(matches!(error, TransportError::TooLarge { limit: said, .. } if said == limit), "{error}");
+            assert!(matches!(error, TransportError::TooLarge { limit: reported, .. } if reported == limit), "{error}");
             assert!(reader.buffer.capacity() <= 2 * CHUNK);
         }
     }
 
     #[test]
-    fn what_the_other_side_would_refuse_is_not_sent() {
+    fn encode_rejects_oversized_message() {
         let mut out = vec![7];
         let error = encode(&vec![0_u8; LIMIT], false, &mut out).unwrap_err();
         assert!(matches!(error, TransportError::TooLarge { .. }), "{error}");
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_read_that_was_given_up_loses_nothing() {
+    async fn cancelled_read_keeps_the_partial_frame() {
         let (near, far) = tokio::io::duplex(1024);
         let mut reader = FrameReader::new(near, true);
         let mut writer = FrameWriter::new(far, true);

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// What protects a connection.
+/// A connection's security mode: password, TLS certificates, both or neither.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Kind(pub(super) u8);
 
@@ -10,7 +10,7 @@ impl Kind {
     const PASSWORD: u8 = 1;
     const TLS: u8 = 2;
 
-    /// The kind for these settings.
+    /// The security mode for these settings.
     pub(super) const fn of(password: bool, tls: bool) -> Self {
         Self((if password { Self::PASSWORD } else { 0 }) | (if tls { Self::TLS } else { 0 }))
     }

@@ -11,51 +11,51 @@ use tokio::time::Instant;
 use super::address::Address;
 use super::error::TransportError;
 use super::frame;
+use super::log_limiter::LogLimiter;
 use super::queue::{Batch, LinkReport, Queue};
-use super::quiet::Quiet;
 use super::secure::{Reader, Security, Writer};
 use super::{Task, lock, socket};
 use crate::identity::{ClusterId, NodeId};
 use crate::message::{Hello, PeerFrame, Welcome};
 
-/// How long an attempt to connect may take.
-const CONNECT: Duration = Duration::from_secs(2);
-/// How long the other side may then take to say that this node is welcome.
-const HANDSHAKE: Duration = Duration::from_secs(5);
-/// How long the other side may take to receive what is sent at once.
-const SEND: Duration = Duration::from_secs(10);
-/// The pause after the first failure, which doubles with each further one, up to the other.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LAST_PAUSE: Duration = Duration::from_secs(1);
-/// About how many bytes are sent at once.
-const TOGETHER: usize = 256 << 10;
-/// How long a node that is no peer, as far as this one knows, is remembered after it was last heard of.
-const STRANGER: Duration = Duration::from_secs(60);
-/// The same failure of the same link is logged once in this time.
-const LOG_EVERY: Duration = Duration::from_secs(60);
+/// The timeout for establishing the TCP connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for the handshake, up to the peer's `Welcome`.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for writing one batch of frames.
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// The reconnect delay after the first failure. It doubles with each further failure, up to `MAX_BACKOFF`.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// The approximate size limit of one batch of frames, in bytes.
+const BATCH_BYTES: usize = 256 << 10;
+/// How long the link to a node that is not in the member list is kept after the last contact.
+const UNLISTED_TIMEOUT: Duration = Duration::from_secs(60);
+/// Each kind of failure is logged once per link in this interval.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The node that the links belong to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalNode {
-    /// Who it is.
+    /// The node id.
     pub id: NodeId,
-    /// Where the others reach it.
+    /// The node's advertised address.
     pub address: String,
-    /// Its cluster.
+    /// The id of the node's cluster.
     pub cluster: ClusterId,
 }
 
-/// How the connection to another node is.
+/// The state of the connection to another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkStatus {
-    /// Whether there is one, and the other node takes what is sent.
+    /// Whether a connection is open and the peer has accepted it.
     pub connected: bool,
-    /// How long ago the other node was last heard of.
+    /// The time since the last contact with the peer.
     pub last_contact: Option<Duration>,
 }
 
-/// One connection to each other node, made again whenever it ends. Nothing here waits, so that a thread without a runtime
-/// can use it; dropping it ends the connections.
+/// One outgoing connection to each other node, with automatic reconnection. No method blocks or is async, so a thread without a
+/// runtime can call them. Dropping this value closes the connections.
 #[derive(Debug)]
 pub struct PeerLinks {
     local: Arc<LocalNode>,
@@ -78,11 +78,11 @@ struct Link {
 #[derive(Debug, Default)]
 struct State {
     connected: bool,
-    heard: Option<Instant>,
+    last_contact: Option<Instant>,
 }
 
 impl PeerLinks {
-    /// Links of this node; there are none before [`set_peers`](Self::set_peers). They live in `runtime`.
+    /// Creates the links of `local`, whose tasks run on `runtime`. There are none until [`set_peers`](Self::set_peers) is called.
     pub fn new(local: LocalNode, security: Arc<Security>, runtime: Handle) -> Self {
         Self { local: Arc::new(local), security, runtime, links: Mutex::default() }
     }
@@ -111,91 +111,91 @@ impl PeerLinks {
             return;
         }
         let link = self.link(node, address.to_owned(), links.remove(&node));
-        lock(&link.state).heard = Some(Instant::now());
+        lock(&link.state).last_contact = Some(Instant::now());
         links.insert(node, link);
     }
 
     /// A new link, which takes over the queued frames of the `former` link to the same node.
     fn link(&self, peer: NodeId, address: String, former: Option<Link>) -> Link {
-        let heard = former.as_ref().and_then(|link| lock(&link.state).heard);
-        let state = Arc::new(Mutex::new(State { connected: false, heard }));
+        let last_contact = former.as_ref().and_then(|link| lock(&link.state).last_contact);
+        let state = Arc::new(Mutex::new(State { connected: false, last_contact }));
         let (queue, listed) = former.map(|link| (link.queue, link.listed)).unwrap_or_default();
-        let run = Run {
+        let run = LinkTask {
             peer,
             address: address.clone(),
             local: Arc::clone(&self.local),
             security: Arc::clone(&self.security),
             queue: Arc::clone(&queue),
             state: Arc::clone(&state),
-            quiet: Quiet::new(LOG_EVERY),
-            told: String::new(),
+            log_limiter: LogLimiter::new(LOG_INTERVAL),
+            last_error: String::new(),
         };
         Link { address, queue, state, listed, _task: Task(self.runtime.spawn(run.forever())) }
     }
 
-    /// Sends a frame, sooner or later or never. Does not wait: what cannot be sent is lost.
+    /// Queues a frame without blocking. Delivery is best effort: a frame that cannot be sent is dropped.
     pub fn send(&self, to: NodeId, frame: PeerFrame) {
         if let Some(link) = lock(&self.links).get(&to) {
             link.queue.push(frame);
         }
     }
 
-    /// Notes that a frame of another node arrived, which shows that it lives.
+    /// Records that a frame arrived from `from`, which shows that the node is alive.
     pub fn heard(&self, from: NodeId) {
         if let Some(link) = lock(&self.links).get(&from) {
-            lock(&link.state).heard = Some(Instant::now());
+            lock(&link.state).last_contact = Some(Instant::now());
         }
     }
 
-    /// How each connection is.
+    /// Returns the state of each link.
     pub fn status(&self) -> BTreeMap<NodeId, LinkStatus> {
         let of = |link: &Link| {
             let state = lock(&link.state);
-            LinkStatus { connected: state.connected, last_contact: state.heard.map(|heard| heard.elapsed()) }
+            LinkStatus { connected: state.connected, last_contact: state.last_contact.map(|last_contact| last_contact.elapsed()) }
         };
         lock(&self.links).iter().map(|(&node, link)| (node, of(link))).collect()
     }
 
-    /// What became of the frames since this was asked last. To be asked about once per heartbeat.
+    /// Takes the delivery reports since the last call, and drops idle links to unlisted nodes. Call it about once per heartbeat.
     pub fn take_reports(&self) -> Vec<(NodeId, LinkReport)> {
         let mut links = lock(&self.links);
-        let was_heard = |link: &Link| lock(&link.state).heard.is_some_and(|heard| heard.elapsed() < STRANGER);
-        links.retain(|_, link| link.listed.is_some() || was_heard(link));
+        let is_recent = |link: &Link| lock(&link.state).last_contact.is_some_and(|last_contact| last_contact.elapsed() < UNLISTED_TIMEOUT);
+        links.retain(|_, link| link.listed.is_some() || is_recent(link));
         links.iter().flat_map(|(&node, link)| link.queue.reports().map(move |report| (node, report))).collect()
     }
 }
 
-/// What keeps one link.
-struct Run {
+/// The task that maintains one link.
+struct LinkTask {
     peer: NodeId,
     address: String,
     local: Arc<LocalNode>,
     security: Arc<Security>,
     queue: Arc<Queue>,
     state: Arc<Mutex<State>>,
-    quiet: Quiet,
-    /// What a person was told last.
-    told: String,
+    log_limiter: LogLimiter,
+    /// The last logged error that needs an operator.
+    last_error: String,
 }
 
-impl Run {
+impl LinkTask {
     async fn forever(mut self) {
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = INITIAL_BACKOFF;
         loop {
-            let begun = Instant::now();
+            let started = Instant::now();
             let error = match self.attempt().await {
                 Ok((reader, writer)) => {
                     let (peer, address) = (self.peer, &self.address);
                     self.set_connected(true);
                     tracing::info!(%peer, address, "connected to a Raft peer");
-                    let error = self.keep(reader, writer).await;
+                    let error = self.send_frames(reader, writer).await;
                     self.set_connected(false);
                     tracing::info!(%peer, address, "the connection to a Raft peer closed: {}", error.chain());
-                    // What fails from now on is news.
-                    self.quiet = Quiet::new(LOG_EVERY);
-                    // A node that takes a connection and drops it again is not asked more often than one that takes none.
-                    if begun.elapsed() > LAST_PAUSE {
-                        pause = FIRST_PAUSE;
+                    // Reset the rate limit, so that the next failure is logged.
+                    self.log_limiter = LogLimiter::new(LOG_INTERVAL);
+                    // Reset the backoff only after a lasting connection, so that a peer that accepts and disconnects is not hammered.
+                    if started.elapsed() > MAX_BACKOFF {
+                        backoff = INITIAL_BACKOFF;
                     }
                     error
                 }
@@ -205,11 +205,11 @@ impl Run {
                 }
             };
             self.queue.failed();
-            if error.needs_a_person() {
-                pause = LAST_PAUSE;
+            if error.needs_operator() {
+                backoff = MAX_BACKOFF;
             }
-            tokio::time::sleep(pause.mul_f64(0.75 + 0.25 * fastrand::f64())).await;
-            pause = (pause * 2).min(LAST_PAUSE);
+            tokio::time::sleep(backoff.mul_f64(0.75 + 0.25 * fastrand::f64())).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
@@ -217,19 +217,19 @@ impl Run {
         let mut state = lock(&self.state);
         state.connected = connected;
         if connected {
-            state.heard = Some(Instant::now());
+            state.last_contact = Some(Instant::now());
         }
     }
 
     fn log(&mut self, error: &TransportError) {
         let error_chain = error.chain();
-        if error.needs_a_person() && self.told != error_chain {
-            // Another reason is news.
-            (self.quiet, self.told) = (Quiet::new(LOG_EVERY), error_chain.clone());
+        if error.needs_operator() && self.last_error != error_chain {
+            // A different error bypasses the rate limit.
+            (self.log_limiter, self.last_error) = (LogLimiter::new(LOG_INTERVAL), error_chain.clone());
         }
-        let Some(suppressed) = self.quiet.admit(error.kind()) else { return };
+        let Some(suppressed) = self.log_limiter.admit(error.kind()) else { return };
         let (peer, address) = (self.peer, &self.address);
-        if error.needs_a_person() {
+        if error.needs_operator() {
             tracing::warn!(%peer, address, suppressed, "cannot connect to a Raft peer: {error_chain}");
         } else {
             tracing::info!(%peer, address, suppressed, "cannot connect to a Raft peer: {error_chain}");
@@ -240,23 +240,23 @@ impl Run {
         let LocalNode { id, address, cluster } = &*self.local;
         let hello = Hello::Peer { from: *id, address: address.clone(), to: self.peer, cluster: *cluster };
         let address: Address = self.address.parse()?;
-        let tcp = socket::connect(&address, Deadline::after(CONNECT)).await?;
-        let deadline = Deadline::after(HANDSHAKE);
+        let tcp = socket::connect(&address, Deadline::after(CONNECT_TIMEOUT)).await?;
+        let deadline = Deadline::after(HANDSHAKE_TIMEOUT);
         let (mut reader, mut writer) = self.security.connect(tcp, address.host(), deadline).await?.split();
         writer.send(&hello, deadline).await?;
-        welcomed(&mut reader, deadline).await?;
+        await_welcome(&mut reader, deadline).await?;
         Ok((reader, writer))
     }
 
-    /// Sends what comes until the connection ends; why it did.
-    async fn keep(&self, mut reader: Reader, mut writer: Writer) -> TransportError {
+    /// Sends queued frames until the connection fails, and returns the error.
+    async fn send_frames(&self, mut reader: Reader, mut writer: Writer) -> TransportError {
         let mut bytes = Vec::new();
         loop {
             let first = tokio::select! {
                 frame = self.queue.next() => frame,
-                // Nothing is said on the way back, but it ends when the other side does.
-                said = reader.next::<Welcome>() => return match said {
-                    Ok(Welcome::Refused(why)) => TransportError::Refused(why),
+                // The peer sends nothing after its `Welcome`. Reading detects that it has closed the connection.
+                received = reader.next::<Welcome>() => return match received {
+                    Ok(Welcome::Refused(reason)) => TransportError::Refused(reason),
                     Ok(Welcome::Accepted) => TransportError::Foreign,
                     Err(error) => error,
                 },
@@ -266,13 +266,13 @@ impl Run {
             bytes.clear();
             while let Some(next) = frame {
                 self.put(&next, &mut batch, writer.is_checksummed(), &mut bytes);
-                frame = if bytes.len() < TOGETHER { self.queue.take() } else { None };
+                frame = if bytes.len() < BATCH_BYTES { self.queue.take() } else { None };
             }
-            if let Err(error) = writer.send_encoded(&bytes, Deadline::after(SEND)).await {
+            if let Err(error) = writer.send_encoded(&bytes, Deadline::after(SEND_TIMEOUT)).await {
                 return error;
             }
             batch.sent();
-            bytes.shrink_to(TOGETHER);
+            bytes.shrink_to(BATCH_BYTES);
         }
     }
 
@@ -280,10 +280,10 @@ impl Run {
         match frame::encode(next, checksummed, bytes) {
             Ok(()) => batch.add(next),
             Err(error) => {
-                // The batch that it would have been in is lost alone.
+                // Dropping this unsent batch reports only this frame as lost.
                 let mut alone = Batch::new(Arc::clone(&self.queue));
                 alone.add(next);
-                if let Some(suppressed) = self.quiet.admit("unsent") {
+                if let Some(suppressed) = self.log_limiter.admit("unsent") {
                     tracing::warn!(peer = %self.peer, suppressed, "cannot send a frame to a Raft peer: {}", error.chain());
                 }
             }
@@ -291,13 +291,13 @@ impl Run {
     }
 }
 
-/// Waits for the answer to a hello.
-pub(super) async fn welcomed(reader: &mut Reader, deadline: Deadline) -> Result<(), TransportError> {
+/// Waits for the response to a `Hello`.
+pub(super) async fn await_welcome(reader: &mut Reader, deadline: Deadline) -> Result<(), TransportError> {
     match deadline.bound("wait for the peer to accept the connection", reader.next()).await?? {
         Welcome::Accepted => {
             reader.allow_large();
             Ok(())
         }
-        Welcome::Refused(why) => Err(TransportError::Refused(why)),
+        Welcome::Refused(reason) => Err(TransportError::Refused(reason)),
     }
 }

@@ -15,47 +15,47 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::address::Address;
 use super::error::TransportError;
-use super::quiet::Quiet;
+use super::log_limiter::LogLimiter;
 use super::secure::Security;
 use super::{Task, lock};
 use crate::identity::{ClusterId, NodeId};
 use crate::message::{PeerFrame, Request, Response, Welcome};
 
-/// How a node that connects introduces itself.
+/// The identity that a connecting node presents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Introduction {
-    /// Who it is.
+    /// The connecting node's id.
     pub from: NodeId,
-    /// Where it is reached.
+    /// The connecting node's advertised address.
     pub address: String,
-    /// Whom it wants to talk to.
+    /// The id of the node that the peer expects to reach.
     pub to: NodeId,
     /// The cluster that the peer expects both to belong to.
     pub cluster: ClusterId,
 }
 
-/// What a node does with those who connect. All of them know the password or have a certificate, if that is asked for.
+/// A node's handler for incoming connections. Every caller has already passed the configured password and certificate checks.
 #[async_trait]
 pub trait Accept: Send + Sync + 'static {
-    /// Whether a node may send its frames here. A refusal is shown in the log of the other node.
+    /// Decides whether a peer may send frames to this node. The peer logs the reason for a refusal.
     async fn welcome(&self, introduction: &Introduction) -> Welcome;
 
-    /// Takes a frame of a node that was welcome. No more frames are read from it until this returns.
+    /// Handles a frame from an accepted peer. The listener reads no more frames from that peer until this returns.
     async fn frame(&self, from: NodeId, frame: PeerFrame);
 
-    /// Answers a client, within a time of its own choosing. Dropped when the client goes away. Several requests are
-    /// answered at once.
+    /// Handles a client's request. The listener sets no timeout, and drops the future when the client disconnects. Several requests
+    /// are handled concurrently.
     async fn answer(&self, request: Request) -> Response;
 }
 
-/// What strangers may cost.
+/// Limits on the resources that incoming connections can use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// How long a connection may take to say who it is.
+    /// The time within which a connection must complete the handshake and identify itself.
     pub handshake: Duration,
-    /// How many connections may be about to say it. One more, and the one that has taken longest is closed.
+    /// The maximum number of unidentified connections. A further connection closes the oldest one.
     pub strangers: usize,
-    /// How many connections there may be in all.
+    /// The maximum number of connections in total.
     pub connections: usize,
 }
 
@@ -65,12 +65,12 @@ impl Default for Limits {
     }
 }
 
-/// One log line of a kind in this time.
-const LOG_EVERY: Duration = Duration::from_secs(10);
-/// How long nothing is accepted after the system could not, for instance because there were too many open files.
+/// Each kind of message is logged once in this interval.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// The delay after `accept` fails, for example because there are too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Takes connections until it is stopped or dropped.
+/// Accepts connections until it is stopped or dropped.
 pub struct Listener {
     address: SocketAddr,
     stop: Option<oneshot::Sender<()>>,
@@ -90,13 +90,13 @@ impl Listener {
     ///
     /// # Errors
     ///
-    /// The host means nothing, or the port cannot be listened on.
+    /// The host does not resolve, or the port cannot be bound.
     pub async fn start(bind: &Address, security: Arc<Security>, accept: Arc<dyn Accept>, limits: Limits) -> Result<Self, TransportError> {
         let cannot = |source| TransportError::Listen { address: bind.to_string(), source };
         let found = bind.resolve(Deadline::after(limits.handshake)).await?;
         let listener = TcpListener::bind(found.as_slice()).await.map_err(cannot)?;
         let address = listener.local_addr().map_err(cannot)?;
-        let shared = Arc::new(Shared { security, accept, limits, quiet: Quiet::new(LOG_EVERY), places: Mutex::default() });
+        let shared = Arc::new(Shared { security, accept, limits, log_limiter: LogLimiter::new(LOG_INTERVAL), registry: Mutex::default() });
         let (stop, stopped) = oneshot::channel();
         tracing::info!(%address, "listening for Raft connections");
         let task = Task(tokio::spawn(accept_all(listener, Arc::clone(&shared), stopped)));
@@ -109,133 +109,133 @@ impl Listener {
         })
     }
 
-    /// Where it listens.
+    /// The bound socket address.
     pub const fn local_address(&self) -> SocketAddr {
         self.address
     }
 
     #[cfg(test)]
     pub(super) fn peers(&self) -> usize {
-        lock(&self.shared.places).peers.len()
+        lock(&self.shared.registry).peers.len()
     }
 
-    /// Ends all connections, and returns when the port is free.
+    /// Closes all connections, and returns when the port is free.
     pub async fn stop(mut self) {
         drop(self.stop.take());
-        // It ends at once by itself: nothing in it blocks.
+        // The task never blocks, so it exits promptly.
         let _ended = (&mut self.task.0).await;
     }
 }
 
-/// What all connections of a listener have in common.
+/// The state that all connections of a listener share.
 pub(super) struct Shared {
     pub(super) security: Arc<Security>,
     pub(super) accept: Arc<dyn Accept>,
     pub(super) limits: Limits,
-    quiet: Quiet,
-    places: Mutex<Places>,
+    log_limiter: LogLimiter,
+    registry: Mutex<Registry>,
 }
 
-/// Who is there.
+/// The registry of unidentified connections and peer connections.
 #[derive(Default)]
-struct Places {
+struct Registry {
     next: u64,
-    /// Connections that did not say who they are yet, oldest first.
-    strangers: BTreeMap<u64, AbortHandle>,
-    /// The connection of each node. It has one: a newer one means that the older one is dead, and only this side does not
-    /// know yet.
+    /// Connections that have not identified themselves yet, oldest first.
+    unidentified: BTreeMap<u64, AbortHandle>,
+    /// The single connection of each peer. A new connection from the same peer means that the old one is dead, although this side
+    /// has not detected that yet.
     peers: HashMap<NodeId, (u64, AbortHandle)>,
 }
 
-/// The place of one connection among the others, given back when it ends.
-pub(super) struct Place {
+/// One connection's entry in the registry. Dropping it removes the entry.
+pub(super) struct Registration {
     number: u64,
     peer: Option<NodeId>,
     shared: Arc<Shared>,
 }
 
-impl Place {
-    /// The other side is a client.
-    pub(super) fn is_client(&self) {
-        lock(&self.shared.places).strangers.remove(&self.number);
+impl Registration {
+    /// Marks the connection as a client's.
+    pub(super) fn mark_client(&self) {
+        lock(&self.shared.registry).unidentified.remove(&self.number);
     }
 
-    /// The other side is this node, and any earlier connection of it is over.
-    pub(super) fn is_peer(&mut self, node: NodeId) {
-        let mut places = lock(&self.shared.places);
-        let Some(handle) = places.strangers.remove(&self.number) else { return };
+    /// Marks the connection as coming from `node`, and closes any earlier connection from that node.
+    pub(super) fn mark_peer(&mut self, node: NodeId) {
+        let mut registry = lock(&self.shared.registry);
+        let Some(handle) = registry.unidentified.remove(&self.number) else { return };
         self.peer = Some(node);
-        let older = places.peers.insert(node, (self.number, handle));
-        drop(places);
+        let older = registry.peers.insert(node, (self.number, handle));
+        drop(registry);
         if let Some((_, older)) = older {
             older.abort();
         }
     }
 }
 
-impl Drop for Place {
+impl Drop for Registration {
     fn drop(&mut self) {
-        let mut places = lock(&self.shared.places);
-        places.strangers.remove(&self.number);
+        let mut registry = lock(&self.shared.registry);
+        registry.unidentified.remove(&self.number);
         if let Some(node) = self.peer
-            && places.peers.get(&node).is_some_and(|(number, _)| *number == self.number)
+            && registry.peers.get(&node).is_some_and(|(number, _)| *number == self.number)
         {
-            places.peers.remove(&node);
+            registry.peers.remove(&node);
         }
     }
 }
 
 impl Shared {
-    /// Says what was wrong with a connection, unless the same was said just now.
-    pub(super) fn complain(&self, from: SocketAddr, error: &TransportError) {
-        if let Some(suppressed) = self.quiet.admit(error.kind()) {
+    /// Logs a connection error, rate-limited by its kind.
+    pub(super) fn log_error(&self, from: SocketAddr, error: &TransportError) {
+        if let Some(suppressed) = self.log_limiter.admit(error.kind()) {
             tracing::warn!(%from, suppressed, "rejected a Raft connection: {}", error.chain());
         }
     }
 
-    /// Says why a node was not welcome, unless another one was not just now.
-    pub(super) fn was_unwelcome(&self, from: SocketAddr, why: &str) {
-        if let Some(suppressed) = self.quiet.admit("unwelcome") {
-            tracing::warn!(%from, suppressed, "rejected a Raft peer: {why}");
+    /// Logs the reason for rejecting a peer, rate-limited across all peers.
+    pub(super) fn log_rejection(&self, from: SocketAddr, reason: &str) {
+        if let Some(suppressed) = self.log_limiter.admit("unwelcome") {
+            tracing::warn!(%from, suppressed, "rejected a Raft peer: {reason}");
         }
     }
 
-    fn take_in(self: &Arc<Self>, tcp: TcpStream, from: SocketAddr, connections: &mut JoinSet<()>) {
-        let Some(number) = self.make_room(connections.len(), from) else { return };
-        let place = Place { number, peer: None, shared: Arc::clone(self) };
+    fn spawn_connection(self: &Arc<Self>, tcp: TcpStream, from: SocketAddr, connections: &mut JoinSet<()>) {
+        let Some(number) = self.reserve_slot(connections.len(), from) else { return };
+        let registration = Registration { number, peer: None, shared: Arc::clone(self) };
         let shared = Arc::clone(self);
         let (go, may_go) = oneshot::channel();
         let handle = connections.spawn(async move {
             if may_go.await.is_ok() {
-                serve::connection(tcp, from, place, shared).await;
+                serve::connection(tcp, from, registration, shared).await;
             }
         });
-        lock(&self.places).strangers.insert(number, handle);
-        // It waited for its handle to be there, and is gone only if the runtime is.
+        lock(&self.registry).unidentified.insert(number, handle);
+        // The task waits until its abort handle is registered. Sending fails only if the runtime is shutting down.
         let _gone = go.send(());
     }
 
-    /// The number of a new connection, for which an older one may have to go; none if there is no place for it.
-    fn make_room(&self, connections: usize, from: SocketAddr) -> Option<u64> {
+    /// Numbers a new connection. At a limit, closes the oldest unidentified connection, or returns `None` if there is none.
+    fn reserve_slot(&self, connections: usize, from: SocketAddr) -> Option<u64> {
         let Limits { strangers, connections: all, .. } = self.limits;
-        let mut places = lock(&self.places);
-        let number = places.next;
-        places.next += 1;
-        if places.strangers.len() < strangers && connections < all {
+        let mut registry = lock(&self.registry);
+        let number = registry.next;
+        registry.next += 1;
+        if registry.unidentified.len() < strangers && connections < all {
             return Some(number);
         }
-        let oldest = places.strangers.pop_first();
-        drop(places);
+        let oldest = registry.unidentified.pop_first();
+        drop(registry);
         match oldest {
             Some((_, oldest)) => {
                 oldest.abort();
-                if let Some(suppressed) = self.quiet.admit("strangers") {
+                if let Some(suppressed) = self.log_limiter.admit("strangers") {
                     tracing::warn!(suppressed, "too many unidentified Raft connections; closed the oldest");
                 }
                 Some(number)
             }
             None => {
-                if let Some(suppressed) = self.quiet.admit("full") {
+                if let Some(suppressed) = self.log_limiter.admit("full") {
                     tracing::warn!(%from, suppressed, "closed a Raft connection: too many connections");
                 }
                 None
@@ -251,9 +251,9 @@ async fn accept_all(listener: TcpListener, shared: Arc<Shared>, mut stopped: one
             _ = &mut stopped => break,
             Some(_ended) = connections.join_next() => {}
             accepted = listener.accept() => match accepted {
-                Ok((tcp, from)) => shared.take_in(tcp, from, &mut connections),
+                Ok((tcp, from)) => shared.spawn_connection(tcp, from, &mut connections),
                 Err(error) => {
-                    if let Some(suppressed) = shared.quiet.admit("accept") {
+                    if let Some(suppressed) = shared.log_limiter.admit("accept") {
                         tracing::warn!(suppressed, "cannot accept Raft connections: {error}");
                     }
                     tokio::time::sleep(ACCEPT_PAUSE).await;

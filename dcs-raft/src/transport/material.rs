@@ -1,4 +1,4 @@
-//! Keys and certificates, read or made from the settings.
+//! Keys and certificates, loaded or generated from the security settings.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -18,61 +18,61 @@ use rustls::{ClientConfig, DigitallySignedStruct, PeerIncompatible, ServerConfig
 use super::kind::Kind;
 use super::proof::ProofKey;
 
-/// What TLS is told that it carries, so that a session cannot be led to another service with the same certificate.
+/// The ALPN protocol name. It prevents redirecting a session to another service that uses the same certificate.
 pub(super) const APPLICATION: &[u8] = b"quorate-raft";
 
-/// How connections are protected. The same on all nodes.
+/// The settings that protect connections. They must match on all nodes.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct SecuritySettings {
-    /// What all nodes and clients know.
+    /// The shared secret of all nodes and clients.
     pub password: Option<String>,
-    /// The certificates.
+    /// The certificate files for mutual TLS.
     pub tls: Option<TlsFiles>,
 }
 
-/// Certificates for both directions: each side shows its own and checks the other's.
+/// The files for mutual TLS: each side presents its certificate and verifies the peer's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The certificate, followed by intermediate ones. It is for the host under which the others reach this node, and may
-    /// be used by servers and by clients.
+    /// The certificate, followed by any intermediates. It must name the host at which the other nodes reach this one, and allow both
+    /// server and client authentication.
     pub cert: PathBuf,
-    /// Its key; in the file of the certificate if absent.
+    /// The private key. If `None`, the key is read from the certificate file.
     pub key: Option<PathBuf>,
-    /// Who signs the certificates of all nodes.
+    /// The CA that signs the certificates of all nodes.
     pub ca: PathBuf,
 }
 
-/// The settings cannot be used.
+/// The security settings are invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum SecurityError {
-    /// There is a password, and it is empty.
+    /// The password is set but empty.
     #[error("`raft.password` is empty")]
     EmptyPassword,
-    /// The certificates cannot be used.
+    /// The certificate files cannot be loaded.
     #[error("cannot use the files in `raft.tls`")]
     Files(#[from] TlsError),
-    /// No key could be made.
+    /// Key generation failed.
     #[error("cannot generate a TLS key for Raft connections")]
     Key(#[source] BoxError),
 }
 
-/// What connections are made with, until something else is read.
+/// The keys and TLS configuration for new connections, until the next reload.
 pub(super) struct Material {
     pub(super) kind: Kind,
     pub(super) tls: Option<Tls>,
     pub(super) proof: Option<ProofKey>,
 }
 
-/// TLS for both directions.
+/// The TLS configurations for outgoing and incoming connections.
 pub(super) struct Tls {
     pub(super) client: Arc<ClientConfig>,
     pub(super) server: Arc<ServerConfig>,
-    /// Whether the certificate of the other side says who it is.
-    pub(super) named: bool,
+    /// Whether the peer's certificate is verified against its host name.
+    pub(super) verifies_name: bool,
 }
 
 impl Material {
-    /// Reads the files and derives the key. Blocks, for some tenths of a second if there is a password.
+    /// Reads the files and derives the key. With a password, this blocks for a few hundred milliseconds.
     pub(super) fn prepare(settings: &SecuritySettings) -> Result<Self, SecurityError> {
         let SecuritySettings { password, tls } = settings;
         if password.as_ref().is_some_and(String::is_empty) {
@@ -82,7 +82,7 @@ impl Material {
         let proof = password.as_deref().map(ProofKey::derive);
         let tls = match tls {
             Some(files) => Some(from_files(files)?),
-            None if proof.is_some() => Some(made_now().map_err(SecurityError::Key)?),
+            None if proof.is_some() => Some(with_generated_key().map_err(SecurityError::Key)?),
             None => None,
         };
         Ok(Self { kind, tls, proof })
@@ -98,7 +98,7 @@ fn from_files(files: &TlsFiles) -> Result<Tls, TlsError> {
 }
 
 /// TLS with a freshly generated key. Only the password proof authenticates the peer.
-fn made_now() -> Result<Tls, BoxError> {
+fn with_generated_key() -> Result<Tls, BoxError> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let key = {
         use ::aws_lc_rs::rand::SystemRandom;
@@ -122,21 +122,21 @@ fn made_now() -> Result<Tls, BoxError> {
 }
 
 /// Disables session resumption, so that reloaded settings apply to the next connection.
-fn finished(mut client: ClientConfig, mut server: ServerConfig, named: bool) -> Tls {
+fn finished(mut client: ClientConfig, mut server: ServerConfig, verifies_name: bool) -> Tls {
     client.resumption = Resumption::disabled();
     client.alpn_protocols = vec![APPLICATION.to_vec()];
     server.send_tls13_tickets = 0;
     server.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     server.alpn_protocols = vec![APPLICATION.to_vec()];
-    Tls { client: Arc::new(client), server: Arc::new(server), named }
+    Tls { client: Arc::new(client), server: Arc::new(server), verifies_name }
 }
 
-/// The name that TLS wants where there is none to check.
+/// A dummy server name, which rustls requires even when no name is verified.
 pub(super) fn no_name() -> ServerName<'static> {
     ServerName::IpAddress(std::net::Ipv4Addr::UNSPECIFIED.into())
 }
 
-/// Takes any key, if only the other side has it. The proof of the password decides.
+/// Accepts any public key whose private key the peer holds. The password proof authenticates the peer.
 #[derive(Debug)]
 struct AnyKey(WebPkiSupportedAlgorithms);
 

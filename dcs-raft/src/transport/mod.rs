@@ -10,7 +10,7 @@
 //!                                                  ◄──  proof of the password, for this connection
 //!      Hello                                       ──►
 //!                                                  ◄──  Welcome
-//!      PeerFrame …                                 ──►    a node: one way, nothing is answered
+//!      PeerFrame …                                 ──►    a node: one way, without responses
 //!   or (number, Request) …                         ◄─►  (number, Response) …
 //! ```
 //!
@@ -21,8 +21,8 @@
 //! | `tls` | holders of a certificate from the CA | TLS 1.3 with the certificates |
 //! | both | holders of both | TLS 1.3 with the certificates |
 //!
-//! A node sends to every other one over a connection that it made itself ([`PeerLinks`]), and receives over those that
-//! the others made ([`Listener`]). Clients, and nodes that have no cluster yet, use a [`ClientConnection`].
+//! A node sends to each peer over its own outgoing connection ([`PeerLinks`]), and receives over the peers' incoming connections
+//! ([`Listener`]). Clients, and nodes that have no cluster yet, use a [`ClientConnection`].
 
 mod address;
 mod client;
@@ -32,11 +32,11 @@ mod frame;
 mod kind;
 mod link;
 mod listener;
+mod log_limiter;
 mod material;
 mod preamble;
 mod proof;
 mod queue;
-mod quiet;
 mod secure;
 mod socket;
 #[cfg(test)]
@@ -52,7 +52,7 @@ pub use self::material::{SecurityError, SecuritySettings, TlsFiles};
 pub use self::queue::LinkReport;
 pub use self::secure::Security;
 
-/// A task that ends with its owner.
+/// A task that is aborted when its owner is dropped.
 #[derive(Debug)]
 struct Task(tokio::task::JoinHandle<()>);
 
@@ -62,7 +62,7 @@ impl Drop for Task {
     }
 }
 
-/// A lock whose holders do nothing that could panic.
+/// Locks a mutex and ignores poisoning. No code in this module panics while holding a lock.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

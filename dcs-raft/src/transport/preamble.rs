@@ -9,14 +9,14 @@ use tokio::net::TcpStream;
 use super::error::TransportError;
 use super::kind::Kind;
 
-/// The version of everything behind these bytes, the types in `message` and `command` included.
+/// The version of the protocol after the preamble, including the types in `message` and `command`.
 pub(super) const VERSION: u16 = 1;
 /// Not text, so it cannot be typed by accident. It contains both line endings to detect their conversion.
 pub(super) const MAGIC: [u8; 8] = *b"\xd5QRFT\r\n\x1a";
-/// How many bytes there are.
+/// The length of a preamble, in bytes.
 pub(super) const LENGTH: usize = 11;
 
-/// The bytes of one side.
+/// Encodes one side's preamble.
 pub(super) fn bytes(version: u16, kind: Kind) -> [u8; LENGTH] {
     let mut bytes = [0; LENGTH];
     bytes[..8].copy_from_slice(&MAGIC);
@@ -25,10 +25,10 @@ pub(super) fn bytes(version: u16, kind: Kind) -> [u8; LENGTH] {
     bytes
 }
 
-/// What both sides said, the connecting side first.
+/// Both preambles, with the connecting side's first.
 pub(super) type Exchanged = [u8; LENGTH * 2];
 
-/// Says it first.
+/// Sends the preamble, then receives and checks the peer's.
 pub(super) async fn connect(tcp: &mut TcpStream, kind: Kind, deadline: Deadline) -> Result<Exchanged, TransportError> {
     let ours = bytes(VERSION, kind);
     write(tcp, &ours, deadline).await?;

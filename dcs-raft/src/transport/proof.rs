@@ -8,13 +8,13 @@ use std::num::NonZeroU32;
 
 use aws_lc_rs::{hmac, pbkdf2};
 
-/// How many bytes a proof has.
+/// The length of a proof, in bytes.
 pub(super) const LENGTH: usize = 32;
 
 /// A value that only the two ends of a TLS session can compute.
 pub(super) type Binding = [u8; 32];
 
-/// The label under which TLS makes a [`Binding`].
+/// The exporter label from which TLS derives a [`Binding`].
 pub(super) const BINDING_LABEL: &[u8] = b"EXPORTER-quorate-raft-password";
 
 const SALT: &[u8] = b"quorate raft transport, password, version 1";
@@ -23,7 +23,7 @@ const ITERATIONS: NonZeroU32 = match NonZeroU32::new(600_000) {
     None => panic!("it is not zero"),
 };
 
-/// Which side speaks. Each side's proof is of no use as the other's.
+/// The side that sends a proof. One side's proof is not valid for the other, which prevents reflection.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Side {
     Connecting,
@@ -39,7 +39,7 @@ impl Side {
     }
 }
 
-/// What is made of the password, once.
+/// The HMAC key, derived once from the password.
 #[derive(Clone)]
 pub(super) struct ProofKey(hmac::Key);
 
@@ -51,17 +51,17 @@ impl ProofKey {
         Self(hmac::Key::new(hmac::HMAC_SHA256, &key))
     }
 
-    /// What this side says.
+    /// Computes the proof that `side` sends on this connection.
     pub(super) fn proof(&self, side: Side, binding: &Binding) -> [u8; LENGTH] {
-        let tag = hmac::sign(&self.0, &said(side, binding));
+        let tag = hmac::sign(&self.0, &signed_message(side, binding));
         let mut proof = [0; LENGTH];
         proof.copy_from_slice(tag.as_ref());
         proof
     }
 
-    /// Whether the other side, which is `side`, said what it should. Takes the same time whatever it said.
+    /// Verifies in constant time that `proof` is the proof of `side` for this connection.
     pub(super) fn is_proved_by(&self, side: Side, binding: &Binding, proof: &[u8; LENGTH]) -> bool {
-        hmac::verify(&self.0, &said(side, binding), proof).is_ok()
+        hmac::verify(&self.0, &signed_message(side, binding), proof).is_ok()
     }
 }
 
@@ -71,7 +71,7 @@ impl fmt::Debug for ProofKey {
     }
 }
 
-fn said(side: Side, binding: &Binding) -> Vec<u8> {
+fn signed_message(side: Side, binding: &Binding) -> Vec<u8> {
     [side.label(), binding].concat()
 }
 
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proof_holds_for_its_password_its_side_and_its_connection_only() {
+    fn proof_is_bound_to_password_side_and_connection() {
         let (key, other) = (ProofKey::derive("secret"), ProofKey::derive("Secret"));
         let (here, elsewhere) = ([1; 32], [2; 32]);
         let proof = key.proof(Side::Connecting, &here);

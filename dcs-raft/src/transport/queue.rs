@@ -11,19 +11,19 @@ use super::lock;
 use crate::command::{Condition, Done, Operation, Reply, StoredKey, Transaction};
 use crate::message::{PeerFrame, Request, Response};
 
-/// How many frames wait at most.
-pub(super) const FRAMES: usize = 1024;
-/// How many bytes wait at most, unless a single frame has more.
-const BYTES: usize = 64 << 20;
+/// The maximum number of queued frames.
+pub(super) const MAX_FRAMES: usize = 1024;
+/// The maximum size of the queue, in bytes. A single frame may exceed it.
+const MAX_BYTES: usize = 64 << 20;
 /// The maximum age of a queued frame. Raft retransmits, and the client has timed out by then.
-const AGE: Duration = Duration::from_secs(5);
+const MAX_AGE: Duration = Duration::from_secs(5);
 
-/// Something that the Raft protocol wants to know about what it sent.
+/// A delivery report that the Raft protocol needs for its retransmissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkReport {
     /// Frames were lost, or may have been.
     FramesLost,
-    /// A snapshot was sent. It may still have been lost on its way; the next entries will tell.
+    /// A snapshot was written to the connection. It may still be lost in transit; the response to the next entries shows that.
     SnapshotSent,
     /// A snapshot was lost, or may have been.
     SnapshotLost,
@@ -38,38 +38,38 @@ pub(super) struct Queue {
 
 #[derive(Debug, Default)]
 struct Inner {
-    frames: VecDeque<Waiting>,
+    frames: VecDeque<Queued>,
     bytes: usize,
     lost: bool,
     snapshot: Option<LinkReport>,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct Queued {
     frame: PeerFrame,
     bytes: usize,
     since: Instant,
 }
 
 impl Queue {
-    /// Puts a frame behind the others.
+    /// Appends a frame, dropping old frames if the queue is full.
     pub(super) fn push(&self, frame: PeerFrame) {
         let bytes = size(&frame);
         let mut inner = lock(&self.inner);
-        while !inner.frames.is_empty() && (inner.frames.len() >= FRAMES || inner.bytes + bytes > BYTES) {
+        while !inner.frames.is_empty() && (inner.frames.len() >= MAX_FRAMES || inner.bytes + bytes > MAX_BYTES) {
             inner.drop_one();
         }
         inner.bytes += bytes;
-        inner.frames.push_back(Waiting { frame, bytes, since: Instant::now() });
+        inner.frames.push_back(Queued { frame, bytes, since: Instant::now() });
         drop(inner);
         self.filled.notify_one();
     }
 
-    /// Takes the oldest frame, once there is one.
+    /// Waits for a frame and takes the oldest.
     ///
     /// # Cancel safety
     ///
-    /// Nothing is taken.
+    /// Dropping the future leaves the queue's frames in place.
     pub(super) async fn next(&self) -> PeerFrame {
         loop {
             if let Some(frame) = self.take() {
@@ -83,19 +83,19 @@ impl Queue {
     pub(super) fn take(&self) -> Option<PeerFrame> {
         let mut inner = lock(&self.inner);
         inner.drop_old();
-        let Waiting { frame, bytes, .. } = inner.frames.pop_front()?;
+        let Queued { frame, bytes, .. } = inner.frames.pop_front()?;
         inner.bytes -= bytes;
         Some(frame)
     }
 
-    /// Nothing can be sent for now.
+    /// Records that the connection failed: drops expired frames and reports a loss.
     pub(super) fn failed(&self) {
         let mut inner = lock(&self.inner);
         inner.drop_old();
         inner.lost = true;
     }
 
-    /// What happened since this was asked last.
+    /// Takes the delivery reports since the last call.
     pub(super) fn reports(&self) -> impl Iterator<Item = LinkReport> {
         let mut inner = lock(&self.inner);
         let lost = std::mem::take(&mut inner.lost).then_some(LinkReport::FramesLost);
@@ -109,33 +109,33 @@ impl Queue {
 }
 
 impl Inner {
-    /// Of all frames, those that the protocol repeats by itself are missed least.
+    /// Drops the oldest Raft frame, because Raft retransmits it. If there is none, drops the oldest frame.
     fn drop_one(&mut self) {
-        let oldest = self.frames.iter().position(|waiting| matches!(waiting.frame, PeerFrame::Raft(_))).unwrap_or(0);
-        if let Some(waiting) = self.frames.remove(oldest) {
-            self.dropped(&waiting);
+        let oldest = self.frames.iter().position(|queued| matches!(queued.frame, PeerFrame::Raft(_))).unwrap_or(0);
+        if let Some(queued) = self.frames.remove(oldest) {
+            self.dropped(&queued);
         }
     }
 
     fn drop_old(&mut self) {
-        while self.frames.front().is_some_and(|oldest| oldest.since.elapsed() > AGE) {
-            if let Some(waiting) = self.frames.pop_front() {
-                self.dropped(&waiting);
+        while self.frames.front().is_some_and(|oldest| oldest.since.elapsed() > MAX_AGE) {
+            if let Some(queued) = self.frames.pop_front() {
+                self.dropped(&queued);
             }
         }
     }
 
-    fn dropped(&mut self, waiting: &Waiting) {
-        self.bytes -= waiting.bytes;
+    fn dropped(&mut self, queued: &Queued) {
+        self.bytes -= queued.bytes;
         self.lost = true;
-        if is_snapshot(&waiting.frame) {
+        if is_snapshot(&queued.frame) {
             self.snapshot = Some(LinkReport::SnapshotLost);
         }
     }
 }
 
-/// Frames on their way from the queue to the other side. What is not reported as sent is lost, also when the task that
-/// sends is ended in the middle.
+/// Tracks frames between the queue and the socket. Dropping a batch before it is marked as sent reports its frames as lost, which
+/// also covers a sending task that is aborted.
 #[derive(Debug)]
 pub(super) struct Batch {
     queue: Arc<Queue>,
@@ -144,17 +144,17 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    /// Nothing yet.
+    /// Creates an empty batch.
     pub(super) const fn new(queue: Arc<Queue>) -> Self {
         Self { queue, has_snapshot: false, sent: false }
     }
 
-    /// One more frame.
+    /// Adds a frame to the batch.
     pub(super) fn add(&mut self, frame: &PeerFrame) {
         self.has_snapshot |= is_snapshot(frame);
     }
 
-    /// All of them were sent.
+    /// Marks all frames of the batch as sent.
     pub(super) fn sent(mut self) {
         self.sent = true;
     }
@@ -174,7 +174,7 @@ fn is_snapshot(frame: &PeerFrame) -> bool {
     matches!(frame, PeerFrame::Raft(message) if message.snapshot.is_some())
 }
 
-/// About how many bytes a frame keeps in memory: what can be large is counted.
+/// Estimates a frame's memory use, in bytes. Only the fields that can be large are counted.
 fn size(frame: &PeerFrame) -> usize {
     size_of::<PeerFrame>()
         + match frame {
@@ -234,14 +234,14 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_loses_its_oldest_raft_frame_and_says_so() {
+    fn full_queue_drops_and_reports_oldest_raft_frame() {
         let queue = Queue::default();
         let request = PeerFrame::Forward { token: 1, request: Request::Status };
         queue.push(request.clone());
-        for index in 0..=FRAMES as u64 {
+        for index in 0..=MAX_FRAMES as u64 {
             queue.push(raft(index));
         }
-        assert_eq!(queue.len(), FRAMES);
+        assert_eq!(queue.len(), MAX_FRAMES);
         assert_eq!(queue.take(), Some(request));
         assert_eq!(queue.take(), Some(raft(2)));
         assert_eq!(reports(&queue), [LinkReport::FramesLost]);
@@ -249,22 +249,22 @@ mod tests {
     }
 
     #[test]
-    fn requests_do_not_fill_the_queue_without_end() {
+    fn frame_limit_also_applies_to_requests() {
         let queue = Queue::default();
-        for token in 0..2 * FRAMES as u64 {
+        for token in 0..2 * MAX_FRAMES as u64 {
             queue.push(PeerFrame::Forward { token, request: Request::Status });
         }
-        assert_eq!(queue.len(), FRAMES);
+        assert_eq!(queue.len(), MAX_FRAMES);
     }
 
     #[test]
-    fn large_frames_fill_the_queue_by_their_bytes() {
+    fn byte_limit_evicts_large_frames() {
         let queue = Queue::default();
         for _ in 0..4 {
-            queue.push(entry(BYTES / 3));
+            queue.push(entry(MAX_BYTES / 3));
         }
         assert_eq!(queue.len(), 2);
-        queue.push(entry(2 * BYTES));
+        queue.push(entry(2 * MAX_BYTES));
         assert_eq!(queue.len(), 1, "a frame that is too large for the queue waits alone");
         queue.push(raft(1));
         assert_eq!(queue.take(), Some(raft(1)));
@@ -272,17 +272,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_waited_too_long_is_not_sent_any_more() {
+    async fn expired_frames_are_dropped() {
         let queue = Queue::default();
         queue.push(raft(1));
-        tokio::time::advance(AGE + Duration::from_millis(1)).await;
+        tokio::time::advance(MAX_AGE + Duration::from_millis(1)).await;
         queue.push(raft(2));
         assert_eq!(queue.next().await, raft(2));
         assert_eq!(reports(&queue), [LinkReport::FramesLost]);
     }
 
     #[test]
-    fn the_fate_of_a_snapshot_is_reported() {
+    fn snapshot_is_reported_as_sent_or_lost() {
         let queue = Arc::new(Queue::default());
         let batch = |frame: &PeerFrame| {
             let mut batch = Batch::new(Arc::clone(&queue));
@@ -296,14 +296,14 @@ mod tests {
         batch(&raft(1)).sent();
         assert_eq!(reports(&queue), []);
         queue.push(snapshot());
-        for index in 0..FRAMES as u64 {
+        for index in 0..MAX_FRAMES as u64 {
             queue.push(raft(index));
         }
         assert_eq!(reports(&queue), [LinkReport::FramesLost, LinkReport::SnapshotLost]);
     }
 
     #[tokio::test]
-    async fn waiting_ends_when_a_frame_comes() {
+    async fn push_wakes_the_waiting_reader() {
         let queue = Queue::default();
         let mut next = Box::pin(queue.next());
         assert!(futures::poll!(&mut next).is_pending());

@@ -15,15 +15,15 @@ use super::material::{self, Material, SecurityError, SecuritySettings};
 use super::preamble::{self, Exchanged};
 use super::proof::{self, Binding, ProofKey, Side};
 
-/// The accepting side found nothing wrong with the TLS handshake. In TLS 1.3 the connecting side would otherwise learn of
-/// a certificate that was not accepted only after it went on.
+/// Sent by the accepting side after a successful TLS handshake. Without it, a TLS 1.3 client would learn that its certificate was
+/// rejected only after it had continued.
 const READY: u8 = 1;
-/// The accepting side proves that it knows the password.
+/// Sent by the accepting side before its own proof, if the connecting side's proof was valid.
 const PROVED: u8 = 1;
-/// The proof of the connecting side was wrong.
+/// Sent by the accepting side if the connecting side's proof was invalid.
 const WRONG: u8 = 0;
 
-/// What protects connections. Shared by everything that makes them.
+/// The reloadable keys and certificates, shared by all incoming and outgoing connections.
 #[derive(Debug)]
 pub struct Security {
     current: RwLock<Arc<Material>>,
@@ -34,7 +34,7 @@ impl Security {
     ///
     /// # Errors
     ///
-    /// The settings cannot be used; the error names the file.
+    /// The settings are invalid. If a file is the cause, the error names it.
     pub async fn new(settings: SecuritySettings) -> Result<Self, SecurityError> {
         Ok(Self { current: RwLock::new(prepared(settings).await?) })
     }
@@ -43,11 +43,11 @@ impl Security {
     ///
     /// # Errors
     ///
-    /// The settings cannot be used; what was read before stays in force.
+    /// The new settings are invalid. The previous settings stay in effect.
     ///
     /// # Cancel safety
     ///
-    /// What was read before stays in force.
+    /// If the future is dropped, the previous settings stay in effect.
     pub async fn reload(&self, settings: SecuritySettings) -> Result<(), SecurityError> {
         let material = prepared(settings).await?;
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = material;
@@ -58,12 +58,12 @@ impl Security {
         Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Protects a connection that this side made to `host`.
+    /// Runs the handshake on an outgoing connection to `host`.
     pub(super) async fn connect(&self, mut tcp: TcpStream, host: &str, deadline: Deadline) -> Result<Channel, TransportError> {
         let material = self.current();
         let exchanged = preamble::connect(&mut tcp, material.kind, deadline).await?;
         let Some(tls) = &material.tls else { return Ok(Channel::plain(tcp)) };
-        let name = if tls.named { server_name(host)? } else { material::no_name() };
+        let name = if tls.verifies_name { server_name(host)? } else { material::no_name() };
         let handshake = TlsConnector::from(Arc::clone(&tls.client)).connect(name, tcp);
         let mut stream = deadline.bound("TLS handshake", handshake).await?.map_err(tls_error)?;
         let binding = bind(stream.get_ref().1, &exchanged)?;
@@ -76,7 +76,7 @@ impl Security {
         Ok(Channel::encrypted(stream))
     }
 
-    /// Protects a connection that the other side made.
+    /// Runs the handshake on an incoming connection.
     pub(super) async fn accept(&self, mut tcp: TcpStream, deadline: Deadline) -> Result<Channel, TransportError> {
         let material = self.current();
         let exchanged = preamble::accept(&mut tcp, material.kind, deadline).await?;
@@ -84,7 +84,7 @@ impl Security {
         let handshake = TlsAcceptor::from(Arc::clone(&tls.server)).accept(tcp);
         let mut stream = deadline.bound("TLS handshake", handshake).await?.map_err(tls_error)?;
         let binding = bind(stream.get_ref().1, &exchanged)?;
-        say(&mut stream, &[READY], deadline).await?;
+        send_bytes(&mut stream, &[READY], deadline).await?;
         if let Some(key) = &material.proof {
             prove_second(&mut stream, key, &binding, deadline).await?;
         }
@@ -101,11 +101,11 @@ async fn prove_first<S>(stream: &mut S, key: &ProofKey, binding: &Binding, deadl
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    say(stream, &key.proof(Side::Connecting, binding), deadline).await?;
+    send_bytes(stream, &key.proof(Side::Connecting, binding), deadline).await?;
     if bounded_u8(stream, deadline).await? != PROVED {
         return Err(TransportError::Password);
     }
-    let theirs = hear_proof(stream, deadline).await?;
+    let theirs = receive_proof(stream, deadline).await?;
     if key.is_proved_by(Side::Accepting, binding, &theirs) { Ok(()) } else { Err(TransportError::Password) }
 }
 
@@ -113,17 +113,17 @@ async fn prove_second<S>(stream: &mut S, key: &ProofKey, binding: &Binding, dead
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let theirs = hear_proof(stream, deadline).await?;
+    let theirs = receive_proof(stream, deadline).await?;
     if !key.is_proved_by(Side::Connecting, binding, &theirs) {
-        say(stream, &[WRONG], deadline).await?;
+        send_bytes(stream, &[WRONG], deadline).await?;
         return Err(TransportError::Password);
     }
-    let mut answer = [PROVED; 1 + proof::LENGTH];
-    answer[1..].copy_from_slice(&key.proof(Side::Accepting, binding));
-    say(stream, &answer, deadline).await
+    let mut response = [PROVED; 1 + proof::LENGTH];
+    response[1..].copy_from_slice(&key.proof(Side::Accepting, binding));
+    send_bytes(stream, &response, deadline).await
 }
 
-async fn hear_proof<S: AsyncRead + Unpin>(stream: &mut S, deadline: Deadline) -> Result<[u8; proof::LENGTH], TransportError> {
+async fn receive_proof<S: AsyncRead + Unpin>(stream: &mut S, deadline: Deadline) -> Result<[u8; proof::LENGTH], TransportError> {
     let mut proof = [0; proof::LENGTH];
     let read = stream.read_exact(&mut proof);
     deadline.bound("receive the password proof", read).await?.map_err(TransportError::from_io)?;
@@ -134,7 +134,7 @@ async fn bounded_u8<S: AsyncRead + Unpin>(stream: &mut S, deadline: Deadline) ->
     deadline.bound("wait for the peer to continue the handshake", stream.read_u8()).await?.map_err(TransportError::from_io)
 }
 
-async fn say<S: AsyncWrite + Unpin>(stream: &mut S, bytes: &[u8], deadline: Deadline) -> Result<(), TransportError> {
+async fn send_bytes<S: AsyncWrite + Unpin>(stream: &mut S, bytes: &[u8], deadline: Deadline) -> Result<(), TransportError> {
     let write = async {
         stream.write_all(bytes).await?;
         stream.flush().await
@@ -154,7 +154,7 @@ fn server_name(host: &str) -> Result<ServerName<'static>, TransportError> {
         .map_err(|_| TransportError::Address { address: host.to_owned(), problem: "the host is not a valid TLS server name" })
 }
 
-/// What stands for this session alone, after checking that it is one that can be stood for.
+/// Derives the session's channel binding, after checking that the session uses TLS 1.3 and this protocol's ALPN name.
 fn bind<D>(connection: &ConnectionCommon<D>, exchanged: &Exchanged) -> Result<Binding, TransportError> {
     let state: &CommonState = connection;
     if state.protocol_version() != Some(ProtocolVersion::TLSv1_3) || state.alpn_protocol() != Some(material::APPLICATION) {
@@ -165,13 +165,13 @@ fn bind<D>(connection: &ConnectionCommon<D>, exchanged: &Exchanged) -> Result<Bi
         .map_err(|error| TransportError::Tls(std::io::Error::other(error)))
 }
 
-/// A connection, whatever protects it.
+/// An established connection, either plain or encrypted.
 pub(super) struct Channel {
     io: Box<dyn Io>,
     checksummed: bool,
 }
 
-/// What a connection consists of.
+/// The byte stream of a connection.
 pub(super) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
@@ -190,7 +190,7 @@ impl Channel {
         Self { io: Box::new(stream), checksummed: false }
     }
 
-    /// Both directions.
+    /// Splits the connection into a frame reader and a frame writer.
     pub(super) fn split(self) -> (Reader, Writer) {
         let (reader, writer) = tokio::io::split(self.io);
         (FrameReader::new(reader, self.checksummed), FrameWriter::new(writer, self.checksummed))

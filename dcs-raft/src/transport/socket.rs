@@ -9,20 +9,20 @@ use tokio::net::TcpStream;
 use super::address::Address;
 use super::error::TransportError;
 
-/// How long bytes may stay unacknowledged, and with that how long a dead host goes unnoticed while something is sent.
-const UNACKNOWLEDGED: Duration = Duration::from_secs(4);
-/// How long a connection is idle, in seconds, before the system asks whether the other side is still there.
+/// The TCP user timeout: how long sent data may stay unacknowledged, and so how long a dead host goes undetected while sending.
+const USER_TIMEOUT: Duration = Duration::from_secs(4);
+/// The idle time before the first TCP keepalive probe, in seconds.
 const IDLE_SECONDS: u32 = 2;
-/// How long the system waits for each answer to that, in seconds, and how often it asks.
+/// The interval between keepalive probes, in seconds. The connection fails after `PROBES` probes without a response.
 const PROBE_SECONDS: u32 = 1;
 const PROBES: u32 = 3;
 
-/// Connects to the first address of a host that answers.
+/// Tries the host's addresses in order, and returns the first connection that succeeds.
 pub(super) async fn connect(address: &Address, deadline: Deadline) -> Result<TcpStream, TransportError> {
     let found = address.resolve(deadline).await?;
     let mut failure = None;
     for (tried, &candidate) in found.iter().enumerate() {
-        // One address that swallows packets must not use up the time of the others.
+        // An address that drops packets must not use up the time of the remaining ones.
         let left = u32::try_from(found.len() - tried).unwrap_or(u32::MAX);
         let share = deadline.at_most(deadline.remaining() / left);
         let source = match share.bound("connect", TcpStream::connect(candidate)).await {
@@ -38,13 +38,13 @@ pub(super) async fn connect(address: &Address, deadline: Deadline) -> Result<Tcp
     Err(failure.unwrap_or(TransportError::Closed))
 }
 
-/// Sets up a connection, on either side.
+/// Sets the TCP options of an incoming or outgoing connection.
 pub(super) fn prepare(tcp: &TcpStream) -> std::io::Result<()> {
     tcp.set_nodelay(true)?;
     setsockopt(tcp, sockopt::KeepAlive, &true)?;
     setsockopt(tcp, sockopt::TcpKeepIdle, &IDLE_SECONDS)?;
     setsockopt(tcp, sockopt::TcpKeepInterval, &PROBE_SECONDS)?;
     setsockopt(tcp, sockopt::TcpKeepCount, &PROBES)?;
-    setsockopt(tcp, sockopt::TcpUserTimeout, &u32::try_from(UNACKNOWLEDGED.as_millis()).unwrap_or(u32::MAX))?;
+    setsockopt(tcp, sockopt::TcpUserTimeout, &u32::try_from(USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX))?;
     Ok(())
 }

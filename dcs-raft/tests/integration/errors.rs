@@ -1,5 +1,4 @@
-//! Everything that can come back instead of an answer, to every request of a leader: nothing of it is taken for a lost lock or a
-//! dead handle.
+//! Injects every kind of error into every request of a leader's cycle. No error may be mistaken for a lost lock or an expired handle.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -19,71 +18,71 @@ use crate::local::{self, Local};
 
 const TIMING: Timing = Timing { ttl: Duration::from_secs(30), loop_wait: Duration::from_secs(10), retry_timeout: Duration::from_secs(10) };
 
-/// What comes back instead of the answer.
+/// A fault that replaces the response to a request.
 #[derive(Clone, Copy, Debug)]
-enum Trouble {
-    /// No node took the request.
+enum Fault {
+    /// No node accepted the request.
     NotTaken,
-    /// It was done, and nobody says so.
-    AnswerLost,
-    /// It got lost on the way.
+    /// The request was applied, but the response was lost.
+    ResponseLost,
+    /// The request was lost in transit.
     RequestLost,
-    /// The nodes do not talk to us.
+    /// The nodes rejected the client.
     Denied,
-    /// The answer to another question.
+    /// The response has the wrong type.
     Nonsense,
-    /// An answer that has the form of one, and fits no question.
-    Misfit,
+    /// The reply is well formed, but does not match the transaction.
+    MismatchedReply,
 }
 
-const TROUBLES: [Trouble; 6] =
-    [Trouble::NotTaken, Trouble::AnswerLost, Trouble::RequestLost, Trouble::Denied, Trouble::Nonsense, Trouble::Misfit];
+const FAULTS: [Fault; 6] =
+    [Fault::NotTaken, Fault::ResponseLost, Fault::RequestLost, Fault::Denied, Fault::Nonsense, Fault::MismatchedReply];
 
-impl Trouble {
+impl Fault {
     fn error(self) -> ClusterError {
         let made_up = || "made up".into();
         match self {
             Self::NotTaken => ClusterError::NotTaken(made_up()),
-            Self::AnswerLost | Self::RequestLost => ClusterError::NoAnswer(made_up()),
+            Self::ResponseLost | Self::RequestLost => ClusterError::NoAnswer(made_up()),
             Self::Denied => ClusterError::Denied(made_up()),
-            Self::Nonsense | Self::Misfit => ClusterError::Nonsense,
+            Self::Nonsense | Self::MismatchedReply => ClusterError::Nonsense,
         }
     }
 }
 
-/// A cluster that has trouble with one request.
+/// A cluster that injects a fault into one request.
 #[derive(Debug)]
-struct Troubled {
+struct FaultyCluster {
     cluster: Arc<local::Client>,
-    /// With the request of this number from now on.
-    trouble: Mutex<Option<(usize, Trouble)>>,
+    /// The fault and the number of the request that it affects, counted from the last call to `plan`.
+    fault: Mutex<Option<(usize, Fault)>>,
     requests: AtomicUsize,
 }
 
-impl Troubled {
-    fn plan(&self, trouble: Option<(usize, Trouble)>) {
-        *self.trouble.lock().expect("nothing panics while it is held") = trouble;
+impl FaultyCluster {
+    fn plan(&self, fault: Option<(usize, Fault)>) {
+        *self.fault.lock().expect("nothing panics while it is held") = fault;
         self.requests.store(0, Ordering::Relaxed);
     }
 
-    fn next(&self) -> Option<Trouble> {
+    fn next(&self) -> Option<Fault> {
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
-        let planned = *self.trouble.lock().expect("nothing panics while it is held");
-        planned.filter(|(wanted, _)| *wanted == number).map(|(_, trouble)| trouble)
+        let planned = *self.fault.lock().expect("nothing panics while it is held");
+        planned.filter(|(wanted, _)| *wanted == number).map(|(_, fault)| fault)
     }
 }
 
 #[async_trait]
-impl Cluster for Troubled {
+impl Cluster for FaultyCluster {
     async fn propose(&self, transaction: Transaction, deadline: Deadline) -> Result<Reply, ClusterError> {
         match self.next() {
             None => self.cluster.propose(transaction, deadline).await,
-            Some(Trouble::Misfit) => Ok(Reply { index: 1, held: true, done: vec![Done::Deleted(1), Done::Deleted(1)] }),
-            Some(trouble) => {
-                if matches!(trouble, Trouble::AnswerLost) {
+            Some(Fault::MismatchedReply) => Ok(Reply { index: 1, held: true, done: vec![Done::Deleted(1), Done::Deleted(1)] }),
+            Some(fault) => {
+                if matches!(fault, Fault::ResponseLost) {
                     drop(self.cluster.propose(transaction, deadline).await);
                 }
-                Err(trouble.error())
+                Err(fault.error())
             }
         }
     }
@@ -91,7 +90,7 @@ impl Cluster for Troubled {
     async fn read(&self, prefix: &str, deadline: Deadline) -> Result<Keys, ClusterError> {
         match self.next() {
             None => self.cluster.read(prefix, deadline).await,
-            Some(trouble) => Err(trouble.error()),
+            Some(fault) => Err(fault.error()),
         }
     }
 
@@ -108,7 +107,7 @@ async fn leader(dcs: &KeyValueDcs) -> Leader {
     dcs.load(soon()).await.expect("nothing is in the way").leader.expect("somebody leads")
 }
 
-/// What a leader asks in a cycle in which its position has moved. Anything may fail; but nothing may be said to be lost.
+/// Sends the requests of a leader whose WAL position has advanced. Any request may fail, but none may report a lost lock or handle.
 async fn cycle(dcs: &KeyValueDcs, seen: &Leader, position: u64, what: &str) {
     if let Ok(view) = dcs.load(soon()).await {
         assert_eq!(view.leader.as_ref(), Some(seen), "{what}");
@@ -124,9 +123,9 @@ async fn cycle(dcs: &KeyValueDcs, seen: &Leader, position: u64, what: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_error_at_any_request_is_taken_for_a_lost_lock_or_a_dead_handle() {
+async fn request_errors_never_report_lost_lock_or_handle() {
     let local = Local::found(Arc::new(TokioClock::default()));
-    let cluster = Arc::new(Troubled { cluster: local.client(), trouble: Mutex::default(), requests: AtomicUsize::new(0) });
+    let cluster = Arc::new(FaultyCluster { cluster: local.client(), fault: Mutex::default(), requests: AtomicUsize::new(0) });
     let store = Arc::new(RaftStore::new(Arc::clone(&cluster) as _, TIMING, Arc::clone(local.clock())));
     let path = ClusterPath::new(None, "demo");
     let dcs = KeyValueDcs::new(Arc::clone(&store) as _, Arc::clone(local.clock()), path, "a".into(), TIMING);
@@ -139,10 +138,10 @@ async fn no_error_at_any_request_is_taken_for_a_lost_lock_or_a_dead_handle() {
     assert_eq!(requests, 4, "a view, the renewal, the member key and the status");
     let mut position = 1;
     for number in 0..requests {
-        for trouble in TROUBLES {
+        for fault in FAULTS {
             position += 1;
-            let what = format!("{trouble:?} at request {number}");
-            cluster.plan(Some((number, trouble)));
+            let what = format!("{fault:?} at request {number}");
+            cluster.plan(Some((number, fault)));
             cycle(&dcs, &seen, position, &what).await;
             cluster.plan(None);
             let renewal = dcs.renew_leader(&seen, soon()).await.unwrap_or_else(|error| panic!("{what}: {}", error.chain()));

@@ -16,8 +16,8 @@ use tempfile::TempDir;
 
 const TIMING: Timing = Timing { ttl: Duration::from_secs(6), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(10) };
 
-/// Long enough for anything that works, on a machine that is busy with something else.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// A timeout that only a failing test reaches, even on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Cluster {
     network: Network,
@@ -32,7 +32,7 @@ fn address(network: &Network, node: u8) -> String {
 }
 
 fn deadline() -> Deadline {
-    Deadline::after(PATIENCE)
+    Deadline::after(TIMEOUT)
 }
 
 impl Cluster {
@@ -87,14 +87,14 @@ impl Cluster {
         }
     }
 
-    /// Asks all nodes until what they say is as it should be.
-    async fn until(&self, what: &str, fits: impl Fn(&[Option<Status>]) -> bool) -> Vec<Option<Status>> {
-        eventually(what, PATIENCE, || async {
+    /// Polls the status of all nodes until `condition` holds.
+    async fn until(&self, what: &str, condition: impl Fn(&[Option<Status>]) -> bool) -> Vec<Option<Status>> {
+        eventually(what, TIMEOUT, || async {
             let mut statuses = Vec::new();
             for position in 0..self.nodes.len() {
                 statuses.push(self.status(position).await);
             }
-            if fits(&statuses) { Ok(statuses) } else { Err(format!("{statuses:#?}")) }
+            if condition(&statuses) { Ok(statuses) } else { Err(format!("{statuses:#?}")) }
         })
         .await
     }
@@ -128,7 +128,7 @@ fn pair(key: &str, value: &str) -> (String, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_alone_serves_and_remembers() {
+async fn single_node_keeps_data_across_restart() {
     let mut cluster = Cluster::start(1).await;
     put(&cluster.store(0), "/a/x", "1").await;
     assert_eq!(read(&cluster.client(), "/a/").await, [pair("/a/x", "1")]);
@@ -138,7 +138,7 @@ async fn a_node_alone_serves_and_remembers() {
 }
 
 #[test]
-fn a_slow_key_derivation_does_not_count_against_the_first_request() {
+fn client_derives_key_before_the_first_request() {
     let server = tokio::runtime::Runtime::new().expect("a runtime");
     let cluster = server.block_on(Cluster::start(1));
     let client = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build().expect("a runtime");
@@ -146,7 +146,7 @@ fn a_slow_key_derivation_does_not_count_against_the_first_request() {
         let section = json!({"partner_addrs": cluster.addresses, "password": "secret"});
         let config = StoreConfig::new("raft", section.as_object().expect("a section").clone());
         let dcs = RaftFactory::new().open(&config).await.expect("a client").dcs(&Participant::new("demo", "tool", TIMING));
-        // From here on, a derivation would get no thread.
+        // Occupy the only blocking thread, so that a later key derivation would hang.
         let (_occupied, released) = std::sync::mpsc::channel::<()>();
         tokio::task::spawn_blocking(move || released.recv());
         dcs.load(deadline()).await.expect("the cluster");
@@ -154,7 +154,7 @@ fn a_slow_key_derivation_does_not_count_against_the_first_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_takes_over_another_password_when_it_is_told_to() {
+async fn client_uses_new_password_after_reload() {
     let mut cluster = Cluster::start(1).await;
     let nodes = RemoteCluster::new(&cluster.config(0));
     let client = RaftStore::new(nodes.cluster(), TIMING, Arc::new(BootClock));
@@ -172,7 +172,7 @@ async fn a_client_takes_over_another_password_when_it_is_told_to() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_nodes_agree_and_go_on_without_their_leader() {
+async fn three_nodes_replicate_and_survive_leader_loss() {
     let mut cluster = Cluster::start(3).await;
     for position in 0..3 {
         put(&cluster.store(position), &format!("/a/{position}"), "here").await;
@@ -190,22 +190,22 @@ async fn three_nodes_agree_and_go_on_without_their_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_of_three_found_a_cluster_and_the_third_takes_its_place() {
+async fn late_third_node_replaces_its_placeholder() {
     let mut cluster = Cluster::prepare(3);
-    // The founder is the one with the first address.
+    // The node with the lowest address founds the cluster.
     cluster.addresses.sort();
     cluster.start_node(0).await;
     cluster.start_node(1).await;
     put(&cluster.store(0), "/a/x", "1").await;
     cluster.start_node(2).await;
-    let everybody = |statuses: &[Option<Status>]| {
+    let all_vote = |statuses: &[Option<Status>]| {
         statuses.iter().all(|status| {
             status.as_ref().is_some_and(|status| {
                 !status.changing && status.peers.len() == 2 && status.peers.iter().all(|peer| peer.voter && !peer.absent)
             })
         })
     };
-    cluster.until("three voters, and nobody else", everybody).await;
+    cluster.until("three voters, and nobody else", all_vote).await;
     let leader = cluster.leader().await;
     cluster.stop_node(leader).await;
     let other = (leader + 1) % 3;
@@ -213,7 +213,7 @@ async fn two_of_three_found_a_cluster_and_the_third_takes_its_place() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_lost_its_files_comes_back_as_another_one() {
+async fn wiped_node_rejoins_under_a_new_id() {
     let mut cluster = Cluster::start(3).await;
     put(&cluster.store(0), "/a/x", "1").await;
     let statuses = cluster.until("three voters", |statuses| voters(statuses, 3)).await;
@@ -232,17 +232,17 @@ async fn a_node_that_lost_its_files_comes_back_as_another_one() {
     assert_eq!(read(&cluster.store(2), "/a/").await, [pair("/a/x", "1")]);
 }
 
-/// The snapshot that takes the place of the log was made before the node was added, and does not name it.
+/// The snapshot that replaced the log predates the new node, and does not list it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_joins_although_the_beginning_of_the_log_is_forgotten() {
+async fn node_joins_after_log_compaction() {
     let mut cluster = Cluster::start(3).await;
     let store = cluster.store(0);
     for round in 0..5 {
         let writes = (0..24).map(|number| put_as(&store, format!("/a/{round}/{number}")));
         futures::future::join_all(writes).await;
     }
-    let forgotten = |statuses: &[Option<Status>]| statuses.iter().flatten().filter(|status| status.snapshot_index > 0).count() == 3;
-    let statuses = cluster.until("three snapshots", forgotten).await;
+    let compacted = |statuses: &[Option<Status>]| statuses.iter().flatten().filter(|status| status.snapshot_index > 0).count() == 3;
+    let statuses = cluster.until("three snapshots", compacted).await;
     let before = statuses[2].as_ref().expect("a member").id;
     cluster.stop_node(2).await;
     std::fs::remove_dir_all(cluster.directory.path().join("2")).expect("its files");
@@ -255,10 +255,10 @@ async fn a_node_joins_although_the_beginning_of_the_log_is_forgotten() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_are_added_and_removed_in_a_running_cluster() {
+async fn running_cluster_adds_and_removes_members() {
     let mut cluster = Cluster::start(3).await;
     put(&cluster.store(0), "/a/x", "1").await;
-    // A fourth one that knows only one of the others.
+    // Add a fourth node that lists only one partner.
     let fourth = address(&cluster.network, 3);
     let section = json!({
         "self_addr": fourth,
@@ -284,7 +284,7 @@ fn voters(statuses: &[Option<Status>], count: usize) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_node_does_not_come_back_by_itself() {
+async fn removed_node_cannot_rejoin_with_its_old_id() {
     let cluster = Cluster::start(3).await;
     let statuses = cluster.until("three voters", |statuses| voters(statuses, 3)).await;
     let removed = (cluster.leader().await + 1) % 3;
@@ -292,11 +292,11 @@ async fn a_removed_node_does_not_come_back_by_itself() {
     let client = RemoteCluster::new(&cluster.config(0));
     let request = Request::Remove { address: cluster.addresses[removed].clone() };
     assert_eq!(client.request(&request, deadline()).await.expect("an answer"), Response::Done);
-    // As the node does when it hears of no leader.
+    // Send the request that a node without a leader sends.
     let request = Request::Join { id, address: cluster.addresses[removed].clone() };
     let leader = cluster.addresses[cluster.leader().await].parse().expect("an address");
-    let answer = client.request_of(&leader, &request, deadline()).await.expect("an answer");
-    assert!(matches!(&answer, Response::Refused(why) if why.contains("move its data directory away")), "{answer:?}");
+    let response = client.request_of(&leader, &request, deadline()).await.expect("an answer");
+    assert!(matches!(&response, Response::Refused(why) if why.contains("move its data directory away")), "{response:?}");
     let others = |statuses: &[Option<Status>]| {
         let left: Vec<_> =
             statuses.iter().enumerate().filter(|(position, _)| *position != removed).map(|(_, status)| status.clone()).collect();
@@ -306,10 +306,10 @@ async fn a_removed_node_does_not_come_back_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hosts_are_the_reachable_nodes_without_witnesses() {
+async fn host_count_excludes_witnesses_and_unreachable_nodes() {
     let mut cluster = Cluster::prepare(3);
     let counts = async |store: RaftStore, expected: usize| {
-        eventually("the hosts are counted", PATIENCE, || async {
+        eventually("the hosts are counted", TIMEOUT, || async {
             let found = store.hosts(deadline()).await.map_err(|error| error.to_string())?;
             if found == expected { Ok(()) } else { Err(format!("{found} instead of {expected}")) }
         })
@@ -326,13 +326,13 @@ async fn hosts_are_the_reachable_nodes_without_witnesses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_that_all_return_on_other_addresses_find_each_other() {
+async fn cluster_recovers_after_all_addresses_change() {
     let mut cluster = Cluster::start(3).await;
     put(&cluster.store(0), "/moved/key", "kept").await;
     let ids = |statuses: Vec<Option<Status>>| statuses.into_iter().flatten().map(|status| status.id).collect::<Vec<_>>();
     let before = ids(cluster.until("all nodes vote", |statuses| voters(statuses, 3)).await);
     let [a, b, c] = [10, 11, 12].map(|node| address(&cluster.network, node));
-    // First new addresses, then each other's.
+    // First move the nodes to new addresses, then to each other's.
     for addresses in [[&a, &b, &c], [&b, &c, &a]] {
         for position in 0..3 {
             cluster.stop_node(position).await;

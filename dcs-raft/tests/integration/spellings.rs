@@ -17,7 +17,7 @@ use store_servers::eventually;
 use store_servers::network::lasting;
 use tempfile::TempDir;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Spellings of the one host that all nodes listen on.
 const IP: &str = "127.0.0.1";
@@ -71,7 +71,7 @@ impl Nodes {
         self.running[node].take().expect("a running node").stop().await;
     }
 
-    /// Gives `holder` a foundation of the `real` nodes, and of `placeholders` that are listed by name.
+    /// Writes a foundation to the storage of `holder`, with the `real` nodes and with `placeholders` that are listed by name.
     fn write_foundation(&self, holder: usize, cluster: u128, real: &[usize], placeholders: &[usize]) {
         let open = |node: usize| RedbStorage::open(&self.data_dir(node)).expect("storage");
         let real = real.iter().map(|&node| Member { id: open(node).1.id, address: self.address(IP, node), absent: false });
@@ -83,10 +83,10 @@ impl Nodes {
 
     /// Waits until all running nodes follow one leader and count `voters` voters, of which `absent` are placeholders.
     async fn agree(&self, voters: usize, absent: usize) -> Status {
-        eventually("the nodes form one cluster", PATIENCE, || async {
+        eventually("the nodes form one cluster", TIMEOUT, || async {
             let mut all = Vec::new();
             for node in self.running.iter().flatten() {
-                all.push(node.handle().status(Deadline::after(PATIENCE)).await?);
+                all.push(node.handle().status(Deadline::after(TIMEOUT)).await?);
             }
             let fits = |status: &Status| {
                 (status.cluster, &status.leader) == (all[0].cluster, &all[0].leader)
@@ -103,7 +103,7 @@ impl Nodes {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_mix_of_spellings_forms_one_cluster_of_three() {
+async fn mixed_address_spellings_form_one_cluster() {
     for (own, listed) in [(IP, &[NAME][..]), (NAME, &[IP]), (IP, &[IP, NAME, UPPER]), (UPPER, &[NAME])] {
         let mut nodes = Nodes::prepare();
         nodes.start_all(own, listed).await;
@@ -112,7 +112,7 @@ async fn any_mix_of_spellings_forms_one_cluster_of_three() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_node_takes_its_one_placeholder() {
+async fn late_node_replaces_its_single_placeholder() {
     let mut nodes = Nodes::prepare();
     for node in 0..2 {
         nodes.start(node, IP, &[NAME, UPPER]).await;
@@ -123,7 +123,7 @@ async fn a_late_node_takes_its_one_placeholder() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_is_replaced_and_removed_under_another_spelling() {
+async fn replacement_and_removal_accept_address_aliases() {
     let mut nodes = Nodes::prepare();
     nodes.start_all(IP, &[IP]).await;
     nodes.agree(3, 0).await;
@@ -134,11 +134,11 @@ async fn a_node_is_replaced_and_removed_under_another_spelling() {
 
     nodes.stop(2).await;
     let first = nodes.running[0].as_ref().expect("a running node");
-    eventually("the node is removed", PATIENCE, || async {
+    eventually("the node is removed", TIMEOUT, || async {
         match first.request(Request::Remove { address: nodes.address(IP, 2) }).await {
             Response::Done => Ok(()),
-            // An earlier attempt may have succeeded without an answer.
-            other => match first.handle().status(Deadline::after(PATIENCE)).await?.peers.len() {
+            // An earlier attempt may have succeeded although its response was lost.
+            other => match first.handle().status(Deadline::after(TIMEOUT)).await?.peers.len() {
                 1 => Ok(()),
                 _ => Err(format!("{other:?}")),
             },
@@ -162,7 +162,7 @@ async fn foundations_without_a_majority_are_discarded() {
 
 /// The first release counted a node twice if `partner_addrs` listed it under a second name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_working_cluster_drops_the_placeholders_of_its_own_members() {
+async fn leader_removes_duplicate_placeholders() {
     let mut nodes = Nodes::prepare();
     nodes.write_foundation(0, 1, &[0, 1, 2], &[0, 2]);
     nodes.start_all(IP, &[IP]).await;
@@ -170,7 +170,7 @@ async fn a_working_cluster_drops_the_placeholders_of_its_own_members() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_second_of_two_founders_joins_the_cluster_that_elected_a_leader() {
+async fn rival_founder_joins_the_cluster_with_a_leader() {
     let mut nodes = Nodes::prepare();
     nodes.write_foundation(0, 2, &[0, 2], &[1]);
     nodes.write_foundation(1, 1, &[1, 2], &[0]);

@@ -1,5 +1,5 @@
-//! What is the store's own, beside the conformance suite: how many requests it sends, from when its leases are counted,
-//! and every row of the table of renewals.
+//! Tests for `RaftStore` beyond the conformance suite: the number of requests that it sends, the start time of its leases, and every
+//! row of the renewal table.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ fn soon() -> Deadline {
     Deadline::after(TIMING.retry_timeout)
 }
 
-/// What `operation` returned, and how many requests it took.
+/// Runs `operation`, and returns its result and the number of requests that it sent.
 async fn counted<T>(local: &Local, operation: impl Future<Output = Result<T, dcs_core::Error>>) -> (T, u64) {
     let before = local.requests();
     let outcome = operation.await.expect("it succeeds");
@@ -45,7 +45,7 @@ async fn acquire(store: &RaftStore, owner: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handle_is_made_only_when_something_is_to_be_bound_to_it() {
+async fn handle_is_created_only_on_demand() {
     let local = found();
     let store = local.store(TIMING);
     store.put("/a", b"v", Expect::Any, soon()).await.expect("it is written");
@@ -61,31 +61,31 @@ async fn a_handle_is_made_only_when_something_is_to_be_bound_to_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn acquiring_and_renewing_with_a_handle_take_one_request_each() {
+async fn acquire_and_renew_take_one_request_each() {
     let local = found();
     let store = local.store(TIMING);
     store.ensure_handle(soon()).await.expect("it is made");
-    // So late that a store which refreshed it apart from the lock would have to do that here.
+    // Wait so long that a store that refreshed the handle separately from the lock would need an extra request.
     tokio::time::sleep(TIMING.ttl / 2).await;
     let (attempt, requests) = counted(&local, store.acquire_lock(LOCK, "a", soon())).await;
-    let LockAttempt::Won(grip) = attempt else { panic!("{attempt:?}") };
+    let LockAttempt::Won(held_lock) = attempt else { panic!("{attempt:?}") };
     assert_eq!(requests, 1);
-    assert_eq!(grip.lease.sent_at(), local.clock().now());
-    assert_eq!(grip.written, Some(lock(&store).await.revision));
+    assert_eq!(held_lock.lease.sent_at(), local.clock().now());
+    assert_eq!(held_lock.written, Some(lock(&store).await.revision));
 
     let seen = lock(&store).await;
     tokio::time::sleep(TIMING.ttl / 2).await;
     let (renewal, requests) = counted(&local, store.renew_lock(LOCK, "a", &seen, soon())).await;
-    let LockRenewal::Kept(grip) = renewal else { panic!("{renewal:?}") };
-    assert_eq!((requests, grip.written), (1, None));
-    assert_eq!(grip.lease.sent_at(), local.clock().now());
+    let LockRenewal::Kept(held_lock) = renewal else { panic!("{renewal:?}") };
+    assert_eq!((requests, held_lock.written), (1, None));
+    assert_eq!(held_lock.lease.sent_at(), local.clock().now());
     assert_eq!(lock(&store).await, seen, "a renewal leaves the key as it is");
-    assert_eq!(store.handle().map(|handle| handle.lease), Some(grip.lease));
+    assert_eq!(store.handle().map(|handle| handle.lease), Some(held_lock.lease));
     assert_eq!(counted(&local, store.ensure_handle(soon())).await.1, 0, "the renewal proved the handle as well");
 }
 
 #[tokio::test(start_paused = true)]
-async fn leases_are_counted_from_before_the_request_was_sent() {
+async fn lease_starts_before_the_request_is_sent() {
     let local = found();
     let client = local.client();
     let store = RaftStore::new(client.clone(), TIMING, Arc::clone(local.clock()));
@@ -98,12 +98,13 @@ async fn leases_are_counted_from_before_the_request_was_sent() {
     acquire(&store, "a").await;
     let (seen, before) = (lock(&store).await, local.clock().now());
     let renewal = store.renew_lock(LOCK, "a", &seen, soon()).await.expect("it is answered");
-    let LockRenewal::Kept(grip) = renewal else { panic!("{renewal:?}") };
-    assert_eq!((grip.lease.sent_at(), grip.lease.valid_until()), (before, before + TIMING.ttl));
+    let LockRenewal::Kept(held_lock) = renewal else { panic!("{renewal:?}") };
+    assert_eq!((held_lock.lease.sent_at(), held_lock.lease.valid_until()), (before, before + TIMING.ttl));
 }
 
+/// The log clock truncates to milliseconds, so the test starts leases at several offsets within a millisecond.
 #[tokio::test(start_paused = true)]
-async fn a_lease_ends_before_the_handle_wherever_in_a_millisecond_it_began() {
+async fn client_lease_ends_before_the_handle_expires() {
     for microseconds in [0, 1, 500, 999] {
         let local = found();
         let store = local.store(TIMING);
@@ -113,7 +114,7 @@ async fn a_lease_ends_before_the_handle_wherever_in_a_millisecond_it_began() {
         let other = local.store(TIMING);
         while !matches!(other.acquire_lock(LOCK, "b", soon()).await.expect("it is answered"), LockAttempt::Won(_)) {
             let left = lease.remaining(local.clock().now());
-            // In large steps as long as nothing can happen, then in small ones.
+            // Advance in one large step until shortly before the expiry, then in small steps.
             let step = left.saturating_sub(Duration::from_millis(3)).max(Duration::from_micros(100));
             tokio::time::advance(step).await;
         }
@@ -123,7 +124,7 @@ async fn a_lease_ends_before_the_handle_wherever_in_a_millisecond_it_began() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_was_deleted_is_created_again() {
+async fn renewal_recreates_a_deleted_lock() {
     let local = found();
     let store = local.store(TIMING);
     acquire(&store, "a").await;
@@ -131,13 +132,13 @@ async fn a_lock_that_was_deleted_is_created_again() {
     store.delete(LOCK, Expect::Any, soon()).await.expect("it is deleted");
     let renewal = store.renew_lock(LOCK, "a", &seen, soon()).await.expect("it is answered");
     let now = lock(&store).await;
-    let LockRenewal::Kept(grip) = renewal else { panic!("{renewal:?}") };
-    assert_eq!(grip.written.as_ref(), Some(&now.revision));
+    let LockRenewal::Kept(held_lock) = renewal else { panic!("{renewal:?}") };
+    assert_eq!(held_lock.written.as_ref(), Some(&now.revision));
     assert_eq!((now.handle, now.value.as_slice()), (store.handle().map(|handle| handle.id), &b"a"[..]));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_of_somebody_else_is_lost_and_left_alone() {
+async fn other_owners_lock_is_reported_lost_and_unchanged() {
     let local = found();
     let (a, b) = (local.store(TIMING), local.store(TIMING));
     acquire(&a, "a").await;
@@ -149,23 +150,24 @@ async fn a_lock_of_somebody_else_is_lost_and_left_alone() {
     assert_eq!(lock(&a).await, seen);
 }
 
+/// The lock has this owner's name, but is bound to the handle of an earlier process.
 #[tokio::test(start_paused = true)]
-async fn a_lock_of_an_earlier_process_moves_only_if_it_is_as_it_was_seen() {
+async fn renewal_rebinds_lock_only_at_the_seen_revision() {
     let local = found();
     let (first, second) = (local.store(TIMING), local.store(TIMING));
     acquire(&first, "a").await;
     let seen = lock(&second).await;
     let (renewal, requests) = counted(&local, second.renew_lock(LOCK, "a", &seen, soon())).await;
-    let LockRenewal::Kept(grip) = renewal else { panic!("{renewal:?}") };
+    let LockRenewal::Kept(held_lock) = renewal else { panic!("{renewal:?}") };
     assert_eq!(requests, 2, "a handle, and the renewal");
     let moved = lock(&second).await;
-    assert_eq!((grip.written.as_ref(), moved.handle.clone()), (Some(&moved.revision), second.handle().map(|handle| handle.id)));
+    assert_eq!((held_lock.written.as_ref(), moved.handle.clone()), (Some(&moved.revision), second.handle().map(|handle| handle.id)));
 
-    // What the earlier process had sent comes late, with what it had seen.
+    // A delayed renewal from the earlier process arrives with its stale view of the key.
     let late = first.renew_lock(LOCK, "a", &seen, soon()).await.expect("it is answered");
     assert_eq!(late, LockRenewal::Moved(moved.clone()));
     assert_eq!(lock(&second).await, moved, "it did not move back to the handle of the dead");
-    // The end of the first handle does not take it along.
+    // The lock survives the expiry of the first handle.
     tokio::time::sleep(TIMING.ttl - Duration::from_secs(1)).await;
     assert!(matches!(second.renew_lock(LOCK, "a", &moved, soon()).await, Ok(LockRenewal::Kept(_))));
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -173,7 +175,7 @@ async fn a_lock_of_an_earlier_process_moves_only_if_it_is_as_it_was_seen() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_revision_that_no_key_can_have_is_never_a_reason_to_move_the_lock() {
+async fn foreign_revision_never_modifies_the_lock() {
     let local = found();
     let (first, second) = (local.store(TIMING), local.store(TIMING));
     acquire(&first, "a").await;
@@ -186,7 +188,7 @@ async fn a_revision_that_no_key_can_have_is_never_a_reason_to_move_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handle_that_is_gone_is_made_anew() {
+async fn revoked_handle_is_replaced() {
     let local = found();
     let (store, client) = (local.store(TIMING), local.client());
     let revoke = async || {
@@ -220,7 +222,7 @@ async fn a_handle_that_is_gone_is_made_anew() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_changed_ttl_makes_a_new_handle_and_moves_the_lock_to_it() {
+async fn ttl_change_rebinds_lock_to_new_handle() {
     let local = found();
     let store = local.store(TIMING);
     acquire(&store, "a").await;
@@ -229,8 +231,8 @@ async fn a_changed_ttl_makes_a_new_handle_and_moves_the_lock_to_it() {
     store.set_timing(Timing { ttl, ..TIMING });
     assert_eq!(store.handle().map(|handle| handle.id), seen.handle, "nothing happens until something is asked");
     let renewal = store.renew_lock(LOCK, "a", &seen, soon()).await.expect("it is answered");
-    let LockRenewal::Kept(grip) = renewal else { panic!("{renewal:?}") };
-    assert_eq!(grip.lease.valid_until() - grip.lease.sent_at(), ttl);
+    let LockRenewal::Kept(held_lock) = renewal else { panic!("{renewal:?}") };
+    assert_eq!(held_lock.lease.valid_until() - held_lock.lease.sent_at(), ttl);
     let moved = lock(&store).await;
     assert_ne!(moved.handle, seen.handle);
     tokio::time::sleep(TIMING.ttl + Duration::from_secs(1)).await;
@@ -238,7 +240,7 @@ async fn a_changed_ttl_makes_a_new_handle_and_moves_the_lock_to_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_tasks_that_need_a_handle_use_the_same_one() {
+async fn concurrent_tasks_share_one_handle() {
     let local = found();
     let store = local.store(TIMING);
     let (one, other) = tokio::join!(store.ensure_handle(soon()), store.ensure_handle(soon()));
@@ -246,7 +248,7 @@ async fn two_tasks_that_need_a_handle_use_the_same_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_value_beyond_the_limit_is_refused_before_it_is_sent() {
+async fn oversized_value_is_rejected_before_sending() {
     let local = found();
     let store = local.store(TIMING);
     store.ensure_handle(soon()).await.expect("it is made");
@@ -263,7 +265,7 @@ async fn a_value_beyond_the_limit_is_refused_before_it_is_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deleting_says_what_was_there() {
+async fn delete_reports_deleted_absent_or_refused() {
     let local = found();
     let store = local.store(TIMING);
     let written = async || match store.put("/a", b"v", Expect::Absent, soon()).await {
@@ -285,7 +287,7 @@ async fn deleting_says_what_was_there() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_key_is_read_without_those_that_begin_like_it() {
+async fn get_ignores_longer_keys_with_same_prefix() {
     let local = found();
     let store = local.store(TIMING);
     store.put("/a/bc", b"v", Expect::Any, soon()).await.expect("it is written");
@@ -294,27 +296,27 @@ async fn one_key_is_read_without_those_that_begin_like_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_report_about_a_key_waits_for_the_answer_to_its_own_write() {
+async fn watch_waits_for_response_to_own_write() {
     let local = found();
     let client = local.client();
     let store = RaftStore::new(client.clone(), TIMING, Arc::clone(local.clock()));
     client.set_delay(Duration::from_millis(400));
-    let begun = Instant::now();
+    let started = Instant::now();
     let (changes, written) =
-        tokio::join!(async { (store.wait_for_changes("/", Cursor(0), soon()).await.expect("it is answered"), begun.elapsed()) }, async {
-            (store.put("/a", b"v", Expect::Any, soon()).await.expect("it is written"), begun.elapsed())
+        tokio::join!(async { (store.wait_for_changes("/", Cursor(0), soon()).await.expect("it is answered"), started.elapsed()) }, async {
+            (store.put("/a", b"v", Expect::Any, soon()).await.expect("it is written"), started.elapsed())
         },);
     assert_eq!(written.1, Duration::from_millis(800));
     assert_eq!(changes.1, written.1, "it was reported before its writer knew the revision");
     let Write::Applied(revision) = written.0 else { panic!("nothing was expected") };
     assert_eq!(changes.0.keys.iter().map(|change| change.revision.clone()).collect::<Vec<_>>(), [Some(revision)]);
 
-    // What others write is reported at once, whatever else is being written.
-    let (begun, other) = (Instant::now(), local.store(TIMING));
+    // Another client's write is reported immediately, even while this client has a write in flight.
+    let (started, other) = (Instant::now(), local.store(TIMING));
     let (reported, ..) = tokio::join!(
         async {
             store.wait_for_changes("/", changes.0.cursor, soon()).await.expect("it is answered");
-            begun.elapsed()
+            started.elapsed()
         },
         store.put("/a", b"w", Expect::Any, soon()),
         other.put("/b", b"v", Expect::Any, soon()),
@@ -322,7 +324,7 @@ async fn a_report_about_a_key_waits_for_the_answer_to_its_own_write() {
     assert_eq!(reported, Duration::ZERO);
 }
 
-/// A cluster that says the same to everything; nothing at all without an answer.
+/// A cluster that returns the same result for every request. With `None`, proposals and reads hang.
 #[derive(Debug)]
 struct Scripted(Option<fn() -> Result<Reply, ClusterError>>);
 
@@ -330,28 +332,28 @@ struct Scripted(Option<fn() -> Result<Reply, ClusterError>>);
 impl Cluster for Scripted {
     async fn propose(&self, _: Transaction, _: Deadline) -> Result<Reply, ClusterError> {
         match self.0 {
-            Some(answer) => answer(),
+            Some(respond) => respond(),
             None => std::future::pending().await,
         }
     }
 
     async fn read(&self, _: &str, _: Deadline) -> Result<Keys, ClusterError> {
         match self.0 {
-            Some(answer) => answer().map(|_| Keys::default()),
+            Some(respond) => respond().map(|_| Keys::default()),
             None => std::future::pending().await,
         }
     }
 
     async fn wait(&self, _: &str, after: u64, _: Deadline) -> Result<ChangedKeys, ClusterError> {
         match self.0 {
-            Some(answer) => answer().map(|reply| ChangedKeys { index: reply.index, ..ChangedKeys::default() }),
+            Some(respond) => respond().map(|reply| ChangedKeys { index: reply.index, ..ChangedKeys::default() }),
             None => Ok(ChangedKeys { index: after, ..ChangedKeys::default() }),
         }
     }
 }
 
-fn scripted(answer: Option<fn() -> Result<Reply, ClusterError>>) -> RaftStore {
-    RaftStore::new(Arc::new(Scripted(answer)), TIMING, Arc::new(TokioClock::default()))
+fn scripted(respond: Option<fn() -> Result<Reply, ClusterError>>) -> RaftStore {
+    RaftStore::new(Arc::new(Scripted(respond)), TIMING, Arc::new(TokioClock::default()))
 }
 
 fn some_lock() -> Entry {
@@ -359,12 +361,12 @@ fn some_lock() -> Entry {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_ends_by_its_deadline_whatever_the_cluster_does() {
+async fn calls_time_out_when_the_cluster_hangs() {
     async fn ends<T: std::fmt::Debug>(operation: &str, call: impl Future<Output = Result<T, dcs_core::Error>>) {
-        let begun = Instant::now();
+        let started = Instant::now();
         let error = call.await.expect_err(operation);
         assert_eq!((error.kind, error.fate), (ErrorKind::Unavailable, Fate::Unknown), "{operation}");
-        assert!(begun.elapsed() <= TIMING.retry_timeout + Duration::from_millis(2), "{operation} took {:?}", begun.elapsed());
+        assert!(started.elapsed() <= TIMING.retry_timeout + Duration::from_millis(2), "{operation} took {:?}", started.elapsed());
     }
     let (store, seen) = (scripted(None), some_lock());
     ends("read", store.read("/", Consistency::Linearizable, soon())).await;
@@ -380,7 +382,7 @@ async fn a_call_ends_by_its_deadline_whatever_the_cluster_does() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_to_another_question_is_an_error_and_proves_nothing() {
+async fn mismatched_reply_fails_and_grants_no_handle() {
     let store = scripted(Some(|| Ok(Reply { index: 7, held: true, done: vec![Done::Deleted(1), Done::Deleted(1)] })));
     let malformed = [
         store.put(LOCK, b"", Expect::Any, soon()).await.err(),
@@ -396,7 +398,7 @@ async fn an_answer_to_another_question_is_an_error_and_proves_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_position_never_goes_back() {
+async fn watch_cursor_never_moves_backwards() {
     let store = scripted(Some(|| Ok(Reply { index: 7, held: true, done: vec![] })));
     let changes = store.wait_for_changes("/", Cursor(9), soon()).await.expect("it is answered");
     assert_eq!(changes.cursor, Cursor(9), "a node that is behind was asked");

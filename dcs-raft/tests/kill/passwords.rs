@@ -1,4 +1,4 @@
-//! Nodes and clients that know another password.
+//! Trials in which nodes and clients have the wrong password.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use dcs_raft::message::Request;
 use serde_json::{Map, Value};
 
 use crate::support::load::{put, read_from};
-use crate::support::nodes::{Nodes, Options, takes_part};
+use crate::support::nodes::{Nodes, Options, participates};
 
 const WRONG: &str = "peer authentication failed: `raft.password` differs";
 
@@ -27,48 +27,48 @@ pub(crate) async fn a_new_node_with_another_password_does_not_join() {
     nodes.kill(2);
     nodes.wipe(2);
     nodes.start_node_with(2, &with_password(&nodes, 2, "guess"));
-    // On both sides.
-    nodes.says(2, WRONG).await;
+    // Both sides log the failure.
+    nodes.wait_for_log(2, WRONG).await;
     for node in 0..2 {
-        nodes.says(node, WRONG).await;
+        nodes.wait_for_log(node, WRONG).await;
     }
     put(&nodes, "/a", b"2").await;
     let outsider = RemoteCluster::new(&nodes.client_config_with(Some("guess")));
-    // It reaches the one that knows no more than itself, which has no cluster; the others do not even talk to it.
-    let at_outsider = outsider.request_of(&address(&nodes, 2), &Request::Discover, patience()).await;
-    assert!(matches!(&at_outsider, Ok(dcs_raft::message::Response::Identity(who)) if who.cluster.is_none()), "{at_outsider:?}");
+    // The client reaches only the node with the same wrong password, which has no cluster. The other nodes reject it.
+    let at_outsider = outsider.request_of(&address(&nodes, 2), &Request::Discover, deadline()).await;
+    assert!(matches!(&at_outsider, Ok(dcs_raft::message::Response::Identity(identity)) if identity.cluster.is_none()), "{at_outsider:?}");
     for node in 0..2 {
-        let answer = outsider.request_of(&address(&nodes, node), &Request::Discover, patience()).await;
-        assert!(matches!(answer, Err(ClusterError::Denied(_))), "{answer:?}");
+        let response = outsider.request_of(&address(&nodes, node), &Request::Discover, deadline()).await;
+        assert!(matches!(response, Err(ClusterError::Denied(_))), "{response:?}");
     }
-    // It is told the right one.
+    // Give the client the correct password.
     outsider.reload(&nodes.client_config()).await.expect("a password can be used");
-    let answer = outsider.request_of(&address(&nodes, 0), &Request::Discover, patience()).await;
-    assert!(matches!(&answer, Ok(dcs_raft::message::Response::Identity(who)) if who.cluster.is_some()), "{answer:?}");
+    let response = outsider.request_of(&address(&nodes, 0), &Request::Discover, deadline()).await;
+    assert!(matches!(&response, Ok(dcs_raft::message::Response::Identity(identity)) if identity.cluster.is_some()), "{response:?}");
     nodes.kill(2);
     nodes.start_node(2);
     nodes.serve().await;
     assert_eq!(read_from(&nodes, 2, "/a").await.as_deref(), Some(&b"2"[..]));
 }
 
-pub(crate) async fn a_member_is_left_out() {
+pub(crate) async fn member_with_wrong_password_is_excluded() {
     let nodes = Nodes::start(protected()).await;
     put(&nodes, "/a", b"1").await;
     nodes.kill(2);
-    let said_before = [nodes.log(0), nodes.log(1)];
-    assert!(said_before.iter().all(|log| !log.contains(WRONG)), "{said_before:?}");
+    let earlier_logs = [nodes.log(0), nodes.log(1)];
+    assert!(earlier_logs.iter().all(|log| !log.contains(WRONG)), "{earlier_logs:?}");
     nodes.start_node_with(2, &with_password(&nodes, 2, "guess"));
     for node in 0..3 {
-        nodes.says(node, WRONG).await;
+        nodes.wait_for_log(node, WRONG).await;
     }
     put(&nodes, "/a", b"2").await;
-    // The member has its files, and hears of nobody: it must not serve what it has.
+    // The member has its files but no contact with the other nodes, so it must not serve reads.
     let alone = RemoteCluster::new(&nodes.client_config_with(Some("guess")));
     let read = alone.cluster().read("/a", Deadline::after(Duration::from_secs(1))).await;
     assert!(read.is_err(), "{read:?}");
     nodes.kill(2);
     nodes.start_node(2);
-    nodes.until("all take part again", |statuses| statuses.iter().all(|status| takes_part(status, 3))).await;
+    nodes.until("all take part again", |statuses| statuses.iter().all(|status| participates(status, 3))).await;
     assert_eq!(read_from(&nodes, 2, "/a").await.as_deref(), Some(&b"2"[..]));
 }
 
@@ -76,6 +76,6 @@ fn address(nodes: &Nodes, node: usize) -> dcs_raft::transport::Address {
     nodes.address(node).to_string().parse().expect("an address")
 }
 
-fn patience() -> Deadline {
+fn deadline() -> Deadline {
     Deadline::after(Duration::from_secs(20))
 }

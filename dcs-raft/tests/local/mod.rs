@@ -1,4 +1,4 @@
-//! A cluster of one node without Raft: what is proposed is applied at once, at the time of a clock.
+//! A single-node cluster without Raft. It applies each proposal immediately, with a timestamp from a given clock.
 
 #![allow(dead_code, reason = "each test program uses a part of it")]
 
@@ -18,7 +18,7 @@ use dcs_raft::store::RaftStore;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
-/// The node. What is due expires as long as it lives.
+/// The node. It expires due handles in the background until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Local {
     node: Arc<Node>,
@@ -36,7 +36,7 @@ struct Node {
 }
 
 impl Local {
-    /// A cluster without keys whose log clock is `clock`.
+    /// Creates an empty cluster that uses `clock` as its log clock.
     pub(crate) fn found(clock: Arc<dyn Clock>) -> Arc<Self> {
         let foundation = Foundation { cluster: ClusterId(1), members: Vec::new() };
         let node = Arc::new(Node {
@@ -51,13 +51,13 @@ impl Local {
         Arc::new(Self { node, ticking })
     }
 
-    /// A client with proposals of its own.
+    /// Creates a client with its own proposal ids.
     pub(crate) fn client(&self) -> Arc<Client> {
         let id = self.node.clients.fetch_add(1, Ordering::Relaxed);
         Arc::new(Client { node: Arc::clone(&self.node), id, number: AtomicU64::new(0), delay: Mutex::default() })
     }
 
-    /// The store of a client.
+    /// Creates a store on a new client.
     pub(crate) fn store(&self, timing: Timing) -> Arc<RaftStore> {
         Arc::new(RaftStore::new(self.client(), timing, Arc::clone(self.clock())))
     }
@@ -66,12 +66,12 @@ impl Local {
         &self.node.clock
     }
 
-    /// How many proposals and reads there were.
+    /// The number of proposals and reads so far.
     pub(crate) fn requests(&self) -> u64 {
         self.node.requests.load(Ordering::Relaxed)
     }
 
-    /// A key as it is now.
+    /// Reads a key directly from the state.
     pub(crate) fn get(&self, key: &str) -> Option<StoredKey> {
         self.node.state().get(key)
     }
@@ -105,7 +105,7 @@ impl Node {
         applied
     }
 
-    /// Moves the log clock whenever something is due.
+    /// Applies a tick whenever a handle is due.
     async fn tick(self: Arc<Self>) {
         loop {
             let due_ms = self.state().due_ms();
@@ -131,12 +131,12 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// How long each way takes from now on, there and back.
+    /// Sets the one-way delay of requests and responses.
     pub(crate) fn set_delay(&self, delay: Duration) {
         *self.delay.lock().expect("nothing panics while it is held") = delay;
     }
 
-    /// Where a request or an answer may be dropped.
+    /// Simulates the network delay. It always yields, so that the caller can be cancelled here.
     async fn travel(&self) {
         let delay = *self.delay.lock().expect("nothing panics while it is held");
         if delay.is_zero() {
@@ -149,7 +149,7 @@ impl Client {
 
 #[async_trait]
 impl Cluster for Client {
-    /// The network doubles everything: each proposal arrives once more, after others had time to come in between.
+    /// Delivers every proposal twice, with time for other requests in between, to exercise deduplication.
     async fn propose(&self, transaction: Transaction, _: Deadline) -> Result<Reply, ClusterError> {
         self.node.requests.fetch_add(1, Ordering::Relaxed);
         let number = self.number.fetch_add(1, Ordering::Relaxed) + 1;

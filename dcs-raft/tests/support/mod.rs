@@ -1,7 +1,7 @@
-//! Raft nodes, each of which is a process of its own.
+//! Test support for running each Raft node as a separate process.
 //!
-//! A node is the test program itself, which looks at its environment before it does anything else ([`run_as_node`]). It
-//! ends when its standard input does: then nobody is there any more who could end it.
+//! A node is the test binary itself, which checks its environment at startup ([`run_as_node`]). The node exits when its standard input
+//! closes, because the test that would stop it is then gone.
 
 #![allow(dead_code, unreachable_pub, unused_imports, reason = "each test program uses its own part")]
 
@@ -16,10 +16,10 @@ pub use store_servers::eventually;
 
 pub use self::node::{SECTION, run_as_node};
 
-/// Long enough for anything that works, on a machine that is busy with something else.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// A timeout that only a failing test reaches, even on a busy machine.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A trial that runs on a runtime of its own.
+/// Wraps an async test in a trial with its own runtime.
 pub fn trial<F>(name: &'static str, test: fn() -> F) -> libtest_mimic::Trial
 where
     F: Future<Output = ()> + 'static,

@@ -1,4 +1,4 @@
-//! The inside of a node's process.
+//! The entry point of a node's process.
 
 use std::io::Read as _;
 use std::os::unix::fs::FileTypeExt as _;
@@ -10,10 +10,10 @@ use nix::sys::signal::Signal;
 use serde_json::{Map, Value};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// What a node finds in its environment: its section of the configuration, as JSON.
+/// The environment variable that holds a node's configuration section, as JSON.
 pub const SECTION: &str = "QUORATE_TEST_RAFT_NODE";
 
-/// Makes this process a node, until its standard input ends if that is a pipe, if it was started as one. To be called before anything else.
+/// Runs this process as a node if `SECTION` is set, and exits when a piped standard input closes. Call it first in `main`.
 pub fn run_as_node() {
     let Ok(section) = std::env::var(SECTION) else { return };
     let section: Map<String, Value> = serde_json::from_str(&section).expect("a section");
@@ -21,7 +21,7 @@ pub fn run_as_node() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
     let code = runtime.block_on(async {
         let config = Config::from_section(&section).expect("a good section");
-        // A write beyond the limit of a file's size fails, as on a full disk, instead of ending the process.
+        // Handle SIGXFSZ, so that a write past the file size limit fails as on a full disk instead of killing the process.
         let _too_large = signal(SignalKind::from_raw(Signal::SIGXFSZ as i32)).expect("a signal handler");
         let node = match Node::start(config, Arc::new(BootClock)).await {
             Ok(node) => node,
@@ -34,7 +34,7 @@ pub fn run_as_node() {
             let nothing_to_read = tokio::task::spawn_blocking(|| std::io::stdin().read_to_end(&mut Vec::new()));
             let _ended = nothing_to_read.await;
         } else {
-            // Whoever started it has another way to end it.
+            // Without a pipe, the parent process stops the node by other means.
             std::future::pending::<()>().await;
         }
         drop(node);

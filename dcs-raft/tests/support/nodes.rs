@@ -1,7 +1,6 @@
-//! A cluster of such processes: started, killed, frozen and robbed of their files.
+//! A cluster of node processes that a test can start, kill, freeze and wipe.
 //!
-//! Each cluster has a loopback address of its own, so that a port which the kernel once called free stays free while its
-//! node is down.
+//! Each cluster has its own loopback address, so that a port that the kernel assigned to a node stays free while the node is down.
 
 use std::fs::{File, OpenOptions};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
@@ -23,9 +22,9 @@ use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 
 use super::node::SECTION;
-use super::{PATIENCE, eventually};
+use super::{TIMEOUT, eventually};
 
-/// How nodes are set up.
+/// The settings of a test cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     pub nodes: usize,
@@ -36,17 +35,17 @@ pub struct Options {
 }
 
 impl Options {
-    /// As an operator would have them.
+    /// The production defaults.
     pub const fn of(nodes: usize) -> Self {
         Self { nodes, password: None, heartbeat_ms: 200, election_ms: 1_000, snapshot_entries: 10_000 }
     }
 
-    /// A new leader is there at once, and the log is soon in a snapshot.
+    /// Settings for fast elections and frequent snapshots.
     pub const fn quick(nodes: usize) -> Self {
         Self { nodes, password: None, heartbeat_ms: 20, election_ms: 100, snapshot_entries: 200 }
     }
 
-    /// The section of the configuration of one of the nodes at these addresses.
+    /// Builds the configuration section of the node at `addresses[node]`.
     pub fn section(&self, addresses: &[SocketAddr], node: usize, data_dir: &Path) -> Map<String, Value> {
         let partners: Vec<String> = addresses.iter().map(SocketAddr::to_string).collect();
         let section = json!({
@@ -62,7 +61,7 @@ impl Options {
     }
 }
 
-/// The nodes; killed when this is dropped, and gone soon after the test if it dies.
+/// The node processes. They are killed when this value is dropped, and exit soon after the test process if that dies.
 #[derive(Debug)]
 pub struct Nodes {
     options: Options,
@@ -70,7 +69,7 @@ pub struct Nodes {
     directory: TempDir,
 }
 
-/// A place for a node.
+/// One node's address, files and process.
 #[derive(Debug)]
 struct Slot {
     address: SocketAddr,
@@ -90,7 +89,7 @@ impl Nodes {
         nodes
     }
 
-    /// Nodes that are not started yet.
+    /// Allocates addresses and directories without starting the nodes.
     pub fn prepare(options: Options) -> Self {
         let directory = tempfile::Builder::new().prefix("quorate-raft-").tempdir().expect("a directory");
         let own = IpAddr::V4(Ipv4Addr::new(127, fastrand::u8(1..=254), fastrand::u8(..), fastrand::u8(1..=254)));
@@ -122,7 +121,7 @@ impl Nodes {
         &self.nodes[node].data
     }
 
-    /// What a node has said so far.
+    /// A node's log output so far.
     pub fn log(&self, node: usize) -> String {
         std::fs::read_to_string(&self.nodes[node].log).unwrap_or_default()
     }
@@ -132,7 +131,7 @@ impl Nodes {
         self.options.section(&self.addresses(), node, &self.nodes[node].data)
     }
 
-    /// What a mere client needs to ask these nodes.
+    /// The configuration for a client of these nodes.
     pub fn client_config(&self) -> Config {
         self.client_config_with(self.options.password)
     }
@@ -146,12 +145,12 @@ impl Nodes {
         RemoteCluster::new(&self.client_config())
     }
 
-    /// A client of one node, which asks no other.
+    /// A client that uses only `node`.
     pub fn client_of(&self, node: usize) -> RemoteCluster {
         RemoteCluster::new(&client_config(&[self.address(node)], self.options.password))
     }
 
-    /// Starts a node that does not run, with the files that it has.
+    /// Starts a stopped node with its existing files.
     pub fn start_node(&self, node: usize) {
         self.start_node_with(node, &self.section(node));
     }
@@ -163,7 +162,7 @@ impl Nodes {
         assert!(before.is_none(), "node {node} runs already");
     }
 
-    /// Kills a node as if its machine had gone.
+    /// Kills a node with SIGKILL, as in a machine failure.
     pub fn kill(&self, node: usize) {
         let child = self.nodes[node].child().take();
         if let Some(mut child) = child {
@@ -172,7 +171,7 @@ impl Nodes {
         }
     }
 
-    /// Kills all nodes, and only then looks whether they are gone.
+    /// Signals all nodes first and then waits for them, so that they die at nearly the same time.
     pub fn kill_all(&self) {
         for node in 0..self.len() {
             self.signal(node, Signal::SIGKILL);
@@ -182,23 +181,23 @@ impl Nodes {
         }
     }
 
-    /// Removes the files of a node that does not run.
+    /// Removes the files of a stopped node.
     pub fn wipe(&self, node: usize) {
         std::fs::remove_dir_all(&self.nodes[node].data).expect("its files");
     }
 
-    /// Stops a node without ending it: connections stay open and silent.
+    /// Suspends a node with SIGSTOP. Its connections stay open but unresponsive.
     pub async fn freeze(&self, node: usize) {
         self.signal(node, Signal::SIGSTOP);
         // The signal has to reach every thread.
-        eventually("the node stops", PATIENCE, || async {
+        eventually("the node stops", TIMEOUT, || async {
             let states = self.states_of_threads(node);
             if states.iter().all(|state| *state == 'T') { Ok(()) } else { Err(format!("{states:?}")) }
         })
         .await;
     }
 
-    /// Lets a frozen node go on.
+    /// Resumes a frozen node.
     pub fn thaw(&self, node: usize) {
         self.signal(node, Signal::SIGCONT);
     }
@@ -217,19 +216,19 @@ impl Nodes {
         }
     }
 
-    /// Lets the files of a running node become no larger than this; without a limit again if there is none.
+    /// Sets the file size limit of a running node. `None` removes the limit.
     pub fn limit_files(&self, node: usize, bytes: Option<u64>) {
         let child = self.nodes[node].child();
         let child = child.as_ref().expect("a running node");
         let pid = rustix::process::Pid::from_child(child);
-        // The upper limit stays: only an administrator could raise it again.
+        // Leave the hard limit unset, because only a privileged process could raise it again.
         let maximum = prlimit(Some(pid), Resource::Fsize, Rlimit { current: bytes, maximum: None }).expect("a limit").maximum;
         assert_eq!(maximum, None, "the test itself must not be limited");
     }
 
-    /// Waits until a node has ended by itself.
+    /// Waits until a node's process exits without being killed.
     pub async fn ended(&self, node: usize) -> ExitStatus {
-        let status = eventually("the node ends", PATIENCE, || async {
+        let status = eventually("the node ends", TIMEOUT, || async {
             let mut child = self.nodes[node].child();
             let child = child.as_mut().expect("it was started");
             child.try_wait().expect("a child").ok_or_else(|| "it runs".to_owned())
@@ -239,30 +238,30 @@ impl Nodes {
         status
     }
 
-    /// What a node says about itself, if it is there.
+    /// The status of a node, or `None` if it does not respond.
     pub async fn status(&self, node: usize) -> Option<Status> {
         status(&self.client_of(node), self.address(node)).await
     }
 
-    /// Asks all nodes, again and again, until what they say is as it should be.
-    pub async fn until(&self, what: &str, fits: impl Fn(&[Option<Status>]) -> bool) -> Vec<Option<Status>> {
-        until(&self.addresses(), self.options.password, what, fits).await
+    /// Polls the status of all nodes until `condition` holds.
+    pub async fn until(&self, what: &str, condition: impl Fn(&[Option<Status>]) -> bool) -> Vec<Option<Status>> {
+        until(&self.addresses(), self.options.password, what, condition).await
     }
 
-    /// Waits until a node leads.
+    /// Waits until there is a leader with quorum, and returns its index.
     pub async fn leader(&self) -> usize {
         let leads = |status: &Option<Status>| status.as_ref().is_some_and(|status| status.role == NodeRole::Leader && status.has_quorum);
         let statuses = self.until("somebody leads", |statuses| statuses.iter().any(leads)).await;
         statuses.iter().position(leads).expect("somebody leads")
     }
 
-    /// Waits until every node is a voter among as many, and hears of a leader.
+    /// Waits until all nodes are voters and have quorum.
     pub async fn serve(&self) -> Vec<Option<Status>> {
-        self.until("every node takes part", |statuses| statuses.iter().all(|status| takes_part(status, self.len()))).await
+        self.until("every node takes part", |statuses| statuses.iter().all(|status| participates(status, self.len()))).await
     }
 
-    /// All keys, as each node reads them. No write may be under way.
-    pub async fn what_everybody_reads(&self) -> Vec<Keys> {
+    /// Reads all keys through each node. No write may be in flight.
+    pub async fn read_from_all(&self) -> Vec<Keys> {
         let mut all = Vec::new();
         for node in 0..self.len() {
             let read = self.client_of(node).cluster().read("", soon()).await;
@@ -271,21 +270,21 @@ impl Nodes {
         all
     }
 
-    /// Whether a node has said so.
-    pub async fn says(&self, node: usize, what: &str) {
-        eventually("the log says why", PATIENCE, || async {
+    /// Waits until a node's log contains `what`.
+    pub async fn wait_for_log(&self, node: usize, what: &str) {
+        eventually("the log says why", TIMEOUT, || async {
             let log = self.log(node);
             if log.contains(what) { Ok(()) } else { Err(format!("`{what}` is not in\n{log}")) }
         })
         .await;
     }
 
-    /// No node has said that it cannot go on, or that something is not as it should be.
-    pub fn assert_no_complaint(&self) {
+    /// Asserts that no node has logged an error or a panic.
+    pub fn assert_no_errors_logged(&self) {
         for node in 0..self.len() {
             let log = self.log(node);
-            let complaints: Vec<&str> = log.lines().filter(|line| line.contains("ERROR") || line.contains("panicked")).collect();
-            assert!(complaints.is_empty(), "node {node} says: {complaints:#?}");
+            let errors: Vec<&str> = log.lines().filter(|line| line.contains("ERROR") || line.contains("panicked")).collect();
+            assert!(errors.is_empty(), "node {node} says: {errors:#?}");
         }
     }
 }
@@ -315,27 +314,32 @@ fn spawn(section: &Map<String, Value>, log: &Path) -> Child {
     let log: File = OpenOptions::new().create(true).append(true).open(log).expect("a log");
     let section = serde_json::to_string(section).expect("it is JSON");
     let mut command = Command::new(std::env::current_exe().expect("a program"));
-    // In a process group of its own: when the test dies, the kernel wakes what is frozen in it, so that it can end.
+    // Use a separate process group: if the test dies, the kernel resumes a frozen node in the orphaned group, so that it can exit.
     command.env_clear().env(SECTION, section).process_group(0);
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).spawn().expect("this program starts")
 }
 
-async fn until(nodes: &[SocketAddr], password: Option<&str>, what: &str, fits: impl Fn(&[Option<Status>]) -> bool) -> Vec<Option<Status>> {
+async fn until(
+    nodes: &[SocketAddr],
+    password: Option<&str>,
+    what: &str,
+    condition: impl Fn(&[Option<Status>]) -> bool,
+) -> Vec<Option<Status>> {
     let clients: Vec<_> = nodes.iter().map(|&node| (RemoteCluster::new(&client_config(&[node], password)), node)).collect();
-    eventually(what, PATIENCE, || async {
-        let asked = clients.iter().map(|(client, address)| status(client, *address));
-        let statuses = futures::future::join_all(asked).await;
-        if fits(&statuses) { Ok(statuses) } else { Err(format!("{statuses:#?}")) }
+    eventually(what, TIMEOUT, || async {
+        let requests = clients.iter().map(|(client, address)| status(client, *address));
+        let statuses = futures::future::join_all(requests).await;
+        if condition(&statuses) { Ok(statuses) } else { Err(format!("{statuses:#?}")) }
     })
     .await
 }
 
-/// Waits until every one of these nodes, which have no password, is a voter and hears of a leader.
+/// Waits until all of these nodes, which have no password, are voters and have quorum.
 pub async fn serve(nodes: &[SocketAddr]) {
-    until(nodes, None, "every node takes part", |statuses| statuses.iter().all(|status| takes_part(status, nodes.len()))).await;
+    until(nodes, None, "every node takes part", |statuses| statuses.iter().all(|status| participates(status, nodes.len()))).await;
 }
 
-/// What a client of these nodes needs.
+/// Builds the configuration for a client of these nodes.
 pub fn client_config(nodes: &[SocketAddr], password: Option<&str>) -> Config {
     let nodes: Vec<String> = nodes.iter().map(SocketAddr::to_string).collect();
     let section = json!({"partner_addrs": nodes, "password": password});
@@ -350,15 +354,15 @@ async fn status(client: &RemoteCluster, address: SocketAddr) -> Option<Status> {
     }
 }
 
-/// Whether the node is one of as many voters, and hears of a leader.
-pub fn takes_part(status: &Option<Status>, voters: usize) -> bool {
+/// Whether the node has quorum in a stable cluster of `voters` voters.
+pub fn participates(status: &Option<Status>, voters: usize) -> bool {
     status.as_ref().is_some_and(|status| {
         let all_vote = status.peers.iter().all(|peer| peer.voter && !peer.absent);
         status.has_quorum && !status.changing && all_vote && status.peers.len() + 1 == voters
     })
 }
 
-/// Long enough for anything that works.
+/// A deadline that only a failing test reaches.
 pub fn soon() -> Deadline {
-    Deadline::after(PATIENCE)
+    Deadline::after(TIMEOUT)
 }

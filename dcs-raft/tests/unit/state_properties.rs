@@ -1,11 +1,11 @@
-//! What holds after any sequence of entries.
+//! Property tests for the invariants that hold after any sequence of entries.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
 
-/// What a test says about one entry. Handles are named by the entry that would have granted them, a little at random.
+/// One generated entry. Handle ids are small random indexes, so only some refer to an entry that granted a handle.
 #[derive(Clone, Debug)]
 struct Step {
     passed_ms: i64,
@@ -77,7 +77,7 @@ fn step() -> impl Strategy<Value = Step> {
     (passed, proposal, command()).prop_map(|(passed_ms, proposal, command)| Step { passed_ms, proposal, command })
 }
 
-/// The entries of a log. Its times may go back, as those of a leader that breaks its promise would.
+/// Generates a log. Its timestamps may decrease, as those of a faulty leader would.
 fn log() -> impl Strategy<Value = Vec<Record>> {
     vec(step(), 0..60).prop_map(|steps| {
         let mut time_ms = 0_u64;
@@ -94,42 +94,42 @@ fn founded() -> State {
     State::founded(&Foundation { cluster: ClusterId(1), members: vec![member] })
 }
 
-/// Applies the records behind what is in `state`.
+/// Applies the records that `state` has not applied yet.
 fn run(state: &mut State, log: &[Record]) -> Vec<Applied> {
     (1..).zip(log).skip(usize::try_from(state.applied()).unwrap()).map(|(index, record)| state.apply(index, record)).collect()
 }
 
 proptest! {
     #[test]
-    fn the_same_log_leads_to_the_same_bytes(log in log()) {
+    fn same_log_produces_identical_snapshots(log in log()) {
         let (mut one, mut other) = (founded(), founded());
         prop_assert_eq!(run(&mut one, &log), run(&mut other, &log));
         prop_assert_eq!(one.encode(), other.encode());
     }
 
     #[test]
-    fn a_snapshot_anywhere_makes_no_difference(log in log(), at in any::<prop::sample::Index>()) {
+    fn snapshot_at_any_index_preserves_the_outcome(log in log(), at in any::<prop::sample::Index>()) {
         let at = at.index(log.len() + 1);
         let mut straight = founded();
-        let answers = run(&mut straight, &log);
+        let results = run(&mut straight, &log);
         let mut before = founded();
         run(&mut before, &log[..at]);
         let mut after = State::decode(&before.encode()).unwrap();
         prop_assert_eq!(&after, &before);
-        prop_assert_eq!(run(&mut after, &log), &answers[at..]);
+        prop_assert_eq!(run(&mut after, &log), &results[at..]);
         prop_assert_eq!(after.encode(), straight.encode());
         prop_assert_eq!(after, straight);
     }
 
     #[test]
-    fn no_key_outlives_its_handle_and_no_handle_its_time(log in log()) {
+    fn keys_and_handles_expire_exactly_when_due(log in log()) {
         let mut state = founded();
         for (index, record) in (1..).zip(&log) {
             let mut granted = state.handles.clone();
             state.apply(index, record);
             prop_assert!(state.keys.values().filter_map(|stored| stored.handle).all(|handle| state.handles.contains_key(&handle)));
             prop_assert!(state.due_ms().is_none_or(|due| due > state.clock_ms()));
-            // Whoever was not due and not revoked is still there.
+            // Every handle that was neither due nor revoked still exists.
             granted.retain(|_, life| life.expires_at_ms > state.clock_ms());
             let revokes = matches!(&record.command, Command::Transaction(transaction)
                 if transaction.then.iter().chain(&transaction.otherwise).any(|operation| matches!(operation, Operation::Revoke { .. })));
@@ -138,7 +138,7 @@ proptest! {
     }
 
     #[test]
-    fn the_log_clock_never_goes_back(log in log()) {
+    fn log_clock_is_monotonic(log in log()) {
         let mut state = founded();
         let mut latest = 0;
         for (index, record) in (1..).zip(&log) {
@@ -149,7 +149,7 @@ proptest! {
     }
 
     #[test]
-    fn the_changes_tell_everything_that_changed(log in log()) {
+    fn every_changed_key_is_reported(log in log()) {
         let mut state = founded();
         for (index, record) in (1..).zip(&log) {
             let before = state.keys.clone();
@@ -171,20 +171,20 @@ proptest! {
     }
 
     #[test]
-    fn a_repeated_proposal_changes_nothing_and_is_answered_the_same(log in log(), again in any::<prop::sample::Index>()) {
+    fn duplicate_proposal_returns_same_reply_without_changes(log in log(), again in any::<prop::sample::Index>()) {
         let mut state = founded();
-        let answers = run(&mut state, &log);
+        let results = run(&mut state, &log);
         let Some(last) = log.last() else { return Ok(()) };
         let again = again.index(log.len());
         let Some(proposal) = log[again].proposal else { return Ok(()) };
-        // The first entry that had this proposal, if it was applied and is remembered.
+        // The first entry that carried this proposal.
         let first = log.iter().position(|record| record.proposal == Some(proposal)).unwrap();
         let (before, remembered) = (state.clone(), state.recall(proposal));
         let record = Record { time_ms: last.time_ms, ..log[again].clone() };
         let applied = state.apply(before.applied() + 1, &record);
         if let Some(reply) = remembered {
             prop_assert_eq!(Some(&reply), applied.reply.as_ref());
-            let same = answers.iter().zip(&log).any(|(answer, record)| record.proposal == Some(proposal) && answer.reply.as_ref() == Some(&reply));
+            let same = results.iter().zip(&log).any(|(result, record)| record.proposal == Some(proposal) && result.reply.as_ref() == Some(&reply));
             prop_assert!(same, "it is the answer that was given");
             prop_assert!(first < usize::try_from(reply.index).unwrap());
             prop_assert_eq!(applied.changes, []);
@@ -193,7 +193,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_is_refused_or_read_and_never_a_panic(mut bytes in vec(any::<u8>(), 0..400)) {
+    fn random_snapshot_bytes_never_cause_a_panic(mut bytes in vec(any::<u8>(), 0..400)) {
         if let Some(version) = bytes.first_mut() {
             *version = 1;
         }
@@ -204,7 +204,7 @@ proptest! {
     }
 
     #[test]
-    fn a_flipped_bit_is_refused_or_read_and_never_a_panic(log in log(), place in any::<prop::sample::Index>(), bit in 0..8_u32) {
+    fn snapshot_bit_flip_never_causes_a_panic(log in log(), place in any::<prop::sample::Index>(), bit in 0..8_u32) {
         let mut state = founded();
         run(&mut state, &log);
         let mut bytes = state.encode();

@@ -1,13 +1,13 @@
-//! Power failures at any moment.
+//! Tests for power failures at arbitrary points.
 
 use super::*;
 
-/// What a node may find after a power failure: everything that was acknowledged, and at most the batch under way.
-fn assert_recovers(disk: &SimDisk, history: &mut History, under_way: Option<&Batch>, context: &str) -> RedbStorage {
+/// Restores power and asserts that the storage holds every acknowledged batch, plus at most the batch in flight.
+fn assert_recovers(disk: &SimDisk, history: &mut History, in_flight: Option<&Batch>, context: &str) -> RedbStorage {
     disk.restore_power();
     let (storage, found) = open(disk).unwrap_or_else(|error| panic!("{context}: {error}"));
     if found != history.remembered() {
-        if let Some(batch) = under_way {
+        if let Some(batch) = in_flight {
             history.acknowledge(batch);
         }
         assert!(found == history.remembered(), "{context}: neither with nor without the batch under way");
@@ -16,24 +16,24 @@ fn assert_recovers(disk: &SimDisk, history: &mut History, under_way: Option<&Bat
 }
 
 #[test]
-fn a_power_failure_at_any_moment_leaves_what_was_acknowledged_and_at_most_the_batch_under_way() {
+fn power_failure_loses_at_most_the_unacknowledged_batch() {
     let mut with = 0;
     let mut without = 0;
     for seed in 0..600 {
         let disk = SimDisk::new(seed);
         let mut history = History::new(seed);
-        let mut chance = fastrand::Rng::with_seed(seed);
-        // The first power failure may hit the making of the file.
-        disk.cut_power_after(chance.u64(1..150));
+        let mut rng = fastrand::Rng::with_seed(seed);
+        // The first power failure may interrupt the creation of the file.
+        disk.cut_power_after(rng.u64(1..150));
         let mut storage = open(&disk).ok().map(|(storage, _)| storage);
         for life in 0..4 {
             let context = format!("seed {seed}, life {life}");
-            let mut under_way = None;
+            let mut in_flight = None;
             if let Some(mut open) = storage {
                 loop {
                     let batch = history.next();
                     if open.write(&batch).is_err() {
-                        under_way = Some(batch);
+                        in_flight = Some(batch);
                         break;
                     }
                     history.acknowledge(&batch);
@@ -41,14 +41,14 @@ fn a_power_failure_at_any_moment_leaves_what_was_acknowledged_and_at_most_the_ba
             }
             assert!(disk.is_dark(), "{context}");
             let before = history.remembered();
-            let recovered = assert_recovers(&disk, &mut history, under_way.as_ref(), &context);
+            let recovered = assert_recovers(&disk, &mut history, in_flight.as_ref(), &context);
             if history.remembered() == before {
                 without += 1;
             } else {
                 with += 1;
             }
-            disk.cut_power_after(chance.u64(1..150));
-            // The next one may hit the recovery itself.
+            disk.cut_power_after(rng.u64(1..150));
+            // The next power failure may interrupt the recovery itself.
             drop(recovered);
             storage = open(&disk).ok().map(|(storage, _)| storage);
         }
@@ -57,26 +57,26 @@ fn a_power_failure_at_any_moment_leaves_what_was_acknowledged_and_at_most_the_ba
 }
 
 #[test]
-fn what_was_seen_after_a_power_failure_is_not_lost_in_the_next_one() {
+fn recovered_state_survives_a_second_power_failure() {
     for seed in 0..300 {
         let disk = SimDisk::new(seed);
         let mut history = History::new(seed);
         let (mut storage, _) = open(&disk).unwrap();
-        let mut under_way = history.next();
+        let mut in_flight = history.next();
         disk.cut_power_after(seed % 40 + 1);
-        while storage.write(&under_way).is_ok() {
-            history.acknowledge(&under_way);
-            under_way = history.next();
+        while storage.write(&in_flight).is_ok() {
+            history.acknowledge(&in_flight);
+            in_flight = history.next();
         }
-        drop(assert_recovers(&disk, &mut history, Some(&under_way), &format!("seed {seed}")));
-        // Closing it did something, of which the power failure may leave anything.
+        drop(assert_recovers(&disk, &mut history, Some(&in_flight), &format!("seed {seed}")));
+        // Closing the database wrote to the file, and the power failure may keep any part of those writes.
         disk.cut_power();
         assert_recovers(&disk, &mut history, None, &format!("seed {seed}, again"));
     }
 }
 
 #[test]
-fn a_founded_node_stays_founded() {
+fn acknowledged_foundation_survives_power_failure() {
     for seed in 0..100 {
         let disk = SimDisk::new(seed);
         let (mut storage, _) = open(&disk).unwrap();
@@ -89,21 +89,21 @@ fn a_founded_node_stays_founded() {
 }
 
 #[test]
-fn a_power_failure_after_failed_operations_leaves_what_was_acknowledged() {
+fn acknowledged_batches_survive_io_errors_and_power_failure() {
     let mut between_tries = 0;
     for seed in 0..600 {
         let disk = SimDisk::new(seed);
         let mut history = History::new(seed);
-        let mut chance = fastrand::Rng::with_seed(seed);
+        let mut rng = fastrand::Rng::with_seed(seed);
         let (mut storage, _) = open(&disk).unwrap();
-        disk.cut_power_after(chance.u64(1..150));
-        let under_way = 'life: loop {
+        disk.cut_power_after(rng.u64(1..150));
+        let in_flight = 'life: loop {
             let batch = history.next();
             let mut tries = 0;
             loop {
-                match chance.u8(0..6) {
-                    0 => disk.fail_syncs(chance.u64(1..3)),
-                    1 | 2 => disk.fail_after(chance.u64(0..20)),
+                match rng.u8(0..6) {
+                    0 => disk.fail_syncs(rng.u64(1..3)),
+                    1 | 2 => disk.fail_after(rng.u64(0..20)),
                     _ => (),
                 }
                 if storage.write(&batch).is_ok() {
@@ -118,7 +118,7 @@ fn a_power_failure_after_failed_operations_leaves_what_was_acknowledged() {
             history.acknowledge(&batch);
         };
         drop(storage);
-        assert_recovers(&disk, &mut history, Some(&under_way), &format!("seed {seed}"));
+        assert_recovers(&disk, &mut history, Some(&in_flight), &format!("seed {seed}"));
     }
     assert!(between_tries > 20, "{between_tries}");
 }

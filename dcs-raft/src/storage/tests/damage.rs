@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::*;
 
-/// What becomes of a damaged file.
+/// Counts the damaged files that opened intact and those that were rejected.
 #[derive(Debug, Default)]
 struct Tally {
     whole: usize,
@@ -28,7 +28,7 @@ impl Tally {
     }
 }
 
-/// A file with some hundred batches in it, as it is while the node runs, and as it is after the node stopped.
+/// Writes at least 400 batches. Returns the file's contents while open and after closing, and the expected state.
 fn files() -> ([Vec<u8>; 2], Remembered) {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
@@ -47,15 +47,15 @@ fn files() -> ([Vec<u8>; 2], Remembered) {
     ([running, stopped], Remembered { foundation: Some(foundation()), ..history.remembered() })
 }
 
-/// Where something can be lost: sectors that hold anything.
+/// The sectors that contain a nonzero byte, and can therefore lose data.
 fn used_sectors(content: &[u8]) -> Vec<usize> {
     (0..content.len().div_ceil(512)).filter(|sector| content[sector * 512..].iter().take(512).any(|byte| *byte != 0)).collect()
 }
 
 #[test]
-fn a_flipped_bit_never_loses_what_was_acknowledged() {
+fn bit_flip_never_causes_silent_data_loss() {
     let (files, expected) = files();
-    let mut chance = fastrand::Rng::with_seed(3);
+    let mut rng = fastrand::Rng::with_seed(3);
     let mut tally = Tally::default();
     for (number, file) in files.iter().enumerate() {
         let flip = |byte: usize, bit: u8, tally: &mut Tally| {
@@ -63,29 +63,29 @@ fn a_flipped_bit_never_loses_what_was_acknowledged() {
             content[byte] ^= 1 << bit;
             tally.try_open(&format!("file {number}, byte {byte}, bit {bit}"), &content, &expected);
         };
-        // Format, seals, and the header of the database with its two commits: every byte.
+        // Every byte of the format header, the seals, and the database header with its two commit slots.
         for byte in (0..32).chain(4096..4112).chain(8192..8208).chain(12288..12288 + 320) {
-            flip(byte, chance.u8(0..8), &mut tally);
+            flip(byte, rng.u8(0..8), &mut tally);
         }
-        // The byte that says which commit is the newest: every bit.
+        // Every bit of the byte that selects the newest commit.
         for bit in 0..8 {
             flip(12288 + 9, bit, &mut tally);
         }
-        // The head of every page, and somewhere in every sector that is in use.
+        // The first bytes of every page, and a random byte of every used sector.
         for sector in used_sectors(file) {
             if sector % 8 == 0 {
                 for byte in 0..8 {
-                    flip(sector * 512 + byte, chance.u8(0..8), &mut tally);
+                    flip(sector * 512 + byte, rng.u8(0..8), &mut tally);
                 }
             }
-            flip(sector * 512 + chance.usize(0..512), chance.u8(0..8), &mut tally);
+            flip(sector * 512 + rng.usize(0..512), rng.u8(0..8), &mut tally);
         }
     }
     assert!(tally.whole > 0 && tally.refused > 0, "{tally:?}");
 }
 
 #[test]
-fn a_zeroed_sector_or_page_never_loses_what_was_acknowledged() {
+fn zeroed_sector_never_causes_silent_data_loss() {
     let (files, expected) = files();
     let mut tally = Tally::default();
     for (number, file) in files.iter().enumerate() {
@@ -103,12 +103,12 @@ fn a_zeroed_sector_or_page_never_loses_what_was_acknowledged() {
 }
 
 #[test]
-fn a_truncated_or_padded_file_never_loses_what_was_acknowledged() {
+fn truncation_or_padding_never_causes_silent_data_loss() {
     let (files, expected) = files();
-    let mut chance = fastrand::Rng::with_seed(4);
+    let mut rng = fastrand::Rng::with_seed(4);
     let mut tally = Tally::default();
     for (number, file) in files.iter().enumerate() {
-        let random = (0..100).map(|_| chance.usize(0..file.len()));
+        let random = (0..100).map(|_| rng.usize(0..file.len()));
         let edges = [0, 1, 24, 4095, 4096, 8192, 12287, 12288, 12289, 12608, 16384, file.len() - 1, file.len() + 1, file.len() + 4096];
         let pages = (0..file.len()).step_by(4096);
         for length in random.chain(edges).chain(pages) {
@@ -121,24 +121,24 @@ fn a_truncated_or_padded_file_never_loses_what_was_acknowledged() {
 }
 
 #[test]
-fn several_damages_at_once_never_lose_what_was_acknowledged() {
+fn combined_damage_never_causes_silent_data_loss() {
     let (files, expected) = files();
-    let mut chance = fastrand::Rng::with_seed(5);
+    let mut rng = fastrand::Rng::with_seed(5);
     let mut tally = Tally::default();
     for (number, file) in files.iter().enumerate() {
         let used = used_sectors(file);
         for _ in 0..400 {
             let mut content = file.clone();
             let mut done = Vec::new();
-            for _ in 0..chance.usize(2..6) {
-                // The header of the database is where the worst can happen.
-                let sector = if chance.bool() { 24 } else { used[chance.usize(0..used.len())] };
-                if sector != 24 && chance.bool() {
+            for _ in 0..rng.usize(2..6) {
+                // Favor the database header, where damage is most dangerous.
+                let sector = if rng.bool() { 24 } else { used[rng.usize(0..used.len())] };
+                if sector != 24 && rng.bool() {
                     content[sector * 512..][..512].fill(0);
                     done.push((sector, None));
                 } else {
-                    let byte = sector * 512 + chance.usize(0..if sector == 24 { 320 } else { 512 });
-                    content[byte] ^= 1 << chance.u8(0..8);
+                    let byte = sector * 512 + rng.usize(0..if sector == 24 { 320 } else { 512 });
+                    content[byte] ^= 1 << rng.u8(0..8);
                     done.push((sector, Some(byte)));
                 }
             }

@@ -8,7 +8,7 @@ use crate::storage::container::Container;
 use crate::storage::medium::{Directory, FILE_NAME, Medium};
 
 #[test]
-fn the_first_start_makes_a_node_and_later_ones_find_it() {
+fn first_open_creates_storage_and_reopen_restores_it() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("below").join("it");
     let (storage, first) = RedbStorage::open(&path).unwrap();
@@ -35,7 +35,7 @@ fn the_first_start_makes_a_node_and_later_ones_find_it() {
 }
 
 #[test]
-fn what_a_cut_short_first_start_left_is_removed() {
+fn open_removes_leftover_temporary_files() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join(format!("{FILE_NAME}.0123.new")), "half of").unwrap();
     drop(RedbStorage::open(directory.path()).unwrap());
@@ -44,7 +44,7 @@ fn what_a_cut_short_first_start_left_is_removed() {
 }
 
 #[test]
-fn two_first_starts_at_once_make_one_node() {
+fn concurrent_first_opens_create_one_storage() {
     let directory = tempfile::tempdir().unwrap();
     let barrier = std::sync::Barrier::new(2);
     std::thread::scope(|scope| {
@@ -53,7 +53,7 @@ fn two_first_starts_at_once_make_one_node() {
             RedbStorage::open(directory.path())
         };
         let (one, two) = (scope.spawn(start), scope.spawn(start));
-        // Both results live until here: the one that opened the storage still has it.
+        // Keep both results alive, so that the successful thread's storage still holds the lock.
         let results = [one.join().unwrap(), two.join().unwrap()];
         assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 1, "{results:?}");
         assert!(results.iter().any(|result| matches!(result, Err(OpenError::InUse { .. }))), "{results:?}");
@@ -61,7 +61,7 @@ fn two_first_starts_at_once_make_one_node() {
 }
 
 #[test]
-fn a_second_process_is_told_which_file_is_in_use() {
+fn in_use_error_names_the_file() {
     let directory = tempfile::tempdir().unwrap();
     let (_storage, _) = RedbStorage::open(directory.path()).unwrap();
     let error = RedbStorage::open(directory.path()).unwrap_err();
@@ -70,7 +70,7 @@ fn a_second_process_is_told_which_file_is_in_use() {
 }
 
 #[test]
-fn a_file_that_is_locked_without_being_opened_is_in_use_as_well() {
+fn container_lock_alone_blocks_opening() {
     let directory = tempfile::tempdir().unwrap();
     let (storage, _) = RedbStorage::open(directory.path()).unwrap();
     let container = Container::new(Directory::new(directory.path()).open().unwrap().unwrap());
@@ -84,7 +84,7 @@ fn a_file_that_is_locked_without_being_opened_is_in_use_as_well() {
 }
 
 #[test]
-fn a_cluster_is_founded_once() {
+fn storage_rejects_a_different_second_foundation() {
     let disk = SimDisk::new(0);
     let (mut storage, _) = open(&disk).unwrap();
     storage.found(&foundation()).unwrap();
@@ -96,7 +96,7 @@ fn a_cluster_is_founded_once() {
 }
 
 #[test]
-fn a_batch_that_could_not_be_opened_again_is_refused_and_changes_nothing() {
+fn invalid_batch_is_rejected_without_writing() {
     let disk = SimDisk::new(0);
     let (mut storage, _) = open(&disk).unwrap();
     let good = Batch { hard_state: hard_state(3, 7, 1), entries: vec![entry(1, 3, 10), entry(2, 3, 10)], ..Batch::default() };
@@ -112,7 +112,7 @@ fn a_batch_that_could_not_be_opened_again_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn both_storages_remember_the_same_and_writing_twice_is_writing_once() {
+fn redb_matches_memory_storage_despite_repeated_batches() {
     for seed in 0..20 {
         let disk = SimDisk::new(seed);
         let (mut storage, _) = open(&disk).unwrap();
@@ -121,11 +121,11 @@ fn both_storages_remember_the_same_and_writing_twice_is_writing_once() {
             let batch = history.next();
             storage.write(&batch).unwrap();
             history.acknowledge(&batch);
-            if history.chance.u8(0..10) == 0 {
+            if history.rng.u8(0..10) == 0 {
                 storage.write(&batch).unwrap();
                 history.acknowledge(&batch);
             }
-            if history.chance.u8(0..40) == 0 {
+            if history.rng.u8(0..40) == 0 {
                 drop(storage);
                 let found;
                 (storage, found) = open(&disk).unwrap();

@@ -1,4 +1,4 @@
-//! Files of every released format version.
+//! Compatibility tests with a fixture for every released format version.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ fn fixture(version: u32) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/storage-version-{version}.db"))
 }
 
-/// What is in the fixture of version 1.
+/// The batches that produced the version 1 fixture, and the expected state.
 fn content_of_version_1() -> (Vec<Batch>, Remembered) {
     let snapshot = SnapshotData {
         index: 2,
@@ -32,7 +32,7 @@ fn content_of_version_1() -> (Vec<Batch>, Remembered) {
 }
 
 #[test]
-fn a_file_of_version_1_is_opened_with_what_is_in_it() {
+fn version_1_fixture_opens_with_expected_contents() {
     let disk = SimDisk::new(0);
     disk.set_content(&unpack(&std::fs::read(fixture(1)).unwrap()));
     let (mut storage, found) = open(&disk).unwrap();
@@ -40,10 +40,10 @@ fn a_file_of_version_1_is_opened_with_what_is_in_it() {
     storage.write(&Batch { entries: vec![entry(6, 3, 10)], ..Batch::default() }).unwrap();
 }
 
-/// Writes the fixture. Only for a new version of the format: the files of earlier versions must stay as they are.
+/// Writes the fixture. Run it only for a new format version: the fixtures of earlier versions must not change.
 #[test]
 #[ignore = "writes a file of the repository"]
-fn make_the_fixture_of_this_version() {
+fn write_fixture_for_current_format_version() {
     let disk = SimDisk::new(0);
     let (mut storage, _) = open(&disk).unwrap();
     storage.found(&foundation()).unwrap();
@@ -55,7 +55,7 @@ fn make_the_fixture_of_this_version() {
 }
 
 #[test]
-fn a_newer_version_is_refused_and_both_versions_are_named() {
+fn newer_format_error_names_both_versions() {
     let disk = SimDisk::new(0);
     drop(open(&disk).unwrap());
     let mut content = disk.content().unwrap();
@@ -70,7 +70,7 @@ fn a_newer_version_is_refused_and_both_versions_are_named() {
 }
 
 #[test]
-fn another_file_under_this_name_is_left_alone() {
+fn foreign_file_is_rejected_and_left_unchanged() {
     let disk = SimDisk::new(0);
     for content in [Vec::new(), b"something else".to_vec(), b"something else".repeat(10_000)] {
         disk.set_content(&content);
@@ -81,7 +81,7 @@ fn another_file_under_this_name_is_left_alone() {
     }
 }
 
-/// A file is mostly zeros: in the repository it is a list of the pages that hold something, each behind its number.
+/// Packs a mostly zero file for the repository: its length, then each nonzero 512-byte page prefixed with its number.
 fn pack(content: &[u8]) -> Vec<u8> {
     let mut packed = (content.len() as u64).to_be_bytes().to_vec();
     for (number, page) in content.chunks(512).enumerate() {

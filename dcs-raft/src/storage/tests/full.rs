@@ -7,7 +7,7 @@ fn large(index: u64) -> Batch {
 }
 
 #[test]
-fn a_batch_that_found_no_room_is_written_once_there_is_room() {
+fn write_succeeds_after_disk_space_is_freed() {
     let disk = SimDisk::new(0);
     let (mut storage, _) = open(&disk).unwrap();
     disk.set_capacity(Some(600));
@@ -28,7 +28,7 @@ fn a_batch_that_found_no_room_is_written_once_there_is_room() {
 }
 
 #[test]
-fn a_full_disk_loses_nothing_when_the_node_stops_there() {
+fn stop_on_full_disk_keeps_acknowledged_entries() {
     for seed in 0..40 {
         let disk = SimDisk::new(seed);
         let (mut storage, _) = open(&disk).unwrap();
@@ -49,7 +49,7 @@ fn a_full_disk_loses_nothing_when_the_node_stops_there() {
 }
 
 #[test]
-fn a_storage_that_cannot_be_written_anew_leaves_no_files_behind() {
+fn failed_file_creation_leaves_no_temporary_files() {
     let disk = SimDisk::new(0);
     disk.set_capacity(Some(5));
     for _ in 0..3 {
@@ -72,14 +72,14 @@ fn a_storage_that_cannot_be_written_anew_leaves_no_files_behind() {
 }
 
 #[test]
-fn what_is_acknowledged_after_a_failed_sync_survives_a_power_failure() {
+fn write_retried_after_failed_sync_is_durable() {
     for seed in 0..100 {
         let disk = SimDisk::new(seed);
         let mut history = History::new(seed);
         let (mut storage, _) = open(&disk).unwrap();
         for round in 0..10 {
             let batch = history.next();
-            disk.fail_syncs(history.chance.u64(0..4));
+            disk.fail_syncs(history.rng.u64(0..4));
             let mut tries = 0;
             while storage.write(&batch).is_err() {
                 tries += 1;
@@ -96,7 +96,7 @@ fn what_is_acknowledged_after_a_failed_sync_survives_a_power_failure() {
 }
 
 #[test]
-fn the_file_of_a_node_that_writes_for_ever_does_not_grow() {
+fn file_size_stays_bounded_under_continuous_writes() {
     const ENTRIES: u64 = 100_000;
     const KEPT: u64 = 1_000;
     let disk = SimDisk::new(0);
@@ -113,6 +113,6 @@ fn the_file_of_a_node_that_writes_for_ever_does_not_grow() {
             largest = largest.max(disk.content().unwrap().len());
         }
     }
-    // A thousand entries of 120 bytes and two snapshots are some 150 kB, of which two versions may be there.
+    // A thousand entries of 120 bytes and two snapshots take about 150 kB, and the file may hold two versions of them.
     assert!(largest < 1 << 20, "the file grew to {largest} bytes");
 }

@@ -9,40 +9,40 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::net::TcpStream;
 
-use super::{Introduction, Place, Shared};
+use super::{Introduction, Registration, Shared};
 use crate::identity::NodeId;
 use crate::message::{Hello, Request, Response, Welcome};
 use crate::transport::error::TransportError;
 use crate::transport::secure::{Reader, Writer};
 use crate::transport::socket;
 
-/// How long the other side may take to receive an answer.
-const SEND: Duration = Duration::from_secs(10);
-/// How many requests of one client are answered at once. The next ones wait in its connection.
-const AT_ONCE: usize = 64;
+/// The timeout for writing one response.
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum concurrent requests per client. Further requests stay unread in the socket.
+const MAX_CONCURRENT_REQUESTS: usize = 64;
 
-/// Who the other side turned out to be.
-enum Guest {
+/// The kind of caller, as its `Hello` identifies it.
+enum Caller {
     Peer(NodeId),
     Client,
 }
 
 /// Serves a connection until it ends.
-pub(crate) async fn connection(tcp: TcpStream, from: SocketAddr, mut place: Place, shared: Arc<Shared>) {
+pub(crate) async fn connection(tcp: TcpStream, from: SocketAddr, mut registration: Registration, shared: Arc<Shared>) {
     let deadline = Deadline::after(shared.limits.handshake);
-    let ended = match admit(tcp, from, &mut place, &shared, deadline).await {
-        Ok(Some((Guest::Peer(node), mut reader, _writer))) => receive(node, &mut reader, &shared).await,
-        Ok(Some((Guest::Client, mut reader, mut writer))) => answer(&mut reader, &mut writer, &shared).await,
+    let ended = match admit(tcp, from, &mut registration, &shared, deadline).await {
+        Ok(Some((Caller::Peer(node), mut reader, _writer))) => receive(node, &mut reader, &shared).await,
+        Ok(Some((Caller::Client, mut reader, mut writer))) => serve_client(&mut reader, &mut writer, &shared).await,
         Ok(None) => return,
         // A port probe is not an error.
         Err(error @ (TransportError::Closed | TransportError::Broken(_))) => error,
-        Err(error) => return shared.complain(from, &error),
+        Err(error) => return shared.log_error(from, &error),
     };
     match ended {
         TransportError::Closed | TransportError::Broken(_) | TransportError::Deadline(_) => {
             tracing::debug!(%from, "a Raft connection closed: {}", ended.chain());
         }
-        error => shared.complain(from, &error),
+        error => shared.log_error(from, &error),
     }
 }
 
@@ -50,36 +50,36 @@ pub(crate) async fn connection(tcp: TcpStream, from: SocketAddr, mut place: Plac
 async fn admit(
     tcp: TcpStream,
     from: SocketAddr,
-    place: &mut Place,
+    registration: &mut Registration,
     shared: &Shared,
     deadline: Deadline,
-) -> Result<Option<(Guest, Reader, Writer)>, TransportError> {
+) -> Result<Option<(Caller, Reader, Writer)>, TransportError> {
     socket::prepare(&tcp).map_err(TransportError::Broken)?;
     let (mut reader, mut writer) = shared.security.accept(tcp, deadline).await?.split();
     let hello = deadline.bound("wait for the peer's hello", reader.next()).await??;
-    let (guest, welcome) = match hello {
-        Hello::Client => (Guest::Client, Welcome::Accepted),
+    let (caller, welcome) = match hello {
+        Hello::Client => (Caller::Client, Welcome::Accepted),
         Hello::Peer { from, address, to, cluster } => {
             let introduction = Introduction { from, address, to, cluster };
             let welcome = deadline.bound("check the peer's membership", shared.accept.welcome(&introduction)).await?;
-            (Guest::Peer(from), welcome)
+            (Caller::Peer(from), welcome)
         }
     };
-    match (&guest, &welcome) {
-        (Guest::Client, _) => place.is_client(),
-        (Guest::Peer(node), Welcome::Accepted) => place.is_peer(*node),
-        (Guest::Peer(_), Welcome::Refused(_)) => {}
+    match (&caller, &welcome) {
+        (Caller::Client, _) => registration.mark_client(),
+        (Caller::Peer(node), Welcome::Accepted) => registration.mark_peer(*node),
+        (Caller::Peer(_), Welcome::Refused(_)) => {}
     }
     writer.send(&welcome, deadline).await?;
-    if let Welcome::Refused(why) = welcome {
-        shared.was_unwelcome(from, &why);
+    if let Welcome::Refused(reason) = welcome {
+        shared.log_rejection(from, &reason);
         return Ok(None);
     }
     reader.allow_large();
-    Ok(Some((guest, reader, writer)))
+    Ok(Some((caller, reader, writer)))
 }
 
-/// Passes on the frames of another node. Whether it is still there shows in the keep-alive of the connection.
+/// Passes a peer's frames to the handler. There is no read timeout: TCP keepalive detects a dead peer.
 async fn receive(node: NodeId, reader: &mut Reader, shared: &Shared) -> TransportError {
     loop {
         match reader.next().await {
@@ -89,17 +89,17 @@ async fn receive(node: NodeId, reader: &mut Reader, shared: &Shared) -> Transpor
     }
 }
 
-/// Answers the requests of a client, in the order in which the answers are ready.
-async fn answer(reader: &mut Reader, writer: &mut Writer, shared: &Shared) -> TransportError {
-    let mut answers = FuturesUnordered::new();
+/// Serves a client's requests, and sends the responses in order of completion.
+async fn serve_client(reader: &mut Reader, writer: &mut Writer, shared: &Shared) -> TransportError {
+    let mut responses = FuturesUnordered::new();
     loop {
         let done = tokio::select! {
-            // A client that does not take its answers is not read on for more of them.
+            // Prefer sending, so that a client that does not read its responses cannot submit more requests.
             biased;
-            Some(done) = answers.next() => done,
-            request = reader.next::<(u64, Request)>(), if answers.len() < AT_ONCE => match request {
+            Some(done) = responses.next() => done,
+            request = reader.next::<(u64, Request)>(), if responses.len() < MAX_CONCURRENT_REQUESTS => match request {
                 Ok((number, request)) => {
-                    answers.push(async move { (number, shared.accept.answer(request).await) });
+                    responses.push(async move { (number, shared.accept.answer(request).await) });
                     continue;
                 }
                 Err(error) => return error,
@@ -112,10 +112,10 @@ async fn answer(reader: &mut Reader, writer: &mut Writer, shared: &Shared) -> Tr
 }
 
 async fn send(writer: &mut Writer, done: &(u64, Response)) -> Result<(), TransportError> {
-    match writer.send(done, Deadline::after(SEND)).await {
+    match writer.send(done, Deadline::after(SEND_TIMEOUT)).await {
         Err(error @ TransportError::TooLarge { .. }) => {
             let instead = (done.0, Response::Refused(format!("the response is too large: {error}")));
-            writer.send(&instead, Deadline::after(SEND)).await
+            writer.send(&instead, Deadline::after(SEND_TIMEOUT)).await
         }
         sent => sent,
     }

@@ -1,4 +1,4 @@
-//! Certificates as files.
+//! Generates certificate files for the tests.
 
 use std::path::{Path, PathBuf};
 
@@ -6,7 +6,7 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
 use super::super::TlsFiles;
 
-/// Signs certificates, and keeps them in a directory of its own.
+/// A test CA that stores its certificates in a temporary directory.
 pub(super) struct Authority {
     directory: tempfile::TempDir,
     issuer: Issuer<'static, KeyPair>,
@@ -29,7 +29,7 @@ impl Authority {
         &self.ca
     }
 
-    /// A certificate for a host.
+    /// Issues a certificate for `host`.
     pub(super) fn signs(&self, host: &str) -> TlsFiles {
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new(vec![host.to_owned()]).unwrap();

@@ -1,10 +1,10 @@
-//! Connections between nodes.
+//! Tests for connections between nodes.
 
 use tokio::net::TcpListener;
 
 use super::*;
 
-/// Asks until there is a report of this kind.
+/// Polls until the links return the `wanted` report for node 2.
 async fn reported(links: &PeerLinks, wanted: LinkReport) {
     eventually(&format!("{wanted:?}"), || links.take_reports().contains(&(NodeId(2), wanted))).await;
 }
@@ -15,35 +15,35 @@ fn snapshot(index: u64) -> PeerFrame {
 }
 
 #[tokio::test]
-async fn a_thread_without_a_runtime_can_send() {
+async fn thread_without_runtime_can_send_frames() {
     let plain = plain().await;
-    let mut house = House::open(&plain).await;
+    let mut server = TestServer::open(&plain).await;
     let links = links(1, &plain);
-    let peers = BTreeMap::from([(NodeId(1), "127.0.0.1:1".to_owned()), (NodeId(2), house.address().to_string())]);
+    let peers = BTreeMap::from([(NodeId(1), "127.0.0.1:1".to_owned()), (NodeId(2), server.address().to_string())]);
     let links = std::thread::spawn(move || {
         links.set_peers(&peers);
         links.send(NodeId(2), raft(1));
         links.send(NodeId(3), raft(2));
         links
     });
-    // The thread cannot be waited for here, where the connection is made.
-    assert_eq!(house.next_frame().await, (NodeId(1), raft(1)));
+    // Receive before joining: `join` would block this runtime, which has to make the connection.
+    assert_eq!(server.next_frame().await, (NodeId(1), raft(1)));
     let links = links.join().unwrap();
     assert_eq!(links.status().into_keys().collect::<Vec<_>>(), [NodeId(2)], "a node has no link to itself");
 }
 
 #[tokio::test]
-async fn frames_arrive_in_their_order_the_large_ones_too() {
+async fn frames_and_snapshots_arrive_in_order() {
     let secured = security(Some("secret"), None).await;
-    let mut house = House::open(&secured).await;
-    let links = links_to(&house.address(), &secured);
+    let mut server = TestServer::open(&secured).await;
+    let links = links_to(&server.address(), &secured);
     let mut sent: Vec<_> = (1..100).map(raft).collect();
     sent.insert(50, snapshot(50));
     for frame in &sent {
         links.send(NodeId(2), frame.clone());
     }
     for frame in sent {
-        let (from, received) = house.next_frame().await;
+        let (from, received) = server.next_frame().await;
         assert_eq!(from, NodeId(1));
         assert!(received == frame, "another frame than was sent");
     }
@@ -51,12 +51,12 @@ async fn frames_arrive_in_their_order_the_large_ones_too() {
 }
 
 #[tokio::test]
-async fn sending_to_a_node_that_does_not_answer_loses_frames_and_never_waits() {
+async fn send_to_unresponsive_peer_drops_frames_without_blocking() {
     let plain = plain().await;
-    // It takes the connection, and that is all.
+    // This listener accepts the connection but never responds.
     let mute = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let links = links_to(&mute.local_addr().unwrap().into(), &plain);
-    let (_tcp, _) = in_time().bound("a connection", mute.accept()).await.unwrap().unwrap();
+    let (_tcp, _) = test_deadline().bound("a connection", mute.accept()).await.unwrap().unwrap();
     links.send(NodeId(2), snapshot(1));
     for index in 0..10_000 {
         links.send(NodeId(2), raft(index));
@@ -66,13 +66,13 @@ async fn sending_to_a_node_that_does_not_answer_loses_frames_and_never_waits() {
 }
 
 #[tokio::test]
-async fn a_node_that_does_not_read_delays_nobody_else() {
+async fn stalled_peer_does_not_delay_other_peers() {
     let plain = plain().await;
-    let mut reading = House::open(&plain).await;
-    let stuck = House::open(&plain).await;
+    let mut reading = TestServer::open(&plain).await;
+    let stuck = TestServer::open(&plain).await;
     let links = links(1, &plain);
     links.set_peers(&BTreeMap::from([(NodeId(2), stuck.address().to_string()), (NodeId(3), reading.address().to_string())]));
-    // Its door takes a thousand frames and waits then; the buffers of the system take some more.
+    // The stuck server's handler buffers 1000 frames and then blocks. The socket buffers hold some more.
     for index in 0..30 {
         links.send(NodeId(2), snapshot(index));
     }
@@ -84,43 +84,43 @@ async fn a_node_that_does_not_read_delays_nobody_else() {
 }
 
 #[tokio::test]
-async fn a_link_is_made_again_when_the_other_node_comes_back() {
+async fn link_reconnects_after_peer_restart() {
     let secured = security(Some("secret"), None).await;
-    let mut house = House::open(&secured).await;
-    let address = house.address();
+    let mut server = TestServer::open(&secured).await;
+    let address = server.address();
     let links = links_to(&address, &secured);
     links.send(NodeId(2), raft(1));
-    assert_eq!(house.next_frame().await, (NodeId(1), raft(1)));
+    assert_eq!(server.next_frame().await, (NodeId(1), raft(1)));
 
-    house.listener.stop().await;
+    server.listener.stop().await;
     eventually("the end of the connection", || !is_connected(&links)).await;
     reported(&links, LinkReport::FramesLost).await;
 
-    let mut house = House::open_with(&address.to_string(), &secured, Limits::default()).await;
+    let mut server = TestServer::open_with(&address.to_string(), &secured, Limits::default()).await;
     eventually("a new connection", || is_connected(&links)).await;
     links.send(NodeId(2), raft(2));
-    assert_eq!(house.next_frame().await, (NodeId(1), raft(2)));
+    assert_eq!(server.next_frame().await, (NodeId(1), raft(2)));
 }
 
 #[tokio::test]
-async fn a_node_that_is_not_welcome_logs_the_words_of_the_other_and_asks_again() {
+async fn rejected_link_logs_the_reason_and_retries() {
     let (logs, _guard) = Logs::capture();
     let plain = plain().await;
-    let house = House::open(&plain).await;
-    *lock(&house.door.refuse) = Some("this is another cluster");
-    let links = links_to(&house.address(), &plain);
+    let server = TestServer::open(&plain).await;
+    *lock(&server.handler.refuse) = Some("this is another cluster");
+    let links = links_to(&server.address(), &plain);
     logs.shows("cannot connect to a Raft peer: the peer refused: this is another cluster").await;
     logs.shows("rejected a Raft peer: this is another cluster").await;
     assert!(!is_connected(&links));
-    *lock(&house.door.refuse) = None;
+    *lock(&server.handler.refuse) = None;
     eventually("a welcome", || is_connected(&links)).await;
     assert_eq!(logs.count("the peer refused"), 1, "{}", logs.text());
 }
 
 #[tokio::test]
-async fn nodes_come_and_move_and_go() {
+async fn set_peers_adds_moves_and_removes_links() {
     let plain = plain().await;
-    let (mut here, mut there) = (House::open(&plain).await, House::open(&plain).await);
+    let (mut here, mut there) = (TestServer::open(&plain).await, TestServer::open(&plain).await);
     let links = links_to(&here.address(), &plain);
     links.send(NodeId(2), raft(1));
     assert_eq!(here.next_frame().await, (NodeId(1), raft(1)));
@@ -138,63 +138,63 @@ async fn nodes_come_and_move_and_go() {
     links.set_peers(&BTreeMap::new());
     assert_eq!(links.status(), BTreeMap::new());
     links.send(NodeId(2), raft(4));
-    eventually("the end of all connections", || [&here, &there].iter().all(|house| house.listener.peers() == 0)).await;
+    eventually("the end of all connections", || [&here, &there].iter().all(|server| server.listener.peers() == 0)).await;
 }
 
 #[tokio::test]
-async fn a_newer_connection_of_a_node_ends_its_older_one() {
+async fn new_peer_connection_closes_the_old_one() {
     let plain = plain().await;
-    let mut house = House::open(&plain).await;
-    let older = links_to(&house.address(), &plain);
+    let mut server = TestServer::open(&plain).await;
+    let older = links_to(&server.address(), &plain);
     eventually("the first connection", || is_connected(&older)).await;
-    let newer = links_to(&house.address(), &plain);
+    let newer = links_to(&server.address(), &plain);
     reported(&older, LinkReport::FramesLost).await;
     drop(older);
     eventually("the newer one to stay", || is_connected(&newer)).await;
     newer.send(NodeId(2), raft(1));
-    assert_eq!(house.next_frame().await, (NodeId(1), raft(1)));
+    assert_eq!(server.next_frame().await, (NodeId(1), raft(1)));
 }
 
 #[tokio::test]
-async fn the_status_says_when_a_node_was_last_heard_of() {
+async fn link_status_reports_last_contact() {
     let plain = plain().await;
-    let house = House::open(&plain).await;
+    let server = TestServer::open(&plain).await;
     // Bound but not listening, so that no other test takes the port.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let unused = socket.local_addr().unwrap();
     let links = links_to(&unused.into(), &plain);
     assert_eq!(links.status()[&NodeId(2)], LinkStatus { connected: false, last_contact: None });
-    // It cannot be reached, but it reaches this one.
+    // The peer is unreachable from here, but its frames arrive.
     links.heard(NodeId(2));
     let heard = links.status()[&NodeId(2)];
     assert!(!heard.connected && heard.last_contact.is_some(), "{heard:?}");
-    // The words of a welcome count as well, and a move does not make forget.
-    links.set_peers(&BTreeMap::from([(NodeId(2), house.address().to_string())]));
+    // An address change keeps the time of the last contact. A successful handshake also counts as contact.
+    links.set_peers(&BTreeMap::from([(NodeId(2), server.address().to_string())]));
     assert!(links.status()[&NodeId(2)].last_contact.is_some());
     eventually("a connection", || is_connected(&links)).await;
 }
 
 #[tokio::test]
-async fn ipv6_addresses_and_names_are_reached() {
+async fn links_connect_by_ipv6_address_and_host_name() {
     let plain = plain().await;
     for bind in ["localhost:0", "[::1]:0"] {
         if bind.starts_with('[') && TcpListener::bind(bind).await.is_err() {
             not_run::this_test("there is no IPv6 here");
             continue;
         }
-        let mut house = House::open_with(bind, &plain, Limits::default()).await;
+        let mut server = TestServer::open_with(bind, &plain, Limits::default()).await;
         let host = bind.rsplit_once(':').unwrap().0;
-        // Of a name with several addresses, one is listened on; all are tried.
-        let address = format!("{host}:{}", house.listener.local_address().port()).parse().unwrap();
+        // If the name has several addresses, the listener binds one and the link tries them all.
+        let address = format!("{host}:{}", server.listener.local_address().port()).parse().unwrap();
         let links = links_to(&address, &plain);
         links.send(NodeId(2), raft(1));
-        assert_eq!(house.next_frame().await, (NodeId(1), raft(1)));
+        assert_eq!(server.next_frame().await, (NodeId(1), raft(1)));
     }
 }
 
 #[tokio::test]
-async fn a_name_or_an_address_that_is_none_is_said_in_the_log() {
+async fn unresolvable_or_invalid_peer_address_is_logged() {
     let (logs, _guard) = Logs::capture();
     let plain = plain().await;
     let links = links(1, &plain);
@@ -204,18 +204,18 @@ async fn a_name_or_an_address_that_is_none_is_said_in_the_log() {
 }
 
 #[tokio::test]
-async fn a_port_that_is_in_use_is_an_error_that_names_it() {
+async fn port_in_use_error_names_the_address() {
     let plain = plain().await;
-    let house = House::open(&plain).await;
-    let door = Arc::clone(&house.door) as Arc<dyn Accept>;
-    let error = Listener::start(&house.address(), plain, door, Limits::default()).await.unwrap_err();
-    assert!(error.to_string().contains(&house.address().to_string()), "{error}");
+    let server = TestServer::open(&plain).await;
+    let handler = Arc::clone(&server.handler) as Arc<dyn Accept>;
+    let error = Listener::start(&server.address(), plain, handler, Limits::default()).await.unwrap_err();
+    assert!(error.to_string().contains(&server.address().to_string()), "{error}");
 }
 
 #[tokio::test]
 async fn only_a_disconnected_link_follows_a_reported_address() {
     let plain = plain().await;
-    let (mut listed, mut moved) = (House::open(&plain).await, House::open(&plain).await);
+    let (mut listed, mut moved) = (TestServer::open(&plain).await, TestServer::open(&plain).await);
     let members = BTreeMap::from([(NodeId(2), listed.address().to_string())]);
     let links = links_to(&listed.address(), &plain);
     eventually("a connection", || is_connected(&links)).await;

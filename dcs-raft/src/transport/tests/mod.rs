@@ -1,4 +1,4 @@
-//! Real sockets on the loopback interface.
+//! Transport tests on real loopback sockets.
 
 mod certificates;
 mod clients;
@@ -21,14 +21,14 @@ use crate::message::{PeerFrame, RaftMessage, Request, Response, Welcome};
 
 const CLUSTER: ClusterId = ClusterId(1);
 
-/// Longer than anything takes that does not fail.
-fn in_time() -> Deadline {
+/// A deadline that only a failing test reaches.
+fn test_deadline() -> Deadline {
     Deadline::after(Duration::from_secs(30))
 }
 
 /// Polls until a condition holds.
 async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = in_time();
+    let deadline = test_deadline();
     while !condition() {
         assert!(!deadline.has_passed(), "never: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -47,28 +47,28 @@ fn echoed(text: &str) -> Response {
     Response::Refused(text.to_owned())
 }
 
-/// Answered when [`Door`] opens.
+/// A request that blocks until [`Handler::open`] has a permit.
 fn wait() -> Request {
     Request::Wait { prefix: String::new(), after: 0, milliseconds: 0 }
 }
 
-/// What a node does in these tests.
-struct Door {
+/// A mock handler that stands in for a node.
+struct Handler {
     frames: mpsc::Sender<(NodeId, PeerFrame)>,
     refuse: Mutex<Option<&'static str>>,
-    /// As many waiting requests are answered as there are permits.
+    /// Each permit releases one blocked request.
     open: Semaphore,
-    /// How many requests came that wait, or that have a large answer.
+    /// Gains one permit for each request that blocks or that has a large response.
     waiting: Semaphore,
-    /// Held by every request that is being answered.
+    /// Cloned by every running request, so that the reference count shows their number.
     working: Arc<()>,
 }
 
 #[async_trait]
-impl Accept for Door {
+impl Accept for Handler {
     async fn welcome(&self, introduction: &Introduction) -> Welcome {
         assert_eq!(introduction.cluster, CLUSTER);
-        lock(&self.refuse).map_or(Welcome::Accepted, |why| Welcome::Refused(why.to_owned()))
+        lock(&self.refuse).map_or(Welcome::Accepted, |reason| Welcome::Refused(reason.to_owned()))
     }
 
     async fn frame(&self, from: NodeId, frame: PeerFrame) {
@@ -94,30 +94,30 @@ impl Accept for Door {
     }
 }
 
-/// A node that listens.
-struct House {
+/// A listener with its mock handler and the frames that it received.
+struct TestServer {
     listener: Listener,
-    door: Arc<Door>,
+    handler: Arc<Handler>,
     frames: mpsc::Receiver<(NodeId, PeerFrame)>,
 }
 
-impl House {
+impl TestServer {
     async fn open(security: &Arc<Security>) -> Self {
         Self::open_with("127.0.0.1:0", security, Limits::default()).await
     }
 
     async fn open_with(bind: &str, security: &Arc<Security>, limits: Limits) -> Self {
         let (sender, frames) = mpsc::channel(1000);
-        let door = Arc::new(Door {
+        let handler = Arc::new(Handler {
             frames: sender,
             refuse: Mutex::default(),
             open: Semaphore::new(0),
             waiting: Semaphore::new(0),
             working: Arc::default(),
         });
-        let accept = Arc::clone(&door) as Arc<dyn Accept>;
+        let accept = Arc::clone(&handler) as Arc<dyn Accept>;
         let listener = Listener::start(&bind.parse().unwrap(), Arc::clone(security), accept, limits).await.unwrap();
-        Self { listener, door, frames }
+        Self { listener, handler, frames }
     }
 
     fn address(&self) -> Address {
@@ -125,21 +125,21 @@ impl House {
     }
 
     async fn client(&self, security: &Security) -> ClientConnection {
-        ClientConnection::open(&self.address(), security, in_time()).await.unwrap()
+        ClientConnection::open(&self.address(), security, test_deadline()).await.unwrap()
     }
 
     async fn client_refused(&self, security: &Security) -> TransportError {
-        ClientConnection::open(&self.address(), security, in_time()).await.unwrap_err()
+        ClientConnection::open(&self.address(), security, test_deadline()).await.unwrap_err()
     }
 
     async fn next_frame(&mut self) -> (NodeId, PeerFrame) {
-        in_time().bound("a frame", self.frames.recv()).await.unwrap().unwrap()
+        test_deadline().bound("a frame", self.frames.recv()).await.unwrap().unwrap()
     }
 
     /// Asserts that the listener still serves.
     async fn serves(&self, security: &Security) {
         let client = self.client(security).await;
-        assert_eq!(client.request(&echo("hello"), in_time()).await.unwrap(), echoed("hello"));
+        assert_eq!(client.request(&echo("hello"), test_deadline()).await.unwrap(), echoed("hello"));
     }
 }
 
@@ -148,7 +148,7 @@ fn links(id: u64, security: &Arc<Security>) -> PeerLinks {
     PeerLinks::new(local, Arc::clone(security), Handle::current())
 }
 
-/// Links of the node 1 to the node 2 there.
+/// Creates the links of node 1, with node 2 at `address` as the only peer.
 fn links_to(address: &Address, security: &Arc<Security>) -> PeerLinks {
     let links = links(1, security);
     links.set_peers(&BTreeMap::from([(NodeId(2), address.to_string())]));
@@ -167,7 +167,7 @@ async fn plain() -> Arc<Security> {
     security(None, None).await
 }
 
-/// Everything that is logged by the thread of the test.
+/// Captures the log output of the test's thread.
 #[derive(Clone, Default)]
 struct Logs(Arc<Mutex<Vec<u8>>>);
 
@@ -183,12 +183,12 @@ impl Logs {
         String::from_utf8(lock(&self.0).clone()).unwrap()
     }
 
-    fn count(&self, words: &str) -> usize {
-        self.text().matches(words).count()
+    fn count(&self, text: &str) -> usize {
+        self.text().matches(text).count()
     }
 
-    async fn shows(&self, words: &str) {
-        eventually(&format!("`{words}` in the log"), || self.count(words) > 0).await;
+    async fn shows(&self, text: &str) {
+        eventually(&format!("`{text}` in the log"), || self.count(text) > 0).await;
     }
 }
 

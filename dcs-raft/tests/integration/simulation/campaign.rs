@@ -1,4 +1,4 @@
-//! Candidates for one lock, as agents are: each believes that it leads until its lease is over, and never two at once.
+//! Candidates that compete for one lock, as agents do. A winner acts as leader until its lease ends, and two must never overlap.
 
 use dcs_raft::command::{Condition, Done, Operation as Op, Transaction};
 use dcs_raft::identity::ProposalId;
@@ -7,30 +7,30 @@ use fastrand::Rng;
 
 const TTL_MS: u64 = 3_000;
 
-/// How often the lock is renewed, or tried for.
+/// The interval between attempts to acquire or renew the lock.
 const PERIOD_MS: u64 = 700;
 
 const LOCK: &str = "/lock";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Asked {
+enum RequestKind {
     Handle,
     Lock,
     Renewal,
 }
 
-/// One candidate.
+/// A simulated agent that competes for the lock.
 #[derive(Debug)]
 pub(crate) struct Candidate {
     name: String,
     id: u64,
-    /// Which request is under way.
+    /// The proposal number of the latest request.
     pub(crate) number: u64,
-    /// What was asked, and when first.
-    underway: Option<(Asked, u64, Request)>,
-    /// The handle, and when the request that proved it was sent.
+    /// The request in flight, with its kind and the time of its first attempt.
+    in_flight: Option<(RequestKind, u64, Request)>,
+    /// The handle, and the send time of the request that granted it.
     handle: Option<(u64, u64)>,
-    /// Until when it believes to lead.
+    /// The end of the candidate's lease.
     leads_until: u64,
     next: u64,
 }
@@ -41,14 +41,14 @@ impl Candidate {
             name: format!("candidate {position}"),
             id: rng.u64(1..),
             number: 0,
-            underway: None,
+            in_flight: None,
             handle: None,
             leads_until: 0,
             next: rng.u64(..PERIOD_MS),
         }
     }
 
-    /// Whether it believes to lead.
+    /// Whether the candidate considers itself the leader.
     pub(crate) fn leads(&self, now: u64) -> bool {
         now < self.leads_until
     }
@@ -58,14 +58,14 @@ impl Candidate {
             return None;
         }
         self.next = now + PERIOD_MS;
-        // The same request again, because its fate is unknown. Its time is that of the first attempt.
-        if let Some((_, _, request)) = &self.underway {
+        // Retry the request, because its outcome is unknown. The lease still counts from the first attempt.
+        if let Some((_, _, request)) = &self.in_flight {
             return Some(request.clone());
         }
-        let (asked, transaction) = match self.handle {
-            None => (Asked::Handle, Transaction { then: vec![Op::Grant { ttl_ms: TTL_MS }], ..Transaction::default() }),
+        let (kind, transaction) = match self.handle {
+            None => (RequestKind::Handle, Transaction { then: vec![Op::Grant { ttl_ms: TTL_MS }], ..Transaction::default() }),
             Some((handle, _)) if self.leads(now) => (
-                Asked::Renewal,
+                RequestKind::Renewal,
                 Transaction {
                     conditions: vec![Condition::BoundTo { key: LOCK.to_owned(), handle }],
                     then: vec![Op::Refresh { handle }],
@@ -73,7 +73,7 @@ impl Candidate {
                 },
             ),
             Some((handle, _)) => (
-                Asked::Lock,
+                RequestKind::Lock,
                 Transaction {
                     conditions: vec![Condition::Absent { key: LOCK.to_owned() }, Condition::Alive { handle }],
                     then: vec![
@@ -86,21 +86,21 @@ impl Candidate {
         };
         self.number += 1;
         let request = Request::Propose { proposal: ProposalId { client: self.id, number: self.number }, transaction };
-        self.underway = Some((asked, now, request.clone()));
+        self.in_flight = Some((kind, now, request.clone()));
         Some(request)
     }
 
-    pub(crate) fn answered(&mut self, response: &Response) {
-        let Some((asked, sent, _)) = self.underway else { return };
+    pub(crate) fn handle_response(&mut self, response: &Response) {
+        let Some((kind, sent, _)) = self.in_flight else { return };
         let Response::Applied(reply) = response else { return };
-        self.underway = None;
+        self.in_flight = None;
         let gone = reply.done.contains(&Done::HandleGone);
-        match asked {
-            Asked::Handle => self.handle = Some((reply.index, sent)),
-            Asked::Lock if reply.held && !gone => self.leads_until = sent + TTL_MS,
-            Asked::Renewal if reply.held && !gone => self.leads_until = self.leads_until.max(sent + TTL_MS),
-            Asked::Renewal => self.leads_until = 0,
-            Asked::Lock => {}
+        match kind {
+            RequestKind::Handle => self.handle = Some((reply.index, sent)),
+            RequestKind::Lock if reply.held && !gone => self.leads_until = sent + TTL_MS,
+            RequestKind::Renewal if reply.held && !gone => self.leads_until = self.leads_until.max(sent + TTL_MS),
+            RequestKind::Renewal => self.leads_until = 0,
+            RequestKind::Lock => {}
         }
         if gone {
             self.handle = None;

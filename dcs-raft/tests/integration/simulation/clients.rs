@@ -1,4 +1,4 @@
-//! Clients that write and read a few keys, and remember what they were told and when.
+//! Clients that write and read a few keys, and record each result with its timing.
 
 use dcs_raft::command::{Condition, Done, Operation as Op, Reply, Transaction};
 use dcs_raft::identity::ProposalId;
@@ -7,67 +7,67 @@ use fastrand::Rng;
 
 use super::linearizable::{Action, Operation, Outcome};
 
-/// A client asks again when it has heard nothing for so long.
+/// A client retries after this long without a response.
 const ATTEMPT_MS: u64 = 700;
 
-/// And gives up after so long.
-const PATIENCE_MS: u64 = 3_500;
+/// A client abandons an operation after this long.
+const TIMEOUT_MS: u64 = 3_500;
 
-/// How many keys there are.
+/// The number of keys that the clients use.
 pub(crate) const KEYS: usize = 3;
 
 #[derive(Debug)]
-struct Underway {
+struct InFlight {
     key: usize,
     action: Action,
     began: u64,
-    asked: u64,
+    last_sent: u64,
     request: Request,
 }
 
-/// One client: one operation after the other.
+/// A client that runs one operation at a time.
 #[derive(Debug)]
 pub(crate) struct Client {
     id: u64,
     number: u64,
-    underway: Option<Underway>,
-    /// Which operation is under way, counted over all names of the client.
+    in_flight: Option<InFlight>,
+    /// The sequence number of the current operation. It continues when the client changes its id.
     pub(crate) serial: u64,
     last_value: u64,
     last_seen: [Option<u64>; KEYS],
     pub(crate) finished: u64,
 }
 
-/// What a client did, on which key.
-pub(crate) type Told = (usize, Operation);
+/// A finished operation and the index of its key.
+pub(crate) type KeyedOperation = (usize, Operation);
 
 impl Client {
     pub(crate) fn new(rng: &mut Rng) -> Self {
-        Self { id: rng.u64(1..), number: 0, underway: None, serial: 0, last_value: 0, last_seen: [None; KEYS], finished: 0 }
+        Self { id: rng.u64(1..), number: 0, in_flight: None, serial: 0, last_value: 0, last_seen: [None; KEYS], finished: 0 }
     }
 
-    /// Begins something, or asks again. What it gave up, and what it asks for now.
-    pub(crate) fn step(&mut self, now: u64, rng: &mut Rng) -> (Option<Told>, Option<Request>) {
-        let mut told = None;
-        match &mut self.underway {
-            Some(underway) if now - underway.began > PATIENCE_MS => {
-                told = self.give_up();
+    /// Starts an operation or retries the current one. Returns the operation that timed out, if any, and the request to send.
+    pub(crate) fn step(&mut self, now: u64, rng: &mut Rng) -> (Option<KeyedOperation>, Option<Request>) {
+        let mut abandoned = None;
+        match &mut self.in_flight {
+            Some(in_flight) if now - in_flight.began > TIMEOUT_MS => {
+                abandoned = self.abandon();
             }
-            Some(underway) if now - underway.asked > ATTEMPT_MS => {
-                underway.asked = now;
-                return (None, Some(underway.request.clone()));
+            Some(in_flight) if now - in_flight.last_sent > ATTEMPT_MS => {
+                in_flight.last_sent = now;
+                return (None, Some(in_flight.request.clone()));
             }
             Some(_) => return (None, None),
             None => {}
         }
-        (told, Some(self.begin(now, rng)))
+        (abandoned, Some(self.begin(now, rng)))
     }
 
     fn begin(&mut self, now: u64, rng: &mut Rng) -> Request {
         let key = rng.usize(..KEYS);
         self.serial += 1;
         self.last_value += 1;
-        // Unique over all clients, because their ids are.
+        // The value is unique across clients, because their ids are.
         let value = (self.id << 16) | self.last_value;
         let action = match rng.u8(..8) {
             0 | 1 => Action::Write(value),
@@ -80,7 +80,7 @@ impl Client {
             _ => Action::Read,
         };
         let request = self.request(key, action);
-        self.underway = Some(Underway { key, action, began: now, asked: now, request: request.clone() });
+        self.in_flight = Some(InFlight { key, action, began: now, last_sent: now, request: request.clone() });
         request
     }
 
@@ -104,39 +104,39 @@ impl Client {
         Request::Propose { proposal: ProposalId { client: self.id, number: self.number }, transaction }
     }
 
-    /// An answer to the operation under way came. Nothing if it says nothing.
-    pub(crate) fn answered(&mut self, response: &Response, now: u64) -> Option<Told> {
-        let underway = self.underway.as_ref()?;
-        let outcome = match (response, underway.action) {
+    /// Handles a response to the current operation. Returns `None` if the response does not settle the outcome.
+    pub(crate) fn handle_response(&mut self, response: &Response, now: u64) -> Option<KeyedOperation> {
+        let in_flight = self.in_flight.as_ref()?;
+        let outcome = match (response, in_flight.action) {
             (Response::Applied(reply), Action::Write(_) | Action::Delete | Action::Create(_) | Action::Swap { .. }) => outcome_of(reply),
             (Response::Keys { keys, .. }, Action::Read) => Outcome::Found(
                 keys.iter()
-                    .find(|key| key.key == key_name(underway.key))
+                    .find(|key| key.key == key_name(in_flight.key))
                     .map(|key| u64::from_be_bytes(key.value.as_slice().try_into().expect("what was written"))),
             ),
             (Response::Unknown(_) | Response::Refused(_), _) => return None,
             (other, action) => panic!("{action:?} was answered {other:?}"),
         };
         if let Outcome::Found(value) = outcome {
-            self.last_seen[underway.key] = value;
+            self.last_seen[in_flight.key] = value;
         }
-        let operation = Operation { action: underway.action, outcome, began: underway.began, ended: now };
-        let key = underway.key;
-        self.underway = None;
+        let operation = Operation { action: in_flight.action, outcome, began: in_flight.began, ended: now };
+        let key = in_flight.key;
+        self.in_flight = None;
         self.finished += 1;
         Some((key, operation))
     }
 
-    /// Nobody will ever know what became of it. Goes on under another name, as a new process would.
-    pub(crate) fn give_up(&mut self) -> Option<Told> {
-        let underway = self.underway.take()?;
+    /// Abandons the current operation with an unknown outcome. The client continues under a new id, as a restarted process would.
+    pub(crate) fn abandon(&mut self) -> Option<KeyedOperation> {
+        let in_flight = self.in_flight.take()?;
         self.id = self.id.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1) | 1;
         self.number = 0;
-        if underway.action == Action::Read {
+        if in_flight.action == Action::Read {
             return None;
         }
-        let operation = Operation { action: underway.action, outcome: Outcome::Unknown, began: underway.began, ended: u64::MAX };
-        Some((underway.key, operation))
+        let operation = Operation { action: in_flight.action, outcome: Outcome::Unknown, began: in_flight.began, ended: u64::MAX };
+        Some((in_flight.key, operation))
     }
 }
 

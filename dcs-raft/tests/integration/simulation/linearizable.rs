@@ -1,16 +1,16 @@
-//! Whether a history of operations on one key could have happened one after the other, each at some instant between its
-//! beginning and its end. (The search of Wing and Gong, with Lowe's memory of what has been tried.)
+//! A linearizability checker for the history of one key: it searches for a sequential order in which each operation takes effect
+//! between its start and its end. The algorithm is Wing and Gong's, with Lowe's memoization.
 
 use std::collections::HashSet;
 
-/// What a client did. Values are unique in a history.
+/// An operation that a client requested. Values are unique in a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Write(u64),
     Delete,
-    /// Writes only if there is nothing.
+    /// Writes only if the key is absent.
     Create(u64),
-    /// Writes only if this is there.
+    /// Writes only if the key has the expected value.
     Swap {
         expected: u64,
         value: u64,
@@ -18,16 +18,16 @@ pub(crate) enum Action {
     Read,
 }
 
-/// What it was told.
+/// The result that the client received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// It was done.
+    /// The write was applied.
     Done,
-    /// The condition did not hold, and nothing was done.
+    /// The condition failed, and the write was not applied.
     Refused,
-    /// What was there.
+    /// The value that a read returned.
     Found(Option<u64>),
-    /// It may have been done, or may still be.
+    /// The write may have been applied, or may still be.
     Unknown,
 }
 
@@ -36,11 +36,11 @@ pub(crate) struct Operation {
     pub(crate) action: Action,
     pub(crate) outcome: Outcome,
     pub(crate) began: u64,
-    /// Never, if the outcome is unknown.
+    /// The time of the response. `u64::MAX` if the outcome is unknown.
     pub(crate) ended: u64,
 }
 
-/// The value after an action, if what the client was told fits the value before.
+/// The value after `operation`. `None` if the operation's outcome is inconsistent with the previous `value`.
 fn after(value: Option<u64>, operation: &Operation) -> Option<Option<u64>> {
     let (next, done) = match operation.action {
         Action::Write(new) => (Some(new), true),
@@ -62,7 +62,7 @@ fn after(value: Option<u64>, operation: &Operation) -> Option<Option<u64>> {
     fits.then_some(next)
 }
 
-/// Whether there is an order that explains the history. At most 128 operations.
+/// Whether a sequential order explains the history, which may have at most 128 operations.
 pub(crate) fn is_linearizable(history: &[Operation]) -> bool {
     assert!(history.len() <= 128, "the search is meant for short histories");
     let wanted: u128 = history
@@ -80,7 +80,7 @@ pub(crate) fn is_linearizable(history: &[Operation]) -> bool {
             continue;
         }
         let left = || history.iter().enumerate().filter(|(position, _)| done & (1 << position) == 0);
-        // Whatever comes next must have begun before the first of the others ended.
+        // The next operation must have started before the earliest end of any remaining operation.
         let first_end = left().map(|(_, operation)| operation.ended).min().unwrap_or(u64::MAX);
         for (position, operation) in left().filter(|(_, operation)| operation.began <= first_end) {
             if let Some(next) = after(value, operation) {
@@ -100,14 +100,14 @@ mod tests {
     }
 
     #[test]
-    fn a_read_after_a_write_that_ended_must_see_it() {
+    fn read_must_see_a_completed_write() {
         let write = operation(Action::Write(1), Outcome::Done, 0, 10);
         assert!(is_linearizable(&[write, operation(Action::Read, Outcome::Found(Some(1)), 11, 12)]));
         assert!(!is_linearizable(&[write, operation(Action::Read, Outcome::Found(None), 11, 12)]), "a stale read");
     }
 
     #[test]
-    fn a_read_beside_a_write_may_see_it_or_not_but_not_lose_it_again() {
+    fn concurrent_write_must_stay_visible_once_read() {
         let write = operation(Action::Write(1), Outcome::Done, 0, 100);
         let seen = operation(Action::Read, Outcome::Found(Some(1)), 10, 20);
         let not_seen = operation(Action::Read, Outcome::Found(None), 10, 20);
@@ -117,14 +117,14 @@ mod tests {
     }
 
     #[test]
-    fn only_one_of_two_creates_can_have_been_done() {
+    fn only_one_of_two_creates_may_succeed() {
         let one = operation(Action::Create(1), Outcome::Done, 0, 10);
         assert!(!is_linearizable(&[one, operation(Action::Create(2), Outcome::Done, 0, 10)]));
         assert!(is_linearizable(&[one, operation(Action::Create(2), Outcome::Refused, 0, 10)]));
     }
 
     #[test]
-    fn what_is_not_known_may_have_been_done_late_or_never() {
+    fn unknown_write_may_apply_late_or_never() {
         let lost = operation(Action::Write(1), Outcome::Unknown, 0, u64::MAX);
         assert!(is_linearizable(&[lost, operation(Action::Read, Outcome::Found(None), 5, 6)]));
         assert!(is_linearizable(&[

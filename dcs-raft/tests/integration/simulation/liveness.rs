@@ -6,7 +6,7 @@ use dcs_raft::message::{Request, Response};
 use dcs_raft::status::NodeRole;
 
 use super::lockstep::{Node, address, disk, found, leader, run, start, tick_until};
-use super::world::Wishes;
+use super::world::Output;
 
 /// A cluster at the moment of its election: the leader, the node whose vote it has, and a node that has not responded yet.
 fn just_elected() -> Vec<Node> {
@@ -30,10 +30,10 @@ fn awaiting_responses() -> impl Iterator<Item = Vec<Node>> {
 }
 
 /// The leader's immediate response. An accepted membership change has none until it commits.
-fn ask(nodes: &mut [Node], request: impl Fn(&[Node]) -> Request) -> Option<Response> {
-    let (request, mut wishes) = (request(nodes), Wishes::default());
-    nodes[0].1.request(Moment::ZERO, 1, request, &mut wishes);
-    wishes.answers.pop().map(|(_, response)| response)
+fn submit(nodes: &mut [Node], request: impl Fn(&[Node]) -> Request) -> Option<Response> {
+    let (request, mut output) = (request(nodes), Output::default());
+    nodes[0].1.request(Moment::ZERO, 1, request, &mut output);
+    output.responses.pop().map(|(_, response)| response)
 }
 
 fn transfer_to_third(nodes: &[Node]) -> Request {
@@ -54,65 +54,65 @@ fn has_quorum(nodes: &[Node]) -> bool {
 }
 
 #[test]
-fn a_healthy_leader_always_reports_a_quorum() {
+fn healthy_leader_always_reports_quorum() {
     assert!(awaiting_responses().all(|nodes| has_quorum(&nodes)));
     assert!(has_quorum(&just_elected()));
 }
 
 #[test]
-fn a_healthy_cluster_always_accepts_a_transfer() {
+fn healthy_cluster_always_accepts_leadership_transfer() {
     for mut nodes in awaiting_responses() {
-        assert_eq!(ask(&mut nodes, transfer_to_third), Some(Response::Done));
+        assert_eq!(submit(&mut nodes, transfer_to_third), Some(Response::Done));
     }
     for mut nodes in awaiting_responses().chain([just_elected()]) {
-        assert_eq!(ask(&mut nodes, |_| Request::Transfer { to: None }), Some(Response::Done));
+        assert_eq!(submit(&mut nodes, |_| Request::Transfer { to: None }), Some(Response::Done));
     }
 }
 
 #[test]
-fn a_healthy_cluster_always_accepts_a_removal() {
+fn healthy_cluster_always_accepts_member_removal() {
     for mut nodes in awaiting_responses() {
-        assert_eq!(ask(&mut nodes, remove_second), None);
+        assert_eq!(submit(&mut nodes, remove_second), None);
     }
 }
 
 #[test]
-fn a_new_node_never_takes_the_address_of_a_healthy_member() {
+fn join_with_healthy_members_address_is_refused() {
     for mut nodes in awaiting_responses() {
-        assert!(matches!(ask(&mut nodes, replace_third), Some(Response::Refused(_))));
+        assert!(matches!(submit(&mut nodes, replace_third), Some(Response::Refused(_))));
     }
 }
 
 #[test]
-fn a_new_leader_defers_requests_that_depend_on_a_peer_that_has_not_responded() {
+fn new_leader_defers_requests_until_peer_responds() {
     for request in [transfer_to_third, remove_second, replace_third] {
         let mut nodes = just_elected();
         run(&mut nodes[..2], 1);
-        let response = ask(&mut nodes, request);
+        let response = submit(&mut nodes, request);
         assert!(matches!(response, Some(Response::Unknown(_))), "{:?}: {response:?}", request(&nodes));
     }
 }
 
 #[test]
-fn a_peer_is_down_after_an_election_timeout_without_a_response() {
+fn unresponsive_peer_is_down_after_election_timeout() {
     for mut nodes in awaiting_responses().chain([just_elected()]) {
         run(&mut nodes[..2], 5);
         assert!(has_quorum(&nodes));
-        assert!(matches!(ask(&mut nodes, transfer_to_third), Some(Response::Refused(_))));
-        assert!(matches!(ask(&mut nodes, remove_second), Some(Response::Refused(_))));
-        assert_eq!(ask(&mut nodes, replace_third), None);
+        assert!(matches!(submit(&mut nodes, transfer_to_third), Some(Response::Refused(_))));
+        assert!(matches!(submit(&mut nodes, remove_second), Some(Response::Refused(_))));
+        assert_eq!(submit(&mut nodes, replace_third), None);
         run(&mut nodes[..1], 5);
         assert!(!has_quorum(&nodes));
     }
 }
 
 #[test]
-fn a_transfer_avoids_a_peer_that_has_just_stopped() {
+fn leadership_transfer_avoids_recently_stopped_peer() {
     for stopped in [1, 2] {
         for mut nodes in awaiting_responses() {
             nodes.remove(stopped);
             run(&mut nodes, 1);
-            assert_eq!(ask(&mut nodes, |_| Request::Transfer { to: None }), Some(Response::Done));
+            assert_eq!(submit(&mut nodes, |_| Request::Transfer { to: None }), Some(Response::Done));
             run(&mut nodes, 1);
             assert_eq!(leader(&nodes), Some(1));
         }
@@ -120,15 +120,15 @@ fn a_transfer_avoids_a_peer_that_has_just_stopped() {
 }
 
 #[test]
-fn a_node_without_a_vote_stops_reporting_a_leader_that_is_gone() {
+fn non_voter_stops_reporting_a_lost_leader() {
     let mut nodes = just_elected();
     run(&mut nodes, 10);
-    assert_eq!(ask(&mut nodes, remove_second), None);
+    assert_eq!(submit(&mut nodes, remove_second), None);
     run(&mut nodes, 10);
-    assert_eq!(ask(&mut nodes, |_| Request::Join { id: NodeId(4), address: address(4) }), None);
+    assert_eq!(submit(&mut nodes, |_| Request::Join { id: NodeId(4), address: address(4) }), None);
     run(&mut nodes, 1);
     nodes.insert(1, start(&disk(4, 3), 0));
-    // The new node stays a learner, because the other voter is not there to commit its promotion.
+    // The new node stays a learner, because the other voter is not running and cannot commit the promotion.
     run(&mut nodes[..2], 2);
     assert!(has_quorum(&nodes[1..]));
 

@@ -11,11 +11,11 @@ use dcs_raft::status::NodeRole;
 use dcs_raft::storage::Storage;
 use dcs_raft::storage::memory::{MemoryDisk, MemoryStorage};
 
-use super::world::Wishes;
+use super::world::Output;
 
 pub(super) type Node = (NodeId, Replica<MemoryStorage>);
 
-/// Three nodes.
+/// Starts a new cluster of three nodes.
 pub(super) fn found(seed: u64) -> Vec<Node> {
     (1..=3).map(|id| start(&disk(id, 3), seed)).collect()
 }
@@ -48,20 +48,20 @@ pub(super) fn run(nodes: &mut [Node], ticks: usize) -> Vec<(u64, Response)> {
 /// in transit are lost.
 pub(super) fn tick_until(nodes: &mut [Node], stop: impl Fn(&[Node]) -> bool) -> Vec<(u64, Response)> {
     let mut inputs: VecDeque<_> = nodes.iter().map(|(id, _)| (*id, None)).collect();
-    let mut wishes = Wishes::default();
+    let mut output = Output::default();
     while let Some((to, frame)) = inputs.pop_front() {
         let Some((_, replica)) = nodes.iter_mut().find(|(id, _)| *id == to) else { continue };
         match frame {
-            Some((from, frame)) => replica.frame(Moment::ZERO, from, frame, &mut wishes),
-            None => replica.tick(Moment::ZERO, &mut wishes),
+            Some((from, frame)) => replica.frame(Moment::ZERO, from, frame, &mut output),
+            None => replica.tick(Moment::ZERO, &mut output),
         }
-        replica.settle(Moment::ZERO, &mut wishes).expect("it settles");
-        inputs.extend(wishes.frames.drain(..).map(|(next, frame)| (next, Some((to, frame)))));
+        replica.settle(Moment::ZERO, &mut output).expect("it settles");
+        inputs.extend(output.frames.drain(..).map(|(next, frame)| (next, Some((to, frame)))));
         if stop(nodes) {
             break;
         }
     }
-    wishes.answers
+    output.responses
 }
 
 /// The position of the leader.

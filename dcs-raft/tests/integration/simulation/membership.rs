@@ -8,7 +8,7 @@ use dcs_raft::storage::memory::{Fault, MemoryDisk};
 use dcs_raft::storage::{Batch, HardState, Storage};
 
 use super::lockstep::{Node, address, disk, leader, run, start};
-use super::world::Wishes;
+use super::world::Output;
 
 /// Enough ticks for several elections.
 const SETTLE: usize = 50;
@@ -20,7 +20,7 @@ fn start_all(disks: &[MemoryDisk]) -> Vec<Node> {
 }
 
 fn submit(nodes: &mut [Node], request: Request) {
-    nodes[leader(nodes).expect("a leader")].1.request(Moment::ZERO, 1, request, &mut Wishes::default());
+    nodes[leader(nodes).expect("a leader")].1.request(Moment::ZERO, 1, request, &mut Output::default());
     run(nodes, SETTLE);
 }
 
@@ -50,12 +50,13 @@ fn assert_founder_needs_a_majority(disks: &[MemoryDisk]) {
 }
 
 #[test]
-fn a_restarted_founder_does_not_elect_itself() {
+fn restarted_founder_does_not_elect_itself() {
     assert_founder_needs_a_majority(&grown_to(3));
 }
 
+/// Version 0.1.0 could leave the stored commit index behind committed membership changes.
 #[test]
-fn a_founder_with_the_stale_commit_index_of_0_1_0_does_not_elect_itself() {
+fn founder_with_stale_commit_index_needs_a_majority() {
     let disks = grown_to(3);
     for disk in &disks {
         let (mut storage, remembered) = disk.open();
@@ -65,7 +66,7 @@ fn a_founder_with_the_stale_commit_index_of_0_1_0_does_not_elect_itself() {
 }
 
 #[test]
-fn every_node_restarts_with_all_voters_even_on_a_full_disk() {
+fn restart_on_full_disk_restores_all_voters() {
     for size in 2..=5 {
         for disk in grown_to(size) {
             let mut nodes = [start(&disk, 0)];
@@ -77,14 +78,14 @@ fn every_node_restarts_with_all_voters_even_on_a_full_disk() {
 }
 
 #[test]
-fn a_replacement_counts_toward_the_majority_after_a_crash() {
+fn replacement_counts_toward_majority_after_crash() {
     let disks = [1, 2, 4].map(|id| disk(id, 3));
     submit(&mut start_all(&disks), Request::Join { id: NodeId(4), address: address(3) });
     assert!(leader(&start_all(&disks[1..])).is_some());
 }
 
 #[test]
-fn a_restart_does_not_apply_a_change_that_no_majority_received() {
+fn restart_does_not_apply_uncommitted_membership_change() {
     let disks = grown_to(3);
     let mut nodes = start_all(&disks);
     let position = leader(&nodes).expect("a leader");
@@ -96,7 +97,7 @@ fn a_restart_does_not_apply_a_change_that_no_majority_received() {
 }
 
 #[test]
-fn the_commit_of_an_ordinary_entry_needs_no_write_of_its_own() {
+fn ordinary_commit_needs_no_extra_disk_write() {
     let disks = grown_to(3);
     let write = Request::Propose { proposal: ProposalId { client: 1, number: 1 }, transaction: Transaction::default() };
     let mut nodes = start_all(&disks);

@@ -1,7 +1,7 @@
-//! Whole clusters in one thread and in virtual time: seeded faults, and a check of everything that clients were told.
+//! Simulates whole clusters in one thread and in virtual time, injects seeded faults, and checks every response that clients received.
 //!
-//! One seed is one history. `QUORATE_SEED=17 cargo test -p dcs-raft --all-features simulation:: -- --nocapture` tells that of seed 17
-//! again, and `QUORATE_SEEDS=100000` runs more of them: each costs a few hundredths of a second of processor time.
+//! Each seed produces one history. `QUORATE_SEED=17 cargo test -p dcs-raft --all-features simulation:: -- --nocapture` replays seed 17,
+//! and `QUORATE_SEEDS=100000` runs more seeds. Each takes a few hundredths of a second of CPU time.
 
 mod campaign;
 mod clients;
@@ -15,10 +15,10 @@ mod world;
 
 use world::{Report, World};
 
-/// How many histories are told without being asked for more, over all tests of this file.
+/// The default number of histories, across all tests in this file.
 const SEEDS: u64 = 2_500;
 
-/// Tests that share the seeds: the test runner runs them beside each other.
+/// The number of tests that share the seeds, so that the test runner can run them in parallel.
 const PARTS: u64 = 4;
 
 fn run(part: u64) {
@@ -32,8 +32,8 @@ fn run(part: u64) {
     let seeds = number("QUORATE_SEEDS").unwrap_or(SEEDS);
     let mut total = Report::default();
     for seed in (part..seeds).step_by(usize::try_from(PARTS).expect("a small number")) {
-        let told = std::panic::catch_unwind(|| World::new(seed).run());
-        match told {
+        let result = std::panic::catch_unwind(|| World::new(seed).run());
+        match result {
             Ok(report) => total.add(&report),
             Err(_) => panic!("seed {seed} failed; QUORATE_SEED={seed} tells its history again"),
         }
@@ -47,40 +47,40 @@ fn number(variable: &str) -> Option<u64> {
 }
 
 #[test]
-fn faults_leave_no_trace_in_what_clients_see_part_1() {
+fn histories_stay_linearizable_under_faults_part_1() {
     run(0);
 }
 
 #[test]
-fn the_same_seed_tells_the_same_history() {
+fn same_seed_reproduces_the_same_history() {
     for seed in 0..20 {
         let (one, other) = (World::new(seed).run(), World::new(seed).run());
         assert_eq!(one, other, "seed {seed}");
     }
 }
 
-/// Too slow for CI: each computes for more than a minute.
+/// Too slow for CI: each test takes more than a minute.
 mod extended {
     use super::*;
 
     #[test]
-    fn faults_leave_no_trace_in_what_clients_see_part_2() {
+    fn histories_stay_linearizable_under_faults_part_2() {
         run(1);
     }
 
     #[test]
-    fn faults_leave_no_trace_in_what_clients_see_part_3() {
+    fn histories_stay_linearizable_under_faults_part_3() {
         run(2);
     }
 
     #[test]
-    fn faults_leave_no_trace_in_what_clients_see_part_4() {
+    fn histories_stay_linearizable_under_faults_part_4() {
         run(3);
     }
 
     #[test]
-    fn nodes_that_forget_their_votes_are_found_out() {
-        let found_out = (0..2_000).any(|seed| std::panic::catch_unwind(|| World::forgetful(seed).run()).is_err());
-        assert!(found_out, "the checks find nothing");
+    fn checks_detect_nodes_that_lose_their_votes() {
+        let detected = (0..2_000).any(|seed| std::panic::catch_unwind(|| World::with_vote_loss(seed).run()).is_err());
+        assert!(detected, "the checks find nothing");
     }
 }

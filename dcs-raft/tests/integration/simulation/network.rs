@@ -1,45 +1,45 @@
-//! The network between the nodes: it delays, drops, doubles and reorders, and can be cut.
+//! The simulated network between the nodes. It delays, drops, duplicates and reorders frames, and can be partitioned.
 
 use std::collections::BTreeSet;
 
 use fastrand::Rng;
 
-/// How bad it is.
+/// The fault rates, the maximum delay and the current partition.
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
     drop: f64,
-    double: f64,
+    duplicate: f64,
     slowest_ms: u64,
-    /// Pairs between which nothing passes, in this direction.
+    /// The `(from, to)` pairs between which all frames are dropped.
     cut: BTreeSet<(usize, usize)>,
 }
 
 impl Network {
     pub(crate) fn new(rng: &mut Rng) -> Self {
         let drop = [0.0, 0.0, 0.01, 0.05, 0.2];
-        let double = [0.0, 0.0, 0.05, 0.2];
+        let duplicate = [0.0, 0.0, 0.05, 0.2];
         let slowest = [2, 10, 30, 120];
         Self {
             drop: drop[rng.usize(..drop.len())],
-            double: double[rng.usize(..double.len())],
+            duplicate: duplicate[rng.usize(..duplicate.len())],
             slowest_ms: slowest[rng.usize(..slowest.len())],
             cut: BTreeSet::new(),
         }
     }
 
-    /// After how many milliseconds what is sent now arrives: once, twice or never.
+    /// The delivery delays of a frame that is sent now, in milliseconds: none if it is dropped, two if it is duplicated.
     pub(crate) fn arrivals(&self, from: usize, to: usize, rng: &mut Rng) -> Vec<u64> {
         if self.cut.contains(&(from, to)) || rng.f64() < self.drop {
             return Vec::new();
         }
         let mut arrivals = vec![rng.u64(0..=self.slowest_ms)];
-        if rng.f64() < self.double {
+        if rng.f64() < self.duplicate {
             arrivals.push(rng.u64(0..=self.slowest_ms * 4));
         }
         arrivals
     }
 
-    /// Cuts the nodes into two parts, or cuts some pairs in one direction only.
+    /// Partitions the nodes into two groups, or cuts some links in one direction only.
     pub(crate) fn part(&mut self, nodes: usize, rng: &mut Rng) {
         self.cut.clear();
         if rng.u8(..4) == 0 {
@@ -62,9 +62,9 @@ impl Network {
         self.cut.clear();
     }
 
-    /// From now on everything arrives, soon.
-    pub(crate) fn calm_down(&mut self) {
+    /// Stops all faults: from now on, every frame arrives once, within 5 ms.
+    pub(crate) fn stop_faults(&mut self) {
         self.heal();
-        (self.drop, self.double, self.slowest_ms) = (0.0, 0.0, 5);
+        (self.drop, self.duplicate, self.slowest_ms) = (0.0, 0.0, 5);
     }
 }

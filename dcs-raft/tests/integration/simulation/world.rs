@@ -1,4 +1,4 @@
-//! The world of one history: nodes with their storage, the network, the clients, and what goes wrong.
+//! The simulation of one history: the nodes with their storage, the network, the clients and the injected faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,19 +21,19 @@ use super::network::Network;
 
 const TICK_MS: u64 = 100;
 
-/// How long things go wrong.
-const TROUBLE_MS: u64 = 9_000;
+/// The duration of the fault injection phase.
+const FAULT_PHASE_MS: u64 = 9_000;
 
-/// How long a healed cluster may take to do everything it was asked for.
+/// The time that a healed cluster gets to serve every client again.
 const RECOVERY_MS: u64 = 12_000;
 
-/// No more operations than this on one key, because the search for an explanation gets long.
+/// The maximum number of operations per key, which bounds the linearizability search.
 const OPERATIONS: usize = 100;
 
 const CLIENTS: usize = 4;
 const CANDIDATES: usize = 2;
 
-/// What happened in a history, so that a test can tell that something did.
+/// Event counts, with which a test verifies that the histories were not trivial.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Report {
     pub(crate) histories: u64,
@@ -42,7 +42,7 @@ pub(crate) struct Report {
     pub(crate) crashes: u64,
     pub(crate) wipes: u64,
     pub(crate) leaders: u64,
-    pub(crate) reigns: u64,
+    pub(crate) lock_acquisitions: u64,
     pub(crate) snapshots: u64,
 }
 
@@ -54,7 +54,7 @@ impl Report {
         self.crashes += other.crashes;
         self.wipes += other.wipes;
         self.leaders += other.leaders;
-        self.reigns += other.reigns;
+        self.lock_acquisitions += other.lock_acquisitions;
         self.snapshots += other.snapshots;
     }
 }
@@ -69,15 +69,15 @@ enum Event {
     },
     Client(usize),
     Candidate(usize),
-    Answer {
+    Response {
         token: u64,
         response: Box<Response>,
     },
-    Trouble,
+    InjectFault,
     Restart(usize),
-    HasRoom(usize),
+    DiskFreed(usize),
     Heal,
-    /// A node that lost everything asks the others to be let in.
+    /// A wiped node requests to rejoin the cluster.
     Join(usize),
 }
 
@@ -86,30 +86,30 @@ struct Server {
     address: String,
     disk: MemoryDisk,
     replica: Option<Replica<MemoryStorage>>,
-    /// Its clock shows something else than those of the others.
+    /// The offset of this node's clock, which differs from the other nodes' clocks.
     clock_ahead_ms: u64,
-    /// It is stopped until then: nothing reaches it and it does nothing.
+    /// The node is frozen until this time: it neither receives input nor ticks.
     stopped_until: u64,
-    /// It lost everything and has not been let in again.
+    /// Whether the node was wiped and has not rejoined yet.
     blank: bool,
 }
 
-/// What a replica wanted done, in order.
+/// Collects a replica's output, in order.
 #[derive(Default)]
-pub(super) struct Wishes {
+pub(super) struct Output {
     pub(super) frames: Vec<(NodeId, PeerFrame)>,
-    pub(super) answers: Vec<(u64, Response)>,
+    pub(super) responses: Vec<(u64, Response)>,
     changes: Vec<(u64, Vec<ChangedKey>)>,
     replaced: u64,
 }
 
-impl Outlet for Wishes {
+impl Outlet for Output {
     fn send(&mut self, to: NodeId, frame: PeerFrame) {
         self.frames.push((to, frame));
     }
 
     fn answer(&mut self, token: u64, response: Response) {
-        self.answers.push((token, response));
+        self.responses.push((token, response));
     }
 
     fn changed(&mut self, index: u64, keys: Vec<ChangedKey>) {
@@ -134,14 +134,14 @@ pub(crate) struct World {
     clients: Vec<Client>,
     candidates: Vec<Candidate>,
     history: [Vec<Operation>; KEYS],
-    /// What each entry changed, as the first node that applied it said.
+    /// The keys that each entry changed, as reported by the first node that applied it.
     changes: BTreeMap<u64, Vec<ChangedKey>>,
     leaders: BTreeMap<u64, NodeId>,
     foundation: Foundation,
     snapshot_entries: u64,
-    calm: bool,
-    /// Nodes that lose everything come back as who they were, as they must not.
-    forgetful: bool,
+    faults_stopped: bool,
+    /// Whether wiped nodes restart under their old id, which violates Raft's safety assumptions.
+    with_vote_loss: bool,
     report: Report,
 }
 
@@ -189,8 +189,8 @@ impl World {
             leaders: BTreeMap::new(),
             foundation,
             snapshot_entries,
-            calm: false,
-            forgetful: false,
+            faults_stopped: false,
+            with_vote_loss: false,
             report: Report { histories: 1, ..Report::default() },
         };
         for position in 0..count {
@@ -205,21 +205,21 @@ impl World {
             world.schedule(1_500, Event::Candidate(candidate));
         }
         let first = world.rng.u64(500..4_000);
-        world.schedule(first, Event::Trouble);
+        world.schedule(first, Event::InjectFault);
         world
     }
 
-    /// A world in which nodes forget their votes: the checks must find out.
-    pub(crate) fn forgetful(seed: u64) -> Self {
-        Self { forgetful: true, ..Self::new(seed) }
+    /// Creates a world in which wiped nodes lose their votes but keep their id. The checks must detect the resulting violations.
+    pub(crate) fn with_vote_loss(seed: u64) -> Self {
+        Self { with_vote_loss: true, ..Self::new(seed) }
     }
 
-    /// Tells the history, and checks it.
+    /// Runs the simulation and checks the history.
     pub(crate) fn run(mut self) -> Report {
-        self.run_until(TROUBLE_MS);
-        self.calm_down();
+        self.run_until(FAULT_PHASE_MS);
+        self.stop_faults();
         let finished: Vec<u64> = self.clients.iter().map(|client| client.finished).collect();
-        self.run_until(TROUBLE_MS + RECOVERY_MS);
+        self.run_until(FAULT_PHASE_MS + RECOVERY_MS);
         for (client, before) in self.clients.iter().zip(finished) {
             assert!(client.finished > before, "seed {}: a healed cluster serves nobody: {:#?}", self.seed, self.statuses());
         }
@@ -228,7 +228,7 @@ impl World {
 
     fn check(mut self) -> Report {
         for client in &mut self.clients {
-            if let Some((key, operation)) = client.give_up() {
+            if let Some((key, operation)) = client.abandon() {
                 self.history[key].push(operation);
             }
         }
@@ -269,38 +269,38 @@ impl World {
             }
             let event = entry.remove();
             self.now = at;
-            self.happen(event);
+            self.handle_event(event);
         }
         self.now = end;
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
             Event::Tick(server) => {
                 self.schedule(TICK_MS, Event::Tick(server));
                 if self.servers[server].stopped_until <= self.now {
-                    self.with(server, |replica, now, wishes| replica.tick(now, wishes));
+                    self.with(server, |replica, now, output| replica.tick(now, output));
                 }
             }
             Event::Frame { to, from, frame } => {
                 let stopped_until = self.servers[to].stopped_until;
                 if stopped_until > self.now {
-                    // It waits in the socket.
+                    // The frame waits in the socket buffer until the node resumes.
                     return self.schedule(stopped_until - self.now, Event::Frame { to, from, frame });
                 }
-                self.with(to, |replica, now, wishes| replica.frame(now, from, *frame, wishes));
+                self.with(to, |replica, now, output| replica.frame(now, from, *frame, output));
             }
             Event::Client(client) => self.client(client),
             Event::Candidate(candidate) => {
                 self.schedule(50, Event::Candidate(candidate));
                 if let Some(request) = self.candidates[candidate].step(self.now) {
-                    self.ask(CLIENTS + candidate, request);
+                    self.submit(CLIENTS + candidate, request);
                 }
             }
-            Event::Answer { token, response } => self.answer(token, &response),
-            Event::Trouble => self.trouble(),
+            Event::Response { token, response } => self.deliver_response(token, &response),
+            Event::InjectFault => self.inject_fault(),
             Event::Restart(server) => self.start(server),
-            Event::HasRoom(server) => self.servers[server].disk.set_fault(None),
+            Event::DiskFreed(server) => self.servers[server].disk.set_fault(None),
             Event::Heal => self.network.heal(),
             Event::Join(server) => self.join(server),
         }
@@ -312,73 +312,73 @@ impl World {
         if self.history.iter().any(|history| history.len() >= OPERATIONS) {
             return;
         }
-        let (told, request) = self.clients[client].step(self.now, &mut self.rng);
-        if let Some((key, operation)) = told {
+        let (abandoned, request) = self.clients[client].step(self.now, &mut self.rng);
+        if let Some((key, operation)) = abandoned {
             self.history[key].push(operation);
         }
         if let Some(request) = request {
-            self.ask(client, request);
+            self.submit(client, request);
         }
     }
 
-    /// Hands a request to some node, if that one is there.
-    fn ask(&mut self, asker: usize, request: Request) {
+    /// Submits a request to a random node. The request is lost if that node is down or frozen.
+    fn submit(&mut self, requester: usize, request: Request) {
         let server = self.rng.usize(..self.servers.len());
-        let token = (asker as u64) | (self.serial(asker) << 8);
+        let token = (requester as u64) | (self.serial(requester) << 8);
         if self.servers[server].stopped_until <= self.now {
-            self.with(server, |replica, now, wishes| replica.request(now, token, request, wishes));
+            self.with(server, |replica, now, output| replica.request(now, token, request, output));
         }
     }
 
-    /// Which of its requests somebody waits for: answers to earlier ones come too late.
-    fn serial(&self, asker: usize) -> u64 {
-        match asker.checked_sub(CLIENTS) {
-            None => self.clients[asker].serial,
+    /// The sequence number of the requester's current request. Responses to earlier requests are ignored.
+    fn serial(&self, requester: usize) -> u64 {
+        match requester.checked_sub(CLIENTS) {
+            None => self.clients[requester].serial,
             Some(candidate) => self.candidates.get(candidate).map_or(0, |candidate| candidate.number),
         }
     }
 
-    fn answer(&mut self, token: u64, response: &Response) {
-        let asker = usize::try_from(token & 0xff).expect("a position");
-        if token >> 8 != self.serial(asker) {
+    fn deliver_response(&mut self, token: u64, response: &Response) {
+        let requester = usize::try_from(token & 0xff).expect("a position");
+        if token >> 8 != self.serial(requester) {
             return;
         }
-        if asker >= CLIENTS + CANDIDATES {
-            return self.let_in(asker - CLIENTS - CANDIDATES, response);
+        if requester >= CLIENTS + CANDIDATES {
+            return self.finish_join(requester - CLIENTS - CANDIDATES, response);
         }
-        if asker >= CLIENTS {
-            let led = self.candidates[asker - CLIENTS].leads(self.now);
-            self.candidates[asker - CLIENTS].answered(response);
+        if requester >= CLIENTS {
+            let led = self.candidates[requester - CLIENTS].leads(self.now);
+            self.candidates[requester - CLIENTS].handle_response(response);
             let leading = self.candidates.iter().filter(|candidate| candidate.leads(self.now)).count();
             assert!(leading <= 1, "seed {}: two candidates believe at {} that they lead", self.seed, self.now);
-            self.report.reigns += u64::from(!led && self.candidates[asker - CLIENTS].leads(self.now));
+            self.report.lock_acquisitions += u64::from(!led && self.candidates[requester - CLIENTS].leads(self.now));
             return;
         }
-        if let Some((key, operation)) = self.clients[asker].answered(response, self.now) {
+        if let Some((key, operation)) = self.clients[requester].handle_response(response, self.now) {
             self.history[key].push(operation);
         }
     }
 
-    /// Does something with a replica that runs, and carries out what it wants done.
-    fn with(&mut self, server: usize, input: impl FnOnce(&mut Replica<MemoryStorage>, Moment, &mut Wishes)) {
+    /// Feeds an input to a running replica and dispatches its output.
+    fn with(&mut self, server: usize, input: impl FnOnce(&mut Replica<MemoryStorage>, Moment, &mut Output)) {
         let now = moment(self.now + self.servers[server].clock_ahead_ms);
         let Some(replica) = &mut self.servers[server].replica else { return };
-        let mut wishes = Wishes::default();
-        input(replica, now, &mut wishes);
-        replica.settle(now, &mut wishes).expect("a node that goes on");
+        let mut output = Output::default();
+        input(replica, now, &mut output);
+        replica.settle(now, &mut output).expect("a node that goes on");
         let status = replica.status(now);
         if status.role == NodeRole::Leader {
             let leader = *self.leaders.entry(status.term).or_insert(status.id);
             assert_eq!(leader, status.id, "seed {}: two leaders in term {}", self.seed, status.term);
         }
-        self.carry_out(server, wishes);
+        self.dispatch(server, output);
         if self.servers[server].disk.is_crashed() {
             self.crash(server);
         }
     }
 
-    fn carry_out(&mut self, from: usize, wishes: Wishes) {
-        for (to, frame) in wishes.frames {
+    fn dispatch(&mut self, from: usize, output: Output) {
+        for (to, frame) in output.frames {
             let Some(to) = self.servers.iter().position(|server| server.id == to) else { continue };
             let sender = self.servers[from].id;
             for after in self.network.arrivals(from, to, &mut self.rng) {
@@ -386,12 +386,12 @@ impl World {
                 self.schedule(after, Event::Frame { to, from: sender, frame });
             }
         }
-        for (token, response) in wishes.answers {
+        for (token, response) in output.responses {
             let after = self.rng.u64(..5);
-            self.schedule(after, Event::Answer { token, response: Box::new(response) });
+            self.schedule(after, Event::Response { token, response: Box::new(response) });
         }
-        self.report.snapshots += wishes.replaced;
-        for (index, keys) in wishes.changes {
+        self.report.snapshots += output.replaced;
+        for (index, keys) in output.changes {
             let first = self.changes.entry(index).or_insert_with(|| keys.clone());
             assert_eq!(*first, keys, "seed {}: nodes disagree about what entry {index} changed", self.seed);
         }
@@ -416,18 +416,18 @@ impl World {
         self.schedule(down, Event::Restart(server));
     }
 
-    /// Something goes wrong.
-    fn trouble(&mut self) {
-        if self.calm {
+    /// Injects a random fault and schedules the next one.
+    fn inject_fault(&mut self) {
+        if self.faults_stopped {
             return;
         }
         let next = self.rng.u64(200..2_500);
-        self.schedule(next, Event::Trouble);
+        self.schedule(next, Event::InjectFault);
         let server = self.rng.usize(..self.servers.len());
         match self.rng.u8(..16) {
             0..=2 => self.crash(server),
             3..=5 => {
-                // In the middle of its next write, which is then there or not.
+                // Fail the node's next write, which may or may not be stored.
                 let fault = [Fault::CrashBefore, Fault::CrashAfter, Fault::Unsure][self.rng.usize(..3)];
                 self.servers[server].disk.set_fault(Some(fault));
             }
@@ -441,15 +441,15 @@ impl World {
             14 => {
                 self.servers[server].disk.set_fault(Some(Fault::Full));
                 let room = self.rng.u64(200..3_000);
-                self.schedule(room, Event::HasRoom(server));
+                self.schedule(room, Event::DiskFreed(server));
             }
             _ => self.wipe(server),
         }
     }
 
-    /// A node loses everything, if all others are members that vote: of three only one may be without its memory.
+    /// Wipes a node's storage, but only if all nodes are running voters: a cluster of three tolerates only one wiped node.
     fn wipe(&mut self, server: usize) {
-        let everybody_votes = self.servers.iter().all(|server| {
+        let all_vote = self.servers.iter().all(|server| {
             let votes = |replica: &Replica<MemoryStorage>| {
                 let status = replica.status(moment(self.now + server.clock_ahead_ms));
                 !status.changing
@@ -459,11 +459,11 @@ impl World {
             };
             !server.blank && server.replica.as_ref().is_some_and(votes)
         });
-        if !everybody_votes {
+        if !all_vote {
             return;
         }
         self.report.wipes += 1;
-        if self.forgetful {
+        if self.with_vote_loss {
             let disk = MemoryDisk::new(self.servers[server].id);
             disk.open().0.found(&self.foundation).expect("room for the foundation");
             self.servers[server].disk = disk;
@@ -481,17 +481,17 @@ impl World {
         }
         self.schedule(1_000, Event::Join(server));
         let request = Request::Join { id: self.servers[server].id, address: self.servers[server].address.clone() };
-        let asked = (server + 1 + self.rng.usize(..self.servers.len() - 1)) % self.servers.len();
+        let target = (server + 1 + self.rng.usize(..self.servers.len() - 1)) % self.servers.len();
         let token = (CLIENTS + CANDIDATES + server) as u64;
-        if self.servers[asked].stopped_until <= self.now {
-            self.with(asked, |replica, now, wishes| replica.request(now, token, request, wishes));
+        if self.servers[target].stopped_until <= self.now {
+            self.with(target, |replica, now, output| replica.request(now, token, request, output));
         }
     }
 
-    fn let_in(&mut self, server: usize, response: &Response) {
+    fn finish_join(&mut self, server: usize, response: &Response) {
         if let (Response::Joined(foundation), true) = (response, self.servers[server].blank) {
             assert_eq!(foundation, &self.foundation, "seed {}", self.seed);
-            // A node that cannot write that down asks to be let in again.
+            // A node that cannot persist the foundation sends its join request again.
             if self.servers[server].disk.open().0.found(foundation).is_ok() {
                 self.servers[server].blank = false;
                 self.start(server);
@@ -499,10 +499,10 @@ impl World {
         }
     }
 
-    /// Everything is repaired.
-    fn calm_down(&mut self) {
-        self.calm = true;
-        self.network.calm_down();
+    /// Ends fault injection, heals the network and restarts all nodes.
+    fn stop_faults(&mut self) {
+        self.faults_stopped = true;
+        self.network.stop_faults();
         for server in 0..self.servers.len() {
             self.servers[server].stopped_until = 0;
             self.servers[server].disk.set_fault(None);

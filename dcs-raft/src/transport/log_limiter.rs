@@ -8,21 +8,21 @@ use tokio::time::Instant;
 
 use super::lock;
 
-/// Lets one line of a kind through in a while, and counts the others.
+/// Allows one log message of each kind per interval, and counts the suppressed ones.
 #[derive(Debug)]
-pub(super) struct Quiet {
+pub(super) struct LogLimiter {
     every: Duration,
-    /// By kind, of which there are few: when a line was let through last, and how many were not since.
+    /// For each of the few kinds: the time of the last allowed message, and the number suppressed since.
     seen: Mutex<HashMap<&'static str, (Instant, u64)>>,
 }
 
-impl Quiet {
-    /// One line of a kind in this time.
+impl LogLimiter {
+    /// Creates a limiter with the interval `every`.
     pub(super) fn new(every: Duration) -> Self {
         Self { every, seen: Mutex::default() }
     }
 
-    /// Whether a line of this kind may be written; then how many were not since the last one.
+    /// If a message of this kind may be logged now, returns the number suppressed since the last one. Otherwise returns `None`.
     pub(super) fn admit(&self, kind: &'static str) -> Option<u64> {
         let now = Instant::now();
         let mut seen = lock(&self.seen);
@@ -41,16 +41,16 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn one_line_of_each_kind_is_let_through_and_says_how_many_were_not() {
-        let quiet = Quiet::new(Duration::from_secs(10));
-        assert_eq!(quiet.admit("garbage"), Some(0));
-        assert_eq!(quiet.admit("password"), Some(0));
+    async fn repeated_messages_are_suppressed_and_counted_per_kind() {
+        let log_limiter = LogLimiter::new(Duration::from_secs(10));
+        assert_eq!(log_limiter.admit("garbage"), Some(0));
+        assert_eq!(log_limiter.admit("password"), Some(0));
         for _ in 0..3 {
-            assert_eq!(quiet.admit("garbage"), None);
+            assert_eq!(log_limiter.admit("garbage"), None);
         }
         tokio::time::advance(Duration::from_secs(10)).await;
-        assert_eq!(quiet.admit("garbage"), Some(3));
-        assert_eq!(quiet.admit("garbage"), None);
-        assert_eq!(quiet.admit("password"), Some(0));
+        assert_eq!(log_limiter.admit("garbage"), Some(3));
+        assert_eq!(log_limiter.admit("garbage"), None);
+        assert_eq!(log_limiter.admit("password"), Some(0));
     }
 }

@@ -11,37 +11,37 @@ use crate::message::Response;
 use crate::node::{Liveness, Role};
 use crate::storage::Storage;
 
-/// A new node votes when it lacks fewer entries than this.
-const CAUGHT_UP: u64 = 64;
+/// A learner is promoted once it lags the leader by fewer entries than this.
+const MAX_PROMOTION_LAG: u64 = 64;
 
 impl<S: Storage> Replica<S> {
-    pub(super) fn do_duties(&mut self, now: Moment) {
+    pub(super) fn run_leader_tasks(&mut self, now: Moment) {
         if self.node.role() != Role::Leader || !self.node.has_committed_in_its_term() {
             return;
         }
-        self.let_expire(now);
-        self.let_vote(now);
+        self.expire_handles(now);
+        self.promote_learner(now);
     }
 
-    /// Expiry is an entry of the log like any other, so that all nodes agree on what had expired before what.
-    fn let_expire(&mut self, now: Moment) {
+    /// Proposes a tick when a handle is due. Expiry goes through the log so that all nodes order it identically with other entries.
+    fn expire_handles(&mut self, now: Moment) {
         let everything_applied = self.state.applied() == self.node.last_index();
         let Some(due_ms) = self.state.due_ms() else { return };
-        // While entries are on their way their times may do it.
+        // Entries in flight also advance the log clock, and may make the tick unnecessary.
         if everything_applied && self.clock.stamp(now).is_some_and(|now_ms| now_ms >= due_ms) {
             self.propose(now, None, Command::Tick);
         }
     }
 
-    /// Lets a node vote that has caught up, in the place of the one that had its address before.
-    fn let_vote(&mut self, now: Moment) {
+    /// Promotes a learner that has caught up. It replaces the member that previously had its address.
+    fn promote_learner(&mut self, now: Moment) {
         if self.node.is_changing() {
             return;
         }
         let last = self.node.last_index();
         let ready = self.node.configuration().learners.into_iter().map(NodeId).find(|id| {
             self.is_active(*id)
-                && self.node.progress(*id).is_some_and(|progress| progress.matched + CAUGHT_UP > last && progress.matched > 0)
+                && self.node.progress(*id).is_some_and(|progress| progress.matched + MAX_PROMOTION_LAG > last && progress.matched > 0)
         });
         let Some(member) = ready.and_then(|id| self.state.members().get(&id)) else { return };
         let instead_of = self.others_at(member).next();
@@ -54,10 +54,10 @@ impl<S: Storage> Replica<S> {
         self.state.members().values().filter(|other| other.address == member.address && other.id != member.id).map(|other| other.id)
     }
 
-    /// A node asks to be added. Whether it is a member already.
-    pub(super) fn take_join(&mut self, now: Moment, id: NodeId, address: String) -> Result<bool, Response> {
+    /// Handles a join request. Returns whether the node is already a member.
+    pub(super) fn handle_join(&mut self, now: Moment, id: NodeId, address: String) -> Result<bool, Response> {
         if self.state.members().contains_key(&id) {
-            // It is reached somewhere else than it was.
+            // The member's address has changed.
             self.change_members(now, MembershipChange::Move { id, address })?;
             return Ok(true);
         }
@@ -77,8 +77,8 @@ impl<S: Storage> Replica<S> {
         Ok(false)
     }
 
-    /// An operator removes a node.
-    pub(super) fn take_removal(&mut self, now: Moment, address: &str) -> Result<NodeId, Response> {
+    /// Handles a removal request. Returns the id of the member whose removal was proposed.
+    pub(super) fn handle_removal(&mut self, now: Moment, address: &str) -> Result<NodeId, Response> {
         let configuration = self.node.configuration();
         let Some(member) = self.state.members().values().find(|member| member.address == address).cloned() else {
             let known: Vec<&str> = self.state.members().values().map(|member| member.address.as_str()).collect();
@@ -91,7 +91,7 @@ impl<S: Storage> Replica<S> {
             return Err(self.defer_for(left).unwrap_or(Response::Refused(text)));
         }
         if member.id == self.id {
-            self.hand_over(None);
+            self.transfer_leadership(None);
             return Err(Response::Unknown("the leader is transferring leadership before its removal".to_owned()));
         }
         self.change_members(now, MembershipChange::Remove(member.id))?;
@@ -110,7 +110,7 @@ impl<S: Storage> Replica<S> {
     }
 
     /// Transfers leadership to `to`, or to the voter with the longest log. The latest response breaks a tie.
-    pub(super) fn hand_over(&mut self, to: Option<NodeId>) -> Response {
+    pub(super) fn transfer_leadership(&mut self, to: Option<NodeId>) -> Response {
         let voters = self.node.configuration().voters;
         let candidates = || voters.iter().copied().map(NodeId).filter(|id| *id != self.id && to.is_none_or(|to| to == *id));
         let rank = |id: &NodeId| self.node.progress(*id).map(|progress| (progress.matched, Reverse(progress.silent_ticks)));
