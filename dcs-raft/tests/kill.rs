@@ -17,12 +17,12 @@ fn main() {
     let trials = vec![
         trial("nodes_are_killed_one_at_a_time", crashes::nodes_are_killed_one_at_a_time),
         trial("all_nodes_are_killed_at_once", crashes::all_nodes_are_killed_at_once),
-        trial("a_node_without_room_says_so_and_comes_back_when_there_is_some", files::node_resumes_after_disk_space_is_freed),
-        trial("a_node_without_files_comes_back_as_another_one", files::wiped_node_rejoins_under_a_new_id),
+        trial("node_resumes_after_disk_space_is_freed", files::node_resumes_after_disk_space_is_freed),
+        trial("wiped_node_rejoins_under_a_new_id", files::wiped_node_rejoins_under_a_new_id),
         trial("a_node_with_the_files_of_another_cluster_is_refused", files::a_node_with_the_files_of_another_cluster_is_refused),
         trial("a_second_node_on_the_same_files_does_not_start", files::a_second_node_on_the_same_files_does_not_start),
         trial("a_new_node_with_another_password_does_not_join", passwords::a_new_node_with_another_password_does_not_join),
-        trial("a_member_with_another_password_is_left_out_until_it_has_the_right_one", passwords::member_with_wrong_password_is_excluded),
+        trial("member_with_wrong_password_is_excluded", passwords::member_with_wrong_password_is_excluded),
     ];
     libtest_mimic::run(&arguments, trials).exit();
 }

@@ -52,7 +52,7 @@ impl Agent {
     /// If the daemon is not built or installed.
     pub fn daemon(self) -> Result<PathBuf> {
         match self {
-            Self::Quorate => beside_us("quorate"),
+            Self::Quorate => workspace_binary("quorate"),
             Self::Patroni => patroni("patroni"),
         }
     }
@@ -64,7 +64,7 @@ impl Agent {
     /// If the control tool is not built or installed.
     pub fn control_tool(self) -> Result<PathBuf> {
         match self {
-            Self::Quorate => beside_us("quoratectl"),
+            Self::Quorate => workspace_binary("quoratectl"),
             Self::Patroni => patroni("patronictl"),
         }
     }
@@ -75,7 +75,7 @@ impl Agent {
 /// # Errors
 ///
 /// If the binary has not been built.
-pub fn beside_us(name: &str) -> Result<PathBuf> {
+pub fn workspace_binary(name: &str) -> Result<PathBuf> {
     let this = std::env::current_exe().context("cannot tell where this program is")?;
     this.ancestors().skip(1).take(2).map(|directory| directory.join(name)).find(|path| path.is_file()).with_context(|| {
         format!(

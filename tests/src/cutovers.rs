@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::cluster::Builder;
-use crate::poll::{self, PATIENCE};
+use crate::poll::{self, WAIT_TIMEOUT};
 use crate::{Cluster, Node, pgbackrest, postgres, settings};
 
 /// Optional storage that the nodes have in addition to their data directories.
@@ -44,7 +44,7 @@ pub async fn start(builder: Builder, extras: Extras) -> Result<Cluster> {
     }
     cluster.start_all()?;
     let first = cluster.eventually_settled().await?;
-    poll::until("a standby is synchronous", PATIENCE, async || {
+    poll::until("a standby is synchronous", WAIT_TIMEOUT, async || {
         let members = first.get("/cluster").await?.body;
         ensure!(cluster.nodes().len() == 1 || members.contains("sync_standby") || members.contains("quorum_standby"), "{members}");
         Ok(())
@@ -88,7 +88,7 @@ pub async fn back_up(cluster: &Cluster) -> Result<&Node> {
     let primary = cluster.leader().await?;
     shell(primary, &backrest(primary, "--compress-type=none backup")).await?;
     let end = primary.ask("SELECT now() + interval '1 s'").await?;
-    poll::until("the next second", PATIENCE, async || {
+    poll::until("the next second", WAIT_TIMEOUT, async || {
         (primary.ask(&format!("SELECT now() > '{end}'")).await? == "t").then_some(primary).context("not yet")
     })
     .await
@@ -116,7 +116,7 @@ pub async fn amcheck(cluster: &Cluster) -> Result<()> {
 
 /// Waits until the agent logs `text` after the first `offset` bytes of its log.
 pub async fn eventually_logs(node: &Node, mut offset: usize, text: &str) -> Result<()> {
-    poll::every(Duration::from_millis(2), &format!("{} logs {text:?}", node.name), PATIENCE * 2, async || {
+    poll::every(Duration::from_millis(2), &format!("{} logs {text:?}", node.name), WAIT_TIMEOUT * 2, async || {
         let (mut log, mut rest) = (std::fs::File::open(node.log())?, Vec::new());
         log.seek(std::io::SeekFrom::Start(offset as u64))?;
         offset += log.read_to_end(&mut rest)?.saturating_sub(text.len());

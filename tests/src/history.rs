@@ -62,7 +62,7 @@ pub enum Loss {
 
 impl Loss {
     /// The loss allowed for a crash of the primary on a machine where replication lag is milliseconds.
-    pub const SUDDEN_DEATH: Self = Self::UnreplicatedTail(Duration::from_secs(2));
+    pub const PRIMARY_CRASH: Self = Self::UnreplicatedTail(Duration::from_secs(2));
 }
 
 /// All writes and health samples that the clients observed.

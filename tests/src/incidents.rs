@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::config::TargetSessionAttrs;
 
 use crate::cluster::Builder;
-use crate::poll::{self, PATIENCE};
+use crate::poll::{self, WAIT_TIMEOUT};
 use crate::proxy::Condition;
 use crate::{Cluster, Node, postgres, process};
 
@@ -58,7 +58,7 @@ impl Incident {
         }
         let builder = if self == Self::StandbyLinkDrops { builder.with_links() } else { builder };
         let builder = builder.dynamic(&json!({"synchronous_mode": mode})).local_of(1, successor);
-        let cluster = if self == Self::ReadOnlyDefault { builder.assemble().await? } else { builder.start_led_by_the_first().await? };
+        let cluster = if self == Self::ReadOnlyDefault { builder.assemble().await? } else { builder.start_with_first_as_leader().await? };
         let (first, second) = (cluster.node("pg1")?, cluster.node("pg2")?);
         if !first.is_agent_running() {
             first.start()?;
@@ -74,7 +74,7 @@ impl Incident {
             let paths =
                 ["/replica"].into_iter().chain(sync_path.filter(|sync_path| standby.name == second.name || *sync_path == "/quorum"));
             for path in paths {
-                eventually_answers(standby, path, 200).await?;
+                eventually_has_status(standby, path, 200).await?;
             }
             cluster.eventually_follows(standby, first).await?;
         }
@@ -130,7 +130,7 @@ impl Incident {
 pub async fn set_read_only(cluster: &Cluster, value: &str) -> Result<()> {
     let (first, patch) = (cluster.node("pg1")?, json!({"postgresql": {"parameters": {"default_transaction_read_only": value}}}));
     ensure!(first.send("PATCH", "/config", &patch).await?.status == 200);
-    poll::until("the setting is in force", PATIENCE, async || {
+    poll::until("the setting is in force", WAIT_TIMEOUT, async || {
         for node in cluster.nodes().iter().filter(|node| node.is_agent_running()) {
             ensure!(node.ask("SHOW default_transaction_read_only").await? == value);
         }
@@ -144,8 +144,8 @@ pub async fn set_read_only(cluster: &Cluster, value: &str) -> Result<()> {
 /// # Errors
 ///
 /// If the node does not return that status before the timeout.
-pub async fn eventually_answers(node: &Node, path: &str, status: u16) -> Result<()> {
-    poll::until(&format!("{path} of {} is {status}", node.name), PATIENCE, async || {
+pub async fn eventually_has_status(node: &Node, path: &str, status: u16) -> Result<()> {
+    poll::until(&format!("{path} of {} is {status}", node.name), WAIT_TIMEOUT, async || {
         let response = node.get(path).await?;
         ensure!(response.status == status, "{response:?}");
         Ok(())
@@ -186,7 +186,7 @@ fn hang_file(node: &Node) -> PathBuf {
 
 async fn block_checkpointer(primary: &Node, standby: &Node) -> Result<()> {
     fs::write(hang_file(standby), "")?;
-    poll::until("the checkpointer runs archive_cleanup_command", PATIENCE, async || {
+    poll::until("the checkpointer runs archive_cleanup_command", WAIT_TIMEOUT, async || {
         primary.execute("INSERT INTO incident DEFAULT VALUES; CHECKPOINT").await?;
         // `CHECKPOINT` blocks once `archive_cleanup_command` hangs.
         let _ = timeout(Duration::from_secs(1), standby.execute("CHECKPOINT")).await;

@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_postgres::config::TargetSessionAttrs;
 
-use crate::poll::{self, PATIENCE};
+use crate::poll::{self, WAIT_TIMEOUT};
 use crate::postgres::{self, Server};
 use crate::process::{self, Program};
 use crate::proxy::Proxy;
@@ -191,7 +191,7 @@ impl Node {
     /// If the agent is not running.
     pub async fn kill_agent(&self) -> Result<()> {
         self.signal_agent(Signal::SIGKILL)?;
-        self.eventually_ended(PATIENCE).await?;
+        self.eventually_ended(WAIT_TIMEOUT).await?;
         Ok(())
     }
 
@@ -202,7 +202,7 @@ impl Node {
     /// If the agent is not running, or does not exit before the timeout.
     pub async fn stop(&self) -> Result<Option<i32>> {
         self.signal_agent(Signal::SIGTERM)?;
-        self.eventually_ended(PATIENCE).await
+        self.eventually_ended(WAIT_TIMEOUT).await
     }
 
     /// Waits for the agent to exit. Returns its exit code, or `None` if a signal terminated it.
@@ -308,7 +308,7 @@ impl Node {
     pub async fn kill(&self) -> Result<()> {
         // Freezes all processes first, so that none reacts to the death of another.
         process::signal_all(&process::working_in(&self.directory), Signal::SIGSTOP);
-        poll::until(&format!("nothing runs on {}", self.name), PATIENCE, async || {
+        poll::until(&format!("nothing runs on {}", self.name), WAIT_TIMEOUT, async || {
             let alive: Vec<_> = process::working_in(&self.directory).into_iter().filter(|pid| process::is_alive(*pid)).collect();
             process::signal_all(&alive, Signal::SIGKILL);
             ensure!(alive.is_empty(), "{alive:?} still run");
@@ -327,7 +327,7 @@ impl Node {
     /// # Errors
     ///
     /// If the data directory does not exist, or the file system does not record creation times.
-    pub fn data_born(&self) -> Result<SystemTime> {
+    pub fn data_created_at(&self) -> Result<SystemTime> {
         // Checks `PG_VERSION`, because the directory itself survives being emptied and refilled.
         let file = self.data_dir.join("PG_VERSION");
         fs::metadata(&file).and_then(|found| found.created()).with_context(|| format!("when was {} created?", file.display()))

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::process::Child;
 use tokio::time::timeout;
 
-use crate::poll::{self, PATIENCE};
+use crate::poll::{self, WAIT_TIMEOUT};
 use crate::process::{self, Program};
 use crate::{Cluster, Node, postgres};
 
@@ -86,7 +86,7 @@ impl Load {
     pub async fn eventually_progresses(&self) -> Result<()> {
         let size = || fs::metadata(&self.log).map_or(0, |log| log.len());
         let before = size();
-        poll::until("pgbench completes transactions", PATIENCE, async || {
+        poll::until("pgbench completes transactions", WAIT_TIMEOUT, async || {
             ensure!(size() > before || !self.is_running(), "its log has {before} bytes as before");
             Ok(())
         })
@@ -96,7 +96,7 @@ impl Load {
     /// Lets each client finish its transaction and exit, so that the log has exactly the acknowledged transactions.
     pub async fn finish(mut self) -> Result<Outcome> {
         kill(self.pid, Signal::SIGALRM)?;
-        let status = timeout(PATIENCE, self.child.wait()).await.context("pgbench does not exit")??;
+        let status = timeout(WAIT_TIMEOUT, self.child.wait()).await.context("pgbench does not exit")??;
         let output = fs::read_to_string(&self.output)?;
         let log = fs::read_to_string(&self.log).with_context(|| format!("pgbench wrote no log:\n{output}"))?;
         let transactions = log.lines().map(completion).collect::<Result<Vec<_>>>()?;

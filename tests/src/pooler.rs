@@ -19,7 +19,7 @@ use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage, SimpleQueryRow};
 use crate::agents::{self, Agent};
 use crate::cluster::Cluster;
 use crate::node::{self, Node, lock};
-use crate::poll::{self, PATIENCE};
+use crate::poll::{self, WAIT_TIMEOUT};
 use crate::postgres::SUPERUSER;
 use crate::process::Program;
 use crate::{settings, yaml};
@@ -174,7 +174,7 @@ impl Pooler {
     /// If PgBouncer is already running, or does not respond before the timeout.
     pub async fn start_pgbouncer(&self) -> Result<()> {
         self.pgbouncer.start()?;
-        let ready = poll::until("PgBouncer's console answers", PATIENCE, async || self.console("SHOW VERSION").await).await;
+        let ready = poll::until("PgBouncer's console answers", WAIT_TIMEOUT, async || self.console("SHOW VERSION").await).await;
         ready.map(drop).with_context(|| self.log_tails())
     }
 
@@ -275,7 +275,7 @@ impl Pooler {
         let settings = node.settings();
         let published = settings["postgresql"]["connect_address"].as_str().context("the node has no connect_address")?;
         let what = format!("PgBouncer routes to {} at {published}", node.name);
-        let routed = poll::until(&what, PATIENCE, async || {
+        let routed = poll::until(&what, WAIT_TIMEOUT, async || {
             let Route { server, paused } = self.route().await?;
             ensure!(server == published, "it routes to {server}");
             ensure!(!paused, "it is paused");
@@ -292,7 +292,7 @@ impl Pooler {
     pub async fn eventually_known_to(&self, node: &Node) -> Result<()> {
         let line = format!(":{} connected", self.include.display());
         let what = format!("{} knows the router", node.name);
-        let known = poll::until(&what, PATIENCE, async || {
+        let known = poll::until(&what, WAIT_TIMEOUT, async || {
             ensure!(node.read_log().contains(&line), "its log has no {line:?}");
             Ok(())
         });

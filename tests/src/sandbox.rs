@@ -69,7 +69,7 @@ impl Sandbox {
             .tempdir_in(reachable_base(base)?)?
             .keep();
         account.own(&directory)?;
-        let warden = Command::new(agents::beside_us("warden")?)
+        let warden = Command::new(agents::workspace_binary("warden")?)
             .arg(&directory)
             .current_dir("/")
             .stdin(Stdio::piped())

@@ -42,13 +42,13 @@ impl Times {
 
     /// Timings for scenarios in which no lock should expire. A machine that stalls for seconds causes no unintended failover.
     #[must_use]
-    pub const fn unhurried() -> Self {
-        Self { loop_wait: Duration::from_secs(1), ..Self::default_of_patroni() }
+    pub const fn long_ttl() -> Self {
+        Self { loop_wait: Duration::from_secs(1), ..Self::patroni_defaults() }
     }
 
     /// Patroni's default timings, which most deployments use.
     #[must_use]
-    pub const fn default_of_patroni() -> Self {
+    pub const fn patroni_defaults() -> Self {
         Self { ttl: Duration::from_secs(30), loop_wait: Duration::from_secs(10), retry_timeout: Duration::from_secs(10) }
     }
 }
@@ -151,7 +151,7 @@ pub fn local(node: &Local<'_>) -> Value {
 }
 
 /// Replaces any store section in `settings` with the given one.
-pub fn exchange_store(settings: &mut Value, section: &str, options: Value) {
+pub fn replace_store_section(settings: &mut Value, section: &str, options: Value) {
     if let Value::Object(settings) = settings {
         for store in ["consul", "etcd", "etcd3", "kubernetes", "raft", "zookeeper"] {
             settings.remove(store);

@@ -23,7 +23,7 @@ pub fn unless_quorate(reason: &str) -> Result<bool> {
 /// # Errors
 ///
 /// If the environment selects an unknown agent.
-pub fn unless_there(store: StoreKind) -> Result<bool> {
+pub fn unless_store_available(store: StoreKind) -> Result<bool> {
     if store == StoreKind::Raft {
         return unless_quorate("another agent does not have the embedded store");
     }
@@ -36,7 +36,7 @@ pub fn unless_there(store: StoreKind) -> Result<bool> {
 
 /// Reports a skip and returns true if Patroni is not installed. Interoperability tests need the release from PyPI.
 #[must_use]
-pub fn unless_patroni_is_there() -> bool {
+pub fn unless_patroni_installed() -> bool {
     let found = Agent::Patroni.daemon();
     if let Err(reason) = &found {
         report(&format!("{reason:#}"));

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
-use store_servers::certificates::{Files, Workshop};
+use store_servers::certificates::{CertificateDir, Files};
 
 use crate::process::Account;
 
@@ -13,13 +13,13 @@ use crate::process::Account;
 #[derive(Debug)]
 pub struct ServerKeys {
     files: Files,
-    _directory: Workshop,
+    _directory: CertificateDir,
 }
 
 impl ServerKeys {
     /// Generates the certificate and key, readable by the user that runs the servers.
     pub fn create() -> Result<Self> {
-        let directory = Workshop::open().context("`openssl` is not installed")?;
+        let directory = CertificateDir::open().context("`openssl` is not installed")?;
         let files = directory.self_signed("server", "DNS:server");
         Account::unprivileged()?.write(&files.key, &fs::read_to_string(&files.key)?)?;
         for (path, mode) in [(directory.path(), 0o755), (&files.cert, 0o644), (&files.key, 0o600)] {

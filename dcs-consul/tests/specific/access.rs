@@ -10,7 +10,7 @@ use dcs_core::keys::ClusterPath;
 use dcs_core::model::MemberRecord;
 use dcs_core::{BootClock, Consistency, Deadline, ErrorKind, Expect, Fate, KeyValueStore, LockRenewal};
 use serde_json::{Value, json};
-use store_servers::certificates::{Files, Workshop};
+use store_servers::certificates::{CertificateDir, Files};
 use store_servers::consul::{MASTER_TOKEN, Options};
 use store_servers::{Servers, eventually, report_not_run};
 
@@ -149,11 +149,11 @@ async fn token_reload_keeps_the_lock() {
     assert_eq!(held.written, None, "the lock is as it was");
 }
 
-fn workshop(test: &str) -> Option<Workshop> {
+fn workshop(test: &str) -> Option<CertificateDir> {
     if !can_run(test) {
         return None;
     }
-    let workshop = Workshop::open();
+    let workshop = CertificateDir::open();
     if workshop.is_none() {
         report_not_run(test, "no `openssl` on the PATH; `apt-get install openssl` installs it");
     }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::support::{Cluster, can_run};
 use crate::{LEADER, WAIT_TIMEOUT, assert_acquires, load, load_by, renew, soon, store, store_with};
-use store_servers::certificates::{Files, Workshop};
+use store_servers::certificates::{CertificateDir, Files};
 use store_servers::conformance::TIMING;
 use store_servers::etcd::Options;
 use store_servers::{eventually, report_not_run};
@@ -116,11 +116,11 @@ async fn reload_access(store: &Etcd, section: &serde_json::Map<String, Value>) -
     store.set_access(&config).await.map_err(|error| error.to_string())
 }
 
-fn workshop(test: &str) -> Option<Workshop> {
+fn workshop(test: &str) -> Option<CertificateDir> {
     if !can_run(test) {
         return None;
     }
-    let workshop = Workshop::open();
+    let workshop = CertificateDir::open();
     if workshop.is_none() {
         report_not_run(test, "no `openssl` on the PATH; `apt-get install openssl` installs it");
     }

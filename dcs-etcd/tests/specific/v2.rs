@@ -14,7 +14,7 @@ use dcs_core::{
 use dcs_etcd::v2::{Config, EtcdV2};
 use futures::future::join_all;
 use serde_json::{Value, json};
-use store_servers::certificates::Workshop;
+use store_servers::certificates::CertificateDir;
 use store_servers::conformance::TIMING;
 use store_servers::etcd::Options;
 use store_servers::eventually;
@@ -190,7 +190,7 @@ async fn tls_with_client_certificates() {
     if !can_run(TEST) {
         return;
     }
-    let Some(workshop) = Workshop::open() else {
+    let Some(workshop) = CertificateDir::open() else {
         return store_servers::report_not_run(TEST, "no `openssl` on the PATH; `apt-get install openssl` installs it");
     };
     let ca = workshop.self_signed("authority", "DNS:authority");

@@ -10,7 +10,7 @@ use dcs_kubernetes::Config;
 use serde_json::{Value, json};
 use store_servers::Servers;
 use store_servers::apiserver::{ADMIN, authority, kubeconfig_for};
-use store_servers::certificates::Workshop;
+use store_servers::certificates::CertificateDir;
 
 use crate::support::fault_proxy::{Fault, FaultProxy, Request};
 use crate::support::new_file;
@@ -69,7 +69,7 @@ pub(super) async fn kubeconfig_authenticates_by_token_certificate_or_plugin(serv
     let fixture = Fixture::with_config_maps(Arc::clone(&servers)).await?;
     allow(&fixture, json!({"kind": "User", "name": "carol", "apiGroup": "rbac.authorization.k8s.io"})).await?;
     let plan = servers.plan(0);
-    let workshop = Workshop::open().ok_or("no openssl")?;
+    let workshop = CertificateDir::open().ok_or("no openssl")?;
     let carol = workshop.signed_by(&authority(plan), "carol", "DNS:carol", "10");
     let inline = |path: &std::path::Path| Ok::<_, std::io::Error>(STANDARD.encode(std::fs::read(path)?));
     let inline_ca = inline(&authority(plan).cert)?;
@@ -117,7 +117,7 @@ pub(super) async fn kubeconfig_authenticates_by_token_certificate_or_plugin(serv
 
 pub(super) async fn untrusted_ca_fails_with_certificate_error(servers: Arc<Servers>) -> Outcome {
     let fixture = Fixture::with_config_maps(Arc::clone(&servers)).await?;
-    let workshop = Workshop::open().ok_or("no openssl")?;
+    let workshop = CertificateDir::open().ok_or("no openssl")?;
     let untrusted = workshop.self_signed("stranger", "DNS:stranger");
     let mut section = fixture.section();
     section.insert("cacert".to_owned(), untrusted.cert.display().to_string().into());

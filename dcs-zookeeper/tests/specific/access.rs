@@ -6,7 +6,7 @@ use std::path::Path;
 use dcs_core::{Consistency, ErrorKind, Expect, KeyValueStore};
 use dcs_zookeeper::Config;
 use serde_json::{Value, json};
-use store_servers::certificates::{Files, Workshop};
+use store_servers::certificates::{CertificateDir, Files};
 use store_servers::zookeeper::Options;
 use store_servers::{Servers, report_not_run};
 use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Permission};
@@ -17,7 +17,7 @@ use crate::{
 
 /// A test CA that signs certificates and starts servers that use them.
 struct Authority {
-    workshop: Workshop,
+    workshop: CertificateDir,
     files: Files,
 }
 
@@ -26,7 +26,7 @@ impl Authority {
         if !can_run(test) {
             return None;
         }
-        let Some(workshop) = Workshop::open() else {
+        let Some(workshop) = CertificateDir::open() else {
             report_not_run(test, "no `openssl` on the PATH; `apt-get install openssl` installs it");
             return None;
         };

@@ -62,7 +62,7 @@ fn render(test: &Test, scenario: &Signature) -> impl ToTokens + use<> {
     let store = test.store.map(|variant| format_ident!("{variant}")).map(|variant| quote!(::tests::StoreKind::#variant));
     let skip = store.as_ref().map(|store| {
         quote! {
-            if ::tests::skip::unless_there(#store)? {
+            if ::tests::skip::unless_store_available(#store)? {
                 return Ok(());
             }
         }

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 
-use crate::certificates::{Files, Workshop};
+use crate::certificates::{CertificateDir, Files};
 use crate::{Network, Plan, Servers, eventually, network, program};
 
 /// Bearer token of the administrator, who has all permissions.
@@ -157,7 +157,7 @@ struct Keys(Vec<(&'static str, Vec<u8>)>);
 
 impl Keys {
     fn make(addresses: &[SocketAddr]) -> Result<Self> {
-        let certificates = Workshop::open().context("no `openssl` on the PATH")?;
+        let certificates = CertificateDir::open().context("no `openssl` on the PATH")?;
         let authority = certificates.self_signed("ca", "DNS:authority");
         // Proxies in front of the servers listen on 127.0.0.1.
         let mut names = vec!["DNS:kubernetes.default.svc".to_owned(), "IP:127.0.0.1".to_owned()];

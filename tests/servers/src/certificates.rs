@@ -28,9 +28,9 @@ impl Files {
 
 /// A temporary directory in which certificates are generated.
 #[derive(Debug)]
-pub struct Workshop(tempfile::TempDir);
+pub struct CertificateDir(tempfile::TempDir);
 
-impl Workshop {
+impl CertificateDir {
     /// Creates the directory. Returns `None` if `openssl` is not installed.
     ///
     /// # Panics

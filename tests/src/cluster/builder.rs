@@ -10,7 +10,7 @@ use super::{Cluster, programs, template};
 use crate::agents::Agent;
 use crate::checker::Pace;
 use crate::node::{Addresses, Links, Node};
-use crate::poll::{self, PATIENCE};
+use crate::poll::{self, WAIT_TIMEOUT};
 use crate::postgres;
 use crate::proxy::Proxy;
 use crate::sandbox::Sandbox;
@@ -144,10 +144,10 @@ impl Builder {
         self
     }
 
-    /// Uses [`Times::unhurried`], for scenarios in which no lock should expire.
+    /// Uses [`Times::long_ttl`], for scenarios in which no lock should expire.
     #[must_use]
-    pub const fn unhurried(self) -> Self {
-        self.times(Times::unhurried())
+    pub const fn long_ttl(self) -> Self {
+        self.times(Times::long_ttl())
     }
 
     /// Merges `patch` into the dynamic configuration that the cluster is bootstrapped with.
@@ -278,7 +278,7 @@ impl Builder {
     /// # Errors
     ///
     /// If the cluster does not reach that state in time.
-    pub async fn start_led_by_the_first(self) -> Result<Cluster> {
+    pub async fn start_with_first_as_leader(self) -> Result<Cluster> {
         self.launch(start_agents_with_first_as_leader).await
     }
 
@@ -379,7 +379,7 @@ async fn start_agents_with_first_as_leader(cluster: &Cluster) -> Result<()> {
     first.start()?;
     if cluster.store.raft().is_ok() {
         cluster.start_all()?;
-        poll::until("the first node leads", PATIENCE, async || {
+        poll::until("the first node leads", WAIT_TIMEOUT, async || {
             let leader = cluster.eventually_settled().await?;
             ensure!(leader.name == first.name || cluster.switchover(leader, &leader.name, Some(&first.name)).await?.status == 200);
             Ok(())

@@ -16,7 +16,7 @@ use crate::agents::{self, Agent};
 use crate::checker::{self, Checker, Pace, Target};
 use crate::history::{History, Loss};
 use crate::node::{self, Node, Response};
-use crate::poll::{self, PATIENCE};
+use crate::poll::{self, WAIT_TIMEOUT};
 use crate::postgres::SUPERUSER;
 use crate::process::{self, Finished};
 use crate::proxy::Condition;
@@ -112,7 +112,7 @@ impl Cluster {
     ///
     /// If no leader appears before the timeout.
     pub async fn leader(&self) -> Result<&Node> {
-        poll::until("there is one leader", PATIENCE, async || self.leader_now(None).await).await
+        poll::until("there is one leader", WAIT_TIMEOUT, async || self.leader_now(None).await).await
     }
 
     /// Waits until a node other than `former` is the leader, and returns it.
@@ -122,7 +122,7 @@ impl Cluster {
     /// If no other leader appears before the timeout.
     pub async fn eventually_leader_other_than(&self, former: &Node) -> Result<&Node> {
         let what = format!("there is one leader, and it is not {}", former.name);
-        poll::until(&what, PATIENCE, async || self.leader_now(Some(former)).await).await
+        poll::until(&what, WAIT_TIMEOUT, async || self.leader_now(Some(former)).await).await
     }
 
     /// Waits until `node` is the leader.
@@ -131,7 +131,7 @@ impl Cluster {
     ///
     /// If `node` is not the leader before the timeout.
     pub async fn eventually_leads(&self, node: &Node) -> Result<()> {
-        poll::until(&format!("{} leads", node.name), PATIENCE, async || {
+        poll::until(&format!("{} leads", node.name), WAIT_TIMEOUT, async || {
             let leader = self.leader_now(None).await?;
             ensure!(leader.name == node.name, "{} leads", leader.name);
             Ok(())
@@ -171,7 +171,7 @@ impl Cluster {
     /// If `node` does not stream before the timeout.
     pub async fn eventually_follows(&self, node: &Node, leader: &Node) -> Result<()> {
         let what = format!("{} follows {}", node.name, leader.name);
-        poll::until(&what, PATIENCE, async || self.follows_now(node, leader).await).await
+        poll::until(&what, WAIT_TIMEOUT, async || self.follows_now(node, leader).await).await
     }
 
     /// Waits until `node` follows the current leader, and returns that leader. With a short TTL, the leader may have changed again on a
@@ -181,7 +181,7 @@ impl Cluster {
     ///
     /// If `node` does not stream before the timeout.
     pub async fn eventually_returns(&self, node: &Node) -> Result<&Node> {
-        poll::until(&format!("{} follows the leader", node.name), PATIENCE, async || {
+        poll::until(&format!("{} follows the leader", node.name), WAIT_TIMEOUT, async || {
             let leader = self.leader_now(Some(node)).await?;
             self.follows_now(node, leader).await?;
             Ok(leader)
@@ -206,7 +206,7 @@ impl Cluster {
     ///
     /// If the cluster does not settle before the timeout.
     pub async fn eventually_settled(&self) -> Result<&Node> {
-        self.settled_within(PATIENCE * 2).await
+        self.settled_within(WAIT_TIMEOUT * 2).await
     }
 
     /// Like [`Cluster::eventually_settled`], with an explicit time limit.
@@ -253,17 +253,17 @@ impl Cluster {
     /// # Errors
     ///
     /// If that agent is not installed.
-    pub fn give_to(&self, node: &Node, agent: Agent) -> Result<()> {
+    pub fn switch_agent(&self, node: &Node, agent: Agent) -> Result<()> {
         node.set_agent(&programs(agent, None, &self.sandbox)?.0);
         Ok(())
     }
 
-    /// Returns the path of an agent's control tool, for [`Cluster::converse`].
+    /// Returns the path of an agent's control tool, for [`Cluster::run_with_input`].
     ///
     /// # Errors
     ///
     /// If that agent is not installed.
-    pub fn tool_of(&self, agent: Agent) -> Result<PathBuf> {
+    pub fn control_tool_of(&self, agent: Agent) -> Result<PathBuf> {
         Ok(programs(agent, None, &self.sandbox)?.1)
     }
 
@@ -288,7 +288,7 @@ impl Cluster {
     /// If no leader is elected before the timeout, or the store is not the embedded one.
     pub async fn raft_leader(&self) -> Result<&Node> {
         let raft = self.store.raft()?;
-        let leader = poll::until("a node leads the Raft cluster", PATIENCE, async || raft.leader().await).await?;
+        let leader = poll::until("a node leads the Raft cluster", WAIT_TIMEOUT, async || raft.leader().await).await?;
         self.nodes.get(leader).context("the Raft leader is no node of the cluster")
     }
 
@@ -297,10 +297,10 @@ impl Cluster {
     /// # Errors
     ///
     /// If the transfer does not complete before the timeout, or the store is not the embedded one.
-    pub async fn let_lead_raft(&self, node: &Node) -> Result<()> {
+    pub async fn transfer_raft_leadership(&self, node: &Node) -> Result<()> {
         let raft = self.store.raft()?;
         let index = self.nodes.iter().position(|other| other.name == node.name).context("a node of this cluster")?;
-        poll::until(&format!("{} leads the Raft cluster", node.name), PATIENCE, async || raft.transfer_leadership(index).await).await
+        poll::until(&format!("{} leads the Raft cluster", node.name), WAIT_TIMEOUT, async || raft.transfer_leadership(index).await).await
     }
 
     /// Waits until all nodes of the embedded store, including the witness, are voters that have caught up with its leader.
@@ -310,7 +310,7 @@ impl Cluster {
     /// If a node does not catch up before the timeout, or the store is not the embedded one.
     pub async fn eventually_all_vote(&self) -> Result<()> {
         let raft = self.store.raft()?;
-        poll::until("all nodes of the Raft cluster are up to date", PATIENCE, async || raft.all_healthy().await).await
+        poll::until("all nodes of the Raft cluster are up to date", WAIT_TIMEOUT, async || raft.all_healthy().await).await
     }
 
     /// Sends a switchover request to `via`, and returns the response.
@@ -351,7 +351,7 @@ impl Cluster {
     /// If no row is acknowledged before the timeout.
     pub async fn eventually_writes(&self) -> Result<()> {
         let before = self.history()?.count();
-        poll::until("clients can write", PATIENCE, async || {
+        poll::until("clients can write", WAIT_TIMEOUT, async || {
             ensure!(self.history()?.count() > before, "{before} rows as before");
             Ok(())
         })
@@ -431,13 +431,13 @@ impl Cluster {
     /// # Errors
     ///
     /// If a prerequisite is not installed.
-    pub async fn write_another_store_into_the_files(&mut self, kind: StoreKind) -> Result<Box<dyn Store>> {
+    pub async fn configure_new_store(&mut self, kind: StoreKind) -> Result<Box<dyn Store>> {
         let directories: Vec<PathBuf> = self.nodes.iter().map(|node| node.directory.clone()).collect();
         let store = kind.start(&self.sandbox, 1, &directories, false).await?;
         for (index, node) in self.nodes.iter().enumerate() {
             let client = ClientNode { index, name: &node.name, scope: &self.scope, directory: &node.directory, through: None };
             let (section, options) = store.prepare_node(&client).await?;
-            node.change_file(|settings| settings::exchange_store(settings, section, options))?;
+            node.change_file(|settings| settings::replace_store_section(settings, section, options))?;
         }
         Ok(std::mem::replace(&mut self.store, store))
     }
@@ -459,7 +459,7 @@ impl Cluster {
     ///
     /// If the tool cannot be started.
     pub async fn ctl_with(&self, file: &Path, arguments: &[&str], answers: &[&str]) -> Result<Finished> {
-        self.converse(&self.control_tool, file, arguments, answers).await
+        self.run_with_input(&self.control_tool, file, arguments, answers).await
     }
 
     /// Runs `tool` with the configuration `file`, and answers its prompts with `answers`, one per line.
@@ -467,7 +467,7 @@ impl Cluster {
     /// # Errors
     ///
     /// If the tool cannot be started.
-    pub async fn converse(&self, tool: &Path, file: &Path, arguments: &[&str], answers: &[&str]) -> Result<Finished> {
+    pub async fn run_with_input(&self, tool: &Path, file: &Path, arguments: &[&str], answers: &[&str]) -> Result<Finished> {
         let node = self.nodes.first().context("a cluster has nodes")?;
         let script = r#"answers=$1; shift; printf '%s' "$answers" | "$@""#;
         let answers: String = answers.iter().map(|answer| format!("{answer}\n")).collect();
@@ -504,7 +504,7 @@ impl Cluster {
 
     async fn leader_rows(&self) -> Result<BTreeSet<i64>> {
         // Retries, because an earlier failed store operation may still make the leader step down.
-        poll::until("the leader tells its rows", PATIENCE, async || rows_of(self.leader_now(None).await?).await).await
+        poll::until("the leader tells its rows", WAIT_TIMEOUT, async || rows_of(self.leader_now(None).await?).await).await
     }
 
     /// Waits until the cluster settles, then runs the final checks: there were never two primaries, no node has lost an acknowledged row
@@ -523,7 +523,7 @@ impl Cluster {
         let expected = self.leader_rows().await?;
         history.assert_no_acknowledged_row_missing(&expected, loss)?;
         for node in self.nodes.iter().filter(|node| node.is_agent_running()) {
-            poll::until(&format!("{} has the rows that the leader has", node.name), PATIENCE, async || {
+            poll::until(&format!("{} has the rows that the leader has", node.name), WAIT_TIMEOUT, async || {
                 let rows = rows_of(node).await?;
                 ensure!(rows == expected, "these differ: {:?}", rows.symmetric_difference(&expected).take(5).collect::<Vec<_>>());
                 Ok(())
@@ -547,7 +547,7 @@ impl Cluster {
     /// # Errors
     ///
     /// If a check fails.
-    pub async fn finish_after_an_unguarded_primary(mut self, timeline: u32) -> Result<()> {
+    pub async fn finish_with_unfenced_primary(mut self, timeline: u32) -> Result<()> {
         self.eventually_settled().await?;
         self.eventually_writes().await?;
         self.checker.as_mut().context("nobody checked this cluster")?.stop().await;

@@ -10,7 +10,7 @@ use tokio::process::Command;
 
 use super::Cluster;
 use crate::node::Node;
-use crate::poll::{self, PATIENCE};
+use crate::poll::{self, WAIT_TIMEOUT};
 use crate::process;
 use crate::stores::Server;
 
@@ -54,7 +54,7 @@ impl Cluster {
         let processes = self.store_processes();
         let agents: Vec<&Node> = self.nodes().iter().filter(|node| self.store.raft().is_ok() && node.is_agent_running()).collect();
         process::signal_all(&processes, Signal::SIGKILL);
-        poll::until("the store has ended", PATIENCE, async || {
+        poll::until("the store has ended", WAIT_TIMEOUT, async || {
             ensure!(!processes.iter().any(|pid| process::is_alive(*pid)), "one of {processes:?} lives");
             Ok(())
         })
@@ -66,10 +66,10 @@ impl Cluster {
             }
         }
         for server in 0..self.store.servers().len() {
-            self.store.resurrect(server).await?;
+            self.store.restart_killed(server).await?;
         }
         // A new standby's agent exits while the cluster is missing from the store. Restart it, as a service manager would.
-        poll::until("the store knows the cluster again", PATIENCE, async || {
+        poll::until("the store knows the cluster again", WAIT_TIMEOUT, async || {
             agents.iter().filter(|node| !node.is_agent_running()).try_for_each(|node| node.start())?;
             ensure!(self.store.get(&self.key("initialize")).await?.is_some(), "it has no system identifier");
             for node in &agents {

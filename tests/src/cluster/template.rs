@@ -90,7 +90,7 @@ async fn cached_archive(node: &Node) -> Result<PathBuf> {
     (BUILD, SUPERUSER, &options, &programs).hash(&mut key);
     // The modification time invalidates the cache after a package update.
     programs.join("postgres").metadata()?.modified()?.hash(&mut key);
-    let cache = agents::beside_us("warden")?.with_file_name("templates");
+    let cache = agents::workspace_binary("warden")?.with_file_name("templates");
     let archive = cache.join(format!("{:016x}.tar", key.finish()));
     if archive.exists() {
         return Ok(archive);

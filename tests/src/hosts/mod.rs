@@ -15,7 +15,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid};
 use store_servers::{Network, on_the_path};
 
-use crate::poll::{self, PATIENCE};
+use crate::poll::{self, WAIT_TIMEOUT};
 use crate::process::{self, Account, Program};
 use crate::sandbox::Sandbox;
 use crate::{Agent, agents, namespaces, postgres};
@@ -102,7 +102,7 @@ impl Hosts {
         self.run(&format!("ip link set host{host} up")).await?;
         let log = directory.join("boot.log");
         boot.spawn(&log)?;
-        poll::until("systemd is up", PATIENCE, async || {
+        poll::until("systemd is up", WAIT_TIMEOUT, async || {
             let is_manager = |pid: &Pid| process::command_line(*pid).first().is_some_and(|program| program == SYSTEMD);
             let manager = process::working_in(&directory).into_iter().find(is_manager);
             self.running().insert(host, manager.with_context(|| fs::read_to_string(&log).unwrap_or_default())?);
@@ -158,7 +158,7 @@ impl Hosts {
 
     /// Retries a script on the administrator's machine until it succeeds.
     pub async fn until(&self, script: &str) -> Result<String> {
-        poll::until(script, PATIENCE, async || self.run(script).await).await
+        poll::until(script, WAIT_TIMEOUT, async || self.run(script).await).await
     }
 
     /// Starts an etcd cluster on these hosts, and returns its URL for `quorate init --store`.
@@ -184,7 +184,7 @@ impl Hosts {
     pub async fn finish(mut self) -> Result<()> {
         self.kill_all();
         for host in std::mem::take(&mut self.numbers) {
-            poll::until("the host is off", PATIENCE, async || {
+            poll::until("the host is off", WAIT_TIMEOUT, async || {
                 ensure!(process::working_in(&self.directory(host)).is_empty());
                 Ok(())
             })

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 
 use super::{Hosts, run_in};
-use crate::poll::{self, PATIENCE};
+use crate::poll::{self, WAIT_TIMEOUT};
 use crate::process::Program;
 
 /// A numbered heading and its commands.
@@ -22,7 +22,7 @@ impl Hosts {
             let outcome = if let Some(host) = self.host_of(heading) {
                 self.follow_on(host, heading, &script).await
             } else if heading.starts_with("Check the cluster") {
-                poll::until(heading, PATIENCE, async || check(shell, heading, &script).await).await
+                poll::until(heading, WAIT_TIMEOUT, async || check(shell, heading, &script).await).await
             } else if heading.starts_with("Give") {
                 connection = Some(script.trim().to_owned());
                 Ok(())

@@ -39,7 +39,7 @@ impl Consul {
         let plans = options.plan(sandbox.network(), sandbox.directory())?;
         let endpoint = plans.last().context("a plan")?.address;
         let (_, mut servers) = Server::start_all(plans, sandbox)?;
-        poll::until("Consul takes sessions", poll::PATIENCE, async || {
+        poll::until("Consul takes sessions", poll::WAIT_TIMEOUT, async || {
             for server in &servers {
                 let log = fs::read_to_string(server.log())?;
                 ensure!(log.contains("Synced node info"), "{} is not there", server.log().display());

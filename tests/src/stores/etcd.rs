@@ -57,7 +57,7 @@ impl Etcd {
         }
         let (endpoints, servers) = Server::start_all(plans, sandbox)?;
         let store = Self { api, endpoints, servers };
-        poll::until("etcd takes writes", poll::PATIENCE, async || store.put("/harness", "up").await).await?;
+        poll::until("etcd takes writes", poll::WAIT_TIMEOUT, async || store.put("/harness", "up").await).await?;
         Ok(store)
     }
 
@@ -86,7 +86,7 @@ impl Etcd {
     /// # Errors
     ///
     /// If no server responds.
-    pub async fn admit_only(&self, user: &str, password: &str) -> Result<()> {
+    pub async fn enable_auth(&self, user: &str, password: &str) -> Result<()> {
         let mut client = self.connect(&self.hosts()).await?;
         client.role_add("root").await?;
         for (user, password) in [ROOT, (user, password)] {
@@ -97,7 +97,7 @@ impl Etcd {
         Ok(())
     }
 
-    /// Changes a user's password. Requires a previous call to [`Etcd::admit_only`].
+    /// Changes a user's password. Requires a previous call to [`Etcd::enable_auth`].
     ///
     /// # Errors
     ///

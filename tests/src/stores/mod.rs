@@ -236,8 +236,8 @@ impl dyn Store {
     /// # Errors
     ///
     /// If the server cannot be started.
-    pub async fn resurrect(&self, server: usize) -> Result<()> {
-        self.server(server)?.resurrect().await
+    pub async fn restart_killed(&self, server: usize) -> Result<()> {
+        self.server(server)?.restart_killed().await
     }
 
     /// Sends a signal to one server.
@@ -264,7 +264,7 @@ impl dyn Store {
     ///
     /// If a server is still unhealthy at the timeout.
     pub async fn eventually_all_healthy(&self) -> Result<()> {
-        poll::until("all servers of the store are there", poll::PATIENCE, async || self.all_healthy().await).await
+        poll::until("all servers of the store are there", poll::WAIT_TIMEOUT, async || self.all_healthy().await).await
     }
 
     fn server(&self, server: usize) -> Result<&Server> {

@@ -10,7 +10,7 @@ use nix::unistd::Pid;
 use store_servers::Plan;
 use tokio::process::Child;
 
-use crate::poll::{self, PATIENCE};
+use crate::poll::{self, WAIT_TIMEOUT};
 use crate::process::{self, Program};
 use crate::sandbox::Sandbox;
 
@@ -74,9 +74,9 @@ impl Server {
     /// # Errors
     ///
     /// If the old process does not exit, or the new one cannot be started.
-    pub(super) async fn resurrect(&self) -> Result<()> {
+    pub(super) async fn restart_killed(&self) -> Result<()> {
         if let Some(former) = self.pid() {
-            poll::until(&format!("{} has ended", self.name), PATIENCE, async || {
+            poll::until(&format!("{} has ended", self.name), WAIT_TIMEOUT, async || {
                 ensure!(!process::is_alive(former), "{former} lives");
                 Ok(())
             })

@@ -37,7 +37,7 @@ impl ZooKeeper {
         let options = Options { servers: count, ..Options::default() };
         let (endpoints, servers) = Server::start_all(options.plan(sandbox.network(), sandbox.directory())?, sandbox)?;
         let store = Self { endpoints, servers };
-        poll::until("ZooKeeper serves", poll::PATIENCE, async || store.all_healthy().await).await?;
+        poll::until("ZooKeeper serves", poll::WAIT_TIMEOUT, async || store.all_healthy().await).await?;
         Ok(store)
     }
 

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use tests::agents;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::process::{self, Program};
 use tests::sandbox::Sandbox;
 use tests::skip;
@@ -19,7 +19,7 @@ async fn sandbox_drop_kills_detached_daemon() -> Result<()> {
     // identifies it.
     let program = Program::new(&setsid, &home, sandbox.account()).arguments(["--fork", "sh", "-c", "cd /; exec sleep 600 >/dev/null 2>&1"]);
     program.run().await?.success()?;
-    poll::until("the daemon runs", PATIENCE, async || {
+    poll::until("the daemon runs", WAIT_TIMEOUT, async || {
         ensure!(!process::working_in(&home).is_empty(), "nothing runs");
         Ok(())
     })
@@ -44,7 +44,7 @@ async fn sandbox_drop_kills_frozen_process() -> Result<()> {
 
     drop(sandbox);
 
-    let ended = tokio::time::timeout(PATIENCE, child.wait()).await??;
+    let ended = tokio::time::timeout(WAIT_TIMEOUT, child.wait()).await??;
     ensure!(!ended.success(), "{ended}");
     Ok(())
 }
@@ -64,7 +64,7 @@ async fn process_is_found_after_main_thread_exits() -> Result<()> {
          ctypes.CDLL(None).syscall({'x86_64': 60}.get(platform.machine(), 93), 0)";
     let mut child = Program::new(&python, &home, sandbox.account()).arguments(["-c", end_of_first_thread]).spawn(&home.join("log"))?;
     let pid = Pid::from_raw(child.id().context("it runs")?.cast_signed());
-    poll::until("the first thread is over", PATIENCE, async || {
+    poll::until("the first thread is over", WAIT_TIMEOUT, async || {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
         ensure!(stat.contains(") Z "), "{stat}");
         Ok(())
@@ -76,7 +76,7 @@ async fn process_is_found_after_main_thread_exits() -> Result<()> {
     drop(sandbox);
 
     ensure!(!directory.exists(), "{} is still there", directory.display());
-    tokio::time::timeout(PATIENCE, child.wait()).await??;
+    tokio::time::timeout(WAIT_TIMEOUT, child.wait()).await??;
     Ok(())
 }
 

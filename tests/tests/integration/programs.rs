@@ -125,7 +125,7 @@ fn unresponsive_store_error_includes_its_address() -> Result<()> {
 /// Must hold: T1-3
 #[tokio::test(flavor = "multi_thread")]
 async fn read_only_commands_create_no_keys_or_leases() -> Result<()> {
-    if skip::unless_there(StoreKind::Etcd)? {
+    if skip::unless_store_available(StoreKind::Etcd)? {
         return Ok(());
     }
     let servers = etcd::Options::default().start().await?;

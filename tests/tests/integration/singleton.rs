@@ -7,8 +7,8 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use store_servers::network::Network;
-use tests::agents::beside_us;
-use tests::poll::{self, PATIENCE};
+use tests::agents::workspace_binary;
+use tests::poll::{self, WAIT_TIMEOUT};
 
 /// Logs its start, and whether another instance holds the file lock at that time.
 const JOB: &str = r#"exec 9>running; flock -n 9 && alone=alone; echo "$0 $FENCING_TOKEN ${alone:-overlap}" >>log; exec sleep 600"#;
@@ -24,7 +24,7 @@ impl Drop for Node {
 
 #[tokio::test]
 async fn singleton_command_fails_over_without_overlap() -> Result<()> {
-    let (directory, program) = (tempfile::tempdir()?, beside_us("examples/singleton")?);
+    let (directory, program) = (tempfile::tempdir()?, workspace_binary("examples/singleton")?);
     let network = Network::claim()?;
     let addresses = (1..=3).map(|host| Ok(network.free(host, 5010)?.to_string())).collect::<Result<Vec<_>>>()?;
     let start = |node: usize| {
@@ -37,7 +37,7 @@ async fn singleton_command_fails_over_without_overlap() -> Result<()> {
 
     let mut last_token = 0;
     for (term, signal) in [Signal::SIGKILL, Signal::SIGTERM, Signal::SIGKILL].into_iter().enumerate() {
-        let line = poll::until("the command starts", PATIENCE, async || {
+        let line = poll::until("the command starts", WAIT_TIMEOUT, async || {
             fs::read_to_string(directory.path().join("log"))?.lines().nth(term).map(str::to_owned).context("not yet")
         })
         .await?;

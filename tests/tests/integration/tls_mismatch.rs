@@ -7,10 +7,10 @@ use anyhow::{Context, Result, ensure};
 use dcs_core::election::Leadership;
 use dcs_core::{Error, ErrorKind};
 use futures::future::try_join_all;
-use store_servers::certificates::Workshop;
+use store_servers::certificates::CertificateDir;
 use store_servers::network::Network;
 use store_servers::{Servers, consul, etcd, zookeeper};
-use tests::poll::PATIENCE;
+use tests::poll::WAIT_TIMEOUT;
 use tokio::time::timeout;
 
 /// Runs a campaign. Returns `None` if it is still pending after `limit`.
@@ -20,7 +20,7 @@ async fn campaign(url: &str, limit: Duration) -> Result<Option<Result<Leadership
 }
 
 async fn is_refused(url: String) -> Result<()> {
-    let error = campaign(&url, PATIENCE).await?.with_context(|| format!("{url} waits"))?.err().context("it leads")?;
+    let error = campaign(&url, WAIT_TIMEOUT).await?.with_context(|| format!("{url} waits"))?.err().context("it leads")?;
     ensure!(error.kind != ErrorKind::Unavailable, "{url}: {}", error.chain());
     println!("{url}: {}", error.chain());
     Ok(())
@@ -35,7 +35,7 @@ async fn mismatches(scheme: &str, switch: &str, plain: &Servers, tls: &Servers) 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tls_mismatch_fails_campaign_on_external_stores() -> Result<()> {
-    let certificates = Workshop::open().context("`openssl` is not installed")?;
+    let certificates = CertificateDir::open().context("`openssl` is not installed")?;
     let authority = certificates.self_signed("authority", "DNS:authority");
     let files = certificates.signed_by(&authority, "server", "DNS:localhost,IP:127.0.0.1", "10");
     let address = Some(Ipv4Addr::LOCALHOST.into());

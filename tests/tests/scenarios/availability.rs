@@ -3,8 +3,8 @@
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
-use tests::incidents::{self, Incident, eventually_answers, first_commit};
-use tests::poll::{self, PATIENCE};
+use tests::incidents::{self, Incident, eventually_has_status, first_commit};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind, postgres, process, skip};
 use tokio_postgres::config::TargetSessionAttrs;
@@ -20,10 +20,10 @@ async fn survives(store: StoreKind, incident: Incident, writer: Option<&str>, lo
 
     incident.strike(&cluster).await?;
 
-    let found = first_commit(&cluster, PATIENCE).await.context("no node commits")?;
+    let found = first_commit(&cluster, WAIT_TIMEOUT).await.context("no node commits")?;
     ensure!(writer.map_or(found.name != "pg1", |writer| found.name == writer), "{} commits", found.name);
     if writer == Some("pg1") {
-        eventually_answers(cluster.node("pg3")?, "/sync", 200).await?;
+        eventually_has_status(cluster.node("pg3")?, "/sync", 200).await?;
     }
     ensure!(!cluster.node("pg2")?.read_log().contains("updated by someone else"), "a hand-over wrote /sync from a stale view");
     incident.heal(&cluster).await?;
@@ -33,7 +33,7 @@ async fn survives(store: StoreKind, incident: Incident, writer: Option<&str>, lo
 /// Must hold: LIV11
 #[scenario(ci(raft), safety)]
 async fn hung_primary_is_replaced(store: StoreKind) -> Result<()> {
-    survives(store, Incident::ServerHangs, None, Loss::SUDDEN_DEATH).await
+    survives(store, Incident::ServerHangs, None, Loss::PRIMARY_CRASH).await
 }
 
 #[scenario(ci(etcd), safety)]
@@ -42,12 +42,12 @@ async fn hung_postmaster_without_sessions_is_replaced(store: StoreKind) -> Resul
 
     Incident::PostmasterHangs.strike(&cluster).await?;
 
-    ensure!(first_commit(&cluster, PATIENCE).await.is_some_and(|node| node.name != "pg1"));
+    ensure!(first_commit(&cluster, WAIT_TIMEOUT).await.is_some_and(|node| node.name != "pg1"));
     cluster.begin_checking().await?;
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `a_winner_that_cannot_be_promoted_hands_over`.
+/// Covered in CI by `winner_hands_over_when_promotion_fails`.
 /// Must hold: LIV11
 #[scenario(extended(raft), safety)]
 async fn unpromotable_election_winner_hands_over(store: StoreKind) -> Result<()> {
@@ -59,8 +59,9 @@ async fn unpromotable_election_winner_hands_over(store: StoreKind) -> Result<()>
 #[scenario(extended(etcd), safety)]
 async fn restarted_leader_that_rejects_sessions_is_replaced(store: StoreKind) -> Result<()> {
     let dynamic = json!({"synchronous_mode": true, "ttl": 60, "quorate": {"hang_timeout": 6}});
-    let mut cluster = Cluster::builder().store(store).members(2).times(Times::steady()).dynamic(&dynamic).start_led_by_the_first().await?;
-    eventually_answers(cluster.node("pg2")?, "/sync", 200).await?;
+    let mut cluster =
+        Cluster::builder().store(store).members(2).times(Times::steady()).dynamic(&dynamic).start_with_first_as_leader().await?;
+    eventually_has_status(cluster.node("pg2")?, "/sync", 200).await?;
     cluster.begin_checking().await?;
     let old = cluster.node("pg1")?;
     old.kill().await?;
@@ -89,7 +90,7 @@ async fn frozen_synchronous_standby_is_replaced(store: StoreKind) -> Result<()> 
     survives(store, Incident::StandbyFrozen, Some("pg1"), Loss::None).await
 }
 
-/// Covered in CI by `a_frozen_synchronous_standby_is_replaced`.
+/// Covered in CI by `frozen_synchronous_standby_is_replaced`.
 #[scenario(extended(etcd), safety)]
 async fn synchronous_standby_with_packet_loss_is_replaced(store: StoreKind) -> Result<()> {
     survives(store, Incident::StandbyLinkDrops, Some("pg1"), Loss::None).await
@@ -101,7 +102,7 @@ async fn session_defaults_do_not_block_a_failover(store: StoreKind) -> Result<()
     let mut cluster = incident.prepare(Cluster::builder().store(store).times(Times::steady())).await?;
     let (first, second) = (cluster.node("pg1")?, cluster.node("pg2")?);
     // A clone counts as synchronous once it has compared its position with the primary's.
-    poll::until("pg2 reports its position", PATIENCE, async || {
+    poll::until("pg2 reports its position", WAIT_TIMEOUT, async || {
         ensure!(second.status().await?["xlog"]["replayed_location"].as_u64() > Some(0));
         Ok(())
     })
@@ -112,9 +113,9 @@ async fn session_defaults_do_not_block_a_failover(store: StoreKind) -> Result<()
 
     first.kill().await?;
 
-    ensure!(first_commit(&cluster, PATIENCE).await.is_some_and(|node| node.name == second.name));
+    ensure!(first_commit(&cluster, WAIT_TIMEOUT).await.is_some_and(|node| node.name == second.name));
     incident.heal(&cluster).await?;
-    eventually_answers(first, "/replica", 200).await?;
+    eventually_has_status(first, "/replica", 200).await?;
     second.execute("BEGIN READ WRITE; ALTER ROLE CURRENT_USER RESET default_transaction_isolation; COMMIT").await?;
     cluster.eventually_follows(first, second).await?;
     ensure!(first.ask("SELECT count(*) FROM kept").await? == "1");
@@ -125,7 +126,7 @@ async fn session_defaults_do_not_block_a_failover(store: StoreKind) -> Result<()
 
 /// Waits until the health status of `node` is `status`, with evidence that contains `finding`.
 pub(crate) async fn eventually_has_health(node: &Node, status: &str, finding: &str) -> Result<()> {
-    poll::until(&format!("{} is {status}", node.name), PATIENCE, async || {
+    poll::until(&format!("{} is {status}", node.name), WAIT_TIMEOUT, async || {
         let health: Value = node.status().await?["quorate"]["health"].clone();
         ensure!(health["status"] == status && health["evidence"].to_string().contains(finding), "{health}");
         Ok(())
@@ -134,7 +135,7 @@ pub(crate) async fn eventually_has_health(node: &Node, status: &str, finding: &s
 }
 
 /// In maintenance mode the agent reports the hang, but keeps the leader lock until the operator requests a failover.
-/// Covered in CI by `overload_pause_a_short_hang_and_a_missing_successor_cause_no_failover`.
+/// Covered in CI by `tolerable_primary_faults_cause_no_failover`.
 /// Must hold: quorate_health, quorate_lease_margin_seconds, quorate_lease_margin_min_seconds
 #[scenario(extended(etcd), safety)]
 async fn hung_primary_in_pause_requires_manual_failover(store: StoreKind) -> Result<()> {
@@ -159,16 +160,16 @@ async fn hung_primary_in_pause_requires_manual_failover(store: StoreKind) -> Res
     let response = new.send("POST", "/failover", &json!({"candidate": new.name})).await?;
     cluster.eventually_leads(new).await.with_context(|| format!("{response:?}"))?;
     cluster.patch_config(&json!({"pause": null})).await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// All connection slots are taken and the agent's login is refused, for longer than `hang_timeout`.
 #[scenario(ci(etcd), safety)]
 async fn connection_exhaustion_only_degrades_the_primary(store: StoreKind) -> Result<()> {
-    let builder = Cluster::builder().store(store).members(2).unhurried().dynamic(&json!({"quorate": {"hang_timeout": 4}}));
-    let mut cluster = builder.start_led_by_the_first().await?;
+    let builder = Cluster::builder().store(store).members(2).long_ttl().dynamic(&json!({"quorate": {"hang_timeout": 4}}));
+    let mut cluster = builder.start_with_first_as_leader().await?;
     let (leader, standby) = (cluster.node("pg1")?, cluster.node("pg2")?);
-    let (postmaster, connect) = (leader.postmaster(), || postgres::connect(&leader.postgres, TargetSessionAttrs::Any, PATIENCE));
+    let (postmaster, connect) = (leader.postmaster(), || postgres::connect(&leader.postgres, TargetSessionAttrs::Any, WAIT_TIMEOUT));
     let session = connect().await?;
     let mut idle_clients = Vec::new();
     while let Ok(client) = connect().await {
@@ -180,7 +181,7 @@ async fn connection_exhaustion_only_degrades_the_primary(store: StoreKind) -> Re
 
     eventually_has_health(leader, "degraded", "the agent's query failed").await?;
     let refusals = || leader.read_log().matches("falling back to cached role").count();
-    poll::until("the agent has been locked out for more than hang_timeout", PATIENCE, async || {
+    poll::until("the agent has been locked out for more than hang_timeout", WAIT_TIMEOUT, async || {
         ensure!(refusals() > 10);
         Ok(())
     })
@@ -195,18 +196,18 @@ async fn connection_exhaustion_only_degrades_the_primary(store: StoreKind) -> Re
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `a_restart_whose_shutdown_hangs_keeps_the_primary`.
+/// Covered in CI by `restart_with_hung_shutdown_keeps_the_primary`.
 #[scenario(extended(etcd), safety)]
 async fn agent_shutdown_does_not_wait_for_hung_primary(store: StoreKind) -> Result<()> {
     let dynamic = json!({"quorate": {"hang_timeout": 4}});
-    let cluster = Cluster::builder().store(store).members(2).unhurried().dynamic(&dynamic).start().await?;
+    let cluster = Cluster::builder().store(store).members(2).long_ttl().dynamic(&dynamic).start().await?;
     let old = cluster.leader().await?;
 
     process::signal_all(&old.server_processes("checkpointer"), Signal::SIGSTOP);
     old.stop().await?;
 
     cluster.eventually_leader_other_than(old).await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// Covered in CI by `a_full_disk_and_a_crash_loop_fail_a_primary_if_configured`.
@@ -221,12 +222,12 @@ async fn crash_loop_triggers_handover_if_configured(store: StoreKind) -> Result<
     eventually_has_health(old, "degraded", "crashes of the primary in the last 10 minutes: 1").await?;
     old.signal_postmaster(Signal::SIGKILL)?;
 
-    poll::until("the primary hands over", PATIENCE, async || {
+    poll::until("the primary hands over", WAIT_TIMEOUT, async || {
         ensure!(old.read_log().contains("handing over the leader lock: PostgreSQL has failed (crashes of the primary"));
         Ok(())
     })
     .await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 #[scenario(ci(etcd), safety)]
@@ -236,7 +237,7 @@ async fn full_disk_triggers_handover_if_configured(store: StoreKind) -> Result<(
         return Ok(());
     }
     let builder = Cluster::builder().store(store).members(2).times(Times::steady()).volume_of(0, "300m");
-    let mut cluster = builder.start_led_by_the_first().await?;
+    let mut cluster = builder.start_with_first_as_leader().await?;
     let (first, second) = (cluster.node("pg1")?, cluster.node("pg2")?);
 
     let ballast = first.fill_volume()?;
@@ -268,15 +269,15 @@ async fn switchover_is_refused_while_replay_is_stalled(store: StoreKind) -> Resu
 
 #[scenario(ci(raft), safety)]
 async fn why_reports_lost_raft_majority(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).start_led_by_the_first().await?;
+    let cluster = Cluster::builder().store(store).start_with_first_as_leader().await?;
     let first = cluster.node("pg1")?;
 
     for other in cluster.others(first) {
         other.kill().await?;
     }
 
-    eventually_answers(first, "/primary", 503).await?;
-    poll::until("why names the cause", PATIENCE, async || {
+    eventually_has_status(first, "/primary", 503).await?;
+    poll::until("why names the cause", WAIT_TIMEOUT, async || {
         let why = cluster.ctl(&["why"]).await?.success()?;
         ensure!(why.contains("demote.") && why.contains("the Raft majority is lost") && why.contains("1 of 3 voters"), "{why}");
         Ok(())
@@ -289,13 +290,13 @@ async fn why_reports_lost_raft_majority(store: StoreKind) -> Result<()> {
 /// ZooKeeper caps the session timeout at 40 s.
 #[scenario(extended(zookeeper))]
 async fn session_shorter_than_ttl_keeps_the_primary(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).members(1).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).members(1).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let postmaster = leader.postmaster();
 
     cluster.patch_config(&json!({"ttl": 150, "loop_wait": 60, "retry_timeout": 45})).await?;
 
-    let session = postgres::connect(&leader.postgres, TargetSessionAttrs::Any, PATIENCE).await?;
+    let session = postgres::connect(&leader.postgres, TargetSessionAttrs::Any, WAIT_TIMEOUT).await?;
     session.batch_execute("SELECT pg_sleep(45)").await.context("a statement that outlasts the ZooKeeper session")?;
     ensure!(leader.read_log().contains("ZooKeeper granted a session timeout shorter") && leader.postmaster() == postmaster);
     cluster.finish(Loss::None).await

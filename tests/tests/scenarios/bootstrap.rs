@@ -6,13 +6,13 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Cluster, Loss, StoreKind};
 
 /// Must hold: P9-1
 #[scenario(ci(etcd), extended(raft, other_stores), versions(raft))]
 async fn empty_nodes_bootstrap_a_leader_and_two_replicas(store: StoreKind) -> Result<()> {
-    let mut cluster = Cluster::builder().store(store).unhurried().assemble().await?;
+    let mut cluster = Cluster::builder().store(store).long_ttl().assemble().await?;
     cluster.start_all()?;
     let leader = cluster.eventually_settled().await?;
 
@@ -69,7 +69,7 @@ async fn scripts_get_private_umask_but_log_does_not(store: StoreKind) -> Result<
         .await?;
     let node = cluster.leader().await?;
 
-    let umask = poll::until("the callback has run", PATIENCE, async || Ok(fs::read_to_string(node.directory.join("umask"))?)).await?;
+    let umask = poll::until("the callback has run", WAIT_TIMEOUT, async || Ok(fs::read_to_string(node.directory.join("umask"))?)).await?;
     ensure!(umask.trim() == "0077", "scripts run with umask {umask}");
     let ours = node.directory.join("ours");
     File::create(&ours)?;

@@ -1,7 +1,7 @@
 //! Corrupt or unexpected content in the store and in a data directory.
 
 use anyhow::{Context, Result, ensure};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Cluster, Loss, StoreKind, postgres, skip};
 
@@ -10,7 +10,7 @@ use crate::store::eventually_has_read_the_store_for;
 /// Must hold: case 49, P11-3, H5, H7
 #[scenario(ci(etcd), extended(raft), safety)]
 async fn foreign_data_directory_is_refused_and_left_untouched(store: StoreKind) -> Result<()> {
-    let mut cluster = Cluster::builder().store(store).unhurried().assemble().await?;
+    let mut cluster = Cluster::builder().store(store).long_ttl().assemble().await?;
     let [first, second, foreign] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
     first.start()?;
     second.start()?;
@@ -21,7 +21,7 @@ async fn foreign_data_directory_is_refused_and_left_untouched(store: StoreKind) 
     let before = std::fs::read(&control)?;
 
     foreign.start()?;
-    let status = foreign.eventually_ended(PATIENCE).await?;
+    let status = foreign.eventually_ended(WAIT_TIMEOUT).await?;
 
     ensure!(status == Some(1), "the agent ended with status {status:?}");
     let log = foreign.read_log();
@@ -59,20 +59,20 @@ async fn hard_case_13_damaged_keys_cause_no_demotion(store: StoreKind) -> Result
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `a_failover_request_that_cannot_be_used_is_absent_and_reported`.
+/// Covered in CI by `invalid_failover_request_is_absent_and_reported`.
 /// Must hold: case 13
 #[scenario(extended(etcd, raft), safety)]
 async fn switchover_request_with_unparsable_time_is_ignored(store: StoreKind) -> Result<()> {
     if skip::unless_quorate("Patroni cannot read a view with such a key, and steps down")? {
         return Ok(());
     }
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let request = format!(r#"{{"leader": "{}", "scheduled_at": "the day after tomorrow"}}"#, leader.name);
 
     cluster.store.put(&cluster.key("failover"), &request).await?;
 
-    poll::until("the leader has said what is wrong", PATIENCE, async || {
+    poll::until("the leader has said what is wrong", WAIT_TIMEOUT, async || {
         ensure!(leader.read_log().contains("the day after tomorrow"), "its log does not mention it");
         Ok(())
     })
@@ -84,13 +84,13 @@ async fn switchover_request_with_unparsable_time_is_ignored(store: StoreKind) ->
 /// Covered in CI by `a_leader_writes_the_configuration_that_the_store_has_lost`.
 #[scenario(extended(etcd, raft), safety)]
 async fn hard_case_11_leader_repopulates_a_wiped_store(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let identifier = leader.ask("SELECT system_identifier FROM pg_control_system()").await?;
 
     cluster.store.delete_all(&cluster.key("")).await?;
 
-    poll::until("the keys are back", PATIENCE, async || {
+    poll::until("the keys are back", WAIT_TIMEOUT, async || {
         for (key, expected) in [("initialize", identifier.as_str()), ("leader", leader.name.as_str())] {
             let found = cluster.store.get(&cluster.key(key)).await?;
             ensure!(found.as_deref() == Some(expected), "{key} is {found:?}");

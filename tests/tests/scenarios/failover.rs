@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Agent, Cluster, Loss, StoreKind};
 use tokio::time::Instant;
@@ -29,20 +29,20 @@ async fn replica_takes_over_soon_after_lock_expiry(store: StoreKind) -> Result<(
 
     old.start()?;
     cluster.eventually_follows(old, new).await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
-/// Covered in CI by `an_orphaned_backend_is_killed_by_the_agent_or_else_by_the_guard`.
+/// Covered in CI by `agent_or_guard_kills_orphaned_backend`.
 /// Must hold: case 37, P12-1
 #[scenario(extended(etcd, raft, other_stores), safety)]
 async fn primary_recovers_in_place_after_postmaster_crash(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let before = leader.postmaster().context("a postmaster")?;
 
     leader.signal_postmaster(Signal::SIGKILL)?;
 
-    poll::until("another postmaster runs", PATIENCE, async || {
+    poll::until("another postmaster runs", WAIT_TIMEOUT, async || {
         let now = leader.postmaster().context("none")?;
         ensure!(now != before, "the same one");
         Ok(())
@@ -53,11 +53,11 @@ async fn primary_recovers_in_place_after_postmaster_crash(store: StoreKind) -> R
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `an_agent_that_dies_and_returns_within_the_ttl_takes_lock_and_guard_over`.
+/// Covered in CI by `restarted_agent_takes_over_lock_and_guard`.
 /// Must hold: case 47, P6-2
 #[scenario(extended(etcd, raft), safety)]
 async fn agent_restart_within_ttl_keeps_primary_running(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let postmaster = leader.postmaster();
 
@@ -86,7 +86,7 @@ async fn agent_crash_causes_failover_and_former_primary_rejoins(store: StoreKind
     finish(cluster, timeline).await
 }
 
-/// Covered in CI by `the_postgresql_of_a_frozen_agent_is_stopped_before_another_is_promoted`.
+/// Covered in CI by `guard_fences_frozen_agents_primary_before_promotion`.
 /// Must hold: case 20, B2
 #[scenario(extended(etcd, raft, other_stores), safety)]
 async fn frozen_agent_causes_failover_and_rejoins_on_resume(store: StoreKind) -> Result<()> {
@@ -105,12 +105,12 @@ async fn frozen_agent_causes_failover_and_rejoins_on_resume(store: StoreKind) ->
 /// Ends a scenario in which an agent was down for longer than the `ttl`. Quorate has a lease guard, and Patroni does not.
 async fn finish(cluster: Cluster, timeline: u32) -> Result<()> {
     match cluster.agent {
-        Agent::Quorate => cluster.finish(Loss::SUDDEN_DEATH).await,
-        Agent::Patroni => cluster.finish_after_an_unguarded_primary(timeline).await,
+        Agent::Quorate => cluster.finish(Loss::PRIMARY_CRASH).await,
+        Agent::Patroni => cluster.finish_with_unfenced_primary(timeline).await,
     }
 }
 
-/// Covered in CI by `a_hung_postmaster_without_sessions_is_replaced`.
+/// Covered in CI by `hung_postmaster_without_sessions_is_replaced`.
 #[scenario(extended(etcd, raft), safety)]
 async fn frozen_postmaster_never_causes_two_primaries(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start().await?;
@@ -131,15 +131,15 @@ async fn frozen_postmaster_never_causes_two_primaries(store: StoreKind) -> Resul
     }
 
     cluster.eventually_settled().await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// Must hold: P22-1, P7-4
 #[scenario(ci(raft), extended(etcd), safety)]
 async fn agent_shutdown_hands_over_immediately_without_loss(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let old = cluster.leader().await?;
-    let created = old.data_born()?;
+    let created = old.data_created_at()?;
 
     let stopped = Instant::now();
     let status = old.stop().await?;
@@ -153,15 +153,15 @@ async fn agent_shutdown_hands_over_immediately_without_loss(store: StoreKind) ->
 
     old.start()?;
     cluster.eventually_follows(old, new).await?;
-    ensure!(old.data_born()? == created, "{} was copied anew after a clean end", old.name);
+    ensure!(old.data_created_at()? == created, "{} was copied anew after a clean end", old.name);
     cluster.finish(Loss::None).await
 }
 
 /// Needs an external store: the embedded store would lose its majority with the replicas.
-/// Covered in CI by `alone_a_strict_primary_waits_and_another_goes_on`.
+/// Covered in CI by `primary_without_standbys_blocks_only_in_strict_mode`.
 #[scenario(extended, safety)]
 async fn primary_keeps_serving_after_losing_all_replicas() -> Result<()> {
-    let cluster = Cluster::builder().store(StoreKind::Etcd).unhurried().start().await?;
+    let cluster = Cluster::builder().store(StoreKind::Etcd).long_ttl().start().await?;
     let leader = cluster.leader().await?;
 
     for replica in cluster.others(leader) {
@@ -184,10 +184,10 @@ async fn cluster_recovers_after_all_nodes_are_killed(store: StoreKind) -> Result
     cluster.start_all()?;
 
     cluster.eventually_settled().await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
-/// Covered in CI by `no_commit_is_lost_when_one_primary_after_the_other_dies_in_synchronous_mode`.
+/// Covered in CI by `synchronous_mode_loses_no_commit_across_failovers`.
 #[scenario(extended(etcd, raft), safety)]
 async fn cluster_survives_successive_primary_crashes(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start().await?;
@@ -200,5 +200,5 @@ async fn cluster_survives_successive_primary_crashes(store: StoreKind) -> Result
         old.start()?;
         cluster.eventually_returns(old).await?;
     }
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }

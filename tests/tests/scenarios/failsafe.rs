@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Cluster, Link, Loss, Node};
 use tokio::time::Instant;
@@ -16,7 +16,7 @@ pub(crate) fn failsafe() -> Value {
 
 /// Waits until every node's failsafe topology lists all members.
 pub(crate) async fn eventually_failsafe_lists_all(cluster: &Cluster) -> Result<()> {
-    poll::until("every member is in the map", PATIENCE, async || {
+    poll::until("every member is in the map", WAIT_TIMEOUT, async || {
         for node in cluster.nodes() {
             let map = node.get("/failsafe").await?.json()?;
             ensure!(map.as_object().map(serde_json::Map::len) == Some(cluster.nodes().len()), "{} knows of {map}", node.name);
@@ -32,7 +32,7 @@ async fn is_active(node: &Node) -> Result<bool> {
 
 async fn eventually_active(nodes: impl IntoIterator<Item = &Node>, expected: bool) -> Result<()> {
     for node in nodes {
-        poll::until(&format!("failsafe mode on {} is active: {expected}", node.name), PATIENCE, async || {
+        poll::until(&format!("failsafe mode on {} is active: {expected}", node.name), WAIT_TIMEOUT, async || {
             ensure!(is_active(node).await? == expected);
             Ok(())
         })
@@ -43,7 +43,7 @@ async fn eventually_active(nodes: impl IntoIterator<Item = &Node>, expected: boo
 
 /// Waits until a write is acknowledged more than `duration` after `since`.
 async fn eventually_writes_for(cluster: &Cluster, since: Instant, duration: Duration) -> Result<()> {
-    poll::until(&format!("writes go on for {duration:?}"), duration + PATIENCE, async || {
+    poll::until(&format!("writes go on for {duration:?}"), duration + WAIT_TIMEOUT, async || {
         let last = cluster.history()?.rows().last().map(|row| row.write.acknowledged).context("no write")?;
         ensure!(last > since + duration, "the last one is {:?} after it", last.duration_since(since));
         Ok(())
@@ -52,7 +52,7 @@ async fn eventually_writes_for(cluster: &Cluster, since: Instant, duration: Dura
 }
 
 pub(crate) async fn eventually_no_primary(cluster: &Cluster) -> Result<()> {
-    poll::until("nobody takes writes", PATIENCE, async || {
+    poll::until("nobody takes writes", WAIT_TIMEOUT, async || {
         for node in cluster.nodes() {
             // A server that does not respond accepts no writes either.
             let recovering = node.ask("SELECT pg_is_in_recovery()").await.unwrap_or_else(|_| "t".to_owned());
@@ -119,7 +119,7 @@ async fn hard_case_93_unreachable_replica_ends_failsafe_mode() -> Result<()> {
     cluster.store.signal_all(Signal::SIGCONT)?;
     replica.start()?;
     cluster.eventually_settled().await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// Only the leader loses the store. Its lock expires, but no replica acquires it.
@@ -134,7 +134,7 @@ async fn hard_case_94_leader_partitioned_from_store_is_not_replaced() -> Result<
     let began = Instant::now();
     cluster.cut(leader, Link::Store)?;
 
-    poll::until("the lock has expired", PATIENCE, async || {
+    poll::until("the lock has expired", WAIT_TIMEOUT, async || {
         ensure!(cluster.store.get(&cluster.key("leader")).await?.is_none());
         Ok(())
     })

@@ -12,7 +12,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::Mode;
 use nix::unistd::Pid;
 use serde_json::json;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::sandbox::Sandbox;
 use tests::settings::Times;
 use tests::{Agent, Cluster, Loss, Node, StoreKind, agents, postgres, process, skip};
@@ -33,7 +33,7 @@ async fn guard_fences_frozen_agents_primary_before_promotion(store: StoreKind) -
     cluster.eventually_writes().await?;
     old.signal_agent(Signal::SIGCONT)?;
     cluster.eventually_returns(old).await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// The agent is killed, and restarts within the `ttl`.
@@ -50,7 +50,7 @@ async fn restarted_agent_takes_over_lock_and_guard(store: StoreKind) -> Result<(
     leader.start()?;
 
     cluster.eventually_leads(leader).await?;
-    poll::until("one guard has taken over from the other", PATIENCE, async || {
+    poll::until("one guard has taken over from the other", WAIT_TIMEOUT, async || {
         let now = leader.guards();
         ensure!(now.len() == 1 && now != former, "{former:?}, {now:?}");
         Ok(())
@@ -76,7 +76,7 @@ async fn fencing_margin_covers_clock_drift_at_long_ttl() -> Result<()> {
     node.signal_agent(Signal::SIGSTOP)?;
 
     let (frozen, mut last_commit) = (Instant::now(), Instant::now());
-    poll::every(Duration::from_millis(50), "the lock expires", times.ttl + PATIENCE, async || {
+    poll::every(Duration::from_millis(50), "the lock expires", times.ttl + WAIT_TIMEOUT, async || {
         if node.execute("INSERT INTO drift DEFAULT VALUES").await.is_ok() {
             last_commit = Instant::now();
         }
@@ -93,7 +93,7 @@ async fn fencing_margin_covers_clock_drift_at_long_ttl() -> Result<()> {
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `hard_case_20_a_leader_whose_agent_is_stopped_is_replaced_and_steps_down_when_it_goes_on`.
+/// Covered in CI by `hard_case_20_frozen_leader_is_replaced_and_demotes_on_resume`.
 /// Must hold: B1, B2
 #[scenario(extended, safety)]
 async fn frozen_agents_primary_keeps_running_without_guard() -> Result<()> {
@@ -109,10 +109,10 @@ async fn frozen_agents_primary_keeps_running_without_guard() -> Result<()> {
     old.signal_agent(Signal::SIGCONT)?;
     cluster.eventually_returns(old).await?;
     ensure!(old.ask("SELECT to_regclass('splitbrain') IS NULL").await? == "t", "it still has what nobody else has");
-    cluster.finish_after_an_unguarded_primary(timeline).await
+    cluster.finish_with_unfenced_primary(timeline).await
 }
 
-/// Covered in CI by `a_primary_that_outlived_its_agent_is_stopped_while_the_store_is_away`.
+/// Covered in CI by `adopted_primary_is_stopped_during_store_outage`.
 #[scenario(extended, safety)]
 async fn agent_started_during_store_outage_demotes_running_primary() -> Result<()> {
     // Without the guard PostgreSQL outlives its agent.
@@ -123,7 +123,7 @@ async fn agent_started_during_store_outage_demotes_running_primary() -> Result<(
     node.kill_agent().await?;
     cluster.store.signal_all(Signal::SIGSTOP)?;
     node.start()?;
-    poll::until("PostgreSQL takes no writes", PATIENCE, async || {
+    poll::until("PostgreSQL takes no writes", WAIT_TIMEOUT, async || {
         let recovering = node.ask("SELECT pg_is_in_recovery()").await?;
         ensure!(recovering == "t", "it does");
         Ok(())
@@ -139,14 +139,14 @@ async fn agent_started_during_store_outage_demotes_running_primary() -> Result<(
 /// The agent is killed in maintenance mode. Its guard exits, and leaves PostgreSQL running.
 #[scenario(ci, safety)]
 async fn guard_does_not_fence_in_pause() -> Result<()> {
-    let cluster = Cluster::builder().store(StoreKind::Etcd).unhurried().start().await?;
+    let cluster = Cluster::builder().store(StoreKind::Etcd).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let postmaster = leader.postmaster();
     cluster.patch_config(&json!({"pause": true})).await?;
     eventually_pause_is(&cluster, true).await?;
 
     leader.kill_agent().await?;
-    poll::until("its guard has ended", PATIENCE, async || {
+    poll::until("its guard has ended", WAIT_TIMEOUT, async || {
         ensure!(leader.guards().is_empty(), "{:?}", leader.guards());
         Ok(())
     })
@@ -164,7 +164,7 @@ async fn guard_does_not_fence_in_pause() -> Result<()> {
 /// Must hold: X29
 #[scenario(ci, safety)]
 async fn restarted_agent_recognizes_primary_after_clock_step() -> Result<()> {
-    let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).unhurried().start().await?;
+    let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let postmaster = leader.postmaster();
 
@@ -174,7 +174,7 @@ async fn restarted_agent_recognizes_primary_after_clock_step() -> Result<()> {
     leader.start()?;
 
     // The lock outlives the old agent, so holding it proves nothing until the new agent has completed a cycle.
-    poll::until("the new agent leads without acting", PATIENCE, async || {
+    poll::until("the new agent leads without acting", WAIT_TIMEOUT, async || {
         let idle = format!("no action. I am ({}), the leader with the lock", leader.name);
         ensure!(leader.read_log().get(logged..).is_some_and(|log| log.contains(&idle)), "its log does not say so");
         Ok(())
@@ -230,7 +230,7 @@ async fn orphaned_backends_commit_nothing(cluster: Cluster) -> Result<()> {
         }
         cluster.eventually_writes().await?;
     }
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 #[scenario(ci, safety)]
@@ -241,7 +241,7 @@ async fn killed_guard_is_replaced() -> Result<()> {
 
     kill(*former.first().context("a guard")?, Signal::SIGKILL)?;
 
-    poll::until("another guard runs", PATIENCE, async || {
+    poll::until("another guard runs", WAIT_TIMEOUT, async || {
         let now = leader.guards();
         ensure!(now.len() == 1 && now != former, "{now:?}");
         Ok(())
@@ -252,7 +252,7 @@ async fn killed_guard_is_replaced() -> Result<()> {
     ensure!(leader.postmaster().is_none(), "it guards nothing");
     leader.signal_agent(Signal::SIGCONT)?;
     cluster.eventually_returns(leader).await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// The container image runs `quorate` as PID 1, which starts the agent.
@@ -260,7 +260,7 @@ async fn killed_guard_is_replaced() -> Result<()> {
 /// Must hold: SAF1
 #[scenario(ci, safety)]
 async fn containerized_postgresql_exits_with_agent_and_guard() -> Result<()> {
-    let cluster = Cluster::builder().members(1).store(StoreKind::Etcd).unhurried().assemble().await?;
+    let cluster = Cluster::builder().members(1).store(StoreKind::Etcd).long_ttl().assemble().await?;
     let node = cluster.nodes().first().context("a node")?;
     let container = || node.program(Path::new("unshare")).arguments(["--map-current-user", "--pid", "--fork", "--mount-proc"]);
     if container().arguments(["true"]).run().await?.success().is_err() {
@@ -269,7 +269,7 @@ async fn containerized_postgresql_exits_with_agent_and_guard() -> Result<()> {
     }
     let quorate = agents::runnable_by_all(&Agent::Quorate.daemon()?, &cluster.sandbox().make("bin")?)?;
     let mut runtime = container().arguments([quorate, node.file()]).spawn(&node.log())?;
-    poll::until("the node leads", PATIENCE, async || {
+    poll::until("the node leads", WAIT_TIMEOUT, async || {
         ensure!(node.get("/primary").await?.status == 200, "it does not");
         node.execute("CREATE TABLE IF NOT EXISTS t ()").await
     })
@@ -318,7 +318,7 @@ impl Device {
     }
 
     async fn eventually(&mut self, what: &str, holds: impl Fn(&str) -> bool) -> Result<()> {
-        poll::until(what, PATIENCE, async || {
+        poll::until(what, WAIT_TIMEOUT, async || {
             let written = self.read_all();
             ensure!(holds(written), "{written:?}");
             Ok(())

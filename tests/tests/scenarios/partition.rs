@@ -1,12 +1,12 @@
 //! Network partitions that isolate a single node.
 
 use anyhow::{Result, ensure};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Cluster, Link, Loss, Node, StoreKind};
 
 async fn eventually_takes_no_writes(node: &Node) -> Result<()> {
-    poll::until(&format!("{} takes no writes", node.name), PATIENCE, async || {
+    poll::until(&format!("{} takes no writes", node.name), WAIT_TIMEOUT, async || {
         // The server may be read-only, or temporarily stopped.
         let recovering = node.ask("SELECT pg_is_in_recovery()").await.unwrap_or_else(|_| "t".to_owned());
         ensure!(recovering == "t", "it is a primary");
@@ -33,7 +33,7 @@ async fn isolated_leader_steps_down_before_another_is_promoted(store: StoreKind)
 }
 
 /// The leader loses only its link to the store, and still reaches the other members.
-/// Covered in CI by `a_leader_cut_off_from_everybody_steps_down_before_another_is_promoted`.
+/// Covered in CI by `isolated_leader_steps_down_before_another_is_promoted`.
 #[scenario(extended(etcd, raft), safety)]
 async fn leader_without_store_steps_down_before_lock_expiry(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).with_links().start().await?;
@@ -44,7 +44,7 @@ async fn leader_without_store_steps_down_before_lock_expiry(store: StoreKind) ->
     cluster.eventually_leader_other_than(old).await?;
     cluster.heal(old)?;
     cluster.eventually_returns(old).await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// Covered in CI by `a_standby_goes_on`.
@@ -56,7 +56,7 @@ async fn isolated_replica_does_not_affect_the_leader(store: StoreKind) -> Result
 
     cluster.cut(replica, Link::All)?;
     let gone = cluster.key(&format!("members/{}", replica.name));
-    poll::until("the store has forgotten the replica", PATIENCE, async || {
+    poll::until("the store has forgotten the replica", WAIT_TIMEOUT, async || {
         ensure!(cluster.store.get(&gone).await?.is_none(), "it is still a member");
         Ok(())
     })

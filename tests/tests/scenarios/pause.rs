@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::Value;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind};
 
@@ -27,7 +27,7 @@ async fn change_mode(cluster: &Cluster, command: &str, done: &str) -> Result<()>
 /// Waits until every agent reports the pause state `paused`. The control tools' `--wait` allows only one `loop_wait` for that.
 pub(crate) async fn eventually_pause_is(cluster: &Cluster, paused: bool) -> Result<()> {
     for node in cluster.nodes() {
-        poll::until(&format!("{} knows whether the cluster is paused: {paused}", node.name), PATIENCE, async || {
+        poll::until(&format!("{} knows whether the cluster is paused: {paused}", node.name), WAIT_TIMEOUT, async || {
             let status: Value = node.status().await?;
             ensure!((status["pause"] == true) == paused, "{status}");
             Ok(())
@@ -42,7 +42,7 @@ pub(crate) async fn eventually_pause_is(cluster: &Cluster, paused: bool) -> Resu
 /// Must hold: SAF18, E4
 #[scenario(extended(etcd, raft), safety)]
 async fn crashed_primary_in_pause_causes_no_failover(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     pause(&cluster).await?;
     let listed = cluster.ctl(&["list"]).await?.success()?;
@@ -50,7 +50,7 @@ async fn crashed_primary_in_pause_causes_no_failover(store: StoreKind) -> Result
 
     leader.signal_postmaster(Signal::SIGKILL)?;
     // The leader releases its lock. Every member then sees a free lock, and must not acquire it.
-    poll::until("the lock is free", PATIENCE, async || {
+    poll::until("the lock is free", WAIT_TIMEOUT, async || {
         let owner = cluster.store.get(&cluster.key("leader")).await?;
         ensure!(owner.is_none(), "{owner:?} has it");
         Ok(())
@@ -66,13 +66,13 @@ async fn crashed_primary_in_pause_causes_no_failover(store: StoreKind) -> Result
 
     resume(&cluster).await?;
     cluster.eventually_settled().await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// Must hold: P22-2, E4
 #[scenario(ci(etcd), extended(raft), safety)]
 async fn agent_restart_in_pause_leaves_postgresql_running(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let postmaster = leader.postmaster();
     pause(&cluster).await?;
@@ -93,7 +93,7 @@ async fn agent_restart_in_pause_leaves_postgresql_running(store: StoreKind) -> R
 /// Covered in CI by `in_pause_a_leader_refuses_a_switchover_without_candidate`.
 #[scenario(extended(etcd, raft), safety)]
 async fn switchover_in_pause_requires_a_candidate(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let candidate = cluster.another(leader)?;
     pause(&cluster).await?;
@@ -115,14 +115,14 @@ async fn switchover_in_pause_requires_a_candidate(store: StoreKind) -> Result<()
 /// Must hold: E4
 #[scenario(extended(etcd), safety)]
 async fn manually_promoted_replica_is_rewound_after_resume(store: StoreKind) -> Result<()> {
-    let mut cluster = Cluster::builder().store(store).members(2).times(Times::steady()).start_led_by_the_first().await?;
+    let mut cluster = Cluster::builder().store(store).members(2).times(Times::steady()).start_with_first_as_leader().await?;
     let [leader, replica] = cluster.nodes() else { anyhow::bail!("two nodes were asked for") };
     let postmaster = leader.postmaster();
     pause(&cluster).await?;
 
     cluster.store.signal_all(Signal::SIGSTOP)?;
     let silence = cluster.times.ttl + cluster.times.loop_wait;
-    poll::until("the store is silent for longer than the lock lives", PATIENCE, async || {
+    poll::until("the store is silent for longer than the lock lives", WAIT_TIMEOUT, async || {
         let seen: i64 = leader.status().await?["dcs_last_seen"].as_i64().unwrap_or_default();
         let ago = leader.ask(&format!("SELECT extract(epoch FROM now())::bigint - {seen}")).await?;
         ensure!(ago.parse::<u64>()? > silence.as_secs(), "{ago} s");
@@ -153,7 +153,7 @@ pub(crate) async fn eventually_idle(cluster: &Cluster, leader: &Node) -> Result<
     let cycles = |node: &Node| node.read_log().matches("no action. I am").count();
     for nodes in [vec![leader], cluster.others(leader).collect()] {
         let before: Vec<usize> = nodes.iter().copied().map(cycles).collect();
-        poll::until("cycles go by without any action", PATIENCE, async || {
+        poll::until("cycles go by without any action", WAIT_TIMEOUT, async || {
             // Requires two cycles, because the first may have begun before this wait.
             for (node, before) in nodes.iter().zip(&before) {
                 ensure!(cycles(node) > before + 1, "not on {}", node.name);

@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Cluster, Link, Loss, Node, StoreKind, cluster};
 use tokio::time::Instant;
@@ -15,7 +15,7 @@ fn on_raft() -> cluster::Builder {
 }
 
 async fn eventually_raft_leader_other_than(cluster: &Cluster, former: &Node) -> Result<()> {
-    poll::until(&format!("a node other than {} leads the Raft cluster", former.name), PATIENCE, async || {
+    poll::until(&format!("a node other than {} leads the Raft cluster", former.name), WAIT_TIMEOUT, async || {
         let leader = cluster.raft_leader().await?;
         ensure!(leader.name != former.name);
         Ok(())
@@ -54,30 +54,30 @@ async fn replace_the_primary(cluster: &Cluster) -> Result<()> {
 }
 
 /// One node has both roles, and loses both.
-/// Covered in CI by `a_node_that_leads_both_and_is_cut_off_steps_down_before_another_is_promoted`.
+/// Covered in CI by `isolated_raft_leader_demotes_before_another_is_promoted`.
 #[scenario(extended, safety)]
 async fn killed_primary_and_raft_leader_is_replaced() -> Result<()> {
     let cluster = on_raft().start().await?;
     let both = cluster.leader().await?;
-    cluster.let_lead_raft(both).await?;
+    cluster.transfer_raft_leadership(both).await?;
 
     replace_the_primary(&cluster).await?;
 
     eventually_raft_leader_other_than(&cluster, both).await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// A replica leads the Raft cluster when the primary dies.
-/// Covered in CI by `when_the_primary_node_dies_a_replica_takes_over_soon_after_the_lock_expires`.
+/// Covered in CI by `replica_takes_over_soon_after_lock_expiry`.
 #[scenario(extended, safety)]
 async fn killed_primary_and_raft_follower_is_replaced() -> Result<()> {
     let cluster = on_raft().start().await?;
     let primary = cluster.leader().await?;
-    cluster.let_lead_raft(cluster.another(primary)?).await?;
+    cluster.transfer_raft_leadership(cluster.another(primary)?).await?;
 
     replace_the_primary(&cluster).await?;
 
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 #[scenario(ci, safety)]
@@ -86,7 +86,7 @@ async fn primary_survives_death_of_the_raft_leader() -> Result<()> {
     let primary = cluster.leader().await?;
     let postmaster = primary.postmaster();
     let replica = cluster.another(primary)?;
-    cluster.let_lead_raft(replica).await?;
+    cluster.transfer_raft_leadership(replica).await?;
 
     replica.kill().await?;
 
@@ -109,7 +109,7 @@ async fn primary_without_majority_steps_down_before_lock_expiry() -> Result<()> 
     eventually_has_led_past_ttl(&cluster, primary).await?;
     second.kill().await?;
     let lost = Instant::now();
-    poll::until("the primary takes no writes", PATIENCE, async || {
+    poll::until("the primary takes no writes", WAIT_TIMEOUT, async || {
         let recovering = primary.ask("SELECT pg_is_in_recovery()").await.unwrap_or_else(|_| "t".to_owned());
         ensure!(recovering == "t");
         Ok(())
@@ -126,7 +126,7 @@ async fn primary_without_majority_steps_down_before_lock_expiry() -> Result<()> 
     cluster.eventually_writes().await?;
     second.start()?;
     cluster.eventually_settled().await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// The isolated node is both the Raft leader and the primary.
@@ -134,7 +134,7 @@ async fn primary_without_majority_steps_down_before_lock_expiry() -> Result<()> 
 async fn isolated_raft_leader_demotes_before_another_is_promoted() -> Result<()> {
     let cluster = on_raft().with_links().start().await?;
     let both = cluster.leader().await?;
-    cluster.let_lead_raft(both).await?;
+    cluster.transfer_raft_leadership(both).await?;
 
     cluster.cut(both, Link::All)?;
 
@@ -147,14 +147,14 @@ async fn isolated_raft_leader_demotes_before_another_is_promoted() -> Result<()>
     cluster.finish(unreplicated).await
 }
 
-/// Covered in CI by `a_primary_goes_on_when_the_replica_that_leads_the_store_dies`.
+/// Covered in CI by `primary_survives_death_of_the_raft_leader`.
 #[scenario(extended, safety)]
 async fn primary_survives_isolation_of_the_raft_leader() -> Result<()> {
     let cluster = on_raft().with_links().start().await?;
     let primary = cluster.leader().await?;
     let postmaster = primary.postmaster();
     let replica = cluster.another(primary)?;
-    cluster.let_lead_raft(replica).await?;
+    cluster.transfer_raft_leadership(replica).await?;
 
     cluster.cut(replica, Link::All)?;
 
@@ -172,26 +172,26 @@ async fn cluster_recovers_after_simultaneous_agent_shutdown() -> Result<()> {
 
     cluster.nodes().iter().try_for_each(|node| node.signal_agent(Signal::SIGTERM))?;
     for node in cluster.nodes() {
-        let status = node.eventually_ended(PATIENCE).await?;
+        let status = node.eventually_ended(WAIT_TIMEOUT).await?;
         ensure!(status == Some(0), "the agent of {} ended with status {status:?}", node.name);
         ensure!(node.postmaster().is_none(), "the agent of {} left PostgreSQL running", node.name);
     }
     cluster.start_all()?;
 
     cluster.eventually_settled().await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// All agents are killed at once, and restart within the `ttl`.
 #[scenario(ci, safety)]
 async fn killing_all_agents_briefly_keeps_the_primary() -> Result<()> {
-    let cluster = on_raft().unhurried().start().await?;
+    let cluster = on_raft().long_ttl().start().await?;
     let primary = cluster.leader().await?;
     let postmaster = primary.postmaster();
 
     cluster.nodes().iter().try_for_each(|node| node.signal_agent(Signal::SIGKILL))?;
     for node in cluster.nodes() {
-        node.eventually_ended(PATIENCE).await?;
+        node.eventually_ended(WAIT_TIMEOUT).await?;
     }
     cluster.start_all()?;
 
@@ -227,11 +227,11 @@ async fn witness_cluster_survives_loss_of_any_member() -> Result<()> {
     ensure!(primary.timeline().await? == 1);
 
     replace_the_primary(&cluster).await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// Each replica's agent in turn is killed, restarted and frozen while it leads the Raft cluster.
-/// Covered in CI by `a_primary_goes_on_when_the_replica_that_leads_the_store_dies`.
+/// Covered in CI by `primary_survives_death_of_the_raft_leader`.
 #[scenario(extended, safety)]
 async fn replica_agent_faults_change_no_role() -> Result<()> {
     let cluster = on_raft().start().await?;
@@ -241,12 +241,12 @@ async fn replica_agent_faults_change_no_role() -> Result<()> {
     let demotion_seconds = (cluster.times.retry_timeout + cluster.times.loop_wait * 2).as_secs();
 
     for replica in cluster.others(primary) {
-        cluster.let_lead_raft(replica).await?;
+        cluster.transfer_raft_leadership(replica).await?;
         replica.kill_agent().await?;
         eventually_has_led_for(&cluster, primary, demotion_seconds).await?;
         replica.start()?;
         cluster.eventually_all_vote().await?;
-        cluster.let_lead_raft(replica).await?;
+        cluster.transfer_raft_leadership(replica).await?;
         replica.signal_agent(Signal::SIGSTOP)?;
         eventually_has_led_for(&cluster, primary, demotion_seconds).await?;
         replica.signal_agent(Signal::SIGCONT)?;
@@ -267,7 +267,7 @@ async fn replica_agent_faults_change_no_role() -> Result<()> {
 /// All nodes share one `raft.data_dir`.
 #[scenario(ci, safety)]
 async fn first_node_passes_liveness_without_a_majority() -> Result<()> {
-    if tests::skip::unless_there(StoreKind::Raft)? {
+    if tests::skip::unless_store_available(StoreKind::Raft)? {
         return Ok(());
     }
     let cluster = on_raft().assemble().await?;
@@ -277,7 +277,7 @@ async fn first_node_passes_liveness_without_a_majority() -> Result<()> {
     }
     let first = cluster.node("pg1")?;
     first.start()?;
-    poll::until("the first node is alive", PATIENCE, async || {
+    poll::until("the first node is alive", WAIT_TIMEOUT, async || {
         ensure!(first.get("/liveness").await?.status == 200);
         Ok(())
     })
@@ -288,7 +288,7 @@ async fn first_node_passes_liveness_without_a_majority() -> Result<()> {
     // The node's member key still exists after the restart. The agent must not mistake its own early responses for another agent's.
     cluster.kill_all().await?;
     first.start()?;
-    poll::until("the first node is alive again", PATIENCE, async || Ok(first.get("/liveness").await.map(drop)?)).await?;
+    poll::until("the first node is alive again", WAIT_TIMEOUT, async || Ok(first.get("/liveness").await.map(drop)?)).await?;
     cluster.others(first).try_for_each(Node::start)?;
     cluster.eventually_settled().await?;
     cluster.finish_unchecked();

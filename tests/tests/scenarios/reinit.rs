@@ -2,22 +2,22 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Cluster, Loss, StoreKind};
 
 /// Must hold: E3
 #[scenario(extended(etcd, raft))]
 async fn reinit_reclones_the_replica(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let replica = cluster.another(leader)?;
-    let created = replica.data_born()?;
+    let created = replica.data_created_at()?;
 
     let output = cluster.ctl(&["reinit", &cluster.scope, &replica.name, "--force", "--wait"]).await?.success()?;
 
     ensure!(output.contains(&format!("Success: reinitialize for member {}", replica.name)), "{output}");
-    poll::until("the copy is new", PATIENCE, async || {
-        ensure!(replica.data_born()? != created, "the old data is still there");
+    poll::until("the copy is new", WAIT_TIMEOUT, async || {
+        ensure!(replica.data_created_at()? != created, "the old data is still there");
         Ok(())
     })
     .await?;
@@ -28,7 +28,7 @@ async fn reinit_reclones_the_replica(store: StoreKind) -> Result<()> {
 /// Must hold: H6
 #[scenario(extended(etcd, raft))]
 async fn reinit_repairs_a_corrupt_replica(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let replica = cluster.another(leader)?;
 
@@ -36,8 +36,8 @@ async fn reinit_repairs_a_corrupt_replica(store: StoreKind) -> Result<()> {
     std::fs::remove_dir_all(replica.data_dir.join("pg_xact"))?;
     std::fs::write(replica.data_dir.join("global/pg_control"), "nonsense")?;
     replica.start()?;
-    poll::until("the agent is there", PATIENCE, async || replica.get("/patroni").await.map(drop)).await?;
-    poll::until("the agent accepts the request", PATIENCE, async || {
+    poll::until("the agent is there", WAIT_TIMEOUT, async || replica.get("/patroni").await.map(drop)).await?;
+    poll::until("the agent accepts the request", WAIT_TIMEOUT, async || {
         let response = replica.send("POST", "/reinitialize", &json!({"force": true})).await?;
         ensure!(response.status == 200, "{response:?}");
         Ok(())
@@ -51,13 +51,13 @@ async fn reinit_repairs_a_corrupt_replica(store: StoreKind) -> Result<()> {
 /// Must hold: E3
 #[scenario(extended(etcd, raft))]
 async fn leader_refuses_reinit(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).members(2).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).members(2).long_ttl().start().await?;
     let leader = cluster.leader().await?;
-    let created = leader.data_born()?;
+    let created = leader.data_created_at()?;
 
     let response = leader.send("POST", "/reinitialize", &json!({"force": true})).await?;
 
     ensure!((response.status, response.body.as_str()) == (503, "I am the leader, can not reinitialize"), "{response:?}");
-    ensure!(leader.data_born()? == created);
+    ensure!(leader.data_created_at()? == created);
     cluster.finish(Loss::None).await
 }

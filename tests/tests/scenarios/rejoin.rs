@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Cluster, Link, Loss, Node, StoreKind};
 
 use crate::store::eventually_has_read_the_store_for;
@@ -18,7 +18,7 @@ pub(crate) async fn diverge(cluster: &Cluster) -> Result<&Node> {
     let old = cluster.leader().await?;
     cluster.cut(old, Link::Peers)?;
     let replicated = cluster.history()?.count();
-    poll::until("rows are acknowledged that are not replicated", PATIENCE, async || {
+    poll::until("rows are acknowledged that are not replicated", WAIT_TIMEOUT, async || {
         let rows = cluster.history()?.count() - replicated;
         ensure!(rows > 20, "{rows}");
         Ok(())
@@ -45,13 +45,13 @@ async fn ensure_divergent_table_is_gone(node: &Node) -> Result<()> {
 async fn diverged_primary_is_rewound_in_place(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).with_links().start().await?;
     let old = diverge(&cluster).await?;
-    let created = old.data_born()?;
+    let created = old.data_created_at()?;
 
     old.start()?;
 
     cluster.eventually_returns(old).await?;
     ensure_divergent_table_is_gone(old).await?;
-    ensure!(old.data_born()? == created, "{} was copied anew instead of rewound", old.name);
+    ensure!(old.data_created_at()? == created, "{} was copied anew instead of rewound", old.name);
     cluster.finish(UNREPLICATED).await
 }
 
@@ -63,10 +63,10 @@ async fn interrupted_rewind_completes_from_the_next_leader(store: StoreKind) -> 
     }
     let cluster = Cluster::builder().store(store).with_links().dynamic(&json!({"maximum_lag_on_failover": 1 << 30})).start().await?;
     let old = diverge(&cluster).await?;
-    let (created, source) = (old.data_born()?, cluster.leader().await?);
+    let (created, source) = (old.data_created_at()?, cluster.leader().await?);
     let last = cluster.others(old).find(|node| node.name != source.name).context("a third node")?;
     source.execute("CREATE TABLE later AS SELECT generate_series(1, 1000) AS i; CHECKPOINT").await?;
-    poll::until("the table is replicated", PATIENCE, async || last.ask("SELECT count(*) FROM later").await).await?;
+    poll::until("the table is replicated", WAIT_TIMEOUT, async || last.ask("SELECT count(*) FROM later").await).await?;
     last.stop().await?;
     source.execute("INSERT INTO later SELECT -i FROM later; DELETE FROM later WHERE i > 0").await?;
     source.execute("CHECKPOINT").await?;
@@ -76,7 +76,7 @@ async fn interrupted_rewind_completes_from_the_next_leader(store: StoreKind) -> 
         $$SELECT pg_sleep(CASE WHEN $1 LIKE 'pg_xact/%' THEN 600 END); SELECT pg_catalog.read_file($1, $2, $3, $4)$$";
     source.execute(stall).await?;
     old.start()?;
-    poll::until("the rewind has stalled", PATIENCE, async || {
+    poll::until("the rewind has stalled", WAIT_TIMEOUT, async || {
         ensure!(source.ask("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'").await? == "1");
         Ok(())
     })
@@ -86,12 +86,12 @@ async fn interrupted_rewind_completes_from_the_next_leader(store: StoreKind) -> 
 
     cluster.eventually_follows(old, last).await?;
     ensure_divergent_table_is_gone(old).await?;
-    ensure!(old.ask("SELECT sum(i) FROM later").await? == "500500" && old.data_born()? == created);
+    ensure!(old.ask("SELECT sum(i) FROM later").await? == "500500" && old.data_created_at()? == created);
     ensure!(!old.data_dir.with_extension("rewind-undo").exists());
     source.start()?;
     cluster.eventually_returns(source).await?;
     // The third node was down on purpose, so any number of rows may be lost.
-    cluster.finish(Loss::UnreplicatedTail(PATIENCE)).await
+    cluster.finish(Loss::UnreplicatedTail(WAIT_TIMEOUT)).await
 }
 
 /// `remove_data_directory_on_diverged_timelines` allows the new clone.
@@ -108,13 +108,13 @@ async fn diverged_primary_is_recloned_if_rewind_is_disabled(store: StoreKind) ->
         .start()
         .await?;
     let old = diverge(&cluster).await?;
-    let created = old.data_born()?;
+    let created = old.data_created_at()?;
 
     old.start()?;
 
     cluster.eventually_returns(old).await?;
     ensure_divergent_table_is_gone(old).await?;
-    ensure!(old.data_born()? != created, "{} follows without a new copy: how?", old.name);
+    ensure!(old.data_created_at()? != created, "{} follows without a new copy: how?", old.name);
     cluster.finish(UNREPLICATED).await
 }
 
@@ -131,10 +131,10 @@ async fn diverged_primary_keeps_data_without_rewind_or_removal(store: StoreKind)
         .start()
         .await?;
     let old = diverge(&cluster).await?;
-    let created = old.data_born()?;
+    let created = old.data_created_at()?;
 
     old.start()?;
-    poll::until("the old primary has published a state", PATIENCE, async || {
+    poll::until("the old primary has published a state", WAIT_TIMEOUT, async || {
         let status: Value = old.status().await?;
         ensure!(status["role"] == "replica" && status["dcs_last_seen"].as_u64() > Some(0), "{status}");
         Ok(())
@@ -143,7 +143,7 @@ async fn diverged_primary_keeps_data_without_rewind_or_removal(store: StoreKind)
     eventually_has_read_the_store_for(old, 5 * cluster.times.loop_wait.as_secs()).await?;
 
     // The server may run and be rejected by the new primary, but its data must be intact.
-    ensure!(old.data_born()? == created, "the only copy of acknowledged rows was removed");
+    ensure!(old.data_created_at()? == created, "the only copy of acknowledged rows was removed");
     cluster.eventually_leader_other_than(old).await?;
     // The final checks need the node to rejoin. An operator would force a reinit, regardless of what the agent is about to try.
     let response = old.send("POST", "/reinitialize", &json!({"force": true})).await?;
@@ -194,7 +194,7 @@ async fn crashed_standby_is_rewound_without_writing_wal() -> Result<()> {
     old.execute("CREATE TABLE only_here AS SELECT generate_series(1, 1000) AS i").await?;
     old.execute("CHECKPOINT").await?;
     let checkpoint = old.ask("SELECT checkpoint_lsn FROM pg_control_checkpoint()").await?;
-    poll::until("the standby's control file is past the divergence point", PATIENCE, async || {
+    poll::until("the standby's control file is past the divergence point", WAIT_TIMEOUT, async || {
         ahead.execute("CHECKPOINT").await?;
         ensure!(ahead.ask(&format!("SELECT checkpoint_lsn >= '{checkpoint}' FROM pg_control_checkpoint()")).await? == "t");
         Ok(())
@@ -205,7 +205,7 @@ async fn crashed_standby_is_rewound_without_writing_wal() -> Result<()> {
     behind.start()?;
     cluster.eventually_leads(behind).await?;
     cluster.eventually_writes().await?;
-    let created = ahead.data_born()?;
+    let created = ahead.data_created_at()?;
     // An archive would provide this file. PostgreSQL refuses to start if it targets a timeline that has forked before its position.
     let history = format!("pg_wal/{:08X}.history", behind.timeline().await?);
     std::fs::write(ahead.data_dir.join(&history), std::fs::read(behind.data_dir.join(&history))?)?;
@@ -216,7 +216,7 @@ async fn crashed_standby_is_rewound_without_writing_wal() -> Result<()> {
 
     cluster.eventually_returns(ahead).await?;
     ensure_divergent_table_is_gone(ahead).await?;
-    ensure!(ahead.data_born()? == created, "{} was reinitialized instead of rewound", ahead.name);
+    ensure!(ahead.data_created_at()? == created, "{} was reinitialized instead of rewound", ahead.name);
     ensure!(!ahead.read_log().contains("single user mode"), "single-user recovery has written a checkpoint to the primary's timeline");
     old.start()?;
     cluster.eventually_returns(old).await?;

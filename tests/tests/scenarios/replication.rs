@@ -2,18 +2,18 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind};
 
 #[scenario(extended(etcd, raft))]
 async fn replicas_use_own_slots_and_reject_writes(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;
 
     for replica in cluster.others(leader) {
         let query = format!("SELECT active FROM pg_replication_slots WHERE slot_name = '{}' AND slot_type = 'physical'", replica.name);
-        poll::until(&format!("the slot of {} is in use", replica.name), PATIENCE, async || {
+        poll::until(&format!("the slot of {} is in use", replica.name), WAIT_TIMEOUT, async || {
             let active = leader.ask(&query).await?;
             ensure!(active == "t", "active is {active:?}");
             Ok(())
@@ -29,7 +29,7 @@ async fn replicas_use_own_slots_and_reject_writes(store: StoreKind) -> Result<()
 
 #[scenario(extended(etcd, raft))]
 async fn late_node_clones_and_follows_the_leader(store: StoreKind) -> Result<()> {
-    let mut cluster = Cluster::builder().store(store).unhurried().assemble().await?;
+    let mut cluster = Cluster::builder().store(store).long_ttl().assemble().await?;
     let [first, second, last] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
     first.start()?;
     second.start()?;
@@ -46,10 +46,10 @@ async fn late_node_clones_and_follows_the_leader(store: StoreKind) -> Result<()>
 
 #[scenario(extended(etcd, raft))]
 async fn restarted_replica_catches_up_without_a_clone(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let replica = cluster.another(leader)?;
-    let created = replica.data_born()?;
+    let created = replica.data_created_at()?;
 
     ensure!(replica.stop().await? == Some(0), "the agent did not end well");
     ensure!(replica.postmaster().is_none(), "the agent left PostgreSQL running");
@@ -57,7 +57,7 @@ async fn restarted_replica_catches_up_without_a_clone(store: StoreKind) -> Resul
     replica.start()?;
 
     cluster.eventually_follows(replica, leader).await?;
-    ensure!(replica.data_born()? == created, "{} was copied anew", replica.name);
+    ensure!(replica.data_created_at()? == created, "{} was copied anew", replica.name);
     cluster.finish(Loss::None).await
 }
 
@@ -75,7 +75,7 @@ async fn cascading_replica_falls_back_to_the_leader(store: StoreKind) -> Result<
     last.start()?;
     cluster.eventually_follows(last, middle).await?;
     let slot = async |node: &Node, expected: &str| {
-        poll::until(&format!("the slot of pg3 on {} is {expected:?}", node.name), PATIENCE, async || {
+        poll::until(&format!("the slot of pg3 on {} is {expected:?}", node.name), WAIT_TIMEOUT, async || {
             let active = node.ask("SELECT active FROM pg_replication_slots WHERE slot_name = 'pg3'").await?;
             ensure!(active == expected, "it is {active:?}");
             Ok(())
@@ -93,7 +93,7 @@ async fn cascading_replica_falls_back_to_the_leader(store: StoreKind) -> Result<
     // A `nostream` node has no upstream, but still passes the `/replica` health check.
     last.change_file(|file| file["tags"] = json!({"nostream": true}))?;
     last.signal_agent(nix::sys::signal::Signal::SIGHUP)?;
-    poll::until("pg3 streams from nobody", PATIENCE, async || {
+    poll::until("pg3 streams from nobody", WAIT_TIMEOUT, async || {
         let conninfo = last.ask("SHOW primary_conninfo").await?;
         ensure!(conninfo.is_empty(), "primary_conninfo is {conninfo:?}");
         let senders = middle.ask("SELECT count(*) FROM pg_stat_replication").await?;

@@ -4,11 +4,11 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Agent, Cluster, Loss, Node, StoreKind};
 
 async fn eventually_pending(node: &Node, pending: bool) -> Result<()> {
-    poll::until(&format!("pending restart of {} is {pending}", node.name), PATIENCE, async || {
+    poll::until(&format!("pending restart of {} is {pending}", node.name), WAIT_TIMEOUT, async || {
         let status: Value = node.status().await?;
         ensure!(status["pending_restart"].as_bool().unwrap_or(false) == pending, "{status}");
         Ok(())
@@ -24,7 +24,7 @@ async fn restart(node: &Node) -> Result<()> {
 
 #[scenario(extended(etcd, raft))]
 async fn restart_stays_pending_until_each_member_restarts(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;
 
     cluster.patch_config(&json!({"postgresql": {"parameters": {"max_connections": 60}}})).await?;
@@ -40,7 +40,7 @@ async fn restart_stays_pending_until_each_member_restarts(store: StoreKind) -> R
     restart(leader).await?;
     eventually_pending(leader, false).await?;
     for replica in cluster.others(leader) {
-        poll::until(&format!("{} was restarted", replica.name), PATIENCE, async || {
+        poll::until(&format!("{} was restarted", replica.name), WAIT_TIMEOUT, async || {
             // The replica may refuse the restart until the new value has reached its control file.
             if replica.ask("SHOW max_connections").await? != "60" {
                 restart(replica).await?;
@@ -75,13 +75,13 @@ async fn reported_pending_restart_is_accepted_immediately() -> Result<()> {
 /// Must hold: R5-3
 #[scenario(extended(etcd, raft))]
 async fn reloadable_setting_applies_everywhere_without_restart(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let postmasters: Vec<_> = cluster.nodes().iter().map(Node::postmaster).collect();
 
     cluster.patch_config(&json!({"postgresql": {"parameters": {"work_mem": "9MB"}}})).await?;
 
     for (node, postmaster) in cluster.nodes().iter().zip(postmasters) {
-        poll::until(&format!("{} has the setting", node.name), PATIENCE, async || {
+        poll::until(&format!("{} has the setting", node.name), WAIT_TIMEOUT, async || {
             let found = node.ask("SHOW work_mem").await?;
             ensure!(found == "9MB", "work_mem is {found}");
             Ok(())
@@ -96,7 +96,7 @@ async fn reloadable_setting_applies_everywhere_without_restart(store: StoreKind)
 /// Must hold: R6-5
 #[scenario(extended(etcd, raft))]
 async fn restart_with_unmet_conditions_is_refused(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).members(2).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).members(2).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let postmaster = leader.postmaster();
 
@@ -110,7 +110,7 @@ async fn restart_with_unmet_conditions_is_refused(store: StoreKind) -> Result<()
 
 #[scenario(extended(etcd, raft))]
 async fn restarting_all_members_keeps_the_leader(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let postmasters: Vec<_> = cluster.nodes().iter().map(Node::postmaster).collect();
 
@@ -126,9 +126,9 @@ async fn restarting_all_members_keeps_the_leader(store: StoreKind) -> Result<()>
 
 #[scenario(extended)]
 async fn restart_under_nohup_survives_sighup() -> Result<()> {
-    let cluster = Cluster::builder().members(2).unhurried().start().await?;
+    let cluster = Cluster::builder().members(2).long_ttl().start().await?;
     let node = cluster.leader().await?;
-    let (tool, file) = (cluster.tool_of(Agent::Quorate)?, node.file());
+    let (tool, file) = (cluster.control_tool_of(Agent::Quorate)?, node.file());
     let restart = format!("{} -c {} restart {} --force", tool.display(), file.display(), cluster.scope);
     // Ignores `SIGHUP` as `nohup` does, but before the first signal can arrive.
     let script = format!("trap '' HUP; {restart} & while kill -HUP $!; do sleep 0.05; done; wait $!");

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind};
 
@@ -21,7 +21,7 @@ async fn restored_lock_does_not_promote_former_leader(store: StoreKind) -> Resul
     new.execute("CREATE TABLE kept AS SELECT generate_series(1, 1000)").await?;
     // Restoring the embedded store restarts the agents, which then know only the state that they saved to disk.
     if store == StoreKind::Raft {
-        poll::until("the new leader has recorded its timeline", PATIENCE, async || {
+        poll::until("the new leader has recorded its timeline", WAIT_TIMEOUT, async || {
             let marker: Value = serde_json::from_str(&std::fs::read_to_string(new.data_dir.join("quorate.store"))?)?;
             ensure!(marker["timeline"] == 2, "{marker}");
             Ok(())
@@ -35,7 +35,7 @@ async fn restored_lock_does_not_promote_former_leader(store: StoreKind) -> Resul
     cluster.eventually_settled().await?;
     cluster.eventually_writes().await?;
     for node in cluster.nodes() {
-        poll::until(&format!("{} has the rows", node.name), PATIENCE, async || {
+        poll::until(&format!("{} has the rows", node.name), WAIT_TIMEOUT, async || {
             ensure!(node.ask("SELECT count(*) FROM kept").await? == "1000");
             Ok(())
         })
@@ -49,7 +49,7 @@ async fn restored_lock_does_not_promote_former_leader(store: StoreKind) -> Resul
 #[scenario(ci(etcd), extended(raft), safety)]
 async fn failover_works_after_the_store_was_wiped(store: StoreKind) -> Result<()> {
     // A cycle that fails while the store is down would discard the cached view by itself, so the wipe must fit between two cycles.
-    let cluster = Cluster::builder().store(store).times(Times::default_of_patroni()).start().await?;
+    let cluster = Cluster::builder().store(store).times(Times::patroni_defaults()).start().await?;
     // The new store must stay below this revision until the leader dies.
     for count in 0..300 {
         cluster.store.put("/other", &count.to_string()).await?;
@@ -62,7 +62,7 @@ async fn failover_works_after_the_store_was_wiped(store: StoreKind) -> Result<()
     leader.kill().await?;
     cluster.eventually_leader_other_than(leader).await?;
     cluster.eventually_writes().await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// Wipes the embedded store, and restarts only the agents of the standbys. Returns the former primary, which its guard has stopped.
@@ -79,7 +79,7 @@ async fn wipe_and_start_the_standbys(cluster: &Cluster) -> Result<&Node> {
         std::fs::remove_dir_all(node.directory.join("raft"))?;
     }
     cluster.others(primary).try_for_each(Node::start)?;
-    poll::until("the standbys wait, and the primary has stopped", PATIENCE, async || {
+    poll::until("the standbys wait, and the primary has stopped", WAIT_TIMEOUT, async || {
         for standby in cluster.others(primary) {
             ensure!(standby.read_log().contains("waiting for the agent of the primary"), "{} does not wait", standby.name);
         }
@@ -95,20 +95,20 @@ async fn wipe_and_start_the_standbys(cluster: &Cluster) -> Result<&Node> {
 /// Must hold: X30
 #[scenario(ci(raft), safety)]
 async fn standbys_wait_for_primary_after_store_wipe(store: StoreKind) -> Result<()> {
-    let mut cluster = Cluster::builder().store(store).times(Times::steady()).start_led_by_the_first().await?;
+    let mut cluster = Cluster::builder().store(store).times(Times::steady()).start_with_first_as_leader().await?;
     cluster.begin_checking().await?;
 
     wipe_and_start_the_standbys(&cluster).await?.start()?;
 
     cluster.eventually_settled().await?;
     cluster.eventually_writes().await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// Covered in CI by `a_restarted_standby_waits_in_a_wiped_store_until_an_operator_names_it`.
 #[scenario(extended(raft), safety)]
 async fn manual_failover_recovers_wiped_store_without_primary(store: StoreKind) -> Result<()> {
-    let mut cluster = Cluster::builder().store(store).times(Times::steady()).start_led_by_the_first().await?;
+    let mut cluster = Cluster::builder().store(store).times(Times::steady()).start_with_first_as_leader().await?;
     cluster.begin_checking().await?;
     let former = wipe_and_start_the_standbys(&cluster).await?;
 
@@ -118,5 +118,5 @@ async fn manual_failover_recovers_wiped_store_without_primary(store: StoreKind) 
     former.start()?;
     cluster.eventually_settled().await?;
     cluster.eventually_writes().await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }

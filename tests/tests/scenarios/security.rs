@@ -11,8 +11,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use store_servers::Servers;
-use store_servers::certificates::{Files, Workshop};
-use tests::poll::{self, PATIENCE};
+use store_servers::certificates::{CertificateDir, Files};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::postgres::SUPERUSER;
 use tests::settings::{self, Times};
 use tests::{Cluster, Loss, Node, StoreKind, process};
@@ -93,7 +93,7 @@ async fn passwords_never_leak(store: StoreKind) -> Result<()> {
     let dynamic = json!({"postgresql": {"parameters": {"log_statement": "all", "log_min_duration_statement": 0, "log_connections": "on"}}});
     let mut cluster = Cluster::builder().store(store).times(Times::steady()).local(&local).dynamic(&dynamic).assemble().await?;
     if let Ok(etcd) = cluster.store.etcd() {
-        etcd.admit_only("quorate", STORE).await?;
+        etcd.enable_auth("quorate", STORE).await?;
     }
     let lines = CommandLines::watch(cluster.sandbox().directory().to_owned());
     cluster.start_all()?;
@@ -150,13 +150,13 @@ async fn passwords_never_leak(store: StoreKind) -> Result<()> {
             ensure!(file.file_name().is_some_and(|name| name.to_string_lossy().starts_with("pgpass")), "{files:?}");
         }
     }
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// Nodes are cloned and rewound with an encrypted client key.
 #[scenario(extended)]
 async fn ssl_key_password_stays_off_command_lines() -> Result<()> {
-    let workshop = Workshop::open().context("there is no `openssl`")?;
+    let workshop = CertificateDir::open().context("there is no `openssl`")?;
     let server = workshop.self_signed("server", "DNS:localhost");
     let client = workshop.signed_by(&server, "client", "DNS:client", "1").encrypted(KEY);
     let user =
@@ -181,12 +181,12 @@ async fn ssl_key_password_stays_off_command_lines() -> Result<()> {
     cluster.eventually_settled().await?;
     cluster.begin_checking().await?;
     let old = diverge(&cluster).await?;
-    let created = old.data_born()?;
+    let created = old.data_created_at()?;
 
     old.start()?;
 
     cluster.eventually_returns(old).await?;
-    ensure!(old.data_born()? == created, "{} was copied anew instead of rewound", old.name);
+    ensure!(old.data_created_at()? == created, "{} was copied anew instead of rewound", old.name);
     let lines = lines.end().await?;
     ensure!(lines.iter().any(|line| line.contains("sslkey=")), "no program with the key was seen among {lines:#?}");
     ensure!(!lines.iter().any(|line| line.contains(KEY) || secret_in(line).is_some()), "{lines:#?}");
@@ -219,7 +219,7 @@ fn documented_example(node: &Node, own: &Files, ca: &Files, etcd: &Servers) -> R
 
 /// Waits until the log of `node` has a line with all of `words`.
 async fn eventually_logs(node: &Node, words: &[&str]) -> Result<()> {
-    poll::until(&format!("{} logs {words:?}", node.name), PATIENCE, async || {
+    poll::until(&format!("{} logs {words:?}", node.name), WAIT_TIMEOUT, async || {
         ensure!(node.read_log().lines().any(|line| words.iter().all(|word| line.contains(word))));
         Ok(())
     })
@@ -228,7 +228,7 @@ async fn eventually_logs(node: &Node, words: &[&str]) -> Result<()> {
 
 /// Waits until `quoratectl list` shows a running leader and a streaming replica, and returns them in that order.
 async fn eventually_listed(cluster: &Cluster) -> Result<(&Node, &Node)> {
-    poll::until("one node leads and the other streams", PATIENCE, async || {
+    poll::until("one node leads and the other streams", WAIT_TIMEOUT, async || {
         let members: Vec<Value> = serde_json::from_str(&cluster.ctl(&["list", "-f", "json"]).await?.success()?)?;
         let find = |role: &str, state: &str| {
             let member = members.iter().find(|member| member["Role"] == role && member["State"] == state);
@@ -242,7 +242,7 @@ async fn eventually_listed(cluster: &Cluster) -> Result<(&Node, &Node)> {
 /// Must hold: C9-1, C9-2
 #[scenario(extended)]
 async fn documented_tls_setup_rejects_another_hosts_certificate() -> Result<()> {
-    let workshop = Workshop::open().context("there is no `openssl`")?;
+    let workshop = CertificateDir::open().context("there is no `openssl`")?;
     let ca = workshop.self_signed("ca", "DNS:ca");
     // The example names its own store, so the harness's embedded one never starts.
     let builder = Cluster::builder().members(2).store(StoreKind::Raft).times(Times::steady());
@@ -259,7 +259,7 @@ async fn documented_tls_setup_rejects_another_hosts_certificate() -> Result<()> 
         account.own(&own.key)?;
         let example = documented_example(node, &own, &ca, &etcd)?;
         node.change_file(|file| {
-            settings::exchange_store(file, "etcd3", json!({}));
+            settings::replace_store_section(file, "etcd3", json!({}));
             settings::merge(file, &example);
         })?;
     }
@@ -324,7 +324,7 @@ async fn rest_api_overload_does_not_affect_the_leader() -> Result<()> {
 
 /// Waits until both the node's status and its member key show a scheduled restart, or both show none, as `expected`.
 async fn eventually_scheduled(cluster: &Cluster, node: &Node, expected: bool) -> Result<()> {
-    poll::until(&format!("a restart is scheduled: {expected}"), PATIENCE, async || {
+    poll::until(&format!("a restart is scheduled: {expected}"), WAIT_TIMEOUT, async || {
         let member = cluster.store.get(&cluster.key(&format!("members/{}", node.name))).await?.context("a member key")?;
         let status = node.status().await?;
         let is_scheduled = [&status, &serde_json::from_str(&member)?].map(|object| object.get("scheduled_restart").is_some());

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind};
 
@@ -18,7 +18,7 @@ fn address(cluster: &Cluster) -> Result<(String, u16)> {
 
 /// Waits until the standby cluster has exactly one leader, other than `former`, and returns that leader.
 async fn eventually_standby_leader<'c>(cluster: &'c Cluster, former: Option<&Node>) -> Result<&'c Node> {
-    poll::until(&format!("{} has a standby leader", cluster.scope), PATIENCE * 2, async || {
+    poll::until(&format!("{} has a standby leader", cluster.scope), WAIT_TIMEOUT * 2, async || {
         let mut leaders = Vec::new();
         let mut seen = Vec::new();
         for node in cluster.nodes().iter().filter(|node| node.is_agent_running()) {
@@ -40,7 +40,7 @@ async fn eventually_standby_leader<'c>(cluster: &'c Cluster, former: Option<&Nod
 }
 
 async fn eventually_streams(node: &Node, from: &Node) -> Result<()> {
-    poll::until(&format!("{} streams from {}", node.name, from.name), PATIENCE, async || {
+    poll::until(&format!("{} streams from {}", node.name, from.name), WAIT_TIMEOUT, async || {
         let state = from.ask(&format!("SELECT state FROM pg_stat_replication WHERE application_name = '{}'", node.name)).await?;
         ensure!(state == "streaming", "{} sees {} as {state:?}", from.name, node.name);
         let (upstream, own) = (from.timeline().await?, node.timeline().await?);
@@ -53,7 +53,7 @@ async fn eventually_streams(node: &Node, from: &Node) -> Result<()> {
 /// Waits until `node` has replayed all WAL that `primary` has flushed so far.
 async fn eventually_has_all_of(node: &Node, primary: &Node) -> Result<()> {
     let end = primary.ask("SELECT pg_current_wal_flush_lsn()").await?;
-    poll::until(&format!("{} has what {} has", node.name, primary.name), PATIENCE, async || {
+    poll::until(&format!("{} has what {} has", node.name, primary.name), WAIT_TIMEOUT, async || {
         let replayed = node.ask(&format!("SELECT pg_last_wal_replay_lsn() >= '{end}'")).await?;
         ensure!(replayed == "t", "it is not at {end} yet");
         Ok(())
@@ -95,7 +95,7 @@ async fn hard_case_60_standby_cluster_survives_leader_and_upstream_loss(store: S
     ensure!(leader.ask("SELECT pg_is_in_recovery()").await? == "t", "the leader of a standby cluster takes writes");
     let roles = roles(&dr).await?;
     ensure!(roles.contains(&(leader.name.clone(), "Standby Leader".to_owned())), "{roles:?}");
-    poll::until(&format!("the slot of {} on the standby leader is in use", member.name), PATIENCE, async || {
+    poll::until(&format!("the slot of {} on the standby leader is in use", member.name), WAIT_TIMEOUT, async || {
         let active = leader.ask(&format!("SELECT active FROM pg_replication_slots WHERE slot_name = '{}'", member.name)).await?;
         ensure!(active == "t", "active is {active:?}");
         Ok(())
@@ -126,14 +126,14 @@ async fn hard_case_60_standby_cluster_survives_leader_and_upstream_loss(store: S
     eventually_streams(leader, promoted).await?;
     eventually_streams(successor, leader).await?;
     dr.finish_unchecked();
-    main.finish(Loss::SUDDEN_DEATH).await
+    main.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// The first demoted cluster has no WAL archive, and the second has one. No node is rewound or cloned.
 /// Must hold: case 91
 #[scenario(ci(etcd), safety)]
 async fn clusters_swap_roles_and_back_without_loss(store: StoreKind) -> Result<()> {
-    let main = Cluster::builder().store(store).named("main", "pg").members(2).unhurried().start().await?;
+    let main = Cluster::builder().store(store).named("main", "pg").members(2).long_ttl().start().await?;
     let primary = main.leader().await?;
     // Archives next to the data directory, whether PostgreSQL or the agent runs the command.
     let archive = json!({"archive_mode": "on", "archive_command": "cp %p $(dirname %p)/../../archived-%f"});
@@ -178,7 +178,7 @@ async fn swap_roles(from: &Cluster, to: &Cluster) -> Result<()> {
     // `to` must replay all remaining WAL of `from` before it is promoted.
     let former = eventually_standby_leader(from, None).await?;
     let end = former.ask("SELECT pg_last_wal_replay_lsn()").await?;
-    poll::until("the other cluster has everything", PATIENCE, async || {
+    poll::until("the other cluster has everything", WAIT_TIMEOUT, async || {
         for node in to.nodes() {
             let replayed = node.ask(&format!("SELECT pg_last_wal_replay_lsn() >= '{end}'")).await?;
             ensure!(replayed == "t", "{} is not at {end} yet", node.name);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::json;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind, settings, skip};
 use tokio::time::Instant;
@@ -18,7 +18,7 @@ const WRONG_PASSWORD: &str = "invalid user ID or password";
 /// Waits until the agent has kept reading the store for `seconds`, so that it has had time to react to the current state.
 pub(crate) async fn eventually_has_read_the_store_for(node: &Node, seconds: u64) -> Result<()> {
     let mut began = None;
-    poll::until(&format!("{} has read the store for {seconds} s", node.name), PATIENCE, async || {
+    poll::until(&format!("{} has read the store for {seconds} s", node.name), WAIT_TIMEOUT, async || {
         let seen = node.status().await?["dcs_last_seen"].as_u64().filter(|seen| *seen > 0).context("it has not read it yet")?;
         let began = *began.get_or_insert(seen);
         ensure!(seen >= began + seconds, "last at {seen}, began at {began}");
@@ -44,10 +44,10 @@ async fn store_hang_demotes_primary_before_lock_expiry(store: StoreKind) -> Resu
 
     cluster.store.signal_all(Signal::SIGCONT)?;
     cluster.eventually_settled().await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
-/// Covered in CI by `when_the_whole_store_hangs_the_primary_steps_down_before_its_lock_can_expire_and_comes_back`.
+/// Covered in CI by `store_hang_demotes_primary_before_lock_expiry`.
 #[scenario(extended, safety)]
 async fn cluster_recovers_after_all_store_servers_restart() -> Result<()> {
     let cluster = Cluster::builder().store_servers(3).start().await?;
@@ -55,18 +55,18 @@ async fn cluster_recovers_after_all_store_servers_restart() -> Result<()> {
     cluster.store.signal_all(Signal::SIGKILL)?;
     eventually_no_primary(&cluster).await?;
     for server in 0..3 {
-        cluster.store.resurrect(server).await?;
+        cluster.store.restart_killed(server).await?;
     }
 
     cluster.eventually_settled().await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// Each of the store's three servers in turn is killed, frozen and restarted.
 #[scenario(ci(etcd), extended(other_stores), safety, three_servers)]
 async fn single_store_server_faults_change_no_role(store: StoreKind) -> Result<()> {
     const SERVERS: u8 = 3;
-    if skip::unless_there(store)? {
+    if skip::unless_store_available(store)? {
         return Ok(());
     }
     // A store needs seconds to elect a new leader of its own. On a busy machine, that exceeds the shortest timeouts.
@@ -80,7 +80,7 @@ async fn single_store_server_faults_change_no_role(store: StoreKind) -> Result<(
     for server in 0..3 {
         cluster.store.signal(server, Signal::SIGKILL)?;
         eventually_has_read_the_store_for(leader, demotion_seconds).await?;
-        cluster.store.resurrect(server).await?;
+        cluster.store.restart_killed(server).await?;
         cluster.store.eventually_all_healthy().await?;
         cluster.store.signal(server, Signal::SIGSTOP)?;
         eventually_has_read_the_store_for(leader, demotion_seconds).await?;
@@ -90,7 +90,7 @@ async fn single_store_server_faults_change_no_role(store: StoreKind) -> Result<(
     // A rolling restart, as in an upgrade: each server restarts as soon as the previous one is healthy.
     for server in 0..3 {
         cluster.store.signal(server, Signal::SIGKILL)?;
-        cluster.store.resurrect(server).await?;
+        cluster.store.restart_killed(server).await?;
         cluster.store.eventually_all_healthy().await?;
     }
 
@@ -107,14 +107,14 @@ async fn reload_applies_a_new_store_password() -> Result<()> {
     // The timeouts are long enough for the primary to survive if the new password is configured promptly.
     let times = Times { ttl: Duration::from_secs(60), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(12) };
     let cluster = Cluster::builder().members(1).local(&section("first")).times(times).start().await?;
-    cluster.store.etcd()?.admit_only("patroni", "first").await?;
+    cluster.store.etcd()?.enable_auth("patroni", "first").await?;
     let node = cluster.leader().await?;
     eventually_has_read_the_store_for(node, 2 * cluster.times.loop_wait.as_secs()).await?;
     ensure!(!node.read_log().contains(WRONG_PASSWORD), "the first password is not accepted");
     let postmaster = node.postmaster();
 
     cluster.store.etcd()?.change_password("patroni", "second").await?;
-    poll::until("the agent is told that its password is wrong", PATIENCE, async || {
+    poll::until("the agent is told that its password is wrong", WAIT_TIMEOUT, async || {
         ensure!(node.read_log().contains(WRONG_PASSWORD));
         Ok(())
     })
@@ -127,7 +127,7 @@ async fn reload_applies_a_new_store_password() -> Result<()> {
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `somebody_leads_two_periods_after_the_store_is_back`.
+/// Covered in CI by `leader_is_elected_within_two_cycles_of_store_recovery`.
 #[scenario(extended, safety)]
 async fn leader_killed_during_store_outage_is_replaced() -> Result<()> {
     let cluster = Cluster::builder().start().await?;
@@ -140,5 +140,5 @@ async fn leader_killed_during_store_outage_is_replaced() -> Result<()> {
     cluster.eventually_leader_other_than(old).await?;
     old.start()?;
     cluster.eventually_returns(old).await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }

@@ -3,14 +3,14 @@
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::json;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Cluster, Loss, Node, StoreKind, process};
 
-/// Covered in CI by `a_switchover_moves_the_leader_and_loses_nothing`.
+/// Covered in CI by `switchover_changes_the_leader_without_data_loss`.
 /// Must hold: LIV2, LIV8
 #[scenario(extended(etcd, raft, other_stores), safety)]
 async fn switchover_without_candidate_promotes_any_replica(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let old = cluster.leader().await?;
 
     let response = cluster.switchover(old, &old.name, None).await?;
@@ -25,7 +25,7 @@ async fn switchover_without_candidate_promotes_any_replica(store: StoreKind) -> 
 /// Must hold: R6-3
 #[scenario(ci(raft), extended(etcd), safety, versions(raft))]
 async fn switchover_sent_to_a_replica_promotes_the_candidate(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let old = cluster.leader().await?;
     let replicas: Vec<_> = cluster.others(old).collect();
     let (recipient, candidate) = (replicas[0], replicas[1]);
@@ -39,11 +39,11 @@ async fn switchover_sent_to_a_replica_promotes_the_candidate(store: StoreKind) -
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `the_quick_start_of_the_readme_runs_as_written`.
+/// Covered in CI by `readme_quick_start_runs_as_written`.
 /// Must hold: P18-1
 #[scenario(extended(etcd, raft, other_stores), safety)]
 async fn control_tool_switches_over_and_back(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let old = cluster.leader().await?;
     let new = cluster.another(old)?;
 
@@ -64,7 +64,7 @@ async fn control_tool_switches_over_and_back(store: StoreKind) -> Result<()> {
 /// Must hold: G4
 #[scenario(extended(etcd, raft), safety)]
 async fn invalid_switchover_is_refused_with_a_reason(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().local_of(0, json!({"tags": {"nofailover": true}})).start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().local_of(0, json!({"tags": {"nofailover": true}})).start().await?;
     let [barred, _, _] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
     let leader = cluster.leader().await?;
     let leader = if leader.name == barred.name {
@@ -106,10 +106,10 @@ async fn leader_without_replicas_refuses_switchover(store: StoreKind) -> Result<
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `an_operators_failover_completes_whatever_the_leader_is_doing`.
+/// Covered in CI by `manual_failover_completes_despite_a_stuck_leader`.
 #[scenario(extended(etcd, raft), safety)]
 async fn manual_failover_promotes_the_candidate(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let old = cluster.leader().await?;
     let candidate = cluster.another(old)?;
 
@@ -127,7 +127,7 @@ async fn manual_failover_promotes_the_candidate(store: StoreKind) -> Result<()> 
 /// Must hold: X31
 #[scenario(extended, safety)]
 async fn switchover_to_non_streaming_candidate_is_refused() -> Result<()> {
-    let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).unhurried().start().await?;
+    let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let (candidate, postmaster) = (cluster.another(leader)?, leader.postmaster());
     let receiver = candidate.server_processes("walreceiver");
@@ -146,7 +146,7 @@ async fn switchover_to_non_streaming_candidate_is_refused() -> Result<()> {
 /// Must hold: X31
 #[scenario(ci, safety)]
 async fn primary_resumes_if_candidate_stalls_during_shutdown() -> Result<()> {
-    let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).unhurried().start().await?;
+    let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let (candidate, postmaster) = (cluster.another(leader)?, leader.postmaster());
     let receiver = candidate.server_processes("walreceiver");
@@ -160,7 +160,7 @@ async fn primary_resumes_if_candidate_stalls_during_shutdown() -> Result<()> {
     let response = cluster.switchover(leader, &leader.name, Some(&candidate.name)).await?;
 
     ensure!(response.status != 200, "{response:?}");
-    poll::until("the primary runs again", PATIENCE, async || {
+    poll::until("the primary runs again", WAIT_TIMEOUT, async || {
         ensure!(leader.postmaster() != postmaster && leader.ask("SELECT pg_is_in_recovery()").await? == "f");
         Ok(())
     })
@@ -175,7 +175,7 @@ async fn primary_resumes_if_candidate_stalls_during_shutdown() -> Result<()> {
 /// Must hold: X31
 #[scenario(ci, safety)]
 async fn cascading_and_reconnecting_candidates_take_over_without_loss() -> Result<()> {
-    let builder = Cluster::builder().store(StoreKind::Etcd).unhurried().local_of(2, json!({"tags": {"replicatefrom": "pg2"}}));
+    let builder = Cluster::builder().store(StoreKind::Etcd).long_ttl().local_of(2, json!({"tags": {"replicatefrom": "pg2"}}));
     let mut cluster = builder.assemble().await?;
     cluster.nodes()[0].start()?;
     cluster.eventually_leads(&cluster.nodes()[0]).await?;
@@ -204,7 +204,7 @@ async fn archive_fed_candidate_takes_over_without_loss() -> Result<()> {
         "parameters": {"archive_mode": "on", "archive_command": format!("cp %p {archive}/%f.part && mv {archive}/%f.part {archive}/%f")},
         "recovery_conf": {"restore_command": format!("cp {archive}/%f %p")},
     }, "maximum_lag_on_failover": 1 << 30});
-    let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).unhurried().dynamic(&settings).assemble().await?;
+    let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).long_ttl().dynamic(&settings).assemble().await?;
     let [old, new] = cluster.nodes() else { anyhow::bail!("two nodes were asked for") };
     ensure!(old.data_dir.ancestors().nth(2) == Some(cluster.sandbox().directory()));
     cluster.sandbox().make("archive")?;
@@ -212,7 +212,7 @@ async fn archive_fed_candidate_takes_over_without_loss() -> Result<()> {
     cluster.eventually_leads(old).await?;
     new.change_file(|file| file["tags"] = json!({"nostream": true}))?;
     new.start()?;
-    poll::until("the candidate is up", PATIENCE, async || {
+    poll::until("the candidate is up", WAIT_TIMEOUT, async || {
         ensure!(new.get("/replica").await?.status == 200);
         Ok(())
     })

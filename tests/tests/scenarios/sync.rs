@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind};
 use tokio::time::{Instant, timeout};
@@ -28,7 +28,7 @@ fn standbys(key: &Value) -> Vec<String> {
 
 /// Waits until the `sync` key names `leader` and lists `count` standbys. Returns the standbys.
 pub(crate) async fn eventually_synchronous(cluster: &Cluster, leader: &Node, count: usize) -> Result<Vec<String>> {
-    poll::until(&format!("{count} synchronous standbys of {}", leader.name), PATIENCE, async || {
+    poll::until(&format!("{count} synchronous standbys of {}", leader.name), WAIT_TIMEOUT, async || {
         let key = key(cluster).await?;
         ensure!(key.get("leader").and_then(Value::as_str) == Some(&leader.name), "{key}");
         let standbys = standbys(&key);
@@ -40,7 +40,7 @@ pub(crate) async fn eventually_synchronous(cluster: &Cluster, leader: &Node, cou
 
 /// Waits until `node` reports the synchronous role `role`, both in its health checks and in its status.
 async fn eventually_has_sync_role(node: &Node, role: Option<&str>) -> Result<()> {
-    poll::until(&format!("{} has the duty {role:?}", node.name), PATIENCE, async || {
+    poll::until(&format!("{} has the duty {role:?}", node.name), WAIT_TIMEOUT, async || {
         for (path, expected) in [("/sync", Some("sync")), ("/quorum", Some("quorum")), ("/async", None)] {
             let status = node.get(path).await?.status;
             ensure!((status == 200) == (role == expected), "{path} answers {status}");
@@ -106,7 +106,7 @@ impl Drop for FrozenProcess {
     }
 }
 
-/// Covered in CI by `hard_case_73_a_voter_that_lacks_commits_does_not_win_when_the_others_die`.
+/// Covered in CI by `hard_case_73_voter_with_missing_commits_is_not_promoted`.
 /// Must hold: case 73, SAF8
 #[scenario(extended(etcd, raft), safety)]
 async fn voter_missing_acknowledged_commits_loses_the_election(store: StoreKind) -> Result<()> {
@@ -149,7 +149,7 @@ async fn strict_mode_switchover_and_failover_lose_no_commit(store: StoreKind) ->
     // At first the key lists the former leader. If the third node connects sooner, the key is briefly without standbys.
     cluster.eventually_settled().await?;
     cluster.eventually_writes().await?;
-    poll::until("the listed standby is the one that commits wait for", PATIENCE, async || {
+    poll::until("the listed standby is the one that commits wait for", WAIT_TIMEOUT, async || {
         let waited_for = new.ask("SELECT application_name FROM pg_stat_replication WHERE sync_state = 'sync'").await?;
         let key = key(&cluster).await?;
         ensure!(standbys(&key) == [waited_for], "{key}");
@@ -180,7 +180,7 @@ async fn lost_synchronous_standby_is_replaced_promptly(store: StoreKind) -> Resu
     let died = Instant::now();
     lost.kill().await?;
 
-    poll::until("the other one is synchronous", PATIENCE, async || {
+    poll::until("the other one is synchronous", WAIT_TIMEOUT, async || {
         let key = key(&cluster).await?;
         ensure!(standbys(&key) == [successor.name.clone()], "{key}");
         ensure!(names(leader).await? == successor.name);
@@ -210,7 +210,7 @@ async fn lost_synchronous_standby_is_replaced_promptly(store: StoreKind) -> Resu
 #[scenario(ci(etcd), extended(raft), safety)]
 async fn primary_without_standbys_blocks_only_in_strict_mode(store: StoreKind) -> Result<()> {
     let modes = json!({"synchronous_mode": true, "synchronous_mode_strict": true});
-    let cluster = Cluster::builder().store(store).unhurried().dynamic(&modes).start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().dynamic(&modes).start().await?;
     let leader = cluster.leader().await?;
     eventually_synchronous(&cluster, leader, 1).await?;
     // The embedded store needs the agents running. In pause they do not restart a stopped server.
@@ -219,7 +219,7 @@ async fn primary_without_standbys_blocks_only_in_strict_mode(store: StoreKind) -
     for replica in cluster.others(leader) {
         replica.signal_postmaster(Signal::SIGINT)?;
     }
-    poll::until("the primary waits for a standby that is down", PATIENCE, async || {
+    poll::until("the primary waits for a standby that is down", WAIT_TIMEOUT, async || {
         ensure!(leader.ask("SELECT count(*) FROM pg_stat_replication").await? == "0");
         let (names, listed) = (names(leader).await?, standbys(&key(&cluster).await?));
         ensure!(listed == [names.clone()] || (listed.is_empty() && names == PLACEHOLDER), "{names}, {listed:?}");
@@ -230,7 +230,7 @@ async fn primary_without_standbys_blocks_only_in_strict_mode(store: StoreKind) -
     ensure!(timeout(Duration::from_secs(2), write).await.is_err(), "a commit was acknowledged although nobody else has it");
 
     cluster.patch_config(&json!({"synchronous_mode_strict": false})).await?;
-    poll::until("the primary goes on alone", PATIENCE, async || {
+    poll::until("the primary goes on alone", WAIT_TIMEOUT, async || {
         ensure!(names(leader).await?.is_empty(), "{}", names(leader).await?);
         Ok(())
     })
@@ -248,7 +248,7 @@ async fn primary_without_standbys_blocks_only_in_strict_mode(store: StoreKind) -
 #[scenario(extended(etcd, raft), safety)]
 async fn synchronous_modes_can_be_switched_under_writes(store: StoreKind) -> Result<()> {
     let user = json!({"postgresql": {"parameters": {"synchronous_standby_names": "somebody"}}});
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let replicas: Vec<String> = cluster.others(leader).map(|node| node.name.clone()).collect();
     ensure!(key(&cluster).await? == json!({}), "nothing is synchronous yet");
@@ -263,7 +263,7 @@ async fn synchronous_modes_can_be_switched_under_writes(store: StoreKind) -> Res
     cluster.patch_config(&json!({"synchronous_mode": "quorum"})).await?;
     let voters = eventually_synchronous(&cluster, leader, 2).await?;
     ensure!(voters == replicas, "{voters:?}");
-    poll::until("a quorum", PATIENCE, async || {
+    poll::until("a quorum", WAIT_TIMEOUT, async || {
         ensure!(names(leader).await? == format!("ANY 1 ({})", replicas.join(",")), "{}", names(leader).await?);
         let key = key(&cluster).await?;
         ensure!(key == json!({"leader": leader.name, "sync_standby": replicas.join(","), "quorum": 1}), "{key}");
@@ -279,7 +279,7 @@ async fn synchronous_modes_can_be_switched_under_writes(store: StoreKind) -> Res
     cluster.patch_config(&json!({"synchronous_mode": true})).await?;
     eventually_synchronous(&cluster, leader, 1).await?;
     cluster.patch_config(&json!({"synchronous_mode": null})).await?;
-    poll::until("nothing is synchronous any more", PATIENCE, async || {
+    poll::until("nothing is synchronous any more", WAIT_TIMEOUT, async || {
         ensure!(names(leader).await?.is_empty(), "{}", names(leader).await?);
         let key = key(&cluster).await?;
         ensure!(key == json!({}), "{key}");
@@ -290,13 +290,13 @@ async fn synchronous_modes_can_be_switched_under_writes(store: StoreKind) -> Res
 
     // With synchronous mode off, the operator's `synchronous_standby_names` applies. It blocks commits, so the test removes it at once.
     cluster.patch_config(&user).await?;
-    poll::until("the configured names", PATIENCE, async || {
+    poll::until("the configured names", WAIT_TIMEOUT, async || {
         ensure!(names(leader).await? == "somebody", "{}", names(leader).await?);
         Ok(())
     })
     .await?;
     cluster.patch_config(&json!({"postgresql": {"parameters": {"synchronous_standby_names": null}}})).await?;
-    poll::until("no names", PATIENCE, async || {
+    poll::until("no names", WAIT_TIMEOUT, async || {
         ensure!(names(leader).await?.is_empty(), "{}", names(leader).await?);
         Ok(())
     })
@@ -309,7 +309,7 @@ async fn synchronous_modes_can_be_switched_under_writes(store: StoreKind) -> Res
 #[scenario(extended(etcd, raft), safety)]
 async fn synchronous_standby_hands_over_role_before_restart(store: StoreKind) -> Result<()> {
     // The standby waits at most twice the `loop_wait` for another to take over its synchronous role.
-    let times = Times { loop_wait: Duration::from_secs(5), ..Times::default_of_patroni() };
+    let times = Times { loop_wait: Duration::from_secs(5), ..Times::patroni_defaults() };
     let cluster = Cluster::builder().store(store).times(times).dynamic(&json!({"synchronous_mode": true})).start().await?;
     let leader = cluster.leader().await?;
     let before = eventually_synchronous(&cluster, leader, 1).await?;
@@ -317,7 +317,7 @@ async fn synchronous_standby_hands_over_role_before_restart(store: StoreKind) ->
 
     let postmaster = restarted.postmaster();
     let standbys_when_stopped = async {
-        poll::until("its PostgreSQL is stopped", PATIENCE, async || {
+        poll::until("its PostgreSQL is stopped", WAIT_TIMEOUT, async || {
             ensure!(restarted.postmaster() != postmaster, "it runs");
             Ok(())
         })
@@ -341,7 +341,7 @@ async fn synchronous_standby_hands_over_role_before_restart(store: StoreKind) ->
 #[scenario(ci, safety)]
 async fn external_receiver_cannot_acknowledge_for_synchronous_standby() -> Result<()> {
     let modes = json!({"synchronous_mode": true, "synchronous_mode_strict": true});
-    let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).unhurried().dynamic(&modes).start().await?;
+    let cluster = Cluster::builder().members(2).store(StoreKind::Etcd).long_ttl().dynamic(&modes).start().await?;
     let leader = cluster.leader().await?;
     let standby = cluster.another(leader)?;
     eventually_synchronous(&cluster, leader, 1).await?;
@@ -353,7 +353,7 @@ async fn external_receiver_cannot_acknowledge_for_synchronous_standby() -> Resul
 
     let mut outside = program.spawn(&cluster.sandbox().directory().join("outside.log"))?;
 
-    poll::until("commits wait for the placeholder", PATIENCE, async || {
+    poll::until("commits wait for the placeholder", WAIT_TIMEOUT, async || {
         ensure!(names(leader).await? == PLACEHOLDER && standbys(&key(&cluster).await?).is_empty());
         ensure!(leader.read_log().contains(&format!("{} cannot be a synchronous standby", standby.name)));
         Ok(())

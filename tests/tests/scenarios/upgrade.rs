@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::json;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::sandbox::Sandbox;
 use tests::stores::{Raft, Server, Store};
 use tests::{Agent, Cluster, Loss, Node, StoreKind, agents, process, skip, yaml};
@@ -64,7 +64,7 @@ async fn start_node(sandbox: &Sandbox, agent: &Path) -> Result<(Raft, Server)> {
     section["snapshot_entries"] = json!(100);
     fs::write(directory.join("raft.yml"), yaml::render(&json!({"raft": section})))?;
     server.start()?;
-    poll::until("the node leads", PATIENCE, async || raft.leader().await).await?;
+    poll::until("the node leads", WAIT_TIMEOUT, async || raft.leader().await).await?;
     Ok((raft, server))
 }
 
@@ -80,7 +80,7 @@ async fn write_directory(sandbox: &Sandbox, agent: &Path) -> Result<()> {
     ensure!(0 < status.snapshot_index && status.snapshot_index + 2 <= status.last_index, "{status:?}");
     let pid = server.pid();
     server.signal(Signal::SIGKILL)?;
-    poll::until("the node has exited", PATIENCE, async || {
+    poll::until("the node has exited", WAIT_TIMEOUT, async || {
         ensure!(!pid.is_some_and(process::is_alive));
         Ok(())
     })
@@ -158,7 +158,7 @@ mod released {
         let package = Sandbox::create()?;
         let installed = package.directory().join("quorate");
         fs::copy(released, &installed)?;
-        let builder = Cluster::builder().store(StoreKind::Raft).unhurried().bootstrapped().daemon(&installed);
+        let builder = Cluster::builder().store(StoreKind::Raft).long_ttl().bootstrapped().daemon(&installed);
         let cluster = builder.dynamic(&json!({"synchronous_mode": true})).start().await?;
         // The switchover makes the released agent record a second timeline in `/history` and `quorate.store`.
         let leader = switch_over(&cluster, cluster.leader().await?).await?;
@@ -173,7 +173,7 @@ mod released {
             }
             anyhow::Ok(values)
         };
-        let stored = poll::until("the release has written its keys", PATIENCE, keys).await?;
+        let stored = poll::until("the release has written its keys", WAIT_TIMEOUT, keys).await?;
         let (running, guards) = (processes(), leader.guards());
         ensure!(!guards.is_empty() && leader.status().await?["quorate"]["version"] == version);
 
@@ -188,7 +188,7 @@ mod released {
             ensure!(status["quorate"]["version"] == env!("CARGO_PKG_VERSION"), "{status}");
             ensure!(node.data_dir.join("quorate.store").exists() && !node.read_log().contains("cannot read `quorate.store`"));
         }
-        poll::until("a new lease guard has replaced the release's", PATIENCE, async || {
+        poll::until("a new lease guard has replaced the release's", WAIT_TIMEOUT, async || {
             let now = leader.guards();
             ensure!(matches!(now[..], [guard] if !guards.contains(&guard)), "{now:?}");
             Ok(())
@@ -210,14 +210,14 @@ mod released {
 
     async fn upgrade_by_restarts(release: &str) -> Result<()> {
         let Some(released) = released_agent(release) else { return Ok(()) };
-        let builder = Cluster::builder().store(StoreKind::Raft).unhurried().bootstrapped().daemon(&released);
+        let builder = Cluster::builder().store(StoreKind::Raft).long_ttl().bootstrapped().daemon(&released);
         let cluster = builder.dynamic(&json!({"synchronous_mode": true})).start().await?;
         let identity =
             async || anyhow::Ok((cluster.store.raft()?.status(0).await?.cluster, cluster.store.get(&cluster.key("config")).await?));
         let before = identity().await?;
 
         let old = cluster.leader().await?;
-        let report = cluster.converse(&cluster.tool_of(Agent::Quorate)?, &old.file(), &["check"], &[]).await?;
+        let report = cluster.run_with_input(&cluster.control_tool_of(Agent::Quorate)?, &old.file(), &["check"], &[]).await?;
         let without_probes = if release == FIRST { 3 } else { 0 };
         ensure!(!report.stdout.is_empty() && report.stdout.matches("member.unchecked").count() == without_probes, "{report:?}");
         let postmaster = old.postmaster();
@@ -225,7 +225,7 @@ mod released {
             upgrade(&cluster, replica).await?;
             // Each version replicates the Raft log to the other.
             for raft_leader in [replica, old] {
-                cluster.let_lead_raft(raft_leader).await?;
+                cluster.transfer_raft_leadership(raft_leader).await?;
                 cluster.eventually_all_vote().await?;
                 cluster.eventually_writes().await?;
             }
@@ -244,7 +244,7 @@ mod released {
         let executable = || node.agent_pid().and_then(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok());
         let before = executable();
         ensure!(node.stop().await? == Some(0), "the released agent of {} did not shut down cleanly", node.name);
-        cluster.give_to(node, Agent::Quorate)?;
+        cluster.switch_agent(node, Agent::Quorate)?;
         node.start()?;
         cluster.eventually_settled().await?;
         ensure!(executable().is_some() && executable() != before, "{} still runs {before:?}", node.name);

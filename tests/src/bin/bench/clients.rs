@@ -11,7 +11,7 @@ use futures::future::try_join_all;
 use serde_json::json;
 use tests::cluster::Builder;
 use tests::pgbench::{self, Load};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::pooler::Pooler;
 use tests::tls::ServerKeys;
 use tests::{Agent, Cluster, Node};
@@ -91,7 +91,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<()> {
 
 /// A short `loop_wait` keeps the time between two switchovers short.
 fn builder(keys: &ServerKeys) -> Builder {
-    measure::builder(Agent::Quorate).unhurried().dynamic(&pgbench::settings(SCALE)).dynamic(&keys.dynamic())
+    measure::builder(Agent::Quorate).long_ttl().dynamic(&pgbench::settings(SCALE)).dynamic(&keys.dynamic())
 }
 
 fn poolers(cluster: &Cluster, keys: &ServerKeys) -> Result<Vec<Pooler>> {
@@ -128,7 +128,7 @@ async fn with_routers(keys: &ServerKeys, synchronous: bool, switchovers: usize) 
 pub(crate) async fn eventually_has_candidate(cluster: &Cluster, synchronous: bool) -> Result<&Node> {
     let leader = cluster.eventually_settled().await?;
     if synchronous {
-        poll::until("a standby is synchronous", PATIENCE, async || {
+        poll::until("a standby is synchronous", WAIT_TIMEOUT, async || {
             ensure!(leader.ask("SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'").await? != "0", "none is");
             Ok(())
         })
@@ -174,7 +174,7 @@ pub(crate) fn write_routes(poolers: &[Pooler], primary: &Node) -> Result<()> {
 }
 
 pub(crate) async fn on_all(consoles: &[Client], command: &str) -> Result<()> {
-    timeout(PATIENCE, try_join_all(consoles.iter().map(|console| console.simple_query(command)))).await??;
+    timeout(WAIT_TIMEOUT, try_join_all(consoles.iter().map(|console| console.simple_query(command)))).await??;
     Ok(())
 }
 

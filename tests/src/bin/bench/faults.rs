@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use futures::future::select_ok;
 use tests::StoreKind;
 use tests::hosts::Hosts;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tokio::time::{Instant, sleep};
 
 use crate::generated::Generated;
@@ -71,7 +71,7 @@ async fn power_loss(cluster: &Generated<'_>, round: usize) -> Result<Duration> {
     hosts.power_off(primary).await?;
     let commit_on = async |host: &u8| {
         let insert = cluster.client("psql -c 'INSERT INTO t DEFAULT VALUES'", &format!("host={} port=5432", hosts.address(*host)));
-        poll::until("a commit", PATIENCE, async || hosts.run(&insert).await).await.map(|_| *host)
+        poll::until("a commit", WAIT_TIMEOUT, async || hosts.run(&insert).await).await.map(|_| *host)
     };
     let (winner, _) = select_ok(others.iter().map(|host| Box::pin(commit_on(host)))).await?;
     let outage = began.elapsed();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use tests::cluster::Builder;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::postgres::{self, SUPERUSER};
 use tests::process::Program;
 use tests::{Agent, Cluster, Node, checker, pgbench};
@@ -121,7 +121,7 @@ impl Servers {
     /// Stops the primary and promotes the next server. Returns how long each took.
     pub(crate) async fn stop_and_promote(&mut self) -> Result<(Duration, Duration)> {
         let next = (self.primary + 1) % self.postmasters.len();
-        let candidate = postgres::connect(&self.cluster.nodes()[next].postgres, TargetSessionAttrs::Any, PATIENCE).await?;
+        let candidate = postgres::connect(&self.cluster.nodes()[next].postgres, TargetSessionAttrs::Any, WAIT_TIMEOUT).await?;
 
         let began = Instant::now();
         // A fast shutdown ends only after the standbys have flushed all WAL.
@@ -130,7 +130,7 @@ impl Servers {
 
         candidate.batch_execute("SELECT pg_promote(wait => false)").await?;
         let mut wake_at = Instant::now() + POLL_INTERVAL;
-        poll::every(POLL_INTERVAL, "the candidate is promoted", PATIENCE, async || {
+        poll::every(POLL_INTERVAL, "the candidate is promoted", WAIT_TIMEOUT, async || {
             let recovering: bool = candidate.query_one("SELECT pg_is_in_recovery()", &[]).await?.try_get(0)?;
             // A startup process that has just begun to wait for WAL would see the request only after five seconds.
             if recovering && wake_at <= Instant::now() {
@@ -150,7 +150,7 @@ impl Servers {
         indexes.iter().try_for_each(|index| self.cluster.nodes()[*index].signal_postmaster(Signal::SIGINT))?;
         for index in indexes {
             let mut postmaster = self.postmasters[*index].take().context("the server is not running")?;
-            let status = timeout(PATIENCE, postmaster.wait()).await.context("the server does not stop")??;
+            let status = timeout(WAIT_TIMEOUT, postmaster.wait()).await.context("the server does not stop")??;
             ensure!(status.success(), "the server stopped with {status}");
         }
         Ok(())
@@ -187,7 +187,7 @@ impl Servers {
             self.initdb(&bin_dir(self.primary())?, &self.primary().data_dir).await?;
         }
         self.start(self.primary)?;
-        poll::every(POLL_INTERVAL * 5, "the primary answers", PATIENCE, async || self.primary().execute("SELECT").await).await
+        poll::every(POLL_INTERVAL * 5, "the primary answers", WAIT_TIMEOUT, async || self.primary().execute("SELECT").await).await
     }
 
     async fn add_standby(&mut self, index: usize) -> Result<()> {
@@ -227,9 +227,9 @@ impl Servers {
 
     async fn eventually_streams(&self, index: usize) -> Result<()> {
         let name = &self.cluster.nodes()[index].name;
-        let primary = postgres::connect(&self.primary().postgres, TargetSessionAttrs::Any, PATIENCE).await?;
+        let primary = postgres::connect(&self.primary().postgres, TargetSessionAttrs::Any, WAIT_TIMEOUT).await?;
         let query = "SELECT FROM pg_stat_replication WHERE application_name = $1 AND state = 'streaming'";
-        poll::every(POLL_INTERVAL * 5, &format!("{name} streams"), PATIENCE, async || {
+        poll::every(POLL_INTERVAL * 5, &format!("{name} streams"), WAIT_TIMEOUT, async || {
             ensure!(primary.execute(query, &[name]).await? > 0, "it does not");
             Ok(())
         })

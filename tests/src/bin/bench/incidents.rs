@@ -24,7 +24,7 @@ impl Profile {
     fn times(self, agent: Agent) -> Times {
         let [ttl, loop_wait, retry_timeout] = match (self, agent) {
             (Self::Recommended, Agent::Quorate) => [10, 2, 4],
-            (Self::Recommended, Agent::Patroni) => return Times::default_of_patroni(),
+            (Self::Recommended, Agent::Patroni) => return Times::patroni_defaults(),
             (Self::Lowest, Agent::Quorate) => [5, 1, 2],
             (Self::Lowest, Agent::Patroni) => [20, 2, 5],
         }

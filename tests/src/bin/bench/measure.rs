@@ -11,7 +11,7 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tests::checker::Pace;
 use tests::cluster::Builder;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Agent, Cluster, Loss, Node, StoreKind, pgbench, postgres, process};
 use tokio::time::{Instant, sleep};
@@ -112,7 +112,7 @@ pub(crate) fn builder(agent: Agent) -> Builder {
     Cluster::builder()
         .agent(agent)
         .store(StoreKind::Etcd)
-        .times(Times::default_of_patroni())
+        .times(Times::patroni_defaults())
         .dynamic(&fsync_on())
         // The tests request a fast checkpoint, which would hide each agent's default behavior.
         .local(&json!({"postgresql": {"basebackup": []}}))
@@ -154,7 +154,7 @@ pub(crate) async fn all(agent: Agent, plan: &Plan, stressed: bool) -> Result<Mea
         Some(requests) => Some(faults(&cluster, plan, requests).await?),
         None => None,
     };
-    cluster.finish(if stressed { Loss::SUDDEN_DEATH } else { Loss::None }).await?;
+    cluster.finish(if stressed { Loss::PRIMARY_CRASH } else { Loss::None }).await?;
     Ok(Measured { start, leader, switchover: median(switchovers), stress })
 }
 
@@ -191,7 +191,7 @@ async fn start_up(cluster: &Cluster) -> Result<Duration> {
     let began = Instant::now();
     cluster.start_all()?;
     // Each probe forks a backend on every running server, so a shorter pause would slow down what is timed.
-    poll::every(Duration::from_millis(50), "the replicas stream", PATIENCE, async || {
+    poll::every(Duration::from_millis(50), "the replicas stream", WAIT_TIMEOUT, async || {
         let mut streaming = 0;
         for node in cluster.nodes() {
             streaming += usize::from(node.ask("SELECT status FROM pg_stat_wal_receiver").await.is_ok_and(|status| status == "streaming"));
@@ -205,7 +205,7 @@ async fn start_up(cluster: &Cluster) -> Result<Duration> {
 
 /// Requests a switchover to a candidate of the leader's choice. Retries while the leader has no candidate.
 pub(crate) async fn request_switchover(cluster: &Cluster, old: &Node) -> Result<()> {
-    let response = poll::until("the leader accepts a switchover", PATIENCE, async || {
+    let response = poll::until("the leader accepts a switchover", WAIT_TIMEOUT, async || {
         let response = cluster.switchover(old, &old.name, None).await?;
         ensure!(response.status != 412, "{response:?}");
         Ok(response)
@@ -229,7 +229,7 @@ async fn kill_postmaster(cluster: &Cluster) -> Result<Duration> {
     let before = leader.postmaster();
     let began = Instant::now();
     leader.signal_postmaster(Signal::SIGKILL)?;
-    poll::until("another postmaster runs", PATIENCE, async || {
+    poll::until("another postmaster runs", WAIT_TIMEOUT, async || {
         let now = leader.postmaster();
         ensure!(now.is_some() && now != before, "{now:?}");
         Ok(())

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Agent, Cluster, Node, StoreKind};
 use tokio::time::{Instant, sleep};
@@ -35,7 +35,7 @@ pub(crate) async fn compare_request_rates(store: StoreKind, span: Duration) -> R
 }
 
 async fn idle_request_rate(agent: Agent, store: StoreKind, span: Duration) -> Result<f64> {
-    let times = Times::default_of_patroni();
+    let times = Times::patroni_defaults();
     let cluster = Cluster::builder().agent(agent).store(store).times(times).assemble().await?;
     let background = per_minute(&cluster, span / 2).await?;
     cluster.start_all()?;
@@ -66,7 +66,7 @@ const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(15);
 /// Forces pending WAL writes with a checkpoint, then waits until the WAL position stops advancing. Returns that position.
 async fn wait_until_wal_idle(primary: &Node) -> Result<String> {
     primary.execute("CHECKPOINT").await?;
-    poll::until("nothing is written any more", PATIENCE, async || {
+    poll::until("nothing is written any more", WAIT_TIMEOUT, async || {
         let before = wal_position(primary).await?;
         sleep(SNAPSHOT_INTERVAL + Duration::from_secs(1)).await;
         ensure!(wal_position(primary).await? == before, "more than {before}");

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::sandbox::Sandbox;
 use tests::stores::{Client, Server, Store, StoreKind};
 use tests::{Agent, agents};
@@ -132,7 +132,7 @@ async fn put_latencies(mut client: Client, key: String, until: Instant) -> Resul
 /// Kills the leader, and returns the time until a put succeeds on a surviving node.
 async fn kill_leader(nodes: &Nodes) -> Result<Duration> {
     nodes.store.eventually_all_healthy().await?;
-    let leader = poll::until("somebody leads the store", PATIENCE, async || nodes.store.leader().await).await?;
+    let leader = poll::until("somebody leads the store", WAIT_TIMEOUT, async || nodes.store.leader().await).await?;
     let survivor = (leader + 1) % usize::from(NODES);
     let mut client = connected(&*nodes.store, &[survivor]).await?;
 
@@ -144,7 +144,7 @@ async fn kill_leader(nodes: &Nodes) -> Result<Duration> {
         if matches!(put, Ok(Ok(()))) {
             break;
         }
-        ensure!(died.elapsed() < PATIENCE, "nobody leads after {PATIENCE:?}");
+        ensure!(died.elapsed() < WAIT_TIMEOUT, "nobody leads after {WAIT_TIMEOUT:?}");
     }
     let lasted = died.elapsed();
     nodes.server(leader)?.start()?;

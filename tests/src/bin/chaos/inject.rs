@@ -252,7 +252,7 @@ impl<'a> Injector<'a> {
                 }
             }
             Revert::Restore => self.cluster.restore_store().await?,
-            Revert::RestartServer(server) => self.cluster.store.resurrect(server).await?,
+            Revert::RestartServer(server) => self.cluster.store.restart_killed(server).await?,
             Revert::Remove(ballast) => match std::fs::remove_file(&ballast) {
                 // Two disk-full faults overlapped, and the first to end has already removed the file.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}

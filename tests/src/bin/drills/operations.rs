@@ -6,7 +6,7 @@ use std::{fmt, fs};
 use anyhow::{Context, Result, bail, ensure};
 use fastrand::Rng;
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Node, pgbackrest, postgres};
 
 use crate::production::{Production, Profile, SLOW, outage_flag, slow_flag};
@@ -168,7 +168,7 @@ impl Step {
 /// Sends the request again only if the agent is still busy with the previous operation.
 async fn post(node: &Node, path: &str) -> Result<()> {
     let what = format!("{} accepts {path}", node.name);
-    let accepted = poll::every(Duration::from_secs(1), &what, PATIENCE * 2, async || {
+    let accepted = poll::every(Duration::from_secs(1), &what, WAIT_TIMEOUT * 2, async || {
         let response = node.send("POST", path, &json!({})).await;
         ensure!(!response.as_ref().is_ok_and(|response| response.body.contains("already in progress")), "{response:?}");
         Ok(response)
@@ -182,7 +182,7 @@ async fn reload(site: &Production, leader: &Node, work_mem: usize) -> Result<()>
     site.cluster.patch_config(&json!({"postgresql": {"parameters": {"work_mem": work_mem}}})).await?;
     post(leader, "/reload").await?;
     for node in site.members() {
-        poll::every(Duration::from_secs(1), "the setting is in force", PATIENCE, async || {
+        poll::every(Duration::from_secs(1), "the setting is in force", WAIT_TIMEOUT, async || {
             ensure!(node.ask("SELECT setting FROM pg_settings WHERE name = 'work_mem'").await? == work_mem.to_string());
             Ok(())
         })
@@ -201,7 +201,7 @@ async fn pause(site: &Production, leader: &Node) -> Result<()> {
 async fn set_pause(site: &Production, paused: bool) -> Result<()> {
     site.cluster.patch_config(&json!({"pause": paused})).await?;
     for node in site.members() {
-        poll::until(&format!("{} has pause: {paused}", node.name), PATIENCE, async || {
+        poll::until(&format!("{} has pause: {paused}", node.name), WAIT_TIMEOUT, async || {
             ensure!((node.status().await?["pause"] == true) == paused);
             Ok(())
         })
@@ -216,7 +216,7 @@ async fn candidate(site: &Production, leader: &Node, standby: Option<&Node>) -> 
         Some(standby) => member["role"] == "replica" && member["name"] == standby.name,
         None => member["role"] == "sync_standby",
     };
-    poll::until("the cluster shows a candidate", PATIENCE, async || {
+    poll::until("the cluster shows a candidate", WAIT_TIMEOUT, async || {
         let cluster = leader.get("/cluster").await?.json()?;
         let mut streaming = cluster["members"].as_array().into_iter().flatten().filter(|member| member["state"] == "streaming");
         let Some(member) = streaming.find(is_candidate) else { bail!("{cluster}") };
@@ -252,10 +252,10 @@ async fn switch_over(site: &Production, leader: &Node, standby: &Node) -> Result
 }
 
 async fn reinitialize(standby: &Node) -> Result<()> {
-    let created = standby.data_born()?;
+    let created = standby.data_created_at()?;
     post(standby, "/reinitialize").await?;
-    poll::until("the data directory is new", PATIENCE, async || {
-        ensure!(standby.data_born()? != created);
+    poll::until("the data directory is new", WAIT_TIMEOUT, async || {
+        ensure!(standby.data_created_at()? != created);
         Ok(())
     })
     .await

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use tests::checker::Pace;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::postgres::{self, Server};
 use tests::settings::{self, Times};
 use tests::{Agent, Cluster, Node, StoreKind, outside, pgbackrest};
@@ -100,7 +100,7 @@ impl Production {
             // Renamed and removed members keep their slots for half an hour.
             "postgresql": {"parameters": {"wal_level": "logical", "max_replication_slots": 30}},
         });
-        let builder = Cluster::builder().agent(agent).store(store).members(4).times(Times::default_of_patroni()).keep_if_failed();
+        let builder = Cluster::builder().agent(agent).store(store).members(4).times(Times::patroni_defaults()).keep_if_failed();
         let pace = Pace { rows: Duration::from_millis(100), samples: Some(Duration::from_secs(1)) };
         let mut cluster = builder.pace(pace).dynamic(&profile.dynamic()?).dynamic(&logical).assemble().await?;
         println!("A failed run keeps its logs in {}", cluster.sandbox().directory().display());
@@ -132,7 +132,7 @@ impl Production {
     }
 
     pub(crate) async fn await_initial_copy(&self) -> Result<()> {
-        poll::every(Duration::from_secs(1), "the subscriber has copied all tables", PATIENCE, async || {
+        poll::every(Duration::from_secs(1), "the subscriber has copied all tables", WAIT_TIMEOUT, async || {
             let pending = postgres::ask(&self.subscriber, "SELECT count(*) FROM pg_subscription_rel WHERE srsubstate <> 'r'").await?;
             ensure!(pending == "0", "{pending} are left");
             Ok(())
@@ -147,7 +147,7 @@ impl Production {
     /// Waits, as a careful operator would, until every member streams and has the subscriber's slot, and clients can write.
     pub(crate) async fn settle(&self) -> Result<()> {
         for node in self.members() {
-            poll::every(Duration::from_secs(1), &format!("{} has the logical slot", node.name), PATIENCE * 2, async || {
+            poll::every(Duration::from_secs(1), &format!("{} has the logical slot", node.name), WAIT_TIMEOUT * 2, async || {
                 ensure!(
                     node.ask("SELECT count(confirmed_flush_lsn) FROM pg_replication_slots WHERE slot_name = 'subscriber'").await? == "1"
                 );

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::postgres::{self, Server};
 use tests::{Cluster, Loss, Node, outside, pgbackrest};
 
@@ -64,7 +64,7 @@ async fn fingerprint(leader: &Node) -> Result<(String, String)> {
 }
 
 pub(crate) async fn eventually_returns(server: &Server, what: &str, query: &str, expected: &str) -> Result<()> {
-    poll::every(Duration::from_millis(500), what, PATIENCE, async || {
+    poll::every(Duration::from_millis(500), what, WAIT_TIMEOUT, async || {
         let found = postgres::ask(server, query).await?;
         ensure!(found == expected, "{found} instead of {expected}");
         Ok(())
@@ -83,7 +83,7 @@ pub(crate) async fn first_backup(site: &Production) -> Result<()> {
     let (query, expected) = fingerprint(leader).await?;
     // This completes the current segment and waits until it is archived.
     pgbackrest::run(leader, "check").await?;
-    poll::until("the leader has archived the WAL of its predecessors", PATIENCE, async || {
+    poll::until("the leader has archived the WAL of its predecessors", WAIT_TIMEOUT, async || {
         let metrics = leader.get("/metrics").await?.body;
         ensure!(metrics.lines().filter(|line| line.starts_with("quorate_archive_")).all(|line| line.ends_with(" 0")), "{metrics}");
         Ok(())

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use tests::cluster::Builder;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::{self, Times};
 use tests::{Agent, Cluster, Loss, Node, StoreKind, pgbackrest, skip};
 
@@ -84,7 +84,7 @@ async fn recycle_wal(primary: &Node, standby: &Node) -> Result<()> {
 }
 
 async fn eventually_true(node: &Node, query: &str) -> Result<()> {
-    poll::until(&format!("on {}: {query}", node.name), PATIENCE, async || {
+    poll::until(&format!("on {}: {query}", node.name), WAIT_TIMEOUT, async || {
         ensure!(node.ask(query).await? == "t", "it is not so");
         Ok(())
     })
@@ -104,7 +104,7 @@ fn archived(directory: &Path) -> BTreeSet<String> {
 }
 
 async fn eventually_archived(archive: &Path, names: &[String]) -> Result<()> {
-    poll::until("the archive has the segments", PATIENCE, async || {
+    poll::until("the archive has the segments", WAIT_TIMEOUT, async || {
         let found = archived(archive);
         let missing: Vec<_> = names.iter().filter(|name| !found.contains(*name)).collect();
         ensure!(missing.is_empty(), "it lacks {missing:?}");
@@ -126,7 +126,7 @@ pub(crate) async fn metric(node: &Node, name: &str) -> Result<String> {
     Ok(sample.rsplit(' ').next().unwrap_or_default().to_owned())
 }
 
-/// Covered in CI by `a_new_primary_archives_what_its_predecessor_had_not_with_pgbackrest`.
+/// Covered in CI by `new_primary_archives_predecessors_backlog_with_pgbackrest`.
 /// Must hold: quorate_archive_pending_files
 #[scenario(extended(etcd), safety)]
 async fn new_primary_archives_predecessors_backlog_with_cp(store: StoreKind) -> Result<()> {
@@ -190,7 +190,7 @@ async fn hand_over(store: StoreKind, tool: Tool) -> Result<()> {
     fs::rename(status.with_extension("done"), status.with_extension("ready"))?;
     eventually_archived(&archive, &write_segments(old, 2).await?).await?;
     eventually_no_findings(&cluster).await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 #[scenario(extended(etcd))]
@@ -293,12 +293,12 @@ async fn archive_gap_is_critical_until_next_backup(store: StoreKind) -> Result<(
     pgbackrest::run(old, "backup").await?;
 
     eventually_no_findings(&cluster).await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 #[scenario(extended(etcd))]
 async fn failover_from_patroni_closes_or_reports_archive_gap(store: StoreKind) -> Result<()> {
-    if lacks_pgbackrest() || skip::unless_quorate("this test has both agents")? || skip::unless_patroni_is_there() {
+    if lacks_pgbackrest() || skip::unless_quorate("this test has both agents")? || skip::unless_patroni_installed() {
         return Ok(());
     }
     for (tool, unarchived) in [(Tool::PgBackRest, 2), (Tool::CopyAndRestore, 2), (Tool::CopyAndRestore, 0)] {
@@ -328,13 +328,13 @@ async fn failover_from_patroni_closes_or_reports_archive_gap(store: StoreKind) -
             }
         }
         eventually_has_read_the_store_for(new, 3).await?;
-        poll::until("no gap is reported", PATIENCE, async || {
+        poll::until("no gap is reported", WAIT_TIMEOUT, async || {
             ensure!(metric(new, "quorate_archive_gap").await? == "0");
             Ok(())
         })
         .await?;
         ensure!(new.read_log().contains("take a new backup") == (tool != Tool::PgBackRest && unarchived > 0), "{tool:?} {unarchived}");
-        cluster.finish(Loss::SUDDEN_DEATH).await?;
+        cluster.finish(Loss::PRIMARY_CRASH).await?;
     }
     Ok(())
 }
@@ -394,7 +394,7 @@ async fn rewind_uses_restore_command_from_recovery_conf(store: StoreKind) -> Res
     eventually_true(old, "SELECT count(*) = 0 FROM pg_replication_slots").await?;
     old.execute("CHECKPOINT").await?;
     ensure!(!old.data_dir.join("pg_wal").join(&segments[0]).exists(), "the last common checkpoint is still in pg_wal");
-    let created = old.data_born()?;
+    let created = old.data_created_at()?;
     old.kill().await?;
     new.start()?;
     cluster.eventually_leads(new).await?;
@@ -402,9 +402,9 @@ async fn rewind_uses_restore_command_from_recovery_conf(store: StoreKind) -> Res
     old.start()?;
 
     cluster.eventually_follows(old, new).await?;
-    ensure!(old.data_born()? == created && old.read_log().contains("pg_rewind exit code=0"));
+    ensure!(old.data_created_at()? == created && old.read_log().contains("pg_rewind exit code=0"));
     // The standby was down on purpose, so any number of rows may be lost.
-    cluster.finish(Loss::UnreplicatedTail(PATIENCE)).await
+    cluster.finish(Loss::UnreplicatedTail(WAIT_TIMEOUT)).await
 }
 
 #[scenario(ci(etcd), safety)]
@@ -418,22 +418,22 @@ async fn diverged_standby_with_restore_command_is_rewound(store: StoreKind) -> R
     new.stop().await?;
     write_segments(old, 1).await?;
     recycle_wal(old, ahead).await?;
-    let created = ahead.data_born()?;
+    let created = ahead.data_created_at()?;
     old.kill().await?;
 
     new.start()?;
 
     cluster.eventually_leads(new).await?;
-    poll::until("pg_rewind has ended", PATIENCE, async || {
+    poll::until("pg_rewind has ended", WAIT_TIMEOUT, async || {
         ensure!(ahead.read_log().contains("pg_rewind exit code="));
         Ok(())
     })
     .await?;
     ensure!(ahead.read_log().contains("pg_rewind exit code=0"), "the rewind has failed");
     cluster.eventually_follows(ahead, new).await?;
-    ensure!(ahead.data_born()? == created);
+    ensure!(ahead.data_created_at()? == created);
     // The standby was down on purpose, so any number of rows may be lost.
-    cluster.finish(Loss::UnreplicatedTail(PATIENCE)).await
+    cluster.finish(Loss::UnreplicatedTail(WAIT_TIMEOUT)).await
 }
 
 /// Stops the `standbys`, and makes the primary remove the WAL that they need.
@@ -457,7 +457,7 @@ async fn standbys_missing_wal_are_reinitialized_sequentially(store: StoreKind) -
     let (cluster, _) = archiving(store, 3, Tool::Copy, &json!({})).await?;
     let leader = cluster.leader().await?;
     let standbys: Vec<&Node> = cluster.others(leader).collect();
-    let created = || standbys.iter().map(|node| node.data_born()).collect::<Result<Vec<_>>>();
+    let created = || standbys.iter().map(|node| node.data_created_at()).collect::<Result<Vec<_>>>();
     let before = created()?;
     leave_behind(leader, &standbys).await?;
 
@@ -475,7 +475,7 @@ async fn standbys_missing_wal_are_reinitialized_sequentially(store: StoreKind) -
 
     cluster.patch_config(&json!({"quorate": {"reinit_on_missing_wal": true}})).await?;
 
-    poll::until("both are reinitialized", PATIENCE, async || {
+    poll::until("both are reinitialized", WAIT_TIMEOUT, async || {
         ensure!(created()?.iter().zip(&before).all(|(now, before)| now != before));
         Ok(())
     })
@@ -498,7 +498,7 @@ async fn lagging_standby_keeps_its_data_and_clients(store: StoreKind) -> Result<
     let (cluster, _) = archiving(store, 2, Tool::Copy, &dynamic).await?;
     let leader = cluster.leader().await?;
     let standby = cluster.another(leader)?;
-    let created = standby.data_born()?;
+    let created = standby.data_created_at()?;
     // While replay is paused, PostgreSQL starts no new WAL receiver. The agent leaves replay paused only in maintenance mode.
     cluster.patch_config(&json!({"pause": true})).await?;
     crate::pause::eventually_pause_is(&cluster, true).await?;
@@ -508,7 +508,7 @@ async fn lagging_standby_keeps_its_data_and_clients(store: StoreKind) -> Result<
 
     eventually_has_read_the_store_for(standby, 15).await?;
 
-    ensure!(standby.get("/replica").await?.status == 200 && standby.data_born()? == created);
+    ensure!(standby.get("/replica").await?.status == 200 && standby.data_created_at()? == created);
     ensure!(!standby.read_log().contains("a check of the WAL has failed") && !standby.read_log().contains("cannot catch up"));
     ensure!(leader.read_log().contains("START_REPLICATION PHYSICAL"), "the standby has not asked");
     cluster.patch_config(&json!({"pause": null})).await?;

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Cluster, Loss, Node, StoreKind, pgbackrest, settings, skip};
 
 // Backup handling does not depend on the store.
@@ -37,7 +37,7 @@ fn with_backups(node: &Node) -> Value {
 
 /// Returns a cluster that is not started yet, and its repository.
 async fn two_nodes_with_backups(store: StoreKind) -> Result<(Cluster, std::path::PathBuf)> {
-    let cluster = Cluster::builder().store(store).members(2).unhurried().assemble().await?;
+    let cluster = Cluster::builder().store(store).members(2).long_ttl().assemble().await?;
     let repository = cluster.sandbox().make("repository")?;
     for node in cluster.nodes() {
         pgbackrest::configure(node, &repository)?;
@@ -129,7 +129,7 @@ async fn restore_without_a_leader(cluster: &Cluster, replica: &Node, leader: &No
     std::fs::remove_dir_all(&replica.data_dir)?;
     replica.change_file(|settings| settings::merge(settings, &json!({"tags": {"nofailover": true}})))?;
     replica.start()?;
-    poll::until("the backup and the archive are restored", PATIENCE, async || {
+    poll::until("the backup and the archive are restored", WAIT_TIMEOUT, async || {
         let lines = replica.ask("SELECT count(*) FROM story").await?;
         ensure!(lines == "3", "{lines} lines");
         Ok(())
@@ -161,7 +161,7 @@ fn target_set_by_agent(node: &Node) -> Value {
 
 /// Bootstraps a second cluster from the repository, and checks that it has exactly the rows up to the restore point.
 async fn restore_to_a_point(store: StoreKind, repository: &Path, method: fn(&Node) -> Value) -> Result<()> {
-    let mut cluster = Cluster::builder().store(store).named("restored", "re").members(2).unhurried().assemble().await?;
+    let mut cluster = Cluster::builder().store(store).named("restored", "re").members(2).long_ttl().assemble().await?;
     for node in cluster.nodes() {
         pgbackrest::configure(node, repository)?;
         let script = node.directory.join("post_bootstrap");

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use agent::control::{BackupReason, Client, ErrorKind, Report, Severity, Switchover};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Cluster, Loss, StoreKind};
 
 const TOOL: &str = r#"cd "$1"
@@ -25,7 +25,7 @@ struct Fixture {
 impl Fixture {
     /// Starts the cluster, and waits for its first backup.
     async fn start(store: StoreKind) -> Result<Self> {
-        let cluster = Cluster::builder().store(store).members(2).unhurried().assemble().await?;
+        let cluster = Cluster::builder().store(store).members(2).long_ttl().assemble().await?;
         let directory = cluster.sandbox().make("tool")?;
         let psql = tests::postgres::bin_dir()?.join("psql");
         fs::write(directory.join("tool"), TOOL.replace("psql", &psql.to_string_lossy()))?;
@@ -35,7 +35,7 @@ impl Fixture {
         }
         cluster.start_all()?;
         cluster.eventually_settled().await?;
-        let client = Client::from_file(cluster.nodes()[0].file()).await?.with_timeout(PATIENCE);
+        let client = Client::from_file(cluster.nodes()[0].file()).await?.with_timeout(WAIT_TIMEOUT);
         let fixture = Self { cluster, client, directory };
         fixture.until_last_backup_is(BackupReason::First).await?;
         Ok(fixture)
@@ -48,11 +48,11 @@ impl Fixture {
     }
 
     async fn until_runs(&self, count: usize) -> Result<String> {
-        poll::until("the command runs", PATIENCE, async || self.runs().get(count - 1).cloned().context("too few runs")).await
+        poll::until("the command runs", WAIT_TIMEOUT, async || self.runs().get(count - 1).cloned().context("too few runs")).await
     }
 
     async fn until_report(&self, what: &str, holds: impl Fn(&Report) -> bool) -> Result<Report> {
-        poll::until(what, PATIENCE, async || {
+        poll::until(what, WAIT_TIMEOUT, async || {
             let report = self.client.check().await;
             ensure!(holds(&report), "{report:?}");
             Ok(report)
@@ -75,7 +75,7 @@ fn has_finding(report: &Report, code: &str) -> bool {
 }
 
 async fn until_killed(pid: &str) -> Result<()> {
-    poll::until("the command is gone", PATIENCE, async || {
+    poll::until("the command is gone", WAIT_TIMEOUT, async || {
         ensure!(fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default().is_empty(), "it runs");
         Ok(())
     })
@@ -123,7 +123,7 @@ async fn backup_findings_clear_after_a_successful_backup(store: StoreKind) -> Re
     let fixture = Fixture::start(store).await?;
     let (leader, client) = (fixture.cluster.leader().await?, &fixture.client);
     let metric = async |name: &str, value: u8| {
-        poll::until(name, PATIENCE, async || {
+        poll::until(name, WAIT_TIMEOUT, async || {
             let text = fixture.cluster.another(leader)?.get("/metrics").await?.body;
             ensure!(text.lines().any(|line| line.starts_with(name) && line.ends_with(&format!(" {value}"))), "{text}");
             Ok(())
@@ -140,7 +140,7 @@ async fn backup_findings_clear_after_a_successful_backup(store: StoreKind) -> Re
 
     fixture.set("hang", true)?;
     fixture.cluster.patch_config(&json!({"quorate": {"backup_timeout": 2}})).await?;
-    poll::until("the limit applies", PATIENCE, async || {
+    poll::until("the limit applies", WAIT_TIMEOUT, async || {
         ensure!(fs::read_to_string(leader.data_dir.join("patroni.dynamic.json"))?.contains("backup_timeout"));
         Ok(())
     })
@@ -155,7 +155,7 @@ async fn backup_findings_clear_after_a_successful_backup(store: StoreKind) -> Re
     metric("quorate_backup_overdue", 1).await?;
     fixture.until_report("the delay is a finding", |report| has_finding(report, "backup.overdue")).await?;
     fixture.cluster.patch_config(&json!({"quorate": {"backup_schedule": "0 0 29 2 *"}})).await?;
-    poll::until("the schedule applies", PATIENCE, async || {
+    poll::until("the schedule applies", WAIT_TIMEOUT, async || {
         ensure!(fs::read_to_string(leader.data_dir.join("patroni.dynamic.json"))?.contains("29 2"));
         Ok(())
     })

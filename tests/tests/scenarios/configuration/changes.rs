@@ -2,14 +2,14 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use tests::incidents::eventually_answers;
-use tests::poll::{self, PATIENCE};
+use tests::incidents::eventually_has_status;
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Cluster, Loss, Node, StoreKind, skip};
 
 async fn eventually_has_settings_of(node: &Node, expected: &str) -> Result<()> {
     let sql = "SELECT concat_ws(' ', current_setting('work_mem'), current_setting('max_connections'), \
                (SELECT count(*) FROM pg_hba_file_rules WHERE 'only_primary' = ANY (user_name)))";
-    poll::until(&format!("{} has {expected}", node.name), PATIENCE, async || {
+    poll::until(&format!("{} has {expected}", node.name), WAIT_TIMEOUT, async || {
         let found = node.ask(sql).await?;
         ensure!(found == expected, "{found}");
         Ok(())
@@ -28,7 +28,7 @@ async fn settings_follow_the_role(store: StoreKind) -> Result<()> {
         "parameters_primary": {"Work_Mem": "6MB", "max_connections": 70},
         "pg_hba_primary": hba,
     }});
-    let cluster = Cluster::builder().store(store).members(2).unhurried().dynamic(&by_role).start().await?;
+    let cluster = Cluster::builder().store(store).members(2).long_ttl().dynamic(&by_role).start().await?;
     let first = cluster.leader().await?;
     let second = cluster.another(first)?;
     for (primary, replica) in [(first, second), (second, first)] {
@@ -49,12 +49,12 @@ async fn dynamic_configuration_errors_are_reported(store: StoreKind) -> Result<(
     if skip::unless_quorate("Patroni does not review the configuration")? {
         return Ok(());
     }
-    let cluster = Cluster::builder().store(store).members(1).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).members(1).long_ttl().start().await?;
     let node = cluster.leader().await?;
     let forced = cluster.ctl(&["edit-config", "--force", "-s", "synchronous_mode=qourum"]).await?;
     ensure!(forced.code == Some(0) && forced.stderr.contains("synchronous replication is off"), "{forced:?}");
     ensure!(node.send("PATCH", "/config", &json!({"failsafe_mod": true})).await?.status == 200);
-    poll::until("the journal has both", PATIENCE, async || {
+    poll::until("the journal has both", WAIT_TIMEOUT, async || {
         let journal = cluster.ctl(&["why", "--format", "json"]).await?.stdout;
         ensure!(journal.contains("is qourum") && journal.contains("did you mean `failsafe_mode`?"), "{journal}");
         Ok(())
@@ -70,11 +70,11 @@ async fn restart_scheduled_during_a_restart_is_executed(store: StoreKind) -> Res
     }
     // The first restart waits in `before_stop` for as long as the file `hold` exists.
     let hook = json!({"postgresql": {"before_stop": "sh -c 'echo stop >> stops; while [ -e hold ]; do sleep 0.1; done'"}});
-    let cluster = Cluster::builder().store(store).members(1).unhurried().local(&hook).start_led_by_the_first().await?;
+    let cluster = Cluster::builder().store(store).members(1).long_ttl().local(&hook).start_with_first_as_leader().await?;
     let node = cluster.leader().await?;
     let (hold, stops) = (node.directory.join("hold"), node.directory.join("stops"));
     let eventually_stops = async |count: usize| {
-        poll::until(&format!("{count} restarts have begun"), PATIENCE, async || {
+        poll::until(&format!("{count} restarts have begun"), WAIT_TIMEOUT, async || {
             ensure!(std::fs::read_to_string(&stops)?.lines().count() == count);
             Ok(())
         })
@@ -100,26 +100,26 @@ async fn standby_with_withheld_setting_yields_synchronous_role(store: StoreKind)
     if skip::unless_quorate("Patroni withholds no setting")? {
         return Ok(());
     }
-    let builder = Cluster::builder().store(store).unhurried().dynamic(&json!({"synchronous_mode": true}));
-    let mut cluster = builder.local_of(1, json!({"tags": {"sync_priority": 2}})).start_led_by_the_first().await?;
+    let builder = Cluster::builder().store(store).long_ttl().dynamic(&json!({"synchronous_mode": true}));
+    let mut cluster = builder.local_of(1, json!({"tags": {"sync_priority": 2}})).start_with_first_as_leader().await?;
     cluster.begin_checking().await?;
     let (lacking, complete) = (&cluster.nodes()[1], &cluster.nodes()[2]);
     let library = cluster.leader().await?.ask("SELECT setting || '/auto_explain.so' FROM pg_config WHERE name = 'PKGLIBDIR'").await?;
     let path = lacking.directory.join("audit.so");
-    eventually_answers(lacking, "/sync", 200).await?;
+    eventually_has_status(lacking, "/sync", 200).await?;
     lacking.change_file(|file| file["postgresql"]["parameters"]["shared_preload_libraries"] = json!(path))?;
     lacking.send("POST", "/reload", &json!({})).await?;
-    eventually_answers(complete, "/sync", 200).await?;
+    eventually_has_status(complete, "/sync", 200).await?;
     let restart = async || cluster.ctl(&["restart", &cluster.scope, &lacking.name, "--force"]).await?.success();
     ensure!(restart().await?.contains("`shared_preload_libraries` was withheld"));
 
     std::fs::copy(library, &path)?;
-    poll::until("the setting is installed", PATIENCE, async || {
+    poll::until("the setting is installed", WAIT_TIMEOUT, async || {
         ensure!(lacking.status().await?["pending_restart"] == true);
         Ok(())
     })
     .await?;
     ensure!(!restart().await?.contains("withheld") && lacking.ask("SHOW shared_preload_libraries").await?.ends_with("audit.so"));
-    eventually_answers(lacking, "/sync", 200).await?;
+    eventually_has_status(lacking, "/sync", 200).await?;
     cluster.finish(Loss::None).await
 }

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tests::agents::{self, Agent};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::{self, Times};
 use tests::{Cluster, Loss, Node, StoreKind, skip};
 
@@ -131,14 +131,14 @@ pub(crate) fn differences(path: &str, ours: &Value, theirs: &Value, found: &mut 
 /// Must hold: C1-6, C11-1, C13-10, P3-1, P3-3, P3-4
 #[scenario(extended)]
 async fn server_setup_matches_patroni_for_the_same_file() -> Result<()> {
-    if skip::unless_there(StoreKind::Etcd)? {
+    if skip::unless_store_available(StoreKind::Etcd)? {
         return Ok(());
     }
-    let builder = Cluster::builder().members(1).times(Times::default_of_patroni()).local(&realistic_config());
+    let builder = Cluster::builder().members(1).times(Times::patroni_defaults()).local(&realistic_config());
     let cluster = builder.start().await?;
     let node = cluster.leader().await?;
     // The member key is updated some time after the promotion.
-    let seen = poll::until("the primary is published", PATIENCE, async || {
+    let seen = poll::until("the primary is published", WAIT_TIMEOUT, async || {
         let seen = capture_setup(&cluster, node, SET_BY_AGENT).await?;
         ensure!(seen["member"]["role"] == "primary" && seen["member"]["state"] == "running", "{}", seen["member"]);
         Ok(seen)
@@ -153,7 +153,7 @@ async fn server_setup_matches_patroni_for_the_same_file() -> Result<()> {
     }
     let theirs = normalize_patroni_setup(&fs::read_to_string(&path)?)?;
     // The changes that follow a promotion do not all happen at once.
-    poll::until("everything is as with Patroni", PATIENCE, async || {
+    poll::until("everything is as with Patroni", WAIT_TIMEOUT, async || {
         let mut found = Vec::new();
         differences("", &capture_setup(&cluster, node, SET_BY_AGENT).await?, &theirs, &mut found);
         ensure!(found.is_empty(), "{found:#?}");
@@ -166,7 +166,7 @@ async fn server_setup_matches_patroni_for_the_same_file() -> Result<()> {
 /// Must hold: C1-12, C3-2, C11-4
 #[scenario(extended)]
 async fn reload_applies_changes_and_survives_a_broken_file() -> Result<()> {
-    if skip::unless_there(StoreKind::Etcd)? {
+    if skip::unless_store_available(StoreKind::Etcd)? {
         return Ok(());
     }
     let cluster = Cluster::builder().members(1).start().await?;
@@ -181,7 +181,7 @@ async fn reload_applies_changes_and_survives_a_broken_file() -> Result<()> {
     };
 
     reload(json!({"tags": {"tier": "gold"}, "log": {"dir": "."}}))?;
-    poll::until("the new tag is published", PATIENCE, async || {
+    poll::until("the new tag is published", WAIT_TIMEOUT, async || {
         let tier = tier().await?;
         ensure!(tier == "gold", "it is {tier}");
         Ok(())
@@ -189,7 +189,7 @@ async fn reload_applies_changes_and_survives_a_broken_file() -> Result<()> {
     .await?;
     let file = node.directory.join("patroni.log");
     let in_file = || fs::read_to_string(&file).unwrap_or_default();
-    poll::until("the log goes to its file", PATIENCE, async || {
+    poll::until("the log goes to its file", WAIT_TIMEOUT, async || {
         ensure!(in_file().contains("no action. I am (pg1), the leader with the lock"), "{}", in_file());
         Ok(())
     })
@@ -201,14 +201,14 @@ async fn reload_applies_changes_and_survives_a_broken_file() -> Result<()> {
     let mine = fs::read_to_string(&hba)?;
     fs::write(&hba, format!("{mine}# mine\n"))?;
     node.signal_agent(Signal::SIGHUP)?;
-    poll::until("pg_hba.conf is as configured", PATIENCE, async || {
+    poll::until("pg_hba.conf is as configured", WAIT_TIMEOUT, async || {
         ensure!(fs::read_to_string(&hba)? == mine && in_file().contains("Exception when reloading local configuration"), "{}", in_file());
         Ok(())
     })
     .await?;
     ensure!(tier().await? == "gold", "the former configuration is gone");
     reload(json!({"restapi": {"certfile": "missing.pem"}}))?;
-    poll::until("the missing certificate is reported", PATIENCE, async || {
+    poll::until("the missing certificate is reported", WAIT_TIMEOUT, async || {
         ensure!(in_file().contains("Failed to reload config_file="), "{}", in_file());
         Ok(())
     })
@@ -216,7 +216,7 @@ async fn reload_applies_changes_and_survives_a_broken_file() -> Result<()> {
 
     let log_offset = node.read_log().len();
     reload(json!({"restapi": {"certfile": null}, "tags": {"tier": null}, "log": null}))?;
-    poll::until("the log is back where it was", PATIENCE, async || {
+    poll::until("the log is back where it was", WAIT_TIMEOUT, async || {
         let log = node.read_log();
         ensure!(log.get(log_offset..).is_some_and(|new| new.contains("no action. I am (pg1)")), "the agent says nothing there");
         Ok(())
@@ -228,7 +228,7 @@ async fn reload_applies_changes_and_survives_a_broken_file() -> Result<()> {
 /// Must hold: C15-3, C15-4
 #[scenario(extended)]
 async fn generate_config_reads_a_running_server() -> Result<()> {
-    if skip::unless_there(StoreKind::Etcd)? {
+    if skip::unless_store_available(StoreKind::Etcd)? {
         return Ok(());
     }
     let settings =
@@ -236,7 +236,7 @@ async fn generate_config_reads_a_running_server() -> Result<()> {
     let cluster = Cluster::builder().members(1).local(&settings).start().await?;
     let node = cluster.leader().await?;
 
-    let quorate = agents::runnable_by_all(&agents::beside_us("quorate")?, cluster.sandbox().directory())?;
+    let quorate = agents::runnable_by_all(&agents::workspace_binary("quorate")?, cluster.sandbox().directory())?;
     let dsn = format!("host={} port={} dbname=postgres", node.directory.display(), node.postgres.address.port());
     let mut program = node.program(&quorate).arguments(["--generate-config", "--dsn", dsn.as_str()]);
     program.environment.extend(

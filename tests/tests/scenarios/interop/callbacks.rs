@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::json;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Agent, Cluster, Link, StoreKind};
 
@@ -53,11 +53,11 @@ async fn both_agents_run_the_same_callbacks(store: StoreKind) -> Result<()> {
     let callbacks: serde_json::Map<_, _> = events.into_iter().map(|event| (event.to_owned(), json!(command))).collect();
     for agent in [Agent::Patroni, Agent::Quorate] {
         let builder = Cluster::builder().store(store).members(2).agent(agent).times(Times::low(Agent::Patroni)).with_links();
-        let cluster = builder.local(&json!({"postgresql": {"callbacks": callbacks}})).start_led_by_the_first().await?;
+        let cluster = builder.local(&json!({"postgresql": {"callbacks": callbacks}})).start_with_first_as_leader().await?;
         let mut seen = [0, 0];
         for (transition, first, second) in SCRIPT {
             cause(&cluster, transition).await?;
-            seen = poll::until(&format!("{}: {transition}", agent.name()), PATIENCE, async || {
+            seen = poll::until(&format!("{}: {transition}", agent.name()), WAIT_TIMEOUT, async || {
                 let mut counts = seen;
                 for ((node, expected), count) in cluster.nodes().iter().zip([first, second]).zip(&mut counts) {
                     let text = fs::read_to_string(node.directory.join("callbacks"))?;

@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Agent, Cluster, yaml};
 
 #[scenario(extended)]
@@ -14,9 +14,9 @@ async fn check_reports_on_a_patroni_cluster() -> Result<()> {
     }
     let cluster = Cluster::builder().agent(Agent::Patroni).members(2).start().await?;
     let leader = cluster.leader().await?;
-    let tool = cluster.tool_of(Agent::Quorate)?;
-    let report = poll::until("the check passes", PATIENCE, async || {
-        let output = cluster.converse(&tool, &leader.file(), &["check", "--format", "json"], &[]).await?.success()?;
+    let tool = cluster.control_tool_of(Agent::Quorate)?;
+    let report = poll::until("the check passes", WAIT_TIMEOUT, async || {
+        let output = cluster.run_with_input(&tool, &leader.file(), &["check", "--format", "json"], &[]).await?.success()?;
         Ok(serde_json::from_str::<Value>(&output)?)
     })
     .await?;
@@ -26,7 +26,7 @@ async fn check_reports_on_a_patroni_cluster() -> Result<()> {
     let (mut settings, file) = (leader.settings(), leader.directory.join("citus.yml"));
     settings["citus"] = json!({"group": 0, "database": "app"});
     fs::write(&file, yaml::render(&settings))?;
-    let report = cluster.converse(&tool, &file, &["check"], &[]).await?;
+    let report = cluster.run_with_input(&tool, &file, &["check"], &[]).await?;
     ensure!(report.stdout.contains("migration.blocked"), "{report:?}");
     cluster.finish_unchecked();
     Ok(())

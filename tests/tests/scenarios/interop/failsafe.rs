@@ -27,7 +27,7 @@ async fn run_outage(patroni_index: u8) -> Result<()> {
     }
     let times = Times { loop_wait: Duration::from_secs(2), retry_timeout: Duration::from_secs(5), ..Times::low(Agent::Patroni) };
     let builder = Cluster::builder().agent_of(patroni_index, Agent::Patroni).times(times).dynamic(&failsafe());
-    let mut cluster = builder.start_led_by_the_first().await?;
+    let mut cluster = builder.start_with_first_as_leader().await?;
     cluster.begin_checking().await?;
     eventually_failsafe_lists_all(&cluster).await?;
     survive_store_outage(&cluster).await?;

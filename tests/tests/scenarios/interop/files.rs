@@ -4,7 +4,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Agent, Cluster, StoreKind, settings, skip};
 
 use crate::configuration::{capture_setup, differences, normalize_patroni_setup};
@@ -59,7 +59,7 @@ async fn setup_by(agent: Agent, file: &Value, store: StoreKind) -> Result<Value>
     let node = cluster.node("pg1")?;
     node.change_file(|defaults| *defaults = localize(file, defaults))?;
     node.start()?;
-    let seen = poll::until("the primary is published", PATIENCE, async || {
+    let seen = poll::until("the primary is published", WAIT_TIMEOUT, async || {
         let seen = capture_setup(&cluster, node, "true").await?;
         let member = &seen["member"];
         ensure!(member["role"] == "primary" && member["timeline"] == 1 && member.get("checkpoint_after_promote").is_none(), "{member}");

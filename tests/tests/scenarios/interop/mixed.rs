@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Agent, Cluster, Loss, Node, StoreKind};
 
 use super::log;
@@ -34,7 +34,7 @@ async fn mixed_cluster_lifecycle_causes_only_expected_patroni_warnings(store: St
 /// its timeline would find no leader to query, regardless of which agent led.
 async fn run_lifecycle(store: StoreKind, [first, second, third]: [Agent; 3]) -> Result<BTreeSet<String>> {
     let builder = Cluster::builder().store(store).agent(first).agent_of(1, second).agent_of(2, third);
-    let mut cluster = builder.start_led_by_the_first().await?;
+    let mut cluster = builder.start_with_first_as_leader().await?;
     cluster.begin_checking().await?;
     let [one, two, three] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
 
@@ -116,7 +116,7 @@ async fn restart_later(node: &Node) -> Result<()> {
     let before = node.postmaster();
     let response = node.send("POST", "/restart", &json!({"schedule": soon(node).await?})).await?;
     ensure!((response.status, response.body.as_str()) == (202, "Restart scheduled"), "{response:?}");
-    poll::until(&format!("{} is restarted at its time", node.name), PATIENCE, async || {
+    poll::until(&format!("{} is restarted at its time", node.name), WAIT_TIMEOUT, async || {
         let now = node.postmaster();
         ensure!(now.is_some() && now != before, "{now:?}");
         Ok(())
@@ -125,11 +125,11 @@ async fn restart_later(node: &Node) -> Result<()> {
 }
 
 async fn reinitialize(cluster: &Cluster, replica: &Node) -> Result<()> {
-    let created = replica.data_born()?;
+    let created = replica.data_created_at()?;
     let response = replica.send("POST", "/reinitialize", &json!({})).await?;
     ensure!((response.status, response.body.as_str()) == (200, "reinitialize started"), "{response:?}");
-    poll::until(&format!("{} has a new copy", replica.name), PATIENCE, async || {
-        ensure!(replica.data_born()? != created, "the old data is still there");
+    poll::until(&format!("{} has a new copy", replica.name), WAIT_TIMEOUT, async || {
+        ensure!(replica.data_created_at()? != created, "the old data is still there");
         Ok(())
     })
     .await?;
@@ -140,7 +140,7 @@ async fn pause_and_resume(cluster: &Cluster) -> Result<()> {
     for pause in [json!(true), Value::Null] {
         cluster.patch_config(&json!({"pause": pause})).await?;
         for node in cluster.nodes() {
-            poll::until(&format!("{} knows that pause is {pause}", node.name), PATIENCE, async || {
+            poll::until(&format!("{} knows that pause is {pause}", node.name), WAIT_TIMEOUT, async || {
                 let status = node.status().await?;
                 ensure!(status["pause"] == pause, "{status}");
                 Ok(())

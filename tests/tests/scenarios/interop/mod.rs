@@ -22,7 +22,7 @@ const FIGURES: &str = "QUORATE_TEST_FIGURES";
 
 /// Returns true, and reports why the test is skipped, if a cluster with both agents cannot run here.
 fn skip_unless_both_agents() -> Result<bool> {
-    Ok(skip::unless_quorate("this test has both agents")? || skip::unless_patroni_is_there())
+    Ok(skip::unless_quorate("this test has both agents")? || skip::unless_patroni_installed())
 }
 
 /// Prints a measurement, and appends it to the summary of `make interop`.

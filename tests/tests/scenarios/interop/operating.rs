@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::process::Finished;
 use tests::{Agent, Cluster, StoreKind};
 
@@ -70,10 +70,10 @@ async fn both_tools_print_identical_output_on_both_clusters(store: StoreKind) ->
     let mut outputs: Vec<(String, Vec<String>)> = Vec::new();
     for agent in [Agent::Patroni, Agent::Quorate] {
         let builder = Cluster::builder().store(store).agent(agent).times(tests::settings::Times::low(Agent::Patroni));
-        let cluster = builder.start_led_by_the_first().await?;
+        let cluster = builder.start_with_first_as_leader().await?;
         for tool in [Agent::Patroni, Agent::Quorate] {
             let combination = format!("the tool of {} on a cluster of {}", tool.name(), agent.name());
-            let program = cluster.tool_of(tool)?;
+            let program = cluster.control_tool_of(tool)?;
             let (leader, first) = (cluster.eventually_settled().await?, cluster.node("pg1")?);
             if leader.name != first.name {
                 ensure!(cluster.switchover(leader, &leader.name, Some(&first.name)).await?.status == 200);
@@ -101,7 +101,7 @@ async fn remove(cluster: &Cluster, tool: Agent) -> Result<()> {
     let leader = cluster.leader().await?;
     cluster.kill_all().await?;
     let answers = ["demo", "Yes I am aware", &leader.name];
-    cluster.converse(&cluster.tool_of(tool)?, &leader.file(), &["remove", "demo"], &answers).await?.success()?;
+    cluster.run_with_input(&cluster.control_tool_of(tool)?, &leader.file(), &["remove", "demo"], &answers).await?.success()?;
     for key in ["initialize", "config", "history", "leader"] {
         ensure!(cluster.store.get(&cluster.key(key)).await?.is_none(), "the tool of {} has left `{key}`", tool.name());
     }
@@ -114,7 +114,7 @@ async fn operate(cluster: &Cluster, tool: &Path) -> Result<Vec<String>> {
     let mut outputs = Vec::new();
     for (call, answers, until) in SCRIPT {
         let arguments: Vec<&str> = call.split(' ').collect();
-        let Finished { code, stdout, stderr } = cluster.converse(tool, &file, &arguments, answers).await?;
+        let Finished { code, stdout, stderr } = cluster.run_with_input(tool, &file, &arguments, answers).await?;
         outputs.push(format!("$ {call}\n{}--- stderr\n{}--- exit {code:?}", normalize(&stdout), normalize(&stderr)));
         eventually(cluster, *until).await.with_context(|| format!("after `{call}`\n{stdout}{stderr}"))?;
     }
@@ -125,7 +125,7 @@ async fn eventually(cluster: &Cluster, until: Until) -> Result<()> {
     match until {
         Settled => {}
         Pending(expected) => {
-            poll::until(&format!("a restart is pending on {expected:?}"), PATIENCE, async || {
+            poll::until(&format!("a restart is pending on {expected:?}"), WAIT_TIMEOUT, async || {
                 let members = members(cluster).await?;
                 let pending = members.iter().filter(|member| member["pending_restart"] == true);
                 ensure!(pending.filter_map(|member| member["name"].as_str()).eq(expected.iter().copied()), "{members:?}");
@@ -134,7 +134,7 @@ async fn eventually(cluster: &Cluster, until: Until) -> Result<()> {
             .await?;
         }
         Scheduled(time) => {
-            poll::until(&format!("the restart of pg2 is planned for {time:?}"), PATIENCE, async || {
+            poll::until(&format!("the restart of pg2 is planned for {time:?}"), WAIT_TIMEOUT, async || {
                 let members = members(cluster).await?;
                 let member = members.iter().find(|member| member["name"] == "pg2").context("pg2")?;
                 ensure!(member["scheduled_restart"]["schedule"].as_str() == time, "{member}");
@@ -162,7 +162,7 @@ async fn eventually(cluster: &Cluster, until: Until) -> Result<()> {
 ///
 /// The control tools build their tables from those keys, which lag the servers by up to one cycle.
 async fn eventually_listed(cluster: &Cluster, role: &str, state: &str) -> Result<String> {
-    poll::until(&format!("the store tells of a {role} that is {state}, and of two replicas"), PATIENCE, async || {
+    poll::until(&format!("the store tells of a {role} that is {state}, and of two replicas"), WAIT_TIMEOUT, async || {
         let members = members(cluster).await?;
         let leader = members.iter().find(|member| member["role"] == role && member["state"] == state && member["timeline"].is_u64());
         let leader = leader.with_context(|| format!("{members:?}"))?;

@@ -100,7 +100,7 @@ async fn both_agents_return_identical_rest_responses(store: StoreKind) -> Result
     let tags = serde_json::json!({"tags": {"zone": "north", "rank": 1}});
     // No client writes, so the WAL positions stay constant.
     let builder = Cluster::builder().store(store).agent_of(1, Agent::Patroni).local(&tags);
-    let cluster = builder.start_led_by_the_first().await?;
+    let cluster = builder.start_with_first_as_leader().await?;
     let [leader, theirs, ours] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
     leader.execute("CREATE TABLE something ()").await?;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Agent, Cluster, Loss, Node, StoreKind};
 use tokio::time::Instant;
 
@@ -48,14 +48,14 @@ async fn control(cluster: &Cluster, agent: Agent, command: &str, names: &[(&str,
     let arguments = step(command, names)?;
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let file = cluster.nodes().first().context("a node")?.file();
-    cluster.converse(&cluster.tool_of(agent)?, &file, &arguments, &[]).await?.success()
+    cluster.run_with_input(&cluster.control_tool_of(agent)?, &file, &arguments, &[]).await?.success()
 }
 
 /// Stops the agent of `node`, and starts `agent` with the same configuration file and data directory.
 async fn change_agent(cluster: &Cluster, node: &Node, agent: Agent) -> Result<()> {
     let status = node.stop().await?;
     ensure!(status == Some(0), "the agent of {} ended with status {status:?}", node.name);
-    cluster.give_to(node, agent)?;
+    cluster.switch_agent(node, agent)?;
     node.start()
 }
 
@@ -65,12 +65,12 @@ async fn rolling_migration_from_patroni_and_back_loses_nothing(store: StoreKind)
     if super::skip_unless_both_agents()? {
         return Ok(());
     }
-    let cluster = Cluster::builder().store(store).agent(Agent::Patroni).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).agent(Agent::Patroni).long_ttl().start().await?;
     // The timeline history is first written after a promotion.
     let old = cluster.leader().await?;
     ensure!(cluster.switchover(old, &old.name, None).await?.status == 200);
     cluster.eventually_settled().await?;
-    let before = poll::until("the history of timelines is written", PATIENCE, async || {
+    let before = poll::until("the history of timelines is written", WAIT_TIMEOUT, async || {
         let found = Identity::of(&cluster).await?;
         ensure!(found.keys.contains(&cluster.key("history")), "{found:?}");
         Ok(found)
@@ -104,7 +104,7 @@ async fn rolling_migration_from_patroni_and_back_loses_nothing(store: StoreKind)
         ensure!(new.timeline().await? == timeline, "more than one promotion for one move of the primary");
         // A switchover that waited for the lock to expire would exceed this limit.
         ensure!(gap + cluster.times.loop_wait * 2 < cluster.times.ttl, "no writes for {gap:?} when the primary moved");
-        poll::until("the cluster is the same as before", PATIENCE, async || {
+        poll::until("the cluster is the same as before", WAIT_TIMEOUT, async || {
             let now = Identity::of(&cluster).await?;
             ensure!(now == before, "{now:?} instead of {before:?}");
             Ok(())
@@ -128,7 +128,7 @@ async fn migration_in_pause_restarts_no_postgresql(store: StoreKind) -> Result<(
     if super::skip_unless_both_agents()? {
         return Ok(());
     }
-    let cluster = Cluster::builder().store(store).agent(Agent::Patroni).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).agent(Agent::Patroni).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let postmasters: Vec<_> = cluster.nodes().iter().map(Node::postmaster).collect();
 
@@ -166,7 +166,7 @@ const fn tool_name(agent: Agent) -> &'static str {
 
 /// Waits until every new agent has adopted its running PostgreSQL, and has published that in the store.
 async fn eventually_all_adopted(cluster: &Cluster, leader: &Node) -> Result<()> {
-    poll::until("all agents have found their PostgreSQL", PATIENCE + Duration::from_secs(30), async || {
+    poll::until("all agents have found their PostgreSQL", WAIT_TIMEOUT + Duration::from_secs(30), async || {
         let members = leader.get("/cluster").await?.json()?;
         for member in members["members"].as_array().context("members")? {
             let expected = if member["name"] == json!(leader.name) { ("leader", "running") } else { ("replica", "streaming") };

@@ -133,7 +133,7 @@ const REFUSING: &[Call] = &[
 /// Returns a symlink named `patronictl` that points to `quoratectl`.
 fn under_patronis_name(cluster: &Cluster) -> Result<PathBuf> {
     let name = cluster.sandbox().make("bin/as-patroni")?.join("patronictl");
-    symlink(cluster.tool_of(Agent::Quorate)?, &name)?;
+    symlink(cluster.control_tool_of(Agent::Quorate)?, &name)?;
     Ok(name)
 }
 
@@ -159,7 +159,7 @@ async fn compare(store: StoreKind, calls: &[Call]) -> Result<()> {
     // Some of the commands set `ttl` to its current value.
     let times = Times { retry_timeout: Duration::from_secs(9), ..Times::low(Agent::Patroni) };
     let builder = Cluster::builder().store(store).times(times).agent_of(1, Agent::Patroni).local_of(2, tags);
-    let cluster = builder.start_led_by_the_first().await?;
+    let cluster = builder.start_with_first_as_leader().await?;
     let [leader, replica, other] = cluster.nodes() else { anyhow::bail!("three nodes were asked for") };
     ensure!(cluster.switchover(leader, &leader.name, Some(&replica.name)).await?.status == 200);
     cluster.eventually_leads(replica).await?;
@@ -168,7 +168,7 @@ async fn compare(store: StoreKind, calls: &[Call]) -> Result<()> {
     cluster.eventually_leads(leader).await?;
     cluster.patch_config(&json!({"postgresql": {"parameters": {"max_connections": 55}}})).await?;
 
-    let (theirs, ours) = (cluster.tool_of(Agent::Patroni)?, under_patronis_name(&cluster)?);
+    let (theirs, ours) = (cluster.control_tool_of(Agent::Patroni)?, under_patronis_name(&cluster)?);
     let file = leader.file();
     let mut differences = String::new();
     for (call, answers) in calls {
@@ -177,7 +177,7 @@ async fn compare(store: StoreKind, calls: &[Call]) -> Result<()> {
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
         let answers: Vec<String> = answers.iter().map(|answer| named(answer)).collect();
         let answers: Vec<&str> = answers.iter().map(String::as_str).collect();
-        let run = async |tool: &Path| Ok::<_, anyhow::Error>(transcript(&cluster.converse(tool, &file, &arguments, &answers).await?));
+        let run = async |tool: &Path| Ok::<_, anyhow::Error>(transcript(&cluster.run_with_input(tool, &file, &arguments, &answers).await?));
         // Positions and states can change between the two tools' reads, so only a persistent difference counts.
         let same = poll::until(&format!("the same from `{call}`"), Duration::from_secs(30), async || {
             let (theirs, ours) = tokio::try_join!(run(&theirs), run(&ours))?;

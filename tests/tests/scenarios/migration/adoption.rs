@@ -1,7 +1,7 @@
 //! Adopting PostgreSQL servers that were started without an agent.
 
 use anyhow::{Result, bail, ensure};
-use tests::poll::PATIENCE;
+use tests::poll::WAIT_TIMEOUT;
 use tests::process::Program;
 use tests::{Cluster, Loss, Node, StoreKind, postgres, skip};
 
@@ -48,7 +48,7 @@ async fn running_primary_and_standby_are_adopted_without_restart(store: StoreKin
     if skip::unless_quorate("Patroni promotes a standby whose primary it does not know")? {
         return Ok(());
     }
-    let mut cluster = Cluster::builder().store(store).members(2).unhurried().assemble().await?;
+    let mut cluster = Cluster::builder().store(store).members(2).long_ttl().assemble().await?;
     let [primary, standby] = cluster.nodes() else { bail!("two nodes were asked for") };
     let data = |node: &Node| ["-D".into(), node.data_dir.clone().into_os_string()];
     program(primary, "initdb")?.arguments(data(primary)).arguments(["-U", "postgres", "-A", "trust", "-k"]).run().await?.success()?;
@@ -63,7 +63,7 @@ async fn running_primary_and_standby_are_adopted_without_restart(store: StoreKin
 
     // The agent refuses to initialize the cluster from a standby whose primary has no agent yet.
     standby.start()?;
-    let status = standby.eventually_ended(PATIENCE).await?;
+    let status = standby.eventually_ended(WAIT_TIMEOUT).await?;
     ensure!(status == Some(1), "the agent ended with status {status:?}");
     let log = standby.read_log();
     ensure!(log.contains("Please first start Patroni on the node running as primary"), "{log}");

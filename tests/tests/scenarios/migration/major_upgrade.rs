@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 use tests::history::History;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Agent, Cluster, Loss, Node, StoreKind, postgres, settings, skip};
 
 use crate::pause::eventually_pause_is;
@@ -38,12 +38,12 @@ struct Upgrade {
 impl Upgrade {
     /// Starts three nodes in synchronous mode, with a timeline history and clients that write. `None` if the test cannot run.
     async fn start(checksums: bool) -> Result<Option<Self>> {
-        if skip::unless_there(StoreKind::Raft)? {
+        if skip::unless_store_available(StoreKind::Raft)? {
             return Ok(None);
         }
         let found = postgres::bin_dirs_of([15, 18]).inspect_err(|error| skip::report(&error.to_string()));
         let Ok([old_programs, new_programs]) = found else { return Ok(None) };
-        let mut builder = Cluster::builder().store(StoreKind::Raft).named("demo", "node").unhurried().postgres_in(&old_programs);
+        let mut builder = Cluster::builder().store(StoreKind::Raft).named("demo", "node").long_ttl().postgres_in(&old_programs);
         if !checksums {
             builder = builder.local(&json!({"bootstrap": {"initdb": [{"encoding": "UTF8"}, {"locale": "C.UTF-8"}]}}));
         }
@@ -104,7 +104,7 @@ impl Upgrade {
     }
 
     async fn shell(&self, node: &Node, command: &str) -> Result<()> {
-        let tool = self.cluster.tool_of(Agent::Quorate)?;
+        let tool = self.cluster.control_tool_of(Agent::Quorate)?;
         // Only `remove` reads these replies, and it reads the last one only if the leader lock still exists.
         let leader = self.cluster.store.get(&self.cluster.key("leader")).await.ok().flatten().unwrap_or_default();
         let script = format!("PATH={}:$PATH; {command} <<< $'demo\\nYes I am aware\\n{leader}'", tool.with_file_name("").display());
@@ -124,7 +124,7 @@ impl Upgrade {
     /// Starts an agent and waits until it has joined the paused cluster.
     async fn start_agent(&self, node: &Node) -> Result<()> {
         node.start()?;
-        poll::until(&format!("{} is paused", node.name), PATIENCE, async || {
+        poll::until(&format!("{} is paused", node.name), WAIT_TIMEOUT, async || {
             let status = node.status().await?;
             ensure!(status["pause"] == true, "{status}");
             Ok(())
@@ -134,7 +134,7 @@ impl Upgrade {
     }
 
     async fn eventually_listed(&self, node: &Node) -> Result<()> {
-        poll::until(&format!("{} is a member", node.name), PATIENCE, async || {
+        poll::until(&format!("{} is a member", node.name), WAIT_TIMEOUT, async || {
             let listed = self.cluster.ctl(&["list"]).await?.success()?;
             ensure!(listed.contains(&format!("| {} ", node.name)), "{listed}");
             Ok(())
@@ -221,7 +221,7 @@ impl Upgrade {
     }
 
     async fn eventually_led_in_maintenance_mode(&self) -> Result<()> {
-        poll::until("node1 leads in maintenance mode", PATIENCE, async || {
+        poll::until("node1 leads in maintenance mode", WAIT_TIMEOUT, async || {
             let listed = self.cluster.ctl(&["list"]).await?.success()?;
             let leads = listed.lines().any(|line| line.contains(PRIMARY) && line.contains("Leader"));
             ensure!(leads && listed.contains("Maintenance mode: on"), "{listed}");
@@ -314,7 +314,7 @@ async fn upgrade_to_18_keeps_rows_and_configuration() -> Result<()> {
 #[scenario(extended)]
 async fn rollback_after_switchover_needs_no_base_backup() -> Result<()> {
     let Some(upgrade) = Upgrade::start(true).await? else { return Ok(()) };
-    let created = || upgrade.cluster.nodes().iter().map(Node::data_born).collect::<Result<Vec<_>>>();
+    let created = || upgrade.cluster.nodes().iter().map(Node::data_created_at).collect::<Result<Vec<_>>>();
     let before = created()?;
     let acknowledged = upgrade.upgrade().await?;
     upgrade.switch_over().await?;
@@ -382,7 +382,7 @@ async fn old_version_standby_never_takes_over() -> Result<()> {
     upgrade.edit(switched, file)?;
     upgrade.run(switched, restart_agent).await?;
     upgrade.run(primary, resume).await?;
-    missed.eventually_ended(PATIENCE).await?;
+    missed.eventually_ended(WAIT_TIMEOUT).await?;
     ensure!(missed.read_log().contains("system ID mismatch"), "the agent ended for another reason");
     ensure!(cluster.nodes().iter().all(|node| node.postmaster().is_none()), "PostgreSQL 15 runs");
     upgrade.edit(missed, file)?;

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Cluster, Loss, Node, StoreKind, skip};
 use tokio::time::Instant;
 
@@ -44,10 +44,10 @@ async fn etcd_v2_to_v3_move_keeps_writes_running() -> Result<()> {
 }
 
 async fn moves(from: StoreKind, to: StoreKind) -> Result<()> {
-    if skip::unless_there(from)? || skip::unless_there(to)? {
+    if skip::unless_store_available(from)? || skip::unless_store_available(to)? {
         return Ok(());
     }
-    let mut cluster = Cluster::builder().store(from).unhurried().start().await?;
+    let mut cluster = Cluster::builder().store(from).long_ttl().start().await?;
     let primary = cluster.leader().await?.name.clone();
     let advice = cluster.node(&primary)?.read_log().matches("rename the section to `etcd3`").count();
     ensure!(advice == usize::from(from == StoreKind::EtcdV2), "the way to the new API of etcd is told {advice} times");
@@ -62,7 +62,7 @@ async fn moves(from: StoreKind, to: StoreKind) -> Result<()> {
     cluster.ctl(&step("pause --wait")?).await?.success()?;
     eventually_pause_is(&cluster, true).await?;
     // 2. Write the new store into every configuration file.
-    let former = cluster.write_another_store_into_the_files(to).await?;
+    let former = cluster.configure_new_store(to).await?;
     // 3. Restart the agents, the primary's first.
     let leader = cluster.node(&primary)?;
     for node in std::iter::once(leader).chain(cluster.others(leader)) {
@@ -71,7 +71,7 @@ async fn moves(from: StoreKind, to: StoreKind) -> Result<()> {
         node.start()?;
     }
     // 4. Check that the new store has all members and the configuration.
-    poll::until("the new store knows the cluster", PATIENCE, async || {
+    poll::until("the new store knows the cluster", WAIT_TIMEOUT, async || {
         let listed = cluster.ctl(&step("list")?).await?.success()?;
         ensure!(listed.contains("Maintenance mode: on"), "{listed}");
         for node in cluster.nodes() {

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Cluster, Loss, StoreKind};
 
@@ -36,14 +36,14 @@ async fn run_and_kill(cluster: &Cluster, command: &[&str], victim: Victim, step:
     }
     if step == "running pg_upgrade" {
         let server = node.directory.join("data.operation/new/postmaster.pid");
-        poll::until("pg_upgrade runs a server", PATIENCE, async || server.exists().then_some(()).context("it does not")).await?;
+        poll::until("pg_upgrade runs a server", WAIT_TIMEOUT, async || server.exists().then_some(()).context("it does not")).await?;
     }
     match victim {
         Tool => {}
         PrimaryAgent | StandbyAgent => node.kill_agent().await?,
         PrimaryNode | StandbyNode => {
             node.kill().await?;
-            poll::until("its member key expires", PATIENCE, async || {
+            poll::until("its member key expires", WAIT_TIMEOUT, async || {
                 cluster.store.get(&cluster.key(&format!("members/{}", node.name))).await?.is_none().then_some(()).context("it exists")
             })
             .await?;
@@ -55,7 +55,7 @@ async fn run_and_kill(cluster: &Cluster, command: &[&str], victim: Victim, step:
     }
     cluster.start_all()?;
     let phase_among = async |wanted: &[&str]| {
-        poll::until(&format!("the operation is in one of {wanted:?}"), PATIENCE * 2, async || {
+        poll::until(&format!("the operation is in one of {wanted:?}"), WAIT_TIMEOUT * 2, async || {
             node.status().await?;
             let operation = witness.send("POST", "/operation/status", &json!({})).await?.json()?;
             operation["phase"].as_str().filter(|phase| wanted.contains(phase)).map(str::to_owned).with_context(|| operation.to_string())
@@ -136,7 +136,7 @@ async fn cluster_survives_primary_agent_kill_after_upgrade_commit(store: StoreKi
 #[scenario(extended(etcd))]
 async fn unlogged_tables_survive_or_are_reported(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
-    let cluster = start(builder.members(2).unhurried(), super::PLAIN).await?;
+    let cluster = start(builder.members(2).long_ttl(), super::PLAIN).await?;
     for (step, is_killed, succeeds) in
         [("running pg_upgrade", true, false), ("running pg_upgrade", false, false), ("updating the store", true, true)]
     {

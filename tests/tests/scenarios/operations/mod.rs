@@ -15,7 +15,7 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 use tests::cluster::Builder;
 use tests::cutovers::{Extras, amcheck, back_up, backrest, eventually_logs, major, shell, start};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::process::Finished;
 use tests::{Cluster, Node, StoreKind, postgres, skip};
 
@@ -28,13 +28,13 @@ fn builder(store: StoreKind) -> Option<Builder> {
 
 fn builder_for(store: StoreKind, versions: [u32; 2]) -> Option<Builder> {
     let [old, new] = postgres::bin_dirs_of(versions).inspect_err(|error| skip::report(&error.to_string())).ok()?;
-    let builder = Cluster::builder().store(store).unhurried().postgres_in(&old).dynamic(&json!({"synchronous_mode": true}));
+    let builder = Cluster::builder().store(store).long_ttl().postgres_in(&old).dynamic(&json!({"synchronous_mode": true}));
     Some(builder.local(&json!({"quorate": {"bin_dirs": {(versions[1].to_string()): new}}})))
 }
 
 /// Waits until `query` returns `expected` on `server`.
 async fn eventually_returns(server: &postgres::Server, query: &str, expected: &str) -> Result<()> {
-    poll::until(&format!("{query} returns {expected}"), PATIENCE, async || {
+    poll::until(&format!("{query} returns {expected}"), WAIT_TIMEOUT, async || {
         let found = postgres::ask(server, query).await?;
         ensure!(found == expected, "it returns {found}");
         Ok(())
@@ -57,7 +57,7 @@ const EVERYTHING: Extras = Extras { volumes: true, archive: true };
 async fn eventually_all_have(cluster: &Cluster, version: u32, notes: &str) -> Result<()> {
     cluster.eventually_settled().await?;
     for node in cluster.nodes().iter().filter(|node| node.is_agent_running()) {
-        poll::until(&format!("{} has {notes} on version {version}", node.name), PATIENCE, async || {
+        poll::until(&format!("{} has {notes} on version {version}", node.name), WAIT_TIMEOUT, async || {
             let found = (major(node).await?, notes_of(node).await?);
             ensure!(found == (version, notes.to_owned()), "{found:?}");
             Ok(())
@@ -85,7 +85,7 @@ fn beside(node: &Node, prefix: &str) -> Result<Vec<PathBuf>> {
 
 /// Waits until no node has temporary files, or directories of two versions in its tablespace.
 async fn eventually_cleaned_up(cluster: &Cluster) -> Result<()> {
-    poll::until("the nodes have cleaned up", PATIENCE, async || {
+    poll::until("the nodes have cleaned up", WAIT_TIMEOUT, async || {
         for node in cluster.nodes() {
             let mut left = [beside(node, "data.operation")?, beside(node, "data.rehearsal")?].concat();
             left.extend(
@@ -101,7 +101,7 @@ async fn eventually_cleaned_up(cluster: &Cluster) -> Result<()> {
 
 /// Waits until `node` is parked: it still has the data from before the operation, and keeps PostgreSQL stopped.
 async fn eventually_parked(cluster: &Cluster, node: &Node) -> Result<()> {
-    poll::until(&format!("{} is parked", node.name), PATIENCE, async || {
+    poll::until(&format!("{} is parked", node.name), WAIT_TIMEOUT, async || {
         let list = cluster.ctl(&["list"]).await?.success()?;
         ensure!(list.contains(&format!("last upgrade or restore: {}", node.name)) && node.postmaster().is_none(), "{list}");
         Ok(())
@@ -132,7 +132,7 @@ async fn returns_alone_and_is_reinitialized(cluster: &Cluster, absent: &Node) ->
 /// Stops the agent of `node`, and waits until its member key has expired.
 async fn leave(cluster: &Cluster, node: &Node) -> Result<()> {
     node.stop().await?;
-    poll::until("its member key expires", PATIENCE, async || {
+    poll::until("its member key expires", WAIT_TIMEOUT, async || {
         ensure!(cluster.store.get(&cluster.key(&format!("members/{}", node.name))).await?.is_none(), "it exists");
         Ok(())
     })

@@ -24,7 +24,7 @@ async fn replace_agents(cluster: &Cluster) -> Result<()> {
     cluster.ctl(&["pause", "--wait"]).await?.success()?;
     for node in cluster.nodes() {
         node.stop().await?;
-        cluster.give_to(node, Agent::Quorate)?;
+        cluster.switch_agent(node, Agent::Quorate)?;
     }
     cluster.start_all()?;
     cluster.eventually_leads(leader).await?;

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 use tests::cluster::Builder;
 use tests::cutovers::Extras;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::postgres::{self, Server};
 use tests::{Cluster, StoreKind, outside};
 
@@ -76,8 +76,8 @@ async fn ensure_slot_stays_missing(cluster: &Cluster) -> Result<()> {
     // Replaces the agents, because a new agent can rely only on the store and its cutover marker.
     let primary = cluster.leader().await?;
     let upgrade = async || cluster.ctl(&["upgrade-agent", "demo", "--force"]).await?.success();
-    poll::until("the agents have seen the operation end, and are replaced", PATIENCE, upgrade).await?;
-    poll::until("`check` reports the slot", PATIENCE, async || {
+    poll::until("the agents have seen the operation end, and are replaced", WAIT_TIMEOUT, upgrade).await?;
+    poll::until("`check` reports the slot", WAIT_TIMEOUT, async || {
         let report = cluster.ctl(&["check"]).await?.stdout;
         ensure!(report.contains("the logical slot feed is missing, so its consumer cannot continue"), "{report}");
         Ok(())
@@ -97,7 +97,7 @@ async fn upgrade_does_not_recreate_slot_with_unread_changes(store: StoreKind) ->
     // The publisher ends the consumer's session after this timeout at the latest.
     primary.execute("ALTER SYSTEM SET wal_sender_timeout = '40s'").await?;
     primary.execute("SELECT pg_reload_conf()").await?;
-    let blocker = postgres::connect(&partner, tokio_postgres::config::TargetSessionAttrs::Any, PATIENCE).await?;
+    let blocker = postgres::connect(&partner, tokio_postgres::config::TargetSessionAttrs::Any, WAIT_TIMEOUT).await?;
     blocker.batch_execute("BEGIN; LOCK notes").await?;
     primary.execute("INSERT INTO notes VALUES ('early')").await?;
     refused(&cluster.ctl(&UPGRADE).await?, "confirm too slowly for the hold")?;

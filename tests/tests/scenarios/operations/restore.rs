@@ -22,7 +22,7 @@ async fn restore_resets_every_node_to_the_target_time(store: StoreKind) -> Resul
     if crate::backup::lacks_pgbackrest() {
         return Ok(());
     }
-    let cluster = start(Cluster::builder().store(store).unhurried().dynamic(&json!({"synchronous_mode": true})), ARCHIVE).await?;
+    let cluster = start(Cluster::builder().store(store).long_ttl().dynamic(&json!({"synchronous_mode": true})), ARCHIVE).await?;
     let primary = back_up(&cluster).await?;
     let version = major(primary).await?;
     primary.execute("INSERT INTO notes VALUES ('second')").await?;

@@ -6,7 +6,7 @@ use agent::control::{Client, ErrorKind, OperationRequest, Phase};
 use anyhow::{Result, ensure};
 use serde_json::json;
 use tests::pgbench::{self, Load};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::pooler::Pooler;
 use tests::settings::Times;
 use tests::{Agent, Cluster, Node, StoreKind, skip};
@@ -178,7 +178,7 @@ async fn lagging_standby_is_cloned_after_upgrade(store: StoreKind) -> Result<()>
     let delayed = cluster.node("pg3")?;
     delayed.change_file(|file| file["postgresql"]["recovery_conf"] = json!({"recovery_min_apply_delay": "1h"}))?;
     cluster.ctl(&["reload", "demo", "--force", "--wait"]).await?.success()?;
-    poll::until("pg3 is delayed", PATIENCE, async || {
+    poll::until("pg3 is delayed", WAIT_TIMEOUT, async || {
         ensure!(delayed.ask("SHOW recovery_min_apply_delay").await? == "1h", "it is not");
         Ok(())
     })
@@ -271,7 +271,7 @@ async fn upgrade_requires_new_archive_and_rejects_old_backups(store: StoreKind) 
 
 #[scenario(extended(etcd))]
 async fn upgrade_is_refused_with_a_patroni_member(store: StoreKind) -> Result<()> {
-    let Some(builder) = builder(store).filter(|_| !skip::unless_patroni_is_there()) else { return Ok(()) };
+    let Some(builder) = builder(store).filter(|_| !skip::unless_patroni_installed()) else { return Ok(()) };
     let cluster = start(builder.members(2).agent_of(1, Agent::Patroni), PLAIN).await?;
     refused(&cluster.ctl(&UPGRADE).await?, "pg2 runs Patroni or an older agent")?;
     ensure!(cluster.store.get(&cluster.key("operation")).await?.is_none());

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Cluster, Node, StoreKind, postgres};
 
 use super::restore::mark;
@@ -116,7 +116,7 @@ async fn interrupted_recovery_leaves_no_stale_files(store: StoreKind) -> Result<
     reconfigure(&cluster, primary, &json!({"quorate": {"restore_method": backrest(primary, &method)}})).await?;
     let leave_a_file = async || shell(primary, &format!("touch {directory}/interrupted")).await;
     tokio::select! {
-        left = poll::until("the recovery creates the tablespace", PATIENCE, leave_a_file) => drop(left?),
+        left = poll::until("the recovery creates the tablespace", WAIT_TIMEOUT, leave_a_file) => drop(left?),
         done = restore(&cluster, &time) => anyhow::bail!("the command has ended first: {done:?}"),
     }
     primary.kill_agent().await?;
@@ -153,8 +153,10 @@ async fn restore_to_wrong_time_can_be_reverted(store: StoreKind) -> Result<()> {
     eventually_all_have(&cluster, 15, "first n2").await?;
 
     shell(primary, "rm full").await?;
-    poll::until("the archiver has caught up", PATIENCE * 2, async || shell(primary, "! ls data/pg_wal/archive_status | grep ready").await)
-        .await?;
+    poll::until("the archiver has caught up", WAIT_TIMEOUT * 2, async || {
+        shell(primary, "! ls data/pg_wal/archive_status | grep ready").await
+    })
+    .await?;
     // Only the archive has that WAL now.
     shell(primary, "rm -f data/pg_wal/00000001*").await?;
     restore(&cluster, &last).await?;
@@ -214,7 +216,7 @@ async fn repeated_restore_runs_again_after_unobserved_completion(store: StoreKin
         done = restore(&cluster, &time) => anyhow::bail!("the command has ended first: {done:?}"),
     }
     eventually_all_have(&cluster, 15, "first").await?;
-    poll::until("every member has finished", PATIENCE, async || {
+    poll::until("every member has finished", WAIT_TIMEOUT, async || {
         let members = primary.send("POST", "/operation/status", &json!({})).await?.json()?["members"].take();
         ensure!(members == json!({"pg1": "finished", "pg2": "finished"}), "{members}");
         Ok(())

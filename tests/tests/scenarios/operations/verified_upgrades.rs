@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Cluster, Node, StoreKind, postgres, skip};
 
@@ -38,7 +38,7 @@ async fn triggers_and_workers_cannot_write_during_upgrade(store: StoreKind) -> R
     cluster.ctl(&UPGRADE).await?.success()?;
 
     primary.execute("CREATE OR REPLACE FUNCTION tick() RETURNS void LANGUAGE sql AS 'SELECT'").await?;
-    poll::until("both nodes have the same events", PATIENCE, async || {
+    poll::until("both nodes have the same events", WAIT_TIMEOUT, async || {
         let events = "SELECT md5(string_agg(id::text, ' ' ORDER BY id)) FROM events";
         ensure!(cluster.another(primary)?.ask(events).await? == primary.ask(events).await?, "they differ");
         Ok(())
@@ -108,7 +108,7 @@ async fn next_command_reports_damage_found_after_the_rollback(store: StoreKind) 
     reconfigure(&cluster, primary, &json!({"quorate": {"upgrade_hook": hook}})).await?;
     let agent_failure = async {
         eventually_logs(primary, 0, "cluster operation: running pg_upgrade").await?;
-        poll::until("the hook has changed the file", PATIENCE, async || Ok(marker.metadata().map(drop)?)).await?;
+        poll::until("the hook has changed the file", WAIT_TIMEOUT, async || Ok(marker.metadata().map(drop)?)).await?;
         primary.kill_agent().await
     };
     let (done, ()) = tokio::try_join!(cluster.ctl(&UPGRADE), agent_failure)?;
@@ -154,7 +154,7 @@ async fn checksum_mismatch_blocks_upgrade_and_rewind(store: StoreKind) -> Result
     standby.execute("SET synchronous_commit = local; INSERT INTO notes VALUES ('unacknowledged')").await?;
     standby.kill().await?;
     primary.start()?;
-    poll::until("an operator promotes the other member", PATIENCE, async || {
+    poll::until("an operator promotes the other member", WAIT_TIMEOUT, async || {
         cluster.ctl(&["failover", "demo", "--candidate", &primary.name, "--force"]).await?;
         ensure!(primary.ask("SELECT pg_is_in_recovery()").await? == "f", "it is a standby");
         Ok(())
@@ -200,7 +200,7 @@ async fn standby_with_blocked_replay_upgrades_without_cloning(store: StoreKind) 
     let (primary, reporting) = (cluster.node("pg1")?, cluster.node("pg2")?);
     eventually_all_have(&cluster, 15, "first").await?;
     let before = inodes(&cluster).await?;
-    let report = postgres::connect(&reporting.postgres, tokio_postgres::config::TargetSessionAttrs::Any, PATIENCE).await?;
+    let report = postgres::connect(&reporting.postgres, tokio_postgres::config::TargetSessionAttrs::Any, WAIT_TIMEOUT).await?;
     report.batch_execute("BEGIN; TABLE notes").await?;
     primary.execute("BEGIN; LOCK notes; INSERT INTO notes VALUES ('second'); COMMIT").await?;
     eventually_returns(&reporting.postgres, "SELECT count(*) FROM pg_locks WHERE NOT granted", "1").await?;
@@ -226,7 +226,7 @@ async fn standby_keeps_old_data_until_clone_completes(store: StoreKind) -> Resul
     eventually_returns(&delayed.postgres, "SHOW recovery_min_apply_delay", "1h").await?;
     primary.execute("INSERT INTO notes VALUES ('second')").await?;
     let during_the_clone = async {
-        poll::until("the clone has begun", PATIENCE * 2, async || {
+        poll::until("the clone has begun", WAIT_TIMEOUT * 2, async || {
             (delayed.status().await?["state"] == "creating replica").then_some(()).context("it has not")
         })
         .await?;
@@ -238,7 +238,7 @@ async fn standby_keeps_old_data_until_clone_completes(store: StoreKind) -> Resul
     tokio::try_join!(cluster.ctl(&UPGRADE), during_the_clone)?.0.success()?;
 
     eventually_all_have(&cluster, 18, "first second").await?;
-    poll::until("the old data are removed", PATIENCE, async || {
+    poll::until("the old data are removed", WAIT_TIMEOUT, async || {
         beside(delayed, "data.former-")?.is_empty().then_some(()).context("not yet")
     })
     .await?;

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use serde_json::json;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Cluster, Loss, Node, StoreKind, postgres, process};
 use tokio::process::Child;
 
@@ -22,7 +22,7 @@ async fn connect(cluster: &Cluster, leader: &Node, name: &str, program: &str, ar
     let program = leader.program(&postgres::bin_dir()?.join(program)).arguments(["--no-loop", "--dbname", &source]).arguments(arguments);
     let child = program.spawn(&cluster.sandbox().directory().join(format!("{name}.log")))?;
     let state = format!("SELECT state FROM pg_stat_replication WHERE application_name = '{name}'");
-    poll::until(&format!("{name} streams"), PATIENCE, async || {
+    poll::until(&format!("{name} streams"), WAIT_TIMEOUT, async || {
         (leader.ask(&state).await? == "streaming").then_some(()).context("it does not")
     })
     .await?;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
-use tests::incidents::eventually_answers;
-use tests::poll::{self, PATIENCE};
+use tests::incidents::eventually_has_status;
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind, postgres, process, skip};
 
@@ -21,7 +21,7 @@ const HANG_TIMEOUT: u64 = 4;
 const SLOW_COMMAND: &str = "while test -e ../slow; do sleep 0.2; done";
 
 async fn pair(store: StoreKind, dynamic: Value) -> Result<Cluster> {
-    let builder = Cluster::builder().store(store).members(2).unhurried();
+    let builder = Cluster::builder().store(store).members(2).long_ttl();
     builder.dynamic(&json!({"quorate": {"hang_timeout": HANG_TIMEOUT}})).dynamic(&dynamic).start().await
 }
 
@@ -83,7 +83,7 @@ async fn restarted_agents_leave_servers_with_slow_logins_running(store: StoreKin
         node.start()?;
     }
     for (node, earlier) in cluster.nodes().iter().zip(earlier_cycles) {
-        poll::until(&format!("{} has completed a cycle", node.name), PATIENCE, async || {
+        poll::until(&format!("{} has completed a cycle", node.name), WAIT_TIMEOUT, async || {
             ensure!(cycles(node) > earlier || postmasters() != before);
             Ok(())
         })
@@ -121,11 +121,11 @@ async fn exiting_agent_holds_lock_while_awaiting_a_session(store: StoreKind) -> 
     old.signal_agent(Signal::SIGTERM)?;
 
     eventually_has_read_the_store_for(new, cluster.times.ttl.as_secs() + HANG_TIMEOUT * 2).await?;
-    poll::until("the log names the session", PATIENCE, async || old.read_log().find("waiting for a session").context("it does not"))
+    poll::until("the log names the session", WAIT_TIMEOUT, async || old.read_log().find("waiting for a session").context("it does not"))
         .await?;
     ensure!(new.get("/replica").await?.status == 200);
     process::signal_all(&session, Signal::SIGCONT);
-    old.eventually_ended(PATIENCE).await?;
+    old.eventually_ended(WAIT_TIMEOUT).await?;
     ensure!(!old.read_log().contains("immediate shutdown"));
     cluster.finish(Loss::None).await
 }
@@ -166,7 +166,7 @@ async fn standby_with_temporary_slot_becomes_synchronous(store: StoreKind) -> Re
     let cluster = pair(store, json!({"synchronous_mode": true, "postgresql": postgresql})).await?;
     let leader = cluster.leader().await?;
 
-    eventually_answers(cluster.another(leader)?, "/sync", 200).await?;
+    eventually_has_status(cluster.another(leader)?, "/sync", 200).await?;
 
     ensure!(leader.ask("SELECT count(*) FROM pg_replication_slots WHERE temporary").await? == "1");
     cluster.finish(Loss::None).await
@@ -176,7 +176,7 @@ async fn standby_with_temporary_slot_becomes_synchronous(store: StoreKind) -> Re
 async fn former_primary_keeps_unsynchronized_failover_slot(store: StoreKind) -> Result<()> {
     let Ok(bin_dir) = postgres::bin_dir_since(17).inspect_err(|lacking| skip::report(&lacking.to_string())) else { return Ok(()) };
     let logical = json!({"postgresql": {"parameters": {"wal_level": "logical"}}});
-    let cluster = Cluster::builder().store(store).members(2).unhurried().postgres_in(&bin_dir).dynamic(&logical).start().await?;
+    let cluster = Cluster::builder().store(store).members(2).long_ttl().postgres_in(&bin_dir).dynamic(&logical).start().await?;
     let old = cluster.leader().await?;
     old.execute("SELECT pg_create_logical_replication_slot('theirs', 'test_decoding', failover => true)").await?;
 
@@ -190,7 +190,7 @@ async fn former_primary_keeps_unsynchronized_failover_slot(store: StoreKind) -> 
 
 #[scenario(ci(etcd), safety)]
 async fn crash_cleanup_spares_other_programs_in_data_directory(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).members(1).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).members(1).long_ttl().start().await?;
     let node = cluster.leader().await?;
     let mut backup =
         node.program("/bin/sh".as_ref()).arguments(["-c", "cd data && exec sleep 600"]).spawn(&node.directory.join("backup.log"))?;
@@ -208,10 +208,10 @@ async fn copied_leader_data_starts_a_new_synchronous_cluster(store: StoreKind) -
     let cluster = pair(store, json!({"synchronous_mode": true})).await?;
     let old = cluster.leader().await?;
     let new = cluster.another(old)?;
-    eventually_answers(new, "/sync", 200).await?;
+    eventually_has_status(new, "/sync", 200).await?;
     old.stop().await?;
     old.start()?;
-    poll::until("the marker has the new timeline and the other member", PATIENCE, async || {
+    poll::until("the marker has the new timeline and the other member", WAIT_TIMEOUT, async || {
         let marker: Value = serde_json::from_str(&std::fs::read_to_string(new.data_dir.join("quorate.store"))?)?;
         ensure!(marker["timeline"] == 2 && marker["members"][&old.name].is_string(), "{marker}");
         Ok(())
@@ -232,7 +232,7 @@ async fn copied_leader_data_starts_a_new_synchronous_cluster(store: StoreKind) -
 #[scenario(extended(raft), safety)]
 async fn empty_nodes_wait_for_unregistered_raft_partner(store: StoreKind) -> Result<()> {
     let trusting = json!({"postgresql": {"pg_hba": ["local all all trust", "host all,replication all 127.0.0.0/8 trust"]}});
-    let mut cluster = Cluster::builder().store(store).unhurried().local(&trusting).assemble().await?;
+    let mut cluster = Cluster::builder().store(store).long_ttl().local(&trusting).assemble().await?;
     let first = cluster.node("pg1")?;
     let initdb = first.program(&postgres::bin_dir()?.join("initdb"));
     initdb.arguments(["-N", "-U", "postgres", "data"]).run().await?.success()?;
@@ -242,12 +242,12 @@ async fn empty_nodes_wait_for_unregistered_raft_partner(store: StoreKind) -> Res
 
     first.start()?;
     let raft = first.settings()["raft"]["self_addr"].as_str().context("an address")?.to_owned();
-    poll::until("its Raft node listens", PATIENCE, async || Ok(tokio::net::TcpStream::connect(&raft).await?)).await?;
+    poll::until("its Raft node listens", WAIT_TIMEOUT, async || Ok(tokio::net::TcpStream::connect(&raft).await?)).await?;
 
     cluster.start_all()?;
 
     let waits = |node: &&Node| node.read_log().contains("a Raft partner has not registered");
-    poll::until("an empty node waits", PATIENCE, async || cluster.others(first).find(waits).context("none has logged it")).await?;
+    poll::until("an empty node waits", WAIT_TIMEOUT, async || cluster.others(first).find(waits).context("none has logged it")).await?;
     std::fs::write(&marker, "")?;
     cluster.eventually_leads(first).await?;
     first.execute("CREATE ROLE replicator REPLICATION LOGIN; CREATE ROLE rewinder SUPERUSER LOGIN").await?;

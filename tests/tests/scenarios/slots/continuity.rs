@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind, skip};
 
@@ -22,7 +22,7 @@ async fn invalidated_slot_stays_until_operator_drops_it(store: StoreKind) -> Res
         return Ok(());
     }
     let limited = json!({"postgresql": {"parameters": {"max_slot_wal_keep_size": "16MB", "wal_keep_size": "16MB"}}});
-    let cluster = Cluster::builder().store(store).members(1).unhurried().dynamic(&decoding()).dynamic(&limited).start().await?;
+    let cluster = Cluster::builder().store(store).members(1).long_ttl().dynamic(&decoding()).dynamic(&limited).start().await?;
     let primary = cluster.leader().await?;
     eventually_has(primary, "ls").await?;
     for _ in 0..4 {
@@ -40,7 +40,7 @@ async fn invalidated_slot_stays_until_operator_drops_it(store: StoreKind) -> Res
     ensure!(consume(primary).await.is_err() && metric(primary, "quorate_logical_slots_lost").await? == "1", "{report}");
 
     primary.execute("SELECT pg_drop_replication_slot('ls')").await?;
-    poll::until("the new slot decodes", PATIENCE, async || consume(primary).await).await?;
+    poll::until("the new slot decodes", WAIT_TIMEOUT, async || consume(primary).await).await?;
     cluster.finish(Loss::None).await
 }
 
@@ -51,7 +51,7 @@ async fn new_primary_does_not_create_unreceived_slot(store: StoreKind) -> Result
         return Ok(());
     }
     let without = json!({"slots": null, "maximum_lag_on_failover": 1 << 30});
-    let cluster = Cluster::builder().store(store).members(2).unhurried().dynamic(&decoding()).dynamic(&without).start().await?;
+    let cluster = Cluster::builder().store(store).members(2).long_ttl().dynamic(&decoding()).dynamic(&without).start().await?;
     let old = cluster.leader().await?;
     let new = cluster.another(old)?;
     new.stop().await?;
@@ -69,7 +69,7 @@ async fn new_primary_does_not_create_unreceived_slot(store: StoreKind) -> Result
     old.start()?;
     eventually_no_findings(&cluster).await?;
     // The standby was down on purpose, so any number of rows may be lost.
-    cluster.finish(Loss::UnreplicatedTail(PATIENCE)).await
+    cluster.finish(Loss::UnreplicatedTail(WAIT_TIMEOUT)).await
 }
 
 /// The candidate is a new replica. After the switchover, the consumer still receives the changes that were pending.
@@ -116,7 +116,7 @@ async fn only_valid_entries_change_an_existing_slot(store: StoreKind) -> Result<
     if skip::unless_quorate(PATRONI)? {
         return Ok(());
     }
-    let cluster = Cluster::builder().store(store).members(2).unhurried().dynamic(&decoding()).start().await?;
+    let cluster = Cluster::builder().store(store).members(2).long_ttl().dynamic(&decoding()).start().await?;
     let leader = cluster.leader().await?;
     let standby = cluster.another(leader)?;
     eventually_safe(standby, 1).await?;
@@ -131,7 +131,7 @@ async fn only_valid_entries_change_an_existing_slot(store: StoreKind) -> Result<
         decoded.extend(consume(leader).await?);
         ensure!(written.iter().all(|row| skipped.contains(row) || decoded.contains(row)), "{slots}: the consumer has lost rows");
         let position = slot(leader, "ls").await?;
-        poll::until("the standby's copy advances", PATIENCE, async || {
+        poll::until("the standby's copy advances", WAIT_TIMEOUT, async || {
             ensure!(slot(standby, "ls").await? == position && standby.ask("SHOW hot_standby_feedback").await? == "on", "{slots}");
             Ok(())
         })
@@ -145,7 +145,7 @@ async fn only_valid_entries_change_an_existing_slot(store: StoreKind) -> Result<
         Ok(())
     };
     for node in cluster.nodes() {
-        poll::until(&format!("{} has replaced the slot", node.name), PATIENCE, async || has_new_plugin(node).await).await?;
+        poll::until(&format!("{} has replaced the slot", node.name), WAIT_TIMEOUT, async || has_new_plugin(node).await).await?;
     }
     cluster.finish(Loss::None).await
 }
@@ -176,10 +176,10 @@ async fn only_failover_skips_a_wal_segment(store: StoreKind) -> Result<()> {
     second.kill().await?;
 
     cluster.eventually_leads(first).await?;
-    poll::until("the new primary has skipped a segment", PATIENCE, async || {
+    poll::until("the new primary has skipped a segment", WAIT_TIMEOUT, async || {
         ensure!(has_skipped_a_segment(first).await?);
         Ok(())
     })
     .await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }

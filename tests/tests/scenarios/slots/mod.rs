@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind, postgres, skip};
 use tokio::time::Instant;
@@ -48,11 +48,11 @@ async fn slot(node: &Node, name: &str) -> Result<Option<String>> {
 }
 
 async fn eventually_has(node: &Node, name: &str) -> Result<String> {
-    poll::until(&format!("{} has the slot {name}", node.name), PATIENCE, async || slot(node, name).await?.context("no such slot")).await
+    poll::until(&format!("{} has the slot {name}", node.name), WAIT_TIMEOUT, async || slot(node, name).await?.context("no such slot")).await
 }
 
 async fn eventually_lacks(node: &Node, name: &str) -> Result<()> {
-    poll::until(&format!("{} has no slot {name}", node.name), PATIENCE, async || {
+    poll::until(&format!("{} has no slot {name}", node.name), WAIT_TIMEOUT, async || {
         // A slot that reserves no WAL has no position.
         let count = node.ask(&format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{name}'")).await?;
         ensure!(count == "0", "it has");
@@ -63,7 +63,7 @@ async fn eventually_lacks(node: &Node, name: &str) -> Result<()> {
 
 /// Waits until `node` has logged `times` times that its copy of the slot is safe.
 async fn eventually_safe(node: &Node, times: usize) -> Result<()> {
-    poll::until(&format!("the slot is safe on {}", node.name), PATIENCE, async || {
+    poll::until(&format!("the slot is safe on {}", node.name), WAIT_TIMEOUT, async || {
         let logged = node.read_log().matches("Logical slot ls is safe to be used after a failover").count();
         ensure!(logged >= times, "it was said {logged} times");
         Ok(())
@@ -81,7 +81,7 @@ async fn eventually_replica_slots_catch_up(cluster: &Cluster, leader: &Node, bui
     let mut decoded = BTreeSet::new();
     let needs_none = format!("SELECT restart_lsn >= '{built}' FROM pg_replication_slots WHERE slot_name = 'ls'");
     for replica in cluster.others(leader) {
-        poll::until(&format!("the slot on {} needs no older WAL", replica.name), PATIENCE, async || {
+        poll::until(&format!("the slot on {} needs no older WAL", replica.name), WAIT_TIMEOUT, async || {
             leader.execute("CHECKPOINT").await?;
             decoded.extend(consume(leader).await?);
             ensure!(replica.ask(&needs_none).await? == "t", "it does");
@@ -92,7 +92,7 @@ async fn eventually_replica_slots_catch_up(cluster: &Cluster, leader: &Node, bui
     let consumed = leader.ask("SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = 'ls'").await?;
     let has_caught_up = format!("SELECT confirmed_flush_lsn >= '{consumed}' FROM pg_replication_slots WHERE slot_name = 'ls'");
     for replica in cluster.others(leader) {
-        poll::until(&format!("the slot on {} is at {consumed}", replica.name), PATIENCE, async || {
+        poll::until(&format!("the slot on {} is at {consumed}", replica.name), WAIT_TIMEOUT, async || {
             ensure!(replica.ask(&has_caught_up).await? == "t", "it is at {:?}", slot(replica, "ls").await?);
             Ok(())
         })
@@ -132,7 +132,7 @@ async fn logical_consumer_loses_nothing_across_leader_changes(store: StoreKind) 
     // A replica has no WAL from before it was cloned, and cannot decode from a slot that needs such WAL.
     let built = first.ask("SELECT pg_current_wal_insert_lsn()").await?;
     let needs_none = format!("SELECT restart_lsn >= '{built}' FROM pg_replication_slots WHERE slot_name = 'ls'");
-    poll::until("the slot needs no WAL from before the replicas were built", PATIENCE, async || {
+    poll::until("the slot needs no WAL from before the replicas were built", WAIT_TIMEOUT, async || {
         first.execute("CHECKPOINT").await?;
         decoded.extend(consume(first).await?);
         ensure!(first.ask(&needs_none).await? == "t", "it does");
@@ -161,13 +161,13 @@ async fn logical_consumer_loses_nothing_across_leader_changes(store: StoreKind) 
     cluster.eventually_follows(second, last).await?;
     eventually_has(second, "ls").await?;
     eventually_decoded(&cluster, last, &mut decoded, &skipped).await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 #[scenario(extended(etcd))]
 async fn permanent_physical_slot_advances_on_replicas(store: StoreKind) -> Result<()> {
     let settings = json!({"slots": {"ps": {"type": "physical"}}});
-    let cluster = Cluster::builder().store(store).unhurried().dynamic(&settings).start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().dynamic(&settings).start().await?;
     let leader = cluster.leader().await?;
     for node in cluster.nodes() {
         eventually_has(node, "ps").await?;
@@ -178,7 +178,7 @@ async fn permanent_physical_slot_advances_on_replicas(store: StoreKind) -> Resul
 
     let position = slot(leader, "ps").await?.context("the leader's slot")?;
     for replica in cluster.others(leader) {
-        poll::until(&format!("the slot on {} is at {position}", replica.name), PATIENCE, async || {
+        poll::until(&format!("the slot on {} is at {position}", replica.name), WAIT_TIMEOUT, async || {
             let found = slot(replica, "ps").await?;
             ensure!(found.as_deref() == Some(&position), "it is at {found:?}");
             Ok(())
@@ -212,7 +212,7 @@ async fn absent_members_slot_expires_after_member_slots_ttl(store: StoreKind) ->
 
     ensure!(absent.stop().await? == Some(0), "the agent did not end well");
 
-    poll::until("the member is gone", PATIENCE, async || {
+    poll::until("the member is gone", WAIT_TIMEOUT, async || {
         let member = cluster.store.get(&cluster.key(&format!("members/{}", absent.name))).await?;
         ensure!(member.is_none(), "it is there");
         Ok(())
@@ -240,7 +240,7 @@ async fn absent_members_slot_expires_after_member_slots_ttl(store: StoreKind) ->
 #[scenario(extended(etcd))]
 async fn unknown_slots_are_dropped_unless_ignored(store: StoreKind) -> Result<()> {
     let ignored = json!({"ignore_slots": [{"name": "theirs", "type": "physical"}]});
-    let cluster = Cluster::builder().store(store).unhurried().dynamic(&ignored).start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().dynamic(&ignored).start().await?;
     let leader = cluster.leader().await?;
     let make = "SELECT pg_create_physical_replication_slot('theirs'), pg_create_physical_replication_slot('nobodys')";
     for node in cluster.nodes() {
@@ -271,7 +271,7 @@ async fn unknown_slots_are_dropped_unless_ignored(store: StoreKind) -> Result<()
 #[scenario(extended(etcd))]
 async fn wiped_configuration_drops_no_slot(store: StoreKind) -> Result<()> {
     let settings = json!({"slots": {"ps": null}, "ignore_slots": [{"name": "theirs"}]});
-    let cluster = Cluster::builder().store(store).unhurried().dynamic(&settings).start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().dynamic(&settings).start().await?;
     for node in cluster.nodes() {
         eventually_has(node, "ps").await?;
         node.execute("SELECT pg_create_physical_replication_slot('theirs')").await?;
@@ -287,7 +287,7 @@ async fn wiped_configuration_drops_no_slot(store: StoreKind) -> Result<()> {
 
     cluster.store.delete_all(&cluster.key("config")).await?;
 
-    let config = poll::until("the leader has written its configuration back", PATIENCE, async || {
+    let config = poll::until("the leader has written its configuration back", WAIT_TIMEOUT, async || {
         cluster.store.get(&cluster.key("config")).await?.context("there is none")
     })
     .await?;
@@ -317,13 +317,13 @@ async fn native_failover_slot_is_left_to_postgresql(store: StoreKind) -> Result<
         "hot_standby_feedback": "on",
         "sync_replication_slots": "on",
     }}});
-    let cluster = Cluster::builder().store(store).members(2).unhurried().postgres_in(&bin_dir).dynamic(&settings).start().await?;
+    let cluster = Cluster::builder().store(store).members(2).long_ttl().postgres_in(&bin_dir).dynamic(&settings).start().await?;
     let first = cluster.leader().await?;
     let second = cluster.another(first)?;
     first.execute("SELECT pg_create_logical_replication_slot('theirs', 'test_decoding', false, false, true)").await?;
     let consume = "SELECT count(*) FROM pg_logical_slot_get_changes('theirs', NULL, NULL)";
     let eventually_synced = async |primary: &Node, standby: &Node| {
-        poll::until(&format!("PostgreSQL has brought the slot to {}", standby.name), PATIENCE, async || {
+        poll::until(&format!("PostgreSQL has brought the slot to {}", standby.name), WAIT_TIMEOUT, async || {
             primary.ask(consume).await?;
             let synced = standby.ask("SELECT synced AND NOT temporary FROM pg_replication_slots WHERE slot_name = 'theirs'").await?;
             ensure!(synced == "t", "{synced:?}");
@@ -350,7 +350,7 @@ async fn native_failover_slot_is_left_to_postgresql(store: StoreKind) -> Result<
 
     for (managed, expected) in [(true, first.name.as_str()), (false, "")] {
         cluster.patch_config(&json!({"synchronous_mode": true, "manage_synchronized_standby_slots": managed})).await?;
-        poll::until(&format!("logical replication waits for '{expected}'"), PATIENCE, async || {
+        poll::until(&format!("logical replication waits for '{expected}'"), WAIT_TIMEOUT, async || {
             ensure!(second.ask("SHOW synchronized_standby_slots").await? == expected);
             Ok(())
         })

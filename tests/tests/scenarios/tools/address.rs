@@ -24,7 +24,7 @@ const AS_ROOT: &str = "/run/as-root";
 #[scenario(extended)]
 fn virtual_ip_follows_leader_via_keepalived_and_callback() -> Result<()> {
     let programs = [("keepalived", "keepalived"), ("curl", "curl"), ("arping", "iputils-arping"), ("nft", "nftables")];
-    if skip::unless_there(StoreKind::Etcd)? || unless_installed(&programs) {
+    if skip::unless_store_available(StoreKind::Etcd)? || unless_installed(&programs) {
         return Ok(());
     }
     if !nix::unistd::Uid::effective().is_root() {
@@ -76,7 +76,7 @@ async fn follow() -> Result<()> {
     eventually_routes_follow(&cluster, &routes[..1], first).await?;
     second.start()?;
     cluster.eventually_follows(second, first).await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 fn start_keepalived(cluster: &Cluster, node: &Node, address: Ipv4Addr) -> Result<()> {

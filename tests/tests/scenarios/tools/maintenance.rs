@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::json;
 use tests::pgbench::{self, Load};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::pooler::Pooler;
 use tests::settings::{self, Times};
 use tests::{Agent, Cluster, Loss, Node, StoreKind, agents};
@@ -23,7 +23,7 @@ async fn rolling_restart_and_agent_upgrade_fail_no_transaction(store: StoreKind)
     // Generous limits, so that a loaded machine neither times out a drain nor leaves a standby too far behind.
     let dynamic =
         json!({"synchronous_mode": true, "maximum_lag_on_failover": 1 << 30, "quorate": {"drain_timeout": 30, "hold_timeout": 90}});
-    let cluster = Cluster::builder().store(store).unhurried().dynamic(&dynamic).start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().dynamic(&dynamic).start().await?;
     pgbench::initialize(&cluster, cluster.leader().await?, 1).await?;
     let pooler = Pooler::start(&cluster, 1).await?;
     let load = Load::start(&cluster, pooler.address, 2).await?;
@@ -58,7 +58,7 @@ async fn rolling_restart_and_agent_upgrade_fail_no_transaction(store: StoreKind)
 /// The other nodes reconnect to a restarted voter only after a backoff.
 #[scenario(extended)]
 async fn agent_upgrade_waits_for_a_restarted_voter() -> Result<()> {
-    let mut cluster = Cluster::builder().store(StoreKind::Raft).unhurried().start_led_by_the_first().await?;
+    let mut cluster = Cluster::builder().store(StoreKind::Raft).long_ttl().start_with_first_as_leader().await?;
     cluster.begin_checking().await?;
     let [_, returning, upgraded] = cluster.nodes() else { unreachable!("three nodes") };
     returning.kill_agent().await?;
@@ -66,14 +66,14 @@ async fn agent_upgrade_waits_for_a_restarted_voter() -> Result<()> {
     let refusal = upgraded.send("POST", "/upgrade", &json!({})).await?;
     ensure!(refusal.status == 409 && refusal.body.contains("Raft voter"), "{refusal:?}");
     returning.start()?;
-    poll::until("the agent responds", PATIENCE, async || returning.status().await).await?;
+    poll::until("the agent responds", WAIT_TIMEOUT, async || returning.status().await).await?;
     let response = upgraded.send("POST", "/upgrade", &json!({})).await?;
     ensure!(response.status == 202, "{response:?}");
     cluster.finish(Loss::None).await
 }
 
 async fn eventually_pending(cluster: &Cluster) -> Result<()> {
-    poll::until("every member has a pending restart", PATIENCE, async || {
+    poll::until("every member has a pending restart", WAIT_TIMEOUT, async || {
         for node in cluster.nodes() {
             ensure!(node.status().await?["pending_restart"] == true, "{} has none", node.name);
         }
@@ -84,7 +84,7 @@ async fn eventually_pending(cluster: &Cluster) -> Result<()> {
 
 #[scenario(extended(etcd, raft))]
 async fn rolling_restart_stops_at_failure_and_resumes(store: StoreKind) -> Result<()> {
-    let mut cluster = Cluster::builder().store(store).unhurried().start_led_by_the_first().await?;
+    let mut cluster = Cluster::builder().store(store).long_ttl().start_with_first_as_leader().await?;
     cluster.begin_checking().await?;
     let [leader, first, second] = cluster.nodes() else { unreachable!("three nodes") };
     let roll = async || cluster.ctl(&["restart", &cluster.scope, "--rolling", "--pending", "--force"]).await;
@@ -157,7 +157,7 @@ async fn agent_upgrade_keeps_server_lock_and_guard(store: StoreKind) -> Result<(
         ensure!(response.status == 422 && response.body.contains(reason), "{response:?}");
         leader.change_file(|changed| changed.clone_from(&file))?;
     }
-    leader.change_file(|file| settings::exchange_store(file, "etcd3", json!({"hosts": leader.rest.to_string()})))?;
+    leader.change_file(|file| settings::replace_store_section(file, "etcd3", json!({"hosts": leader.rest.to_string()})))?;
     refused("\"store\" differs").await?;
     leader.change_file(|changed| changed.clone_from(&file))?;
 
@@ -174,7 +174,7 @@ async fn agent_upgrade_keeps_server_lock_and_guard(store: StoreKind) -> Result<(
     };
     let program = fs::read_link(format!("/proc/{}/exe", agent.context("an agent")?))?;
     ensure!(program == installed && leader.agent_pid() == agent && leader.postmaster() == postmaster, "{}", program.display());
-    poll::until("the new guard has taken over", PATIENCE, async || {
+    poll::until("the new guard has taken over", WAIT_TIMEOUT, async || {
         ensure!(eventually_one_guard(leader).await? != guard);
         Ok(())
     })
@@ -188,12 +188,12 @@ async fn agent_upgrade_keeps_server_lock_and_guard(store: StoreKind) -> Result<(
 
     // The old program spawned the postmaster, and the new one must reap it. PostgreSQL does not restart while the postmaster is a zombie.
     leader.signal_postmaster(Signal::SIGQUIT)?;
-    poll::until("PostgreSQL runs again", PATIENCE, async || {
+    poll::until("PostgreSQL runs again", WAIT_TIMEOUT, async || {
         ensure!(leader.postmaster() != postmaster && leader.timeline().await? >= timeline);
         Ok(())
     })
     .await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// Replaces the file at `path` as a package manager does.
@@ -205,7 +205,7 @@ fn install(path: &Path, write: impl FnOnce(&Path) -> std::io::Result<()>) -> Res
 }
 
 async fn eventually_one_guard(node: &Node) -> Result<nix::unistd::Pid> {
-    poll::until("one lease guard runs", PATIENCE, async || match node.guards()[..] {
+    poll::until("one lease guard runs", WAIT_TIMEOUT, async || match node.guards()[..] {
         [guard] => Ok(guard),
         ref guards => anyhow::bail!("{guards:?}"),
     })

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use store_servers::on_the_path;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::process::Program;
 use tests::{Cluster, Node, postgres, skip};
 use tokio::time::timeout;
@@ -126,7 +126,7 @@ impl Route {
 async fn eventually_routes_follow(cluster: &Cluster, routes: &[Route], leader: &Node) -> Result<()> {
     for route in routes {
         let aim = if route.to_leader { format!("to {}", leader.name) } else { format!("away from {}", leader.name) };
-        poll::until(&format!("{} leads {aim}", route.name), PATIENCE, async || {
+        poll::until(&format!("{} leads {aim}", route.name), WAIT_TIMEOUT, async || {
             let found = route.reached_data_dir(cluster).await?;
             if (found == leader.data_dir) != route.to_leader {
                 bail!("it leads to {}", found.display());

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use reqwest::header::CONTENT_TYPE;
 use reqwest::redirect::Policy;
 use serde_json::{Map, Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::process::{Account, Program};
 use tests::{Cluster, Node, StoreKind};
 
@@ -52,7 +52,7 @@ async fn every_described_operation_responds_as_described(store: StoreKind) -> Re
     let (username, password) = CREDENTIALS;
     let local = json!({"site": "north", "tags": {"rack": 1}, "restapi": {"authentication": {"username": username, "password": password}}});
     let dynamic = json!({"failsafe_mode": true, "synchronous_mode": true});
-    let cluster = Cluster::builder().store(store).unhurried().local(&local).dynamic(&dynamic).start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().local(&local).dynamic(&dynamic).start().await?;
     let mut api = Api::new()?;
 
     check_credentials(&mut api, cluster.leader().await?).await?;
@@ -69,7 +69,7 @@ async fn every_described_operation_responds_as_described(store: StoreKind) -> Re
     // Only the primary knows that it has no backup command.
     api.call(leader, "POST /operation/backup", None, 422).await?;
     api.call(replica, "POST /operation/backup", None, 200).await?;
-    poll::until("the backup fails", PATIENCE, async || {
+    poll::until("the backup fails", WAIT_TIMEOUT, async || {
         let state = api.call(leader, "POST /operation/backups", None, 200).await?;
         ensure!(state["failure"].is_object(), "{state}");
         Ok(())
@@ -81,7 +81,7 @@ async fn every_described_operation_responds_as_described(store: StoreKind) -> Re
 
     // The reports have other fields and nulls while a member is missing.
     replica.kill().await?;
-    poll::until("the status page shows the dead member", PATIENCE, async || {
+    poll::until("the status page shows the dead member", WAIT_TIMEOUT, async || {
         let state = leader.get("/ui/state").await?.json()?;
         ensure!(state["members"][&replica.name]["error"].is_string(), "{state}");
         Ok(())
@@ -134,7 +134,7 @@ async fn check_health(api: &mut Api, cluster: &Cluster) -> Result<()> {
 }
 
 async fn eventually_synchronous(cluster: &Cluster) -> Result<&Node> {
-    poll::until("there is a synchronous standby", PATIENCE, async || {
+    poll::until("there is a synchronous standby", WAIT_TIMEOUT, async || {
         for node in cluster.nodes() {
             if node.get("/sync").await?.status == 200 {
                 return Ok(node);
@@ -181,7 +181,7 @@ async fn configure(api: &mut Api, node: &Node) -> Result<()> {
     api.call(node, "PUT /config", Some(config), 200).await?;
     api.call(node, "PUT /config", Some(json!([])), 400).await?;
     api.call(node, "POST /reload", None, 202).await?;
-    poll::until("the cluster shows the pending restart", PATIENCE, async || {
+    poll::until("the cluster shows the pending restart", WAIT_TIMEOUT, async || {
         let cluster = node.get("/cluster").await?;
         ensure!(cluster.body.contains("pending_restart_reason"), "{}", cluster.body);
         Ok(())
@@ -249,7 +249,7 @@ async fn restart_and_upgrade(api: &mut Api, cluster: &Cluster, leader: &Node, re
 
     let started = replica.status().await?["quorate"]["started"].clone();
     api.call(replica, "POST /upgrade", None, 202).await?;
-    poll::until("the new agent runs", PATIENCE, async || {
+    poll::until("the new agent runs", WAIT_TIMEOUT, async || {
         let status = replica.status().await?;
         ensure!(status["quorate"]["started"] != started && status.get("cluster_unlocked").is_none(), "{status}");
         Ok(())

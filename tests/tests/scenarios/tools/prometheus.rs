@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use reqwest::Url;
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::process::{Account, Program};
 use tests::{Cluster, StoreKind};
 
@@ -40,7 +40,7 @@ async fn prometheus_scrapes_metrics_and_raises_no_leader_alert(store: StoreKind)
     let cluster = Cluster::builder().store(store).members(1).start().await?;
     let node = cluster.leader().await?;
     let prometheus = Prometheus::start(&cluster, &server, &promtool).await?;
-    poll::until("Prometheus knows who leads", PATIENCE, async || {
+    poll::until("Prometheus knows who leads", WAIT_TIMEOUT, async || {
         let found = prometheus.query("patroni_primary").await?;
         let leader = &found[0];
         ensure!(leader["metric"]["name"] == node.name.as_str() && leader["value"][1] == "1", "{found}");
@@ -50,7 +50,7 @@ async fn prometheus_scrapes_metrics_and_raises_no_leader_alert(store: StoreKind)
     prometheus.eventually_raises_only(&["NoEligibleSuccessor"]).await?;
 
     cluster.store.signal_all(Signal::SIGSTOP)?;
-    poll::until("NoLeader is raised", PATIENCE, async || {
+    poll::until("NoLeader is raised", WAIT_TIMEOUT, async || {
         let found = prometheus.query(r#"ALERTS{alertname="NoLeader"}"#).await?;
         ensure!(found[0]["metric"]["scope"] == cluster.scope.as_str(), "{found}");
         Ok(())
@@ -63,7 +63,7 @@ async fn prometheus_scrapes_metrics_and_raises_no_leader_alert(store: StoreKind)
 #[scenario(extended(raft))]
 async fn dashboard_has_data_and_faults_raise_alerts(store: StoreKind) -> Result<()> {
     let Some((server, promtool)) = programs() else { return Ok(()) };
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let prometheus = Prometheus::start(&cluster, &server, &promtool).await?;
     // The takeover duration metrics have samples only after a leader change.
     let former = cluster.leader().await?;
@@ -94,7 +94,7 @@ async fn check_dashboard(prometheus: &Prometheus, scope: &str) -> Result<()> {
     let selector = dashboard["templating"]["list"][1]["query"].as_str().unwrap_or_default();
     let arguments = selector.strip_prefix("label_values(").and_then(|rest| rest.strip_suffix(')')?.rsplit_once(", "));
     let (series, label) = arguments.with_context(|| format!("{selector:?} does not select a cluster"))?;
-    poll::until("the dashboard offers the cluster", PATIENCE, async || {
+    poll::until("the dashboard offers the cluster", WAIT_TIMEOUT, async || {
         let offered = prometheus.get(&format!("label/{label}/values"), &[("match[]", series)]).await?;
         ensure!(offered == json!([scope]), "{offered}");
         Ok(())
@@ -108,7 +108,7 @@ async fn check_dashboard(prometheus: &Prometheus, scope: &str) -> Result<()> {
             let query = query.replace("$scope", scope).replace("$__rate_interval", "5s");
             let legend = target["legendFormat"].as_str().unwrap_or_default();
             let labels: Vec<&str> = legend.split("{{").filter_map(|part| Some(part.split_once("}}")?.0)).collect();
-            poll::until(&format!("{} has data from {query}", panel["title"]), PATIENCE, async || {
+            poll::until(&format!("{} has data from {query}", panel["title"]), WAIT_TIMEOUT, async || {
                 let found = prometheus.query(&query).await?;
                 let samples = found.as_array().filter(|samples| !samples.is_empty()).context("no data")?;
                 for sample in samples {
@@ -161,7 +161,7 @@ impl Prometheus {
 
     /// Waits until every rule evaluates without an error and exactly these alerts are pending or firing.
     async fn eventually_raises_only(&self, expected: &[&str]) -> Result<()> {
-        poll::until(&format!("the raised alerts are {expected:?}"), PATIENCE, async || {
+        poll::until(&format!("the raised alerts are {expected:?}"), WAIT_TIMEOUT, async || {
             let rules = self.get("rules", &[]).await?;
             let rules = rules["groups"][0]["rules"].as_array().context("no alerts")?;
             ensure!(rules.iter().all(|rule| rule["health"] == "ok"), "{rules:?}");

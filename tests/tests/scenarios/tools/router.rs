@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::json;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::pooler::Pooler;
 use tests::settings::{self, Times};
 use tests::{Cluster, Loss, Node, StoreKind, postgres, process};
@@ -116,7 +116,7 @@ async fn router_resumes_by_deadline_after_agent_kill(store: StoreKind) -> Result
         let new = switch_over_with(&cluster, &pooler, old, step, kill).await?;
         pooler.eventually_routes_to(new).await?;
     }
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// Covered in CI by `every_state_of_pgbouncer_has_a_step_towards_the_wanted_one`.
@@ -164,11 +164,11 @@ async fn hold_during_server_login_causes_no_login_failure(store: StoreKind) -> R
     pooler.start_both(&cluster).await?;
     let (busy, waiting) = (pooler.connect("postgres").await?, pooler.connect("postgres").await?);
     // The only server connection is taken, and the login of a second one waits for this lock.
-    let locker = postgres::connect(&old.postgres, TargetSessionAttrs::Any, PATIENCE).await?;
+    let locker = postgres::connect(&old.postgres, TargetSessionAttrs::Any, WAIT_TIMEOUT).await?;
     locker.batch_execute("SELECT pg_advisory_lock(1)").await?;
     busy.batch_execute("BEGIN").await?;
     let switch = async {
-        poll::until("a login waits", PATIENCE, async || {
+        poll::until("a login waits", WAIT_TIMEOUT, async || {
             ensure!(old.ask("SELECT count(*) FROM pg_locks WHERE NOT granted").await? != "0", "none does");
             Ok(())
         })
@@ -186,7 +186,7 @@ async fn hold_during_server_login_causes_no_login_failure(store: StoreKind) -> R
         };
         tokio::try_join!(switch_over(&cluster, old), commit)
     };
-    let write = async { Ok(timeout(PATIENCE, waiting.batch_execute("CREATE TABLE routed ()")).await??) };
+    let write = async { Ok(timeout(WAIT_TIMEOUT, waiting.batch_execute("CREATE TABLE routed ()")).await??) };
     tokio::try_join!(switch, write)?;
     cluster.finish(Loss::None).await
 }
@@ -206,7 +206,7 @@ async fn failover_drops_connections_and_store_outage_keeps_route(store: StoreKin
     session.batch_execute("BEGIN; SELECT").await?;
     // The connections to a frozen node stay open.
     process::signal_all(&process::working_in(&old.directory), Signal::SIGSTOP);
-    ensure!(timeout(PATIENCE, session.batch_execute("COMMIT")).await?.is_err(), "a frozen server has committed");
+    ensure!(timeout(WAIT_TIMEOUT, session.batch_execute("COMMIT")).await?.is_err(), "a frozen server has committed");
     old.kill().await?;
     let new = cluster.eventually_leader_other_than(old).await?;
     pooler.eventually_routes_to(new).await?;
@@ -217,12 +217,12 @@ async fn failover_drops_connections_and_store_outage_keeps_route(store: StoreKin
     pooler.kill_router().await?;
     let route = fs::read_to_string(&pooler.include)?;
     let nowhere = cluster.sandbox().network().free(99, 2379)?.to_string();
-    pooler.change_router_file(|file| settings::exchange_store(file, "etcd3", json!({"hosts": nowhere})))?;
+    pooler.change_router_file(|file| settings::replace_store_section(file, "etcd3", json!({"hosts": nowhere})))?;
     pooler.start_router()?;
     eventually_logs(&pooler, "cannot read the store, keeping the last route").await?;
     ensure!(fs::read_to_string(&pooler.include)? == route);
     pooler.connect("postgres").await?.batch_execute("CREATE TABLE routed ()").await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 // ---- switchovers that stop at a chosen step
@@ -278,8 +278,10 @@ async fn switch_over_with<'a>(
     let interfere = async {
         eventually_paused(pooler, true).await?;
         if step != Step::Draining {
-            poll::until(&format!("the switchover is at {step:?}"), PATIENCE, async || Ok(fs::metadata(gate.with_extension("reached"))?))
-                .await?;
+            poll::until(&format!("the switchover is at {step:?}"), WAIT_TIMEOUT, async || {
+                Ok(fs::metadata(gate.with_extension("reached"))?)
+            })
+            .await?;
         }
         fault(if step == Step::Promoting { candidate } else { old }).await?;
         Ok::<_, anyhow::Error>(fs::remove_file(&gate)?)
@@ -292,7 +294,7 @@ async fn switch_over_with<'a>(
 }
 
 async fn switch_over<'a>(cluster: &'a Cluster, old: &'a Node) -> Result<&'a Node> {
-    let response = poll::until("a switchover has a candidate", PATIENCE, async || {
+    let response = poll::until("a switchover has a candidate", WAIT_TIMEOUT, async || {
         let response = cluster.switchover(old, &old.name, None).await?;
         ensure!(response.status != 412, "{response:?}");
         Ok(response)
@@ -304,7 +306,7 @@ async fn switch_over<'a>(cluster: &'a Cluster, old: &'a Node) -> Result<&'a Node
 
 async fn eventually_has_synchronous_standby(cluster: &Cluster) -> Result<()> {
     let leader = cluster.eventually_settled().await?;
-    poll::until("a standby is synchronous", PATIENCE, async || {
+    poll::until("a standby is synchronous", WAIT_TIMEOUT, async || {
         ensure!(leader.get("/cluster").await?.body.contains("sync_standby"), "none is");
         Ok(())
     })
@@ -315,7 +317,7 @@ async fn eventually_has_synchronous_standby(cluster: &Cluster) -> Result<()> {
 
 async fn eventually_paused(pooler: &Pooler, paused: bool) -> Result<()> {
     let what = format!("paused is {paused}");
-    let wait = poll::until(&what, PATIENCE, async || {
+    let wait = poll::until(&what, WAIT_TIMEOUT, async || {
         ensure!(pooler.is_paused().await? == paused, "it is not");
         Ok(())
     });
@@ -323,7 +325,7 @@ async fn eventually_paused(pooler: &Pooler, paused: bool) -> Result<()> {
 }
 
 async fn eventually_limits_connections(pooler: &Pooler, limit: &str) -> Result<()> {
-    poll::until(&format!("max_db_connections is {limit}"), PATIENCE, async || {
+    poll::until(&format!("max_db_connections is {limit}"), WAIT_TIMEOUT, async || {
         ensure!(pooler.console("SHOW CONFIG").await?.iter().any(|row| row["key"] == "max_db_connections" && row["value"] == limit));
         Ok(())
     })
@@ -332,7 +334,7 @@ async fn eventually_limits_connections(pooler: &Pooler, limit: &str) -> Result<(
 
 /// Waits until PgBouncer has the address of `node`, whether or not it is paused.
 async fn eventually_points_at(pooler: &Pooler, node: &Node) -> Result<()> {
-    poll::until(&format!("PgBouncer points at {}", node.name), PATIENCE, async || {
+    poll::until(&format!("PgBouncer points at {}", node.name), WAIT_TIMEOUT, async || {
         let databases = pooler.console("SHOW DATABASES").await?;
         let host = node.postgres.address.ip().to_string();
         ensure!(databases.iter().any(|row| row["name"] == "postgres" && row["host"] == host), "{databases:?}");
@@ -342,7 +344,7 @@ async fn eventually_points_at(pooler: &Pooler, node: &Node) -> Result<()> {
 }
 
 async fn eventually_logs(pooler: &Pooler, text: &str) -> Result<()> {
-    poll::until(&format!("the router logs {text:?}"), PATIENCE, async || {
+    poll::until(&format!("the router logs {text:?}"), WAIT_TIMEOUT, async || {
         ensure!(pooler.router_log().contains(text), "{}", pooler.router_log());
         Ok(())
     })
@@ -351,7 +353,7 @@ async fn eventually_logs(pooler: &Pooler, text: &str) -> Result<()> {
 
 /// Waits until the last line about the agent of `node` in the router's log is a success.
 async fn eventually_registered(pooler: &Pooler, node: &Node) -> Result<()> {
-    poll::until(&format!("{} knows the router", node.name), PATIENCE, async || {
+    poll::until(&format!("{} knows the router", node.name), WAIT_TIMEOUT, async || {
         let log = pooler.router_log();
         let last = log.lines().rfind(|line| line.contains(&format!("the agent of {}", node.name)));
         ensure!(last.is_some_and(|line| line.contains("connected to")), "{last:?}");
@@ -365,7 +367,7 @@ async fn stop_router(pooler: &Pooler, leader: &Node) -> Result<()> {
     let departures = || leader.read_log().matches(".ini disconnected").count();
     let before = departures();
     pooler.signal_router(Signal::SIGTERM)?;
-    poll::until("the router has left", PATIENCE, async || {
+    poll::until("the router has left", WAIT_TIMEOUT, async || {
         ensure!(departures() > before && pooler.signal_router(Signal::SIGCONT).is_err(), "it has not");
         Ok(())
     })
@@ -410,7 +412,7 @@ impl Clients {
     async fn eventually_progress(&mut self) -> Result<()> {
         let counts = || self.committed.iter().map(|count| count.load(Ordering::Relaxed)).collect::<Vec<_>>();
         let before = counts();
-        let progress = poll::until("every client commits", PATIENCE, async || {
+        let progress = poll::until("every client commits", WAIT_TIMEOUT, async || {
             ensure!(counts().iter().zip(&before).all(|(now, before)| now > before), "{:?} after {before:?}", counts());
             Ok(())
         });
@@ -424,7 +426,7 @@ impl Clients {
     /// Returns the number of acknowledged transactions.
     async fn finish(self) -> Result<u64> {
         self.stop.store(true, Ordering::Relaxed);
-        timeout(PATIENCE, self.tasks.join_all()).await?.into_iter().collect::<Result<()>>()?;
+        timeout(WAIT_TIMEOUT, self.tasks.join_all()).await?.into_iter().collect::<Result<()>>()?;
         Ok(self.committed.iter().map(|count| count.load(Ordering::Relaxed)).sum())
     }
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::pooler::Pooler;
 use tests::process::{self, Program};
 use tests::settings::Times;
@@ -53,7 +53,7 @@ async fn haproxy_pgbouncer_and_libpq_follow_the_leader(store: StoreKind) -> Resu
 
     second.start()?;
     cluster.eventually_follows(second, third).await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// Freezes the leader's node while a client waits on a query through HAProxy, and checks that HAProxy ends that session, as nothing else
@@ -63,14 +63,14 @@ async fn freeze_during_a_query(cluster: &Cluster, leader: &Node, writes: SocketA
     let through = format!("host={} port={} {}", writes.ip(), writes.port(), login());
     let waiting = psql.arguments(["-XAtqc", "SELECT pg_sleep(1000)", &through]);
     let mut session = waiting.spawn(&cluster.sandbox().directory().join("session.log"))?;
-    poll::until("the client waits", PATIENCE, async || {
+    poll::until("the client waits", WAIT_TIMEOUT, async || {
         let waits = leader.ask("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'").await?;
         ensure!(waits == "1", "{waits} do");
         Ok(())
     })
     .await?;
     process::signal_all(&process::working_in(&leader.directory), Signal::SIGSTOP);
-    let ended = timeout(PATIENCE, session.wait()).await??;
+    let ended = timeout(WAIT_TIMEOUT, session.wait()).await??;
     ensure!(!ended.success(), "a query without an answer has succeeded");
     leader.kill().await
 }
@@ -157,7 +157,7 @@ async fn haproxy_from_the_store(cluster: &Cluster) -> Result<Route> {
     write(cluster, &file, &format!("defaults\ntimeout connect 4s\ntimeout client 4s\ntimeout server 4s\nlisten nobody\nbind {port}\n"))?;
     let haproxy = program(cluster, "haproxy", &directory)?.arguments(["-W".into(), "-f".into(), file, "-p".into(), pid.clone()]);
     haproxy.spawn(&directory.join("log"))?;
-    poll::until("HAProxy says which process it is", PATIENCE, async || Ok(std::fs::metadata(&pid)?)).await?;
+    poll::until("HAProxy says which process it is", WAIT_TIMEOUT, async || Ok(std::fs::metadata(&pid)?)).await?;
     program(cluster, "sh", &directory)?.arguments([script]).spawn(&directory.join("follow.log"))?;
     Ok(through("HAProxy with what the store knows", port, true))
 }
@@ -206,7 +206,7 @@ fn start_pgbench(cluster: &Cluster, writes: SocketAddr) -> Result<()> {
 /// Waits until pgbench writes to this leader.
 async fn eventually_under_load(leader: &Node) -> Result<()> {
     let mut before = None;
-    poll::until(&format!("pgbench writes to {}", leader.name), PATIENCE, async || {
+    poll::until(&format!("pgbench writes to {}", leader.name), WAIT_TIMEOUT, async || {
         let count: u64 = leader.ask("SELECT count(*) FROM pgbench_history").await?.parse()?;
         let before = *before.get_or_insert(count);
         ensure!(count > before, "{count} transactions as before");

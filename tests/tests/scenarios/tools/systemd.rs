@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
 use tests::agents;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::process::{self, Account, Program};
 use tests::{Cluster, Node, StoreKind, settings, skip};
 
@@ -43,7 +43,7 @@ async fn postgresql_survives_agent_crash_but_stops_with_service(store: StoreKind
     let log = directory.join("systemd.log");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/hosts/machine.sh");
     let mut running = program("sh")?.arguments([script, units]).spawn(&log)?;
-    let started = poll::until("systemd is up", PATIENCE, async || {
+    let started = poll::until("systemd is up", WAIT_TIMEOUT, async || {
         if let Some(ended) = running.try_wait()? {
             return Ok(Err(ended));
         }
@@ -64,7 +64,7 @@ async fn postgresql_survives_agent_crash_but_stops_with_service(store: StoreKind
     let result = exercise_service(&machine, &cluster, node).await;
     kill(machine.manager, Signal::SIGKILL)?;
     // Killing PID 1 kills every process of the machine, and the script then removes the control groups.
-    tokio::time::timeout(PATIENCE, running.wait()).await??;
+    tokio::time::timeout(WAIT_TIMEOUT, running.wait()).await??;
     cluster.finish_unchecked();
     result
 }
@@ -77,7 +77,7 @@ async fn exercise_service(machine: &Machine<'_>, cluster: &Cluster, node: &Node)
     cluster.eventually_leads(node).await?;
     node.change_file(|settings| settings::merge(settings, &json!({"tags": {"tier": "gold"}})))?;
     machine.systemctl(&["reload", "quorate"]).await?;
-    poll::until("the agent has read its file again", PATIENCE, async || {
+    poll::until("the agent has read its file again", WAIT_TIMEOUT, async || {
         let tags = node.status().await?["tags"].clone();
         ensure!(tags["tier"] == "gold", "{tags}");
         Ok(())
@@ -86,7 +86,7 @@ async fn exercise_service(machine: &Machine<'_>, cluster: &Cluster, node: &Node)
 
     let since = node.ask("SELECT pg_postmaster_start_time()").await?;
     machine.systemctl(&["kill", "--kill-who=main", "--signal=KILL", "quorate"]).await?;
-    poll::until("systemd has started another agent", PATIENCE, async || {
+    poll::until("systemd has started another agent", WAIT_TIMEOUT, async || {
         let state = machine.systemctl(&["show", "--property=NRestarts,ActiveState", "quorate"]).await?;
         ensure!(!state.contains("NRestarts=0") && state.contains("ActiveState=active"), "{state}");
         Ok(())
@@ -111,7 +111,7 @@ async fn exercise_service(machine: &Machine<'_>, cluster: &Cluster, node: &Node)
     for signal in ["STOP", "KILL"] {
         machine.run("sh", &["-c", r#"kill -s "$0" "$@""#, signal, guard, agent.trim()]).await?;
     }
-    poll::until("a new guard has stopped PostgreSQL", PATIENCE, async || {
+    poll::until("a new guard has stopped PostgreSQL", WAIT_TIMEOUT, async || {
         ensure!(node.ask("SELECT 1").await.is_err(), "it answers");
         Ok(())
     })
@@ -126,7 +126,7 @@ fn write_units(cluster: &Cluster, node: &Node) -> Result<PathBuf> {
     let changes = units.join("quorate.service.d");
     fs::create_dir_all(&changes)?;
     let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/systemd/quorate.service");
-    let agent = agents::runnable_by_all(&agents::beside_us("quorate")?, cluster.sandbox().directory())?;
+    let agent = agents::runnable_by_all(&agents::workspace_binary("quorate")?, cluster.sandbox().directory())?;
     let unit = fs::read_to_string(&shipped).with_context(|| format!("cannot read {}", shipped.display()))?;
     fs::write(units.join("quorate.service"), unit.replace("/usr/bin/quorate", &agent.to_string_lossy()))?;
     for target in TARGETS {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
-use store_servers::certificates::Workshop;
-use tests::poll::{self, PATIENCE};
+use store_servers::certificates::CertificateDir;
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::{self, Times};
 use tests::{Cluster, Link, Loss, Node, StoreKind, process, skip};
 
@@ -26,7 +26,7 @@ fn has(report: &Value, code: &str, member: Option<&Node>) -> bool {
 
 /// Waits for the finding `code`, about `member` if one is given. Returns the report.
 pub(crate) async fn eventually_finds(cluster: &Cluster, code: &str, member: Option<&Node>) -> Result<Value> {
-    poll::until(&format!("the check finds {code}"), PATIENCE, async || {
+    poll::until(&format!("the check finds {code}"), WAIT_TIMEOUT, async || {
         let report = check(cluster).await?;
         ensure!(has(&report, code, member), "{report}");
         Ok(report)
@@ -35,7 +35,7 @@ pub(crate) async fn eventually_finds(cluster: &Cluster, code: &str, member: Opti
 }
 
 pub(crate) async fn eventually_no_findings(cluster: &Cluster) -> Result<Value> {
-    poll::until("the check finds nothing", PATIENCE, async || {
+    poll::until("the check finds nothing", WAIT_TIMEOUT, async || {
         let report = check(cluster).await?;
         ensure!(report["status"] == "ok", "{report}");
         Ok(report)
@@ -110,11 +110,11 @@ async fn check_predicts_successor_and_reports_store_health(store: StoreKind) -> 
 #[scenario(extended(etcd))]
 async fn unpromotable_standby_still_counts_toward_quorum(store: StoreKind) -> Result<()> {
     let dynamic = json!({"synchronous_mode": "quorum"});
-    let mut cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&dynamic).start_led_by_the_first().await?;
+    let mut cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&dynamic).start_with_first_as_leader().await?;
     cluster.begin_checking().await?;
     let [leader, unfit, fit] = cluster.nodes() else { unreachable!("three nodes") };
     configure(unfit, &json!({"postgresql": {"pre_promote": "/nonexistent/fence"}, "tags": {"failover_priority": 2}}))?;
-    poll::until("both standbys are in the quorum, and the fit one is the successor", PATIENCE, async || {
+    poll::until("both standbys are in the quorum, and the fit one is the successor", WAIT_TIMEOUT, async || {
         ensure!(leader.ask("SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'").await? == "2");
         let report = check(&cluster).await?;
         ensure!(has(&report, "promotion.failing", Some(unfit)) && report["failover"]["candidates"] == json!([fit.name]), "{report}");
@@ -142,7 +142,7 @@ async fn standby_failing_reloads_is_ineligible_in_strict_mode(store: StoreKind) 
     std::fs::write(&file, format!("{working}\nwork_mem = 64 MB\n"))?;
     ensure!(has(&eventually_finds(&cluster, "reload.failing", Some(standby)).await?, "failover.none", None));
     cluster.patch_config(&json!({"synchronous_mode_strict": null})).await?;
-    poll::until("the standby is the successor", PATIENCE, async || {
+    poll::until("the standby is the successor", WAIT_TIMEOUT, async || {
         let report = check(&cluster).await?;
         ensure!(has(&report, "reload.failing", Some(standby)) && report["failover"]["successor"] == standby.name.as_str(), "{report}");
         Ok(())
@@ -226,7 +226,7 @@ async fn check_finds_unfit_successor_and_configuration_typos(store: StoreKind) -
 
 #[scenario(extended(etcd))]
 async fn check_finds_wrong_settings_and_failing_logins(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).members(2).unhurried().dynamic(&json!({"synchronous_mode": true})).start().await?;
+    let cluster = Cluster::builder().store(store).members(2).long_ttl().dynamic(&json!({"synchronous_mode": true})).start().await?;
     let leader = cluster.leader().await?;
     let standby = cluster.another(leader)?;
     eventually_no_findings(&cluster).await?;
@@ -258,7 +258,7 @@ async fn check_finds_wrong_settings_and_failing_logins(store: StoreKind) -> Resu
 
     // Edits the second node, because `quoratectl` itself reads the first node's file.
     let second = cluster.node("pg2")?;
-    let workshop = Workshop::open().context("openssl is installed")?;
+    let workshop = CertificateDir::open().context("openssl is installed")?;
     let expired = workshop.signed_by(&workshop.self_signed("ca", "DNS:ca"), "old", "DNS:old", "0");
     let file = second.directory.join("ca.pem");
     cluster.sandbox().account().write(&file, &std::fs::read_to_string(expired.cert)?)?;
@@ -289,7 +289,7 @@ async fn check_finds_accumulating_wal_and_full_disk(store: StoreKind) -> Result<
     }
     let parameters = json!({"archive_mode": "on", "archive_command": "true", "max_wal_size": "32MB", "wal_keep_size": "16MB"});
     let dynamic = json!({"ignore_slots": [{"name": "forgotten"}], "postgresql": {"parameters": parameters}});
-    let cluster = Cluster::builder().store(store).members(1).unhurried().volume_of(0, "400m").dynamic(&dynamic).start().await?;
+    let cluster = Cluster::builder().store(store).members(1).long_ttl().volume_of(0, "400m").dynamic(&dynamic).start().await?;
     let node = cluster.leader().await?;
     let report = eventually_finds(&cluster, "failover.none", None).await?;
     ensure!(report["findings"].as_array().map(Vec::len) == Some(1), "{report}");
@@ -299,7 +299,7 @@ async fn check_finds_accumulating_wal_and_full_disk(store: StoreKind) -> Result<
     eventually_finds(&cluster, "slot.retaining", Some(node)).await?;
     cluster.patch_config(&json!({"postgresql": {"parameters": {"max_slot_wal_keep_size": "16MB", "archive_command": "false"}}})).await?;
     for code in ["slot.lost", "archiver.failing"] {
-        poll::until(code, PATIENCE, async || {
+        poll::until(code, WAIT_TIMEOUT, async || {
             node.execute("SELECT pg_switch_wal(); CHECKPOINT").await?;
             ensure!(has(&check(&cluster).await?, code, Some(node)));
             Ok(())
@@ -315,7 +315,7 @@ async fn check_finds_accumulating_wal_and_full_disk(store: StoreKind) -> Result<
 
 #[scenario(extended(etcd))]
 async fn check_finds_impaired_members(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).members(2).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).members(2).long_ttl().start().await?;
     let leader = cluster.leader().await?;
     let standby = cluster.another(leader)?;
     ensure!(eventually_no_findings(&cluster).await?["failover"]["loss"] == "possible");
@@ -356,9 +356,9 @@ async fn check_finds_impaired_members(store: StoreKind) -> Result<()> {
 
 #[scenario(extended(etcd))]
 async fn check_finds_impaired_links_and_low_lease_margin(store: StoreKind) -> Result<()> {
-    let times = Times { retry_timeout: Duration::from_secs(14), ..Times::unhurried() };
+    let times = Times { retry_timeout: Duration::from_secs(14), ..Times::long_ttl() };
     let cluster = Cluster::builder().store(store).times(times).with_links().dynamic(&json!({"failsafe_mode": true}));
-    let cluster = cluster.start_led_by_the_first().await?;
+    let cluster = cluster.start_with_first_as_leader().await?;
     let (leader, standby) = (cluster.node("pg1")?, cluster.node("pg2")?);
     eventually_no_findings(&cluster).await?;
 
@@ -374,7 +374,7 @@ async fn check_finds_impaired_links_and_low_lease_margin(store: StoreKind) -> Re
 
     // `quoratectl` would use the same broken links, so these reports are requested from the agents.
     let reports = async |node: &Node, path: &str, code: &str| {
-        poll::until(code, PATIENCE, async || {
+        poll::until(code, WAIT_TIMEOUT, async || {
             let report = node.get(path).await?.json()?;
             ensure!(has(&report, code, Some(leader)), "{report}");
             Ok(())

@@ -7,8 +7,8 @@ use dcs_core::Deadline;
 use dcs_core::registry::{Purpose, StoreConfig};
 use nix::sys::signal::Signal;
 use serde_json::json;
-use tests::agents::{beside_us, runnable_by_all};
-use tests::poll::{self, PATIENCE};
+use tests::agents::{runnable_by_all, workspace_binary};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Cluster, Loss, Node, StoreKind, settings, skip};
 use tokio::time::timeout;
 
@@ -16,7 +16,7 @@ use crate::store::eventually_has_read_the_store_for;
 
 async fn next_leader(changes: &mut Changes, old: &Node, new: &Node, reason: Reason) -> Result<()> {
     loop {
-        if let Some(change) = timeout(PATIENCE, changes.next()).await?.context("the stream has ended")??.leader {
+        if let Some(change) = timeout(WAIT_TIMEOUT, changes.next()).await?.context("the stream has ended")??.leader {
             let expected = (Some(old.name.as_str().into()), new.name.as_str().into(), reason);
             ensure!((change.old.clone(), change.new.clone(), change.reason) == expected, "{change:?}");
             return Ok(());
@@ -32,10 +32,10 @@ fn ensure_error_kind<T>(outcome: Result<T, agent::control::Error>, kind: ErrorKi
 
 /// Runs every client operation. Each effect is checked once, without polling, because the client must have waited for it.
 pub(crate) async fn operate(cluster: &Cluster, reloaded: Reloaded) -> Result<()> {
-    let (a, client) = (cluster.leader().await?, Client::from_file(cluster.nodes()[0].file()).await?.with_timeout(PATIENCE));
+    let (a, client) = (cluster.leader().await?, Client::from_file(cluster.nodes()[0].file()).await?.with_timeout(WAIT_TIMEOUT));
     let (b, mut changes) = (cluster.another(a)?, client.changes());
     let caught_up = async |node: &Node| {
-        poll::until("the standby catches up", PATIENCE, async || {
+        poll::until("the standby catches up", WAIT_TIMEOUT, async || {
             let topology = client.topology().await?;
             ensure!(topology.has_caught_up(&node.name, 1 << 20), "{topology:?}");
             Ok(())
@@ -55,13 +55,13 @@ pub(crate) async fn operate(cluster: &Cluster, reloaded: Reloaded) -> Result<()>
     next_leader(&mut changes, b, a, Reason::ManualFailover).await?;
     caught_up(b).await?;
 
-    let (postmaster, created) = (b.postmaster(), b.data_born()?);
+    let (postmaster, created) = (b.postmaster(), b.data_created_at()?);
     ensure_error_kind(client.restart(&b.name, Restart::default().if_pending()).await, ErrorKind::ConditionsNotMet)?;
     client.restart(&b.name, Restart::default()).await?;
     ensure!(b.postmaster() != postmaster);
     ensure_error_kind(client.reinitialize(&a.name, Reinitialize::default()).await, ErrorKind::IsLeader)?;
     client.reinitialize(&b.name, Reinitialize::default().cancel_running_task()).await?;
-    ensure!(b.data_born()? > created && b.ask("SELECT count(*) FROM moved_back").await? == "0");
+    ensure!(b.data_created_at()? > created && b.ask("SELECT count(*) FROM moved_back").await? == "0");
 
     client.pause().await?;
     ensure!(client.topology().await?.paused);
@@ -89,7 +89,7 @@ async fn client_waits_for_every_operation_to_complete(store: StoreKind) -> Resul
         return Ok(());
     }
     let secured = json!({"restapi": {"authentication": {"username": "ops", "password": "api-secret"}}});
-    let builder = Cluster::builder().store(store).members(2).unhurried().local(&secured);
+    let builder = Cluster::builder().store(store).members(2).long_ttl().local(&secured);
     let cluster = if store == StoreKind::Raft { builder.with_witness() } else { builder }.start().await?;
     if store == StoreKind::Raft {
         cluster.eventually_all_vote().await?;
@@ -115,7 +115,7 @@ async fn client_waits_for_every_operation_to_complete(store: StoreKind) -> Resul
         ensure!(client.reload(&node.name).await? == Reloaded::Applied);
     }
     // A manual failover of an asynchronous cluster may lose the last commits.
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// The tool has one open store, which also runs an election. `dcs-kubernetes` tests the same on its own store.
@@ -125,7 +125,7 @@ async fn fleet_tool_reconfigures_and_fails_over_a_frozen_leader(store: StoreKind
         return Ok(());
     }
     let secured = json!({"restapi": {"authentication": {"username": "ops", "password": "api-secret"}}});
-    let cluster = Cluster::builder().store(store).members(3).unhurried().local(&secured).start().await?;
+    let cluster = Cluster::builder().store(store).members(3).long_ttl().local(&secured).start().await?;
     if store == StoreKind::Raft {
         cluster.eventually_all_vote().await?;
     }
@@ -141,7 +141,7 @@ async fn fleet_tool_reconfigures_and_fails_over_a_frozen_leader(store: StoreKind
     let opened = agent::builtin_stores().open(config).await?;
     let election = opened.election(format!("{}-tool", settings.scope), "alice").start()?;
     let _leadership = election.campaign().await?;
-    let clusters = opened.clusters(Deadline::after(PATIENCE)).await?;
+    let clusters = opened.clusters(Deadline::after(WAIT_TIMEOUT)).await?;
     ensure!(clusters.iter().eq([&settings.scope]), "{clusters:?}");
     ensure_error_kind(Client::from_store(&opened, "typo").await?.resume().await, ErrorKind::NoCluster)?;
 
@@ -163,12 +163,12 @@ async fn fleet_tool_reconfigures_and_fails_over_a_frozen_leader(store: StoreKind
     ensure!(topology.member(&candidate.name).is_some_and(|member| member.tags.0.contains_key("rack")), "{topology:?}");
 
     leader.signal_agent(Signal::SIGSTOP)?;
-    let moved = timeout(PATIENCE, client.failover(&candidate.name)).await.context("the client waits for the frozen agent");
+    let moved = timeout(WAIT_TIMEOUT, client.failover(&candidate.name)).await.context("the client waits for the frozen agent");
     leader.signal_agent(Signal::SIGCONT)?;
     ensure!(moved??.new_leader == candidate.name.as_str());
     candidate.execute("CREATE TABLE moved ()").await?;
     cluster.eventually_follows(leader, candidate).await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 #[scenario(ci(raft), extended(etcd, other_stores))]
@@ -176,13 +176,13 @@ async fn preferred_primary_example_moves_the_primary_back(store: StoreKind) -> R
     if skip::unless_quorate("it is about our own crate")? {
         return Ok(());
     }
-    let cluster = Cluster::builder().store(store).members(3).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).members(3).long_ttl().start().await?;
     let (preferred, other) = (cluster.leader().await?, cluster.another(cluster.leader().await?)?);
-    let example = runnable_by_all(&beside_us("examples/preferred_primary")?, &other.directory)?;
+    let example = runnable_by_all(&workspace_binary("examples/preferred_primary")?, &other.directory)?;
     let log = other.directory.join("example.log");
     let _example = other.program(&example).arguments([other.file().into_os_string(), preferred.name.as_str().into()]).spawn(&log)?;
     let printed = async |line: String| {
-        poll::until(&line, PATIENCE, async || {
+        poll::until(&line, WAIT_TIMEOUT, async || {
             let text = std::fs::read_to_string(&log)?;
             ensure!(text.contains(&line), "{text}");
             Ok(())

@@ -2,16 +2,16 @@
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Cluster, Loss, StoreKind};
 
 #[scenario(extended(etcd, raft))]
 async fn list_shows_every_members_role_and_state(store: StoreKind) -> Result<()> {
-    let cluster = Cluster::builder().store(store).unhurried().start().await?;
+    let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;
 
     // A member key lags the member's actual state by up to one cycle.
-    poll::until("every member is listed as it is", PATIENCE, async || {
+    poll::until("every member is listed as it is", WAIT_TIMEOUT, async || {
         let listed: Value = serde_json::from_str(&cluster.ctl(&["list", "-f", "json"]).await?.success()?)?;
         let members = listed.as_array().map_or(0, Vec::len);
         ensure!(members == 3, "{members} members in {listed}");
@@ -32,14 +32,14 @@ async fn control_tool_lists_configures_and_removes_a_cluster(store: StoreKind) -
     let cluster = Cluster::builder().store(store).members(1).start().await?;
     let node = cluster.leader().await?;
 
-    poll::until("the leader is listed as one that runs", PATIENCE, async || {
+    poll::until("the leader is listed as one that runs", WAIT_TIMEOUT, async || {
         let listed: Value = serde_json::from_str(&cluster.ctl(&["list", "-f", "json"]).await?.success()?)?;
         ensure!(listed[0]["Role"] == "Leader" && listed[0]["State"] == "running", "{listed}");
         Ok(())
     })
     .await?;
     cluster.ctl(&["edit-config", "--force", "-p", "work_mem=9MB"]).await?.success()?;
-    poll::until("PostgreSQL has the setting", PATIENCE, async || {
+    poll::until("PostgreSQL has the setting", WAIT_TIMEOUT, async || {
         let found = node.ask("SHOW work_mem").await?;
         ensure!(found == "9MB", "work_mem is {found}");
         Ok(())

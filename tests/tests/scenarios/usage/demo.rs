@@ -6,7 +6,7 @@ use std::process::Stdio;
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::process::{self, Account, Program};
 use tests::{Agent, StoreKind, postgres, skip};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
@@ -68,7 +68,7 @@ async fn demo_keeps_running_after_failover_until_interrupted() -> Result<()> {
 
 #[scenario(extended)]
 async fn demo_runs_once_on_etcd() -> Result<()> {
-    if skip::unless_there(StoreKind::Etcd)? {
+    if skip::unless_store_available(StoreKind::Etcd)? {
         return Ok(());
     }
     let mut demo = Demo::start(&["--once", "--store", "etcd3"]).await?;
@@ -85,7 +85,7 @@ async fn demo_cleans_up_after_sigkill() -> Result<()> {
     let shell = Program::new(Path::new("/bin/cat"), &demo.directory, &Account::unprivileged()?);
     let mut shell = shell.command().stdin(Stdio::piped()).spawn()?;
     demo.signal(Signal::SIGKILL)?;
-    poll::until("the directory is removed", PATIENCE, async || {
+    poll::until("the directory is removed", WAIT_TIMEOUT, async || {
         ensure!(!demo.directory.exists());
         Ok(())
     })

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use tests::hosts::Hosts;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{namespaces, skip};
 
 const THREE_NODES: &str = "main --node n1=$H1 --node n2=$H2 --node n3=$H3";
@@ -108,7 +108,7 @@ async fn adoption_restarts_a_debian_server_once_and_last() -> Result<()> {
     let rules =
         "[host all app all reject, local all all peer, hostssl all all all scram-sha-256, hostssl replication all all scram-sha-256]";
     as_admin(&format!("{CTL} edit-config --force -s 'postgresql.pg_hba={rules}'")).await?;
-    poll::until("the new rule applies", PATIENCE, async || as_admin(&format!("({log_in}) 2>&1 | grep rejects")).await).await?;
+    poll::until("the new rule applies", WAIT_TIMEOUT, async || as_admin(&format!("({log_in}) 2>&1 | grep rejects")).await).await?;
     hosts.finish().await
 }
 

@@ -1,8 +1,8 @@
 //! The agent embedded in another program, using the unmodified `embedded` example.
 
 use anyhow::{Result, ensure};
-use tests::agents::beside_us;
-use tests::poll::{self, PATIENCE};
+use tests::agents::workspace_binary;
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Cluster, Loss, Node, StoreKind, skip};
 
 #[scenario(extended(etcd, raft, other_stores))]
@@ -10,7 +10,7 @@ async fn embedding_program_works_only_on_the_primary(store: StoreKind) -> Result
     if skip::unless_quorate("it is about our own crate")? {
         return Ok(());
     }
-    let mut cluster = Cluster::builder().store(store).unhurried().daemon(&beside_us("examples/embedded")?).assemble().await?;
+    let mut cluster = Cluster::builder().store(store).long_ttl().daemon(&workspace_binary("examples/embedded")?).assemble().await?;
     cluster.start_all()?;
     let first = cluster.eventually_settled().await?.name.clone();
     cluster.begin_checking().await?;
@@ -38,7 +38,7 @@ fn iterations(node: &Node) -> usize {
 
 async fn eventually_works(node: &Node) -> Result<()> {
     let what = format!("{} does what only the primary may", node.name);
-    poll::until(&what, PATIENCE, async || {
+    poll::until(&what, WAIT_TIMEOUT, async || {
         let count = iterations(node);
         ensure!(count >= 2, "{count} pieces");
         Ok(())

@@ -3,22 +3,22 @@
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::json;
-use tests::agents::beside_us;
-use tests::poll::{self, PATIENCE};
+use tests::agents::workspace_binary;
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Cluster, Loss, Node, StoreKind, skip};
 
 async fn hosted(store: StoreKind, members: u8) -> Result<Option<Cluster>> {
     if skip::unless_quorate("it is about our own crate")? {
         return Ok(None);
     }
-    Cluster::builder().store(store).members(members).daemon(&beside_us("examples/careless_host")?).start().await.map(Some)
+    Cluster::builder().store(store).members(members).daemon(&workspace_binary("examples/careless_host")?).start().await.map(Some)
 }
 
 /// Sends the command `ending` to the host program through a file, and waits until the host has read it.
 async fn send_command(node: &Node, ending: &str) -> Result<()> {
     let file = node.file().with_file_name("ending");
     std::fs::write(&file, ending)?;
-    poll::until("the host reads its order", PATIENCE, async || {
+    poll::until("the host reads its order", WAIT_TIMEOUT, async || {
         ensure!(!file.exists(), "`{ending}` is unread");
         Ok(())
     })
@@ -26,7 +26,7 @@ async fn send_command(node: &Node, ending: &str) -> Result<()> {
 }
 
 async fn eventually_stopped(node: &Node, ending: &str) -> Result<()> {
-    poll::until(&format!("the node stops after `{ending}`"), PATIENCE, async || {
+    poll::until(&format!("the node stops after `{ending}`"), WAIT_TIMEOUT, async || {
         ensure!(node.postmaster().is_none(), "PostgreSQL is running");
         ensure!(node.get("/liveness").await.is_err(), "the REST API is open");
         Ok(())
@@ -62,7 +62,7 @@ async fn host_exit_kills_an_unresponsive_primary() -> Result<()> {
     let backend = node.busy_backend(std::time::Duration::from_secs(10)).await?;
     node.signal_postmaster(Signal::SIGSTOP)?;
     send_command(node, "exit").await?;
-    node.eventually_ended(PATIENCE).await?;
+    node.eventually_ended(WAIT_TIMEOUT).await?;
     ensure!(!backend.await?, "a session has committed after its host exited");
     cluster.finish_unchecked();
     Ok(())
@@ -75,7 +75,7 @@ async fn abrupt_host_exit_spares_standby_and_paused_primary() -> Result<()> {
     let survives = async |node: &Node, ending| {
         let postmaster = node.postmaster();
         send_command(node, ending).await?;
-        node.eventually_ended(PATIENCE).await?;
+        node.eventually_ended(WAIT_TIMEOUT).await?;
         node.ask("SELECT 1").await?;
         node.start()?;
         cluster.eventually_settled().await?;
@@ -84,7 +84,7 @@ async fn abrupt_host_exit_spares_standby_and_paused_primary() -> Result<()> {
     };
     survives(cluster.another(leader)?, "exit").await?;
     cluster.patch_config(&json!({"pause": true})).await?;
-    poll::until("the leader is paused", PATIENCE, async || {
+    poll::until("the leader is paused", WAIT_TIMEOUT, async || {
         ensure!(leader.read_log().contains("PAUSE: no action") && leader.status().await?["pause"] == true);
         Ok(())
     })
@@ -106,7 +106,7 @@ async fn dropped_or_cancelled_agent_frees_its_ports() -> Result<()> {
             eventually_stopped(node, ending).await?;
             send_command(node, "start").await?;
         }
-        poll::until("another agent runs on the same ports and files", PATIENCE, async || {
+        poll::until("another agent runs on the same ports and files", WAIT_TIMEOUT, async || {
             ensure!(node.postmaster().is_some_and(|new| Some(new) != postmaster), "no new server after `{ending}`");
             Ok(())
         })

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use store_servers::Network;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::process::Program;
 use tests::sandbox::Sandbox;
 use tests::{Agent, agents, namespaces, postgres};
@@ -62,7 +62,7 @@ impl Site {
     }
 
     pub(crate) async fn until(&self, script: &str) -> Result<String> {
-        poll::until(script, PATIENCE, async || self.run(script).await).await
+        poll::until(script, WAIT_TIMEOUT, async || self.run(script).await).await
     }
 }
 

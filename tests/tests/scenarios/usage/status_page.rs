@@ -9,7 +9,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::process::Program;
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind, skip};
@@ -24,7 +24,7 @@ const PHONE: u32 = 360;
 
 #[scenario(extended)]
 async fn status_page_tracks_failover_and_survives_outages() -> Result<()> {
-    if skip::unless_there(StoreKind::Raft)? || unless_installed(&[("chromedriver", "chromium-driver")]) {
+    if skip::unless_store_available(StoreKind::Raft)? || unless_installed(&[("chromedriver", "chromium-driver")]) {
         return Ok(());
     }
     // The third node serves the page. It never leads, and its delayed replay gives it a lag.
@@ -54,7 +54,7 @@ async fn status_page_tracks_failover_and_survives_outages() -> Result<()> {
     explains_leader_changes_from_incomplete_journals(&browser).await?;
     browser.assert_no_faults(include_str!("status_page_cases.js")).await?;
     browser.assert_no_errors().await?;
-    cluster.check_so_far(Loss::SUDDEN_DEATH).await?;
+    cluster.check_so_far(Loss::PRIMARY_CRASH).await?;
 
     old.kill().await?;
     new.kill().await?;
@@ -111,7 +111,7 @@ async fn shows_a_failover(browser: &Browser, old: &Node, new: &Node, server: &No
     let cause = format!("{} did not renew the leader lock", old.name);
     browser.eventually_shows("#timeline li", &["Failover", &change, &cause, "Detection", "Promotion", "Total"]).await?;
     browser.eventually_shows("#raft", &["Disconnected"]).await?;
-    poll::until("the page lists the findings of the check", PATIENCE, async || {
+    poll::until("the page lists the findings of the check", WAIT_TIMEOUT, async || {
         let check = server.get("/check").await?.json()?;
         let findings = check["findings"].as_array().filter(|findings| !findings.is_empty()).context("no findings")?;
         let shown = browser.text("#findings").await?;
@@ -223,8 +223,8 @@ impl Browser {
         let driver = Program::new(Path::new("chromedriver"), &directory, cluster.sandbox().account())
             .arguments([format!("--port={}", address.port())])
             .spawn(&directory.join("chromedriver.log"))?;
-        let http = reqwest::Client::builder().no_proxy().timeout(PATIENCE).build()?;
-        poll::until("ChromeDriver listens", PATIENCE, async || Ok(http.get(format!("http://{address}/status")).send().await?)).await?;
+        let http = reqwest::Client::builder().no_proxy().timeout(WAIT_TIMEOUT).build()?;
+        poll::until("ChromeDriver listens", WAIT_TIMEOUT, async || Ok(http.get(format!("http://{address}/status")).send().await?)).await?;
 
         let arguments = [
             "--headless",
@@ -265,7 +265,7 @@ impl Browser {
     }
 
     async fn eventually_shows(&self, selector: &str, parts: &[&str]) -> Result<()> {
-        poll::until(&format!("{selector} shows {parts:?}"), PATIENCE, async || {
+        poll::until(&format!("{selector} shows {parts:?}"), WAIT_TIMEOUT, async || {
             let text = self.text(selector).await?;
             ensure!(parts.iter().all(|part| text.contains(part)), "{text}");
             Ok(())
@@ -274,7 +274,7 @@ impl Browser {
     }
 
     async fn eventually_true(&self, expression: &str) -> Result<()> {
-        poll::until(expression, PATIENCE, async || {
+        poll::until(expression, WAIT_TIMEOUT, async || {
             ensure!(self.evaluate(expression).await? == true, "{}", self.text("body").await?);
             Ok(())
         })

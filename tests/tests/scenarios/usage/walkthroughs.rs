@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Cluster, Loss, Node, StoreKind, settings};
 
 use crate::tools::{installed, unless_installed};
@@ -20,8 +20,8 @@ async fn first_cluster_behaves_as_tutorials_show(store: StoreKind) -> Result<()>
         return Ok(());
     }
     let protected = json!({"restapi": {"authentication": {"username": "admin", "password": "api-secret"}}});
-    let builder = Cluster::builder().store(store).members(2).unhurried().named("demo", "postgresql").local(&protected);
-    let mut cluster = builder.bootstrapped().start_led_by_the_first().await?;
+    let builder = Cluster::builder().store(store).members(2).long_ttl().named("demo", "postgresql").local(&protected);
+    let mut cluster = builder.bootstrapped().start_with_first_as_leader().await?;
     cluster.begin_checking().await?;
     let [first, second] = cluster.nodes() else { bail!("two nodes were asked for") };
 
@@ -56,7 +56,7 @@ async fn health_checks(leader: &Node, replica: &Node) -> Result<()> {
     let of_both = of_both.map(|path| (path, 200, 200));
     for (path, on_leader, on_replica) in of_leader.into_iter().chain(of_replica).chain(of_neither).chain(of_both) {
         for (node, expected) in [(leader, on_leader), (replica, on_replica)] {
-            poll::until(&format!("{path} on {} answers {expected}", node.name), PATIENCE, async || {
+            poll::until(&format!("{path} on {} answers {expected}", node.name), WAIT_TIMEOUT, async || {
                 let response = node.get(path).await?;
                 ensure!(response.status == expected, "{response:?}");
                 Ok(())
@@ -83,7 +83,7 @@ async fn change_settings(cluster: &Cluster) -> Result<()> {
     for size in (20..30).map(|megabytes| format!("{megabytes}MB")) {
         let patch = format!(r#"{{"postgresql":{{"parameters":{{"work_mem":"{size}"}}}}}}"#);
         ensure!(curl("PATCH", &patch, &["-u", LOGIN]).await? == "200");
-        poll::every(std::time::Duration::from_millis(1), "the value is written", PATIENCE, async || {
+        poll::every(std::time::Duration::from_millis(1), "the value is written", WAIT_TIMEOUT, async || {
             ensure!(std::fs::read_to_string(second.data_dir.join("postgresql.conf"))?.contains(&format!("\nwork_mem = '{size}'")));
             Ok(())
         })
@@ -111,7 +111,7 @@ async fn change_settings(cluster: &Cluster) -> Result<()> {
     }
 
     cluster.ctl(&["edit-config", "-p", "max_connections=101", "--force"]).await?.success()?;
-    poll::until("both nodes wait for a restart", PATIENCE, async || {
+    poll::until("both nodes wait for a restart", WAIT_TIMEOUT, async || {
         let listed = cluster.ctl(&["list"]).await?.success()?;
         ensure!(listed.matches("max_connections: 50->101").count() == 2, "{listed}");
         Ok(())
@@ -137,7 +137,7 @@ async fn change_settings(cluster: &Cluster) -> Result<()> {
 
 async fn eventually_set(cluster: &Cluster, setting: &str, value: &str) -> Result<()> {
     for node in cluster.nodes() {
-        poll::until(&format!("{} has {setting} = {value}", node.name), PATIENCE, async || {
+        poll::until(&format!("{} has {setting} = {value}", node.name), WAIT_TIMEOUT, async || {
             let found = node.ask(&format!("SHOW {setting}")).await?;
             ensure!(found == value, "it is {found}");
             Ok(())
@@ -152,7 +152,7 @@ async fn schedule_and_cancel_restart(cluster: &Cluster, node: &Node) -> Result<(
     let plan = ["restart", "demo", &node.name, "--scheduled", time, "--force"];
     for (command, is_listed) in [(&plan[..], true), (&["flush", "demo", &node.name, "restart", "--force"], false)] {
         cluster.ctl(command).await?.success()?;
-        poll::until(&format!("the list follows {command:?}"), PATIENCE, async || {
+        poll::until(&format!("the list follows {command:?}"), WAIT_TIMEOUT, async || {
             let listed = cluster.ctl(&["list"]).await?.success()?;
             ensure!(listed.contains(time) == is_listed, "{listed}");
             Ok(())
@@ -187,7 +187,7 @@ async fn keys(cluster: &Cluster) -> Result<()> {
     let endpoints = format!("--endpoints={}", cluster.store.endpoints().first().context("a server")?);
     let etcdctl = node.program(&installed("etcdctl")?).arguments([&endpoints, "get", "--prefix"]);
     // The cluster has just changed its leader.
-    poll::until("every key is there with what belongs to it", PATIENCE, async || {
+    poll::until("every key is there with what belongs to it", WAIT_TIMEOUT, async || {
         let found = etcdctl.clone().arguments(["--keys-only", "/service/demo/"]).run().await?.success()?;
         for key in ["config", "history", "initialize", "leader", "members/postgresql1", "members/postgresql2", "status"] {
             ensure!(found.lines().any(|line| line == cluster.key(key)), "no key {key} in\n{found}");
@@ -245,7 +245,7 @@ async fn configuration_mistakes_are_reported_with_a_remedy(store: StoreKind) -> 
 async fn expect_startup_error(node: &Node, what: &str, message: &str) -> Result<()> {
     let before = node.read_log().len();
     node.start()?;
-    poll::until(&format!("the agent says that {what}"), PATIENCE, async || {
+    poll::until(&format!("the agent says that {what}"), WAIT_TIMEOUT, async || {
         let log = node.read_log().split_off(before);
         ensure!(log.contains(message), "it says\n{log}");
         Ok(())

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Cluster, Link, Loss, StoreKind};
 
@@ -54,7 +54,7 @@ async fn why_explains_the_outcome_of_a_failover(store: StoreKind) -> Result<()> 
     ensure!(read.contains("this node took the free leader lock") && !read.contains(&format!("  {}  ", other.name)), "{read}");
     old.start()?;
     cluster.eventually_follows(old, new).await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
 
 /// Every candidate lags too far behind, so none wins the election.
@@ -66,7 +66,7 @@ async fn hard_case_18_every_ineligible_candidate_reports_its_reason() -> Result<
     cluster.cut(old, Link::Peers)?;
     old.execute("CREATE TABLE only_here AS SELECT generate_series(1, 100000) AS i").await?;
     let written: u64 = old.ask("SELECT pg_current_wal_lsn() - '0/0'::pg_lsn").await?.parse()?;
-    poll::until("the leader has published how far it is", PATIENCE, async || {
+    poll::until("the leader has published how far it is", WAIT_TIMEOUT, async || {
         let status = cluster.store.get(&cluster.key("status")).await?.context("a status")?;
         let status: Value = serde_json::from_str(&status)?;
         ensure!(status["optime"].as_u64() >= Some(written), "{status}");
@@ -76,7 +76,7 @@ async fn hard_case_18_every_ineligible_candidate_reports_its_reason() -> Result<
     old.kill().await?;
 
     let others: Vec<_> = cluster.others(old).collect();
-    poll::until("both say that they are too far behind", PATIENCE, async || {
+    poll::until("both say that they are too far behind", WAIT_TIMEOUT, async || {
         let entries = journal(&cluster, &[]).await?;
         for node in &others {
             let lagging = by_rule(&entries, &node.name, "race.lag");

@@ -6,7 +6,7 @@ mod verdict;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Cluster, Loss, StoreKind, cutovers, postgres};
 
 use self::awkward::Awkward;
@@ -116,7 +116,7 @@ async fn run_and_kill(cluster: &Cluster, command: &[&str], kill: Kill) -> Result
     }
     if kill.is_of_node {
         victim.kill().await?;
-        poll::until("its member key expires", PATIENCE, async || {
+        poll::until("its member key expires", WAIT_TIMEOUT, async || {
             let members = witness.get("/cluster").await?.body;
             ensure!(!members.contains(&format!("\"{}\"", victim.name)), "{members}");
             Ok(())
@@ -126,7 +126,7 @@ async fn run_and_kill(cluster: &Cluster, command: &[&str], kill: Kill) -> Result
         victim.kill_agent().await?;
     }
     victim.start()?;
-    poll::until("the operation ends, or waits for its confirmation", PATIENCE * 3, async || {
+    poll::until("the operation ends, or waits for its confirmation", WAIT_TIMEOUT * 3, async || {
         victim.status().await?;
         let operation = witness.send("POST", "/operation/status", &json!({})).await?.json()?;
         match operation["phase"].as_str() {

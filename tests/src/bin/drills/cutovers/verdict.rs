@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::postgres::{self, Server};
 use tests::{Cluster, cutovers};
 
@@ -47,7 +47,7 @@ pub(super) async fn every_node_is_sound(cluster: &Cluster, expected: &Checksums)
     cluster.eventually_writes().await?;
     let ledger = ledger_so_far(leader).await?;
     for node in cluster.nodes() {
-        poll::every(Duration::from_millis(500), &format!("{} has the leader's rows", node.name), PATIENCE, async || {
+        poll::every(Duration::from_millis(500), &format!("{} has the leader's rows", node.name), WAIT_TIMEOUT, async || {
             let (own, theirs) = (checksums(&node.postgres).await?, checksums(leader).await?);
             ensure!(own == theirs, "{own:?} instead of {theirs:?}");
             ensure!(postgres::ask(&node.postgres, &ledger).await? == postgres::ask(leader, &ledger).await?, "the ledgers differ");
@@ -66,7 +66,7 @@ pub(super) async fn every_node_is_sound(cluster: &Cluster, expected: &Checksums)
 pub(super) async fn amcheck(cluster: &Cluster) -> Result<()> {
     const RESTART: [&str; 3] =
         ["terminating connection due to administrator command", "the database system is", "No such file or directory (os"];
-    poll::until("pg_amcheck runs to its end", PATIENCE, async || {
+    poll::until("pg_amcheck runs to its end", WAIT_TIMEOUT, async || {
         cluster.eventually_settled().await?;
         match cutovers::amcheck(cluster).await {
             Err(error) if RESTART.iter().any(|text| format!("{error:#}").contains(text)) => Err(error),
@@ -81,7 +81,7 @@ pub(super) async fn no_consumer_skips(site: &Awkward) -> Result<String> {
     let primary = &site.cluster.leader().await?.postgres;
     let is_subscribed = postgres::ask(primary, "SELECT subenabled FROM pg_subscription").await? == "t";
     if is_subscribed {
-        poll::until("the cluster has the publisher's rows", PATIENCE, async || {
+        poll::until("the cluster has the publisher's rows", WAIT_TIMEOUT, async || {
             let stock = checksum_of("stock");
             ensure!(postgres::ask(primary, &stock).await? == postgres::ask(&site.partner, &stock).await?, "they differ");
             Ok(())

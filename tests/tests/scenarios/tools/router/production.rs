@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::json;
 use tests::cluster::Builder;
-use tests::poll::{self, PATIENCE};
+use tests::poll::{self, WAIT_TIMEOUT};
 use tests::pooler::Pooler;
 use tests::settings::{self, Times};
 use tests::tls::ServerKeys;
@@ -27,7 +27,7 @@ fn configure(pooler: &Pooler, router: &serde_json::Value) -> Result<()> {
 }
 
 async fn eventually_reads_from(pooler: &Pooler, node: &Node) -> Result<()> {
-    poll::until(&format!("reads go to {}", node.name), PATIENCE, async || {
+    poll::until(&format!("reads go to {}", node.name), WAIT_TIMEOUT, async || {
         let (databases, host) = (pooler.console("SHOW DATABASES").await?, node.postgres.address.ip().to_string());
         ensure!(databases.iter().any(|row| row["name"] == "readonly" && row["host"] == host && row["paused"] == "0"), "{databases:?}");
         Ok(())
@@ -66,7 +66,7 @@ async fn planned_operations_over_tls_fail_no_client(store: StoreKind) -> Result<
             ensure!(response.status == 200, "{response:?}");
         }
         let drains = 2 + usize::from(operation != "/restart") + usize::from(operation == "stop");
-        poll::until("the standby has drained", PATIENCE, async || {
+        poll::until("the standby has drained", WAIT_TIMEOUT, async || {
             ensure!(old.read_log().matches("all connected routers drained").count() >= drains, "not for {operation}");
             Ok(())
         })
@@ -95,7 +95,7 @@ async fn only_a_frozen_replica_loses_existing_clients(store: StoreKind) -> Resul
     session.batch_execute("BEGIN; SELECT").await?;
     let delay = |time: Option<&str>| json!({"postgresql": {"recovery_conf": {"recovery_min_apply_delay": time}}});
     cluster.patch_config(&delay(Some("1h"))).await?;
-    poll::until("replay is delayed", PATIENCE, async || {
+    poll::until("replay is delayed", WAIT_TIMEOUT, async || {
         leader.execute("SELECT txid_current()").await?;
         ensure!(replica.ask("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'RecoveryApplyDelay'").await? == "1", "it is not");
         Ok(())
@@ -111,7 +111,7 @@ async fn only_a_frozen_replica_loses_existing_clients(store: StoreKind) -> Resul
         ensure!(report["readable"] == readable, "{report}");
         Ok(())
     };
-    poll::until("the replica knows its whole lag", PATIENCE, async || {
+    poll::until("the replica knows its whole lag", WAIT_TIMEOUT, async || {
         ensure!(replica.get("/replica?lag=4MB").await?.status == 503);
         Ok(())
     })
@@ -124,14 +124,14 @@ async fn only_a_frozen_replica_loses_existing_clients(store: StoreKind) -> Resul
     // Freezes only PostgreSQL, so the replica's agent reports the hang.
     let frozen = process::working_in(&replica.data_dir);
     process::signal_all(&frozen, Signal::SIGSTOP);
-    poll::until("the route has changed", PATIENCE, async || {
+    poll::until("the route has changed", WAIT_TIMEOUT, async || {
         let read = async { anyhow::Ok(pooler.connect("readonly").await?.batch_execute("SELECT").await?) };
         timeout(Duration::from_millis(500), read).await?
     })
     .await?;
     let newcomer = pooler.connect("readonly").await?;
-    ensure!(timeout(PATIENCE, session.batch_execute("COMMIT")).await?.is_err(), "a frozen server has responded");
-    timeout(PATIENCE, newcomer.batch_execute("SELECT")).await??;
+    ensure!(timeout(WAIT_TIMEOUT, session.batch_execute("COMMIT")).await?.is_err(), "a frozen server has responded");
+    timeout(WAIT_TIMEOUT, newcomer.batch_execute("SELECT")).await??;
     process::signal_all(&frozen, Signal::SIGCONT);
     eventually_reads_from(&pooler, replica).await?;
 
@@ -139,8 +139,8 @@ async fn only_a_frozen_replica_loses_existing_clients(store: StoreKind) -> Resul
     newcomer.batch_execute("BEGIN; SELECT").await?;
     let frozen = process::working_in(&replica.directory);
     process::signal_all(&frozen, Signal::SIGSTOP);
-    ensure!(timeout(PATIENCE, newcomer.batch_execute("COMMIT")).await?.is_err(), "a frozen server has responded");
-    timeout(PATIENCE, pooler.connect("readonly").await?.batch_execute("SELECT")).await??;
+    ensure!(timeout(WAIT_TIMEOUT, newcomer.batch_execute("COMMIT")).await?.is_err(), "a frozen server has responded");
+    timeout(WAIT_TIMEOUT, pooler.connect("readonly").await?.batch_execute("SELECT")).await??;
     process::signal_all(&frozen, Signal::SIGCONT);
     eventually_reads_from(&pooler, replica).await?;
     cluster.finish(Loss::None).await
@@ -192,7 +192,7 @@ async fn rejected_options_are_withdrawn_and_router_faults_reported(store: StoreK
     let address = old.postgres.address;
     pooler.add_settings(&format!("[databases]\npostgres = host={} port={}", address.ip(), address.port()))?;
     pooler.kill_pgbouncer().await?;
-    poll::until("PgBouncer has a working file", PATIENCE, async || {
+    poll::until("PgBouncer has a working file", WAIT_TIMEOUT, async || {
         ensure!(!fs::read_to_string(&pooler.include)?.contains("future"), "it has not");
         Ok(())
     })
@@ -235,10 +235,10 @@ async fn hold_covers_multiple_processes_and_wildcard_databases(store: StoreKind)
     let session = first.connect("unlisted").await?;
     session.batch_execute("BEGIN; SELECT").await?;
     process::signal_all(&process::working_in(&new.directory), Signal::SIGSTOP);
-    ensure!(timeout(PATIENCE, session.batch_execute("COMMIT")).await?.is_err(), "a frozen server has committed");
+    ensure!(timeout(WAIT_TIMEOUT, session.batch_execute("COMMIT")).await?.is_err(), "a frozen server has committed");
     first.connect("unlisted").await?.batch_execute(Clients::WRITE).await?;
     new.kill().await?;
     new.start()?;
     cluster.eventually_follows(new, old).await?;
-    cluster.finish(Loss::SUDDEN_DEATH).await
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
