@@ -6,8 +6,8 @@ mod support;
 mod access;
 #[path = "specific/catalogue.rs"]
 mod catalogue;
-#[path = "specific/mishaps.rs"]
-mod mishaps;
+#[path = "specific/faults.rs"]
+mod faults;
 #[path = "specific/reading.rs"]
 mod reading;
 #[path = "specific/sessions.rs"]

@@ -10,11 +10,10 @@ use http::Method;
 use serde_json::{Map, Value, json};
 
 use super::error::{Error, ErrorKind};
-use super::session::{self, Session};
+use super::session::{self, Session, loop_wait};
 use super::settle::OtherAgents;
 use crate::config::review;
 use crate::format::bounded;
-use crate::format::python;
 use crate::format::status_json::config_of;
 
 /// The dynamic configuration at one revision.
@@ -25,13 +24,6 @@ pub struct Config {
     pub document: Map<String, Value>,
     /// Its revision in the store.
     pub revision: Revision,
-}
-
-/// The configured `loop_wait` in seconds, for messages. Agents use a shorter one if `ttl` requires it.
-pub fn loop_wait(view: &ClusterView) -> u32 {
-    const USUAL: u32 = 10;
-    let configured = view.config.as_ref().and_then(|config| config.data.as_ref()?.get("loop_wait"));
-    configured.and_then(|value| python::text(value).parse::<u32>().ok()).filter(|seconds| *seconds > 0).unwrap_or(USUAL)
 }
 
 impl Session<'_> {

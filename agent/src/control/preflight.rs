@@ -24,6 +24,8 @@ const VALIDATION: Duration = Duration::from_secs(5);
 pub(crate) struct Review {
     pub(crate) mistakes: Vec<Mistake>,
     pub(crate) unchecked: Vec<String>,
+    /// The members whose servers have tried the document. They run Quorate.
+    pub(crate) tried_by: Vec<String>,
     /// Why the servers did not try the document although they could have: the client was denied, or reached no agent.
     pub(crate) trial_error: Option<Error>,
 }
@@ -62,6 +64,8 @@ impl Session<'_> {
         let (asking, body) = (self.at_most(VALIDATION), Value::Object(document.clone()));
         let answers = join_all(members.iter().map(|member| asking.send(member, Method::POST, "validate", Some(&body)))).await;
         let trial_error = trial_error(&members, &answers);
+        let tried_by =
+            members.iter().zip(&answers).filter(|(_, answer)| answer.is_ok()).map(|(member, _)| member.name.to_string()).collect();
         let validations: Vec<Validation> = answers.into_iter().map(validation).collect();
         // Each text appears once, after the members that report it.
         let merged = |part: fn(&Validation) -> &Vec<String>| {
@@ -74,7 +78,7 @@ impl Session<'_> {
         let mut mistakes = review::mistakes_given(document, &validations.iter().map(|it| &it.uncatalogued).collect::<Vec<_>>());
         mistakes.extend(merged(|it| &it.rejected).map(|text| Mistake { text, is_invalid: true }));
         mistakes.extend(merged(|it| &it.warnings).map(|text| Mistake { text, is_invalid: false }));
-        Ok(Review { mistakes, unchecked: merged(|it| &it.unchecked).collect(), trial_error })
+        Ok(Review { mistakes, unchecked: merged(|it| &it.unchecked).collect(), tried_by, trial_error })
     }
 }
 

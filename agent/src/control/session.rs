@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::agents::{self, Agents, Answer};
 use super::error::{Error, ErrorKind};
 use super::settings::Settings;
+use crate::format::python;
 
 /// The interval between two checks of a condition.
 pub(super) const POLL: Duration = Duration::from_millis(200);
@@ -194,6 +195,13 @@ impl Wait {
         sleep(POLL).await;
         Ok(())
     }
+}
+
+/// The configured `loop_wait` in seconds, for messages. Agents use a shorter one if `ttl` requires it.
+pub fn loop_wait(view: &ClusterView) -> u32 {
+    const USUAL: u32 = 10;
+    let configured = view.config.as_ref().and_then(|config| config.data.as_ref()?.get("loop_wait"));
+    configured.and_then(|value| python::text(value).parse::<u32>().ok()).filter(|seconds| *seconds > 0).unwrap_or(USUAL)
 }
 
 /// The holder of the lock; one without data if its member key is gone.

@@ -8,9 +8,8 @@ use std::time::Duration;
 use dcs_core::model::{ClusterView, Member, MemberName};
 use futures::future::join_all;
 
-use super::config::loop_wait;
 use super::error::Error;
-use super::session::Session;
+use super::session::{Session, loop_wait};
 use crate::format::status_json::Status;
 
 /// The time that a member may take beyond two cycles.

@@ -158,8 +158,8 @@ async fn wait_after_failed_query_misses_no_change() {
     let proxy = FaultProxy::before(servers.plan(0).address).await;
     let (a, admin) = (proxied(&proxy), AdminClient::at(&servers, 0));
     admin.put("kv/service/demo/config", "1").await;
-    let mishaps = [Fault::Respond(500, "No cluster leader"), Fault::Respond(502, "<html>"), Fault::Truncated, Fault::Reset];
-    for (number, fault) in (2..).zip(mishaps) {
+    let faults = [Fault::Respond(500, "No cluster leader"), Fault::Respond(502, "<html>"), Fault::Truncated, Fault::Reset];
+    for (number, fault) in (2..).zip(faults) {
         let cursor = cursor_of(&a).await;
         proxy.plan(Some((0, fault)));
         let error = a.wait_for_changes(PREFIX, cursor, soon()).await.expect_err("the poll broke");

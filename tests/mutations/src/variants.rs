@@ -699,21 +699,21 @@ pub(crate) const VARIANTS: &[Variant] = &[
     // ---- proofs that end a wait ------------------------------------------------------------------------------------
     Variant {
         name: "exit-denies-a-promise",
-        harm: Harm::FakedProof("a_promise_outlasts_a_partition_and_a_restart_of_the_agent"),
+        harm: Harm::FakedProof("failsafe_promise_survives_partition_and_agent_restart"),
         rule: "proof",
         fault: "an exiting agent records that it has made no failsafe promise",
         changes: &[change("driver/failsafe.rs", "self.promise().is_none()", "true")],
     },
     Variant {
         name: "silent-member-has-stopped",
-        harm: Harm::FakedProof("a_promise_outlasts_a_partition_and_a_restart_of_the_agent"),
+        harm: Harm::FakedProof("failsafe_promise_survives_partition_and_agent_restart"),
         rule: "proof",
         fault: "a restarted agent takes a silent leader for stopped",
         changes: &[change("decide/failsafe/mod.rs", "c.state.cluster.stopped_members.contains(name)", "true")],
     },
     Variant {
         name: "promise-discharged-early",
-        harm: Harm::FakedProof("a_promise_outlasts_a_partition_and_a_restart_of_the_agent"),
+        harm: Harm::FakedProof("failsafe_promise_survives_partition_and_agent_restart"),
         rule: "proof",
         fault: "a free lock ends a failsafe promise",
         changes: &[change("decide/failsafe/mod.rs", "has_stopped(view, &leader.name)", "view.is_unlocked()")],
@@ -727,21 +727,21 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     Variant {
         name: "lag-without-sync",
-        harm: Harm::FakedProof("the_lag_limit_applies_without_synchronous_mode_and_if_it_is_set"),
+        harm: Harm::FakedProof("lag_limit_applies_when_asynchronous_or_configured"),
         rule: "proof",
         fault: "the default lag limit is lifted without `/sync`",
         changes: &[change("decide/election/eligibility.rs", "self.is_exempt_from_lag_limit(node)", "true")],
     },
     Variant {
         name: "cut-off-rival-ignored",
-        harm: Harm::FakedProof("a_standby_fetches_the_wal_of_a_member_without_the_store"),
+        harm: Harm::FakedProof("standby_fetches_wal_from_member_without_store_access"),
         rule: "proof",
         fault: "any standby ignores the WAL of a member without the store",
         changes: &[change("decide/election/elect.rs", "if «has_every_commit» &&", "true")],
     },
     Variant {
         name: "barred-voter-always-votes",
-        harm: Harm::FakedProof("a_standby_that_cannot_lead_votes_with_its_position"),
+        harm: Harm::FakedProof("ineligible_standby_still_votes_with_its_position"),
         rule: "proof",
         fault: "a standby that cannot lead votes for one that is behind it",
         changes: &[change(
@@ -752,14 +752,14 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     Variant {
         name: "absent-standby-not-awaited",
-        harm: Harm::FakedProof("the_last_standby_of_a_strict_cluster_takes_over_after_its_reboot"),
+        harm: Harm::FakedProof("last_strict_standby_takes_over_after_reboot"),
         rule: "proof",
         fault: "commits do not wait for a stopped standby that stays listed",
         changes: &[change("decide/sync/strict.rs", "sync_names::all_of(&listed)", "String::new()")],
     },
     Variant {
         name: "gone-voters-stay-listed",
-        harm: Harm::FakedProof("a_new_primary_waits_for_no_voter_that_is_gone"),
+        harm: Harm::FakedProof("new_primary_does_not_wait_for_absent_voters"),
         rule: "proof",
         fault: "a primary that starts without voters leaves them in `/sync`",
         changes: &[change(
@@ -770,7 +770,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     Variant {
         name: "certified-without-checkpoint",
-        harm: Harm::FakedProof("a_clean_shutdown_proves_a_standby_that_commits_did_not_wait_for"),
+        harm: Harm::FakedProof("clean_shutdown_makes_asynchronous_standby_eligible"),
         rule: "proof",
         fault: "an exiting primary lists a standby that lacks its shutdown checkpoint",
         changes: &[change("decide/operator/switchover.rs", "report.replayed >= Some(end.checkpoint_end)", "true")],

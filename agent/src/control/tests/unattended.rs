@@ -59,21 +59,25 @@ async fn patch_names_the_member_that_never_applies_it() {
     assert!(began.elapsed() < secs(61) && tool.stored("config").unwrap().contains("40"));
 }
 
-/// Another client or `edit-config` has just written the configuration.
+/// Another client has just written the configuration.
 #[tokio::test(start_paused = true)]
 async fn pending_restart_waits_for_the_stored_configuration() {
-    let scripted = async || {
-        let tool = demo(&[CONFIG]).await;
-        let revision = tool.client().config().await.unwrap().revision;
-        tool.put_later("members/pg1", PENDING, secs(2));
-        let tool = repeat(tool, 10, &applied("old", false)).agent(STATUS, 200, &applied(revision, true));
-        tool.agent("POST http://pg1:8008/restart", 200, "restarted successfully")
-    };
-    let (tool, began) = (scripted().await, Instant::now());
+    let tool = demo(&[CONFIG]).await;
+    let revision = tool.client().config().await.unwrap().revision;
+    tool.put_later("members/pg1", PENDING, secs(2));
+    let tool = repeat(tool, 10, &applied("old", false)).agent(STATUS, 200, &applied(revision, true));
+    let (tool, began) = (tool.agent("POST http://pg1:8008/restart", 200, "restarted successfully"), Instant::now());
     tool.client().restart("pg1", Restart::default().if_pending()).await.unwrap();
     assert!(began.elapsed() >= secs(2));
+}
 
-    let outcome = scripted().await.run(&["restart", "demo", "--pending", "--force"]).await;
+#[tokio::test(start_paused = true)]
+async fn quoratectl_restart_sees_the_preceding_edit_config() {
+    let tool = repeat(demo(&[CONFIG]).await, 10, &applied("old", false)).agent(STATUS, 200, &applied(next_revision().await, true));
+    let mut tool = tool.agent("POST http://pg1:8008/validate", 200, ACCEPTED).agent("POST http://pg1:8008/restart", 200, "restarted");
+    tool.put_later("members/pg1", PENDING, secs(2));
+    tool.run(&["edit-config", "demo", "-p", "max_connections=200", "--force"]).await;
+    let outcome = tool.run(&["restart", "demo", "--pending", "--force"]).await;
     assert!(outcome.printed.contains("Success: restart on member pg1"), "{}", outcome.whole());
 }
 

@@ -15,6 +15,7 @@ use crate::config::{review, yaml};
 use crate::console::failure::Failure;
 use crate::control::Config;
 use crate::control::preflight::Review;
+use crate::control::settle::OtherAgents;
 use crate::ctl::context::Context;
 use crate::ctl::render::diff;
 use crate::ctl::target::Target;
@@ -148,7 +149,14 @@ pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_
         }
     }
     context.on(&cluster).replace_config(&revision, changed).await?;
-    context.console.line("Configuration changed")
+    context.console.line("Configuration changed")?;
+    // A `restart --pending` may follow at once. As with `patronictl`, Patroni's members are not awaited.
+    if !found.tried_by.is_empty()
+        && let Err(error) = context.on(&cluster).await_config(&found.tried_by, OtherAgents::Ignore).await
+    {
+        tracing::warn!("{error}");
+    }
+    Ok(())
 }
 
 fn preview(context: &mut Context, diff: &str, review: &Review, restarts: BTreeSet<String>) -> Result<(), Failure> {

@@ -6,8 +6,7 @@ use http::Method;
 use super::Unanswered;
 use crate::console::failure::Failure;
 use crate::control::members::version_number;
-use crate::control::settle::OtherAgents;
-use crate::control::{Error, ErrorKind, Restart};
+use crate::control::{Error, Restart};
 use crate::ctl::context::Context;
 use crate::ctl::members::{self, Action, Wanted};
 use crate::ctl::render::summary;
@@ -44,13 +43,6 @@ pub struct Options {
 /// No member matches, the prompt is declined, or a member is unreachable. Rejections are printed and are not errors.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     let cluster = context.open(&options.target).await?;
-    if options.pending && options.scheduled.is_none() {
-        // An `edit-config` may have just run. As in `patronictl`, Patroni's members are taken as they are.
-        match context.on(&cluster).await_config(&options.members, OtherAgents::Ignore).await {
-            Err(error) if error.kind == ErrorKind::Unfinished => tracing::warn!("{error}"),
-            outcome => outcome?,
-        }
-    }
     let groups = context.load_groups(&cluster).await?;
     let Options { members: names, role, force, .. } = &options;
     let wanted = Wanted { names, role: *role, force: *force, action: Action::Restart };

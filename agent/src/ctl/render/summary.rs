@@ -4,7 +4,7 @@ use dcs_core::model::ClusterView;
 use ha_engine::settings::GlobalConfig;
 use serde_json::{Map, Value};
 
-pub use crate::control::config::loop_wait;
+pub use crate::control::session::loop_wait;
 use crate::format::cluster_json::{Modes, cluster_json};
 use crate::format::python;
 use crate::format::status_json::config_of;

@@ -58,7 +58,7 @@ fn planned_stop_ends_the_failsafe_promise() {
 ///
 /// Must hold: SAF1
 #[test]
-fn a_promise_outlasts_a_partition_and_a_restart_of_the_agent() {
+fn failsafe_promise_survives_partition_and_agent_restart() {
     let script = with_failsafe(Mode::Async).at(1, 100, CutFromStore(A)).after(45, FailsafeRequest, 200, 40, CutFromPeers(A));
     assert_no_loss(&script.shows(&[Did("a", StopBegun), Did("b", LockTaken)]));
     for restart in [AgentEnds(B), AgentDies(B)] {
@@ -92,7 +92,7 @@ fn synchronous_standby_takes_over_during_bulk_load() {
 
 /// Must hold: SAF5
 #[test]
-fn the_lag_limit_applies_without_synchronous_mode_and_if_it_is_set() {
+fn lag_limit_applies_when_asynchronous_or_configured() {
     for script in [two_nodes(Mode::Async), two_nodes(Mode::On).with(|it| it.maximum_lag = 2 << 20)] {
         assert_no_loss(&dies_in_a_bulk_load(script).shows(&[Ended(MachineDies(A)), Did("a", LockTaken)]));
     }
@@ -100,7 +100,7 @@ fn the_lag_limit_applies_without_synchronous_mode_and_if_it_is_set() {
 
 /// Must hold: SAF6
 #[test]
-fn a_standby_fetches_the_wal_of_a_member_without_the_store() {
+fn standby_fetches_wal_from_member_without_store_access() {
     for (mode, count) in [(Mode::Async, 1), (Mode::On, 2), (Mode::Quorum, 1)] {
         let script = Script::new(mode).with(|it| it.count = count).after(1, Renews, 6000, 100, CutFromStore(C));
         let script = script.after(1, Renews, 100, 5, CutReplication(B)).after(1, Renews, 1900, 100, MachineDies(A));
@@ -114,7 +114,7 @@ fn a_standby_fetches_the_wal_of_a_member_without_the_store() {
 
 /// Must hold: SAF7
 #[test]
-fn a_standby_that_cannot_lead_votes_with_its_position() {
+fn ineligible_standby_still_votes_with_its_position() {
     let script =
         Script::new(Mode::Quorum).with(|it| it.setup.watchdog = ha_engine::settings::WatchdogMode::Required).at(0, 110, NoWatchdog(C));
     let script = script.after(1, Renews, 100, 5, CutReplication(B)).after(1, Renews, 1900, 100, MachineDies(A));
@@ -123,14 +123,14 @@ fn a_standby_that_cannot_lead_votes_with_its_position() {
 
 /// Must hold: SAF11
 #[test]
-fn the_last_standby_of_a_strict_cluster_takes_over_after_its_reboot() {
+fn last_strict_standby_takes_over_after_reboot() {
     let script = two_nodes(Mode::Strict).at(1, 60, AgentEnds(B)).at(20, 80, MachineDies(A));
     assert_prompt(&script, Ended(AgentEnds(B)), Did("b", Promoted), 10);
 }
 
 /// Must hold: SAF9
 #[test]
-fn a_new_primary_waits_for_no_voter_that_is_gone() {
+fn new_primary_does_not_wait_for_absent_voters() {
     for failure in [MachineDies(A), AgentEnds(A)] {
         let script = two_nodes(Mode::Quorum).at(1, 60, failure);
         // The former primary returns alone, without the new commits.
@@ -143,7 +143,7 @@ fn a_new_primary_waits_for_no_voter_that_is_gone() {
 ///
 /// Must hold: SAF9
 #[test]
-fn a_clean_shutdown_proves_a_standby_that_commits_did_not_wait_for() {
+fn clean_shutdown_makes_asynchronous_standby_eligible() {
     for mode in SYNCHRONOUS {
         let script = Script::new(mode).tag("b", Tag::SyncPriority(2)).at(70, 40, AgentEnds(A)).on(70, StopBegun, 40, AgentDies(B));
         assert_prompt(&script, Did("a", LockFreed), Did("c", Promoted), 6);

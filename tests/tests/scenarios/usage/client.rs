@@ -131,7 +131,7 @@ async fn fleet_tool_reconfigures_and_fails_over_a_frozen_leader(store: StoreKind
     }
     let leader = cluster.leader().await?;
     let candidate = cluster.another(leader)?;
-    let settings = LocalConfig::load(Some(&leader.file()), Environment::default())?.store()?;
+    let settings = LocalConfig::load(Some(&leader.file()), Environment::of_this_process())?.store()?;
     let mut config = StoreConfig::new(settings.section, settings.options.clone());
     config.namespace.clone_from(&settings.namespace);
     if store == StoreKind::Raft {
