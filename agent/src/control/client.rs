@@ -1,6 +1,7 @@
 //! The public client: each method runs one operation to its end.
 
 use std::fmt;
+use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +45,8 @@ pub struct Client {
 #[must_use = "call `open` to get the client"]
 pub struct ClientBuilder {
     config: Result<LocalConfig, Error>,
-    shared_store: Option<Store>,
+    /// The wrapper keeps the builder unwind safe, as released. The builder only moves the store.
+    shared_store: Option<AssertUnwindSafe<Store>>,
 }
 
 impl ClientBuilder {
@@ -72,7 +74,7 @@ impl ClientBuilder {
 
     /// A store that is already open, in place of one that the client opens. The client uses its connections and its namespace.
     pub fn shared_store(self, store: &Store) -> Self {
-        Self { shared_store: Some(store.clone()), ..self }
+        Self { shared_store: Some(AssertUnwindSafe(store.clone())), ..self }
     }
 
     /// The credentials of the agents' REST API.
@@ -93,7 +95,7 @@ impl ClientBuilder {
     ///
     /// [`ErrorKind::Settings`].
     pub async fn open(self) -> Result<Client, Error> {
-        Client::open(&self.config?, self.shared_store).await
+        Client::open(&self.config?, self.shared_store.map(|store| store.0)).await
     }
 }
 

@@ -101,7 +101,8 @@ fn trial_error(members: &[Member], answers: &[Result<Answer, Error>]) -> Option<
         let message = format!("{} denied the request to try the settings; check the REST credentials: {}", member.name, error.message);
         return Some(Error { message, ..(*error).clone() });
     }
-    let has_verdict = failures.len() < members.len() || failures.iter().any(|(_, error)| error.is_refusal());
+    let is_verdict = |error: &Error| error.status == Some(422) || error.kind == ErrorKind::Unsupported;
+    let has_verdict = failures.len() < members.len() || failures.iter().any(|(_, error)| is_verdict(error));
     if has_verdict {
         return None;
     }
