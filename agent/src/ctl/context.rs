@@ -156,13 +156,6 @@ impl From<control::Error> for Failure {
 }
 
 impl Cluster {
-    /// Names a wrong scope on standard error, for commands whose own error must stay that of `patronictl`.
-    pub(crate) fn warn_unless_exists(&self, view: &ClusterView) {
-        if let Err(error) = self.check_exists(view) {
-            tracing::warn!("{error}");
-        }
-    }
-
     /// Reads the cluster from the store.
     ///
     /// # Errors

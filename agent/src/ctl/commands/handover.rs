@@ -68,7 +68,6 @@ pub(super) async fn run(
         Part::Whole | Part::Group(_) => (cluster, groups.first()),
     };
 
-    cluster.warn_unless_exists(&view);
     let checks = Checks { cluster: &cluster.name, view: &view, kind: kind.bare(), site: site.as_deref() };
     let dialog = Dialog { checks, modes: summary::modes(&view), kind: &kind, force };
     let leader = dialog.leader(context).await?;

@@ -24,7 +24,6 @@ pub struct Options {
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     let cluster = context.open_one(&options.target).await?;
     let view = cluster.load().await?;
-    cluster.warn_unless_exists(&view);
     let (word, done) = if options.pause { ("pause", "paused") } else { ("resume", "resumed") };
     let mut outcome = context.on(&cluster).request_pause(&view, options.pause).await;
     if options.wait && outcome.is_ok() {

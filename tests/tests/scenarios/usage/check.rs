@@ -292,7 +292,8 @@ async fn check_finds_accumulating_wal_and_full_disk(store: StoreKind) -> Result<
     let cluster = Cluster::builder().store(store).members(1).long_ttl().volume_of(0, "400m").dynamic(&dynamic).start().await?;
     let node = cluster.leader().await?;
     let report = eventually_finds(&cluster, "failover.none", None).await?;
-    ensure!(report["findings"].as_array().map(Vec::len) == Some(1), "{report}");
+    let codes: Vec<_> = report["findings"].as_array().into_iter().flatten().map(|finding| &finding["code"]).collect();
+    ensure!(codes == ["failover.none", "backup.none"], "{report}");
 
     node.execute("SELECT pg_create_physical_replication_slot('forgotten', true)").await?;
     write_wal(node, 70).await?;
