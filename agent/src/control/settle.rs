@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use dcs_core::model::{ClusterView, Member, MemberName};
 use futures::future::join_all;
+use ha_engine::decide::observation::STREAMING;
 
 use super::error::Error;
 use super::session::{Session, loop_wait};
@@ -57,7 +58,8 @@ impl Session<'_> {
     /// key is late, so that is only logged.
     pub(super) async fn await_member_keys(self, names: &[String]) {
         let is_done = |_: &ClusterView, member: &Member, status: Status<'_>| {
-            member.record.is_running() == status.is_running() && publishes_pending_restart(member, status)
+            let is_streaming_unpublished = status.is_streaming() && member.record.replication_state.as_deref() != Some(STREAMING);
+            member.record.is_running() == status.is_running() && !is_streaming_unpublished && publishes_pending_restart(member, status)
         };
         if let Err(error) = self.await_each(names, "has not updated its member key", is_done).await {
             tracing::warn!("{error}");

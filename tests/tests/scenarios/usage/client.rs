@@ -80,6 +80,7 @@ pub(crate) async fn operate(cluster: &Cluster, reloaded: Reloaded) -> Result<()>
     ensure!(a.ask("SHOW max_connections").await? == "61" && b.ask("SHOW max_connections").await? == "61");
     let topology = client.topology().await?;
     ensure!(topology.members.iter().all(|member| !member.pending_restart), "{topology:?}");
+    ensure!(topology.member(&a.name).is_some_and(|member| member.streaming), "{topology:?}");
     next_leader(&mut changes, a, b, Reason::Switchover).await
 }
 
