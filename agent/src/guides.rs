@@ -4,7 +4,8 @@
 //!
 //! The guides also link to the operator's manual, which is not part of this documentation. It is in the repository's `docs` directory.
 
-// The files are links to pages of the manual. Markdown uses the first definition of a link, so these replace the relative ones there.
+// The files are symbolic links to pages of the manual, without an extension so that Markdown tools skip them.
+// Markdown uses the first definition of a link, so these replace the relative ones there.
 
 /// [control]: crate::guides::control
 /// [lease-guard]: crate::guides#the-manual
