@@ -16,7 +16,7 @@
 /// [planned-stops]: crate::guides#the-manual
 /// [failsafe-limits]: crate::guides#the-manual
 ///
-#[doc = include_str!("../guides/embedding.md")]
+#[doc = include_str!("../guides/embedding")]
 pub mod embedding {}
 
 /// [dependencies]: crate::guides::embedding#dependencies
@@ -30,5 +30,5 @@ pub mod embedding {}
 /// [rest-api]: crate::guides#the-manual
 /// [cluster-operations]: crate::guides#the-manual
 ///
-#[doc = include_str!("../guides/control.md")]
+#[doc = include_str!("../guides/control")]
 pub mod control {}

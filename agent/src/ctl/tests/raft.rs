@@ -196,8 +196,10 @@ async fn member_names_stand_for_addresses() {
     assert!(outcome.whole().contains("agent does not respond"), "{}", outcome.whole());
     nodes.stop_node(2).await;
     // The stopped node may have been the leader.
-    let has_leader = |status: &dcs_raft::Status| status.leader.as_ref().is_some_and(|leader| *leader != nodes.addresses[2]);
-    nodes.until("the other two have a leader", |statuses| statuses.len() == 2 && statuses.iter().all(has_leader)).await;
+    let is_running = |leader: &String| *leader != nodes.addresses[2];
+    nodes
+        .until("the other two have a leader", |all| all.len() == 2 && all.iter().all(|it| it.leader.as_ref().is_some_and(is_running)))
+        .await;
     let outcome = tool.run(&["raft", "remove", "dead", "--force"]).await;
     assert_eq!(outcome.printed, format!("Success: {} is removed from the Raft cluster\n", nodes.addresses[2]), "{}", outcome.whole());
 }
