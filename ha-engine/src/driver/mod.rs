@@ -179,6 +179,7 @@ impl Engine {
             }
             self.confirm_election();
             self.apply_changed_settings().await;
+            self.publish_applied_config();
             self.sleep().await;
         }
         self.tasks.workers.archive.stop();

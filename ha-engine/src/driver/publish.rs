@@ -67,7 +67,8 @@ impl Engine {
             .send_replace(Fencing { lease_guard: self.guards.fence.is_guarded(), watchdog: self.guards.watchdog.is_running() });
     }
 
-    fn publish_applied_config(&self) {
+    /// Only for the end of a cycle. Within one, a leader publishes its snapshot between reading a revision and marking it unapplied.
+    pub(super) fn publish_applied_config(&self) {
         let is_applying = self.config.unapplied_settings || self.config.applying.is_some();
         // During an upgrade or a restore the engine defers new settings, for hours on a kept standby. No client should wait for that.
         if !is_applying || self.operation.suspended {
@@ -78,7 +79,6 @@ impl Engine {
     /// Publishes the snapshot.
     pub(super) fn publish(&self) {
         self.publish_fencing();
-        self.publish_applied_config();
         let server = self.current_server().map(Arc::new);
         let timeline = server.as_ref().and_then(|server| self.state.timeline(server));
         let standing = publication::standing(&self.state, server.as_deref(), &self.settings.tags, &self.settings.global, self.clock.now());
