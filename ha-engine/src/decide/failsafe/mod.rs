@@ -3,6 +3,17 @@
 //! The leader lists all members in `/failsafe`. When it cannot reach the store, it sends a failsafe request to each of them. A
 //! member acknowledges by promising to stay out of elections for `ttl`. If all do, the primary continues for another `ttl`. A node
 //! outside `/failsafe` never takes part in elections, because the leader would not ask it.
+//!
+//! # Why the lease stays exclusive
+//!
+//! 1. The leader asks every member of the key as last read or written, and of any version that it may have written.
+//! 2. A promise starts when the member receives the request, and the lease starts before the leader sends it, so the promise ends later.
+//! 3. A member refuses if it is a primary, holds or is requesting the lock, or does not know the outcome of its last lock request.
+//! 4. A member that is granted a lock by a delayed request releases it while its promise holds.
+//! 5. All responses must arrive before the current lease ends.
+//!
+//! A promise is kept only in memory. For `ttl` after its start, an agent therefore stands in an election only if every other listed member
+//! responds or has published a stop, unless `quorate.store` records that the previous agent exited without a promise.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

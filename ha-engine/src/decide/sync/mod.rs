@@ -8,6 +8,22 @@
 //!     ▲                                                   │
 //!     └─────────── watch: polls between the cycles ◄──────┘ until nothing is left to do, or a proof is awaited
 //! ```
+//!
+//! # Why no commit is lost
+//!
+//! 1. **Order.** In mode `on`, commits wait for every standby that `/sync` lists (`on_mode`). In quorum mode, every set of nodes that can
+//!    elect a leader overlaps every set that can acknowledge a commit (`quorum`), and the winner is behind none of its voters.
+//! 2. **Proof.** A standby is listed only after it has flushed the commits from before the last change (`state::sync_proof`). No further
+//!    change is made until the last one is in force in the WAL senders and the checkpointer. A promotion waits for the same condition.
+//! 3. **Positions.** A restarted standby reports only how far it has replayed, so it gives no position or vote until it has replayed its
+//!    local WAL. A node takes the lock only after it has flushed all received WAL, because `/sync` then lets it win alone.
+//! 4. **Promotion.** The winner writes both lists before it is promoted (`promotion`). Patroni writes `/sync` afterwards, so in quorum mode
+//!    a leader in `/sync` that is on an older timeline than the cluster needs votes like any other node.
+//! 5. **Conditional writes.** Every write of `/sync` is a compare-and-set. After an unknown outcome, an agent start or a promotion, the
+//!    agent first writes back the value that it has read, so that the store rejects a delayed write. A missing key is first created empty.
+//! 6. **Stale elections.** A result is valid only while `/sync` is unchanged. Otherwise the winner releases the lock, unless an operator
+//!    has named it and no other node has been promoted since. A primary does not take a free lock while `/sync` names another leader.
+//! 7. **Replaced data.** A listing vouches for the data that the node had at the time, so a clone counts as unlisted (`copies`).
 
 mod absences;
 pub mod copies;

@@ -1,4 +1,7 @@
 //! The synchronous state to write before a promotion.
+//!
+//! `/sync` names the winner as the leader, and in quorum mode the former leader takes its place among the voters. Commits wait for enough
+//! voters to keep the quorums overlapping. From the first commit on, no other node can win without the vote of a node that has that commit.
 
 use dcs_core::model::{MemberName, SyncRecord};
 

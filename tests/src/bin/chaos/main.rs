@@ -7,8 +7,8 @@
 //!   report   prints the final summary
 //! ```
 //!
-//! Each round has several overlapping faults. After the last one ends, clients must be able to write within the time that `docs/safety.md`
-//! guarantees. Each round ends by checking that no two nodes accepted writes at the same time and that no acknowledged row was lost.
+//! Each round has several overlapping faults. After the last one ends, clients must be able to write within `recovery_limit` in `run.rs`.
+//! Each round ends by checking that no two nodes accepted writes at the same time and that no acknowledged row was lost.
 
 mod faults;
 mod inject;

@@ -67,7 +67,17 @@ impl Mode {
     }
 }
 
-/// Returns the time limit for recovery. `docs/safety.md` explains each term.
+/// Returns the time within which clients can write and all nodes follow one leader, after the faults have ended. Its terms are:
+///
+/// - `ttl`: the lock of a leader that failed just after a renewal must expire.
+/// - `retry_timeout`: a store operation in flight must time out.
+/// - Six times `loop_wait`: at worst, six steps each wait for the next cycle. They are seeing the free lock, winning the election,
+///   promoting, following, proving a synchronous standby and listing it.
+/// - The replication timeout: after a partition, both ends of a replication connection wait this long before they close it.
+/// - PostgreSQL's own time.
+///
+/// The limit assumes that diverged nodes can be rewound or reinitialized, and that no operator is needed. `primary_race_backoff` would add
+/// to it, and a store rollback, a manual promotion or a failed switchover can add up to one `ttl`.
 fn recovery_limit(times: Times) -> Duration {
     times.ttl + times.retry_timeout + times.loop_wait * 6 + REPLICATION_TIMEOUT + POSTGRES_RECOVERY_TIME
 }
