@@ -1,10 +1,10 @@
-//! The major upgrade of `docs/appendix/manual-upgrade.md` and its rollback. The commands are read from the page, with only the
+//! The manual major upgrade of `docs/how-to/upgrade.md` and its rollback. The commands are read from the page, with only the
 //! directories substituted. The harness stands in for systemd.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tests::history::History;
 use tests::poll::{self, WAIT_TIMEOUT};
@@ -13,14 +13,14 @@ use tests::{Agent, Cluster, Loss, Node, StoreKind, postgres, settings, skip};
 use crate::pause::eventually_pause_is;
 use crate::sync::eventually_synchronous;
 
-const PAGE: &str = include_str!("../../../../docs/appendix/manual-upgrade.md");
+const PAGE: &str = include_str!("../../../../docs/how-to/upgrade.md");
 
 /// The node on which the page runs `pg_upgrade`.
-const PRIMARY: &str = "node1";
+const PRIMARY: &str = "n1";
 
-/// The examples under a heading of the page, in order, without their fences.
+/// The examples under a third-level heading of the page, in order, without their fences.
 fn examples<const COUNT: usize>(heading: &str) -> Result<[&'static str; COUNT]> {
-    let section = PAGE.split("\n## ").find_map(|section| section.strip_prefix(heading)).with_context(|| format!("no {heading:?}"))?;
+    let section = PAGE.split("\n### ").find_map(|section| section.strip_prefix(heading)).with_context(|| format!("no {heading:?}"))?;
     let found: Vec<_> = section.split("```").skip(1).step_by(2).filter_map(|example| Some(example.split_once('\n')?.1)).collect();
     found.try_into().map_err(|found| anyhow::anyhow!("expected {COUNT} examples under {heading:?}, found {found:#?}"))
 }
@@ -43,7 +43,7 @@ impl Upgrade {
         }
         let found = postgres::bin_dirs_of([15, 18]).inspect_err(|error| skip::report(&error.to_string()));
         let Ok([old_programs, new_programs]) = found else { return Ok(None) };
-        let mut builder = Cluster::builder().store(StoreKind::Raft).named("demo", "node").long_ttl().postgres_in(&old_programs);
+        let mut builder = Cluster::builder().store(StoreKind::Raft).named("main", "n").long_ttl().postgres_in(&old_programs);
         if !checksums {
             builder = builder.local(&json!({"bootstrap": {"initdb": [{"encoding": "UTF8"}, {"locale": "C.UTF-8"}]}}));
         }
@@ -78,8 +78,9 @@ impl Upgrade {
         let substitutions = [
             ("/usr/lib/postgresql/15/bin", &self.old_programs),
             ("/usr/lib/postgresql/18/bin", &self.new_programs),
-            ("/var/lib/postgresql/15/demo", &node.data_dir),
-            ("/var/lib/postgresql/18/demo", &node.directory.join("18/demo")),
+            // The longer path comes first, because the other is its prefix.
+            ("/var/lib/postgresql/quorate-main/n1/data18", &node.directory.join("18/data")),
+            ("/var/lib/postgresql/quorate-main/n1/data", &node.data_dir),
         ];
         let text = substitutions.iter().fold(example.to_owned(), |text, (theirs, ours)| text.replace(theirs, &ours.to_string_lossy()));
         ensure!(!text.contains("/var/lib/postgresql"), "the example names a directory outside the test:\n{text}");
@@ -88,17 +89,8 @@ impl Upgrade {
 
     /// Runs the commands of an example on `node`.
     async fn run(&self, node: &Node, example: &str) -> Result<()> {
-        for command in self.localize(node, example)?.replace("\\\n", "").lines() {
-            match command.strip_prefix("sudo ") {
-                Some("systemctl stop quorate") => stop_agent(node).await?,
-                Some("systemctl start quorate") => self.start_agent(node).await?,
-                Some("systemctl restart quorate") => {
-                    stop_agent(node).await?;
-                    self.start_agent(node).await?;
-                }
-                Some(other) => bail!("the test cannot run `{other}` as root"),
-                None => self.shell(node, command).await.with_context(|| format!("`{command}` on {}", node.name))?,
-            }
+        for command in self.localize(node, example)?.replace("\\\n", "").lines().filter(|line| !line.starts_with('#')) {
+            self.shell(node, command).await.with_context(|| format!("`{command}` on {}", node.name))?;
         }
         Ok(())
     }
@@ -107,7 +99,7 @@ impl Upgrade {
         let tool = self.cluster.control_tool_of(Agent::Quorate)?;
         // Only `remove` reads these replies, and it reads the last one only if the leader lock still exists.
         let leader = self.cluster.store.get(&self.cluster.key("leader")).await.ok().flatten().unwrap_or_default();
-        let script = format!("PATH={}:$PATH; {command} <<< $'demo\\nYes I am aware\\n{leader}'", tool.with_file_name("").display());
+        let script = format!("PATH={}:$PATH; {command} <<< $'main\\nYes I am aware\\n{leader}'", tool.with_file_name("").display());
         let mut shell = node.program(Path::new("/bin/bash")).arguments(["-c", &script]);
         shell.environment.extend([
             ("PATRONICTL_CONFIG_FILE".to_owned(), node.file().display().to_string()),
@@ -133,6 +125,11 @@ impl Upgrade {
         self.eventually_listed(node).await
     }
 
+    async fn restart_agent(&self, node: &Node) -> Result<()> {
+        stop_agent(node).await?;
+        self.start_agent(node).await
+    }
+
     async fn eventually_listed(&self, node: &Node) -> Result<()> {
         poll::until(&format!("{} is a member", node.name), WAIT_TIMEOUT, async || {
             let listed = self.cluster.ctl(&["list"]).await?.success()?;
@@ -150,11 +147,11 @@ impl Upgrade {
 
     /// The preparation and steps 1 to 3. Returns the rows that PostgreSQL 15 acknowledged.
     async fn upgrade_the_data(&self) -> Result<History> {
-        let [with_checksums, without_checksums, check] = examples("Preparation")?;
+        let [prepare] = examples("Preparation")?;
         let [pause, check_pause, stop, upgrade, ..] = procedure()?;
         let primary = self.primary()?;
-        self.run(primary, if self.checksums { with_checksums } else { without_checksums }).await?;
-        self.run(primary, check).await?;
+        let checksums = if self.checksums { "--data-checksums" } else { "--no-data-checksums" };
+        self.run(primary, &prepare.replace("--data-checksums", checksums)).await?;
         self.run(primary, pause).await?;
         for node in self.cluster.nodes() {
             self.run(node, check_pause).await?;
@@ -162,6 +159,7 @@ impl Upgrade {
         self.stop_servers(primary, stop).await?;
         let acknowledged = self.cluster.history()?.rows_so_far();
         acknowledged.assert_never_two_primaries()?;
+        stop_agent(primary).await?;
         self.run(primary, upgrade).await?;
         Ok(acknowledged)
     }
@@ -175,23 +173,23 @@ impl Upgrade {
 
     /// Runs step 5.
     async fn start_the_new_primary(&self) -> Result<()> {
-        let [.., file, start_agent, start_server, _, _, _] = procedure()?;
+        let [.., file, start_server, _, _] = procedure()?;
         let primary = self.primary()?;
         self.edit(primary, file)?;
-        self.run(primary, start_agent).await?;
+        self.start_agent(primary).await?;
         self.run(primary, start_server).await?;
         self.eventually_led_in_maintenance_mode().await
     }
 
     /// Runs the procedure up to step 6. Returns the rows that PostgreSQL 15 acknowledged.
     async fn upgrade_until_resume(&self) -> Result<History> {
-        let [.., remove, file, _, _, restart_agent, _, _] = procedure()?;
+        let [.., remove, file, _, _, _] = procedure()?;
         let acknowledged = self.upgrade_the_data().await?;
         self.run(self.primary()?, remove).await?;
         self.start_the_new_primary().await?;
         for standby in self.cluster.others(self.primary()?) {
             self.edit(standby, file)?;
-            self.run(standby, restart_agent).await?;
+            self.restart_agent(standby).await?;
         }
         Ok(acknowledged)
     }
@@ -205,13 +203,15 @@ impl Upgrade {
         Ok(acknowledged)
     }
 
-    /// Runs steps 3 to 6 of the rollback.
+    /// Runs the rollback, once the new servers have stopped.
     async fn return_to_the_old_data(&self) -> Result<()> {
-        let [_, _, file, restart_agent, remove, start_server, resume] = rollback_steps()?;
+        let [_, check_pause, _, _, remove, _, start_server, resume, _] = procedure()?;
+        let [_, file] = rollback_steps()?;
         let primary = self.primary()?;
         for node in self.cluster.nodes() {
             self.edit(node, file)?;
-            self.run(node, restart_agent).await?;
+            self.restart_agent(node).await?;
+            self.run(node, check_pause).await?;
         }
         self.run(primary, remove).await?;
         self.eventually_listed(primary).await?;
@@ -221,7 +221,7 @@ impl Upgrade {
     }
 
     async fn eventually_led_in_maintenance_mode(&self) -> Result<()> {
-        poll::until("node1 leads in maintenance mode", WAIT_TIMEOUT, async || {
+        poll::until("n1 leads in maintenance mode", WAIT_TIMEOUT, async || {
             let listed = self.cluster.ctl(&["list"]).await?.success()?;
             let leads = listed.lines().any(|line| line.contains(PRIMARY) && line.contains("Leader"));
             ensure!(leads && listed.contains("Maintenance mode: on"), "{listed}");
@@ -262,7 +262,7 @@ impl Upgrade {
         }
         ensure!(leader.ask("SHOW lock_timeout").await? == "77s", "the setting of `ALTER SYSTEM` is lost");
         let slots = leader.ask("SELECT string_agg(slot_name, ' ' ORDER BY slot_name) FROM pg_replication_slots").await?;
-        ensure!(slots == "archiver node2 node3", "the slots are {slots:?}");
+        ensure!(slots == "archiver n2 n3", "the slots are {slots:?}");
 
         let config = cluster.ctl(&["show-config"]).await?.success()?;
         ensure!(config == self.config, "the dynamic configuration was\n{}and is\n{config}", self.config);
@@ -289,12 +289,12 @@ impl Upgrade {
     }
 }
 
-fn procedure() -> Result<[&'static str; 11]> {
+fn procedure() -> Result<[&'static str; 9]> {
     examples("Procedure")
 }
 
-fn rollback_steps() -> Result<[&'static str; 7]> {
-    examples("Going back")
+fn rollback_steps() -> Result<[&'static str; 2]> {
+    examples("Undoing a manual upgrade")
 }
 
 async fn stop_agent(node: &Node) -> Result<()> {
@@ -319,7 +319,8 @@ async fn rollback_after_switchover_needs_no_base_backup() -> Result<()> {
     let acknowledged = upgrade.upgrade().await?;
     upgrade.switch_over().await?;
 
-    let [pause, stop, ..] = rollback_steps()?;
+    let [pause, ..] = procedure()?;
+    let [stop, _] = rollback_steps()?;
     let leader = upgrade.cluster.leader().await?;
     upgrade.run(leader, pause).await?;
     upgrade.stop_servers(leader, stop).await?;
@@ -335,7 +336,7 @@ async fn rollback_works_before_standbys_are_cloned() -> Result<()> {
     let Some(upgrade) = Upgrade::start(true).await? else { return Ok(()) };
     let acknowledged = upgrade.upgrade_until_resume().await?;
 
-    let [_, stop, ..] = rollback_steps()?;
+    let [stop, _] = rollback_steps()?;
     upgrade.run(upgrade.primary()?, stop).await?;
     upgrade.return_to_the_old_data().await?;
 
@@ -349,7 +350,7 @@ async fn upgrade_can_be_abandoned_after_pg_upgrade() -> Result<()> {
     let acknowledged = upgrade.upgrade_the_data().await?;
 
     let primary = upgrade.primary()?;
-    let [restart, resume] = ["quoratectl restart demo node1 --force", "quoratectl resume --wait"];
+    let [restart, resume] = ["quoratectl restart main n1 --force", "quoratectl resume --wait"];
     ensure!([restart, resume].iter().all(|command| PAGE.contains(&format!("run `{command}`"))), "the page has changed");
     upgrade.start_agent(primary).await?;
     upgrade.run(primary, restart).await?;
@@ -364,7 +365,7 @@ async fn upgrade_can_be_abandoned_after_pg_upgrade() -> Result<()> {
 #[scenario(extended)]
 async fn old_version_standby_never_takes_over() -> Result<()> {
     let Some(upgrade) = Upgrade::start(true).await? else { return Ok(()) };
-    let [.., remove, file, _, _, restart_agent, resume, _] = procedure()?;
+    let [.., remove, file, _, resume, _] = procedure()?;
     let (cluster, primary) = (&upgrade.cluster, upgrade.primary()?);
     let acknowledged = upgrade.upgrade_the_data().await?;
     upgrade.run(primary, remove).await?;
@@ -378,9 +379,9 @@ async fn old_version_standby_never_takes_over() -> Result<()> {
     upgrade.start_the_new_primary().await?;
 
     // Step 6 is missed on one standby. The other keeps the Raft majority.
-    let (switched, missed) = (cluster.node("node2")?, cluster.node("node3")?);
+    let (switched, missed) = (cluster.node("n2")?, cluster.node("n3")?);
     upgrade.edit(switched, file)?;
-    upgrade.run(switched, restart_agent).await?;
+    upgrade.restart_agent(switched).await?;
     upgrade.run(primary, resume).await?;
     missed.eventually_ended(WAIT_TIMEOUT).await?;
     ensure!(missed.read_log().contains("system ID mismatch"), "the agent ended for another reason");
