@@ -56,7 +56,7 @@ macro_rules! rules {
                 }
             }
 
-            /// Its meaning, as listed in `docs/journal.md`.
+            /// Its meaning, in one sentence.
             pub const fn meaning(self) -> &'static str {
                 match self {
                     $(Self::$rule => concat!($($meaning,)+),)*
@@ -293,19 +293,6 @@ mod tests {
         for rule in Rule::ALL {
             assert!(rule.meaning().trim().ends_with('.'), "{rule:?} has no sentence that says what it is about");
         }
-    }
-
-    /// A rule's table row in `docs/journal.md`.
-    fn line_in_the_documentation(rule: Rule) -> String {
-        format!("| `{}` | {} |", rule.name(), rule.meaning().trim())
-    }
-
-    #[test]
-    fn every_rule_stands_in_the_documentation() {
-        let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/journal.md")).expect("the page is there");
-        let missing: Vec<String> =
-            Rule::ALL.iter().map(|rule| line_in_the_documentation(*rule)).filter(|line| !page.contains(line)).collect();
-        assert!(missing.is_empty(), "docs/journal.md lacks:\n{}", missing.join("\n"));
     }
 
     #[test]

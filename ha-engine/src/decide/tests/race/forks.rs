@@ -196,11 +196,11 @@ fn the_leader_and_the_forecast_agree_on_a_member_that_would_refuse() {
 
 #[test]
 fn a_standing_survives_json_and_has_tags_for_older_members() {
-    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/journal.md")).expect("the manual");
+    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/findings.md")).expect("the manual");
     for (reason, code, ..) in REASONS {
         let standing = Standing { barred: Some(*reason), store_rollback: true, ..forked_at(Some(7)) };
         assert_eq!(Standing::from_json(&standing.to_json()), Some(standing));
-        assert!(manual.contains(&format!("`{code}`")), "docs/journal.md lacks {code}");
+        assert!(manual.contains(&format!("`{code}`")), "docs/reference/findings.md lacks {code}");
     }
     let later = Standing::from_json(&json!({"history": "forked", "branch_point": -1, "barred": "new_code"})).expect("a standing");
     assert_eq!(later, Standing { barred: Some(Reason::Withdrawn), ..forked_at(None) });
