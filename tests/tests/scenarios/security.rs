@@ -196,9 +196,9 @@ async fn ssl_key_password_stays_off_command_lines() -> Result<()> {
     cluster.finish(UNREPLICATED).await
 }
 
-/// Returns the example configuration of `docs/security.md`, with this node's addresses and files.
+/// Returns the example configuration of `docs/how-to/secure.md`, with this node's addresses and files.
 fn documented_example(node: &Node, own: &Files, ca: &Files, etcd: &Servers) -> Result<Value> {
-    let page = include_str!("../../../docs/security.md");
+    let page = include_str!("../../../docs/how-to/secure.md");
     let block = page.split_once("```yaml\n").and_then(|(_, rest)| rest.split_once("```")).context("an example")?.0;
     let mut text = block.to_owned();
     for (documented, actual) in [

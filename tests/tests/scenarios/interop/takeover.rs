@@ -1,4 +1,4 @@
-//! Migrates a cluster from Patroni to Quorate and back while clients write, following `docs/from-patroni.md`.
+//! Migrates a cluster from Patroni to Quorate and back while clients write, following `docs/how-to/migrate.md`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::report_figure;
 use crate::pause::eventually_pause_is;
 
 /// The documented procedure.
-const RECIPE: &str = include_str!("../../../../docs/from-patroni.md");
+const RECIPE: &str = include_str!("../../../../docs/how-to/migrate.md");
 
 /// The cluster state that must not depend on which agent runs the cluster.
 #[derive(Debug, PartialEq)]

@@ -1,4 +1,4 @@
-//! Moves a cluster to another store while clients write, following `docs/moving-stores.md`.
+//! Moves a cluster to another store while clients write, following `docs/how-to/migrate.md`.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::pause::eventually_pause_is;
 
 /// The documented procedure.
-const RECIPE: &str = include_str!("../../../../docs/moving-stores.md");
+const RECIPE: &str = include_str!("../../../../docs/how-to/migrate.md");
 
 /// Checks that the recipe contains `command`, and returns its arguments.
 fn step(command: &str) -> Result<Vec<&str>> {
@@ -90,8 +90,11 @@ async fn moves(from: StoreKind, to: StoreKind) -> Result<()> {
     let old_leader = former.get(&cluster.key("leader")).await?;
     let mut answers = vec![cluster.scope.as_str(), "Yes I am aware"];
     answers.extend(old_leader.as_deref());
-    let mut arguments = step("-c old.yml remove demo")?;
+    let mut arguments = step("-c old.yml remove main")?;
+    // The file and the cluster's name are this test's own.
     arguments.drain(..2);
+    arguments.pop();
+    arguments.push(cluster.scope.as_str());
     cluster.ctl_with(&old_file, &arguments, &answers).await?.success()?;
     ensure!(former.get(&cluster.key("config")).await?.is_none(), "the old store still has a configuration");
 
