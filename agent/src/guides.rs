@@ -8,13 +8,10 @@
 // Markdown uses the first definition of a link, so these replace the relative ones there.
 
 /// [control]: crate::guides::control
-/// [lease-guard]: crate::guides#the-manual
-/// [sites]: crate::guides#the-manual
-/// [cluster-operations]: crate::guides#the-manual
-/// [many-elections]: crate::guides#the-manual
-/// [preflight]: crate::guides#the-manual
-/// [planned-stops]: crate::guides#the-manual
-/// [failsafe-limits]: crate::guides#the-manual
+/// [stores]: crate::guides#the-manual
+/// [benchmarks]: crate::guides#the-manual
+/// [fencing]: crate::guides#the-manual
+/// [failsafe]: crate::guides#the-manual
 ///
 #[doc = include_str!("../guides/embedding")]
 pub mod embedding {}
@@ -22,13 +19,9 @@ pub mod embedding {}
 /// [dependencies]: crate::guides::embedding#dependencies
 /// [opening-a-store]: crate::guides::embedding#opening-a-store
 /// [sharing-a-client]: crate::guides::embedding#sharing-a-client
-/// [minor-upgrades]: crate::guides#the-manual
-/// [check]: crate::guides#the-manual
-/// [backups]: crate::guides#the-manual
-/// [checking-a-change]: crate::guides#the-manual
-/// [preflight]: crate::guides#the-manual
 /// [rest-api]: crate::guides#the-manual
-/// [cluster-operations]: crate::guides#the-manual
+/// [major-upgrades]: crate::guides#the-manual
+/// [restore]: crate::guides#the-manual
 ///
 #[doc = include_str!("../guides/control")]
 pub mod control {}

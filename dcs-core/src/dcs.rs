@@ -98,6 +98,14 @@ pub enum InitializeWrite {
 /// - A definite rejection is an `Ok` value. An error means the store was unusable; its [`Fate`] reports whether a write may have applied.
 /// - Damaged or foreign content never fails an operation; it is reported in [`ClusterView::damages`].
 /// - Dropping a future leaves the store usable and is equivalent to [`Fate::Unknown`]: never assume an unconfirmed lock.
+///
+/// # Provided methods
+///
+/// Fencing tokens need `announce`, `update_announcement` and `announcement`. Sites need `set_site`, `sites` and `set_failover_to_site`.
+/// Upgrades and restores need `load_with_operation` and `set_operation`.
+///
+/// A wrapper must forward every provided method. The conformance suite catches a missing one, except `alarms`, `hosts` and
+/// `key_value_store`; `rollbacks` needs a harness that can restore the store.
 #[async_trait]
 pub trait Dcs: Send + Sync + fmt::Debug {
     /// The store's name as in the configuration, e.g. `etcd3`.

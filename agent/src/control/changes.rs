@@ -68,6 +68,8 @@ impl LeaderChange {
 }
 
 /// Why the leader has changed.
+///
+/// If a request comes and goes between two reads, and the old leader runs Patroni or is down, the reason is `Failover`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]

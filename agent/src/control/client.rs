@@ -185,6 +185,9 @@ impl Client {
 
     /// The same client with another limit for each wait and each request, to an agent or to the store. The default is 10 minutes. A store
     /// request also ends after twice `retry_timeout`.
+    ///
+    /// While an agent works on a request, the client probes it every second, and fails with `Unreachable` after 15 seconds without a
+    /// response.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { cluster: Cluster { timeout, ..self.cluster }, agents: WithTimeout { timeout, ..self.agents } }
@@ -241,6 +244,9 @@ impl Client {
     }
 
     /// Restarts the members that meet the conditions, one at a time, with a switchover for the leader. Returns the leader at the end.
+    ///
+    /// It first waits until the members have applied the current configuration. It refuses with `Invalid` if the first preflight fails.
+    /// After a step has begun, or if a member is in the state `start failed`, the kind is `Failed`.
     pub async fn rolling_restart(&self, restart: Restart, mut progress: impl FnMut(Step) + Send) -> Result<MemberName, Error> {
         let report = |step| {
             progress(step);
@@ -286,6 +292,9 @@ impl Client {
 
     /// Merges `patch` into the dynamic configuration if that is still `base`; `null` removes a key. Returns when the running
     /// members have applied it.
+    ///
+    /// If the patch changes `postgresql`, each member's server tries it first, except under Patroni. The members then have 30 seconds plus
+    /// twice `loop_wait` to apply it.
     ///
     /// # Errors
     ///

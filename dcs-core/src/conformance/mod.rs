@@ -20,6 +20,8 @@
 //!
 //! A trial that needs a capability which the harness or the store lacks is listed as ignored, with the reason. No trial covers
 //! Citus groups, credentials, TLS or running alongside Patroni.
+//!
+//! A `p…` trial fails instead of being ignored, unless `Harness::lacks_feature` declares that the backend omits the feature.
 
 mod cases;
 mod client;

@@ -1,4 +1,6 @@
 //! Configuration errors that end a campaign, because retrying cannot help.
+//!
+//! A mismatch of the TLS settings or the Raft password counts only until the first successful read. Later it may be a certificate rotation.
 
 use crate::model::{ClusterView, MemberName};
 use crate::registry::Store;

@@ -3,7 +3,7 @@
 //! `step` makes one decision. It returns either requests for the driver to answer or the commands to execute. Between decisions the
 //! driver reports `events` and reads the state through `queries`. `compat` offers the released interface, [`decide`], on top.
 //!
-//! `docs/architecture.md` lists the modules and their layers.
+//! `docs/development/architecture.md` lists the modules and their layers.
 //!
 //! # Order of the rules
 //!

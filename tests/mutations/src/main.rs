@@ -1,6 +1,10 @@
 //! Mutation testing for the HA loop: breaks one rule at a time and reports which checks fail. `mutations [--seeds FROM..TO] [NAME...]`
 //!
-//! Prints the table in `docs/testing.md`, and fails if a variant goes undetected, or if the simulation detects too few.
+//! Prints a table with a row for each variant, and fails if a variant goes undetected, or if the simulation detects too few.
+//!
+//! "missed" means that only the engine's tests detect the variant, which is expected for some. The X1 checks of a promotion and a restart
+//! are repeated just before PostgreSQL acts. Three X20 variants need a free lock beside a valid failsafe lease, which the engine's failsafe
+//! model explores. X6 needs a priority list in `synchronous_standby_names` while `/sync` has a quorum.
 
 mod tree;
 mod variants;

@@ -8,9 +8,9 @@
 pub(crate) struct Variant {
     /// The name that selects the variant on the command line.
     pub(crate) name: &'static str,
-    /// A label from `docs/appendix/evidence.md`, or the topic of the rule.
+    /// A label from `tests/ledger/evidence.md`, or the topic of the rule.
     pub(crate) rule: &'static str,
-    /// The injected fault, as `docs/testing.md` lists it.
+    /// The injected fault, as `make mutations` prints it.
     pub(crate) fault: &'static str,
     pub(crate) changes: &'static [Change],
     pub(crate) harm: Harm,

@@ -1,4 +1,6 @@
 //! Upgrades from earlier releases. `make test-compat` builds those releases, and `make test` uses Raft directories that they wrote.
+//!
+//! To add a release, list it here and in `scripts/test-compat`. A run with `QUORATE_TEST_RECORD=1` then records its Raft directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};

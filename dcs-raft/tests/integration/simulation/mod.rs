@@ -2,6 +2,9 @@
 //!
 //! Each seed produces one history. `QUORATE_SEED=17 cargo test -p dcs-raft --all-features simulation:: -- --nocapture` replays seed 17,
 //! and `QUORATE_SEEDS=100000` runs more seeds. Each takes a few hundredths of a second of CPU time.
+//!
+//! The clients' history must be linearizable, and two candidates must never hold the lock at once. No term may have two leaders, all nodes
+//! must have identical state after the same log entry, and the cluster must work again once the faults end.
 
 mod campaign;
 mod clients;

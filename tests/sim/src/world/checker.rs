@@ -1,4 +1,46 @@
 //! The invariants that are checked in every step of every history.
+//!
+//! Clients write to every server that accepts writes, and record each acknowledgement. This module and its siblings check:
+//!
+//! - SAF1: Two servers are never writable at once, provided that an agent, lease guard or watchdog covers each.
+//! - SAF2: A server is not writable when its lock ends, unless all members have acknowledged a failsafe request. An agent that starts or
+//!   resumes stops such a server promptly. No server accepts writes for long while another node holds the lock.
+//! - SAF3: Only the lock holder promotes.
+//! - SAF4: A `nofailover` node is never promoted.
+//! - SAF5: In asynchronous mode, the winner lags by at most `maximum_lag_on_failover`.
+//! - SAF6: The winner has every acknowledged row of the last leader's history that a reachable, eligible standby has, whatever their
+//!   timelines.
+//! - SAF7, SAF8: Each promoted node, and the final leader, has every row that was acknowledged in a synchronous mode.
+//! - SAF9: Each node that `/sync` allows to win has every such row, or needs the vote of a node that does.
+//! - SAF10: An agent writes `/sync` only conditionally, and only while its latest information says that it holds the lock.
+//! - SAF11: In strict mode, a standby has flushed every acknowledged row.
+//! - SAF12: No standby streams from a server whose WAL differs from its own, and no rewind leaves WAL that the source never had.
+//! - SAF13: No node rewinds from a leader that has not reported its checkpoint after promotion.
+//! - SAF14: Data is removed or rewound only on request, after a divergence, or if the end of its WAL is unknown.
+//! - SAF15: While a server is writable, its agent's lease corresponds to the lock in the store and does not outlast it.
+//! - SAF16: No agent starts or promotes the data of another cluster.
+//! - SAF17: Only the lock holder, a primary in maintenance mode or the candidate clears a switchover request.
+//! - SAF18: In maintenance mode, no agent starts, stops or promotes its server or drops a slot, except on request.
+//! - SAF19: A standby cluster has no primary.
+//! - SAF20: A watchdog is not disarmed while clients can write. Where one is required, no node leads for long without it.
+//! - SAF21: An eligible node drops no permanent slot and no slot of another member.
+//! - SAF23: A switchover releases the lock only when another node has every row. If the former primary stays healthy, the next leader has
+//!   them all, however long that takes.
+//! - SAF24: No standby acquires the lock while a primary responds to it, and no primary acquires it on an abandoned timeline.
+//! - SAF25: No server starts between the stop and the outcome of a cluster operation.
+//! - SAF26: An upgrade loses no acknowledged row.
+//! - SAF27: A primary that stopped cleanly under an unbroken lease does not start in recovery.
+//! - LIV5, LIV6: Within `ttl + 6 * loop_wait` plus the time of a base backup after the faults end, one primary leads, all other nodes
+//!   follow with the same content, and commits succeed.
+//! - LIV7: `/sync` then converges to the configured number of standbys and quorum.
+//! - LIV8: No request is then left pending.
+//! - LIV10: No agent reaches a state that it reports as a bug.
+//! - LIV11: While all other nodes are healthy and one is eligible, a lock holder that does not serve makes progress, waits for an external
+//!   command or hands over by its deadline.
+//! - LIV12: While no primary runs and a healthy standby that has the store and has not diverged provably has every acknowledged commit, the
+//!   lock is free for at most 25 s. Failsafe mode or a switchover request adds 60 s.
+//!
+//! LIV1 to LIV5 and LIV9 limit the recovery time after a single fault, and have separate histories in `tests/integration/times.rs`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

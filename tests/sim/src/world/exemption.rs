@@ -1,4 +1,11 @@
-//! Every reason for which the checker accepts a broken invariant. `docs/testing.md` has the same table.
+//! Every reason for which the checker accepts a broken invariant. `make sim` prints the number of histories in which each applied.
+//!
+//! Each exemption lists the invariants that it covers. "lock" stands for SAF1 to SAF3, SAF15 to SAF17, SAF19, SAF20, SAF27, LIV11, LIV12
+//! and the release in SAF23.
+//!
+//! After a store rollback, SAF1, SAF7 and SAF8 stay in force only if no random fault comes within 150 s. Even then recovery need not be
+//! automatic: the simulated operator may reinitialize a node, or fail over to the eligible node with the most synchronous rows. Rows that
+//! this node lacks count under `NamedCandidate`.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -8,14 +15,11 @@ macro_rules! exemptions {
         /// A reason not to report a violation.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Exemption {
-            $(#[doc = $condition] $name,)*
+            $(#[doc = concat!($condition, ". Invariants: ", $invariants, ".")] $name,)*
         }
 
         impl Exemption {
             pub const ALL: &[Self] = &[$(Self::$name,)*];
-
-            #[cfg(test)]
-            const TABLE: &str = concat!($("| `", stringify!($name), "` | ", $invariants, " |", $condition, " |\n",)*);
         }
     };
 }
@@ -89,16 +93,5 @@ impl Used {
 
     pub(crate) fn all(&self) -> BTreeSet<Exemption> {
         self.0.borrow().clone()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::Exemption;
-
-    #[test]
-    fn manual_lists_every_exemption() {
-        let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/testing.md")).expect("the page exists");
-        assert!(page.contains(&format!("--- |\n{}\n", Exemption::TABLE)), "docs/testing.md needs this table:\n{}", Exemption::TABLE);
     }
 }

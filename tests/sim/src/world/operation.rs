@@ -1,4 +1,6 @@
 //! The invariants for upgrades, restores and other planned stops.
+//!
+//! The simulation does not model `pg_upgrade`, `--keep` or `--go-back`.
 
 use ha_engine::operation::{Operation, Phase, Request};
 

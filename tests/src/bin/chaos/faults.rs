@@ -1,4 +1,7 @@
 //! Generates the fault schedule from a seed.
+//!
+//! The seed fixes the faults and their timing, but process scheduling differs between runs. A schedule never disables both the agent and
+//! the lease guard of a running node, and never freezes a whole node. Only a watchdog covers those cases, and the test nodes have none.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,4 +1,8 @@
 //! The checks that run after every operation.
+//!
+//! A run fails on a lost row, an unrequested change of leader or timeline, a crash, an emptied unlogged table, a subscriber that differs,
+//! or a restore of the first backup that lacks rows. The comparison with the subscriber is stricter than Quorate's guarantee: it also fails
+//! if the subscriber received an unacknowledged commit that a failover then lost.
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! Verifies a cutover by inspecting only the data.
+//!
+//! Every node must have the same row checksums and a clean `pg_amcheck --heapallindexed`, after the operation and again after a failover.
+//! Each subscriber must have every row, or have stopped with a report.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
