@@ -244,17 +244,18 @@ mod tests {
 
     /// The page that lists the keys of a section, and how a key is written there.
     fn documented_as(path: &str) -> (&'static str, String) {
-        let configuration = include_str!("../../../docs/configuration.md");
+        let configuration = include_str!("../../../docs/reference/configuration.md");
+        let stores = include_str!("../../../docs/reference/stores.md");
+        let store = |title: &str| stores.split("\n## ").find(|part| part.starts_with(title)).expect("the store has a section");
         let (section, key) = path.split_once('.').unwrap_or(("", path));
         let page = match section {
-            "consul" => include_str!("../../../docs/stores/consul.md"),
-            "etcd" | "etcd3" => include_str!("../../../docs/stores/etcd.md"),
-            "kubernetes" => include_str!("../../../docs/stores/kubernetes.md"),
-            "raft" => include_str!("../../../docs/raft.md"),
-            "zookeeper" | "exhibitor" => include_str!("../../../docs/stores/zookeeper.md"),
+            "consul" => store("Consul"),
+            "etcd" | "etcd3" => store("etcd"),
+            "kubernetes" => store("Kubernetes"),
+            "raft" => store("Embedded Raft"),
+            "zookeeper" | "exhibitor" => store("ZooKeeper"),
             "postgresql" if key.contains('.') => configuration,
-            "quorate" if key.starts_with("router.") => include_str!("../../../docs/around/pgbouncer.md"),
-            "quorate" => return (configuration, format!("quorate: {{{key}}}")),
+            "quorate" if key.starts_with("router.") => include_str!("../../../docs/how-to/pgbouncer.md"),
             _ => return (configuration, format!("`{}", path.strip_prefix("bootstrap.dcs.").unwrap_or(path))),
         };
         (page, format!("`{}", key.rsplit('.').next().unwrap_or(key)))
