@@ -1,4 +1,9 @@
 //! Implements [`KeyValueStore`] for Consul. Most operations are a single request, usually a transaction.
+//!
+//! A key's revision is its `ModifyIndex`. Writes are transactions, because no other request compares, writes and returns the new index.
+//!
+//! A renewal of the lock is a write too, although it changes nothing. After Consul has decided to expire a session, a session renewal can
+//! still succeed and a consistent read can still show the key. A write is ordered after that decision, and finds the lock gone.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

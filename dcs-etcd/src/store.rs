@@ -1,4 +1,8 @@
 //! Implements [`KeyValueStore`] over etcd's gRPC API. Each operation is one request or one transaction.
+//!
+//! A key's revision is its `mod_revision`, and a cursor is the store's revision. A conditional write compares the `mod_revision` or the
+//! `create_revision`. A relaxed read comes from the mirror, or else is a serializable range, which is repeated as a linearizable one if the
+//! server is behind. The mirror never proves ownership of the lock, and a client without a lease always reads from etcd.
 
 use std::fmt;
 use std::sync::Arc;

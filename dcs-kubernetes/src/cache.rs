@@ -4,6 +4,8 @@
 //!
 //! Kubernetes objects have no TTL. The lock has expired when its annotations have not changed for its ttl, by the local clock. Clocks of
 //! different nodes are never compared.
+//!
+//! Resource versions are compared as numbers, as in every client with a cache.
 
 use std::collections::BTreeMap;
 use std::mem::take;

@@ -3,6 +3,9 @@
 //! The client keeps using one server until it fails. A write gets one attempt per call, because only the caller knows whether a retry is
 //! safe. Reads, and requests that certainly reached no server, move to the next server within the call. A timeout closes the request's
 //! connection, since HTTP/1 has no other way to cancel, and all idle connections, since they would hang too.
+//!
+//! Requests use `hyper` directly, because the client of `kube` cannot omit the host name when it connects by address, expose
+//! `Retry-After`, or reread a token on demand.
 
 use std::collections::HashSet;
 use std::future::poll_fn;

@@ -3,6 +3,10 @@
 //! Every write carries the resource version that the writer saw, and the server rejects it if the object is newer. So only one candidate
 //! acquires a free lock, and a leader notices a takeover. A conflict can also come from an earlier attempt of the same call whose response
 //! was lost; this module distinguishes the two.
+//!
+//! After a rejected renewal, the client reads the object. The lock is lost if the object names another member or still has the rejected
+//! version. The renewal succeeded if the object matches our write. Otherwise it is tried once more on the current version. Server errors,
+//! denials and timeouts never count as a lost lock.
 
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;

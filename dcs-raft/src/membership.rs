@@ -6,6 +6,9 @@
 //!
 //! Two founders cannot produce two working clusters: each foundation needs a majority of all nodes, and a node holds one
 //! foundation at a time. A node may discard its foundation until it has voted or stored an entry; see [`defect`].
+//!
+//! A node without files joins the cluster of a partner as a learner, and votes once it has caught up. A node that lost its files gets a
+//! new id and replaces the member with its address. It never votes under the old id, whose votes it has forgotten.
 
 use std::collections::BTreeSet;
 

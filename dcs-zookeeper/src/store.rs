@@ -1,4 +1,7 @@
 //! ZooKeeper as a [`KeyValueStore`]: nodes are keys, a session is the handle.
+//!
+//! A key's revision is its node's `czxid` and version, such as `1a2b.0`. Every read, relaxed or linearizable, follows a `sync`. A
+//! conditional write compares the version, after a read has shown that it is still the same node.
 
 use std::fmt;
 use std::sync::Arc;

@@ -2,6 +2,9 @@
 //!
 //! The replica does no I/O and compares addresses as text. This module resolves and queries addresses, and turns the result
 //! into ordinary `Join` and `Remove` requests, which leaders of every version understand.
+//!
+//! A node that is down cannot report its id, so its names are compared by the addresses they resolve to. Two names that resolve differently
+//! get two placeholders, and the spare one is removed when the node responds at both.
 
 use std::time::Duration;
 

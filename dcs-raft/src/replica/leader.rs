@@ -1,4 +1,7 @@
 //! The leader's tasks: expiring leases, promoting learners and changing the membership.
+//!
+//! A member counts as down after one election timeout without a response. Until a new leader knows whether a member is up, a replacement,
+//! removal or transfer that depends on that member returns `Response::Unknown`, and the client retries.
 
 use std::cmp::Reverse;
 
