@@ -4,7 +4,8 @@
 #
 # BASE is a Debian or Ubuntu image. If it has no PostgreSQL, the build installs the version of its distribution. That one is the default.
 # SECOND is the other version. If BASE has no package for it, the build compiles it from the Debian suite SECOND_SUITE. A base other
-# than Debian then gets only its own version. The build fails unless pg_upgrade works between the two.
+# than Debian then gets only its own version. The build fails unless pg_upgrade works between the two: Debian's 17.12
+# needs at least 18.7. For an upgrade to 18, pass --build-arg SECOND=18 --build-arg SECOND_SUITE=forky.
 ARG BASE=debian:trixie-slim
 ARG SECOND=15
 

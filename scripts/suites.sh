@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2034
 # The test suites, as nextest filters, and the budgets of the tiers. Sourced by scripts/run-tests and scripts/check-tiers.
 #
-# No suite names a test. A test declares its tier and labels, which become parts of its path: see "Tiers" in docs/testing.md.
+# No suite names a test. A test declares its tier and labels, which become parts of its path: see "Tiers" in docs/development/testing.md.
 declare -A suite
 
 declared() { # declared WORD[|WORD...]

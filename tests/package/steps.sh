@@ -27,6 +27,7 @@ installation() {
     ls /usr/share/{man/man1/$program.1.gz,bash-completion/completions/$program,zsh/vendor-completions/_$program,fish/vendor_completions.d/$program.fish}
   done
   ls /usr/share/quorate/{openapi.yaml,monitoring/{alerts.yml,alerts.test.yml,dashboard.json}}
+  ls /usr/share/doc/quorate/{README.md,docs/{SUMMARY.md,how-to/{emergencies.md,status-page.png},appendix/quoratectl.md}}
   [ -z "$(find /etc/systemd -name 'quorate*')" ]
   [[ $(quorate demo --once 2>&1 || echo "status $?") == *'apt-get install postgresql'*'status 1' ]]
 

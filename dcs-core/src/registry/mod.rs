@@ -5,7 +5,8 @@
 //!                                          └── election(..)     ──► Election
 //! ```
 //!
-//! Each backend crate exports its [`Factory`]. A program registers the ones that it wants; see `docs/embedding.md` for examples.
+//! Each backend crate exports its [`Factory`]. A program registers the ones that it wants. `docs/development/embedding.md`
+//! has examples.
 
 mod backend;
 mod config;

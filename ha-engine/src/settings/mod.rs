@@ -1,7 +1,7 @@
 //! The configuration as typed values.
 //!
-//! The agent merges the defaults, the dynamic configuration and the local file (see `docs/configuration.md`) into one immutable
-//! [`EffectiveSettings`]. Every change produces a new value.
+//! The agent merges the defaults, the dynamic configuration and the local file (see `docs/reference/configuration.md`) into one
+//! immutable [`EffectiveSettings`]. Every change produces a new value.
 
 mod authentication;
 mod backup;

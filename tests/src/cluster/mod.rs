@@ -541,7 +541,7 @@ impl Cluster {
     }
 
     /// Runs the final checks for a scenario in which an agent was frozen or dead for longer than the lock's TTL while its PostgreSQL was on
-    /// `timeline`. Without a watchdog or lease guard that server cannot be fenced (`docs/fencing.md`), so it may accept writes that are
+    /// `timeline`. Without a watchdog or lease guard that server cannot be fenced, so it may accept writes that are
     /// later lost. There must still never be two valid leases, and no row acknowledged on a later timeline may be lost.
     ///
     /// # Errors

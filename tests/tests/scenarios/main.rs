@@ -16,6 +16,7 @@ mod failover;
 mod failsafe;
 mod guard;
 mod interop;
+mod manual;
 mod migration;
 mod operations;
 mod partition;

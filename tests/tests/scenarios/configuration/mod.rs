@@ -108,7 +108,7 @@ pub(crate) async fn capture_setup(cluster: &Cluster, node: &Node, settings: &str
     Ok(serde_json::from_str(&text)?)
 }
 
-/// Parses Patroni's setup, and normalizes the text that differs on purpose: see docs/compatibility.md.
+/// Parses Patroni's setup, and normalizes the text that differs on purpose: see tests/ledger/parity-configuration.md.
 pub(crate) fn normalize_patroni_setup(theirs: &str) -> Result<Value> {
     let theirs = theirs.replace("overwritten by Patroni", "overwritten by Quorate");
     Ok(serde_json::from_str(&theirs.replace("= 'True'", "= 'on'").replace("=True", "=on").replace("= 'False'", "= 'off'"))?)

@@ -7,7 +7,7 @@ use tests::{Cluster, Loss, Node, StoreKind, postgres, skip};
 
 // Adoption of a running server does not depend on the store.
 
-/// The roles that an operator sets up in an existing cluster before starting the agents, as described in `docs/bootstrap.md`.
+/// The roles that an operator sets up in an existing cluster before starting the agents, as described in `docs/how-to/nodes.md`.
 const USERS: &str = "
     CREATE ROLE replicator REPLICATION LOGIN PASSWORD 'rep-secret';
     CREATE ROLE rewinder LOGIN PASSWORD 'rewind-secret';

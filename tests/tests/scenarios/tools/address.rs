@@ -12,7 +12,8 @@ use tests::process::{Account, Program};
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind, namespaces, settings, skip};
 
-use super::{Route, eventually_routes_follow, example, installed, login, substitute, unless_installed, write};
+use super::{Route, eventually_routes_follow, installed, login, project_file, substitute, unless_installed, write};
+use crate::manual::Page;
 
 /// The host numbers of two nodes and an etcd server.
 const HOSTS: [u8; 3] = [1, 2, store_servers::network::SERVERS];
@@ -81,7 +82,9 @@ async fn follow() -> Result<()> {
 
 fn start_keepalived(cluster: &Cluster, node: &Node, address: Ipv4Addr) -> Result<()> {
     let directory = cluster.sandbox().make(&format!("keepalived-{}", node.name))?;
-    let text = substitute(example("virtual-ip.md", "global_defs")?, &[("10.0.0.100", &address.to_string())])?;
+    let documented = Page::open("how-to/connect.md")?.take_example("global_defs")?;
+    let without_tls = ("--cacert /etc/quorate/ca.crt https://10.0.0.1:", "http://127.0.0.1:");
+    let text = substitute(documented, &[("10.0.0.100", &address.to_string()), without_tls])?;
     let file = directory.join("keepalived.conf");
     fs::write(&file, text)?;
     let namespace = Some(namespaces::path(node.postgres.address.ip()));
@@ -102,7 +105,7 @@ fn install_callback(cluster: &Cluster, address: Ipv4Addr) -> Result<()> {
         fs::copy(installed(name)?, &copy)?;
         fs::set_permissions(&copy, Permissions::from_mode(0o4755))?;
     }
-    let documented = example("virtual-ip.md", "#!/bin/sh")?;
+    let documented = project_file("examples/routing/virtual-ip.sh")?;
     let text = substitute(documented, &[("sudo ", &format!("{AS_ROOT}/")), ("10.0.0.100", &address.to_string())])?;
     let script = cluster.sandbox().directory().join("address");
     write(cluster, &script, &text)?;

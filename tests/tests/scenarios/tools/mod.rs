@@ -1,5 +1,5 @@
-//! Third-party tools around a cluster: the real programs, configured as documented in `docs/around`. The examples are read from those
-//! pages, with only addresses, users and directories substituted.
+//! Third-party tools around a cluster: the real programs, configured as the manual and `examples/routing` show. Addresses,
+//! users and directories are substituted, and TLS is left out. The module `manual` runs the same examples with TLS.
 
 mod address;
 mod maintenance;
@@ -42,16 +42,6 @@ pub(crate) fn installed_server(path: &str, name: &str) -> Option<PathBuf> {
 /// Reads a file by its path relative to the repository root.
 fn project_file(path: &str) -> Result<String> {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)).with_context(|| format!("cannot read {path}"))
-}
-
-/// Returns the first example on a page of `docs/around` that starts with `beginning`.
-fn example(page: &str, beginning: &str) -> Result<String> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/around").join(page);
-    let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    // An example is the text between two code fences, without the line that names its language.
-    let examples = text.split("```").skip(1).step_by(2).filter_map(|example| example.split_once('\n'));
-    let mut found = examples.map(|(_, example)| example).filter(|example| example.starts_with(beginning));
-    found.next().map(str::to_owned).with_context(|| format!("{} has no example that begins with {beginning:?}", path.display()))
 }
 
 /// Applies each replacement in `changes`. Fails if a pattern is missing, which means that the page has changed.

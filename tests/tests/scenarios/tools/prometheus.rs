@@ -12,14 +12,15 @@ use tests::poll::{self, WAIT_TIMEOUT};
 use tests::process::{Account, Program};
 use tests::{Cluster, StoreKind};
 
-use super::{example, installed_server, project_file, substitute, with_nodes_of, write};
+use super::{installed_server, project_file, substitute, with_nodes_of, write};
+use crate::manual::Page;
 
 const ALERTS: &str = "packaging/monitoring/alerts.yml";
 
 #[scenario(extended, no_cluster)]
 async fn alert_rules_pass_their_tests() -> Result<()> {
     let (rules, cases) = (project_file(ALERTS)?, project_file("packaging/monitoring/alerts.test.yml")?);
-    let page = project_file("docs/around/prometheus.md")?;
+    let page = project_file("docs/how-to/monitor.md")?;
     for alert in rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
         ensure!(cases.contains(&format!("alertname: {alert}\n")), "{alert} has no test");
         ensure!(page.contains(&format!("| `{alert}` |")), "{alert} is not documented");
@@ -187,8 +188,9 @@ fn programs() -> Option<(PathBuf, PathBuf)> {
 fn configure(cluster: &Cluster, directory: &Path) -> Result<PathBuf> {
     let rules = directory.join("quorate.yml");
     write(cluster, &rules, &project_file(ALERTS)?)?;
-    let documented = example("prometheus.md", "global:")?;
-    let text = substitute(documented, &[("/etc/prometheus/quorate.yml", &rules.display().to_string()), ("15s", "1s")])?;
+    let documented = Page::open("how-to/monitor.md")?.take_example("global:")?;
+    let without_tls = ("  scheme: https\n  tls_config: {ca_file: quorate-ca.crt}\n", "");
+    let text = substitute(documented, &[without_tls, ("15s", "1s")])?;
     let config = directory.join("prometheus.yml");
     write(cluster, &config, &with_nodes_of(cluster, &text))?;
     Ok(config)

@@ -11,7 +11,8 @@ use tests::settings::Times;
 use tests::{Agent, Cluster, Loss, Node, StoreKind, agents, postgres};
 use tokio::time::timeout;
 
-use super::{Route, eventually_routes_follow, example, login, program, substitute, unless_installed, with_nodes_of, write};
+use super::{Route, eventually_routes_follow, login, program, project_file, substitute, unless_installed, with_nodes_of, write};
+use crate::manual::Page;
 
 /// The host number of the proxies.
 const PROXIES: u8 = 90;
@@ -111,7 +112,9 @@ fn through(name: &'static str, proxy: SocketAddr, to_leader: bool) -> Route {
 /// do not close sessions.
 fn haproxy(cluster: &Cluster, ports: [SocketAddr; 4]) -> Result<Vec<Route>> {
     let [writes, reads, master, root] = ports.map(|port| port.to_string());
-    let documented = substitute(example("haproxy.md", "global\n")?, &[("*:5000", &writes), ("*:5001", &reads)])?;
+    let documented = Page::open("how-to/connect.md")?.take_example("global\n")?;
+    let without_tls = ("    default-server check-ssl verify required ca-file /etc/haproxy/ca.crt\n", "");
+    let documented = substitute(documented, &[("*:5000", &writes), ("*:5001", &reads), without_tls])?;
     let mut text = with_nodes_of(cluster, &documented);
     let servers: String = cluster
         .nodes()
@@ -144,7 +147,7 @@ async fn haproxy_from_the_store(cluster: &Cluster) -> Result<Route> {
     let [file, pid, script] = ["haproxy.cfg", "pid", "follow"].map(|name| directory.join(name));
     let endpoints: Vec<String> = cluster.store.endpoints().iter().map(ToString::to_string).collect();
     let text = substitute(
-        example("haproxy.md", "#!/bin/sh\n# Writes HAProxy's configuration")?,
+        project_file("examples/routing/haproxy-from-etcd.sh")?,
         &[
             ("10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379", &endpoints.join(",")),
             ("/etc/haproxy/haproxy.cfg", &file.display().to_string()),
@@ -169,14 +172,15 @@ fn pgbouncer(cluster: &Cluster) -> Result<Route> {
     let place = directory.display().to_string();
     let number = port.port().to_string();
     let both = [("/var/lib/quorate-router", place.as_str()), ("/run/postgresql", &place), ("6432", &number)];
-    let ini = substitute(example("pgbouncer.md", "%include")?, &both)?;
+    let mut page = Page::open("how-to/pgbouncer.md")?;
+    let ini = substitute(page.take_example("%include")?, &both)?;
     let ini = substitute(ini, &[("/etc/pgbouncer", &place), ("listen_addr = *", &format!("listen_addr = {}", port.ip()))])?;
     write(cluster, &directory.join("pgbouncer.ini"), &ini)?;
     write(cluster, &directory.join("databases.ini"), "")?;
     let endpoints: Vec<String> = cluster.store.endpoints().iter().map(ToString::to_string).collect();
     let scope = format!("scope: {}", cluster.scope);
     let here = [("10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379", &*endpoints.join(",")), ("scope: main", &scope), (" app:", " postgres:")];
-    write(cluster, &directory.join("router.yml"), &substitute(substitute(example("pgbouncer.md", "scope:")?, &both)?, &here)?)?;
+    write(cluster, &directory.join("router.yml"), &substitute(substitute(page.take_example("scope:")?, &both)?, &here)?)?;
     let quorate = agents::runnable_by_all(&Agent::Quorate.daemon()?, &cluster.sandbox().make("bin")?)?;
     Program::new(&quorate, directory, cluster.sandbox().account())
         .arguments(["router", "router.yml"])
@@ -191,13 +195,11 @@ fn pgbouncer(cluster: &Cluster) -> Result<Route> {
 const SUMS_AGREE: &str = "SELECT accounts = branches AND branches = deltas FROM (SELECT (SELECT sum(abalance) FROM pgbench_accounts) AS accounts, \
      (SELECT sum(bbalance) FROM pgbench_branches) AS branches, (SELECT sum(delta) FROM pgbench_history) AS deltas) AS sums";
 
-/// Starts pgbench through HAProxy with the documented loop, which restarts pgbench whenever it loses its connections.
+/// Starts pgbench through HAProxy in a loop, because it exits when it loses its connections.
 fn start_pgbench(cluster: &Cluster, writes: SocketAddr) -> Result<()> {
     let here = format!("host={} port={} {}", writes.ip(), writes.port(), login());
-    let client = [("host=10.0.0.9 port=5000 user=app dbname=app", here.as_str())];
-    let documented = substitute(example("clients.md", "pgbench -i")?, &client)?;
     // A low transaction rate tests as much as a saturated machine would.
-    let text = substitute(documented, &[("-c 8 -T 60 ", "-c 8 -T 600 --rate=40 ")])?;
+    let text = format!("pgbench -i '{here}'; until pgbench -n -c 8 -T 600 --rate=40 --max-tries=10 '{here}'; do sleep 1; done");
     let directory = cluster.sandbox().make("pgbench")?;
     program(cluster, "sh", &directory)?.arguments(["-ec", &text]).spawn(&directory.join("log"))?;
     Ok(())

@@ -10,7 +10,7 @@ const APPLICATION: &str = "--database app --client-network $H1/24";
 const CTL: &str = "quoratectl -c main/quoratectl.yml";
 
 /// Starts the hosts. Returns `None` if the test cannot run here, or has already passed in its own namespaces.
-async fn start(numbers: &[u8]) -> Result<Option<Hosts>> {
+pub(crate) async fn start_hosts(numbers: &[u8]) -> Result<Option<Hosts>> {
     if let Some(lacks) = Hosts::lacking() {
         skip::report(lacks);
         return Ok(None);
@@ -33,7 +33,7 @@ async fn sql(hosts: &Hosts, connection: &str, statement: &str) -> Result<String>
 
 #[scenario(extended)]
 async fn raft_cluster_survives_the_replacement_of_every_host() -> Result<()> {
-    let Some(hosts) = start(&[1, 2, 3, 4, 5, 6, 7]).await? else { return Ok(()) };
+    let Some(hosts) = start_hosts(&[1, 2, 3, 4, 5, 6, 7]).await? else { return Ok(()) };
     let connection = init(&hosts, &format!("{THREE_NODES} --router r=$H7 {APPLICATION}")).await?;
     sql(&hosts, &connection, "CREATE TABLE t AS SELECT 1 AS n").await?;
     hosts.run("echo '# mine' >> main/quoratectl.yml").await?;
@@ -66,7 +66,7 @@ async fn raft_cluster_survives_the_replacement_of_every_host() -> Result<()> {
 
 #[scenario(extended)]
 async fn etcd_cluster_fails_over_and_replaces_its_dead_host() -> Result<()> {
-    let Some(hosts) = start(&[1, 2, 3, 4, 101]).await? else { return Ok(()) };
+    let Some(hosts) = start_hosts(&[1, 2, 3, 4, 101]).await? else { return Ok(()) };
     let store = hosts.start_etcd(&[101]).await?;
     let connection = init(&hosts, &format!("{THREE_NODES} --store {store} {APPLICATION}")).await?;
     sql(&hosts, &connection, "CREATE TABLE t AS SELECT 7").await?;
@@ -85,7 +85,7 @@ async fn etcd_cluster_fails_over_and_replaces_its_dead_host() -> Result<()> {
 
 #[scenario(extended)]
 async fn adoption_restarts_a_debian_server_once_and_last() -> Result<()> {
-    let Some(hosts) = start(&[1, 2, 3]).await? else { return Ok(()) };
+    let Some(hosts) = start_hosts(&[1, 2, 3]).await? else { return Ok(()) };
     let version = hosts.run("pg_ctl --version | grep -oP '\\d+' | head -n 1").await?;
     hosts.run_on(1, &format!("pg_createcluster {version} main; systemctl start postgresql postgresql@{version}-main")).await?;
     let admin = hosts.shell_on(1, "postgres")?;
@@ -115,7 +115,7 @@ async fn adoption_restarts_a_debian_server_once_and_last() -> Result<()> {
 /// The cluster has two nodes and a witness.
 #[scenario(extended)]
 async fn rerunning_init_adds_virtual_ip_and_database() -> Result<()> {
-    let Some(hosts) = start(&[1, 2, 3, 9]).await? else { return Ok(()) };
+    let Some(hosts) = start_hosts(&[1, 2, 3, 9]).await? else { return Ok(()) };
     // Host 9 only reserves the virtual IP.
     hosts.power_off(9).await?;
     init(&hosts, "main --node n1=$H1 --node n2=$H2 --witness w=$H3 --client-network $H1/24").await?;
@@ -139,7 +139,7 @@ async fn cluster_gains_backups_and_recovers_on_new_hosts() -> Result<()> {
     if crate::backup::lacks_pgbackrest() {
         return Ok(());
     }
-    let Some(hosts) = start(&[1, 2, 3, 4, 5, 6]).await? else { return Ok(()) };
+    let Some(hosts) = start_hosts(&[1, 2, 3, 4, 5, 6]).await? else { return Ok(()) };
     let connection = init(&hosts, &format!("{THREE_NODES} {APPLICATION}")).await?;
     hosts.run(&format!("{CTL} check | grep backup.none")).await?;
     sql(&hosts, &connection, "CREATE TABLE t AS SELECT 7").await?;
@@ -161,7 +161,7 @@ async fn cluster_gains_backups_and_recovers_on_new_hosts() -> Result<()> {
 /// With two voters, the old node must leave Raft before it stops.
 #[scenario(extended)]
 async fn single_node_moves_to_another_host() -> Result<()> {
-    let Some(hosts) = start(&[1, 2]).await? else { return Ok(()) };
+    let Some(hosts) = start_hosts(&[1, 2]).await? else { return Ok(()) };
     let connection = init(&hosts, &format!("main --node n1=$H1 {APPLICATION}")).await?;
     sql(&hosts, &connection, "CREATE TABLE t AS SELECT 7").await?;
     let connection = init(&hosts, "main --remove n1 --node n2=$H2").await?;

@@ -11,22 +11,15 @@ fn blocks<'a>(page: &'a str, heading: &str) -> Result<Vec<&'a str>> {
 }
 
 #[scenario(ci)]
-async fn readme_quick_start_runs_as_written() -> Result<()> {
+async fn quick_start_runs_as_written() -> Result<()> {
     let Some(site) = Site::open(&[])? else { return Ok(()) };
-    let script = blocks(include_str!("../../../../README.md"), "Quick start")?.join("quoratectl check; quoratectl history\n");
-    let output = site.shell.clone().arguments(["-ec", &script]).run().await?.success()?;
-    ensure!(output.contains("Successfully switched over") && output.contains(" hello\n(1 row)"), "{output}");
-    ensure!(!site.sandbox.directory().join("trial").exists());
-    Ok(())
-}
-
-#[scenario(extended)]
-async fn tutorial_runs_as_written() -> Result<()> {
-    let Some(site) = Site::open(&[])? else { return Ok(()) };
-    let steps = (1..=5).map(|step| blocks(include_str!("../../../../docs/quick-start.md"), &format!("{step}. ")));
+    let steps = (1..=6).map(|step| blocks(include_str!("../../../../docs/tutorial/quick-start.md"), &format!("{step}. ")));
     let script = steps.collect::<Result<Vec<_>>>()?.concat().concat();
     let output = site.shell.clone().arguments(["-ec", &script]).run().await?.success()?;
-    ensure!(output.contains("(2 rows)") && output.contains("pg_rewind exit code=0"), "{output}");
+    for expected in ["Successfully switched over", "(2 rows)", "pg_rewind exit code=0"] {
+        ensure!(output.contains(expected), "{expected:?} is not in:\n{output}");
+    }
+    ensure!(!site.sandbox.directory().join("trial").exists());
     Ok(())
 }
 
@@ -89,7 +82,7 @@ async fn credential_rotation_fails_no_routed_write() -> Result<()> {
     let postmasters = "head -qn 1 out/n?/data/postmaster.pid";
     let before = site.run(postmasters).await?;
 
-    let rotation = blocks(include_str!("../../../../docs/security.md"), "Rotating")?.concat();
+    let rotation = blocks(include_str!("../../../../docs/how-to/secure.md"), "Rotating")?.concat();
     let former = site.run("cat out/*/*.password").await?;
     site.run(&format!("cd out; DSN=${{DSN//out\\//}}\n{rotation}")).await?;
     ensure!(site.run("cat out/*/*.password").await?.lines().all(|password| !former.contains(password)));

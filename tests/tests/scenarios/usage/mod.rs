@@ -13,3 +13,5 @@ pub(crate) mod site;
 mod status_page;
 mod walkthroughs;
 mod why;
+
+pub(crate) use deployment::start_hosts;

@@ -1,0 +1,48 @@
+//! The page on adding, replacing and removing nodes.
+
+use anyhow::{Result, ensure};
+
+use super::Page;
+use super::operator::Operator;
+use crate::usage::start_hosts;
+
+#[scenario(extended)]
+async fn add_replace_and_remove_nodes() -> Result<()> {
+    let Some(hosts) = start_hosts(&[1, 2, 3, 4, 5]).await? else { return Ok(()) };
+    let operator = Operator::with_cluster(hosts).await?;
+    let hosts = &operator.hosts;
+    let mut page = Page::open("how-to/nodes.md")?;
+    operator.sql("CREATE TABLE orders AS SELECT 7").await?;
+
+    operator.follow(&page.take("Add a node")?).await?;
+    eventually_has_members(&operator, "n1 n2 n3 n4").await?;
+    operator.follow(&page.take("Remove a node")?).await?;
+    eventually_has_members(&operator, "n1 n2 n3").await?;
+
+    hosts.power_off(3).await?;
+    operator.follow(&page.take("Replace a node")?).await?;
+    eventually_has_members(&operator, "n1 n2 n5").await?;
+
+    hosts.run_on(2, "systemctl disable --now quorate; rm -r /etc/quorate /var/lib/postgresql/*").await?;
+    operator.follow(&page.take("Replace a node")?).await?;
+    eventually_has_members(&operator, "n1 n2 n5").await?;
+
+    operator.until("! quoratectl list | grep '^| n5 .* Leader' || { quoratectl switchover --force; false; }").await?;
+    operator.until("quoratectl list | grep '^| n5 .* streaming'").await?;
+    let stray = "/var/lib/postgresql/quorate-main/n5/data/stray";
+    hosts.run_on(5, &format!("runuser -u postgres touch {stray}")).await?;
+    operator.follow_answering(&page.take("Reinitialize a standby")?, "y").await?;
+    hosts.run_on(5, &format!("[ ! -e {stray} ]")).await?;
+    eventually_has_members(&operator, "n1 n2 n5").await?;
+
+    ensure!(operator.sql("TABLE orders").await? == "7");
+    page.finish()?;
+    operator.hosts.finish().await
+}
+
+/// Waits until exactly these nodes are members that serve, and as many vote in Raft.
+async fn eventually_has_members(operator: &Operator, names: &str) -> Result<()> {
+    let serving = "quoratectl list -f tsv | grep -wE 'Leader|streaming' | cut -f 2 | sort | xargs";
+    let voters = "quoratectl raft status -f tsv | grep -c :2222";
+    operator.until(&format!("[ \"$({serving})\" = '{names}' ]; [ $({voters}) = {} ]", names.split(' ').count())).await.map(drop)
+}

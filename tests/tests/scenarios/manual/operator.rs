@@ -1,0 +1,122 @@
+//! Runs the manual's commands on the tutorial's cluster.
+
+use anyhow::{Result, bail};
+use tests::hosts::Hosts;
+
+use super::page::{Block, Page};
+
+/// The hosts of the tutorial's nodes. Node `n1` runs on host 1.
+pub(super) const NODES: [u8; 3] = [1, 2, 3];
+
+/// The restore target in the manual's examples.
+const EXAMPLE_TIME: &str = "2027-01-15 14:30:00+01";
+
+/// Keeps exported variables from one script to the next, as in a single shell session.
+const SESSION: &str = "[ ! -e session ] || . ./session; trap 'export -p > session' EXIT";
+
+/// A reader of the manual, at the administrator's machine.
+pub(super) struct Operator {
+    pub(super) hosts: Hosts,
+    /// The directory of the administrator's shell.
+    directory: String,
+    restore_target: String,
+}
+
+impl Operator {
+    /// Creates the tutorial's cluster on the first three of `hosts`.
+    pub(super) async fn with_cluster(hosts: Hosts) -> Result<Self> {
+        Self::following(hosts, &mut Page::open("tutorial/three-hosts.md")?).await
+    }
+
+    /// Like [`Operator::with_cluster`], and takes the blocks from `tutorial`.
+    pub(super) async fn following(hosts: Hosts, tutorial: &mut Page) -> Result<Self> {
+        let directory = hosts.run("pwd").await?;
+        let operator = Self { hosts, directory, restore_target: String::new() };
+        operator.follow(&tutorial.take("Create the cluster")?).await?;
+        operator.follow(&tutorial.take("Set up your shell")?).await?;
+        Ok(operator)
+    }
+
+    /// Replaces the manual's network, the directories that the test must not write to, and the restore target.
+    pub(super) fn localize(&self, text: &str) -> String {
+        text.replace("10.0.0.", self.hosts.address(1).trim_end_matches('1'))
+            .replace("/srv/backup", &format!("{}/repository", self.directory))
+            .replace("/etc/prometheus", &format!("{}/prometheus", self.directory))
+            .replace("/usr/share/quorate", concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging"))
+            .replace(EXAMPLE_TIME, &self.restore_target)
+    }
+
+    /// Runs a block where its first line says, and returns its output. After `quorate init`, it also runs the printed steps.
+    pub(super) async fn follow(&self, block: &Block) -> Result<String> {
+        self.follow_answering(block, "").await
+    }
+
+    /// Like [`Operator::follow`], and types `answer` at a prompt.
+    pub(super) async fn follow_answering(&self, block: &Block, answer: &str) -> Result<String> {
+        let text = self.localize(&block.text);
+        if let Some(arguments) = text.strip_prefix("quorate init ") {
+            return Ok(self.hosts.init(&self.hosts.shell()?, arguments).await?.unwrap_or_default());
+        }
+        let script = format!("exec <<< '{answer}'\n{text}");
+        let hosts = match text.lines().next().unwrap_or_default() {
+            "# On n1, as root" => &NODES[..1],
+            "# On every node, as root" => &NODES[..],
+            comment if comment.starts_with("# On ") => bail!("the test does not know where this runs: {comment}"),
+            _ => return self.run(&script).await,
+        };
+        let mut output = String::new();
+        for &host in hosts {
+            output += &self.hosts.run_on(host, &script).await?;
+        }
+        Ok(output)
+    }
+
+    /// Runs a script in the administrator's session.
+    pub(super) async fn run(&self, script: &str) -> Result<String> {
+        self.hosts.run(&format!("{SESSION}\n{script}")).await
+    }
+
+    /// Retries a script in the administrator's session until it succeeds.
+    pub(super) async fn until(&self, script: &str) -> Result<String> {
+        self.hosts.until(&format!("{SESSION}\n{script}")).await
+    }
+
+    /// Runs a statement in the database `app`, and retries it until there is a primary.
+    pub(super) async fn sql(&self, statement: &str) -> Result<String> {
+        self.until(&format!("psql -XAtqw -v ON_ERROR_STOP=1 \"$DSN dbname=app\" -c \"{statement}\"")).await
+    }
+
+    /// Makes the present the target of the restores that follow.
+    pub(super) async fn set_restore_target(&mut self) -> Result<()> {
+        self.restore_target = self.sql("SELECT clock_timestamp()").await?;
+        Ok(())
+    }
+
+    /// Waits until the archive has every commit so far.
+    pub(super) async fn eventually_archived(&self) -> Result<()> {
+        let segment = self.sql("SELECT pg_walfile_name(pg_switch_wal())").await?;
+        self.until(&self.localize(&format!("find /srv/backup/archive -name '{segment}-*' ! -name '*.tmp' | grep ."))).await.map(drop)
+    }
+
+    /// Waits until two standbys stream and the check has no warning.
+    pub(super) async fn eventually_sound(&self) -> Result<String> {
+        self.until("[ $(quoratectl list | grep -c streaming) = 2 ]; quoratectl check").await
+    }
+
+    /// Waits until a row of `quoratectl list` shows this role for the node on `host`.
+    pub(super) async fn eventually_has_role(&self, host: u8, role: &str) -> Result<()> {
+        self.until(&format!("quoratectl list | grep '^| n{host} .*| {role} '")).await.map(drop)
+    }
+
+    /// Gives the three nodes these roles.
+    pub(super) async fn assign_roles(&self, [leader, synchronous, asynchronous]: [u8; 3]) -> Result<()> {
+        self.hosts.run_on(asynchronous, "systemctl stop quorate").await?;
+        self.until(&format!(
+            "quoratectl list | grep '^| n{leader} .* Leader' || {{ quoratectl switchover --candidate n{leader} --force; false; }}"
+        ))
+        .await?;
+        self.eventually_has_role(synchronous, "Sync Standby").await?;
+        self.hosts.run_on(asynchronous, "systemctl start quorate").await?;
+        self.eventually_sound().await.map(drop)
+    }
+}
