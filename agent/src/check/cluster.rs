@@ -358,7 +358,7 @@ impl Cluster<'_> {
             |mistake: review::Mistake| Warning.finding("config.invalid", mistake.text, "correct it with `quoratectl edit-config`");
         let damages = self.view.damages.iter().map(|damage| {
             let cause = format!("the key `{}` is damaged: {}", damage.key, damage.problem);
-            Warning.finding("store.damaged", cause, "delete the key from the store, and the leader writes it again")
+            Warning.finding("store.damaged", cause, "while a leader runs, delete the key from the store; the leader writes it again")
         });
         let accepted: Vec<_> = self.survey.diagnostics.iter().filter_map(|node| node.uncatalogued.as_ref()).collect();
         review::mistakes_given(document, &accepted).into_iter().map(mistake).chain(damages).collect()

@@ -17,8 +17,13 @@ impl Hosts {
     /// gives to applications, if any.
     pub async fn init(&self, shell: &Program, arguments: &str) -> Result<Option<String>> {
         let printed = run_in(shell.clone(), &format!("quorate init {arguments}")).await?;
+        self.follow_steps(shell, &printed).await
+    }
+
+    /// The second half of [`Hosts::init`], for a test that edits the files first.
+    pub async fn follow_steps(&self, shell: &Program, printed: &str) -> Result<Option<String>> {
         let mut connection = None;
-        for Step { heading, script } in parse(&printed) {
+        for Step { heading, script } in parse(printed) {
             let outcome = if let Some(host) = self.host_of(heading) {
                 self.follow_on(host, heading, &script).await
             } else if heading.starts_with("Check the cluster") {

@@ -53,3 +53,36 @@ async fn back_up(operator: &Operator) -> Result<()> {
     ensure!(report.contains("Last backup"), "{report}");
     page.finish()
 }
+
+/// Follows the steps of "Losing the only new copy" on the page about upgrades, with embedded Raft.
+#[scenario(extended)]
+async fn former_data_serves_after_losing_the_only_restored_copy() -> Result<()> {
+    if lacks_pgbackrest() {
+        return Ok(());
+    }
+    let Some(hosts) = start_hosts(&[1, 2, 3]).await? else { return Ok(()) };
+    let mut operator = Operator::with_cluster(hosts).await?;
+    operator.follow(&Page::open("how-to/back-up.md")?.take("Turn on backups")?).await?;
+    operator.assign_roles([1, 2, 3]).await?;
+    // No clone completes at this rate.
+    operator.run("quoratectl edit-config --force -s 'postgresql.basebackup=[{max-rate: 32k}]'").await?;
+    operator.sql("CREATE TABLE orders AS SELECT 7").await?;
+    operator.set_restore_target().await?;
+    operator.sql("INSERT INTO orders VALUES (8)").await?;
+    operator.run(&operator.localize("quoratectl restore main --to-time '2027-01-15 14:30:00+01' --force > restore.log 2>&1 &")).await?;
+    operator.until("quoratectl list | grep -c 'creating replica' | grep 2").await?;
+    operator.hosts.power_off(1).await?;
+
+    let configuration = operator.run("quoratectl show-config").await?;
+    for host in [2, 3] {
+        let steps = "rm data.cutover; mv data data.partial; mv data.former-* data; mv raft raft.before";
+        operator.hosts.run_on(host, &format!("systemctl stop quorate; cd /var/lib/postgresql/quorate-main/n{host}; {steps}")).await?;
+    }
+    for host in [2, 3] {
+        operator.hosts.run_on(host, "systemctl start quorate").await?;
+    }
+    operator.until("quoratectl list | grep Leader || { quoratectl failover --candidate n2 --force; false; }").await?;
+    ensure!(operator.sql("SELECT count(*) FROM orders").await? == "2");
+    ensure!(operator.run("quoratectl show-config").await? == configuration);
+    operator.hosts.finish().await
+}

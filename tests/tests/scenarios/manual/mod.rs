@@ -1,12 +1,14 @@
 //! The procedures of the manual, run as written on separate hosts with systemd.
 //!
-//! Each test starts from the tutorial's cluster, and fails if its pages have an `sh` block that it does not run.
+//! Each test starts from the tutorial's cluster. One that ends with `Page::finish` fails if its page has an `sh` block that it did not run.
 
 mod backups;
 mod emergencies;
 mod nodes;
 mod operator;
 mod page;
+mod routine;
 mod setup;
+mod sites;
 
 pub(crate) use page::Page;

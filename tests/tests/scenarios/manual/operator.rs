@@ -1,7 +1,8 @@
 //! Runs the manual's commands on the tutorial's cluster.
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use tests::hosts::Hosts;
+use tests::postgres;
 
 use super::page::{Block, Page};
 
@@ -14,11 +15,15 @@ const EXAMPLE_TIME: &str = "2027-01-15 14:30:00+01";
 /// Keeps exported variables from one script to the next, as in a single shell session.
 const SESSION: &str = "[ ! -e session ] || . ./session; trap 'export -p > session' EXIT";
 
+/// Adds `--force` to the commands that ask several questions.
+const FORCE: &str = r#"quoratectl() { case $1 in restart | flush) set -- "$@" --force ;; esac; command quoratectl "$@"; }"#;
+
 /// A reader of the manual, at the administrator's machine.
 pub(super) struct Operator {
     pub(super) hosts: Hosts,
     /// The directory of the administrator's shell.
     directory: String,
+    bin_dir: String,
     restore_target: String,
 }
 
@@ -31,15 +36,18 @@ impl Operator {
     /// Like [`Operator::with_cluster`], and takes the blocks from `tutorial`.
     pub(super) async fn following(hosts: Hosts, tutorial: &mut Page) -> Result<Self> {
         let directory = hosts.run("pwd").await?;
-        let operator = Self { hosts, directory, restore_target: String::new() };
+        let bin_dir = postgres::bin_dir()?.display().to_string();
+        let operator = Self { hosts, directory, bin_dir, restore_target: String::new() };
         operator.follow(&tutorial.take("Create the cluster")?).await?;
         operator.follow(&tutorial.take("Set up your shell")?).await?;
         Ok(operator)
     }
 
-    /// Replaces the manual's network, the directories that the test must not write to, and the restore target.
+    /// Replaces the manual's networks, directories and restore target. The hosts of the second site are 11 to 13.
     pub(super) fn localize(&self, text: &str) -> String {
         text.replace("10.0.0.", self.hosts.address(1).trim_end_matches('1'))
+            .replace("10.9.0.", &self.hosts.address(1))
+            .replace("/usr/lib/postgresql/15/bin", &self.bin_dir)
             .replace("/srv/backup", &format!("{}/repository", self.directory))
             .replace("/etc/prometheus", &format!("{}/prometheus", self.directory))
             .replace("/usr/share/quorate", concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging"))
@@ -51,22 +59,37 @@ impl Operator {
         self.follow_answering(block, "").await
     }
 
-    /// Like [`Operator::follow`], and types `answer` at a prompt.
+    /// Like [`Operator::follow`], and types `answer` at every prompt.
     pub(super) async fn follow_answering(&self, block: &Block, answer: &str) -> Result<String> {
         let text = self.localize(&block.text);
         if let Some(arguments) = text.strip_prefix("quorate init ") {
             return Ok(self.hosts.init(&self.hosts.shell()?, arguments).await?.unwrap_or_default());
         }
-        let script = format!("exec <<< '{answer}'\n{text}");
-        let hosts = match text.lines().next().unwrap_or_default() {
-            "# On n1, as root" => &NODES[..1],
-            "# On every node, as root" => &NODES[..],
-            comment if comment.starts_with("# On ") => bail!("the test does not know where this runs: {comment}"),
-            _ => return self.run(&script).await,
+        self.run_where_it_says(&text, &format!("exec < <(yes '{answer}')")).await
+    }
+
+    /// Like [`Operator::follow`], and accepts the default at every prompt of `quoratectl restart` and `quoratectl flush`.
+    pub(super) async fn follow_without_prompts(&self, block: &Block) -> Result<String> {
+        self.run_where_it_says(&self.localize(&block.text), FORCE).await
+    }
+
+    /// A first line such as `# On n1, as root` names the hosts and the user. Without one, the administrator runs the commands.
+    async fn run_where_it_says(&self, commands: &str, prelude: &str) -> Result<String> {
+        let script = format!("{prelude}\n{commands}");
+        let Some(place) = commands.lines().next().and_then(|line| line.strip_prefix("# On ")) else {
+            return self.run(&script).await;
+        };
+        let (nodes, user) = place.split_once(", as ").with_context(|| format!("{place:?} names no user"))?;
+        let user = user.split(',').next().unwrap_or(user);
+        let hosts = match nodes.strip_prefix('n') {
+            Some(number) => vec![number.parse()?],
+            None if nodes == "every node" => NODES.to_vec(),
+            None => bail!("{place:?} names no node"),
         };
         let mut output = String::new();
-        for &host in hosts {
-            output += &self.hosts.run_on(host, &script).await?;
+        for host in hosts {
+            let own = script.replace("/quorate-main/n1/", &format!("/quorate-main/n{host}/"));
+            output += &self.hosts.shell_on(host, user)?.arguments([&own]).run().await?.success().context(own)?;
         }
         Ok(output)
     }
