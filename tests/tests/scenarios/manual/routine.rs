@@ -71,7 +71,7 @@ async fn change_settings(operator: &Operator, page: &mut Page) -> Result<()> {
     for _ in 0..2 {
         operator.follow_answering(&page.take("For the whole cluster")?, "y").await?;
     }
-    operator.eventually_has_role(3, "Quorum Standby").await?;
+    operator.run("quoratectl show-config | grep 'member_slots_ttl: 1h'").await?;
     operator.follow_answering(&page.take("Parameters that need a restart")?, "y").await?;
     ensure!(operator.sql("SHOW shared_buffers").await? == "1GB");
 

@@ -8,10 +8,11 @@ use crate::cli::init::cluster::Cluster;
 pub(super) fn of_new_cluster(cluster: &Cluster) -> Vec<String> {
     let is_tls = |(key, value): (&String, _)| values::text(value).starts_with("https") || (key == "use_ssl" && values::switch(value));
     let commit = cluster.adopted.as_ref().and_then(|server| server.shared.get("synchronous_commit"));
+    let inherits_access_rules = cluster.adopted.is_some() || cluster.origin.is_some();
     let notes = [
         (true, "Keep this directory private and back it up: every later change of members or certificates starts from it."),
         (
-            cluster.client_networks.is_empty() && cluster.adopted.is_none() && !cluster.is_local,
+            cluster.client_networks.is_empty() && !inherits_access_rules && !cluster.is_local,
             "No --client-network was given: to admit applications on other hosts, add a `pg_hba` rule with `quoratectl edit-config`.",
         ),
         (
