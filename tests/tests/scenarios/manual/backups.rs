@@ -75,8 +75,9 @@ async fn former_data_serves_after_losing_the_only_restored_copy() -> Result<()> 
 
     let configuration = operator.run("quoratectl show-config").await?;
     for host in [2, 3] {
-        let steps = "rm data.cutover; mv data data.partial; mv data.former-* data; mv raft raft.before";
+        let steps = "rm data.cutover; [ ! -e data ] || mv data data.partial; mv data.former-* data; mv raft raft.before";
         operator.hosts.run_on(host, &format!("systemctl stop quorate; cd /var/lib/postgresql/quorate-main/n{host}; {steps}")).await?;
+        operator.hosts.run_on(host, &operator.localize("sed -i 's/\"10.0.0.1:2222\", //' /etc/quorate/patroni.yml")).await?;
     }
     for host in [2, 3] {
         operator.hosts.run_on(host, "systemctl start quorate").await?;

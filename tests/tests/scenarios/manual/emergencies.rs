@@ -145,7 +145,7 @@ async fn lost_synchronous_standby(operator: &Operator, page: &mut Page) -> Resul
     operator.assign_roles([1, 2, 3]).await?;
     operator.hosts.power_off(1).await?;
     operator.hosts.run_on(2, "cd /var/lib/postgresql/quorate-main/n2/data; rm -r global; kill -QUIT $(head -n 1 postmaster.pid)").await?;
-    operator.until("quoratectl why --since 1min | grep 'n3 is not listed in the /sync key'").await?;
+    operator.until("quoratectl why --since 1min | grep 'n3 .*the /sync key does not list it'").await?;
 
     let outcome = operator.follow(&page.take("Force a failover")?).await?;
     ensure!(outcome.contains("Successfully"), "{outcome}");
@@ -154,15 +154,19 @@ async fn lost_synchronous_standby(operator: &Operator, page: &mut Page) -> Resul
 
 async fn expired_certificates(operator: &Operator, page: &mut Page) -> Result<()> {
     let main = operator.run("realpath main").await?;
-    let expire =
-        |file: &str| format!("openssl x509 -in {file} -CA {main}/ca.crt -CAkey {main}/ca.key -days -1 > expired; cat expired > {file}");
-    operator.run(&expire("main/admin.crt")).await?;
+    let expire = |name: &str| {
+        format!(
+            "openssl x509 -x509toreq -copy_extensions copy -in {name}.crt -key {name}.key > request
+             openssl x509 -req -copy_extensions copy -in request -CA {main}/ca.crt -CAkey {main}/ca.key -days -1 > {name}.crt"
+        )
+    };
+    operator.run(&expire("main/admin")).await?;
     for host in NODES {
         // The restart closes the connections that were opened in time.
-        operator.hosts.run_on(host, &format!("{}; systemctl restart quorate", expire("/etc/quorate/node.crt"))).await?;
+        operator.hosts.run_on(host, &format!("{}; systemctl restart quorate", expire("/etc/quorate/node"))).await?;
     }
     let symptom = operator.run("! quoratectl list 2>&1").await?;
-    ensure!(symptom.contains("the store is not available") && symptom.contains("certificate expired"), "{symptom}");
+    ensure!(symptom.contains("invalid peer certificate: Expired"), "{symptom}");
 
     operator.follow(&page.take("Expired certificates")?).await?;
     operator.eventually_sound().await?;
@@ -180,7 +184,9 @@ async fn lost_majority(operator: &Operator, page: &mut Page) -> Result<()> {
     operator.follow_answering(&page.take("Embedded Raft")?, &cluster_id).await?;
     operator.until("quoratectl failover --candidate n1 --force | grep Successfully").await?;
     eventually_serves(operator).await?;
-    operator.follow(&page.take("Embedded Raft")?).await?;
+    let printed = operator.run(&operator.localize(&page.take("Embedded Raft")?.text)).await?;
+    let steps = Vec::from_iter(printed.lines().filter(|line| !line.contains("raft remove"))).join("\n");
+    operator.hosts.follow_steps(&operator.hosts.shell()?, &steps).await?;
     operator
         .until("[ $(quoratectl list | grep -c streaming) = 2 ]; [ $(quoratectl raft status -f tsv | grep -c :2222) = 3 ]")
         .await

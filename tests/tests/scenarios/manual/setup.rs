@@ -36,7 +36,7 @@ async fn three_hosts_and_monitor() -> Result<()> {
     operator.run(&format!("export PATH=$PATH:{}; mkdir prometheus", programs.display())).await?;
     operator.run(&format!("cat > prometheus/prometheus.yml <<'END'\n{configuration}END")).await?;
     operator.follow(&page.take("Prometheus")?).await?;
-    operator.run("cd prometheus; prometheus --web.listen-address=127.0.0.1:9090 > log 2>&1 & cd ..").await?;
+    operator.run("prometheus --config.file=prometheus/prometheus.yml --storage.tsdb.path=samples > prometheus.log 2>&1 &").await?;
     operator.until("promtool query instant http://127.0.0.1:9090 'sum(up) + sum(patroni_primary) / 10' | grep -F '=> 3.1 '").await?;
     operator.until("curl -sf http://127.0.0.1:9090/api/v1/rules | grep NoLeader").await?;
     page.finish()?;
