@@ -39,7 +39,7 @@ async fn switchover_sent_to_a_replica_promotes_the_candidate(store: StoreKind) -
     cluster.finish(Loss::None).await
 }
 
-/// Covered in CI by `quick_start_runs_as_written`.
+/// Covered in CI by `quick_start_switches_over_as_written`.
 /// Must hold: P18-1
 #[scenario(extended(etcd, raft, other_stores), safety)]
 async fn control_tool_switches_over_and_back(store: StoreKind) -> Result<()> {

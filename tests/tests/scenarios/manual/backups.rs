@@ -79,11 +79,16 @@ async fn former_data_serves_after_losing_the_only_restored_copy() -> Result<()> 
         operator.hosts.run_on(host, &format!("systemctl stop quorate; cd /var/lib/postgresql/quorate-main/n{host}; {steps}")).await?;
         operator.hosts.run_on(host, &operator.localize("sed -i 's/\"10.0.0.1:2222\", //' /etc/quorate/patroni.yml")).await?;
     }
+    operator.follow(&Page::open("how-to/upgrade.md")?.take("Losing the only new copy")?).await?;
     for host in [2, 3] {
         operator.hosts.run_on(host, "systemctl start quorate").await?;
     }
-    operator.until("quoratectl list | grep Leader || { quoratectl failover --candidate n2 --force; false; }").await?;
+    operator.until("quoratectl why --since 1min | grep 'n2 .*n1 does not report its WAL position'").await?;
+    operator.run("quoratectl failover --candidate n2 --force").await?;
+    operator.eventually_has_role(2, "Leader").await?;
+    operator.eventually_has_role(3, "Sync Standby").await?;
     ensure!(operator.sql("SELECT count(*) FROM orders").await? == "2");
     ensure!(operator.run("quoratectl show-config").await? == configuration);
+    operator.run("quoratectl backup main").await?;
     operator.hosts.finish().await
 }

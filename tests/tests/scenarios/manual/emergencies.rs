@@ -182,7 +182,9 @@ async fn lost_majority(operator: &Operator, page: &mut Page) -> Result<()> {
     operator.until("quoratectl list 2>&1 | grep 'the store is not available'").await?;
 
     operator.follow_answering(&page.take("Embedded Raft")?, &cluster_id).await?;
-    operator.until("quoratectl failover --candidate n1 --force | grep Successfully").await?;
+    operator.until("quoratectl why --since 1min | grep 'n1 .*the /sync key does not list it'").await?;
+    let outcome = operator.run("quoratectl failover --candidate n1 --force").await?;
+    ensure!(outcome.contains("Successfully"), "{outcome}");
     eventually_serves(operator).await?;
     let printed = operator.run(&operator.localize(&page.take("Embedded Raft")?.text)).await?;
     let steps = Vec::from_iter(printed.lines().filter(|line| !line.contains("raft remove"))).join("\n");

@@ -10,16 +10,28 @@ fn blocks<'a>(page: &'a str, heading: &str) -> Result<Vec<&'a str>> {
     Ok(section.split("```sh\n").skip(1).filter_map(|block| block.split("```").next()).collect())
 }
 
+/// Runs these steps of the quick start in one shell, and returns their output.
+async fn quick_start(site: &Site, steps: &[u8]) -> Result<String> {
+    let steps = steps.iter().map(|step| blocks(include_str!("../../../../docs/tutorial/quick-start.md"), &format!("{step}. ")));
+    let script = steps.collect::<Result<Vec<_>>>()?.concat().concat();
+    site.shell.clone().arguments(["-ec", &script]).run().await?.success()
+}
+
+/// Leaves out the failover, which takes most of the time.
 #[scenario(ci)]
+async fn quick_start_switches_over_as_written() -> Result<()> {
+    let Some(site) = Site::open(&[])? else { return Ok(()) };
+    let output = quick_start(&site, &[1, 2, 3, 6]).await?;
+    ensure!(output.contains("Successfully switched over") && output.contains(" 1\n(1 row)"), "{output}");
+    ensure!(!site.sandbox.directory().join("trial").exists());
+    Ok(())
+}
+
+#[scenario(extended)]
 async fn quick_start_runs_as_written() -> Result<()> {
     let Some(site) = Site::open(&[])? else { return Ok(()) };
-    let steps = (1..=6).map(|step| blocks(include_str!("../../../../docs/tutorial/quick-start.md"), &format!("{step}. ")));
-    let script = steps.collect::<Result<Vec<_>>>()?.concat().concat();
-    let output = site.shell.clone().arguments(["-ec", &script]).run().await?.success()?;
-    for expected in ["Successfully switched over", "(2 rows)", "pg_rewind exit code=0"] {
-        ensure!(output.contains(expected), "{expected:?} is not in:\n{output}");
-    }
-    ensure!(!site.sandbox.directory().join("trial").exists());
+    let output = quick_start(&site, &[1, 2, 3, 4, 5, 6]).await?;
+    ensure!(output.contains("(2 rows)") && output.contains("pg_rewind exit code=0"), "{output}");
     Ok(())
 }
 
