@@ -17,7 +17,6 @@ async fn quick_start(site: &Site, steps: &[u8]) -> Result<String> {
     site.shell.clone().arguments(["-ec", &script]).run().await?.success()
 }
 
-/// Leaves out the failover, which takes most of the time.
 #[scenario(ci)]
 async fn quick_start_switches_over_as_written() -> Result<()> {
     let Some(site) = Site::open(&[])? else { return Ok(()) };
@@ -28,9 +27,9 @@ async fn quick_start_switches_over_as_written() -> Result<()> {
 }
 
 #[scenario(extended)]
-async fn quick_start_runs_as_written() -> Result<()> {
+async fn quick_start_fails_over_as_written() -> Result<()> {
     let Some(site) = Site::open(&[])? else { return Ok(()) };
-    let output = quick_start(&site, &[1, 2, 3, 4, 5, 6]).await?;
+    let output = quick_start(&site, &[1, 2, 4, 5, 6]).await?;
     ensure!(output.contains("(2 rows)") && output.contains("pg_rewind exit code=0"), "{output}");
     Ok(())
 }
