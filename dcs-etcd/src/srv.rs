@@ -13,6 +13,8 @@ use std::time::Duration;
 
 use dcs_core::tls::{ClientTls, Verify};
 use dcs_core::{BoxError, Deadline, chain};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use hickory_resolver::TokioResolver;
 use hickory_resolver::proto::rr::RData;
 use serde_json::Value;
@@ -32,7 +34,7 @@ const SERVICES: [(&str, Scheme, RecordKind); 6] = [
     ("_etcd-server", Scheme::Http, RecordKind::Peers),
 ];
 
-/// Timeout per peer, so that an unresponsive peer leaves time to query the others.
+/// Timeout for the peers, so that unresponsive ones leave time to look up the next service.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The kind of endpoint that a service's records point to.
@@ -107,7 +109,7 @@ async fn resolver(srv: &Srv) -> Result<TokioResolver, String> {
     tokio::task::spawn_blocking(build).await.map_err(|error| error.to_string())?
 }
 
-/// Queries the peers in order, and returns the first usable member list.
+/// Queries the peers concurrently, and returns the first usable member list.
 async fn query_peers(peers: &[Endpoint], scheme: Scheme, tls: &ClientTls, deadline: Deadline) -> Vec<Endpoint> {
     // Peers use separate certificates. They only supply addresses; the servers there are verified with the configured settings.
     let tls = ClientTls { verify: Verify::Nothing, ..tls.clone() };
@@ -124,24 +126,33 @@ async fn query_peers(peers: &[Endpoint], scheme: Scheme, tls: &ClientTls, deadli
             return Vec::new();
         }
     };
-    for peer in peers {
-        let url = format!("{}/members", peer.url());
-        let request = async {
-            let response = client.get(&url).send().await?.error_for_status()?;
-            let body = http::body(response).await.map_err(|failure| failure.cause)?;
-            Ok::<Value, BoxError>(serde_json::from_slice(&body)?)
-        };
-        match deadline.at_most(PEER_TIMEOUT).bound("the peer did not answer", request).await {
-            Ok(Ok(list)) => {
-                let found = members::usable(client_urls(&list), scheme);
-                if !found.is_empty() {
-                    return found;
-                }
-                tracing::debug!(url, "this peer names no server");
-            }
-            Ok(Err(error)) => tracing::debug!(url, error = chain(&*error), "cannot ask a peer for the members"),
-            Err(expired) => tracing::debug!(url, error = %expired, "cannot ask a peer for the members"),
+    let mut queries: FuturesUnordered<_> = peers.iter().map(|peer| query_peer(&client, peer, scheme, deadline)).collect();
+    while let Some(found) = queries.next().await {
+        if !found.is_empty() {
+            return found;
         }
+    }
+    Vec::new()
+}
+
+/// The usable servers that one peer lists. It is empty if the query fails.
+async fn query_peer(client: &reqwest::Client, peer: &Endpoint, scheme: Scheme, deadline: Deadline) -> Vec<Endpoint> {
+    let url = format!("{}/members", peer.url());
+    let request = async {
+        let response = client.get(&url).send().await?.error_for_status()?;
+        let body = http::body(response).await.map_err(|failure| failure.cause)?;
+        Ok::<Value, BoxError>(serde_json::from_slice(&body)?)
+    };
+    match deadline.at_most(PEER_TIMEOUT).bound("the peer did not answer", request).await {
+        Ok(Ok(list)) => {
+            let found = members::usable(client_urls(&list), scheme);
+            if !found.is_empty() {
+                return found;
+            }
+            tracing::debug!(url, "this peer names no server");
+        }
+        Ok(Err(error)) => tracing::debug!(url, error = chain(&*error), "cannot ask a peer for the members"),
+        Err(expired) => tracing::debug!(url, error = %expired, "cannot ask a peer for the members"),
     }
     Vec::new()
 }

@@ -157,7 +157,11 @@ impl Remote {
         let mut last_problem: Option<TransportError> = None;
         let mut tls_failure = None;
         let mut refusals = 0;
-        for node in (first..first + self.nodes.len()).map(|node| node % self.nodes.len()) {
+        for offset in 0..self.nodes.len() {
+            let node = (first + offset) % self.nodes.len();
+            // The deadline can end this attempt at any node, so the next attempt continues from there. It skips the first node, which has
+            // had the most time.
+            self.current().node = (first + offset.max(1)) % self.nodes.len();
             match ClientConnection::open(&self.nodes[node], security, deadline.at_most(CONNECT_TIMEOUT)).await {
                 Ok(connection) => {
                     let connection = Arc::new(connection);

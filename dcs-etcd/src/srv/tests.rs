@@ -153,8 +153,10 @@ async fn peer_records_are_resolved_through_the_member_list() {
         stream.write_all(response.as_bytes()).await.unwrap();
         String::from_utf8_lossy(&request[..length]).lines().next().unwrap().to_owned()
     });
-    // The first peer is unreachable.
-    let peers = vec![(0, 1, 1, "localhost.".to_owned()), (1, 1, port, "localhost.".to_owned())];
+    // The first peer refuses connections, and the next three never respond. Their timeouts add up to more than the deadline.
+    let unresponsive = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let silent = unresponsive.local_addr().unwrap().port();
+    let peers = (0..).zip([1, silent, silent, silent, port]).map(|(priority, port)| (priority, 1, port, "localhost.".to_owned())).collect();
     let server = NameServer::with(&[("_etcd-server", peers)]).await;
     assert_eq!(found(&server.srv(None)).await, ["http://10.0.0.1:2379", "http://10.0.0.2:2379"]);
     assert_eq!(peer.await.unwrap(), "GET /members HTTP/1.1");

@@ -1,5 +1,6 @@
 //! Real nodes in one process, over real sockets and files.
 
+use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -169,6 +170,35 @@ async fn client_uses_new_password_after_reload() {
     nodes.reload(&config).await.expect("a good password");
     put(&client, "/a/x", "2").await;
     assert_eq!(read(&client, "/a/").await, [pair("/a/x", "2")]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_reaches_a_node_behind_two_unresponsive_ones() {
+    let cluster = Cluster::start(1).await;
+    let mut addresses = vec![address(&cluster.network, 1), address(&cluster.network, 2)];
+    // Nothing accepts these connections, so each handshake times out.
+    let _unresponsive = Vec::from_iter(addresses.iter().map(|address| TcpListener::bind(address).expect("a listener")));
+    addresses.extend(cluster.addresses.clone());
+
+    for _ in 0..addresses.len() {
+        addresses.rotate_left(1);
+        let section = json!({"partner_addrs": addresses, "password": "secret"});
+        let config = Config::from_section(section.as_object().expect("a section")).expect("a good section");
+        // With one seed, every client starts at the same position of the rotating list.
+        let new_client = || {
+            fastrand::seed(1);
+            RemoteCluster::new(&config)
+        };
+
+        new_client().request(&Request::Status, deadline()).await.expect("a response within one long deadline");
+
+        let client = new_client();
+        client.prepare().await.expect("a key");
+        eventually("a response within one of many short deadlines", TIMEOUT, || async {
+            client.request(&Request::Status, Deadline::after(Duration::from_millis(500))).await.map_err(|error| error.to_string())
+        })
+        .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
