@@ -83,8 +83,13 @@ async fn former_data_serves_after_losing_the_only_restored_copy() -> Result<()> 
     for host in [2, 3] {
         operator.hosts.run_on(host, "systemctl start quorate").await?;
     }
-    operator.until("quoratectl why --since 1min | grep 'n2 .*n1 does not report its WAL position'").await?;
-    operator.run("quoratectl failover --candidate n2 --force").await?;
+    // n2 takes the lock at once if the store forms in time. Otherwise its agent demotes it, and the election waits for the lost member.
+    let leads = "quoratectl list | grep '^| n2 .* Leader'";
+    let waits = "quoratectl why --since 1min | grep 'n2 .*n1 does not report its WAL position'";
+    let outcome = operator.until(&format!("{leads} || {waits}")).await?;
+    if !outcome.contains(" Leader") {
+        operator.run("quoratectl failover --candidate n2 --force").await?;
+    }
     operator.eventually_has_role(2, "Leader").await?;
     operator.eventually_has_role(3, "Sync Standby").await?;
     ensure!(operator.sql("SELECT count(*) FROM orders").await? == "2");
