@@ -2,7 +2,7 @@
 
 .PHONY: demo package test test-all test-safety test-stores test-versions test-compat test-package test-image test-watchdog
 .PHONY: test-embedding crates test-default test-scenarios test-backends test-doc interop check check-ui book bench conformance sim mutations chaos drills fmt build
-.PHONY: help test-builds test-pods test-operations check-chart manifests
+.PHONY: help test-builds test-pods test-operations test-slow check-chart manifests
 .DELETE_ON_ERROR:
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -42,10 +42,11 @@ test:
 	@scripts/install-deps test
 	scripts/run-tests ci doc
 
-PARTS := core scenarios operations stores backends versions compat builds packages interop
+PARTS := core scenarios operations slow stores backends versions compat builds packages interop
 PART.core := test
 PART.scenarios := test-scenarios
 PART.operations := test-operations
+PART.slow := test-slow
 PART.stores := test-stores
 PART.backends := test-backends
 # The other parts run on the newest PostgreSQL of the system.
@@ -57,7 +58,7 @@ PART.interop := interop
 SYSTEM_VERSIONS = $(patsubst /usr/lib/postgresql/%/bin/initdb,%,$(wildcard /usr/lib/postgresql/*/bin/initdb))
 
 ## Run every test except test-pods.
-## PART="stores backends" selects among: core scenarios operations stores backends versions compat builds packages interop.
+## PART="stores backends" selects among: core scenarios operations slow stores backends versions compat builds packages interop.
 test-all:
 	$(if $(filter-out $(PARTS),$(PART)),$(error PART has `$(filter-out $(PARTS),$(PART))`, but the parts are: $(PARTS)))
 	$(MAKE) --jobs 1 --keep-going $(foreach part,$(or $(PART),$(PARTS)),$(PART.$(part)))
@@ -81,6 +82,12 @@ test-operations:
 	@scripts/install-servers pgbackrest
 	@scripts/install-test-worker 13 14 15 17 18 19
 	scripts/run-tests operations
+
+## Run scenarios in slow mode, where checkpoints, replay, archiving, backups and rewinds take several `ttl`.
+test-slow:
+	@scripts/install-deps test
+	@scripts/install-servers pgbackrest postgresql-15 postgresql-18
+	scripts/run-tests slow
 
 ## Run every test for split brain and data loss, in both tiers.
 test-safety:
@@ -158,6 +165,7 @@ interop:
 	@scripts/install-servers consul patroni patroni-examples
 	scripts/run-tests interop
 
+check: C_WARNINGS := -Wall -Wextra -Wpedantic -Wconversion -Wshadow -Wformat=2 -Wstrict-prototypes -Wmissing-prototypes -Werror
 ## Check formatting, lints, licences, the manual and the budgets of the test tiers.
 check: check-ui check-chart
 	@scripts/install-deps check
@@ -166,6 +174,8 @@ check: check-ui check-chart
 	$(CARGO) deny --all-features check --hide-inclusion-graph bans licenses sources
 	@# The advisories are worth knowing, but the machine that keeps them is not ours to depend on.
 	@timeout 60 $(CARGO) deny --all-features check --hide-inclusion-graph advisories || echo "advisories: not clean, or not reachable (this does not fail the check)"
+	$(CC) -D_GNU_SOURCE -O2 $(C_WARNINGS) -c -o /dev/null tests/src/slow/delay.c
+	clang-tidy --quiet --config-file .config/clang-tidy.yaml tests/src/slow/delay.c -- -D_GNU_SOURCE
 	scripts/check-paths
 	scripts/check-layout
 	scripts/ledger
@@ -224,6 +234,7 @@ book:
 ##   clients     switchovers through PgBouncer (SWITCHOVERS=20 sets their number)
 ##   upgrade     a major upgrade, beside the same steps by hand
 ##   incidents   outages, beside Patroni
+##   slow        write gaps with slow checkpoints, replay and archiving, beside Patroni
 ##   faults      power losses and stalls on hosts from `quorate init`, as root (TTL=5 sets --ttl)
 ##   overload    the same hosts during 20 minutes of saturation
 ##   elections   100 and 1,000 elections on one client

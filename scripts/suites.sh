@@ -32,15 +32,19 @@ suite[interop]=$(scenario '^interop::')
 suite[compat]="$(scenario '^upgrade::|::released::') or test(in_the_released_format)"
 suite[watchdog]='binary(softdog)'
 
+# The scenarios with the label `slow`, in slow mode, and those in the module `slow`.
+suite[slow]="(binary(scenarios) and $(declared slow))"
+
 # Major upgrades and restores, also with a kill at each step.
-suite[operations]="$(scenario '^operations::') and not (${suite[compat]})"
+suite[operations]="$(scenario '^operations::') and not (${suite[compat]} or ${suite[slow]})"
 
 # Whole clusters on the stores other than etcd v3 and Raft.
 other_stores=$(scenario '::(consul|etcd_v2|kubernetes|kubernetes_configmaps|zookeeper)::')
-suite[stores]="$other_stores and not (${suite[interop]} or ${suite[operations]})"
+suite[stores]="$other_stores and not (${suite[interop]} or ${suite[operations]} or ${suite[slow]})"
 
 # Two suites share what is left, so every test is in some part.
 rest="not (${suite[ci]} or ${suite[interop]} or ${suite[compat]} or ${suite[watchdog]} or ${suite[stores]} or ${suite[operations]})"
+rest+=" and not ${suite[slow]}"
 suite[scenarios]="$rest and not package(dcs-*)"
 suite[backends]="$rest and package(dcs-*)"
 

@@ -38,6 +38,7 @@ pub async fn shell(node: &Node, script: &str) -> Result<String> {
 /// Starts the cluster in a synchronous mode, led by its first node, with a table `notes`.
 pub async fn start(builder: Builder, extras: Extras) -> Result<Cluster> {
     let cluster = builder.assemble().await?;
+    cluster.suspend_slow_mode()?;
     for node in cluster.nodes() {
         let patch = settings_of(&cluster, node, extras)?;
         node.change_file(|file| settings::merge(file, &patch))?;
@@ -52,6 +53,7 @@ pub async fn start(builder: Builder, extras: Extras) -> Result<Cluster> {
     .await?;
     let place = if extras.volumes { "TABLESPACE space" } else { "" };
     first.execute(&format!("CREATE TABLE notes (note text PRIMARY KEY) {place}; INSERT INTO notes VALUES ('first')")).await?;
+    cluster.add_backlog().await?;
     Ok(cluster)
 }
 

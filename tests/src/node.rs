@@ -22,6 +22,7 @@ use crate::postgres::{self, Server};
 use crate::process::{self, Program};
 use crate::proxy::Proxy;
 use crate::shared_memory;
+use crate::slow::{self, BACKLOG_PAGES, DIRTY_BUFFERS, Slow, Switches};
 use crate::yaml;
 
 /// A response from the REST API.
@@ -53,6 +54,14 @@ pub struct Links {
     pub inbound: [Proxy; 2],
 }
 
+/// What slows a node down.
+#[derive(Debug)]
+pub(crate) struct Slowness {
+    pub(crate) switches: Switches,
+    /// The proxies that add jitter to an external store, unless the node's [`Links`] do.
+    pub(crate) _store_proxies: Vec<Proxy>,
+}
+
 /// One member of a cluster.
 #[derive(Debug)]
 pub struct Node {
@@ -68,6 +77,7 @@ pub struct Node {
     pub rest: SocketAddr,
     /// The proxies, if the cluster was built with them.
     pub links: Option<Links>,
+    pub(crate) slowness: Option<Slowness>,
     program: Program,
     daemon: Mutex<PathBuf>,
     settings: Mutex<Value>,
@@ -96,6 +106,7 @@ impl Node {
             postgres: Server { address: addresses.postgres, sockets: directory.clone() },
             rest: addresses.rest,
             links,
+            slowness: None,
             program,
             daemon: Mutex::new(agent.to_owned()),
             directory,
@@ -202,7 +213,7 @@ impl Node {
     /// If the agent is not running, or does not exit before the timeout.
     pub async fn stop(&self) -> Result<Option<i32>> {
         self.signal_agent(Signal::SIGTERM)?;
-        self.eventually_ended(WAIT_TIMEOUT).await
+        self.eventually_ended(slow::extended(WAIT_TIMEOUT)).await
     }
 
     /// Waits for the agent to exit. Returns its exit code, or `None` if a signal terminated it.
@@ -349,6 +360,65 @@ impl Node {
         Ok(path)
     }
 
+    // ---- slowness
+
+    /// Slows down one kind of work, also if it is already running. With the usual backlog it then takes [`slow::TTLS`] times `ttl`.
+    ///
+    /// # Errors
+    ///
+    /// If the cluster was built without `Builder::with_slowness`.
+    pub fn slow(&self, kind: Slow) -> Result<()> {
+        self.switches()?.switch_on(kind, None)
+    }
+
+    /// Like [`Node::slow`], with an explicit delay for each step.
+    ///
+    /// # Errors
+    ///
+    /// As [`Node::slow`].
+    pub fn slow_by(&self, kind: Slow, step: Duration) -> Result<()> {
+        self.switches()?.switch_on(kind, Some(step))
+    }
+
+    /// Returns one kind of work to full speed, after its current step.
+    ///
+    /// # Errors
+    ///
+    /// As [`Node::slow`].
+    pub fn full_speed(&self, kind: Slow) -> Result<()> {
+        self.switches()?.switch_off(kind)
+    }
+
+    fn switches(&self) -> Result<&Switches> {
+        Ok(&self.slowness.as_ref().context("this cluster was built without slowness")?.switches)
+    }
+
+    /// Dirties [`DIRTY_BUFFERS`] buffers on this primary, and on each standby once it has replayed that.
+    ///
+    /// # Errors
+    ///
+    /// If the node does not accept writes.
+    pub async fn dirty_buffers(&self) -> Result<()> {
+        // Each row takes a page of its own. The pages are mostly empty, so their images add little WAL.
+        self.execute(&format!(
+            "CREATE TABLE IF NOT EXISTS dirty_buffers (version int, padding text) WITH (fillfactor = 10, autovacuum_enabled = off); \
+             UPDATE dirty_buffers SET version = version + 1; \
+             INSERT INTO dirty_buffers SELECT 0, repeat('x', 420) FROM generate_series(1, {DIRTY_BUFFERS}) \
+             WHERE NOT EXISTS (TABLE dirty_buffers)"
+        ))
+        .await
+    }
+
+    /// Writes [`BACKLOG_PAGES`] pages of WAL on this primary, without dirtying a buffer.
+    ///
+    /// # Errors
+    ///
+    /// If the node does not accept writes.
+    pub async fn write_wal_backlog(&self) -> Result<()> {
+        let message = "pg_logical_emit_message(true, 'backlog', repeat('x', 8192))";
+        self.execute(&format!("SELECT count({message}) FROM generate_series(1, {BACKLOG_PAGES})")).await
+    }
+
     // ---- the REST API
 
     /// Sends `GET path` to the REST API.
@@ -369,7 +439,8 @@ impl Node {
     pub async fn send(&self, method: &str, path: &str, body: &Value) -> Result<Response> {
         let method = method.parse::<reqwest::Method>()?;
         let what = format!("{method} {path} on {}", self.name);
-        let request = self.http.request(method, format!("http://{}{path}", self.rest)).json(body).timeout(Duration::from_secs(120));
+        let limit = slow::extended(Duration::from_secs(120));
+        let request = self.http.request(method, format!("http://{}{path}", self.rest)).json(body).timeout(limit);
         send_request(request).await.with_context(|| what)
     }
 

@@ -8,7 +8,11 @@ use anyhow::{Result, anyhow};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::slow;
+
 /// The default timeout for a wait. It is generous enough that a passing test never approaches it, even on a busy machine.
+///
+/// Slow mode extends every limit of at least this length. A shorter limit is a bound that a test asserts, and stays.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -30,6 +34,7 @@ pub async fn until<T>(what: &str, limit: Duration, probe: impl AsyncFnMut() -> R
 ///
 /// As [`until`].
 pub async fn every<T>(pause: Duration, what: &str, limit: Duration, mut probe: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    let limit = if limit >= WAIT_TIMEOUT { slow::extended(limit) } else { limit };
     let deadline = Instant::now() + limit;
     let mut last_error = anyhow!("nothing: the first look did not end");
     loop {

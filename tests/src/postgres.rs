@@ -10,6 +10,8 @@ use tokio::time::timeout;
 use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
+use crate::slow;
+
 /// The environment variable that overrides the directory of the PostgreSQL binaries.
 pub const BIN_DIR: &str = "QUORATE_TEST_PG_BIN";
 
@@ -175,7 +177,8 @@ pub async fn ask(server: &Server, query: &str) -> Result<String> {
 /// As for [`ask`].
 pub async fn ask_in(server: &Server, database: &str, query: &str) -> Result<String> {
     let client = connect_with(server.connection(TargetSessionAttrs::Any).dbname(database), server, CONNECT_TIMEOUT).await?;
-    let messages = timeout(STATEMENT_TIMEOUT, client.simple_query(query)).await.with_context(|| format!("no answer to {query}"))??;
+    let messages =
+        timeout(slow::extended(STATEMENT_TIMEOUT), client.simple_query(query)).await.with_context(|| format!("no answer to {query}"))??;
     Ok(first_value(&messages).unwrap_or_default().to_owned())
 }
 
@@ -204,7 +207,9 @@ pub async fn execute(server: &Server, statements: &str) -> Result<()> {
 /// As for [`execute`].
 pub async fn execute_in(server: &Server, database: &str, statements: &str) -> Result<()> {
     let client = connect_with(server.connection(TargetSessionAttrs::Any).dbname(database), server, CONNECT_TIMEOUT).await?;
-    timeout(STATEMENT_TIMEOUT, client.batch_execute(statements)).await.with_context(|| format!("no answer to {statements}"))??;
+    timeout(slow::extended(STATEMENT_TIMEOUT), client.batch_execute(statements))
+        .await
+        .with_context(|| format!("no answer to {statements}"))??;
     Ok(())
 }
 

@@ -16,6 +16,8 @@ use nix::unistd::{Gid, Pid, Uid, User};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
+use crate::slow;
+
 const RUN_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The environment variable that tags a process with the directory it was started for. Descendants inherit it.
@@ -210,7 +212,7 @@ impl Program {
     ///
     /// If the program cannot be started or times out. A nonzero exit status is reported in [`Finished`] instead.
     pub async fn run(&self) -> Result<Finished> {
-        let output = timeout(RUN_TIMEOUT, self.command().kill_on_drop(true).output())
+        let output = timeout(slow::extended(RUN_TIMEOUT), self.command().kill_on_drop(true).output())
             .await
             .with_context(|| format!("{} {:?} does not end", self.path.display(), self.arguments))?
             .with_context(|| format!("cannot start {}", self.path.display()))?;

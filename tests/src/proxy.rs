@@ -39,6 +39,8 @@ struct Conditions {
     all_callers: Condition,
     /// Conditions by the caller's directory. They apply only while the link as a whole is healthy.
     by_caller: BTreeMap<PathBuf, Condition>,
+    /// The longest random delay, which adds to any condition.
+    jitter: Option<watch::Receiver<Duration>>,
 }
 
 impl Conditions {
@@ -73,7 +75,8 @@ impl Proxy {
     ///
     /// If `listen` cannot be bound.
     pub async fn between(listen: SocketAddr, target: SocketAddr, callers: &[PathBuf]) -> Result<Self> {
-        let (conditions, observed) = watch::channel(Conditions { all_callers: Condition::Healthy, by_caller: BTreeMap::new() });
+        let (conditions, observed) =
+            watch::channel(Conditions { all_callers: Condition::Healthy, by_caller: BTreeMap::new(), jitter: None });
         let callers = callers.to_vec();
         let handler = move |inbound: TcpStream| {
             let (callers, conditions) = (callers.clone(), observed.clone());
@@ -99,6 +102,11 @@ impl Proxy {
     /// Sets the link's condition, including for open connections.
     pub fn set(&self, condition: Condition) {
         self.conditions.send_modify(|conditions| conditions.all_callers = condition);
+    }
+
+    /// Delays each message by a random part of the current value of `jitter`.
+    pub fn follow_jitter(&self, jitter: watch::Receiver<Duration>) {
+        self.conditions.send_modify(|conditions| conditions.jitter = Some(jitter));
     }
 
     /// Sets the condition of one caller's connections, in both directions.
@@ -144,6 +152,10 @@ struct Link {
 impl Link {
     /// Waits while the link is cut, then applies any delay. Returns false if the link refuses connections or the proxy was dropped.
     async fn passable(&mut self) -> bool {
+        let jitter = self.conditions.borrow().jitter.as_ref().map_or(Duration::ZERO, |jitter| *jitter.borrow());
+        if !jitter.is_zero() {
+            sleep(jitter.mul_f64(fastrand::f64())).await;
+        }
         let caller = self.caller.as_ref();
         let found = self.conditions.wait_for(|conditions| conditions.for_caller(caller) != Condition::Cut).await;
         let Ok(condition) = found.map(|conditions| conditions.for_caller(caller)) else { return false };

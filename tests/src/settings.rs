@@ -46,6 +46,16 @@ impl Times {
         Self { loop_wait: Duration::from_secs(1), ..Self::patroni_defaults() }
     }
 
+    /// Timings for slow mode. They tolerate a jittery store, and keep work of several `ttl` short.
+    #[must_use]
+    pub const fn slow_mode(agent: Agent) -> Self {
+        let ttl = match agent {
+            Agent::Quorate => 10,
+            Agent::Patroni => 20,
+        };
+        Self { ttl: Duration::from_secs(ttl), loop_wait: Duration::from_secs(1), retry_timeout: Duration::from_secs(4) }
+    }
+
     /// Patroni's default timings, which most deployments use.
     #[must_use]
     pub const fn patroni_defaults() -> Self {
@@ -81,6 +91,18 @@ pub fn dynamic(times: Times) -> Value {
         merge(&mut dynamic, &json!({"quorate": {"low_ttl": true}}));
     }
     dynamic
+}
+
+/// Returns the dynamic settings with which dirty buffers stay dirty until a checkpoint writes them.
+#[must_use]
+pub fn keeping_buffers_dirty() -> Value {
+    json!({"postgresql": {"parameters": {"shared_buffers": "32MB", "bgwriter_lru_maxpages": 0}}})
+}
+
+/// Returns the dynamic settings that start an archiver, which discards the WAL.
+#[must_use]
+pub fn discarding_archiver() -> Value {
+    json!({"postgresql": {"parameters": {"archive_mode": "on", "archive_command": "true"}}})
 }
 
 /// The inputs for a node's local configuration file.

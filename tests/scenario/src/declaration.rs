@@ -4,7 +4,10 @@ use syn::parse::{Parse, ParseStream};
 use syn::{Ident, Token, parenthesized, token};
 
 const TIERS: [&str; 2] = ["ci", "extended"];
-const LABELS: [&str; 4] = ["safety", "versions", "three_servers", "no_cluster"];
+const LABELS: [&str; 5] = ["safety", "versions", "three_servers", "no_cluster", SLOW];
+
+/// The label that adds a test in slow mode, instead of marking the existing one.
+const SLOW: &str = "slow";
 
 /// A store's name in the attribute, and its variant of `StoreKind`.
 type Store = (&'static str, &'static str);
@@ -37,6 +40,8 @@ pub(crate) struct Test {
     pub(crate) store: Option<&'static str>,
     /// The path segments after the scenario's name: the store, the tier and the labels.
     pub(crate) path: Vec<String>,
+    /// Whether the scenario runs in slow mode.
+    pub(crate) is_slow: bool,
 }
 
 impl Parse for Declaration {
@@ -90,7 +95,7 @@ impl Declaration {
         }
         if !takes_store {
             return match self.tiers.as_slice() {
-                [tier] if stores.is_empty() => Ok(vec![self.test(tier, None)]),
+                [tier] if stores.is_empty() => Ok(self.tests_on(tier, None)),
                 _ => Err("a scenario without a `StoreKind` parameter has one tier and lists no store".to_owned()),
             };
         }
@@ -100,18 +105,23 @@ impl Declaration {
         if let Some((name, _)) = stores.iter().find(|store| stores.iter().filter(|other| other == store).count() > 1) {
             return Err(format!("`{name}` is listed twice"));
         }
-        Ok(self.tiers.iter().flat_map(|tier| tier.stores.iter().map(move |store| self.test(tier, Some(*store)))).collect())
+        Ok(self.tiers.iter().flat_map(|tier| tier.stores.iter().flat_map(move |store| self.tests_on(tier, Some(*store)))).collect())
     }
 
-    fn test(&self, tier: &Entry, store: Option<Store>) -> Test {
-        let mut path = Vec::from_iter(store.map(|(name, _)| name.to_owned()));
-        path.push(tier.keyword.clone());
-        for label in &self.labels {
-            if label.stores.is_empty() || store.is_some_and(|store| label.stores.contains(&store)) {
-                path.push(label.keyword.clone());
-            }
+    /// Returns the tests on one store: the ordinary one and, with the label `slow`, an `extended` one without the other labels.
+    fn tests_on(&self, tier: &Entry, store: Option<Store>) -> Vec<Test> {
+        let applies = |label: &&Entry| label.stores.is_empty() || store.is_some_and(|store| label.stores.contains(&store));
+        let (slow, labels): (Vec<&str>, Vec<&str>) =
+            self.labels.iter().filter(applies).map(|label| label.keyword.as_str()).partition(|keyword| *keyword == SLOW);
+        let test = |tier: &str, labels: &[&str], is_slow| {
+            let words = store.iter().map(|(name, _)| *name).chain([tier]).chain(labels.iter().copied());
+            Test { store: store.map(|(_, variant)| variant), path: words.map(str::to_owned).collect(), is_slow }
+        };
+        let mut tests = vec![test(&tier.keyword, &labels, false)];
+        if !slow.is_empty() {
+            tests.push(test(SLOW, &["extended"], true));
         }
-        Test { store: store.map(|(_, variant)| variant), path }
+        tests
     }
 }
 
@@ -132,6 +142,12 @@ mod tests {
             ["raft::ci::safety", "etcd::extended::safety::versions"]
         );
         assert_eq!(names("ci(etcd, raft), extended(other_stores)", true).unwrap().len(), 7);
+    }
+
+    #[test]
+    fn slow_label_adds_an_extended_test() {
+        assert_eq!(names("ci, safety, slow", false).unwrap(), ["ci::safety", "slow::extended"]);
+        assert_eq!(names("ci(etcd, raft), slow(raft)", true).unwrap(), ["etcd::ci", "raft::ci", "raft::slow::extended"]);
     }
 
     #[test]

@@ -5,6 +5,8 @@
 
 mod declaration;
 
+use std::collections::BTreeSet;
+
 use proc_macro::TokenStream;
 use quote::{ToTokens, format_ident, quote};
 use syn::{ItemFn, Signature, parse_macro_input};
@@ -19,6 +21,7 @@ use crate::declaration::{Declaration, Test};
 /// | `extended` | the tier that only `make test-all` runs |
 /// | `safety` | the scenario checks for split brain or data loss |
 /// | `versions` | the scenario also runs on the other versions of PostgreSQL |
+/// | `slow` | the scenario, which must be `async`, runs a second time in slow mode, as an `extended` test |
 /// | `three_servers` | the store has three servers, which need most of the machine |
 /// | `no_cluster` | the scenario starts no PostgreSQL under an agent, and does not count against a budget |
 ///
@@ -42,19 +45,32 @@ pub fn scenario(arguments: TokenStream, function: TokenStream) -> TokenStream {
         Ok(tests) => tests,
         Err(problem) => return syn::Error::new(name.span(), problem).into_compile_error().into(),
     };
-    let tests = tests.iter().map(|test| render(test, &function.sig));
+    let tests = render(&tests.iter().collect::<Vec<_>>(), 0, &function.sig);
     quote! {
         #function
 
         mod #name {
-            #(#tests)*
+            #tests
         }
     }
     .into()
 }
 
-/// Generates the test function, nested in one module for each preceding segment of its path.
-fn render(test: &Test, scenario: &Signature) -> impl ToTokens + use<> {
+/// Generates tests whose paths share their first `depth` segments. Each further segment except the last becomes a module.
+fn render(tests: &[&Test], depth: usize, scenario: &Signature) -> Box<dyn ToTokens> {
+    let (here, deeper): (Vec<&Test>, Vec<&Test>) = tests.iter().partition(|test| test.path.len() == depth + 1);
+    let functions = here.iter().map(|test| render_function(test, scenario));
+    let names: BTreeSet<&String> = deeper.iter().map(|test| &test.path[depth]).collect();
+    let modules = names.into_iter().map(|name| {
+        let members: Vec<&Test> = deeper.iter().copied().filter(|test| test.path[depth] == *name).collect();
+        let content = render(&members, depth + 1, scenario);
+        let name = format_ident!("{name}");
+        quote!(mod #name { #content })
+    });
+    Box::new(quote!(#(#functions)* #(#modules)*))
+}
+
+fn render_function(test: &Test, scenario: &Signature) -> impl ToTokens + use<> {
     let mut path: Vec<_> = test.path.iter().map(|part| format_ident!("{part}")).collect();
     let parents = path.iter().map(|_| quote!(super::));
     let function = &scenario.ident;
@@ -68,25 +84,22 @@ fn render(test: &Test, scenario: &Signature) -> impl ToTokens + use<> {
         }
     });
     let name = path.pop();
-    let mut code = if scenario.asyncness.is_some() {
+    let run = if test.is_slow { quote!(::tests::slow::scope(#function(#store))) } else { quote!(#function(#store)) };
+    if scenario.asyncness.is_some() {
         quote! {
             #[::tokio::test(flavor = "multi_thread")]
             async fn #name() -> ::anyhow::Result<()> {
                 #skip
                 // The runner shows standard output first. The returned error follows all the logs, where a CI report may cut it off.
-                #function(#store).await.inspect_err(|error| println!("{error:#}"))
+                #run.await.inspect_err(|error| println!("{error:#}"))
             }
         }
     } else {
         quote! {
             #[test]
             fn #name() -> impl ::std::process::Termination {
-                #function(#store)
+                #run
             }
         }
-    };
-    for module in path.iter().rev() {
-        code = quote!(mod #module { #code });
     }
-    code
 }

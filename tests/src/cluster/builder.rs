@@ -9,12 +9,13 @@ use store_servers::Network;
 use super::{Cluster, programs, template};
 use crate::agents::Agent;
 use crate::checker::Pace;
-use crate::node::{Addresses, Links, Node};
+use crate::node::{Addresses, Links, Node, Slowness};
 use crate::poll::{self, WAIT_TIMEOUT};
 use crate::postgres;
 use crate::proxy::Proxy;
 use crate::sandbox::Sandbox;
 use crate::settings::{self, Local, Times};
+use crate::slow::{self, Switches};
 use crate::stores::{ClientNode, Server, Store, StoreKind};
 
 /// The name of the witness node, which has no PostgreSQL.
@@ -43,6 +44,30 @@ pub struct Builder {
     keep_if_failed: bool,
     bootstrapped: bool,
     pace: Pace,
+    speed: Speed,
+    /// Whether a scenario that was written for full speed runs in slow mode, where its long `ttl` would only make everything longer.
+    ignores_times: bool,
+}
+
+/// How much of slow mode a cluster uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Speed {
+    Full,
+    /// The scenario switches single kinds of slowness.
+    Switchable,
+    SlowMode,
+}
+
+/// What all nodes of a cluster have in common.
+struct Shared<'a> {
+    sandbox: &'a Sandbox,
+    store: &'a dyn Store,
+    daemon: &'a Path,
+    bin_dir: &'a Path,
+    dynamic: &'a Value,
+    times: Times,
+    /// The library that slows the nodes down, if the cluster uses it.
+    library: Option<PathBuf>,
 }
 
 impl Default for Builder {
@@ -68,6 +93,8 @@ impl Default for Builder {
             keep_if_failed: false,
             bootstrapped: false,
             pace: Pace::default(),
+            speed: if slow::is_in_scope() { Speed::SlowMode } else { Speed::Full },
+            ignores_times: slow::is_in_scope(),
         }
     }
 }
@@ -178,6 +205,22 @@ impl Builder {
         self
     }
 
+    /// Allows [`Node::slow`]. Nothing is slow until the scenario calls that.
+    #[must_use]
+    pub fn with_slowness(mut self) -> Self {
+        self.speed = self.speed.max(Speed::Switchable);
+        self
+    }
+
+    /// Puts the cluster in slow mode: every kind of work is slow on every node, and [`Builder::start`] adds a backlog. The cluster has
+    /// small WAL segments, an archiver and, by default, [`Times::slow_mode`].
+    #[must_use]
+    pub const fn slow_mode(mut self) -> Self {
+        self.speed = Speed::SlowMode;
+        self.ignores_times = false;
+        self
+    }
+
     /// Puts the data of one node, by zero-based index, on its own small file system. Requires root.
     #[must_use]
     pub fn volume_of(mut self, node: u8, size: &'static str) -> Self {
@@ -224,23 +267,32 @@ impl Builder {
         let agent = self.chosen_agent()?;
         // Patroni does not accept Quorate's shorter timings.
         let mixed_with_patroni = self.agent_of.iter().any(|(_, agent)| *agent == Agent::Patroni);
-        let times = self.times.unwrap_or_else(|| Times::low(if mixed_with_patroni { Agent::Patroni } else { agent }));
+        let times = self.chosen_times(if mixed_with_patroni { Agent::Patroni } else { agent });
         let bin_dir = self.postgres.clone().map_or_else(postgres::bin_dir, Ok)?;
         let sandbox = if self.private_network { Sandbox::on(Network::private())? } else { Sandbox::create()? };
         let (daemon, control_tool) = programs(agent, self.daemon.as_deref(), &sandbox)?;
         let store = self.start_store(agent, &sandbox).await?;
         let mut dynamic = settings::dynamic(times);
+        let mut library = None;
+        if self.speed != Speed::Full {
+            library = Some(slow::build_library(&sandbox.make("slow")?).await?);
+            settings::merge(&mut dynamic, &settings::keeping_buffers_dirty());
+        }
+        if self.speed == Speed::SlowMode {
+            settings::merge(&mut dynamic, &settings::discarding_archiver());
+        }
         settings::merge(&mut dynamic, &self.dynamic);
+        let shared = Shared { sandbox: &sandbox, store: &*store, daemon: &daemon, bin_dir: &bin_dir, dynamic: &dynamic, times, library };
         let mut nodes = Vec::new();
         for index in 0..self.members {
-            nodes.push(self.node(index, &sandbox, &*store, &daemon, &bin_dir, &dynamic).await?);
+            nodes.push(self.node(index, &shared).await?);
         }
         for (index, agent) in &self.agent_of {
             let node = nodes.get(usize::from(*index)).with_context(|| format!("there is no node {index}"))?;
             node.set_agent(&programs(*agent, None, &sandbox)?.0);
         }
         let witness = if self.witness { Some(self.witness(&sandbox, &*store, &daemon)?) } else { None };
-        Ok(Cluster {
+        let cluster = Cluster {
             checker: None,
             nodes,
             store,
@@ -249,11 +301,14 @@ impl Builder {
             times,
             agent,
             pace: self.pace,
+            slow_mode: self.speed == Speed::SlowMode,
             control_tool,
             passed: false,
             keep_if_failed: self.keep_if_failed,
             sandbox,
-        })
+        };
+        cluster.resume_slow_mode()?;
+        Ok(cluster)
     }
 
     /// Starts the cluster, and returns once one node leads, all others follow and clients can write.
@@ -269,11 +324,12 @@ impl Builder {
             })
             .await?;
         cluster.begin_checking().await?;
+        cluster.add_backlog().await?;
         Ok(cluster)
     }
 
     /// Starts the cluster with the first node as leader, but no clients. That node bootstraps the cluster alone or, because the embedded
-    /// store needs a majority, takes over by switchover.
+    /// store needs a majority, takes over by switchover. Slow mode stays suspended until [`Cluster::add_backlog`].
     ///
     /// # Errors
     ///
@@ -286,6 +342,7 @@ impl Builder {
     async fn launch(self, start_agents: impl AsyncFnOnce(&Cluster) -> Result<()>) -> Result<Cluster> {
         let uses_template = self.uses_template()?;
         let cluster = self.assemble().await?;
+        cluster.suspend_slow_mode()?;
         if uses_template {
             template::install(cluster.nodes()).await?;
         }
@@ -298,6 +355,14 @@ impl Builder {
 
     fn chosen_agent(&self) -> Result<Agent> {
         self.agent.map_or_else(Agent::from_environment, Ok)
+    }
+
+    fn chosen_times(&self, agent: Agent) -> Times {
+        match self.times {
+            Some(times) if !self.ignores_times => times,
+            _ if self.speed == Speed::SlowMode => Times::slow_mode(agent),
+            _ => Times::low(agent),
+        }
     }
 
     /// Returns false if the scenario customizes how nodes are provisioned, or involves Patroni.
@@ -330,7 +395,8 @@ impl Builder {
         format!("{}{}", self.prefix, index + 1)
     }
 
-    async fn node(&self, index: u8, sandbox: &Sandbox, store: &dyn Store, daemon: &Path, bin_dir: &Path, dynamic: &Value) -> Result<Node> {
+    async fn node(&self, index: u8, shared: &Shared<'_>) -> Result<Node> {
+        let Shared { sandbox, store, daemon, bin_dir, dynamic, .. } = *shared;
         let name = self.name_of(index);
         let directory = sandbox.make(&name)?;
         let volume = match self.volumes.iter().find(|(node, _)| *node == index) {
@@ -348,7 +414,11 @@ impl Builder {
             let [rest, postgres] = &links.inbound;
             (rest.address(), postgres.address())
         });
-        let through = links.as_ref().map(|links| links.store.iter().map(Proxy::address).collect::<Vec<_>>());
+        // In namespaces, a proxy would keep connections open that the packet filters should break.
+        let needs_jitter_proxies = shared.library.is_some() && !self.links && !self.private_network;
+        let jitter_proxies = if needs_jitter_proxies { store_proxies(index, sandbox, store).await? } else { Vec::new() };
+        let to_store = links.as_ref().map_or(&jitter_proxies, |links| &links.store);
+        let through = (self.links || needs_jitter_proxies).then(|| to_store.iter().map(Proxy::address).collect::<Vec<_>>());
         let client =
             ClientNode { index: index.into(), name: &name, scope: &self.scope, directory: &directory, through: through.as_deref() };
         let section = store.prepare_node(&client).await?;
@@ -363,14 +433,25 @@ impl Builder {
             bin_dir,
             dynamic,
         });
+        if let Some(options) = settings["bootstrap"]["initdb"].as_array_mut().filter(|_| self.speed == Speed::SlowMode) {
+            // A small backlog then has many files for the archiver.
+            options.push(json!({"wal-segsize": "1"}));
+        }
         settings::merge(&mut settings, &self.local);
         for (_, patch) in self.local_of.iter().filter(|(node, _)| *node == usize::from(index)) {
             settings::merge(&mut settings, patch);
         }
         let data_dir = settings.pointer("/postgresql/data_dir").and_then(Value::as_str).map(PathBuf::from);
         let addresses = Addresses { data_dir: data_dir.unwrap_or(addresses.data_dir), ..addresses };
-        let program = sandbox.program(daemon, &directory, addresses.postgres.ip());
-        Node::prepare(&name, daemon, addresses, settings, program, links)
+        let mut program = sandbox.program(daemon, &directory, addresses.postgres.ip());
+        let Some(library) = &shared.library else { return Node::prepare(&name, daemon, addresses, settings, program, links) };
+
+        let switches = Switches::new(sandbox.make(&format!("slow/{name}"))?, shared.times.ttl);
+        program.environment.extend(switches.environment(library));
+        to_store.iter().for_each(|proxy| proxy.follow_jitter(switches.jitter()));
+        let mut node = Node::prepare(&name, daemon, addresses, settings, program, links)?;
+        node.slowness = Some(Slowness { switches, _store_proxies: jitter_proxies });
+        Ok(node)
     }
 }
 
@@ -391,15 +472,19 @@ async fn start_agents_with_first_as_leader(cluster: &Cluster) -> Result<()> {
     cluster.eventually_settled().await.map(drop)
 }
 
-async fn links(index: u8, sandbox: &Sandbox, store: &dyn Store, addresses: &Addresses, nodes: &[PathBuf]) -> Result<Links> {
-    let network = sandbox.network();
-    let mut to_store = Vec::new();
+/// Starts a proxy between one node and each endpoint of an external store.
+async fn store_proxies(index: u8, sandbox: &Sandbox, store: &dyn Store) -> Result<Vec<Proxy>> {
+    let mut proxies = Vec::new();
     for endpoint in store.endpoints() {
-        to_store.push(Proxy::start((network.address(151 + index), 0).into(), endpoint).await?);
+        proxies.push(Proxy::start((sandbox.network().address(151 + index), 0).into(), endpoint).await?);
     }
-    let inbound = (network.address(51 + index), 0);
+    Ok(proxies)
+}
+
+async fn links(index: u8, sandbox: &Sandbox, store: &dyn Store, addresses: &Addresses, nodes: &[PathBuf]) -> Result<Links> {
+    let inbound = (sandbox.network().address(51 + index), 0);
     Ok(Links {
-        store: to_store,
+        store: store_proxies(index, sandbox, store).await?,
         inbound: [Proxy::start(inbound.into(), addresses.rest).await?, Proxy::between(inbound.into(), addresses.postgres, nodes).await?],
     })
 }

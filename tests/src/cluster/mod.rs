@@ -2,6 +2,7 @@
 
 mod builder;
 mod rollback;
+mod slow_mode;
 mod template;
 
 use std::collections::BTreeSet;
@@ -56,6 +57,7 @@ pub struct Cluster {
     /// The agent that runs the cluster.
     pub agent: Agent,
     pace: Pace,
+    slow_mode: bool,
     control_tool: PathBuf,
     passed: bool,
     keep_if_failed: bool,

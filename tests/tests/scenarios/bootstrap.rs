@@ -10,7 +10,7 @@ use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Cluster, Loss, StoreKind};
 
 /// Must hold: P9-1
-#[scenario(ci(etcd), extended(raft, other_stores), versions(raft))]
+#[scenario(ci(etcd), extended(raft, other_stores), versions(raft), slow(etcd))]
 async fn empty_nodes_bootstrap_a_leader_and_two_replicas(store: StoreKind) -> Result<()> {
     let mut cluster = Cluster::builder().store(store).long_ttl().assemble().await?;
     cluster.start_all()?;

@@ -34,7 +34,7 @@ async fn replica_takes_over_soon_after_lock_expiry(store: StoreKind) -> Result<(
 
 /// Covered in CI by `agent_or_guard_kills_orphaned_backend`.
 /// Must hold: case 37, P12-1
-#[scenario(extended(etcd, raft, other_stores), safety)]
+#[scenario(extended(etcd, raft, other_stores), safety, slow(etcd))]
 async fn primary_recovers_in_place_after_postmaster_crash(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;
@@ -72,7 +72,7 @@ async fn agent_restart_within_ttl_keeps_primary_running(store: StoreKind) -> Res
 }
 
 /// The primary's agent stays down until another node leads. The former primary follows once its agent is restarted.
-#[scenario(ci(etcd), extended(raft), safety)]
+#[scenario(ci(etcd), extended(raft), safety, slow(raft))]
 async fn agent_crash_causes_failover_and_former_primary_rejoins(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start().await?;
     let old = cluster.leader().await?;
@@ -135,7 +135,7 @@ async fn frozen_postmaster_never_causes_two_primaries(store: StoreKind) -> Resul
 }
 
 /// Must hold: P22-1, P7-4
-#[scenario(ci(raft), extended(etcd), safety)]
+#[scenario(ci(raft), extended(etcd), safety, slow(etcd))]
 async fn agent_shutdown_hands_over_immediately_without_loss(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let old = cluster.leader().await?;
@@ -176,7 +176,7 @@ async fn primary_keeps_serving_after_losing_all_replicas() -> Result<()> {
     cluster.finish(Loss::None).await
 }
 
-#[scenario(ci(raft), extended(etcd, other_stores), safety)]
+#[scenario(ci(raft), extended(etcd, other_stores), safety, slow(raft))]
 async fn cluster_recovers_after_all_nodes_are_killed(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).start().await?;
 

@@ -31,6 +31,7 @@ mod routine;
 mod security;
 mod sites;
 mod slots;
+mod slow;
 mod standby;
 mod store;
 mod switchover;

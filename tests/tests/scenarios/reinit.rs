@@ -6,7 +6,7 @@ use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{Cluster, Loss, StoreKind};
 
 /// Must hold: E3
-#[scenario(extended(etcd, raft))]
+#[scenario(extended(etcd, raft), slow(raft))]
 async fn reinit_reclones_the_replica(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;

@@ -41,7 +41,7 @@ async fn ensure_divergent_table_is_gone(node: &Node) -> Result<()> {
 }
 
 /// Must hold: P13-1, SAF12
-#[scenario(ci(raft), extended(etcd), safety, versions(raft))]
+#[scenario(ci(raft), extended(etcd), safety, versions(raft), slow(etcd))]
 async fn diverged_primary_is_rewound_in_place(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).with_links().start().await?;
     let old = diverge(&cluster).await?;
@@ -96,7 +96,7 @@ async fn interrupted_rewind_completes_from_the_next_leader(store: StoreKind) -> 
 
 /// `remove_data_directory_on_diverged_timelines` allows the new clone.
 /// Must hold: P13-4
-#[scenario(ci(etcd), extended(raft), safety)]
+#[scenario(ci(etcd), extended(raft), safety, slow(raft))]
 async fn diverged_primary_is_recloned_if_rewind_is_disabled(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder()
         .store(store)

@@ -22,7 +22,7 @@ async fn restart(node: &Node) -> Result<()> {
     Ok(())
 }
 
-#[scenario(extended(etcd, raft))]
+#[scenario(extended(etcd, raft), slow(etcd))]
 async fn restart_stays_pending_until_each_member_restarts(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;
@@ -108,7 +108,7 @@ async fn restart_with_unmet_conditions_is_refused(store: StoreKind) -> Result<()
     cluster.finish(Loss::None).await
 }
 
-#[scenario(extended(etcd, raft))]
+#[scenario(extended(etcd, raft), slow(raft))]
 async fn restarting_all_members_keeps_the_leader(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let leader = cluster.leader().await?;

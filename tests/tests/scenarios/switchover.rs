@@ -8,7 +8,7 @@ use tests::{Cluster, Loss, Node, StoreKind, process};
 
 /// Covered in CI by `switchover_changes_the_leader_without_data_loss`.
 /// Must hold: LIV2, LIV8
-#[scenario(extended(etcd, raft, other_stores), safety)]
+#[scenario(extended(etcd, raft, other_stores), safety, slow(etcd))]
 async fn switchover_without_candidate_promotes_any_replica(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let old = cluster.leader().await?;
@@ -41,7 +41,7 @@ async fn switchover_sent_to_a_replica_promotes_the_candidate(store: StoreKind) -
 
 /// Covered in CI by `quick_start_switches_over_as_written`.
 /// Must hold: P18-1
-#[scenario(extended(etcd, raft, other_stores), safety)]
+#[scenario(extended(etcd, raft, other_stores), safety, slow(raft))]
 async fn control_tool_switches_over_and_back(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let old = cluster.leader().await?;
@@ -107,7 +107,7 @@ async fn leader_without_replicas_refuses_switchover(store: StoreKind) -> Result<
 }
 
 /// Covered in CI by `manual_failover_completes_despite_a_stuck_leader`.
-#[scenario(extended(etcd, raft), safety)]
+#[scenario(extended(etcd, raft), safety, slow(raft))]
 async fn manual_failover_promotes_the_candidate(store: StoreKind) -> Result<()> {
     let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let old = cluster.leader().await?;

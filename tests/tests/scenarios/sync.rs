@@ -78,13 +78,13 @@ async fn kill_successive_primaries(store: StoreKind, mode: Value, count: usize) 
 }
 
 /// Must hold: SAF7, F3
-#[scenario(ci(raft), extended(etcd), safety)]
+#[scenario(ci(raft), extended(etcd), safety, slow(raft))]
 async fn synchronous_mode_loses_no_commit_across_failovers(store: StoreKind) -> Result<()> {
     kill_successive_primaries(store, json!(true), 1).await
 }
 
 /// Must hold: SAF8
-#[scenario(ci(etcd), extended(raft), safety)]
+#[scenario(ci(etcd), extended(raft), safety, slow(etcd))]
 async fn quorum_mode_loses_no_commit_across_failovers(store: StoreKind) -> Result<()> {
     kill_successive_primaries(store, json!("quorum"), 2).await
 }
@@ -131,7 +131,7 @@ async fn voter_missing_acknowledged_commits_loses_the_election(store: StoreKind)
     cluster.finish(Loss::None).await
 }
 
-#[scenario(ci(etcd), extended(raft), safety)]
+#[scenario(ci(etcd), extended(raft), safety, slow(etcd))]
 async fn strict_mode_switchover_and_failover_lose_no_commit(store: StoreKind) -> Result<()> {
     let modes = json!({"synchronous_mode": true, "synchronous_mode_strict": true});
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&modes).start().await?;
@@ -306,7 +306,7 @@ async fn synchronous_modes_can_be_switched_under_writes(store: StoreKind) -> Res
 
 /// Covered in CI by `a_standby_that_gives_up_its_duty_is_replaced`.
 /// Must hold: case 64, P17-6
-#[scenario(extended(etcd, raft), safety)]
+#[scenario(extended(etcd, raft), safety, slow(etcd))]
 async fn synchronous_standby_hands_over_role_before_restart(store: StoreKind) -> Result<()> {
     // The standby waits at most twice the `loop_wait` for another to take over its synchronous role.
     let times = Times { loop_wait: Duration::from_secs(5), ..Times::patroni_defaults() };

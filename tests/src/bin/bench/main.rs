@@ -17,6 +17,7 @@ mod loaded;
 mod measure;
 mod overload;
 mod requests;
+mod slow;
 mod store;
 mod table;
 mod upgrade;
@@ -32,8 +33,8 @@ use crate::measure::Plan;
 use crate::table::StoreResult;
 
 /// The parts that `--only` can select.
-const PARTS: [&str; 11] =
-    ["stores", "agents", "requests", "switchover", "loaded", "clients", "incidents", "faults", "overload", "elections", "upgrade"];
+const PARTS: [&str; 12] =
+    ["stores", "agents", "requests", "switchover", "loaded", "clients", "incidents", "slow", "faults", "overload", "elections", "upgrade"];
 /// The number of leading `PARTS` that run by default.
 const DEFAULT_PARTS: usize = 3;
 
@@ -110,6 +111,9 @@ async fn compare(options: &Options) -> Result<()> {
     }
     if parts.contains(&"incidents") {
         incidents::compare(&patroni_version().await?).await?;
+    }
+    if parts.contains(&"slow") {
+        slow::compare(&patroni_version().await?).await?;
     }
     if parts.contains(&"overload") {
         generated::enter()?;

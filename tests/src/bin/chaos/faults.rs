@@ -104,6 +104,14 @@ pub(crate) enum FaultKind {
     Stutter {
         victim: Target,
     },
+    /// The node gets dirty buffers, and needs several `ttl` to write them.
+    SlowCheckpoints {
+        victim: Target,
+    },
+    /// Each message to an external store, or each flush of the embedded one, takes up to `millis` milliseconds longer.
+    JitteryStore {
+        millis: u64,
+    },
     /// The store is backed up, and restored when the fault ends.
     StoreRestored,
     StoreWiped,
@@ -171,9 +179,12 @@ fn incident(rng: &mut Rng) -> Vec<Fault> {
     let mut switchover = |at| fault(at, 0, FaultKind::Switchover { victim: Target::Follower(rng.usize(0..2)), stalled: false });
     // Each former leader compares its history while its replay crosses the switch point.
     let back_to_back = [1, 5, 9, 13].map(&mut switchover);
-    let stutters = [Target::Leader, Target::Follower(0), Target::Follower(1)].map(|victim| fault(0, 18, FaultKind::Stutter { victim }));
-    match rng.u8(0..4) {
+    let everyone = [Target::Leader, Target::Follower(0), Target::Follower(1)];
+    let stutters = everyone.map(|victim| fault(0, 18, FaultKind::Stutter { victim }));
+    let slow_checkpoints = everyone.map(|victim| fault(0, 45, FaultKind::SlowCheckpoints { victim }));
+    match rng.u8(0..5) {
         0 => vec![fault(0, 0, FaultKind::StoreWiped)],
+        4 => slow_checkpoints.into_iter().chain([back_to_back[0]]).collect(),
         1 => stutters.into_iter().chain(back_to_back).collect(),
         _ => vec![fault(0, 12, FaultKind::StoreRestored), back_to_back[0]],
     }
@@ -191,7 +202,10 @@ fn random_fault_kind(rng: &mut Rng, store: StoreKind, delays: bool) -> FaultKind
     let side = [Side::Peers, Side::Store, Side::PeersAndStore][rng.usize(0..3)];
     let disruption = if rng.bool() { Disruption::Killed } else { Disruption::Frozen };
     let server = rng.usize(0..STORE_SERVERS.into());
-    match rng.u8(0..40) {
+    match rng.u8(0..46) {
+        // Jitter on the way to an external store needs the proxies.
+        40..=42 if delays || store == StoreKind::Raft => FaultKind::JitteryStore { millis: rng.u64(100..2_000) },
+        40..=45 => FaultKind::SlowCheckpoints { victim },
         32..=33 => FaultKind::SilentConnections { victim },
         34..=35 => FaultKind::OrphanedBackend,
         36..=37 => FaultKind::ClockStep { victim, seconds: rng.i64(-7_200..=7_200) },
@@ -238,6 +252,8 @@ impl FaultKind {
             Self::Switchover { stalled: false, .. } => "switchover",
             Self::Switchover { stalled: true, .. } => "switchover, candidate stalled",
             Self::Stutter { .. } => "agent stutters",
+            Self::SlowCheckpoints { .. } => "slow checkpoints",
+            Self::JitteryStore { .. } => "jittery store",
             Self::StoreRestored => "store restored",
             Self::StoreWiped => "store wiped",
             Self::StoreServer { disruption: Disruption::Killed, .. } => "store server killed",
@@ -257,9 +273,12 @@ impl FaultKind {
             | Self::ClockStep { victim, .. }
             | Self::Switchover { victim, .. }
             | Self::Stutter { victim }
+            | Self::SlowCheckpoints { victim }
             | Self::DiskFull { victim } => Some(victim),
             Self::OrphanedBackend => Some(Target::Leader),
-            Self::StoreServer { .. } | Self::StoreServerCut { .. } | Self::StoreRestored | Self::StoreWiped => None,
+            Self::StoreServer { .. } | Self::StoreServerCut { .. } | Self::JitteryStore { .. } | Self::StoreRestored | Self::StoreWiped => {
+                None
+            }
         }
     }
 }
@@ -284,6 +303,8 @@ impl fmt::Display for FaultKind {
             Self::Switchover { stalled: false, .. } => write!(f, "is the candidate of a switchover"),
             Self::Switchover { stalled: true, .. } => write!(f, "is the candidate of a switchover and receives no WAL"),
             Self::Stutter { .. } => write!(f, "has its agent frozen for milliseconds at a time"),
+            Self::SlowCheckpoints { .. } => write!(f, "has dirty buffers and slow checkpoints"),
+            Self::JitteryStore { millis } => write!(f, "the store has a jitter of {millis} ms"),
             Self::StoreRestored => write!(f, "a backup of the store waits to be restored"),
             Self::StoreWiped => write!(f, "the store is wiped"),
             Self::StoreServer { server, disruption } => write!(f, "server {} of the store is {disruption}", server + 1),
@@ -339,7 +360,7 @@ mod tests {
     fn rounds_cover_all_faults_without_disabling_agent_and_guard() {
         let rounds: Vec<_> = (0..500).map(|number| round(2, number, StoreKind::Etcd)).collect();
         let kinds: BTreeSet<&str> = rounds.iter().flatten().map(|fault| fault.what.kind()).collect();
-        assert_eq!(kinds.len(), 25, "{kinds:?}");
+        assert_eq!(kinds.len(), 27, "{kinds:?}");
         for faults in &rounds {
             assert!(!faults.is_empty());
             let hit = |role| faults.iter().any(|fault| matches!(fault.what, FaultKind::Process { role: targeted, .. } if targeted == role));

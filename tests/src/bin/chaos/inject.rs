@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use store_servers::network::SERVERS;
-use tests::{Cluster, Link, Node, StoreKind, namespaces, process};
+use tests::{Cluster, Link, Node, Slow, StoreKind, namespaces, process};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -90,6 +90,10 @@ pub(crate) enum Revert {
     RestartServer(usize),
     /// Removes the file that fills the disk.
     Remove(PathBuf),
+    /// Returns the checkpoints of a node to full speed.
+    FastCheckpoints(usize),
+    /// Removes the store's jitter.
+    SteadyStore,
     /// Restores the store from its backup.
     Restore,
 }
@@ -180,6 +184,17 @@ impl<'a> Injector<'a> {
                 revert.or(Some(Revert::None))
             }
             FaultKind::Stutter { .. } => target.agent_pid().map(|agent| Revert::StopStutter(tokio::spawn(stutter(agent)), agent)),
+            FaultKind::SlowCheckpoints { .. } => {
+                target.slow(Slow::Checkpoints)?;
+                // Other faults may have left no writable server.
+                let leader = &self.cluster.nodes()[self.find(Target::Leader)?];
+                let _ = timeout(Duration::from_secs(1), leader.dirty_buffers()).await;
+                Some(Revert::FastCheckpoints(node))
+            }
+            FaultKind::JitteryStore { millis } => {
+                self.cluster.nodes().iter().try_for_each(|node| node.slow_by(Slow::Store, Duration::from_millis(millis)))?;
+                Some(Revert::SteadyStore)
+            }
             FaultKind::StoreRestored => {
                 self.cluster.back_up_store().await?;
                 Some(Revert::Restore)
@@ -251,6 +266,8 @@ impl<'a> Injector<'a> {
                     node.start()?;
                 }
             }
+            Revert::FastCheckpoints(node) => self.cluster.nodes()[node].full_speed(Slow::Checkpoints)?,
+            Revert::SteadyStore => self.cluster.nodes().iter().try_for_each(|node| node.full_speed(Slow::Store))?,
             Revert::Restore => self.cluster.restore_store().await?,
             Revert::RestartServer(server) => self.cluster.store.restart_killed(server).await?,
             Revert::Remove(ballast) => match std::fs::remove_file(&ballast) {

@@ -140,6 +140,7 @@ fn builder(options: Options) -> tests::cluster::Builder {
         .store_servers(servers)
         .members(inject::NODES)
         .in_namespaces()
+        .with_slowness()
         .keep_if_failed()
         .pace(Pace { rows: Duration::from_millis(50), samples: Some(Duration::from_millis(300)) })
         .dynamic(&options.mode.settings())
@@ -222,8 +223,9 @@ async fn rounds(cluster: &mut Cluster, options: Options, report: &mut Report) ->
 async fn one_round(cluster: &Cluster, options: Options, faults: &[Fault], events: &mut EventLog, report: &mut Report) -> Result<()> {
     let began = Instant::now();
     let mut injector = Injector::of(cluster, options.store);
-    let only_switchovers =
-        faults.iter().all(|fault| matches!(fault.what, FaultKind::Switchover { stalled: false, .. } | FaultKind::Stutter { .. }));
+    let only_switchovers = faults.iter().all(|fault| {
+        matches!(fault.what, FaultKind::Switchover { stalled: false, .. } | FaultKind::Stutter { .. } | FaultKind::SlowCheckpoints { .. })
+    });
     let discarded = discards(cluster);
     let mut pending = faults.iter().peekable();
     let mut reverts: Vec<(Instant, String, Revert)> = Vec::new();

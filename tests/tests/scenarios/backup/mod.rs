@@ -85,7 +85,7 @@ async fn pgbackrest_restores_a_replica_and_a_new_cluster(store: StoreKind) -> Re
 }
 
 /// Restores with a custom bootstrap method, as in `docs/how-to/restore.md`, with a target before the latest backup.
-#[scenario(extended(etcd))]
+#[scenario(extended(etcd), slow(etcd))]
 async fn in_place_recovery_keeps_configuration_and_reclones_replica(store: StoreKind) -> Result<()> {
     if lacks_pgbackrest() || skip::unless_quorate("Patroni's replica never starts")? {
         return Ok(());

@@ -83,7 +83,7 @@ async fn until_killed(pid: &str) -> Result<()> {
 }
 
 /// The backup hangs throughout the switchover, so a switchover that waited for it would time out.
-#[scenario(extended(raft))]
+#[scenario(extended(raft), slow(raft))]
 async fn hanging_backup_moves_with_the_primary(store: StoreKind) -> Result<()> {
     let mut fixture = Fixture::start(store).await?;
     fixture.cluster.begin_checking().await?;

@@ -17,7 +17,7 @@ pub(super) async fn mark(primary: &Node, query: &str, note: &str) -> Result<Stri
 }
 
 /// Uses the system's own PostgreSQL and pgBackRest.
-#[scenario(ci(raft), safety)]
+#[scenario(ci(raft), safety, slow(raft))]
 async fn restore_resets_every_node_to_the_target_time(store: StoreKind) -> Result<()> {
     if crate::backup::lacks_pgbackrest() {
         return Ok(());
@@ -140,7 +140,7 @@ async fn restore_is_refused_without_enough_space(store: StoreKind) -> Result<()>
     Ok(())
 }
 
-#[scenario(extended(etcd))]
+#[scenario(extended(etcd), slow(etcd))]
 async fn member_absent_during_restore_never_leads(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder.times(Times::steady()), ARCHIVE).await?;

@@ -50,7 +50,7 @@ async fn under_load(cluster: &Cluster, work: impl Future<Output = Result<()>>) -
 }
 
 /// A failover works on the new version afterwards.
-#[scenario(ci(raft), extended(etcd))]
+#[scenario(ci(raft), extended(etcd), slow(raft))]
 async fn upgrade_under_pgbench_fails_no_transaction(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     // The hold must outlast its own lease.
@@ -193,7 +193,7 @@ async fn lagging_standby_is_cloned_after_upgrade(store: StoreKind) -> Result<()>
     Ok(())
 }
 
-#[scenario(extended(raft))]
+#[scenario(extended(raft), slow(raft))]
 async fn go_back_promotes_the_kept_standby(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster = start(builder, EVERYTHING).await?;

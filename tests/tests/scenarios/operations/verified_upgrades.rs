@@ -192,7 +192,7 @@ async fn rehearsal_uses_node_configuration_and_fails_on_errors(store: StoreKind)
 }
 
 /// A reporting query on the only standby holds a lock that blocks WAL replay.
-#[scenario(extended(etcd), safety)]
+#[scenario(extended(etcd), safety, slow(etcd))]
 async fn standby_with_blocked_replay_upgrades_without_cloning(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     let cluster =
