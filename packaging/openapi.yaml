@@ -942,6 +942,7 @@ components:
             version: {type: string}
             started: {$ref: "#/components/schemas/Time", description: When the agent started or was upgraded.}
             config_revision: {type: string, description: The store's revision of the dynamic configuration that the agent has applied.}
+            preparing_stop: {type: string, description: What a slow switchover or restart or the agent's own stop is waiting for while PostgreSQL still serves.}
             health: {$ref: "#/components/schemas/Health"}
             standing:
               type: object

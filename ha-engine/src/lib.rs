@@ -14,6 +14,7 @@ pub mod postgres;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod routers;
 pub mod settings;
+mod stall;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod timings;
 mod types;

@@ -15,6 +15,7 @@ pub use crate::decide::state::standing::{PeerReport, Standing};
 pub use crate::decide::state::walsenders::SYNC_EXCLUDED;
 use crate::health::{Level, Probes};
 use crate::settings::{BootstrapSettings, EffectiveSettings, WatchdogSettings};
+pub use crate::types::backlog::{Backlog, ShutdownWork};
 pub use crate::types::diagnosis::{Diagnosis, Fencing, Space};
 use crate::types::exclusion::FailsafeCall;
 use crate::types::observation::{LogicalReport, PeerAnswer, PeerTarget, ServerObservation, SlotObservation, Upstream};
@@ -114,6 +115,11 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Whether this member's slot exists on `upstream`, so that a standby does not start too early.
     async fn slot_exists_on(&self, upstream: &Upstream, slot: &str, deadline: Deadline) -> Option<bool>;
 
+    /// Whether `standby` is known to have a usable copy of this failover slot (PostgreSQL 17 and later).
+    async fn has_synchronized_slot(&self, _standby: &Upstream, _slot: &str, _deadline: Deadline) -> bool {
+        false
+    }
+
     /// Where the WAL that this server has without a hole up to `position` begins. The default is unknown.
     async fn oldest_wal(&self, _position: Lsn) -> Option<Lsn> {
         None
@@ -163,6 +169,33 @@ pub trait Postgres: Send + Sync + fmt::Debug {
 
     /// Stops the server and reports progress to `events`.
     async fn stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome;
+
+    /// Like [`Postgres::stop`], for the fast shutdown of a primary. It first ends the sessions and flushes their commits, so that
+    /// [`Postgres::end_of_commits`] is known before the shutdown checkpoint. The default only stops the server.
+    async fn flush_and_stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
+        self.stop(request, events).await
+    }
+
+    /// During [`Postgres::flush_and_stop`], once the sessions have ended: a flushed position that no commit follows. The default is unknown.
+    async fn end_of_commits(&self) -> Option<Lsn> {
+        None
+    }
+
+    /// A number that changes while the checkpointer works, also during a shutdown. It is about the number of bytes that the process has
+    /// written. The default is unknown.
+    async fn checkpoint_progress(&self) -> Option<u64> {
+        None
+    }
+
+    /// What the archiver and the WAL senders of the running server have left to do. The default is unknown.
+    async fn backlog(&self, _deadline: Deadline) -> Option<Backlog> {
+        None
+    }
+
+    /// What the shutdown in progress has left to do. `None`, the default, if there is none or it is unknown.
+    async fn shutdown_work(&self) -> Option<ShutdownWork> {
+        None
+    }
 
     /// The WAL senders for which a fast shutdown is waiting now. The default finds none.
     async fn blocking_wal_senders(&self) -> Vec<WalSender> {

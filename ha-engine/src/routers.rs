@@ -161,22 +161,36 @@ impl Routers {
     ///
     /// Dropping the future withdraws the hold.
     pub async fn drain(&self, postgres: &dyn Postgres, config: &GlobalConfig, checkpoint_limit: Option<Duration>) -> Option<Drained> {
-        let (policy, local) = (config.drain(), postgres.local());
+        let leads = self.must_drain(postgres, config).await?;
+        if leads {
+            postgres.flush_buffers(checkpoint_limit).await;
+        }
+        Some(self.hold_clients(config.drain().drain_timeout, config.drain().hold_timeout, leads).await)
+    }
+
+    /// The same for a server whose caller has run the checkpoint.
+    pub(crate) async fn drain_flushed(&self, postgres: &dyn Postgres, config: &GlobalConfig) -> Option<Drained> {
+        let leads = self.must_drain(postgres, config).await?;
+        Some(self.hold_clients(config.drain().drain_timeout, config.drain().hold_timeout, leads).await)
+    }
+
+    /// How long a drain would take at most.
+    pub(crate) fn drain_time(&self, config: &GlobalConfig) -> Duration {
+        if self.has_any() { config.drain().drain_timeout } else { Duration::ZERO }
+    }
+
+    /// If there is anything to drain: whether the server leads.
+    async fn must_drain(&self, postgres: &dyn Postgres, config: &GlobalConfig) -> Option<bool> {
+        let local = postgres.local();
         let leads = matches!(local.role, Role::Primary | Role::StandbyLeader);
-        if !(leads || local.role == Role::Replica) || local.state != ServerState::Running || policy.drain_timeout.is_zero() {
+        if !(leads || local.role == Role::Replica) || local.state != ServerState::Running || config.drain().drain_timeout.is_zero() {
             return None;
         }
         let complete_at = self.notice.borrow().complete_at;
         if let Some(moment) = complete_at {
             tokio::time::sleep_until(moment).await;
         }
-        if self.pending(u64::MAX, leads).is_empty() {
-            return None;
-        }
-        let checkpointed = leads && postgres.flush_buffers(checkpoint_limit).await;
-        let mut drained = self.hold_clients(policy.drain_timeout, policy.hold_timeout, leads).await;
-        drained.checkpointed = checkpointed;
-        Some(drained)
+        (!self.pending(u64::MAX, leads).is_empty()).then_some(leads)
     }
 
     async fn hold_clients(&self, drain_timeout: Duration, hold_timeout: Duration, leads: bool) -> Drained {
@@ -186,7 +200,7 @@ impl Routers {
             id = notice.last_id;
             notice.hold = Some(Hold { id, drain_by: began + drain_timeout, until: began + drain_timeout + hold_timeout });
         });
-        let mut drained = Drained { routers: self.clone(), id, checkpointed: false, took: Duration::ZERO, late: Vec::new() };
+        let mut drained = Drained { routers: self.clone(), id, took: Duration::ZERO, late: Vec::new() };
         let (deadline, mut calls) = (Deadline::at(began + drain_timeout), self.known.subscribe());
         let late = loop {
             let pending = self.pending(id, leads);
@@ -220,8 +234,6 @@ impl Routers {
 pub struct Drained {
     routers: Routers,
     id: u64,
-    /// Whether a checkpoint was attempted before the drain.
-    pub(crate) checkpointed: bool,
     took: Duration,
     late: Vec<String>,
 }

@@ -191,6 +191,12 @@ impl Console {
         answer_in(line)
     }
 
+    /// Writes a line about the progress of a command, apart from its result.
+    pub(crate) fn progress(&mut self, text: &str) {
+        // The command continues even if its progress cannot be shown.
+        let _ = self.write_aside(&format!("{text}\n"));
+    }
+
     fn write_aside(&mut self, text: &str) -> Result<(), Failure> {
         let out = self.aside.as_mut().unwrap_or(&mut self.out);
         out.write_all(text.as_bytes())?;

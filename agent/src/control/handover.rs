@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
-use dcs_core::model::{ClusterView, FailoverRequest, MemberName, Role, ScheduledTime};
+use dcs_core::model::{ClusterView, FailoverRequest, Member, MemberName, Role, ScheduledTime};
+use ha_engine::decide::journal::Rule;
 use ha_engine::settings::SyncMode;
 use http::Method;
 use serde_json::{Value, json};
 
 use super::error::{Error, ErrorKind};
+use super::journal;
+use super::preflight::printable;
 use super::session::{self, Session};
-use crate::format::status_json::config_of;
+use crate::format::status_json::{Status, config_of};
 
 /// What an agent that is too old for `/switchover` answers.
 const NOT_SUPPORTED: &str = "Server does not support this operation";
@@ -224,12 +227,20 @@ impl Session<'_> {
         self.await_successor(view.leader_name()).await
     }
 
-    async fn await_successor(self, old: Option<&MemberName>) -> Result<Handover, Error> {
-        let wait = self.wait();
+    /// Without a limit of the session, this waits for as long as the old leader prepares its stop.
+    pub(crate) async fn await_successor(self, old: Option<&MemberName>) -> Result<Handover, Error> {
+        let began = tokio::time::Instant::now();
+        let mut wait = self.wait();
         loop {
             let reason = match self.cluster.view().await {
-                Ok(view) if view.leader_name() == old && view.failover.is_none() && wait.elapsed() >= STALE => {
-                    return Err(Error::new(ErrorKind::Failed, "the cluster dropped the request; `quoratectl why` shows the reason"));
+                Ok(view) if view.leader_name() == old && view.failover.is_none() && began.elapsed() >= STALE => {
+                    let reason = self.last_refusal(&view).await;
+                    let reason = reason.unwrap_or_else(|| "the cluster dropped the request; `quoratectl why` shows the reason".to_owned());
+                    return Err(Error::new(ErrorKind::Failed, reason));
+                }
+                Ok(view) if view.leader_name() == old && self.limit.is_none() && self.is_preparing(&view).await => {
+                    wait = self.wait();
+                    "the leader is preparing its stop".to_owned()
                 }
                 Ok(view) => match view.leader_member().filter(|leader| Some(&leader.name) != old) {
                     Some(new) if new.record.is_running() && matches!(new.record.role(), Some(Role::Primary | Role::StandbyLeader)) => {
@@ -242,5 +253,23 @@ impl Session<'_> {
             };
             wait.again(reason).await?;
         }
+    }
+
+    /// What a slow planned stop of the member is waiting for.
+    pub(crate) async fn preparation(self, member: &Member) -> Option<String> {
+        Status(&self.status(member).await.ok()?).preparing_stop().map(printable)
+    }
+
+    async fn is_preparing(self, view: &ClusterView) -> bool {
+        let Some(leader) = view.leader_member() else { return false };
+        self.preparation(leader).await.is_some()
+    }
+
+    /// Why the leader has refused the request, if that is the last thing that it has recorded about one.
+    async fn last_refusal(self, view: &ClusterView) -> Option<String> {
+        let journal = journal::read(self.agents, view.leader_member()?, "journal").await.ok()?;
+        let is_about_request = |entry: &&Value| entry["rule"].as_str().is_some_and(|rule| rule.starts_with("request."));
+        let last = journal["entries"].as_array()?.iter().rfind(is_about_request)?;
+        last["what"].as_str().filter(|_| last["rule"] == Rule::RequestImpossible.name()).map(printable)
     }
 }

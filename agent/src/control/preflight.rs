@@ -110,6 +110,6 @@ fn trial_error(members: &[Member], answers: &[Result<Answer, Error>]) -> Option<
     Some(Error::new(ErrorKind::Unreachable, format!("no agent could try the settings; {}: {error}", member.name)))
 }
 
-fn printable(text: &str) -> String {
+pub(super) fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }

@@ -68,7 +68,7 @@ impl Session<'_> {
         let others = if restart.pending { OtherAgents::before_pending_restart(&view.members) } else { OtherAgents::Ignore };
         self.await_config(&[], others).await?;
         let members = view.members.into_iter().filter(|member| !member.record.other.contains_key(FORMER_DATA)).collect();
-        let plan = Plan { session: Self { limit: Some(limit), ..self }, limit, members, leader, older_than, restart };
+        let plan = Plan { session: self, limit, members, leader, older_than, restart };
         Run { plan, progress: &mut progress, has_begun: false }.restart_all().await
     }
 }
@@ -81,7 +81,7 @@ struct Run<'a> {
 
 struct Plan<'a> {
     session: Session<'a>,
-    /// How long a restart or a switchover may take, and the standbys to catch up afterwards.
+    /// How long the standbys may take to catch up. Unless the session has a limit, it starts again whenever they make progress.
     limit: Duration,
     /// The members at the start. All of them must come back.
     members: Vec<Member>,
@@ -196,7 +196,9 @@ impl Plan<'_> {
 
     /// Waits until every standby has reached the position that the leader had when the wait began.
     async fn settle(&self, limit: Duration) -> Result<Responses, Error> {
-        let (wait, mut goal) = (Wait::new(limit), None);
+        let mut wait = Wait::new(limit);
+        let mut goal = None;
+        let mut replayed = None;
         loop {
             let observed = self.observe().await;
             if let Some(obstacle) = observed.as_ref().ok().and_then(|(view, _)| self.obstacle(view)) {
@@ -209,6 +211,13 @@ impl Plan<'_> {
             }
             let settled = observed.and_then(|(_, now)| {
                 let goal = *goal.get_or_insert(running(&now, &self.leader.name)?.received());
+                let positions =
+                    self.standbys().filter_map(|standby| now.of(&standby.name)).map(|status| Status(status).replayed().min(goal));
+                let total = Some(positions.map(u128::from).sum::<u128>());
+                if self.session.limit.is_none() && total > replayed {
+                    replayed = total;
+                    wait = Wait::new(limit);
+                }
                 self.standbys().try_for_each(|standby| has_caught_up(standby, running(&now, &standby.name)?, goal))?;
                 Ok(now)
             });

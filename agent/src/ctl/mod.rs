@@ -21,6 +21,7 @@ pub mod members;
 #[cfg(test)]
 #[path = "../../tests/unit/ctl_parity.rs"]
 mod parity;
+mod preparation;
 #[cfg(feature = "raft")]
 mod raft_names;
 #[cfg(feature = "raft")]

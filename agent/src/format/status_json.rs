@@ -43,6 +43,11 @@ impl<'a> Status<'a> {
         self.0["quorate"]["config_revision"].as_str()
     }
 
+    /// What a slow planned stop is waiting for.
+    pub(crate) fn preparing_stop(self) -> Option<&'a str> {
+        self.0["quorate"]["preparing_stop"].as_str()
+    }
+
     /// When its agent last read the store, in Unix seconds.
     pub(crate) fn last_store_read(self) -> Option<u64> {
         self.0["dcs_last_seen"].as_u64()

@@ -200,6 +200,9 @@ impl Cache {
         if let Some(revision) = applied_config {
             body["quorate"]["config_revision"] = revision.as_str().into();
         }
+        if let Some(preparation) = self.handle.stop_preparation() {
+            body["quorate"]["preparing_stop"] = preparation.into();
+        }
         if let Some(started) = self.started {
             body["quorate"]["started"] = format!("{started:.3}").into();
         }

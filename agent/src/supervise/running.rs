@@ -1,13 +1,10 @@
 //! The task that owns a started agent: it applies reloads, and shuts the parts down in order.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use dcs_core::chain;
 use ha_engine::driver::Ended;
-use ha_engine::health::Level;
 use ha_engine::postgres::lease_guard::GuardProcess;
-use ha_engine::routers::Drained;
 use ha_engine::{Command, EngineHandle};
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle, JoinSet};
@@ -20,9 +17,6 @@ use crate::client::peers::HttpPeers;
 use crate::config::{AgentSettings, RestTimeouts, stores};
 use crate::process::upgrade::{self, Upgrader};
 use crate::rest::RestServer;
-
-/// The limit of the checkpoint before routers are drained at shutdown.
-const SHUTDOWN_CHECKPOINT: Duration = Duration::from_secs(10);
 
 /// The parts of a started agent, except its store.
 pub(super) struct Running {
@@ -63,7 +57,8 @@ impl Running {
             }
         }
         self.operator.stop().await;
-        let _held = drain_routers(&self.handle).await;
+        // Routers and load balancers call the REST API, so that must still be open.
+        let _held = self.handle.prepare_shutdown().await;
         self.handle.routers().close();
         // Clients get "connection refused" while PostgreSQL is being stopped.
         self.rest.shutdown().await;
@@ -107,14 +102,4 @@ impl Running {
 
 pub(super) fn outcome(joined: Result<Ended, JoinError>) -> Ended {
     joined.unwrap_or_else(|error| Ended::Fatal(format!("the engine ended unexpectedly: {error}")))
-}
-
-/// Has the routers drain before a shutdown stops PostgreSQL. They call the REST API, so that must still be open.
-async fn drain_routers(handle: &EngineHandle) -> Option<Drained> {
-    let snapshot = handle.snapshot();
-    // In maintenance mode PostgreSQL keeps running. A failed server would not finish its transactions.
-    if snapshot.is_paused() || handle.health().level() == Level::Failed {
-        return None;
-    }
-    handle.routers().drain(&**handle.postgres(), &snapshot.settings.global, Some(SHUTDOWN_CHECKPOINT)).await
 }

@@ -43,6 +43,8 @@ pub(crate) struct Input {
     pub(crate) store_error: Option<String>,
     /// Whether the promotion task is late after a slow election or `pre_promote`, and waits for the end of this cycle.
     pub(crate) promotion_waits: bool,
+    /// Whether a planned stop is waiting for slow work while the server still serves.
+    pub(crate) stop_is_being_prepared: bool,
     /// Whether new settings are still on their way to the server.
     pub(crate) settings_pending: bool,
     /// The failover slots that this standby has from its time as a primary.

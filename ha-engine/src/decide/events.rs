@@ -35,6 +35,8 @@ pub(crate) enum Event<'a> {
     SettingsWithheld(Vec<String>),
     /// This primary has shut down, and has archived its WAL up to here.
     ArchiverStopped(Lsn),
+    /// A stop has disconnected the consumers of these slots, and the server starts again in the same role.
+    ConsumersDisconnected(std::collections::BTreeSet<String>),
     LockAcquired,
     /// With whether the previous lease was still valid.
     LockRenewed(LeaderLease, bool),
@@ -91,6 +93,7 @@ impl State {
             Event::StoreWasSlow => self.cluster.cut_off_at = Some(now),
             Event::SettingsWithheld(names) => self.server.withheld_settings = names,
             Event::ArchiverStopped(next) => self.archive.note_stop(next),
+            Event::ConsumersDisconnected(slots) => self.slot_inventory.spare(slots),
             Event::LockAcquired => self.lock.is_verified = true,
             Event::LockRenewed(lease, is_unbroken) => {
                 // The renewal may have recreated an expired lock, which other nodes have held since the election or the operator's choice.

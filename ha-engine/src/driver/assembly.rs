@@ -126,6 +126,8 @@ pub(super) struct Published {
     pub(super) standing: watch::Sender<Option<Standing>>,
     pub(super) applied_config: watch::Sender<Option<Revision>>,
     pub(super) wal_status: watch::Sender<Arc<WalStatus>>,
+    /// What a planned stop is waiting for.
+    pub(super) preparation: watch::Sender<Option<String>>,
     pub(super) message: String,
     /// The decision journal.
     pub(super) journal: Journal,
@@ -220,6 +222,7 @@ impl Engine {
             standing: self.published.standing.subscribe(),
             applied_config: self.published.applied_config.subscribe(),
             wal_status: self.published.wal_status.subscribe(),
+            preparation: self.published.preparation.clone(),
             health: self.prober.subscribe(),
             last_reload: self.config.last_reload.subscribe(),
             exclusion: self.guards.exclusion.clone(),
@@ -277,6 +280,7 @@ impl Published {
             standing: watch::Sender::default(),
             applied_config: watch::Sender::default(),
             wal_status: watch::Sender::default(),
+            preparation: watch::Sender::default(),
             message: String::new(),
             journal: Journal::default(),
             timings: Timings::default(),

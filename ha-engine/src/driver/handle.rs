@@ -3,6 +3,7 @@
 pub(crate) mod fencing_token;
 pub(crate) mod primary_work;
 pub(crate) mod reload;
+mod shutdown;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -168,7 +169,7 @@ pub enum Command {
     /// Add a journal record, for example for a request that the host has refused.
     Note(Record),
     /// Shut down gracefully: stop PostgreSQL and release the lock, unless paused. A second `Shutdown` stops renewing the lock during a slow
-    /// stop.
+    /// stop. [`EngineHandle::prepare_shutdown`] shortens the outage.
     Shutdown,
 }
 
@@ -197,6 +198,7 @@ pub struct EngineHandle {
     pub(crate) standing: watch::Receiver<Option<Standing>>,
     pub(crate) applied_config: watch::Receiver<Option<dcs_core::model::Revision>>,
     pub(crate) wal_status: watch::Receiver<Arc<WalStatus>>,
+    pub(crate) preparation: watch::Sender<Option<String>>,
     pub(crate) work: PrimaryWork,
     pub(crate) site: Option<String>,
     pub(crate) routers: Routers,
@@ -231,6 +233,7 @@ impl EngineHandle {
             standing: watch::Sender::default().subscribe(),
             applied_config: watch::Sender::default().subscribe(),
             wal_status: watch::Sender::default().subscribe(),
+            preparation: watch::Sender::default(),
             work: PrimaryWork::default(),
             site: None,
             routers: Routers::default(),

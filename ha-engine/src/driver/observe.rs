@@ -340,6 +340,7 @@ impl Engine {
             store_hosts,
             store_error: None,
             promotion_waits: self.awaits_confirmation(),
+            stop_is_being_prepared: self.published.preparation.borrow().is_some(),
             settings_pending,
             leftover_slots,
             failover_slots,

@@ -107,7 +107,7 @@ impl Operator {
                     notes.push(note);
                 }
                 // The loop decides about the lease, from the state in the gate.
-                step_down::Progress::Request(step_down::Request::Lease(..) | step_down::Request::ArchiverStopped(_)) => {}
+                step_down::Progress::Request(_) => {}
                 step_down::Progress::Ended(outcome) => break outcome.state,
             }
         };

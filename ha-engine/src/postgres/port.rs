@@ -10,12 +10,13 @@ use tokio::sync::{mpsc, watch};
 
 use super::client::walsender;
 use super::datadir::markers::{self, Marker};
-use super::server::start;
+use super::server::{start, stop};
 use super::{LocalPostgres, blocking, locked};
 use crate::cancel::Cancel;
 use crate::health::Probes;
 use crate::ports::Postgres;
 use crate::settings::{BootstrapSettings, EffectiveSettings};
+use crate::types::backlog::{Backlog, ShutdownWork};
 use crate::types::diagnosis::Diagnosis;
 use crate::types::observation::{LogicalReport, ServerObservation, SlotObservation, Upstream};
 use crate::types::preflight::{Preflight, Rejection};
@@ -106,7 +107,12 @@ impl Postgres for LocalPostgres {
     }
 
     async fn slot_exists_on(&self, upstream: &Upstream, slot: &str, deadline: Deadline) -> Option<bool> {
-        self.find_slot_on(upstream, slot, deadline).await
+        self.find_slot_on(upstream, slot, "true", deadline).await
+    }
+
+    async fn has_synchronized_slot(&self, standby: &Upstream, slot: &str, deadline: Deadline) -> bool {
+        let is_usable = "synced AND NOT temporary AND invalidation_reason IS NULL";
+        self.find_slot_on(standby, slot, is_usable, deadline).await == Some(true)
     }
 
     async fn oldest_wal(&self, position: Lsn) -> Option<Lsn> {
@@ -159,6 +165,26 @@ impl Postgres for LocalPostgres {
 
     async fn stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
         self.stop_server(request, events).await
+    }
+
+    async fn flush_and_stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
+        self.stop_server_with(request, stop::Commits::Flush, events).await
+    }
+
+    async fn end_of_commits(&self) -> Option<Lsn> {
+        self.verified_end_of_commits().await
+    }
+
+    async fn checkpoint_progress(&self) -> Option<u64> {
+        self.read_checkpoint_progress().await
+    }
+
+    async fn backlog(&self, deadline: Deadline) -> Option<Backlog> {
+        self.read_backlog(deadline).await
+    }
+
+    async fn shutdown_work(&self) -> Option<ShutdownWork> {
+        self.read_shutdown_work().await
     }
 
     async fn blocking_wal_senders(&self) -> Vec<WalSender> {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use dcs_core::model::{SystemId, Timeline};
+use dcs_core::model::{Lsn, SystemId, Timeline};
 
 use super::config::parameters::{Parameters, Substitute};
 use super::config::recovery::Recovery;
@@ -40,6 +40,14 @@ pub(super) enum Stage {
         /// Whether recovery settings left by the method stay.
         keep_existing_recovery_conf: bool,
     },
+}
+
+/// The end of the WAL when the last session of one postmaster had ended.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LastCommit {
+    pub(super) postmaster: i32,
+    pub(super) timeline: Timeline,
+    pub(super) end: Lsn,
 }
 
 impl Stage {
@@ -126,6 +134,7 @@ pub(super) struct CachedState {
     pub(super) synchronous_names: Option<String>,
     /// The WAL senders just before the last fast shutdown, by the PID of their postmaster.
     pub(super) wal_senders: Option<(i32, Vec<crate::types::server::WalSender>)>,
+    pub(super) last_commit: Option<LastCommit>,
     /// Whether `hot_standby_feedback` is on whatever is configured.
     pub(super) feedback_enforced: bool,
     /// Extra recovery settings of replicas.

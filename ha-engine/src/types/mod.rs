@@ -1,5 +1,6 @@
 //! Plain data that the ports and the decision rules share. Nothing here depends on either.
 
+pub(crate) mod backlog;
 pub(crate) mod backup;
 pub(crate) mod credentials;
 pub(crate) mod diagnosis;

@@ -78,7 +78,7 @@ pub enum StopHook {
     Skip,
 }
 
-/// A WAL sender, as it was just before a shutdown.
+/// A WAL sender, as it was before a shutdown.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WalSender {
@@ -94,6 +94,29 @@ pub struct WalSender {
     pub is_logical: bool,
     /// Whether it had not sent all WAL.
     pub(crate) has_backlog: bool,
+    /// Whether its slot ends with the connection.
+    pub(crate) is_temporary: bool,
+    /// Whether its slot has `failover` (PostgreSQL 17 and later).
+    pub(crate) is_failover: bool,
+    pub(crate) sent: Lsn,
+    /// What its receiver has confirmed as durable.
+    pub(crate) confirmed: Lsn,
+    /// Changes with each reply of its receiver.
+    pub(crate) last_reply: Option<String>,
+    /// `wal_sender_timeout`, unless that is off.
+    pub(crate) timeout: Option<Duration>,
+    /// During a shutdown: changes while it reads WAL.
+    pub(crate) pages_read: u64,
+}
+
+impl WalSender {
+    /// Names its receiver for an operator.
+    pub(crate) fn receiver(&self) -> String {
+        match &self.slot {
+            Some(slot) => format!("the consumer of slot {slot}"),
+            None => format!("the WAL receiver {:?}", self.application_name),
+        }
+    }
 }
 
 impl std::fmt::Display for WalSender {

@@ -1,13 +1,16 @@
 //! Prompts and output shared by `switchover` and `failover`. Scripts rely on the order of the prompts.
 
-use dcs_core::model::ScheduledTime;
+use dcs_core::model::{ClusterView, ScheduledTime};
 use ha_engine::settings::GlobalConfig;
+use http::StatusCode;
 
 use crate::console::failure::Failure;
 use crate::control::handover::{self, Checks, Latitude, Request};
+use crate::control::session::Session;
 use crate::control::{Error, ErrorKind};
 use crate::ctl::context::{Cluster, Context};
 use crate::ctl::groups::Part;
+use crate::ctl::preparation;
 use crate::ctl::render::summary;
 use crate::ctl::target::Target;
 use crate::format::python;
@@ -76,7 +79,7 @@ pub(super) async fn run(
     let request = Request { kind: kind.bare(), leader, site: site.clone(), candidate, at };
     dialog.confirm(context, request.at).await?;
 
-    match context.on(&cluster).request_handover(&view, &request, Latitude::Store).await {
+    match send(context, &cluster, &view, &request).await {
         Ok(text) => {
             // Report success first: later steps may fail.
             let now = context.time.event();
@@ -97,6 +100,28 @@ pub(super) async fn run(
             context.show_members(&cluster, &cluster.seen(&view))
         }
     }
+}
+
+/// Returns the agent's text. The agent stops waiting after two cycles, so this follows a slow preparation to its end.
+async fn send(context: &mut Context, cluster: &Cluster, view: &ClusterView, request: &Request) -> Result<String, Error> {
+    let session = Session { cluster, agents: &*context.agents, limit: None };
+    let leader = view.leader_member();
+    let response = session.request_handover(view, request, Latitude::Store);
+    let (response, is_slow) = preparation::showing(&mut context.console, session, leader, response).await;
+    if !is_slow || !response.as_ref().is_err_and(|error| error.kind == ErrorKind::Unfinished && error.status.is_some()) {
+        return response;
+    }
+    let (handover, _) = preparation::showing(&mut context.console, session, leader, session.await_successor(view.leader_name())).await;
+    // With a status, the request is not stored a second time.
+    let new = handover.map_err(|error| Error { status: Some(StatusCode::SERVICE_UNAVAILABLE.as_u16()), ..error })?.new_leader;
+    let (done, title) = match request.kind {
+        handover::Kind::Switchover => ("switched over", "Switched over"),
+        handover::Kind::Failover => ("failed over", "Failed over"),
+    };
+    Ok(match request.candidate.as_deref().filter(|name| !name.is_empty() && *name != new.as_str()) {
+        Some(candidate) => format!("{title} to \"{new}\" instead of \"{candidate}\""),
+        None => format!("Successfully {done} to \"{new}\""),
+    })
 }
 
 /// Each group of a Citus cluster has a leader of its own.

@@ -6,9 +6,11 @@ use http::Method;
 use super::Unanswered;
 use crate::console::failure::Failure;
 use crate::control::members::version_number;
+use crate::control::session::Session;
 use crate::control::{Error, Restart};
 use crate::ctl::context::Context;
 use crate::ctl::members::{self, Action, Wanted};
+use crate::ctl::preparation;
 use crate::ctl::render::summary;
 use crate::ctl::target::{Role, Target};
 use crate::ctl::time::Spaced;
@@ -80,7 +82,10 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
                 }
             }
         }
-        match context.on(&cluster).request_restart(&member, &restart, at).await {
+        let session = Session { cluster: &cluster, agents: &*context.agents, limit: None };
+        let (response, _) =
+            preparation::showing(&mut context.console, session, Some(&member), session.request_restart(&member, &restart, at)).await;
+        match response {
             Ok(answer) => {
                 context
                     .console

@@ -95,6 +95,7 @@ impl From<Observation> for Input {
             store_hosts: 0,
             store_error: None,
             promotion_waits: false,
+            stop_is_being_prepared: false,
             settings_pending: false,
             leftover_slots: Vec::new(),
             failover_slots: Vec::new(),

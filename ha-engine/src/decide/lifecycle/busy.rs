@@ -1,6 +1,6 @@
 //! Rules for a cycle in which a long task is running.
 
-use dcs_core::model::Role;
+use dcs_core::model::{Role, ServerState};
 
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::election::rollback;
@@ -9,6 +9,7 @@ use crate::decide::journal::Rule;
 use crate::decide::limits::PREPARE_AGAIN;
 use crate::decide::role::{leader, replica};
 use crate::decide::state::action::{Command, DemoteKind};
+use crate::decide::{slots, sync};
 use crate::types::observation::{RunningTask, TaskKind};
 
 pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
@@ -29,6 +30,9 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
             && let Some(line) = leader::yield_to_more_wal(c)?
         {
             return Ok(line);
+        }
+        if c.input.stop_is_being_prepared {
+            keep_serving(c)?;
         }
         return Ok(format!("updated leader lock during {name}"));
     }
@@ -65,6 +69,18 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
         c.info("not healthy enough for leader race");
     }
     Ok(format!("{name} in progress"))
+}
+
+/// The preparation of a planned stop can take minutes. Meanwhile a failed synchronous standby must be replaced, and the standbys need the
+/// positions of the slots.
+fn keep_serving(c: &mut Cycle<'_>) -> Outcome<()> {
+    if !c.is_primary() || c.obs.server.state != ServerState::Running || c.cfg.standby_cluster.is_some() {
+        return Ok(());
+    }
+    if !sync::is_unannounced(c) {
+        slots::publish_status(c);
+    }
+    sync::maintain(c)
 }
 
 /// Whether another member than the source of the rewind is the primary now. A free lock is no reason: the source may take it back.

@@ -43,6 +43,8 @@ pub(crate) enum Phase {
 pub(crate) struct Progress<'a> {
     pub(crate) reports: &'a [PeerReport],
     pub(crate) waited: Duration,
+    /// The part of that time since the [`lag`] last shrank.
+    pub(crate) stalled: Duration,
     /// For [`Phase::Replay`]: the WAL senders, and the member keys for candidates without one.
     pub(crate) replay: Option<(SyncSample, ClusterView)>,
 }
@@ -58,13 +60,29 @@ pub(crate) enum Step {
     Abort(String),
 }
 
-/// The time that a candidate gets to receive WAL. A standby retries its upstream and the archive every 5 s by default.
+/// How long a candidate may make no progress. A standby retries its upstream and the archive every 5 s by default.
 pub(crate) fn time_limit(cfg: &GlobalConfig) -> Duration {
     cfg.retry_timeout.max(Duration::from_secs(12))
 }
 
+/// How much WAL the best candidate still has to receive or replay in this phase. `None` if that is unknown.
+pub(crate) fn lag(phase: Phase, successors: &Successors<'_>, progress: &Progress<'_>) -> Option<u64> {
+    let candidates = progress.reports.iter().filter(|report| successors.candidates.contains(&report.name));
+    let received = candidates.clone().filter_map(|report| Some(report.status.as_ref()?.position)).max();
+    match phase {
+        Phase::Promises | Phase::Terminated(_) => None,
+        Phase::Receive(goal) => Some(goal.saturating_sub(received?)),
+        Phase::Final(end) => Some(end.checkpoint_end.saturating_sub(received?)),
+        // Replay that is slower than the primary, or delayed, would reach the marker with as much left to do.
+        Phase::Replay(marker) => {
+            let end = progress.replay.as_ref().map_or(marker, |(sample, _)| sample.flushed.max(marker));
+            Some(end.saturating_sub(candidates.filter_map(|report| report.replayed).max()?))
+        }
+    }
+}
+
 pub(crate) fn next(phase: Phase, successors: &Successors<'_>, progress: &Progress<'_>) -> Step {
-    let (Progress { reports, waited, replay }, cfg, request) = (progress, successors.election.cfg, &successors.election.request);
+    let (Progress { reports, waited, stalled, replay }, cfg, request) = (progress, successors.election.cfg, &successors.election.request);
     let (goal, what) = match phase {
         Phase::Promises => return await_promises(successors, progress),
         Phase::Receive(end) if cfg.standby_cluster.is_some() => (end, "the standby leader's WAL"),
@@ -82,10 +100,10 @@ pub(crate) fn next(phase: Phase, successors: &Successors<'_>, progress: &Progres
     let late = format!("{who} received {what} within {} s", limit.as_secs());
     match phase {
         Phase::Receive(_) if !ready.is_empty() => Step::Proceed,
-        Phase::Receive(_) if *waited >= limit => Step::Abort(format!("{late}; check its replication")),
-        Phase::Receive(_) if *waited >= STREAMING && cfg.standby_cluster.is_none() => Step::SwitchSegment,
+        Phase::Receive(_) if *stalled >= limit => Step::Abort(format!("{late}; check its replication")),
+        Phase::Receive(_) if *stalled >= STREAMING && cfg.standby_cluster.is_none() => Step::SwitchSegment,
         Phase::Replay(_) if ready.iter().any(replays) => Step::Proceed,
-        Phase::Replay(_) if *waited >= limit => Step::Abort("WAL replay on the candidate is stalled or far behind".to_owned()),
+        Phase::Replay(_) if *stalled >= limit => Step::Abort("WAL replay on the candidate is stalled or far behind".to_owned()),
         Phase::Terminated(_) if successors.election.electorate.is_none() => {
             Step::Abort("the primary did not shut down cleanly, and no standby is synchronous".to_owned())
         }
@@ -98,7 +116,7 @@ pub(crate) fn next(phase: Phase, successors: &Successors<'_>, progress: &Progres
         Phase::Final(_) if !standbys.is_empty() && *waited >= VOTERS => Step::Certify(SyncRecord { leader, standbys, quorum: 0 }),
         // The former leader votes once it runs as a standby.
         Phase::Final(_) if !ready.is_empty() && *waited >= STREAMING => Step::Proceed,
-        Phase::Final(_) if *waited >= limit => Step::Abort(late),
+        Phase::Final(_) if *stalled >= limit => Step::Abort(late),
         _ => Step::Wait,
     }
 }
@@ -206,7 +224,8 @@ mod tests {
         ] {
             let reports = [PeerReport::new("b".into(), standby_answer(received), None)];
             let senders = sample("", &[("b", SyncWord::Async, replayed)]);
-            let progress = Progress { reports: &reports, waited: Duration::from_millis(millis), replay: Some((senders, view.clone())) };
+            let waited = Duration::from_millis(millis);
+            let progress = Progress { reports: &reports, waited, stalled: waited, replay: Some((senders, view.clone())) };
             assert_eq!(next(phase, &successors, &progress), expected, "{phase:?} after {millis} ms");
         }
     }
@@ -228,7 +247,7 @@ mod tests {
             election.request.candidate = Some("b".into());
             let successors = Successors::of(election, &"a".into(), None, None);
             let reports = ["b", "c"].map(|name| PeerReport::new(name.into(), standby_answer(1000), None).with_failsafe(name == promised));
-            let progress = Progress { reports: &reports, waited: Duration::from_secs(seconds), replay: None };
+            let progress = Progress { reports: &reports, waited: Duration::from_secs(seconds), ..Progress::default() };
             assert_eq!(next(Phase::Promises, &successors, &progress), expected);
         }
     }
@@ -272,7 +291,8 @@ mod tests {
                 .zip(positions)
                 .map(|(name, at)| PeerReport::new(name.into(), standby_answer(*at), None).with_replayed(Some(Lsn(replayed.min(*at)))))
                 .collect();
-            let progress = Progress { reports: &reports, waited: Duration::from_millis(millis), replay: None };
+            let waited = Duration::from_millis(millis);
+            let progress = Progress { reports: &reports, waited, stalled: waited, replay: None };
             assert_eq!(next(Phase::Final(end), &successors, &progress), expected);
         }
     }

@@ -20,7 +20,7 @@ use crate::decide::state::fitness::Promotion;
 use crate::decide::state::memory::Critical;
 use crate::decide::sync;
 use crate::health::{Health, Stage};
-use crate::settings::SyncMode;
+use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::observation::{Monitor, Postmaster, TaskKind};
 
 /// How long the winner of an election has to get its promotion request accepted, and how long an operator's failover waits
@@ -174,6 +174,13 @@ pub(crate) fn slow_exit(health: &Health, is_checkpointed: bool, waited: Duration
         _ if health.is_hung() || (waited >= ttl && health.idle >= PROMPTLY) => SlowExit::Release,
         _ => SlowExit::Wait,
     }
+}
+
+/// How long an exiting primary without sessions waits for its shutdown checkpoint, before it hands over to a successor that has every
+/// commit. Its history can then diverge, so a node that cannot be rewound waits as long as Patroni's lock would last.
+pub(crate) fn wait_for_clean_exit(cfg: &GlobalConfig, can_rewind: bool) -> Duration {
+    let until_expiry = cfg.ttl.saturating_sub(cfg.loop_wait);
+    if can_rewind { until_expiry.min(cfg.ttl / 2) } else { until_expiry }
 }
 
 /// A manual failover that a graceful demotion would not complete.

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dcs_core::model::{FailoverRequest, MemberName};
+use dcs_core::model::{FailoverRequest, Member, MemberName};
 
 use super::desired::{Wanted, is_withdrawn, told};
 use super::permanent::{is_logical, permanent};
@@ -16,6 +16,7 @@ use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::Command;
 use crate::decide::state::backoff::Backoff;
 use crate::decide::state::wal::LOGICAL_SLOTS;
+use crate::settings::GlobalConfig;
 use crate::types::observation::{Monitor, SlotObservation};
 use crate::types::severity::Severity;
 use crate::types::slots::SlotPlan;
@@ -119,6 +120,20 @@ pub(super) fn drop_overtaken(c: &mut Cycle<'_>) {
     }
 }
 
+/// Whether the consumer of `slot` can continue on whichever of the `successors` takes over. Only a usable copy proves that for a logical slot.
+pub(crate) fn is_kept_by(successors: &[&Member], cfg: &GlobalConfig, slot: &str, is_logical: bool) -> bool {
+    if !permanent(cfg).slots.contains_key(slot) {
+        return false;
+    }
+    !is_logical || successors.iter().all(|member| published_condition(member, slot) == SlotCondition::Usable)
+}
+
+/// Patroni and Quorate 0.1.0 publish no conditions.
+fn published_condition(member: &Member, slot: &str) -> SlotCondition {
+    let published = member.record.other.get(LOGICAL_SLOTS).and_then(|slots| slots[slot].as_str());
+    SlotCondition::ALL.into_iter().find(|condition| published == Some(condition.as_str())).unwrap_or(SlotCondition::Unproven)
+}
+
 /// What the logical slots mean for a switchover.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Preference {
@@ -138,10 +153,7 @@ pub(crate) fn prefer(c: &mut Cycle<'_>, request: &FailoverRequest, eligible: &[M
     let usable = || c.state.logical.conditions.iter().filter(|(_, condition)| **condition == SlotCondition::Usable).map(|(name, _)| name);
     let ranked: Vec<(SlotCondition, &String, &MemberName)> = members
         .filter_map(|member| {
-            // Patroni and Quorate 0.1.0 publish no conditions.
-            let published = member.record.other.get(LOGICAL_SLOTS);
-            let read = |name: &str| SlotCondition::ALL.into_iter().find(|it| published.is_some_and(|slots| slots[name] == it.as_str()));
-            let (worst, slot) = usable().map(|name| (read(name).unwrap_or(SlotCondition::Unproven), name)).max()?;
+            let (worst, slot) = usable().map(|name| (published_condition(member, name), name)).max()?;
             Some((worst, slot, &member.name))
         })
         .collect();

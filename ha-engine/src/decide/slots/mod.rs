@@ -12,7 +12,7 @@
 //! Slots with `failover` (PostgreSQL 17 and later) are managed by PostgreSQL. Only those that a former primary has left are dropped here.
 
 mod archive;
-pub(super) mod continuity;
+pub(crate) mod continuity;
 mod desired;
 mod feedback;
 mod logical;

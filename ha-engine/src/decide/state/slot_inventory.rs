@@ -13,14 +13,22 @@ pub(crate) struct SlotInventory {
     names: BTreeSet<String>,
     /// The existing slots that belong or belonged to members.
     of_members: BTreeSet<String>,
+    /// The slots that the next inventory leaves out.
+    spared: BTreeSet<String>,
 }
 
 impl SlotInventory {
     /// Takes the inventory if it is due or PostgreSQL has restarted.
     pub(crate) fn see(&mut self, server: Postmaster, seen: &[SlotObservation]) {
         if self.server.replace(server) != Some(server) {
-            self.names = seen.iter().map(|slot| slot.name.clone()).collect();
+            let spared = std::mem::take(&mut self.spared);
+            self.names = seen.iter().map(|slot| slot.name.clone()).filter(|name| !spared.contains(name)).collect();
         }
+    }
+
+    /// Keeps the slots whose consumers a restart has disconnected. They are inactive until those reconnect.
+    pub(crate) fn spare(&mut self, names: BTreeSet<String>) {
+        self.spared = names;
     }
 
     /// Records which of the slots in `seen` have one of the `names` of members.

@@ -11,11 +11,15 @@ use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
+use super::consumers::{Consumers, Destination};
 use super::machine::{self, Command, Event, StepDown};
-use super::policy::{Cause, Mode, Policy, Senders};
+use super::policy::{Abort, Cause, Lock, Mode, Policy, Preparation, Senders, Then};
+use super::prepare::{Preparer, Status};
+use super::stalls::{self, Findings};
 use super::successor::Search;
 use super::{Executor, Order, Outcome, Request};
 use crate::cancel::Cancel;
+use crate::decide::operator::catch_up::Demands;
 use crate::driver::fenced::Fenced;
 use crate::routers::Drained;
 use crate::types::server::{StopEvent, StopOutcome, StopRequest};
@@ -25,6 +29,9 @@ const QUEUE: usize = 8;
 
 /// The time limit of optional work after the shutdown.
 const BRIEFLY: Duration = Duration::from_millis(1500);
+
+/// How long the checkpoint before a stop may make no progress. The shutdown then meets the health checks, which handle a hang.
+const STALLED_CHECKPOINT: Duration = Duration::from_secs(60);
 
 /// A step-down in progress. It advances while [`Running::next`] is polled, and a shutdown that has begun continues meanwhile.
 pub(crate) struct Running {
@@ -89,7 +96,10 @@ impl Executor {
             stages,
             stop: JoinSet::new(),
             abort: JoinSet::new(),
-            sender_watch: JoinSet::new(),
+            watchers: JoinSet::new(),
+            signals: signals.clone(),
+            findings: watch::Sender::default(),
+            has_flushed: false,
             searches: FuturesUnordered::new(),
         };
         Running { work: run.complete().boxed(), outcome: None, requests, signals, state }
@@ -100,7 +110,7 @@ impl Executor {
         let config = &self.settings.global;
         tokio::select! {
             biased;
-            drained = self.routers.drain(&*self.postgres, config, config.stop_timeout()) => drained,
+            drained = self.routers.drain_flushed(&*self.postgres, config) => drained,
             () = cancel.cancelled() => None,
         }
     }
@@ -114,13 +124,18 @@ struct Run {
     outcome: Outcome,
     published: watch::Sender<StepDown>,
     to_loop: mpsc::Sender<Request>,
+    /// The loop and the watchers send through this to `from_loop`.
+    signals: mpsc::Sender<Event>,
     from_loop: mpsc::Receiver<Event>,
+    findings: watch::Sender<Findings>,
+    /// Whether the preparation has run a checkpoint.
+    has_flushed: bool,
     stage_sender: mpsc::Sender<StopEvent>,
     stages: mpsc::Receiver<StopEvent>,
     // Separate tasks, so that a slow store or watchdog delays no signal. They end with the step-down.
     stop: JoinSet<Event>,
     abort: JoinSet<StopOutcome>,
-    sender_watch: JoinSet<()>,
+    watchers: JoinSet<()>,
     searches: FuturesUnordered<BoxFuture<'static, Result<(), String>>>,
 }
 
@@ -145,9 +160,12 @@ impl Run {
             }
             if state.is_settled() {
                 // A stop that is still running would cancel the next start.
-                self.abort.join_next().await;
+                while self.abort.join_next().await.is_some() {}
                 if let (StepDown::Released, Some(checkpoint)) = (state, checkpoint) {
                     self.report_archive(checkpoint).await;
+                }
+                if matches!(state, StepDown::HoldingLock { .. } | StepDown::Restarted(_)) && self.policy.then != Then::Standby {
+                    self.keep_slots().await;
                 }
                 return self.outcome;
             }
@@ -163,6 +181,15 @@ impl Run {
         if let Ok(Some(next)) = tokio::time::timeout(BRIEFLY, self.executor.postgres.first_unarchived(checkpoint)).await {
             // The receiver outlives this future.
             let _ = self.to_loop.send(Request::ArchiverStopped(next)).await;
+        }
+    }
+
+    /// The next inventory would otherwise drop the undeclared slots before their consumers have reconnected.
+    async fn keep_slots(&mut self) {
+        let slots = self.findings.borrow().slots_in_use.clone();
+        if !slots.is_empty() {
+            // The receiver outlives this future.
+            let _ = self.to_loop.send(Request::KeepSlots(slots)).await;
         }
     }
 
@@ -187,18 +214,15 @@ impl Run {
     /// Returns the resulting event of a command that runs before the stop.
     async fn execute(&mut self, command: Command) -> Option<Event> {
         match command {
-            Command::CheckSuccessor => {
-                let found = self.search.before_stop().await;
-                return Some(self.search_ended(found));
-            }
+            Command::Prepare => return Some(self.prepare().await),
             Command::Drain => return Some(self.drain().await),
             Command::Stop => self.begin_stop(),
-            Command::Abort => {
-                let postgres = Arc::clone(&self.executor.postgres);
-                let request = StopRequest::immediate(self.executor.settings.global.retry_timeout);
-                self.abort.spawn(async move { postgres.stop(request, None).await });
-            }
+            Command::Abort => self.begin_abort(),
             Command::FindSuccessor(end) => {
+                let obstacle = self.findings.borrow().obstacle.clone();
+                if let Some(obstacle) = obstacle.filter(|_| self.policy.lock == Lock::HandOver) {
+                    return Some(self.search_ended(Err(obstacle)));
+                }
                 self.searches.push(self.search.clone().after_stop(end, self.policy.lock, self.published.subscribe()).boxed());
             }
             Command::Certify(end) => {
@@ -221,6 +245,64 @@ impl Run {
         if self.outcome.obstacle.is_none() { Event::SuccessorReady } else { Event::NoSuccessor }
     }
 
+    fn consumers(&self) -> Consumers {
+        let destination = match self.order.cause {
+            Cause::Restart(_) => Destination::Here,
+            Cause::Operation => Destination::Verified,
+            Cause::Switchover | Cause::Failover | Cause::Shutdown => Destination::Successors(self.search.candidates()),
+            _ => Destination::Unknown,
+        };
+        let node = &self.executor;
+        Consumers {
+            postgres: Arc::clone(&node.postgres),
+            settings: Arc::clone(&node.settings),
+            view: node.last_view.borrow().clone(),
+            destination,
+        }
+    }
+
+    async fn prepare(&mut self) -> Event {
+        let cancel = self.order.cancel.clone();
+        let search = self.search.clone();
+        let is_handover = self.policy.preparation == Preparation::Handover;
+        let prepared = tokio::select! {
+            biased;
+            () = cancel.cancelled() => return Event::Cancelled,
+            prepared = self.do_slow_work() => prepared,
+            reason = search.until_withdrawn(), if is_handover => Err(reason),
+        };
+        self.outcome.obstacle = prepared.err();
+        if self.outcome.obstacle.is_none() { Event::Prepared } else { Event::NoSuccessor }
+    }
+
+    /// The error is the reason for a refusal.
+    async fn do_slow_work(&mut self) -> Result<(), String> {
+        let is_handover = self.policy.preparation == Preparation::Handover;
+        let mut status = Status::new(self.executor.preparation.clone());
+        if is_handover {
+            self.search.before_stop(&mut status).await?;
+        }
+        let began = tokio::time::Instant::now();
+        if self.executor.postgres.local().state == ServerState::Running {
+            self.reduce_backlog(&mut status).await?;
+        }
+        if is_handover && began.elapsed() >= super::prepare::QUICK {
+            self.search.confirm(&mut status).await?;
+        }
+        Ok(())
+    }
+
+    async fn reduce_backlog(&mut self, status: &mut Status) -> Result<(), String> {
+        let is_switchover = self.order.request.leader.is_some();
+        // A manual failover is the way past a switchover that waits.
+        let awaits_archiver = is_switchover || self.order.cause != Cause::Failover;
+        let mut preparer = Preparer::new(self.consumers(), Demands { awaits_archiver, may_refuse: is_switchover }, STALLED_CHECKPOINT);
+        let prepared = tokio::time::timeout(self.policy.timeout.unwrap_or(Duration::MAX), preparer.run(status)).await;
+        self.has_flushed = preparer.has_flushed;
+        self.findings.send_modify(|findings| findings.slots_in_use = preparer.slots_in_use);
+        prepared.unwrap_or(Ok(()))
+    }
+
     async fn drain(&mut self) -> Event {
         self.outcome.held = self.executor.drain(&self.order.cancel).await;
         if let Some(drained) = &self.outcome.held {
@@ -230,10 +312,32 @@ impl Run {
         if self.order.cancel.is_cancelled() { Event::Cancelled } else { Event::Drained }
     }
 
-    fn begin_stop(&mut self) {
+    fn begin_abort(&mut self) {
+        let postgres = Arc::clone(&self.executor.postgres);
+        let part_of_restart = matches!(self.order.cause, Cause::Restart(_));
+        let request = StopRequest { part_of_restart, ..StopRequest::immediate(self.executor.settings.global.retry_timeout) };
+        self.abort.spawn(async move { postgres.stop(request, None).await });
+    }
+
+    /// Whether the lock may go to a successor before the shutdown checkpoint is written.
+    fn may_release_early(&self) -> bool {
+        self.order.cause == Cause::Shutdown && self.order.holds_lock && self.executor.postgres.local().role == Role::Primary
+    }
+
+    fn begin_watching(&mut self) {
         if self.policy.senders != Senders::Spared {
-            self.sender_watch.spawn(self.executor.clone().end_blocking_senders(self.policy, self.to_loop.clone()));
+            self.watchers.spawn(stalls::end_blocking_senders(self.consumers(), self.policy, self.findings.clone(), self.to_loop.clone()));
         }
+        if self.policy.abort != Abort::Never {
+            self.watchers.spawn(self.executor.clone().abort_when(self.policy.abort, self.published.subscribe(), self.signals.clone()));
+        }
+        if self.may_release_early() {
+            self.watchers.spawn(self.search.clone().yield_before_checkpoint(self.published.subscribe(), self.signals.clone()));
+        }
+    }
+
+    fn begin_stop(&mut self) {
+        self.begin_watching();
         let postgres = Arc::clone(&self.executor.postgres);
         if let Cause::Restart(timeout) = self.order.cause {
             // The port stops and starts in one call, so that a concurrent stop cancels the start.
@@ -247,7 +351,14 @@ impl Run {
         } else {
             let request = self.stop_request();
             let stages = self.stage_sender.clone();
-            self.stop.spawn(async move { exit_event(postgres.stop(request, Some(stages)).await) });
+            let flushes = self.may_release_early();
+            self.stop.spawn(async move {
+                exit_event(if flushes {
+                    postgres.flush_and_stop(request, Some(stages)).await
+                } else {
+                    postgres.stop(request, Some(stages)).await
+                })
+            });
         }
     }
 
@@ -256,8 +367,7 @@ impl Run {
             let part_of_restart = self.order.cause == Cause::InterruptRestart;
             return StopRequest { part_of_restart, ..StopRequest::immediate(self.policy.timeout.unwrap_or_default()) };
         }
-        let is_checkpointed = self.outcome.held.as_ref().is_some_and(|drained| drained.checkpointed);
-        let checkpoint_first = self.policy.mode == Mode::Graceful && !is_checkpointed;
+        let checkpoint_first = self.policy.mode == Mode::Graceful && !self.has_flushed;
         StopRequest { checkpoint_first, hook: self.order.hook, ..StopRequest::fast(self.policy.timeout) }
     }
 }

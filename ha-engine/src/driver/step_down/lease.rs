@@ -29,6 +29,7 @@ impl Engine {
         match request {
             Request::Note(what) => self.note(Record::new(Rule::Effect, what)),
             Request::ArchiverStopped(next) => self.report(events::Event::ArchiverStopped(next)),
+            Request::KeepSlots(slots) => self.report(events::Event::ConsumersDisconnected(slots)),
             Request::Lease(command, reply) => {
                 self.end_lease(command).await;
                 // The task may have been cancelled.

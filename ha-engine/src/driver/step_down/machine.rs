@@ -63,6 +63,7 @@ impl StepDown {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
     Requested,
+    Prepared,
     SuccessorReady,
     NoSuccessor,
     Drained,
@@ -73,6 +74,8 @@ pub(crate) enum Event {
     Exited(Fenced, Option<ShutdownPosition>),
     StopFailed,
     Restarted(StartOutcome),
+    /// The rest of the shutdown is not worth waiting for.
+    Dispensable,
     /// Another member may lead now.
     LockLost,
     /// A renewal has failed, and the lease is still valid.
@@ -83,13 +86,13 @@ pub(crate) enum Event {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Command {
-    /// Results in [`Event::SuccessorReady`] or [`Event::NoSuccessor`], while the server still runs.
-    CheckSuccessor,
+    /// Results in [`Event::Prepared`], [`Event::NoSuccessor`] or [`Event::Cancelled`], while the server still runs.
+    Prepare,
     Drain,
     Stop,
     /// Makes the shutdown in progress immediate.
     Abort,
-    /// Results in the same events, for a successor that has the WAL up to this end.
+    /// Results in [`Event::SuccessorReady`] or [`Event::NoSuccessor`], for a successor that has the WAL up to this end.
     FindSuccessor(Option<ShutdownPosition>),
     /// Lets the standbys that have the WAL up to this end win the election.
     Certify(ShutdownPosition),
@@ -115,6 +118,7 @@ pub(super) fn next(state: StepDown, policy: &Policy, event: Event) -> Transition
         (StepDown::Released | StepDown::Refused | StepDown::Failed | StepDown::Restarted(_), _) => (state, Vec::new()),
         (_, Event::StopFailed) => (StepDown::Failed, Vec::new()),
         (_, Event::Restarted(outcome)) => (StepDown::Restarted(outcome), Vec::new()),
+        (_, Event::Dispensable) => (state, vec![Command::Abort]),
         (StepDown::Stopping { proof, end }, _) => stopping(proof, end, policy, event),
         (StepDown::AwaitingSuccessor { proof, end, has_exited }, _) => awaiting_successor(proof, end, has_exited, policy, event),
         (StepDown::Exiting(fate), Event::Exited(proof, _)) => exited(fate, proof, policy),
@@ -126,14 +130,10 @@ pub(super) fn next(state: StepDown, policy: &Policy, event: Event) -> Transition
 /// The server stops only if the next step can follow at once.
 fn before_stop(state: StepDown, policy: &Policy, event: Event) -> Transition {
     let stop = (StepDown::Stopping { proof: None, end: None }, vec![Command::Stop]);
-    let drain = (StepDown::Draining, vec![Command::Drain]);
     match (state, event) {
-        (StepDown::Preparing, Event::Requested) => match policy.preparation {
-            Preparation::Nothing => stop,
-            Preparation::Drain => drain,
-            Preparation::CheckAndDrain => (state, vec![Command::CheckSuccessor]),
-        },
-        (StepDown::Preparing, Event::SuccessorReady) => drain,
+        (StepDown::Preparing, Event::Requested) if policy.preparation == Preparation::Nothing => stop,
+        (StepDown::Preparing, Event::Requested) => (state, vec![Command::Prepare]),
+        (StepDown::Preparing, Event::Prepared) => (StepDown::Draining, vec![Command::Drain]),
         (StepDown::Draining, Event::Drained) => stop,
         (_, Event::NoSuccessor | Event::Cancelled | Event::LockLost) => (StepDown::Refused, Vec::new()),
         _ => (state, Vec::new()),

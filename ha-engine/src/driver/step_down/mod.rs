@@ -2,28 +2,34 @@
 //!
 //! The [`policy`] table says how the server stops for each cause, and the pure [`machine`] orders the stop, the watchdog, the fence and the
 //! lock. The [`executor`] carries out its commands, and passes those for the lease to the loop, which executes them in [`lease`].
+//! Slow work is done beforehand in [`prepare`], and [`stalls`] ends what holds up the shutdown without progress.
 //!
 //! The fence, the lease guard and the dead man's switch stop a primary by themselves, because they must work without the loop.
 
+mod consumers;
 mod executor;
 mod lease;
 mod machine;
 mod policy;
+mod prepare;
+mod stalls;
 mod successor;
 #[cfg(test)]
 mod tests;
-mod wal_senders;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dcs_core::model::{ClusterView, FailoverRequest, Lsn, MemberName, Timeline};
 use dcs_core::{Clock, Dcs};
 use tokio::sync::{oneshot, watch};
 
+pub(crate) use self::consumers::{Consumers, Destination};
 pub(crate) use self::executor::Progress;
 use self::machine::LeaseCommand;
 pub(crate) use self::machine::{Event, StepDown};
 pub(crate) use self::policy::Cause;
+pub(crate) use self::prepare::{Preparer, Status};
 use super::Engine;
 use super::watchdog::Keeper;
 use crate::cancel::Cancel;
@@ -70,6 +76,8 @@ pub(crate) enum Request {
     Note(String),
     /// The primary has archived its WAL up to here.
     ArchiverStopped(Lsn),
+    /// The consumers of these slots will reconnect to this server.
+    KeepSlots(BTreeSet<String>),
 }
 
 /// Runs step-downs, in the loop or in another task.
@@ -84,6 +92,7 @@ pub(crate) struct Executor {
     routers: Routers,
     settings: Arc<EffectiveSettings>,
     last_view: watch::Receiver<Option<Arc<ClusterView>>>,
+    preparation: watch::Sender<Option<String>>,
     /// See [`Engine::timeline_as_primary`].
     timeline: Option<Timeline>,
 }
@@ -100,6 +109,7 @@ impl Engine {
             routers: self.routers.clone(),
             settings: Arc::clone(&self.settings),
             last_view: self.published.last_view.subscribe(),
+            preparation: self.published.preparation.clone(),
             timeline: self.timeline_as_primary(),
         }
     }

@@ -36,10 +36,10 @@ pub(crate) enum Cause {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Preparation {
     Nothing,
-    /// The routers drain and hold their clients.
-    Drain,
-    /// Before that, a successor must be able to take over at once.
-    CheckAndDrain,
+    /// The server writes its buffers, the archiver and the consumers catch up, and the routers drain and hold their clients.
+    CatchUp,
+    /// In addition, a successor must be able to take over at once.
+    Handover,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,13 +58,24 @@ pub(super) enum Limit {
     Never,
     /// `primary_stop_timeout`, where it applies.
     StopTimeout,
-    /// The same, or else so many seconds.
-    StopTimeoutOr(u64),
     RetryTimeout,
     Seconds(u64),
 }
 
-/// Which WAL senders are terminated if they hold up the shutdown.
+/// When a fast shutdown becomes immediate, apart from its [`Limit`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Abort {
+    Never,
+    /// Only a hung archiver is left. The data are shut down cleanly by then.
+    StalledArchiver,
+    /// Nothing progresses.
+    StalledShutdown,
+    /// Only the checkpoint is left, and a successor has been promoted. That checkpoint would fork the history, and remove WAL that
+    /// `pg_rewind` needs.
+    OnceReplaced,
+}
+
+/// Which WAL senders can be terminated if they hold up the shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Senders {
     Spared,
@@ -80,7 +91,7 @@ pub(super) enum Lock {
     HandOver,
     /// It goes to such a successor if there is one by the end of the shutdown.
     Offer,
-    /// It is released for such a successor, and at the end of the shutdown in any case.
+    /// It is released for such a successor, and at the end of the shutdown in any case. An exiting agent may release it earlier.
     Release,
     /// It is gone or cannot be released, so the node only drops its lease.
     Forget,
@@ -102,6 +113,7 @@ pub(super) struct Policy {
     pub(super) preparation: Preparation,
     pub(super) mode: Mode,
     pub(super) timeout: Option<Duration>,
+    pub(super) abort: Abort,
     pub(super) senders: Senders,
     pub(super) lock: Lock,
     pub(super) then: Then,
@@ -118,29 +130,34 @@ impl Policy {
 
         #[rustfmt::skip]
         let (preparation, mode, limit, senders, lock, then) = match cause {
-            Cause::Switchover             => (CheckAndDrain, Graceful,  StopTimeout,       NonMembers, HandOver, MayResume),
-            Cause::Failover               => (CheckAndDrain, Graceful,  StopTimeout,       NonMembers, Release,  Standby),
-            Cause::Restart(_)             => (Drain,         Graceful,  Never,             NonMembers, Keep,     Resumes),
-            Cause::Shutdown               => (Nothing,       Fast,      StopTimeout,       NonMembers, Release,  MayResume),
-            Cause::StandbyCluster         => (Drain,         Fast,      StopTimeout,       Logical,    Offer,    Standby),
-            Cause::ArchivedStandbyCluster => (Drain,         Fast,      Never,             Logical,    Keep,     Standby),
-            Cause::Operation              => (Nothing,       Fast,      StopTimeoutOr(90), NonMembers, Keep,     Resumes),
-            Cause::LostStore              => (Nothing,       Fast,      StopTimeout,       Spared,     Forget,   Standby),
-            Cause::Abandoned              => (Nothing,       Fast,      Seconds(10),       Spared,     Keep,     Standby),
-            Cause::LostLock               => (Nothing,       Immediate, RetryTimeout,      Spared,     Forget,   Standby),
-            Cause::Unfit                  => (Nothing,       Immediate, RetryTimeout,      Spared,     Release,  Standby),
-            Cause::Hang                   => (Nothing,       Kill,      Seconds(3),        Spared,     Release,  Standby),
-            Cause::Interrupt              => (Nothing,       Immediate, RetryTimeout,      Spared,     Keep,     MayResume),
-            Cause::InterruptRestart       => (Nothing,       Immediate, RetryTimeout,      Spared,     Keep,     Resumes),
+            Cause::Switchover             => (Handover, Graceful,  StopTimeout,  NonMembers, HandOver, MayResume),
+            Cause::Failover               => (Handover, Graceful,  StopTimeout,  NonMembers, Release,  Standby),
+            Cause::Restart(_)             => (CatchUp,  Graceful,  Never,        NonMembers, Keep,     Resumes),
+            Cause::Shutdown               => (Nothing,  Fast,      StopTimeout,  NonMembers, Release,  MayResume),
+            Cause::StandbyCluster         => (CatchUp,  Fast,      StopTimeout,  Logical,    Offer,    Standby),
+            Cause::ArchivedStandbyCluster => (CatchUp,  Fast,      Never,        Logical,    Keep,     Standby),
+            Cause::Operation              => (Nothing,  Fast,      StopTimeout,  NonMembers, Keep,     Resumes),
+            Cause::LostStore              => (Nothing,  Fast,      StopTimeout,  Spared,     Forget,   Standby),
+            Cause::Abandoned              => (Nothing,  Fast,      Seconds(10),  Spared,     Keep,     Standby),
+            Cause::LostLock               => (Nothing,  Immediate, RetryTimeout, Spared,     Forget,   Standby),
+            Cause::Unfit                  => (Nothing,  Immediate, RetryTimeout, Spared,     Release,  Standby),
+            Cause::Hang                   => (Nothing,  Kill,      Seconds(3),   Spared,     Release,  Standby),
+            Cause::Interrupt              => (Nothing,  Immediate, RetryTimeout, Spared,     Keep,     MayResume),
+            Cause::InterruptRestart       => (Nothing,  Immediate, RetryTimeout, Spared,     Keep,     Resumes),
+        };
+        let abort = match cause {
+            Cause::Switchover | Cause::Failover | Cause::Restart(_) => Abort::StalledArchiver,
+            Cause::Operation => Abort::StalledShutdown,
+            Cause::Shutdown => Abort::OnceReplaced,
+            _ => Abort::Never,
         };
         let timeout = match limit {
             Never => None,
             StopTimeout => cfg.stop_timeout(),
-            StopTimeoutOr(seconds) => cfg.stop_timeout().or(Some(Duration::from_secs(seconds))),
             RetryTimeout => Some(cfg.retry_timeout),
             Seconds(seconds) => Some(Duration::from_secs(seconds)),
         };
-        Self { preparation, mode, timeout, senders, lock, then }
+        Self { preparation, mode, timeout, abort, senders, lock, then }
     }
 
     /// The policy of a node that has no lock to give away.

@@ -1,18 +1,23 @@
 //! Finds a successor: gathers the facts for the [phases of a switchover](crate::decide::operator::switchover), and executes their steps.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use dcs_core::model::{ClusterView, FailoverRequest, Lsn};
+use dcs_core::model::{ClusterView, FailoverRequest, Lsn, MemberName};
 use dcs_core::{Deadline, Moment};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
+use tokio::time::sleep;
 
-use super::machine::StepDown;
+use super::machine::{Event, StepDown};
 use super::policy::Lock;
+use super::prepare::{QUICK, Status, is_worth_repeating};
 use super::{Executor, Order};
 use crate::cancel::Cancel;
 use crate::decide::election::facts::Election;
 use crate::decide::election::successors::Successors;
+use crate::decide::operator::catch_up::{self, Trend};
 use crate::decide::operator::switchover::{self, Phase, Progress, Step};
+use crate::decide::role::handover;
 use crate::decide::sync::may_have_duty;
 use crate::decide::target;
 use crate::driver::polling::{PEER, Polling};
@@ -20,6 +25,8 @@ use crate::settings::SyncMode;
 use crate::types::observation::Monitor;
 use crate::types::server::ShutdownPosition;
 use crate::types::sync_sample::SyncSample;
+
+const WITHDRAWN: &str = "its request was withdrawn or replaced";
 
 /// Each error is the reason why no member can take over.
 #[derive(Clone)]
@@ -38,17 +45,49 @@ impl Search {
         Self { node, request: order.request.clone(), cancel: order.cancel.clone(), view, marker: Lsn::ZERO }
     }
 
+    pub(super) fn candidates(&self) -> Vec<MemberName> {
+        self.successors().candidates
+    }
+
     /// Waits until a candidate could take over at once, while the leader still serves.
-    pub(super) async fn before_stop(&mut self) -> Result<(), String> {
+    pub(super) async fn before_stop(&mut self, status: &mut Status) -> Result<(), String> {
         if self.view.failsafe.is_some() {
             self.await_promises().await?;
         }
         // A manual failover may lose commits.
         if self.request.leader.is_some() {
-            self.probe().await?;
+            self.probe(status).await?;
         }
         tracing::info!("Demoting self (graceful)");
         Ok(())
+    }
+
+    /// Checks again after a long preparation, which has outdated the decision to step down.
+    pub(super) async fn confirm(&mut self, status: &mut Status) -> Result<(), String> {
+        self.check_request().await?;
+        if self.view.failsafe.is_some() {
+            self.await_promises().await?;
+        }
+        if self.request.leader.is_some() {
+            self.probe(status).await?;
+        }
+        Ok(())
+    }
+
+    /// Completes when the operator has withdrawn or replaced the request.
+    pub(super) async fn until_withdrawn(mut self) -> String {
+        loop {
+            sleep(QUICK).await;
+            self.view = self.node.last_view.borrow().clone().unwrap_or_default();
+            // The loop's view may predate the request's last change.
+            if !self.is_requested() && self.reload().await.is_ok() && !self.is_requested() {
+                return WITHDRAWN.to_owned();
+            }
+        }
+    }
+
+    fn is_requested(&self) -> bool {
+        self.view.failover.as_ref().is_some_and(|key| key.request == self.request)
     }
 
     async fn reload(&mut self) -> Result<(), String> {
@@ -58,21 +97,25 @@ impl Search {
 
     async fn await_promises(&mut self) -> Result<(), String> {
         let began = self.node.clock.now();
-        self.pass(Phase::Promises, began).await?;
+        self.pass(Phase::Promises, began, None).await?;
         if self.node.clock.now() < began + PEER {
             return Ok(());
         }
         // The decision to step down is outdated after a longer wait.
+        self.check_request().await
+    }
+
+    async fn check_request(&mut self) -> Result<(), String> {
         self.reload().await?;
-        if self.view.failover.as_ref().is_none_or(|key| key.request != self.request) {
-            return Err("its request was withdrawn or replaced".to_owned());
+        if !self.is_requested() {
+            return Err(WITHDRAWN.to_owned());
         }
         let successors = self.successors();
         let reports = self.node.peers.reports(&successors.targets, Deadline::after(PEER)).await;
         if switchover::has_candidate_responded(&successors, &reports) { Ok(()) } else { Err("no candidate responds".to_owned()) }
     }
 
-    async fn probe(&mut self) -> Result<(), String> {
+    async fn probe(&mut self, status: &mut Status) -> Result<(), String> {
         self.reload().await?;
         if let Some(site) = self.requested_site()
             && self.successors().candidates.is_empty()
@@ -84,14 +127,29 @@ impl Search {
         if global.standby_cluster.is_some() {
             // A standby leader that no longer streams from the remote cluster may have the only copy of its WAL.
             return match self.node.postgres.observe(false, self.budget()).await.monitor {
-                Monitor::Standby(own) if !own.is_streaming() => self.pass(Phase::Receive(own.received.max(own.replayed)), began).await,
+                Monitor::Standby(own) if !own.is_streaming() => {
+                    self.pass(Phase::Receive(own.received.max(own.replayed)), began, Some(status)).await
+                }
                 _ => Ok(()),
             };
         }
-        let deadline = Deadline::after(switchover::time_limit(global));
-        self.marker = self.node.postgres.write_wal_marker(false, deadline).await.ok_or("the primary cannot write WAL")?;
-        self.pass(Phase::Receive(self.marker), began).await?;
-        self.pass(Phase::Replay(self.marker), began).await
+        let limit = switchover::time_limit(global);
+        let mut previous = Duration::MAX;
+        loop {
+            let began = self.node.clock.now();
+            self.marker = self.node.postgres.write_wal_marker(false, Deadline::after(limit)).await.ok_or("the primary cannot write WAL")?;
+            self.pass(Phase::Receive(self.marker), began, Some(status)).await?;
+            self.pass(Phase::Replay(self.marker), began, Some(status)).await?;
+            // The candidate is now as far behind as this round has taken.
+            let took = self.node.clock.now().saturating_since(began);
+            if took <= limit && !is_worth_repeating(took, previous) {
+                return Ok(());
+            }
+            if took >= previous {
+                return Err(format!("the candidate stays {} s behind the primary", took.as_secs()));
+            }
+            previous = took;
+        }
     }
 
     /// Waits until a candidate has the WAL up to `end`, and would take the lock.
@@ -102,19 +160,35 @@ impl Search {
         state: watch::Receiver<StepDown>,
     ) -> Result<(), String> {
         match end {
-            None => self.pass(Phase::Terminated(self.marker), self.node.clock.now()).await,
-            Some(end) if lock == Lock::HandOver => self.pass(Phase::Final(end), self.node.clock.now()).await,
-            Some(end) => self.poll_until_exit(end, state).await,
+            None => self.pass(Phase::Terminated(self.marker), self.node.clock.now(), None).await,
+            Some(end) if lock == Lock::HandOver => self.pass(Phase::Final(end), self.node.clock.now(), None).await,
+            Some(end) => self.poll_until_exit(end.checkpoint_end, state).await,
         }
     }
 
-    async fn poll_until_exit(&self, end: ShutdownPosition, state: watch::Receiver<StepDown>) -> Result<(), String> {
+    /// For an exiting primary whose shutdown is slow: sends [`Event::Yield`] once a successor has flushed every commit.
+    pub(super) async fn yield_before_checkpoint(self, mut state: watch::Receiver<StepDown>, signals: mpsc::Sender<Event>) {
+        if state.wait_for(|state| matches!(state, StepDown::Stopping { proof: Some(_), .. })).await.is_err() {
+            return;
+        }
+        let can_rewind = self.node.settings.postgresql.use_pg_rewind && self.node.postgres.can_rewind().await;
+        sleep(handover::wait_for_clean_exit(&self.node.settings.global, can_rewind)).await;
+        let Some(end) = self.node.postgres.end_of_commits().await else { return };
+        if self.poll_until_exit(end, state.clone()).await.is_err() || matches!(*state.borrow(), StepDown::Exiting(_)) {
+            return;
+        }
+        tracing::info!("releasing the leader lock before the shutdown has ended: a successor has flushed every commit, up to {end}");
+        // The step-down may have ended.
+        let _ = signals.send(Event::Yield(None)).await;
+    }
+
+    async fn poll_until_exit(&self, goal: Lsn, state: watch::Receiver<StepDown>) -> Result<(), String> {
         let successors = self.successors();
         let mut polling = Polling::new(&*self.node.peers, &successors.targets);
         loop {
             let reports = polling.next().await;
             let is_blocked = switchover::promised_candidate(&successors, reports).is_some();
-            if !is_blocked && !successors.ready(reports, end.checkpoint_end).is_empty() {
+            if !is_blocked && !successors.ready(reports, goal).is_empty() {
                 return Ok(());
             }
             let has_exited = matches!(*state.borrow(), StepDown::AwaitingSuccessor { has_exited: true, .. });
@@ -138,7 +212,8 @@ impl Search {
         let (successors, began) = (self.successors(), self.node.clock.now());
         let mut polling = Polling::new(&*self.node.peers, &targets);
         loop {
-            let progress = Progress { reports: polling.next().await, waited: self.node.clock.now().saturating_since(began), replay: None };
+            let reports = polling.next().await;
+            let progress = Progress { reports, waited: self.node.clock.now().saturating_since(began), ..Progress::default() };
             match switchover::before_exit(&successors, end, &progress) {
                 Step::Wait => {}
                 Step::Certify(record) => {
@@ -152,15 +227,23 @@ impl Search {
     }
 
     /// Runs one phase.
-    async fn pass(&self, phase: Phase, began: Moment) -> Result<(), String> {
+    async fn pass(&self, phase: Phase, began: Moment, mut status: Option<&mut Status>) -> Result<(), String> {
         let successors = self.successors();
         let mut polling = Polling::new(&*self.node.peers, &successors.targets);
         let mut has_switched = false;
+        let mut trend = Trend::default();
         while !self.cancel.is_cancelled() {
-            let mut progress =
-                Progress { reports: polling.next().await, waited: self.node.clock.now().saturating_since(began), replay: None };
+            let reports = polling.next().await;
+            let waited = self.node.clock.now().saturating_since(began);
+            let mut progress = Progress { reports, waited, stalled: waited, replay: None };
             if matches!(phase, Phase::Replay(_)) {
                 progress.replay = Some(self.replay_positions(&successors).await);
+            }
+            if let Some(lag) = switchover::lag(phase, &successors, &progress) {
+                progress.stalled = trend.see(lag, waited);
+                if let Some(status) = &mut status {
+                    status.show(format!("the candidate is {} behind", catch_up::size(lag)));
+                }
             }
             match switchover::next(phase, &successors, &progress) {
                 Step::SwitchSegment if !has_switched => {

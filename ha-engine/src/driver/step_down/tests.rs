@@ -3,9 +3,11 @@ use std::time::Duration;
 use dcs_core::model::{ClusterView, Lsn};
 use serde_json::json;
 
+use super::consumers::may_serve_member;
 use super::machine::{Command, Event, LeaseCommand, StepDown, next};
-use super::policy::{Cause, Lock, Policy, Senders};
-use super::wal_senders::may_end;
+use super::policy::{Cause, Lock, Policy};
+use super::stalls::{Blocking, must_end};
+use crate::decide::operator::catch_up::Exposure;
 use crate::driver::fenced::Fenced;
 use crate::settings::GlobalConfig;
 use crate::types::server::{ShutdownPosition, StopEvent, WalSender};
@@ -42,7 +44,7 @@ fn policy(cause: Cause, is_synchronous: bool) -> Policy {
 fn after(policy: &Policy, events: &[Event]) -> (StepDown, Vec<Command>) {
     let mut state = StepDown::Preparing;
     let mut all = Vec::new();
-    for event in [Event::Requested, Event::SuccessorReady, Event::Drained].iter().chain(events) {
+    for event in [Event::Requested, Event::Prepared, Event::Drained].iter().chain(events) {
         let (next_state, commands) = next(state, policy, *event);
         state = next_state;
         all.extend(commands);
@@ -63,7 +65,7 @@ fn no_event_order_gives_up_a_guard_early() {
         [Event::SessionsEnded(proof()), Event::Checkpointed(proof(), END), Event::Exited(proof(), Some(END)), Event::Exited(proof(), None)];
     let others =
         [Event::SuccessorReady, Event::NoSuccessor, Event::StopFailed, Event::LockLost, Event::StoreUnreachable, Event::Yield(None)];
-    let alphabet = [&proofs[..], &others].concat();
+    let alphabet = [&proofs[..], &others, &[Event::Dispensable]].concat();
     for cause in CAUSES {
         let policy = policy(cause, true);
         for number in 0..alphabet.len().pow(4) {
@@ -121,7 +123,38 @@ fn a_member_keeps_its_wal_sender() {
         (Cause::StandbyCluster, "debezium", true, true),
     ] {
         let sender = WalSender { application_name: name.to_owned(), is_logical, ..WalSender::default() };
-        assert_eq!(may_end(&sender, policy(cause, false).senders, Some(&view)), is_ended, "{cause:?} {name}");
+        let exposure = if may_serve_member(&sender, Some(&view)) { Exposure::Member } else { Exposure::Resumable };
+        assert_eq!(must_end(&sender, exposure, blocking(5, 5), &policy(cause, false)), is_ended, "{cause:?} {name}");
     }
-    assert!(!may_end(&WalSender::default(), Senders::NonMembers, None), "without a view, it may be a member");
+    assert!(may_serve_member(&WalSender::default(), None), "without a view, it may be a member");
+}
+
+fn blocking(in_total: u64, without_progress: u64) -> Blocking {
+    Blocking { in_total: Duration::from_secs(in_total), without_progress: Duration::from_secs(without_progress) }
+}
+
+#[test]
+fn a_wal_sender_ends_by_its_progress_and_exposure() {
+    use Exposure::{AtRisk, Resumable};
+    let restart = Cause::Restart(Duration::ZERO);
+    for (cause, has_stop_timeout, exposure, sender_timeout, blocking, is_ended) in [
+        (restart, false, Resumable, 60, blocking(600, 4), false),
+        (restart, false, Resumable, 60, blocking(600, 5), true),
+        (Cause::Switchover, true, Resumable, 60, blocking(3, 0), false),
+        (Cause::Switchover, true, Resumable, 60, blocking(4, 0), true),
+        (Cause::Switchover, false, AtRisk, 60, blocking(11, 11), false),
+        (Cause::Switchover, false, AtRisk, 60, blocking(12, 0), true),
+        (Cause::Switchover, false, AtRisk, 10, blocking(5, 0), true),
+        (Cause::Shutdown, false, AtRisk, 60, blocking(600, 59), false),
+        (Cause::Shutdown, false, AtRisk, 60, blocking(600, 60), true),
+        (Cause::Failover, false, AtRisk, 0, blocking(600, 600), false),
+    ] {
+        let timeout = (sender_timeout > 0).then(|| Duration::from_secs(sender_timeout));
+        let sender = WalSender { is_logical: true, timeout, ..WalSender::default() };
+        assert_eq!(
+            must_end(&sender, exposure, blocking, &policy(cause, has_stop_timeout)),
+            is_ended,
+            "{cause:?} {exposure:?} {blocking:?}"
+        );
+    }
 }

@@ -333,6 +333,24 @@ impl Postgres for FakePostgres {
         StopOutcome::Stopped(clean.then_some(position))
     }
 
+    async fn flush_buffers(&self, _: Option<Duration>) -> bool {
+        tokio::time::sleep(self.server().flush_takes).await;
+        self.world.change(&self.name, |server| server.flush_takes = Duration::ZERO);
+        true
+    }
+
+    async fn checkpoint_progress(&self) -> Option<u64> {
+        Some(self.clock.now().saturating_since(self.local().since).as_secs())
+    }
+
+    async fn backlog(&self, _: Deadline) -> Option<crate::ports::Backlog> {
+        self.server().backlog
+    }
+
+    async fn end_of_commits(&self) -> Option<Lsn> {
+        Some(Lsn(self.server().lsn))
+    }
+
     async fn kill_orphans(&self, _: Deadline) -> bool {
         if self.server().orphan {
             self.world.change(&self.name, |server| server.orphan = false);

@@ -1,5 +1,7 @@
 //! How a primary stops: what it waits for, and what happens when it does not stop.
 
+mod slow;
+
 use std::time::Duration;
 
 use dcs_core::fault::{Call, Connection, Fault};

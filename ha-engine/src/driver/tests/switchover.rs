@@ -14,7 +14,7 @@ use crate::decide::journal::Rule;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn refusal(leader: &Node) -> Option<String> {
+pub(super) fn refusal(leader: &Node) -> Option<String> {
     let snapshot = leader.handle.snapshot();
     snapshot.journal.entries().find(|entry| entry.record.rule == Rule::RequestImpossible).map(|entry| entry.record.what.clone())
 }

@@ -59,6 +59,10 @@ pub(super) struct Server {
     pub(super) commits_wait: bool,
     /// What a comparison with the leader shows; `pg_rewind` works then.
     pub(super) divergence: Option<DivergenceFacts>,
+    /// How long the checkpoint before a planned stop takes. It makes progress throughout.
+    pub(super) flush_takes: Duration,
+    /// What its archiver and WAL senders have left.
+    pub(super) backlog: Option<crate::ports::Backlog>,
     /// How long a clean stop takes before its checkpoint is written.
     pub(super) stop_takes: Duration,
     /// Another agent of this name answers.

@@ -60,6 +60,37 @@ impl Stat {
     }
 }
 
+/// What a process is doing.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum State {
+    Runnable,
+    /// In an uninterruptible wait, usually for the disk.
+    InKernel,
+    /// Stopped by a signal or a debugger.
+    Stopped,
+    Asleep,
+}
+
+impl State {
+    pub(crate) fn is_busy(self) -> bool {
+        matches!(self, Self::Runnable | Self::InKernel)
+    }
+}
+
+/// The state of a process, and its CPU time in clock ticks.
+pub(crate) fn state_and_ticks(pid: i32) -> Option<(State, u64)> {
+    let text = read_entry(pid, "stat")?;
+    let fields: Vec<&str> = text.get(text.rfind(')')? + 1..)?.split_ascii_whitespace().collect();
+    let ticks = |index: usize| fields.get(index)?.parse::<u64>().ok();
+    let state = match *fields.first()? {
+        "R" => State::Runnable,
+        "D" => State::InKernel,
+        "T" | "t" => State::Stopped,
+        _ => State::Asleep,
+    };
+    Some((state, ticks(11)?.wrapping_add(ticks(12)?)))
+}
+
 /// The pids of all processes.
 pub(crate) fn pids() -> impl Iterator<Item = i32> {
     fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok())

@@ -114,11 +114,12 @@ impl LocalPostgres {
         }
     }
 
-    pub(crate) async fn find_slot_on(&self, upstream: &Upstream, slot: &str, deadline: Deadline) -> Option<bool> {
+    /// Whether `upstream` has this slot, with a row in `pg_replication_slots` that meets `condition`.
+    pub(crate) async fn find_slot_on(&self, upstream: &Upstream, slot: &str, condition: &'static str, deadline: Deadline) -> Option<bool> {
         let settings = self.settings();
         // Every role that can log in can read the slot catalog.
         let target = self.upstream_target(upstream, settings.postgresql.authentication.rewind());
-        let sql = format!("SELECT 1 FROM pg_catalog.pg_replication_slots WHERE slot_name = {}", literal(slot));
+        let sql = format!("SELECT 1 FROM pg_catalog.pg_replication_slots WHERE slot_name = {} AND {condition}", literal(slot));
         let ask = async {
             let deadline = deadline.at_most(CONNECT_TIMEOUT * 2);
             let mut connection = Connection::open(&target, "Patroni", SHORT_OPTIONS, deadline).await?;

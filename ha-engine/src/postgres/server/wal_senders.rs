@@ -1,4 +1,5 @@
-//! Finds the WAL senders for which a fast shutdown waits. A stopping server accepts no queries, so they are listed before the signal.
+//! Reads the backlog of the WAL senders and the archiver, and finds the senders for which a fast shutdown waits. A stopping server accepts
+//! no queries, so they are listed before the signal.
 
 use std::time::Duration;
 
@@ -7,17 +8,35 @@ use dcs_core::Deadline;
 use crate::postgres::client::connection::Row;
 use crate::postgres::datadir::control::ClusterState;
 use crate::postgres::process::postmaster::{PidFile, Process};
+use crate::postgres::process::processes;
 use crate::postgres::{LocalPostgres, blocking};
+use crate::types::backlog::Backlog;
 use crate::types::server::WalSender;
 
 /// How long the list may delay the shutdown.
 const QUERY: Duration = Duration::from_secs(3);
 
-const SENDERS: &str = "SELECT w.pid, a.application_name, pg_catalog.host(a.client_addr), s.slot_name, s.slot_type = 'logical', \
-    w.sent_lsn < CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_replay_lsn() \
-    ELSE pg_catalog.pg_current_wal_flush_lsn() END \
-    FROM pg_catalog.pg_stat_get_wal_senders() AS w JOIN pg_catalog.pg_stat_get_activity(NULL) AS a ON a.pid = w.pid \
-    LEFT JOIN pg_catalog.pg_replication_slots AS s ON s.active_pid = w.pid";
+const PAGE: u64 = 8192;
+
+/// The end of the WAL that a sender can send.
+const END: &str = "CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_replay_lsn() \
+    ELSE pg_catalog.pg_current_wal_flush_lsn() END";
+
+const ARCHIVER: &str = "CASE WHEN pg_catalog.current_setting('archive_mode') \
+        IN ('always', CASE WHEN NOT pg_catalog.pg_is_in_recovery() THEN 'on' END) \
+    THEN (SELECT pg_catalog.count(*) FROM pg_catalog.pg_ls_dir('pg_wal/archive_status') AS file WHERE file LIKE '%.ready') ELSE 0 END, \
+    last_failed_time > COALESCE(last_archived_time, '-infinity') FROM pg_catalog.pg_stat_archiver";
+
+/// Like a shutdown, this takes the written position of a receiver that reports no flushed one. Older versions have no `failover`.
+fn senders() -> String {
+    format!(
+        "SELECT w.pid, a.application_name, pg_catalog.host(a.client_addr), s.slot_name, s.slot_type = 'logical', w.sent_lsn < {END}, \
+         s.temporary, pg_catalog.to_json(s) ->> 'failover' = 'true', w.sent_lsn, COALESCE(w.flush_lsn, w.write_lsn, s.confirmed_flush_lsn), \
+         w.reply_time, (SELECT setting FROM pg_catalog.pg_settings WHERE name = 'wal_sender_timeout') \
+         FROM pg_catalog.pg_stat_get_wal_senders() AS w JOIN pg_catalog.pg_stat_get_activity(NULL) AS a ON a.pid = w.pid \
+         LEFT JOIN pg_catalog.pg_replication_slots AS s ON s.active_pid = w.pid"
+    )
+}
 
 impl LocalPostgres {
     /// Call it just before a shutdown signal. After a failure, an earlier list for the same postmaster stays.
@@ -26,15 +45,37 @@ impl LocalPostgres {
         if blocking(move || process.wal_senders()).await.is_empty() {
             return;
         }
-        match self.heartbeat.query(&self.target(), SENDERS, Deadline::after(QUERY)).await {
+        match self.heartbeat.query(&self.target(), &senders(), Deadline::after(QUERY)).await {
             Ok((rows, _)) => self.cached().wal_senders = Some((postmaster.pid(), rows.iter().filter_map(read_sender).collect())),
             Err(error) => tracing::warn!("could not list the WAL senders, so the shutdown waits for all of them: {error}"),
         }
     }
 
+    pub(crate) async fn read_backlog(&self, deadline: Deadline) -> Option<Backlog> {
+        let sql = format!("SELECT {END}, {ARCHIVER}; {} WHERE w.state IN ('catchup', 'streaming')", senders());
+        let result = self.heartbeat.query(&self.target(), &sql, deadline).await;
+        let (rows, _) = result.inspect_err(|error| tracing::warn!("could not read the backlog of the WAL senders: {error}")).ok()?;
+        let (server, senders) = rows.split_first()?;
+        Some(Backlog {
+            flushed: server.value(0)?,
+            unarchived: server.value(1)?,
+            is_archiver_failing: server.flag(2),
+            senders: senders.iter().filter_map(read_sender).collect(),
+        })
+    }
+
+    /// The result of [`LocalPostgres::list_wal_senders`].
+    pub(super) fn listed_wal_senders(&self, postmaster: &Process) -> Vec<WalSender> {
+        let listed = self.cached().wal_senders.clone();
+        listed.filter(|(pid, _)| *pid == postmaster.pid()).map(|(_, senders)| senders).unwrap_or_default()
+    }
+
     pub(crate) async fn find_blocking_wal_senders(&self) -> Vec<WalSender> {
-        let Some((pid, mut senders)) = self.cached().wal_senders.clone() else { return Vec::new() };
-        let Some(postmaster) = self.cached().postmaster.clone().filter(|postmaster| postmaster.pid() == pid) else { return Vec::new() };
+        let Some(postmaster) = self.cached().postmaster.clone() else { return Vec::new() };
+        let mut senders = self.listed_wal_senders(&postmaster);
+        if senders.is_empty() {
+            return senders;
+        }
         let data_dir = self.data_dir();
         blocking(move || {
             let is_stopping = PidFile::read(&data_dir).is_some_and(|file| file.status.as_deref() == Some("stopping"));
@@ -44,6 +85,9 @@ impl LocalPostgres {
             }
             let alive = postmaster.wal_senders();
             senders.retain(|sender| alive.contains(&sender.pid));
+            for sender in &mut senders {
+                sender.pages_read = processes::bytes_moved(sender.pid).unwrap_or_default() / PAGE;
+            }
             awaited(senders, ClusterState::peek(&data_dir))
         })
         .await
@@ -58,6 +102,13 @@ fn read_sender(row: &Row) -> Option<WalSender> {
         slot: row.value(3),
         is_logical: row.flag(4),
         has_backlog: row.flag(5),
+        is_temporary: row.flag(6),
+        is_failover: row.flag(7),
+        sent: row.value(8).unwrap_or_default(),
+        confirmed: row.value(9).unwrap_or_default(),
+        last_reply: row.value(10),
+        timeout: row.value(11).filter(|millis| *millis > 0).map(Duration::from_millis),
+        pages_read: 0,
     })
 }
 

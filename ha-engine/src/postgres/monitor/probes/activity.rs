@@ -7,7 +7,7 @@ use std::path::Path;
 use super::storage::Device;
 use crate::health::Stage;
 use crate::postgres::process::postmaster::{PidFile, is_of_kind};
-use crate::postgres::process::processes;
+use crate::postgres::process::processes::{self, State, state_and_ticks};
 
 /// The core processes are the oldest children of the postmaster after the I/O workers, so only this many are searched for them.
 const OLDEST: usize = 24;
@@ -59,7 +59,7 @@ impl Activity {
             work: hash(&(workers, in_progress)),
             device: device.completed_writes(),
             wal_writes: is_query_silent.then(|| last_wal_write(data_dir)).flatten(),
-            busy: sessions.clone().filter_map(stat).any(|(state, _)| state.is_busy()),
+            busy: sessions.clone().filter_map(state_and_ticks).any(|(state, _)| state.is_busy()),
             unblocked: !is_in(postmaster, State::InKernel) && !core.chain(sessions).chain([postmaster]).any(is_blocked),
             awaited: awaited(&children, stops),
         }
@@ -115,48 +115,18 @@ struct Usage {
 
 impl Usage {
     fn of(pid: i32) -> Option<Self> {
-        let (state, ticks) = stat(pid)?;
+        let (state, ticks) = state_and_ticks(pid)?;
         Some(Self { busy: state.is_busy(), ticks, bytes: processes::bytes_moved(pid).unwrap_or_default() })
     }
 }
 
-#[derive(Clone, Copy, PartialEq)]
-enum State {
-    Runnable,
-    /// In an uninterruptible wait, usually for the disk.
-    InKernel,
-    /// Stopped by a signal or a debugger.
-    Stopped,
-    Asleep,
-}
-
-impl State {
-    fn is_busy(self) -> bool {
-        matches!(self, Self::Runnable | Self::InKernel)
-    }
-}
-
 fn is_in(pid: i32, state: State) -> bool {
-    stat(pid).is_some_and(|(found, _)| found == state)
+    state_and_ticks(pid).is_some_and(|(found, _)| found == state)
 }
 
 fn is_blocked(pid: i32) -> bool {
     is_in(pid, State::Stopped)
         || processes::read_entry(pid, "wchan").is_some_and(|function| BLOCKED_IN.iter().any(|part| function.contains(part)))
-}
-
-/// The state of a process, and its CPU time in clock ticks.
-fn stat(pid: i32) -> Option<(State, u64)> {
-    let text = processes::read_entry(pid, "stat")?;
-    let fields: Vec<&str> = text.get(text.rfind(')')? + 1..)?.split_ascii_whitespace().collect();
-    let ticks = |index: usize| fields.get(index)?.parse::<u64>().ok();
-    let state = match *fields.first()? {
-        "R" => State::Runnable,
-        "D" => State::InKernel,
-        "T" | "t" => State::Stopped,
-        _ => State::Asleep,
-    };
-    Some((state, ticks(11)?.wrapping_add(ticks(12)?)))
 }
 
 fn hash(value: &impl Hash) -> u64 {

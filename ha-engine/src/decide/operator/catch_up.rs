@@ -1,0 +1,203 @@
+//! Lets the archiver and the replication consumers catch up before a planned stop, while the primary still serves.
+//!
+//! A backlog is waited for as long as it shrinks. A server that takes writes always has some, so a consumer counts as caught up once it
+//! reports a position that the server had a moment ago.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use dcs_core::model::Lsn;
+
+use crate::types::backlog::Backlog;
+use crate::types::server::WalSender;
+
+/// How far a consumer may be behind. The shutdown waits about that long for it.
+const RECENT: Duration = Duration::from_secs(2);
+/// The longest time between two reports of a consumer that is not busy. `pg_recvlogical` and JDBC send one every 10 s.
+const REPORT_INTERVAL: Duration = Duration::from_secs(12);
+/// How long a backlog may fail to shrink.
+const NO_PROGRESS: Duration = Duration::from_secs(15);
+/// The same for a consumer that loses nothing if it is disconnected.
+const NO_PROGRESS_IF_RESUMABLE: Duration = Duration::from_secs(2);
+/// The same for a silent consumer. A subscriber reports nothing until it has applied all that it has received, or a large transaction.
+const NO_REPORT: Duration = Duration::from_secs(60);
+/// A server that takes writes can always have one file in flight.
+const FILES_IN_FLIGHT: u64 = 1;
+
+/// What a receiver loses if it is disconnected before it has everything.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Exposure {
+    /// It is a member, and may be the successor.
+    Member,
+    /// Nothing, or nothing that the operator has not agreed to lose.
+    Resumable,
+    /// The rest of its changes, because its slot would not survive.
+    AtRisk,
+}
+
+/// Which backlogs matter for one stop.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Demands {
+    pub(crate) awaits_archiver: bool,
+    /// Whether the stop is refused if a consumer at risk does not catch up.
+    pub(crate) may_refuse: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    Proceed,
+    /// With what is left to do.
+    Wait(String),
+    Refuse(String),
+}
+
+/// A backlog over time. Only a new minimum is progress, so one that grows or oscillates ends the wait.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Trend {
+    /// The smallest size so far, and when it was seen.
+    smallest: Option<(u64, Duration)>,
+}
+
+impl Trend {
+    /// Records the `size` at `now`, and returns for how long the backlog has not shrunk.
+    pub(crate) fn see(&mut self, size: u64, now: Duration) -> Duration {
+        match self.smallest {
+            Some((smallest, since)) if smallest <= size => now.saturating_sub(since),
+            _ => {
+                self.smallest = Some((size, now));
+                Duration::ZERO
+            }
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Consumer {
+    sender: WalSender,
+    exposure: Exposure,
+    lag: Trend,
+    caught_up_at: Option<Duration>,
+    replied_at: Option<Duration>,
+    is_abandoned: bool,
+}
+
+impl Consumer {
+    fn has_caught_up(&self, now: Duration) -> bool {
+        self.caught_up_at.is_some_and(|at| now <= at + REPORT_INTERVAL)
+    }
+
+    /// How long its lag may fail to shrink.
+    fn limit(&self, now: Duration) -> Duration {
+        if self.exposure != Exposure::AtRisk {
+            return NO_PROGRESS_IF_RESUMABLE;
+        }
+        let is_silent = self.replied_at.is_none_or(|at| now > at + REPORT_INTERVAL);
+        if self.sender.is_logical && is_silent { NO_REPORT } else { NO_PROGRESS }
+    }
+}
+
+/// Decoded changes are safe only once they are confirmed. A physical receiver can fetch the WAL in flight again from any member.
+fn position(sender: &WalSender) -> Lsn {
+    if sender.is_logical { sender.confirmed } else { sender.sent }
+}
+
+/// What the samples of one preparation have shown. Times count from its start.
+#[derive(Debug, Default)]
+pub(crate) struct CatchUp {
+    /// The server's positions within [`RECENT`], oldest first.
+    positions: VecDeque<(Duration, Lsn)>,
+    /// By the PID of the WAL sender.
+    consumers: BTreeMap<i32, Consumer>,
+    archive: Trend,
+    is_archiver_abandoned: bool,
+}
+
+impl CatchUp {
+    /// Call it after a pause in sampling, during which the backlogs may have grown for good reasons.
+    pub(crate) fn resume(&mut self) {
+        self.archive = Trend::default();
+        self.consumers.values_mut().for_each(|consumer| consumer.lag = Trend::default());
+    }
+
+    pub(crate) fn knows(&self, sender: &WalSender) -> bool {
+        self.consumers.contains_key(&sender.pid)
+    }
+
+    /// Adds a receiver. It replaces an earlier one of the same slot, which has reconnected.
+    pub(crate) fn add(&mut self, sender: &WalSender, exposure: Exposure) {
+        let same_slot = self.consumers.values().find(|known| sender.slot.is_some() && known.sender.slot == sender.slot);
+        let earlier = same_slot.map(|known| known.sender.pid).and_then(|pid| self.consumers.remove(&pid));
+        let fresh =
+            Consumer { sender: sender.clone(), exposure, lag: Trend::default(), caught_up_at: None, replied_at: None, is_abandoned: false };
+        self.consumers.insert(sender.pid, earlier.map_or(fresh, |known| Consumer { sender: sender.clone(), ..known }));
+    }
+
+    /// Takes in a sample, all of whose senders have been [added](Self::add).
+    pub(crate) fn next(&mut self, backlog: &Backlog, demands: Demands, now: Duration) -> Step {
+        self.positions.retain(|(at, _)| now <= *at + RECENT);
+        self.positions.push_back((now, backlog.flushed));
+        let recent = self.positions.front().map_or(backlog.flushed, |(_, position)| *position);
+        let mut pending = Vec::new();
+        for consumer in self.consumers.values_mut() {
+            if consumer.exposure == Exposure::Member || consumer.is_abandoned {
+                continue;
+            }
+            let connected = backlog.senders.iter().find(|sender| sender.pid == consumer.sender.pid);
+            if let Some(sender) = connected {
+                if sender.last_reply != consumer.sender.last_reply {
+                    consumer.replied_at = Some(now);
+                }
+                if position(sender) >= recent {
+                    consumer.caught_up_at = Some(now);
+                }
+                consumer.sender = sender.clone();
+            }
+            if consumer.has_caught_up(now) {
+                consumer.lag = Trend::default();
+                continue;
+            }
+            let lag = backlog.flushed.saturating_sub(position(&consumer.sender));
+            let is_stalled = consumer.lag.see(lag, now) >= consumer.limit(now);
+            if connected.is_some() && !is_stalled {
+                pending.push(format!("{} is {} behind", consumer.sender.receiver(), size(lag)));
+                continue;
+            }
+            if consumer.exposure == Exposure::AtRisk && demands.may_refuse {
+                let what = if connected.is_some() { "is not catching up" } else { "has disconnected" };
+                return Step::Refuse(refusal(&consumer.sender, &format!("is {} behind and {what}", size(lag))));
+            }
+            consumer.is_abandoned = true;
+        }
+        if demands.awaits_archiver && self.awaits_archiver(backlog, now) {
+            pending.push(format!("the archiver has {} files left", backlog.unarchived));
+        }
+        if pending.is_empty() { Step::Proceed } else { Step::Wait(pending.join("; ")) }
+    }
+
+    /// A broken archiver never holds up the stop, which may be its cure.
+    fn awaits_archiver(&mut self, backlog: &Backlog, now: Duration) -> bool {
+        if backlog.unarchived <= FILES_IN_FLIGHT || backlog.is_archiver_failing {
+            self.archive = Trend::default();
+            return false;
+        }
+        self.is_archiver_abandoned |= self.archive.see(backlog.unarchived, now) >= NO_PROGRESS;
+        !self.is_archiver_abandoned
+    }
+}
+
+/// Why a switchover does not take place, with the remedies.
+pub(crate) fn refusal(sender: &WalSender, problem: &str) -> String {
+    format!(
+        "{} {problem}, and would lose changes because the successor lacks its slot; \
+         retry when it has caught up, make the slot permanent, or stop the consumer",
+        sender.receiver()
+    )
+}
+
+/// A number of bytes, for a progress message.
+pub(crate) fn size(bytes: u64) -> String {
+    if bytes < 10 << 20 { format!("{} KiB", bytes.div_ceil(1 << 10)) } else { format!("{} MiB", bytes >> 20) }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,171 @@
+//! Watches a fast shutdown, and ends what holds it up without making progress.
+//!
+//! PostgreSQL waits until every receiver has confirmed the end of the WAL, and until the archiver has tried every file. A consumer that
+//! confirms only the changes that it has received never does, and an `archive_command` can hang.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use dcs_core::Deadline;
+use dcs_core::model::Role;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep};
+
+use super::consumers::Consumers;
+use super::machine::{Event, Fate, StepDown};
+use super::policy::{Abort, Lock, Policy, Senders};
+use super::{Executor, Request};
+use crate::decide::operator::catch_up::{self, Exposure};
+use crate::stall::Stall;
+use crate::types::server::WalSender;
+
+/// How long a WAL sender may hold up the shutdown without progress, if its receiver can resume later.
+const GRACE: Duration = Duration::from_secs(5);
+/// How long a switchover holds the writes for a consumer at risk that had caught up before the stop.
+const LAST_CHANGES: Duration = Duration::from_secs(12);
+/// How long the archiver may hold up the shutdown without archiving a file. The next primary archives the rest instead.
+const ARCHIVER: Duration = Duration::from_secs(30);
+/// How long the shutdown of a cluster operation may make no progress at all.
+const SHUTDOWN: Duration = Duration::from_secs(90);
+const POLL: Duration = Duration::from_millis(250);
+const SLOW_POLL: Duration = Duration::from_secs(1);
+
+/// What a step-down has learned about the consumers.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Findings {
+    /// The logical slots that were in use.
+    pub(super) slots_in_use: BTreeSet<String>,
+    /// Why the lock must stay here, where the slot of a disconnected consumer is.
+    pub(super) obstacle: Option<String>,
+}
+
+/// For how long a WAL sender has held up the shutdown.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Blocking {
+    pub(super) in_total: Duration,
+    pub(super) without_progress: Duration,
+}
+
+/// Whether to terminate a WAL sender.
+pub(super) fn must_end(sender: &WalSender, exposure: Exposure, blocking: Blocking, policy: &Policy) -> bool {
+    let is_spared = policy.senders == Senders::Spared || (policy.senders == Senders::Logical && !sender.is_logical);
+    if is_spared || exposure == Exposure::Member {
+        return false;
+    }
+    // Leave time for the shutdown checkpoint.
+    if policy.timeout.is_some_and(|timeout| blocking.in_total >= timeout / 2) {
+        return true;
+    }
+    // A physical receiver that has read what it could finds the rest on the successor.
+    if exposure == Exposure::Resumable || !sender.is_logical {
+        return blocking.without_progress >= GRACE;
+    }
+    if policy.lock == Lock::HandOver {
+        // The switchover is undone. The agent must act before `wal_sender_timeout` does, whose effect looks like a completed transfer. A
+        // receiver is asked to reply after half of that time.
+        let before_timeout = sender.timeout.map_or(Duration::MAX, |timeout| (timeout / 2).saturating_sub(POLL * 2));
+        return blocking.in_total >= LAST_CHANGES.min(before_timeout);
+    }
+    // A subscriber inside a large transaction shows no progress, so it gets as long as PostgreSQL gives a silent receiver.
+    sender.timeout.is_some_and(|timeout| blocking.without_progress >= timeout)
+}
+
+struct Watched {
+    exposure: Exposure,
+    since: Instant,
+    progress: Stall<u64>,
+    is_terminated: bool,
+}
+
+/// Terminates the WAL senders that [must end](must_end). Runs until it is dropped.
+pub(super) async fn end_blocking_senders(
+    consumers: Consumers,
+    policy: Policy,
+    findings: watch::Sender<Findings>,
+    to_loop: mpsc::Sender<Request>,
+) {
+    let postgres = &consumers.postgres;
+    let mut watched: BTreeMap<i32, Watched> = BTreeMap::new();
+    let mut checkpoint = postgres.checkpoint_progress().await;
+    loop {
+        sleep(POLL).await;
+        let senders = postgres.blocking_wal_senders().await;
+        // The senders are asked to finish only after an earlier checkpoint has ended.
+        let reading = postgres.checkpoint_progress().await;
+        let awaits_checkpoint = std::mem::replace(&mut checkpoint, reading) != reading;
+        watched.retain(|pid, known| senders.iter().any(|sender| sender.pid == *pid) && (known.is_terminated || !awaits_checkpoint));
+        for sender in senders.iter().filter(|_| !awaits_checkpoint) {
+            let known = match watched.entry(sender.pid) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => {
+                    findings.send_modify(|findings| findings.slots_in_use.extend(sender.slot.clone().filter(|_| sender.is_logical)));
+                    let since = Instant::now();
+                    let exposure = consumers.exposure(sender).await;
+                    entry.insert(Watched { exposure, since, progress: Stall::new(GRACE), is_terminated: false })
+                }
+            };
+            let blocking = Blocking { in_total: known.since.elapsed(), without_progress: known.progress.unchanged_for(sender.pages_read) };
+            if !known.is_terminated && must_end(sender, known.exposure, blocking, &policy) {
+                known.is_terminated = true;
+                if known.exposure == Exposure::AtRisk && sender.is_logical {
+                    let obstacle = catch_up::refusal(sender, "has not confirmed the last changes");
+                    findings.send_modify(|findings| findings.obstacle = Some(obstacle));
+                }
+                let what = format!("terminated {sender}, which held up the shutdown for {} s", blocking.in_total.as_secs());
+                tracing::warn!("{what}");
+                // The step-down may have ended.
+                let _ = to_loop.send(Request::Note(what)).await;
+            }
+            if known.is_terminated {
+                // A sender with a full socket blocks again on its last error message, until the next signal.
+                postgres.end_wal_sender(sender.pid).await;
+            }
+        }
+    }
+}
+
+impl Executor {
+    /// Sends [`Event::Dispensable`] once the rest of the shutdown is not worth waiting for.
+    pub(super) async fn abort_when(self, abort: Abort, state: watch::Receiver<StepDown>, signals: mpsc::Sender<Event>) {
+        let mut archiver = Stall::new(ARCHIVER);
+        let mut shutdown = Stall::new(SHUTDOWN);
+        loop {
+            sleep(SLOW_POLL).await;
+            let Some(work) = self.postgres.shutdown_work().await else { continue };
+            let state = *state.borrow();
+            let is_due = match abort {
+                Abort::Never => return,
+                Abort::OnceReplaced => {
+                    let is_shipping = work.has_logical_senders || work.unarchived.is_some_and(|files| files > 0);
+                    state == StepDown::Exiting(Fate::Released) && !work.is_checkpointed && !is_shipping
+                }
+                Abort::StalledArchiver => {
+                    let only_archiver_is_left = work.is_checkpointed && !work.has_senders && work.unarchived.is_some();
+                    only_archiver_is_left && archiver.has_stalled(work.unarchived)
+                }
+                Abort::StalledShutdown => {
+                    let senders = self.postgres.blocking_wal_senders().await;
+                    shutdown.has_stalled((work, senders, self.postgres.checkpoint_progress().await))
+                }
+            };
+            if !is_due || (abort == Abort::OnceReplaced && !self.has_been_replaced().await) {
+                continue;
+            }
+            let why = match abort {
+                Abort::OnceReplaced => "another member is the primary now, and the shutdown checkpoint would only diverge from its history",
+                Abort::StalledArchiver => "the shutdown checkpoint is written, and the archiver makes no progress",
+                Abort::StalledShutdown | Abort::Never => "the shutdown makes no progress",
+            };
+            tracing::warn!("stopping PostgreSQL immediately: {why}");
+            // The step-down may have ended.
+            let _ = signals.send(Event::Dispensable).await;
+            return;
+        }
+    }
+
+    async fn has_been_replaced(&self) -> bool {
+        let Ok(view) = self.dcs.load(Deadline::after(self.settings.global.retry_timeout)).await else { return false };
+        view.leader_member().is_some_and(|leader| leader.name != self.me && leader.record.role() == Some(Role::Primary))
+    }
+}

@@ -1,0 +1,33 @@
+//! The work that a shutdown waits for.
+
+use dcs_core::model::Lsn;
+
+use super::server::WalSender;
+
+/// What a running server has not shipped yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Backlog {
+    /// The end of the WAL that can be sent.
+    pub flushed: Lsn,
+    /// The WAL senders that stream or catch up.
+    pub senders: Vec<WalSender>,
+    /// The number of files that wait for the archiver.
+    pub unarchived: u64,
+    /// Whether the archiver's last attempt has failed.
+    pub is_archiver_failing: bool,
+}
+
+/// What is left of a shutdown in progress, apart from the checkpoint.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ShutdownWork {
+    /// Whether the shutdown checkpoint is written.
+    pub is_checkpointed: bool,
+    /// The number of files that wait for the archiver. `None` if no archiver runs.
+    pub unarchived: Option<usize>,
+    /// Whether a WAL sender still runs.
+    pub has_senders: bool,
+    /// Whether one of them may be logical.
+    pub has_logical_senders: bool,
+}
