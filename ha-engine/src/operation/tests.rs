@@ -171,6 +171,43 @@ fn a_record_in_the_released_format_is_read_whole() {
     assert!(read("{".to_owned()).unwrap_err().contains("damaged"));
 }
 
+/// Release `92eb7f6d` added the backups, the rehearsal, and fields of operations and restores.
+#[test]
+fn backups_and_rehearsal_in_the_released_format_are_read_whole() {
+    let data = json!({"system_id": "7", "major": 15, "timeline": 3, "checkpoint": 4096});
+    let operation = |id: u64, request: Value| {
+        json!({
+            "id": id, "request": request, "phase": "done", "coordinator": "a",
+            "assessment": {"problems": [], "losses": [], "notes": [], "estimated_hold_seconds": null},
+            "error": null, "held_ms": null, "ended_ms": 30, "acknowledged": true, "members": {"a": "finished"},
+            "shutdown": null, "bundle": null, "unlogged_timeline": 2,
+        })
+    };
+    let backup = |id: u64, reason: &str, ended_ms: Option<i64>, error: Option<&str>| {
+        json!({
+            "id": id, "member": "a", "reason": reason, "started_ms": 40, "ended_ms": ended_ms, "error": error,
+            "subject": {"system_id": "7", "cutover": ID, "gap_end": 8192},
+        })
+    };
+    let stored = json!({
+        "format": 1,
+        "operation": operation(ID, json!({"kind": "restore", "target": {"lsn": "0/800"}})),
+        "rehearsal": operation(ID + 1, json!({"kind": "rehearse"})),
+        "cutover": {
+            "id": ID, "former_system_id": "7", "former_major": 15, "data": data, "fates": {"a": "installed"},
+            "restores": [{"at_ms": 10, "former_timeline": 2, "switch_lsn": 1024, "former_end_lsn": 2048}],
+        },
+        "backups": {
+            "last_success": backup(1, "first", Some(50), None),
+            "failure": backup(2, "schedule", Some(60), Some("the repository is full")),
+            "running": backup(3, "archive_gap", None, None),
+            "requested": 4, "owed": {"reason": "new_data", "since_ms": 35}, "last_id": 3, "failures": 1, "interruptions": 2,
+        },
+    });
+    let record = Record::read(&OperationKey::new(stored.to_string(), Revision::from(1_i64)), &ClusterView::default()).unwrap();
+    assert_eq!(json!(record), stored);
+}
+
 #[test]
 fn only_a_rollback_after_the_upgrade_hook_needs_a_backup() {
     for (phase, is_owed) in [(Phase::Preparing, false), (Phase::Converting, false), (Phase::Installing, true), (Phase::Done, false)] {

@@ -24,16 +24,19 @@ const FIRST: &str = "df3a144";
 const SECOND: &str = "04f14ec";
 /// The release that added `init`, the `operation` key and the cutover marker.
 pub(crate) const THIRD: &str = "cd500ab";
-const RELEASES: [&str; 3] = [FIRST, SECOND, THIRD];
+/// The release that added backups and format 2 of the directory of `init`.
+pub(crate) const FOURTH: &str = "92eb7f6d";
+const RELEASES: [&str; 4] = [FIRST, SECOND, THIRD, FOURTH];
 
 const KEYS: usize = 150;
 
 pub(crate) fn released_agent(release: &str) -> Option<PathBuf> {
     let directory = std::env::var_os("QUORATE_TEST_RELEASED");
-    if directory.is_none() {
-        skip::report("the released agents, which `make test-compat` builds");
+    let agent = directory.map(|directory| Path::new(&directory).join(format!("quorate-{release}"))).filter(|agent| agent.exists());
+    if agent.is_none() {
+        skip::report(&format!("the agent of release {release}, which `make test-compat` builds"));
     }
-    directory.map(|directory| Path::new(&directory).join(format!("quorate-{release}")))
+    agent
 }
 
 fn fixture(release: &str) -> PathBuf {
@@ -128,7 +131,7 @@ mod released {
     #[scenario(extended, no_cluster)]
     async fn raft_directory_of_each_release_keeps_all_keys() -> Result<()> {
         for release in RELEASES {
-            let Some(released) = released_agent(release) else { return Ok(()) };
+            let Some(released) = released_agent(release) else { continue };
             let sandbox = Sandbox::create()?;
             write_directory(&sandbox, &released).await.context(release)?;
             if std::env::var_os("QUORATE_TEST_RECORD").is_some() && !fixture(release).exists() {
@@ -149,7 +152,7 @@ mod released {
 
     #[scenario(extended)]
     async fn upgrade_agent_replaces_release_without_restarting_postgresql() -> Result<()> {
-        for (release, version) in [(SECOND, "0.1.0"), (THIRD, "0.1.1")] {
+        for (release, version) in [(SECOND, "0.1.0"), (THIRD, "0.1.1"), (FOURTH, "0.1.2")] {
             upgrade_in_place(release, version).await.context(release)?;
         }
         Ok(())

@@ -302,3 +302,83 @@ async fn unwritable_repository_is_named_as_the_cause() -> Result<()> {
     shell.run("sql 'CREATE TABLE t ()'; finding backup.failed; last_backup reason | grep first").await?;
     shell.run("chmod -R u+w repo; ctl restore main --rehearse").await.map(drop)
 }
+
+/// Tests that run release `92eb7f6d`.
+mod released {
+    use super::*;
+    use crate::upgrade::{FOURTH, released_agent};
+
+    /// Makes the rest of a script use the release's programs.
+    const RELEASE: &str = "PATH=$PWD/release:$PATH";
+
+    /// Starts a cluster with the release's programs, scripts and repository. Its backup has the rows up to 1000, and its archive those up
+    /// to 3000, on two timelines. The file `time` has a time at which there were 2000.
+    async fn start_released_cluster() -> Result<Option<Shell>> {
+        let Some(released) = released_agent(FOURTH) else { return Ok(None) };
+        let Some(shell) = Shell::open()? else { return Ok(None) };
+        let directory = shell.0.sandbox.make("release")?;
+        std::fs::copy(released, directory.join("quorate"))?;
+        std::os::unix::fs::symlink("quorate", directory.join("quoratectl"))?;
+
+        shell.run(&format!("{RELEASE}; quorate init main {NODES} --backup-repo repo --out out; start_all")).await?;
+        shell.until("whole 2; last_backup reason | grep first").await?;
+        shell.run(&format!("{RELEASE}; sql 'CREATE TABLE t AS SELECT generate_series(1, 1000) AS n'; ctl backup main")).await?;
+        // pgBackRest compares whole seconds when it chooses the backup for a time.
+        shell.until("[ $(date +%s) -gt $(( $(last_backup ended_ms) / 1000 + 1 )) ]").await?;
+        shell.run(&format!("{RELEASE}; ctl switchover --force | grep Successfully")).await?;
+        shell.until("whole 2").await?;
+        shell.run("sql 'INSERT INTO t SELECT generate_series(1001, 2000)'; sql 'SELECT now()' > time").await?;
+        shell.run("sql 'INSERT INTO t SELECT generate_series(2001, 3000)'; archive").await?;
+        Ok(Some(shell))
+    }
+
+    async fn expect_rows_up_to(shell: &Shell, last: u32) -> Result<()> {
+        shell.expect("SELECT count(*), count(DISTINCT n), min(n), max(n) FROM t", &format!("{last}|{last}|1|{last}")).await
+    }
+
+    /// The hosts keep the release's configuration and scripts. Only the programs are replaced, one node at a time.
+    #[scenario(extended)]
+    async fn upgraded_hosts_continue_backups_of_the_release() -> Result<()> {
+        let Some(shell) = start_released_cluster().await? else { return Ok(()) };
+        let backup = shell.run("sha256sum out/n?/*.sh out/n?/pgbackrest.conf > files; last_backup started_ms").await?;
+        for node in ["n1", "n2", "n3"] {
+            shell.run(&format!("kill $(cat {node}.pid)")).await?;
+            shell.until(&format!("! ps -o stat= -p $(cat {node}.pid) | grep -v Z")).await?;
+            shell.run(&format!("start {node} out/{node}/patroni.yml")).await?;
+            shell.until(&format!("[ /proc/$(cat {node}.pid)/exe -ef bin/quorate ]; whole 2")).await?;
+        }
+        shell.run("sql 'INSERT INTO t SELECT generate_series(3001, 4000)'; archive; ctl restore main --rehearse").await?;
+        ensure!(shell.run("last_backup started_ms").await? == backup, "the upgrade caused a backup");
+
+        shell.run(r#"ctl restore main --to-time "$(cat time)" --force"#).await?;
+        expect_rows_up_to(&shell, 2000).await?;
+        shell.until("whole 2; last_backup reason | grep new_data").await?;
+        shell.run("ctl edit-config --force -s 'quorate.backup_schedule=* * * * *'").await?;
+        shell.until("last_backup reason | grep schedule").await?;
+        shell.run("ctl edit-config --force -s 'quorate.backup_schedule=0 0 29 2 *'; sha256sum --check files").await?;
+
+        // A node with the current scripts writes to the same repository.
+        shell.run("quorate init main --node n4=$H4 --out out; start n4 out/n4/patroni.yml").await?;
+        shell.run("ctl edit-config --force -s synchronous_node_count=3").await?;
+        shell.until("whole 3; ctl list | grep 'n4.*Sync Standby'").await?;
+        shell.run("ctl switchover --candidate n4 --force | grep Successfully").await?;
+        shell.until("whole 3").await?;
+        shell.run("ctl backup main; [ $(last_backup member) = n4 ]; sql 'INSERT INTO t SELECT generate_series(2001, 5000)'").await?;
+
+        // The release's files for a recovery also work with the current programs.
+        let recover = format!("release/quorate init main {ONE_NODE} --from-backup repo --backup-repo new --out out");
+        shell.run(&format!("archive; lose_all; {recover}; start_all")).await?;
+        shell.until("last_backup reason | grep first").await?;
+        expect_rows_up_to(&shell, 5000).await
+    }
+
+    #[scenario(extended)]
+    async fn repository_of_the_release_recovers_every_row() -> Result<()> {
+        let Some(shell) = start_released_cluster().await? else { return Ok(()) };
+        let recover = format!("quorate init main {NODES} --from-backup repo --backup-repo repo --reuse-repo --out out");
+        shell.run(&format!("lose_all; {recover}; start_all")).await?;
+        shell.until("whole 2; last_backup reason | grep first").await?;
+        expect_rows_up_to(&shell, 3000).await?;
+        shell.run("ctl restore main --rehearse").await.map(drop)
+    }
+}

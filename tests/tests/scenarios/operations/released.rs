@@ -1,4 +1,4 @@
-//! The current agent continues from the `operation` key and the cutover markers written by release `cd500ab`.
+//! The current agent continues from the `operation` key and the cutover markers written by earlier releases.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -6,7 +6,10 @@ use tests::{Agent, Cluster, StoreKind};
 
 use super::restore::mark;
 use super::{ARCHIVE, UPGRADE, VOLUMES, amcheck, back_up, builder, eventually_all_have, eventually_logs, eventually_parked, major, start};
-use crate::upgrade::{THIRD, released_agent};
+use crate::upgrade::{FOURTH, THIRD, released_agent};
+
+/// The releases that have cluster operations.
+const RELEASES: [&str; 2] = [THIRD, FOURTH];
 
 /// Reads the `operation` key and each node's cutover marker.
 async fn stored(cluster: &Cluster) -> Result<Vec<Value>> {
@@ -38,7 +41,14 @@ async fn replace_agents(cluster: &Cluster) -> Result<()> {
 /// The markers name the new binaries and keep the retained standby parked. The key has the state that `--go-back` needs.
 #[scenario(extended)]
 async fn upgrade_by_older_release_can_be_rolled_back() -> Result<()> {
-    let Some((builder, released)) = builder(StoreKind::Raft).zip(released_agent(THIRD)) else { return Ok(()) };
+    for release in RELEASES {
+        roll_back_upgrade(release).await.context(release)?;
+    }
+    Ok(())
+}
+
+async fn roll_back_upgrade(release: &str) -> Result<()> {
+    let Some((builder, released)) = builder(StoreKind::Raft).zip(released_agent(release)) else { return Ok(()) };
     let cluster = start(builder.daemon(&released), VOLUMES).await?;
     let primary = cluster.node("pg1")?;
     let kept = cluster.node("pg3")?;
@@ -62,7 +72,14 @@ async fn upgrade_by_older_release_can_be_rolled_back() -> Result<()> {
 /// Only the `operation` key records which timeline the cluster was on before the older release's restore.
 #[scenario(extended)]
 async fn commits_discarded_by_older_release_can_be_restored() -> Result<()> {
-    let Some((builder, released)) = builder(StoreKind::Raft).zip(released_agent(THIRD)) else { return Ok(()) };
+    for release in RELEASES {
+        restore_discarded_commits(release).await.context(release)?;
+    }
+    Ok(())
+}
+
+async fn restore_discarded_commits(release: &str) -> Result<()> {
+    let Some((builder, released)) = builder(StoreKind::Raft).zip(released_agent(release)) else { return Ok(()) };
     let cluster = start(builder.daemon(&released), ARCHIVE).await?;
     let primary = back_up(&cluster).await?;
     let before_second = mark(primary, "SELECT now()", "second").await?;

@@ -189,20 +189,29 @@ async fn standby_ignores_cloned_data_directory_setting() -> Result<()> {
     site.until("whole 1").await.map(drop)
 }
 
-/// Tests that run release `cd500ab`.
+/// Tests that run earlier releases.
 mod released {
     use super::*;
-    use crate::upgrade::{THIRD, released_agent};
+    use crate::upgrade::{FOURTH, THIRD, released_agent};
+
+    #[scenario(extended)]
+    async fn init_directory_of_format_1_runs_grows_and_renews() -> Result<()> {
+        run_grow_and_renew(THIRD, "0.1.1").await
+    }
+
+    #[scenario(extended)]
+    async fn init_directory_of_format_2_runs_grows_and_renews() -> Result<()> {
+        run_grow_and_renew(FOURTH, "0.1.2").await
+    }
 
     /// The release's `quorate init` writes the directory. The current build runs it, adds a node and renews the certificates.
-    #[scenario(extended)]
-    async fn older_init_directory_runs_grows_and_renews() -> Result<()> {
-        let Some(released) = released_agent(THIRD) else { return Ok(()) };
+    async fn run_grow_and_renew(release: &str, version: &str) -> Result<()> {
+        let Some(released) = released_agent(release) else { return Ok(()) };
         let Some(site) = Site::open(&[])? else { return Ok(()) };
         std::fs::copy(released, site.sandbox.make("release")?.join("quorate"))?;
         let start = "start n1 out/n1/patroni.yml; start n2 out/n2/patroni.yml; start w raft-controller out/w/witness.yml";
         site.run(&format!(
-            "PATH=$PWD/release:$PATH; quorate --version | grep -F 0.1.1
+            "PATH=$PWD/release:$PATH; quorate --version | grep -F {version}
              quorate init main --node n1=$H1 --node n2=$H2 --witness w=$H3 --router r=$H3 --out out; {start}"
         ))
         .await?;

@@ -8,6 +8,12 @@ use super::*;
 pub(super) const RECORD_OF_FORMAT_1: &str = include_str!("../../../../tests/fixtures/init/cluster.json");
 const CONTROL_TOOL_OF_FORMAT_1: &str = include_str!("../../../../tests/fixtures/init/quoratectl.yml");
 
+/// Files that the release `92eb7f6d` wrote for three nodes with backups, and the record of a cluster that it recovered from S3.
+const RECORD_OF_FORMAT_2: &str = include_str!("../../../../tests/fixtures/init/format-2/cluster.json");
+const NODE_OF_FORMAT_2: &str = include_str!("../../../../tests/fixtures/init/format-2/patroni.yml");
+const PGBACKREST_OF_FORMAT_2: &str = include_str!("../../../../tests/fixtures/init/format-2/pgbackrest.conf");
+const RECOVERED_RECORD_OF_FORMAT_2: &str = include_str!("../../../../tests/fixtures/init/format-2/recovered.json");
+
 async fn cluster_with_a_router() -> tempfile::TempDir {
     let out = tempfile::tempdir().unwrap();
     init(out.path(), "main --node n1=192.0.2.1 --node n2=192.0.2.2 --node n3=192.0.2.3 --router r=192.0.2.9").await.unwrap();
@@ -224,4 +230,33 @@ async fn migration_keeps_the_users_own_login() {
     let steps = init(out.path(), "main --node n4=192.0.2.4").await.unwrap();
     assert_eq!(load(out.path().join(CONTROL_TOOL))["postgresql"], json!({"authentication": {"superuser": {"username": "me"}}}));
     assert_in_order(&steps, &["by hand", "raft_names", "Add 192.0.2.4:5432 to your applications", "enable --now quorate"]);
+}
+
+#[test]
+fn records_of_format_2_in_the_released_format_are_read_whole() {
+    for record in [RECORD_OF_FORMAT_2, RECOVERED_RECORD_OF_FORMAT_2] {
+        let written = Cluster::parse(record).unwrap().to_json().unwrap();
+        assert_eq!(written.parse::<Value>().unwrap(), record.parse::<Value>().unwrap());
+    }
+}
+
+#[tokio::test]
+async fn directory_with_backups_in_the_released_format_grows() {
+    let out = tempfile::tempdir().unwrap();
+    let members = "--node n1=192.0.2.1 --node n2=192.0.2.2 --node n3=192.0.2.3 --router r=192.0.2.9";
+    init(out.path(), &format!("main {members} --database app --backup-repo /mnt/other")).await.unwrap();
+    fs::write(out.path().join(RECORD), RECORD_OF_FORMAT_2).unwrap();
+    fs::write(out.path().join("n1/patroni.yml"), NODE_OF_FORMAT_2).unwrap();
+    fs::write(out.path().join("n1/pgbackrest.conf"), PGBACKREST_OF_FORMAT_2).unwrap();
+    let mut expected = load(out.path().join("n1/patroni.yml"));
+
+    let steps = init(out.path(), "main --node n4=192.0.2.4").await.unwrap();
+    assert!(!steps.contains("by hand"), "{steps}");
+    expected["raft"]["partner_addrs"].as_array_mut().unwrap().push(json!("192.0.2.4:2222"));
+    let node = load(out.path().join("n1/patroni.yml"));
+    for setting in ["/raft/partner_addrs", "/postgresql/parameters", "/postgresql/recovery_conf", "/quorate/backup_command"] {
+        assert_eq!(node.pointer(setting).unwrap(), expected.pointer(setting).unwrap(), "{setting}");
+    }
+    assert_eq!(fs::read_to_string(out.path().join("n1/pgbackrest.conf")).unwrap(), PGBACKREST_OF_FORMAT_2);
+    assert!(fs::read_to_string(out.path().join("n4/pgbackrest.conf")).unwrap().contains("repo1-path=/mnt/backups\n"));
 }
