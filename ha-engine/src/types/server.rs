@@ -105,8 +105,8 @@ pub struct WalSender {
     pub(crate) last_reply: Option<String>,
     /// `wal_sender_timeout`, unless that is off.
     pub(crate) timeout: Option<Duration>,
-    /// During a shutdown: changes while it reads WAL.
-    pub(crate) pages_read: u64,
+    /// During a shutdown: changes while it sends WAL or changes.
+    pub(crate) progress: u64,
 }
 
 impl WalSender {

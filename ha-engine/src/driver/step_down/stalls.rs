@@ -105,7 +105,7 @@ pub(super) async fn end_blocking_senders(
                     entry.insert(Watched { exposure, since, progress: Stall::new(GRACE), is_terminated: false })
                 }
             };
-            let blocking = Blocking { in_total: known.since.elapsed(), without_progress: known.progress.unchanged_for(sender.pages_read) };
+            let blocking = Blocking { in_total: known.since.elapsed(), without_progress: known.progress.unchanged_for(sender.progress) };
             if !known.is_terminated && must_end(sender, known.exposure, blocking, &policy) {
                 known.is_terminated = true;
                 if known.exposure == Exposure::AtRisk && sender.is_logical {

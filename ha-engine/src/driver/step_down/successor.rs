@@ -241,7 +241,7 @@ impl Search {
             }
             if let Some(lag) = switchover::lag(phase, &successors, &progress) {
                 progress.stalled = trend.see(lag, waited);
-                if let Some(status) = &mut status {
+                if let Some(status) = status.as_mut().filter(|_| waited >= QUICK / 2) {
                     status.show(format!("the candidate is {} behind", catch_up::size(lag)));
                 }
             }

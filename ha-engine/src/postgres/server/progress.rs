@@ -1,14 +1,21 @@
 //! Reads the progress of checkpoints and shutdowns from outside the server, which accepts no queries while it stops.
 
+use std::fs;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
 use crate::postgres::datadir::control::ClusterState;
 use crate::postgres::datadir::wal::{self, Status};
 use crate::postgres::process::postmaster::{PidFile, Process, is_of_kind};
 use crate::postgres::process::processes;
 use crate::postgres::{LocalPostgres, blocking};
 use crate::types::backlog::ShutdownWork;
+use crate::types::wal::is_segment;
 
 /// A checkpointer that only polls for the WAL senders also uses a tick of CPU time now and then.
 const TICKS_OF_WORK: u64 = 100;
+
+/// Keepalive messages alone never fill this much of a socket's send queue.
+const QUEUE_STEP: u64 = 8192;
 
 impl LocalPostgres {
     pub(crate) async fn read_checkpoint_progress(&self) -> Option<u64> {
@@ -48,4 +55,60 @@ impl LocalPostgres {
 fn child(postmaster: &Process, kind: &str) -> Option<i32> {
     let mut children = processes::child_pids(postmaster.pid()).into_iter();
     children.find(|pid| processes::title(*pid).is_some_and(|title| is_of_kind(&title, &[kind])))
+}
+
+/// A number that changes when a WAL sender opens another WAL segment, or its receiver takes data from a TCP connection. Blocks.
+///
+/// The I/O counters do not help: a logical sender that waits for a confirmation reads its last page again and again.
+pub(super) fn of_wal_sender(pid: i32) -> u64 {
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    let names: Vec<String> = descriptors.filter_map(|fd| Some(fs::read_link(fd.path()).ok()?.file_name()?.to_str()?.to_owned())).collect();
+    let segment = names.iter().filter(|name| is_segment(name)).max();
+    let sockets: Vec<&str> = names.iter().filter_map(|name| name.strip_prefix("socket:[")?.strip_suffix(']')).collect();
+    let tables = ["tcp", "tcp6"].map(|table| fs::read_to_string(format!("/proc/{pid}/net/{table}")).unwrap_or_default());
+    let queued: u64 = tables.iter().map(|table| send_queue(table, &sockets)).sum();
+    let mut hasher = DefaultHasher::new();
+    (segment, queued / QUEUE_STEP).hash(&mut hasher);
+    hasher.finish()
+}
+
+/// The unacknowledged bytes of the sockets with these inodes, from a table such as `/proc/net/tcp`.
+fn send_queue(table: &str, inodes: &[&str]) -> u64 {
+    let queue_of = |line: &str| {
+        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+        let (queue, _) = fields.get(4)?.split_once(':')?;
+        inodes.contains(fields.get(9)?).then(|| u64::from_str_radix(queue, 16).ok())?
+    };
+    table.lines().filter_map(queue_of).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read as _, Write as _};
+    use std::net::{TcpListener, TcpStream};
+    use std::os::fd::AsRawFd as _;
+    use std::os::unix::fs::MetadataExt as _;
+
+    use super::*;
+
+    #[test]
+    fn the_send_queue_shows_what_the_receiver_has_not_taken() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut sender = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (mut receiver, _) = listener.accept().unwrap();
+        let inode = fs::metadata(format!("/proc/self/fd/{}", sender.as_raw_fd())).unwrap().ino().to_string();
+        let queued = |inode: &str| send_queue(&fs::read_to_string("/proc/self/net/tcp").unwrap(), &[inode]);
+        assert_eq!(queued(&inode), 0);
+
+        sender.set_nonblocking(true).unwrap();
+        let mut sent = 0;
+        while let Ok(length) = sender.write(&[0; 1 << 16]) {
+            sent += length;
+        }
+        let full = queued(&inode);
+        assert!(full > QUEUE_STEP && queued("1") == 0, "{full}");
+
+        receiver.read_exact(&mut vec![0; sent]).unwrap();
+        assert!(queued(&inode) < full);
+    }
 }

@@ -5,18 +5,16 @@ use std::time::Duration;
 
 use dcs_core::Deadline;
 
+use super::progress;
 use crate::postgres::client::connection::Row;
 use crate::postgres::datadir::control::ClusterState;
 use crate::postgres::process::postmaster::{PidFile, Process};
-use crate::postgres::process::processes;
 use crate::postgres::{LocalPostgres, blocking};
 use crate::types::backlog::Backlog;
 use crate::types::server::WalSender;
 
 /// How long the list may delay the shutdown.
 const QUERY: Duration = Duration::from_secs(3);
-
-const PAGE: u64 = 8192;
 
 /// The end of the WAL that a sender can send.
 const END: &str = "CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_replay_lsn() \
@@ -86,7 +84,7 @@ impl LocalPostgres {
             let alive = postmaster.wal_senders();
             senders.retain(|sender| alive.contains(&sender.pid));
             for sender in &mut senders {
-                sender.pages_read = processes::bytes_moved(sender.pid).unwrap_or_default() / PAGE;
+                sender.progress = progress::of_wal_sender(sender.pid);
             }
             awaited(senders, ClusterState::peek(&data_dir))
         })
@@ -108,7 +106,7 @@ fn read_sender(row: &Row) -> Option<WalSender> {
         confirmed: row.value(9).unwrap_or_default(),
         last_reply: row.value(10),
         timeout: row.value(11).filter(|millis| *millis > 0).map(Duration::from_millis),
-        pages_read: 0,
+        progress: 0,
     })
 }
 

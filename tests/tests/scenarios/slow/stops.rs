@@ -123,6 +123,7 @@ async fn restart_keeps_the_slot_of_a_busy_subscriber(store: StoreKind) -> Result
 
     ensure!(leader.send("POST", "/restart", &json!({})).await?.status == 200);
 
+    ensure!(leader.read_log().contains("terminated the WAL sender"), "the restart has waited for `wal_sender_timeout`");
     cluster.eventually_settled().await?;
     crate::store::eventually_has_read_the_store_for(leader, 4).await?;
     unblock(&subscriber).await?;
