@@ -9,8 +9,9 @@ use serde_json::{Map, Value};
 
 use super::divergence::rewind::{Verdict, verdict};
 use super::journal::{Record, Rule};
-use super::state::action::Task;
+use super::state::action::{Rebuild, Task};
 use super::state::memory::{Critical, RefusedRewind, RewindState, State};
+use super::state::retry::Pauses;
 use super::state::rollback::Marker;
 use super::state::shared_timeline::Compared;
 use super::state::sync::SyncMemory;
@@ -120,14 +121,19 @@ impl State {
             Event::RestartingAsStandby => self.server.recovering = true,
             Event::CheckpointedAfterPromotion => self.repair.rewind = RewindState::Checkpoint,
             Event::TaskStarted(Task::Restart { timeout }) => (self.server.recovering, self.server.start_timeout) = (true, Some(*timeout)),
-            Event::TaskStarted(Task::Clone { source, .. } | Task::Reinitialize { source, .. }) => {
+            Event::TaskStarted(task @ (Task::Clone { source, .. } | Task::Reinitialize { source, .. })) => {
+                if matches!(task, Task::Reinitialize { reason: Rebuild::Requested, .. }) {
+                    self.repair.retry.reset();
+                }
+                self.repair.retry.begin(settings);
                 // The clone will accept connections before the next cycle observes it.
                 self.replication.sync_applies = false;
                 let methods = if source.methods.is_empty() { &settings.postgresql.create_replica_methods } else { &source.methods };
                 self.missing_wal.cloning_with.clone_from(methods);
             }
             Event::TaskStarted(Task::Rewind { source, .. }) => {
-                self.repair.rewind_source = (!source.remote).then(|| source.name.as_str().into())
+                self.repair.retry.begin(settings);
+                self.repair.rewind_source = (!source.remote).then(|| source.name.as_str().into());
             }
             Event::TaskStarted(_) => {}
             Event::PrePromoteEnded(ok) => self.server.critical = Critical::Done(ok),
@@ -151,6 +157,9 @@ impl State {
         self.cluster.store_reached_at.get_or_insert(now);
         self.server.commits_locally = commits_locally(settings);
         self.failsafe.map.clone_from(&view.failsafe);
+        if self.repair.retry.see(view.leader_name(), settings) {
+            self.repair.refused_rewind = None;
+        }
         self.lock.is_verified &= view.leader_name() == Some(&settings.name);
         let evidence = self.rollback.see(view, self.cluster.last_locked_view.as_deref(), rolled_back, &settings.global, now)?;
         self.lock.is_verified = false;
@@ -180,7 +189,13 @@ impl State {
             TaskResult::CopySlots(names) => self.slots.copied(names, now),
             _ => {}
         }
+        match result {
+            TaskResult::Clone(false) => repair.retry.fail(Pauses::CLONE, now),
+            TaskResult::Rewind(RewindOutcome::NotYet(_)) | TaskResult::Unconfirmed => repair.retry.fail(Pauses::REWIND, now),
+            _ => {}
+        }
         if result.has_replaced_data() {
+            repair.retry.reset();
             (self.rollback, self.timelines.stray, self.timelines.fork) = Default::default();
             let missing = &mut self.missing_wal;
             (missing.reached, missing.segment) = (None, None);

@@ -126,6 +126,7 @@ pub(super) struct CachedState {
     pub(super) configured_bin_dir: std::path::PathBuf,
     /// The next base backup follows a cutover, and asks for a fast checkpoint.
     pub(super) is_clone_urgent: bool,
+    pub(super) has_last_clone_failed: bool,
     /// Server parameters in effect.
     pub(super) parameters: Parameters,
     /// A server was adopted, and its parameters have not been read yet.

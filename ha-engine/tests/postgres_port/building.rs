@@ -345,7 +345,48 @@ async fn clone_without_a_password_file(lab: Lab) {
     }
 }
 
+async fn clone_with_all_slots_in_use(lab: Lab) {
+    let primary = lab.primary("pg1").await;
+    primary.must("SELECT pg_create_physical_replication_slot('pg2', true)").await;
+    let fill = "SELECT count(pg_create_physical_replication_slot('other' || n)) \
+                FROM generate_series(2, current_setting('max_replication_slots')::int) n";
+    primary.must(fill).await;
+    // Only the first has a slot of its own.
+    for name in ["pg2", "pg3"] {
+        let node = lab.node(name);
+        node.clone_from(&primary).await;
+        assert_eq!(node.file("PG_VERSION"), primary.file("PG_VERSION"));
+    }
+}
+
+async fn failed_clone_and_the_own_slot(lab: Lab) {
+    const POSITION: &str = "SELECT restart_lsn FROM pg_replication_slots WHERE slot_name = 'pg2'";
+    let primary = lab.primary("pg1").await;
+    let node = lab.node("pg2");
+    node.clone_from(&primary).await;
+    primary.must("SELECT pg_create_physical_replication_slot('pg2', true)").await;
+    let first = primary.must(POSITION).await;
+    primary.must("SELECT pg_switch_wal()").await;
+    primary.must("CHECKPOINT").await;
+
+    let keeping = ReplicaMethod::Custom {
+        name: "delta".to_owned(),
+        command: shell("exit 1"),
+        no_params: true,
+        no_leader: false,
+        keep_data: true,
+        parameters: Vec::new(),
+    };
+    assert!(node.postgres.as_ref().clone_from(&source(&primary, vec![keeping]), &Cancel::never()).await.is_err());
+    assert_eq!(primary.must(POSITION).await, first, "the data have stayed, and need their WAL");
+
+    assert!(node.postgres.as_ref().clone_from(&source(&primary, vec![method("script", "exit 1")]), &Cancel::never()).await.is_err());
+    assert_eq!(primary.must(POSITION).await, primary.must("SELECT redo_lsn FROM pg_control_checkpoint()").await);
+}
+
 crate::lab_tests! {
+    a_clone_needs_no_free_slot => clone_with_all_slots_in_use;
+    a_failed_clone_releases_wal_only_without_data => failed_clone_and_the_own_slot;
     clone_logs_in_without_a_usable_password_file => clone_without_a_password_file;
     the_control_file_is_not_read_during_a_bootstrap => a_slow_bootstrap;
     users_are_made_without_showing_their_passwords => users_are_made_silently;

@@ -1,5 +1,7 @@
 //! The text of the configuration files. Pure.
 
+use std::collections::BTreeMap;
+
 use dcs_core::host_port::Bracketed;
 use serde_json::json;
 
@@ -15,6 +17,10 @@ pub(super) const INSTALLED: &str = "/etc/quorate";
 pub(super) const PARTNERS: &str = "  partner_addrs: ";
 pub(super) const RAFT_NAMES: &str = "  raft_names: ";
 pub(super) const TARGETS: &str = "  - targets: ";
+
+/// The parameters that limit the number of nodes, and their default.
+pub(super) const REPLICATION_LIMITS: [&str; 2] = ["max_wal_senders", "max_replication_slots"];
+pub(super) const DEFAULT_REPLICATION_LIMIT: usize = 10;
 
 /// The configuration files of `member`, whose directory is written to `path`. Only a founder may create the database.
 pub(super) fn files(cluster: &Cluster, member: &Member, is_founder: bool, path: &str) -> Files {
@@ -209,10 +215,14 @@ fn recovery(cluster: &Cluster, origin: &Origin) -> String {
 /// The initial dynamic configuration, indented by four blanks.
 fn dynamic(cluster: &Cluster) -> String {
     let rest = match &cluster.adopted {
-        None => format!("      parameters: {{password_encryption: scram-sha-256}}\n{}", access_rules(6, cluster)),
+        None => {
+            let raised = with_replication_limits(cluster, BTreeMap::new());
+            let limits: String = raised.iter().map(|(name, value)| format!(", {name}: {value}")).collect();
+            format!("      parameters: {{password_encryption: scram-sha-256{limits}}}\n{}", access_rules(6, cluster))
+        }
         Some(server) => {
             let slots = Vec::from_iter(server.slots.iter().map(|name| format!("{{name: {}}}", text(name)))).join(", ");
-            let parameters = lines(8, server.shared.iter().map(pair));
+            let parameters = lines(8, with_replication_limits(cluster, server.shared.clone()).iter().map(pair));
             let rules = if server.has_dynamic_rules { adopted_rules(6, cluster, server) } else { String::new() };
             format!("      parameters:\n{parameters}{rules}    ignore_slots: [{slots}]  # the agent drops other unknown slots\n")
         }
@@ -225,6 +235,23 @@ fn dynamic(cluster: &Cluster) -> String {
       remove_data_directory_on_rewind_failure: true  # or with one, if the rewind fails
 {rest}"
     )
+}
+
+/// All standbys are cloned at once, and each clone takes two WAL senders and up to two slots. Two more stay for other consumers.
+pub(super) fn replication_limit(cluster: &Cluster) -> usize {
+    2 * cluster.of_kind(Kind::Node).count()
+}
+
+/// `parameters` with enough WAL senders and slots for the cluster.
+fn with_replication_limits(cluster: &Cluster, mut parameters: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let needed = replication_limit(cluster);
+    for name in REPLICATION_LIMITS {
+        let present = parameters.get(name).and_then(|value| value.parse().ok()).unwrap_or(DEFAULT_REPLICATION_LIMIT);
+        if needed > present.max(DEFAULT_REPLICATION_LIMIT) {
+            parameters.insert(name.to_owned(), needed.to_string());
+        }
+    }
+    parameters
 }
 
 /// The settings that follow from `ttl`. The store gets the longest timeout that `loop_wait + 2 * retry_timeout <= ttl` allows.

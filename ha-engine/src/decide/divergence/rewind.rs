@@ -244,6 +244,9 @@ pub(crate) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
             };
             return Ok(Some(c.noted(Rule::RewindWaits, line)));
         }
+        if let Some(line) = wait_for_retry(c) {
+            return Ok(Some(line));
+        }
         let accounted_for = half_rewound || c.state.repair.wal_accounted_for.as_deref() == Some(source.name.as_str());
         let line = c.start(Task::Rewind { source, checkpointed, accounted_for });
         return Ok(Some(c.noted(Rule::Rewind, line)));
@@ -323,9 +326,19 @@ fn rebuild(c: &mut Cycle<'_>) -> Option<String> {
     if !c.obs.rewind_policy.rebuild_diverged || c.cfg.standby_cluster.is_some() {
         return None;
     }
+    if let Some(line) = wait_for_retry(c) {
+        return Some(line);
+    }
     let task = Task::Reinitialize { reason: Rebuild::Diverged, source: upstream::clone_source(c), follow: upstream::plan(c) };
     let line = c.start(task);
     Some(c.noted(Rule::Rebuild, line))
+}
+
+/// Returns the status line during the pause after an unsuccessful repair.
+fn wait_for_retry(c: &mut Cycle<'_>) -> Option<String> {
+    let due = c.state.repair.retry.paused_until(c.now.moment)?;
+    c.wake_at(due);
+    Some(c.noted(Rule::RewindWaits, "the last attempt to repair this diverged node did not succeed: retrying with backoff"))
 }
 
 /// Stops a server that must be reinitialized. The leader's WAL does not fit its data.

@@ -91,6 +91,10 @@ fn fill(c: &mut Cycle<'_>) -> Outcome {
         c.task = Some(Task::Bootstrap);
         return Ok(c.noted(Rule::Bootstrap, "trying to bootstrap a new cluster"));
     }
+    if let Some(due) = c.state.repair.retry.paused_until(c.now.moment) {
+        c.wake_at(due);
+        return Ok(c.noted(Rule::CloneWaits, "the last clone has failed: retrying with backoff, or at once after `quoratectl reinit`"));
+    }
     if let Some((source, from)) = clone_member(c) {
         c.state.server.logged_wait = None;
         if is_being_promoted(c, &source) {

@@ -10,6 +10,7 @@ use dcs_core::{LeaderLease, Moment};
 use super::backoff::Backoff;
 use super::failsafe::{FailsafeMemory, Usage};
 use super::fitness::Fitness;
+use super::retry::Retry;
 use super::rollback::Rollback;
 use super::shared_timeline::SharedTimeline;
 use super::sites::SiteState;
@@ -152,6 +153,7 @@ pub(crate) struct Repair {
     /// The server was started without a divergence check and none has completed since, so it may be on an unknown timeline.
     pub(crate) uncompared: bool,
     pub(crate) refused_rewind: Option<RefusedRewind>,
+    pub(crate) retry: Retry,
     /// The source of the last rewind task, if that is a member.
     pub(crate) rewind_source: Option<MemberName>,
     /// The rewind source for which the discarded WAL was already reported and, if configured, saved. Retries do not repeat that.

@@ -7,6 +7,7 @@ pub(crate) mod fitness;
 pub(crate) mod member_key;
 pub(crate) mod memory;
 pub(crate) mod reason;
+pub(crate) mod retry;
 pub(crate) mod rollback;
 pub(crate) mod shared_timeline;
 pub(crate) mod sites;

@@ -509,6 +509,7 @@ impl Postgres for FakePostgres {
         let from = source.node.as_ref().map(|node| self.world.server(&node.name)).filter(|server| server.running);
         let Some(from) = from else { return Err(OperationFailed("the source is down".to_owned())) };
         if let Some(cause) = self.server().copy_fails {
+            self.world.change(&self.name, |server| server.failed_copies += 1);
             return Err(OperationFailed(cause.to_owned()));
         }
         tokio::select! {

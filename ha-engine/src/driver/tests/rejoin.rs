@@ -237,3 +237,58 @@ async fn the_journal_gives_the_cause_of_a_failed_clone() {
         || entries(&b, Rule::TaskEnded).iter().any(|entry| entry.record.what.ends_with("failed: password authentication failed"));
     cluster.until(Duration::from_secs(60), "the cause is in the journal", explained).await;
 }
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// The journal merges repeated entries, so this counts the fake's clones.
+fn failed_clones(cluster: &Cluster) -> u32 {
+    cluster.world.server("b").failed_copies
+}
+
+/// `b` has lost its data, and has just failed to clone after an hour of attempts.
+async fn with_failing_clone() -> (Cluster, [Node; 3]) {
+    let cluster = Cluster::new();
+    let nodes = cluster.of_three().await;
+    cluster.world.change("b", |server| (server.running, server.data, server.copy_fails) = (false, false, Some("no space left")));
+    tokio::time::sleep(HOUR).await;
+    let before = failed_clones(&cluster);
+    cluster.until(Duration::from_secs(311), "it keeps trying", || failed_clones(&cluster) > before).await;
+    (cluster, nodes)
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_clones_back_off() {
+    let (cluster, _nodes) = with_failing_clone().await;
+    assert!(failed_clones(&cluster) < 20, "{} attempts", failed_clones(&cluster));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_new_settings_or_a_new_leader_end_the_backoff() {
+    for change in ["reinit", "settings", "leader"] {
+        let (cluster, [a, b, _c]) = with_failing_clone().await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        cluster.world.change("b", |server| server.copy_fails = None);
+        match change {
+            "reinit" => assert_eq!(b.handle.reinitialize(false, false).await.expect("it runs"), None),
+            "settings" => keep_wal(&a).await,
+            _ => {
+                a.task.abort();
+                cluster.world.change("a", |server| server.running = false);
+            }
+        }
+        cluster.until(Duration::from_secs(60), change, || cluster.world.server("b").running).await;
+    }
+}
+
+/// Each attempt copies the divergent WAL until the disk is full.
+#[tokio::test(start_paused = true)]
+async fn a_postponed_rewind_backs_off() {
+    let cluster = Cluster::new();
+    let [a, b, _c] = cluster.of_three().await;
+    keep_wal(&a).await;
+    cluster.world.change("b", |server| (server.divergence, server.running, server.disk_full) = (Some(diverged()), false, true));
+    let waits = || entries(&b, Rule::RewindWaits).iter().any(|entry| entry.record.what.ends_with("retrying with backoff"));
+    cluster.until(Duration::from_secs(120), "it pauses", waits).await;
+    cluster.world.change("b", |server| server.disk_full = false);
+    cluster.until(Duration::from_secs(61), "it tries again", || !cluster.world.server("b").kept.is_empty()).await;
+}

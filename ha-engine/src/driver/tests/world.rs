@@ -87,6 +87,7 @@ pub(super) struct Server {
     pub(super) copy_takes: Duration,
     /// Why cloning to this server fails.
     pub(super) copy_fails: Option<&'static str>,
+    pub(super) failed_copies: u32,
     /// How long a rewind takes.
     pub(super) rewind_takes: Duration,
     /// A rewind fails before it changes anything.

@@ -1,4 +1,4 @@
-//! A minimal replication protocol client for questions about a server's timelines and WAL, and the readiness probe.
+//! A minimal replication protocol client for a server's timelines, WAL and physical slots, and the readiness probe.
 
 use std::io;
 
@@ -18,6 +18,20 @@ const CANNOT_CONNECT_NOW: &str = "57P03";
 
 /// The WAL sender cannot open a segment.
 const UNDEFINED_FILE: &str = "58P01";
+
+const OBJECT_IN_USE: &str = "55006";
+const UNDEFINED_OBJECT: &str = "42704";
+const CONFIGURATION_LIMIT_EXCEEDED: &str = "53400";
+
+/// How a command for a slot has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SlotResult {
+    Done,
+    Active,
+    Missing,
+    /// All of `max_replication_slots` are in use.
+    NoRoom,
+}
 
 /// An error on a replication connection.
 #[derive(Debug, thiserror::Error)]
@@ -151,6 +165,34 @@ impl Walsender {
             }
         };
         bounded(&self.target, deadline, stream).await
+    }
+
+    /// Creates a physical slot that keeps the WAL since the last checkpoint.
+    pub(crate) async fn create_slot(&mut self, name: &str, deadline: Deadline) -> Result<SlotResult, WalsenderError> {
+        self.change_slot(&format!("CREATE_REPLICATION_SLOT \"{name}\" PHYSICAL RESERVE_WAL"), deadline).await
+    }
+
+    pub(crate) async fn create_temporary_slot(&mut self, name: &str, deadline: Deadline) -> Result<SlotResult, WalsenderError> {
+        self.change_slot(&format!("CREATE_REPLICATION_SLOT \"{name}\" TEMPORARY PHYSICAL"), deadline).await
+    }
+
+    pub(crate) async fn drop_slot(&mut self, name: &str, deadline: Deadline) -> Result<SlotResult, WalsenderError> {
+        self.change_slot(&format!("DROP_REPLICATION_SLOT \"{name}\""), deadline).await
+    }
+
+    async fn change_slot(&mut self, command: &str, deadline: Deadline) -> Result<SlotResult, WalsenderError> {
+        let exchange = async {
+            let result = match run(&mut self.wire, command).await {
+                Ok(_) => return Ok(SlotResult::Done),
+                Err(Trouble::Refused { code, .. }) if code == OBJECT_IN_USE => SlotResult::Active,
+                Err(Trouble::Refused { code, .. }) if code == UNDEFINED_OBJECT => SlotResult::Missing,
+                Err(Trouble::Refused { code, .. }) if code == CONFIGURATION_LIMIT_EXCEEDED => SlotResult::NoRoom,
+                Err(other) => return Err(other),
+            };
+            // After an error, the server still reports that it is ready.
+            last_row(&mut self.wire).await.map(|_| result)
+        };
+        bounded(&self.target, deadline, exchange).await
     }
 
     async fn ask(&mut self, command: &str, deadline: Deadline) -> Result<Option<RowValues>, WalsenderError> {

@@ -39,6 +39,7 @@ impl LocalPostgres {
                 self.run_initdb(how, cancel).await?;
             }
             BootstrapMethod::Custom { keep_existing_recovery_conf, .. } => {
+                self.pause_after_failed_bootstrap(cancel).await;
                 self.cached().stage = Stage::Custom { keep_existing_recovery_conf: *keep_existing_recovery_conf };
                 self.unmark_unfinished().await?;
                 self.run_custom_method(how, cancel).await?;
@@ -159,8 +160,33 @@ impl LocalPostgres {
         if self.cached().stage.is_custom() {
             self.close_custom_bootstrap(cancel).await?;
         }
+        self.forget_failed_bootstraps().await;
         // Before the cluster is announced: afterwards it must not be undone.
         self.unmark_unfinished().await
+    }
+
+    /// Counts a failure for the next agent.
+    pub(super) async fn note_failed_bootstrap(&self) {
+        let path = self.data_dir();
+        if let Err(error) = blocking(move || markers::failures::add(&path)).await {
+            tracing::warn!("could not record the failed bootstrap, so the next one begins without a pause: {error}");
+        }
+    }
+
+    /// Call it before a bootstrap that loads another server or a backup repository.
+    pub(super) async fn pause_after_failed_bootstrap(&self, cancel: &Cancel) {
+        let path = self.data_dir();
+        let pause = blocking(move || markers::failures::remaining_pause(&path, std::time::SystemTime::now())).await;
+        if !pause.is_zero() {
+            tracing::warn!("the last bootstrap has failed: waiting {:.0} s before the next", pause.as_secs_f64());
+            let _ = tokio::time::timeout(pause, cancel.cancelled()).await;
+        }
+    }
+
+    pub(super) async fn forget_failed_bootstraps(&self) {
+        let path = self.data_dir();
+        // A marker that stays expires.
+        let _ = blocking(move || Marker::Failures.remove(&path)).await;
     }
 
     /// Writes the bootstrap marker for the next agent.

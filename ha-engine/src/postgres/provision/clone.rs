@@ -24,7 +24,7 @@ use crate::settings::{CommandLine, ReplicaMethod};
 use crate::types::observation::Upstream;
 use crate::types::server::{CloneSource, OperationFailed};
 
-/// How often a base backup is tried.
+/// How often a base backup is tried, unless the last clone has failed too.
 const ATTEMPTS: u32 = 2;
 
 /// The pause between attempts.
@@ -71,6 +71,10 @@ impl LocalPostgres {
     pub(crate) async fn copy_from(&self, source: &CloneSource, cancel: &Cancel) -> Result<(), OperationFailed> {
         self.enter(ServerState::CreatingReplica);
         self.forget_version();
+        // The first node of a standby cluster has no member as its source.
+        if source.node.as_ref().is_none_or(|node| node.remote) {
+            self.pause_after_failed_bootstrap(cancel).await;
+        }
         let settings = self.settings();
         let conninfo = source
             .node
@@ -113,12 +117,22 @@ impl LocalPostgres {
             match copied {
                 Ok(()) => {
                     tracing::info!("replica has been created using {name}");
+                    self.cached().has_last_clone_failed = false;
                     self.enter(ServerState::Stopped);
                     self.note_copy().await;
                     self.after_restore().await;
                     return Ok(());
                 }
                 Err(cause) => failures.push(format!("{name}: {cause}")),
+            }
+        }
+        if !cancel.is_cancelled() {
+            self.cached().has_last_clone_failed = true;
+            // Data that have stayed still need their WAL.
+            if let Some(node) = &source.node
+                && self.is_data_directory_empty().await
+            {
+                self.release_wal_on(node).await;
             }
         }
         self.enter(ServerState::Stopped);
@@ -185,7 +199,13 @@ impl LocalPostgres {
         if cancel.is_cancelled() {
             return Err(Failure::Method(cause));
         }
-        for attempt in 1..=ATTEMPTS {
+        let attempts = if self.cached().has_last_clone_failed { 1 } else { ATTEMPTS };
+        for attempt in 1..=attempts {
+            let slot_option = match node {
+                Some(node) => self.slot_option(node, &options.arguments).await,
+                None => None,
+            };
+            let program = program.clone().args(slot_option);
             if attempt > 1 && self.has_other_data().await {
                 return Err(Failure::OtherData);
             }
@@ -218,7 +238,7 @@ impl LocalPostgres {
             if let Err(error) = blocking(move || claim.undo(&path)).await {
                 tracing::warn!("cannot remove what the failed base backup has written: {error}");
             }
-            if attempt < ATTEMPTS && !cancel.is_cancelled() {
+            if attempt < attempts && !cancel.is_cancelled() {
                 tracing::warn!("Trying again in {} seconds", PAUSE.as_secs());
                 tokio::select! {
                     () = tokio::time::sleep(PAUSE) => {}
@@ -327,7 +347,9 @@ impl LocalPostgres {
         removed.map_err(|error| OperationFailed(format!("the data directory could not be removed: {error}")))
     }
 
+    /// Ends a failed bootstrap.
     pub(crate) async fn set_data_directory_aside(&self) -> Result<(), OperationFailed> {
+        self.note_failed_bootstrap().await;
         if self.postmaster().await.is_some() {
             return Err(OperationFailed("the data directory of a running server is not renamed".to_owned()));
         }

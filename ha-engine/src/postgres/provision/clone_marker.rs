@@ -57,6 +57,7 @@ impl LocalPostgres {
         let unmarked = blocking(move || Marker::Clone.remove(&path)).await;
         unmarked.map_err(|error| OperationFailed(format!("could not remove the clone marker: {error}")))?;
         self.cached().copied = false;
+        self.forget_failed_bootstraps().await;
         Ok(())
     }
 

@@ -21,6 +21,7 @@ pub(in crate::cli::init) fn after_change(change: &Change, directory: &Directory)
     steps.update(change);
     let (successors, joiners): (Vec<_>, Vec<_>) = change.added.iter().partition(|member| change.predecessor_of(member).is_some());
     steps.announce_hosts(change);
+    steps.raise_replication_limits(change);
     steps.join(&joiners);
     steps.reload_routers(change);
     steps.remove(change, &joiners);
@@ -59,6 +60,20 @@ impl Steps<'_> {
     }
 
     /// Starts new members, and waits until they vote and stream.
+    /// Each standby needs a WAL sender and a slot, and each clone a second sender. Only the cluster knows its present limits.
+    fn raise_replication_limits(&mut self, change: &Change) {
+        let clones = change.added.iter().filter(|member| member.kind == Kind::Node).count();
+        let nodes = change.after.of_kind(Kind::Node).count();
+        if clones == 0 || nodes + clones <= render::DEFAULT_REPLICATION_LIMIT {
+            return;
+        }
+        let (name, limit) = (&self.cluster.name, render::replication_limit(&change.after));
+        let options = render::REPLICATION_LIMITS.map(|parameter| format!("--pg {parameter}={limit}")).join(" ");
+        let commands = [format!("edit-config {name} {options} --force"), format!("restart {name} --rolling --force")];
+        let commands = commands.map(|arguments| self.control_tool(&arguments));
+        self.add(format!("Raise the limits for {nodes} nodes, unless `quoratectl show-config` shows that they suffice"), commands);
+    }
+
     fn join(&mut self, members: &[&Member]) {
         self.start(members);
         let mut commands = Vec::new();

@@ -57,6 +57,20 @@ async fn each_member_gets_only_its_own_secrets_in_a_directory_that_can_move() {
 }
 
 #[tokio::test]
+async fn only_a_large_cluster_gets_more_senders_and_slots() {
+    for (count, limit, is_raised_later) in [(5, json!(null), false), (12, json!(24), true)] {
+        let root = tempfile::tempdir().unwrap();
+        let out = root.path().join("out");
+        let line = |count| (1..=count).fold("main".to_owned(), |line, n| format!("{line} --node n{n}=192.0.2.{n}"));
+        init(&out, &line(count)).await.unwrap();
+        let parameters = &load(out.join("n1/patroni.yml"))["bootstrap"]["dcs"]["postgresql"]["parameters"];
+        assert_eq!([&parameters["max_wal_senders"], &parameters["max_replication_slots"]], [&limit; 2]);
+        let steps = init(&out, &line(count + 1)).await.unwrap();
+        assert_eq!(steps.contains("--pg max_wal_senders="), is_raised_later, "{steps}");
+    }
+}
+
+#[tokio::test]
 async fn a_refusal_changes_nothing() {
     for (exists, line, expected) in [
         (false, "main", "needs a node"),

@@ -3,6 +3,7 @@
 //! Only this module names, writes and removes them. Each submodule decides when its marker is stale.
 
 pub(crate) mod bootstrap;
+pub(crate) mod failures;
 pub(crate) mod operation;
 pub(crate) mod promotion;
 pub(crate) mod rewind;
@@ -26,10 +27,11 @@ pub(crate) enum Marker {
     Store,
     Promotion,
     Cutover,
+    Failures,
 }
 
 impl Marker {
-    /// Four lie beside the data directory: `initdb` needs it empty, `pg_rewind` deletes unknown files in it, volumes outlive it, and a
+    /// Five lie beside the data directory: `initdb` needs it empty, `pg_rewind` deletes unknown files in it, volumes outlive it, and a
     /// cutover replaces it.
     pub(super) fn path(self, data_dir: &Path) -> PathBuf {
         let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
@@ -38,6 +40,7 @@ impl Marker {
             Self::Rewind => layout::beside(&data_dir, "rewinding"),
             Self::Volumes => layout::beside(&data_dir, "volumes"),
             Self::Cutover => layout::beside(&data_dir, "cutover"),
+            Self::Failures => layout::beside(&data_dir, "retries"),
             Self::Clone => data_dir.join("quorate.copied"),
             Self::Store => data_dir.join("quorate.store"),
             Self::Promotion => data_dir.join("quorate.promoting"),
