@@ -144,8 +144,9 @@ impl Session<'_> {
             if current.phase > operation.phase && current.phase < goal {
                 observer(&current);
             }
-            // These take as long as the data require.
-            let is_working = matches!(current.phase, Phase::Preparing | Phase::Converting | Phase::Finishing) && !view.is_unlocked();
+            // These take as long as the data require, and the agents judge their progress.
+            let is_long = !matches!(current.phase, Phase::Ready | Phase::Committed | Phase::Starting);
+            let is_working = is_long && !view.is_unlocked();
             if is_working || current.phase > operation.phase {
                 wait = self.wait();
             }
@@ -204,13 +205,13 @@ impl Session<'_> {
         Ok((is_emptied == Some(true)).then_some(EMPTIED))
     }
 
-    /// Waits until the members are back in service. A clone has no time limit.
+    /// Waits until the members are back in service. A clone has no time limit, and the agent judges a shutdown by its progress.
     async fn await_members(self, operation: &Operation, new_wait: impl Fn() -> Wait) -> Result<Settled, Error> {
         let mut wait = new_wait();
         loop {
             let reason = match self.operation().await {
                 Ok((view, Some(current))) if current.id == operation.id => {
-                    if view.members.iter().any(|member| member.record.state.as_deref() == Some(ServerState::CreatingReplica.as_str())) {
+                    if view.members.iter().any(is_cloning_or_stopping) {
                         wait = new_wait();
                     }
                     let absent = current.members().filter(|(name, _)| view.member(&(*name).into()).is_none());
@@ -240,6 +241,10 @@ struct Settled {
     absent: Vec<String>,
     /// `None` if another operation has replaced the record.
     has_emptied_unlogged_tables: Option<bool>,
+}
+
+fn is_cloning_or_stopping(member: &Member) -> bool {
+    [ServerState::CreatingReplica, ServerState::Stopping].iter().any(|state| member.record.state.as_deref() == Some(state.as_str()))
 }
 
 fn with_loss(error: Error, loss: Option<&str>) -> Error {

@@ -3,30 +3,20 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use dcs_core::Deadline;
-use futures::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
+use super::catch_up::{Limit, STANDBY};
 use super::disk::Work;
 use super::next::Attempt;
-use super::runner::{Session, URGENT};
+use super::runner::Session;
 use super::{Loaded, Operator, plan, transfer, until_cancelled};
 use crate::cancel::Cancel;
 use crate::types::operation::request::Request;
-use crate::types::operation::{Operation, Phase, Progress, Restored};
+use crate::types::operation::{CatchUp, Operation, Phase, Progress, Restored};
 use crate::types::server::StopHook;
 
-/// How long the coordinator waits for a standby whose agent responds, besides the time for its transfer.
-const STANDBY: Duration = Duration::from_secs(60);
-
-/// The slowest transfer that the coordinator waits for, in bytes per second.
+/// The slowest rate at which a standby verifies and syncs the new files, in bytes per second. It cannot report progress meanwhile.
 const SLOWEST: u64 = 5 << 20;
-
-/// The interval between two probes of a late standby's agent. After two failures the coordinator stops waiting.
-const PROBE: Duration = Duration::from_secs(2);
-
-/// The time limit of a standby's restartpoint before the hold.
-const RESTARTPOINT: Duration = Duration::from_secs(30);
 
 impl Operator {
     pub(super) async fn attempt(&self, attempt: Attempt, session: &mut Session, loaded: &Loaded, work: Work<'_>) -> Result<()> {
@@ -35,7 +25,9 @@ impl Operator {
             Attempt::Prepare => self.prepare(loaded, work).await,
             Attempt::Begin => self.begin(operation, work).await,
             Attempt::Drain => {
-                until_cancelled(work.cancel, self.engine.postgres.flush_buffers(Some(RESTARTPOINT))).await?;
+                if let Err(stalled) = self.flush_buffers(work.cancel).await? {
+                    tracing::warn!("cluster operation: {stalled}");
+                }
                 self.suspend(work.cancel).await?;
                 self.drain().await;
                 self.report(operation, Progress::Drained, work).await
@@ -107,6 +99,9 @@ impl Operator {
         let report = |operation: &mut Operation| {
             operation.assessment.add(self.me(), found.clone());
             operation.members.insert(self.me().to_owned(), Progress::Prepared);
+            if self.me() != operation.coordinator {
+                operation.catch_up.finished.insert(self.me().to_owned(), 0);
+            }
             // Only the comparison with another member can have found one.
             if let Some(problem) = operation.assessment.problems.pop() {
                 operation.roll_back(&problem);
@@ -120,11 +115,17 @@ impl Operator {
         if let Request::Upgrade { to, .. } = operation.request {
             self.disk.prepare_conversion(operation.id, to, work).await?;
         }
-        until_cancelled(work.cancel, self.engine.postgres.flush_buffers(None)).await?;
+        // An unfit cluster is refused before the long wait too.
+        self.check_again(operation).await?;
+        self.catch_up(operation, work).await?;
         let has_unlogged_tables = until_cancelled(work.cancel, self.disk.has_unlogged_tables()).await?;
         let timeline = self.engine.postgres.control_data(self.deadline()).await?.checkpoint_timeline.filter(|_| has_unlogged_tables);
         self.check_again(operation).await?;
-        self.advance(operation, Phase::Stopping, work, |operation| operation.unlogged_timeline = timeline.map(|timeline| timeline.0)).await
+        let publish = |operation: &mut Operation| {
+            operation.unlogged_timeline = timeline.map(|timeline| timeline.0);
+            operation.catch_up = CatchUp::default();
+        };
+        self.advance(operation, Phase::Stopping, work, publish).await
     }
 
     async fn check_again(&self, operation: &Operation) -> Result<()> {
@@ -135,14 +136,16 @@ impl Operator {
 
     async fn stop_primary(&self, session: &mut Session, operation: &Operation, work: Work<'_>) -> Result<()> {
         self.suspend(work.cancel).await?;
-        let limit = STANDBY + self.config().drain().drain_timeout;
-        if let Some(late) = self.await_standbys(limit, work, |_, progress| *progress != Progress::Prepared).await?.first() {
+        let limit = Limit::WithoutProgress(STANDBY + self.config().drain().drain_timeout);
+        let has_drained = |stored: &Operation, name: &str| stored.members.get(name) != Some(&Progress::Prepared);
+        if let Some(late) = self.await_standbys(limit, work, has_drained).await?.first() {
             bail!("the agent of {late} does not respond");
         }
+        self.flush_buffers(work.cancel).await??;
         ensure!(self.engine.primary_lease().is_some(), "it is no longer the primary");
         self.drain().await;
         session.held_since = Some(Instant::now());
-        let has_run_hook = self.disk.await_consumers().await?;
+        let has_run_hook = self.disk.await_consumers(work.cancel).await?;
         // A shutdown that has begun must be completed.
         let (hook, cancel) = if has_run_hook { (StopHook::Skip, &Cancel::never()) } else { (StopHook::Run, work.cancel) };
         let notes = self.stop_postgres(hook, cancel).await?;
@@ -187,12 +190,17 @@ impl Operator {
             if let Some(changes) = self.disk.changed_tables().await? {
                 bail!(changes);
             }
-            let transfer = Duration::from_secs(operation.bundle.as_ref().map_or(0, |bundle| bundle.bytes / SLOWEST));
-            let is_done = |name: &str, progress: &Progress| match progress {
-                Progress::Stopped(_) => !operation.links(name),
-                other => *other == Progress::Linked || other.failure().is_some(),
+            let is_done = |stored: &Operation, name: &str| match stored.members.get(name) {
+                Some(Progress::Stopped(_)) => !stored.links(name),
+                Some(other) => *other == Progress::Linked || other.failure().is_some(),
+                None => true,
             };
-            self.await_standbys(STANDBY + transfer, work, is_done).await?;
+            let limit = match &operation.bundle {
+                Some(bundle) => Limit::WithoutProgress(STANDBY + Duration::from_secs(bundle.bytes / SLOWEST)),
+                // After a restore a standby is cloned in any case, so its shutdown is not worth a longer outage.
+                None => Limit::InAll(STANDBY),
+            };
+            self.await_standbys(limit, work, is_done).await?;
         } else {
             self.check_again(operation).await?;
         }
@@ -227,28 +235,5 @@ impl Operator {
             Ok(())
         };
         self.write(work.cancel, commit).await.map(drop)
-    }
-
-    /// Waits until each standby is done or has lost its agent, at most for `limit`. Returns those that are not done.
-    async fn await_standbys(
-        &self,
-        limit: Duration,
-        work: Work<'_>,
-        is_done: impl Fn(&str, &Progress) -> bool + Sync,
-    ) -> Result<Vec<String>> {
-        let (deadline, mut probe, mut failures) = (Deadline::after(limit), Deadline::after(PROBE), 0);
-        loop {
-            let loaded = self.load().await?;
-            let late = loaded.operation()?.standbys().filter(|(name, progress)| !is_done(name, progress));
-            let late: Vec<String> = late.map(|(name, _)| name.to_owned()).collect();
-            if probe.has_passed() {
-                let probes = join_all(late.iter().map(|name| self.probe(name, &loaded))).await;
-                (probe, failures) = (Deadline::after(PROBE), if probes.iter().all(Result::is_err) { failures + 1 } else { 0 });
-            }
-            if late.is_empty() || failures >= 2 || deadline.has_passed() {
-                return Ok(late);
-            }
-            until_cancelled(work.cancel, sleep(URGENT)).await?;
-        }
     }
 }

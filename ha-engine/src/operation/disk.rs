@@ -45,6 +45,9 @@ pub(super) trait Disk: Send + Sync + fmt::Debug {
     /// What the running step or check is doing, if that takes long.
     async fn progress(&self) -> Option<String>;
 
+    /// Sets that text. The coordinator takes each new text of a standby for progress.
+    fn say(&self, text: String);
+
     /// Called at the end of each step.
     fn clear_progress(&self);
 
@@ -92,9 +95,15 @@ pub(super) trait Disk: Send + Sync + fmt::Debug {
     /// Frees what [`Disk::prepare_conversion`] keeps in memory.
     async fn forget_conversion(&self);
 
+    /// Lets the archiver of the serving primary catch up. Before a conversion, so do the logical consumers, and a stall is an error.
+    async fn await_wal_readers(&self, cancel: &Cancel) -> Result<()>;
+
+    /// Waits while this standby's replay approaches the record of the primary's `checkpoint`. Its queries and any delay stay.
+    async fn await_checkpoint_record(&self, checkpoint: Lsn);
+
     /// Notes the positions of the logical slots, once their consumers have caught up. Returns whether that has run `before_stop` and begun
     /// the shutdown.
-    async fn await_consumers(&self) -> Result<bool>;
+    async fn await_consumers(&self, cancel: &Cancel) -> Result<bool>;
 
     /// Runs `pg_upgrade --link` on the primary, which has stopped at `shutdown`, and packs the result for the standbys.
     async fn convert(&self, shutdown: &Identity, cancel: &Cancel) -> Result<Converted>;

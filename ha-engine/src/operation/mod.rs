@@ -13,6 +13,8 @@
 
 mod attempts;
 mod backup;
+mod catch_up;
+mod checkpoint;
 mod disk;
 mod local;
 mod next;

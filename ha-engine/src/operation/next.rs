@@ -15,6 +15,8 @@ pub(super) enum Step {
     Fail(String),
     RollBack(String),
     Advance(Phase),
+    /// A standby's part in one round before the hold.
+    CatchUp,
     Undo,
     ResetStore,
     Adopt,
@@ -60,6 +62,7 @@ impl fmt::Display for Step {
             Self::RollBack(reason) => return write!(f, "rolling back: {reason}"),
             Self::Advance(Phase::Ready) => "asking for confirmation",
             Self::Advance(_) => "ending",
+            Self::CatchUp => "writing this standby's buffers",
             Self::Undo => "undoing the local changes",
             Self::ResetStore => "updating the store",
             Self::Adopt => "adopting the new data",
@@ -293,6 +296,7 @@ fn as_standby(facts: &Facts<'_>, operation: &Operation, progress: &Progress) -> 
         return None;
     }
     match operation.phase {
+        Phase::Confirmed if operation.catch_up.awaits(facts.me) => Some(Step::CatchUp),
         Phase::Stopping if *progress == Progress::Prepared => facts.first_untried(&[Attempt::Drain]),
         Phase::Installing if operation.links(facts.me) => facts.first_untried(&[Attempt::StopStandby, Attempt::Link]),
         Phase::Converting | Phase::Installing => facts.first_untried(&[Attempt::StopStandby]),

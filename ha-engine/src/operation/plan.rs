@@ -8,7 +8,7 @@ use dcs_core::model::{ClusterView, Member, Role, SyncRecord};
 use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::observation::STREAMING;
 use crate::types::operation::request::{Assessment, Request};
-use crate::types::operation::{Cutover, FORMER_DATA, Fate, Identity, Operation, Phase, Progress, Record, Restored};
+use crate::types::operation::{CatchUp, Cutover, FORMER_DATA, Fate, Identity, Operation, Phase, Progress, Record, Restored};
 
 /// The operation for `request` at the Unix time `now`. Its assessment has the reasons, if the cluster must refuse it.
 pub(super) fn plan(request: &Request, view: &ClusterView, config: &GlobalConfig, record: &Record, now: u64) -> Operation {
@@ -83,6 +83,7 @@ fn pending(request: &Request, coordinator: &str, members: &[&Member], record: &R
         shutdown: None,
         bundle: None,
         unlogged_timeline: None,
+        catch_up: CatchUp::default(),
     }
 }
 

@@ -200,6 +200,7 @@ impl Operator {
     async fn until_obsolete(&self, step: &Step, id: u64) {
         let end = match step {
             Step::Attempt(_) => Some(Phase::Committed),
+            Step::CatchUp => Some(Phase::Stopping),
             Step::Analyze => Some(Phase::Done),
             _ => None,
         };

@@ -217,6 +217,8 @@ impl Disk for SimulatedDisk {
         None
     }
 
+    fn say(&self, _: String) {}
+
     fn clear_progress(&self) {}
 
     async fn page_format(&self, _: Work<'_>) -> Result<PageFormat> {
@@ -245,7 +247,13 @@ impl Disk for SimulatedDisk {
 
     async fn forget_conversion(&self) {}
 
-    async fn await_consumers(&self) -> Result<bool> {
+    async fn await_wal_readers(&self, _: &Cancel) -> Result<()> {
+        Ok(())
+    }
+
+    async fn await_checkpoint_record(&self, _: Lsn) {}
+
+    async fn await_consumers(&self, _: &Cancel) -> Result<bool> {
         Ok(false)
     }
 

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::disk::Work;
 use super::next::Step;
 use super::runner::Session;
-use super::{Loaded, Operator, plan, until_cancelled};
+use super::{Loaded, Operator, checkpoint, plan, until_cancelled};
 use crate::cancel::Cancel;
 use crate::decide::election::history;
 use crate::decide::journal::{Record, Rule};
@@ -30,9 +30,6 @@ const REJOIN: Duration = Duration::from_secs(15);
 
 /// How often it runs a cycle meanwhile.
 const HURRY: Duration = Duration::from_millis(100);
-
-/// The time limit of the checkpoint before a drain.
-const CHECKPOINT: Duration = Duration::from_secs(90);
 
 impl Operator {
     pub(super) async fn carry_out(&self, step: &Step, session: &mut Session, loaded: &Loaded, work: Work<'_>) -> Result<()> {
@@ -52,6 +49,7 @@ impl Operator {
             Step::Advance(phase) => {
                 self.advance(loaded.operation()?, *phase, work, |operation| operation.assessment.page_format = None).await
             }
+            Step::CatchUp => self.follow_checkpoint(loaded.operation()?, work).await,
             Step::Undo => self.undo(loaded, work).await,
             Step::ResetStore => self.reset_store(loaded, work).await,
             Step::Adopt => self.adopt(loaded, work).await,
@@ -91,7 +89,7 @@ impl Operator {
 
     /// Has the routers hold or move this server's clients.
     pub(super) async fn drain(&self) {
-        self.hold.set(self.engine.routers.drain(&*self.engine.postgres, &self.config(), Some(CHECKPOINT)).await);
+        self.hold.set(self.engine.routers.drain_flushed(&*self.engine.postgres, &self.config()).await);
     }
 
     /// The engine must be [suspended](Self::suspend). Returns notes for the operator.
@@ -100,17 +98,20 @@ impl Operator {
         let executor = self.engine.executor.borrow().clone().context("the HA loop is not suspended")?;
         let mut running = executor.begin(Order { hook, ..Cause::Operation.into() });
         let mut notes = Vec::new();
-        let state = loop {
-            match running.next().await {
-                step_down::Progress::Request(step_down::Request::Note(note)) => {
-                    self.engine.note(Record::new(Rule::Effect, note.clone()));
-                    notes.push(note);
+        let stop = async {
+            loop {
+                match running.next().await {
+                    step_down::Progress::Request(step_down::Request::Note(note)) => {
+                        self.engine.note(Record::new(Rule::Effect, note.clone()));
+                        notes.push(note);
+                    }
+                    // The loop decides about the lease, from the state in the gate.
+                    step_down::Progress::Request(_) => {}
+                    step_down::Progress::Ended(outcome) => break outcome.state,
                 }
-                // The loop decides about the lease, from the state in the gate.
-                step_down::Progress::Request(_) => {}
-                step_down::Progress::Ended(outcome) => break outcome.state,
             }
         };
+        let state = checkpoint::reporting(&*self.engine.postgres, |text| self.disk.say(format!("stopping: {text}")), stop).await;
         ensure!(state.has_stopped(), "PostgreSQL could not be stopped");
         self.tell_engine(|gate| gate.stopped = Some(state));
         Ok(notes)

@@ -55,6 +55,7 @@ impl Operator {
                     ensure!(!piece.is_empty(), "the primary's files end early");
                     self.disk.write_bundle(offset, &piece).await?;
                     (offset, failures) = (offset + piece.len() as u64, 0);
+                    self.disk.say(format!("fetching the new files: {} of {} MiB", offset >> 20, bundle.bytes >> 20));
                 }
                 Err(error) => {
                     failures += 1;

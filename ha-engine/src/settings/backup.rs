@@ -21,6 +21,8 @@ pub(crate) struct BackupPolicy {
     pub(crate) schedule: Option<Schedule>,
     /// A backup that takes longer is killed, and counts as failed.
     pub(crate) timeout: Duration,
+    /// Whether `timeout` is the operator's. Otherwise a backup continues beyond it while it makes progress.
+    pub(crate) is_timeout_set: bool,
 }
 
 impl BackupPolicy {
@@ -36,7 +38,7 @@ impl BackupPolicy {
             u32::try_from(values::int(value, Some("s"))?).ok().filter(|seconds| *seconds > 0)
         });
         let timeout = seconds.map_or(DEFAULT_TIMEOUT, |seconds| Duration::from_secs(seconds.into()));
-        (Self { schedule, timeout }, reader.warnings)
+        (Self { schedule, timeout, is_timeout_set: seconds.is_some() }, reader.warnings)
     }
 }
 

@@ -143,6 +143,8 @@ pub struct Operation {
     /// If unlogged tables are meant to keep their rows: the primary's timeline. Every start in recovery ends with a promotion.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) unlogged_timeline: Option<u32>,
+    #[serde(default, skip_serializing_if = "CatchUp::is_empty")]
+    pub(crate) catch_up: CatchUp,
 }
 
 impl Operation {
@@ -234,7 +236,7 @@ pub enum Phase {
     Preparing,
     /// The operation waits for its confirmation.
     Ready,
-    /// The coordinator checks the cluster again, and runs a checkpoint.
+    /// The members write their buffers, the readers of the WAL catch up, and the coordinator checks the cluster again.
     Confirmed,
     /// Routers hold the clients, and the primary stops. Elections are suspended until [`Phase::Starting`].
     Stopping,
@@ -284,6 +286,26 @@ impl Progress {
             Self::Behind(reason) | Self::Failed(reason) => Some(reason),
             _ => None,
         }
+    }
+}
+
+/// The rounds in which the standbys write their buffers before the hold. Quorate 0.1.2 ignores this, and drops it from the record.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub(crate) struct CatchUp {
+    pub(crate) round: u32,
+    /// The primary's checkpoint for this round.
+    pub(crate) checkpoint: u64,
+    /// The last round of each standby that takes part.
+    pub(crate) finished: BTreeMap<String, u32>,
+}
+
+impl CatchUp {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    pub(crate) fn awaits(&self, name: &str) -> bool {
+        self.finished.get(name).is_some_and(|finished| *finished < self.round)
     }
 }
 

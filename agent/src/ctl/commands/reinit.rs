@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dcs_core::model::{Member, MemberName};
+use dcs_core::model::{Member, MemberName, ServerState};
+use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::Unanswered;
@@ -13,6 +14,7 @@ use crate::control::{ErrorKind, Reinitialize};
 use crate::ctl::context::{Cluster, Context};
 use crate::ctl::members::{self, Action, Wanted};
 use crate::ctl::target::{Role, Target};
+use crate::format::status_json::Status;
 
 /// The polling interval with `--wait`.
 const POLL: Duration = Duration::from_secs(2);
@@ -82,7 +84,7 @@ async fn wait(context: &mut Context, cluster: &Cluster, mut members: Vec<Member>
         sleep(POLL).await;
         let mut still_busy = Vec::new();
         for member in members {
-            match context.on(cluster).status(&member).await.map(|status| is_cloning(&status)) {
+            match context.on(cluster).status(&member).await.map(|status| is_reinitializing(&status)) {
                 Ok(true) => {
                     silent.remove(&member.name);
                     still_busy.push(member);
@@ -96,4 +98,9 @@ async fn wait(context: &mut Context, cluster: &Cluster, mut members: Vec<Member>
         members = still_busy;
     }
     Ok(())
+}
+
+/// The shutdown before the copy can take minutes too.
+fn is_reinitializing(status: &Value) -> bool {
+    is_cloning(status) || Status(status).state() == ServerState::Stopping.as_str()
 }

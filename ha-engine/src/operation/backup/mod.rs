@@ -33,6 +33,10 @@ const RETRY: Duration = Duration::from_secs(10);
 /// The longest wait for a due time. Timers do not follow a change of the wall clock.
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
 
+/// After the default timeout, a backup must read and write this many bytes in each period. One that only polls moves fewer.
+const LEAST_BYTES: u64 = 256 << 20;
+const PERIOD: Duration = Duration::from_secs(60 * 60);
+
 const NO_COMMAND: &str = "the primary's file has no `quorate.backup_command`; set it on every node, or run `quorate init --backup-repo`";
 
 /// What one agent knows about the cluster's backups.
@@ -224,9 +228,15 @@ impl Operator {
     async fn run_command(&self, node: &Node, policy: &BackupPolicy) -> Result<()> {
         let command = self.host.settings().backup_command.ok_or_else(|| anyhow!(NO_COMMAND))?;
         let is_first = self.engine.gate.borrow().record.backups.last_success.is_none();
-        let outcome = tokio::time::timeout(policy.timeout, node.back_up(&command, is_first)).await;
+        let outcome = tokio::select! {
+            biased;
+            outcome = node.back_up(&command, is_first) => outcome,
+            () = until_late(policy, || node.bytes_moved_by_backup()) => {
+                Err(anyhow!("it was killed after `quorate.backup_timeout`, which is {} s", policy.timeout.as_secs()))
+            }
+        };
         node.clear_backup_progress();
-        outcome.map_err(|_| anyhow!("it was killed after `quorate.backup_timeout`, which is {} s", policy.timeout.as_secs()))?
+        outcome
     }
 
     /// Writes each new dynamic configuration to the WAL, so that a recovery also finds the changes since the last backup.
@@ -272,6 +282,40 @@ impl Operator {
     }
 }
 
+/// Returns when a backup that begins now must be killed.
+async fn until_late<F: Future<Output = u64>>(policy: &BackupPolicy, bytes_moved: impl Fn() -> F) {
+    if policy.is_timeout_set {
+        return sleep(policy.timeout).await;
+    }
+    sleep(policy.timeout.saturating_sub(PERIOD)).await;
+    loop {
+        let before = bytes_moved().await;
+        sleep(PERIOD).await;
+        if bytes_moved().await.abs_diff(before) < LEAST_BYTES {
+            return;
+        }
+    }
+}
+
 fn log<T>(outcome: Result<T>) -> Option<T> {
     outcome.inspect_err(|error| tracing::warn!("backup: {error:#}")).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_default_timeout_spares_a_backup_that_makes_progress() {
+        for (timeout, working_hours, killed_after) in [(json!(null), 1, 24), (json!(null), 40, 41), (json!("24h"), 40, 24)] {
+            let policy = BackupPolicy::read(json!({"quorate": {"backup_timeout": timeout}}).as_object().unwrap()).0;
+            let began = Instant::now();
+            let hours = || began.elapsed().as_secs() / 3600;
+            until_late(&policy, || std::future::ready((hours().min(working_hours) << 30) + hours())).await;
+            assert_eq!(hours(), killed_after, "{timeout} {working_hours}");
+        }
+    }
 }

@@ -8,6 +8,7 @@ use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, BufRead as _, BufReader, Read, Seek as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _, symlink};
 use std::path::{Component, Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use aws_lc_rs::digest;
@@ -153,8 +154,8 @@ fn read_blocks(bundle: &mut BufReader<File>, length: u64, file: &mut File) -> io
     Ok(())
 }
 
-/// Builds `new` from `bundle` and the files of `old`, which stay as they are and have `own_format`.
-pub(super) fn unpack(old: &Path, new: &Path, own_format: &PageFormat, bundle: &Path, expected: &Digest) -> Result<()> {
+/// Builds `new` from `bundle` and the files of `old`, which stay as they are and have `own_format`. It counts the files in `done`.
+pub(super) fn unpack(old: &Path, new: &Path, own_format: &PageFormat, bundle: &Path, expected: &Digest, done: &AtomicUsize) -> Result<()> {
     ensure!(digest_of(File::open(bundle)?)? == *expected, "the received files do not match the checksum in the store");
     let (mut content, mut line) = (BufReader::new(File::open(bundle)?), String::new());
     content.read_line(&mut line)?;
@@ -183,11 +184,13 @@ pub(super) fn unpack(old: &Path, new: &Path, own_format: &PageFormat, bundle: &P
             Err(error) if error.kind() == io::ErrorKind::NotFound && !is_required => {}
             linked => linked.with_context(|| format!("cannot link {}", old.join(from).display()))?,
         }
+        done.fetch_add(1, Ordering::Relaxed);
     }
     for (path, length) in files {
         let file = OpenOptions::new().write(true).create_new(true).mode(mode & 0o640).open(new.join(&path));
         let written = file.and_then(|mut file| read_blocks(&mut content, length, &mut file));
         written.with_context(|| format!("cannot unpack {}", new.join(path).display()))?;
+        done.fetch_add(1, Ordering::Relaxed);
     }
     Ok(())
 }

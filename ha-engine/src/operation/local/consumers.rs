@@ -10,30 +10,39 @@ use anyhow::{Context as _, Result, bail};
 use dcs_core::Deadline;
 use dcs_core::model::Lsn;
 use nix::sys::signal::Signal;
+use tokio::time::{Instant, sleep};
 
 use super::installation::Installation;
 use super::login::{Login, QUERY, text};
 use super::output::listing;
+use super::progress::Progress;
 use super::scratch::{POLL, Scratch};
 use super::tree;
 use crate::cancel::Cancel;
+use crate::operation::{checkpoint, until_cancelled};
 use crate::postgres::LocalPostgres;
 use crate::postgres::client::connection::{Connection, identifier, literal};
 use crate::postgres::datadir::wal::Segments;
+use crate::postgres::server::last_commit::END_WRITERS;
+use crate::stall::Stall;
 
 /// The first version whose slots `pg_upgrade` keeps.
 pub(super) const KEEPS_SLOTS: u32 = 17;
 
-/// How long the clients are held for a consumer. `pg_recvlogical` confirms its position every 10 s.
-const CATCH_UP: Duration = Duration::from_secs(15);
+/// How long the clients are held for a consumer that makes no progress. `pg_recvlogical` confirms its position every 10 s.
+const HELD_STALL: Duration = Duration::from_secs(15);
+
+/// The same while they are served. A subscriber reports nothing within a transaction, or while it has received more than it has applied.
+const SERVED_STALL: Duration = Duration::from_secs(60);
 
 /// Older versions lack some of the columns. The slots of a subscription's initial copy last only as long as that.
 const SLOTS: &str = "SELECT slot_name, database, plugin, active, confirmed_flush_lsn, to_json(s) ->> 'two_phase' = 'true', \
-    to_json(s) ->> 'failover' = 'true' FROM pg_replication_slots s \
+    to_json(s) ->> 'failover' = 'true', (SELECT sent_lsn FROM pg_stat_replication WHERE pid = active_pid) \
+    FROM pg_replication_slots s \
     WHERE slot_type = 'logical' AND NOT temporary AND slot_name !~ '^pg_[0-9]+_sync_' ORDER BY 1";
 
-const END_WRITERS: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE pid <> pg_backend_pid() \
-    AND (datid IS NOT NULL AND backend_type <> 'walsender' OR backend_type = 'logical replication launcher')";
+/// A checkpoint is judged by its progress instead.
+const CHECKPOINT: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub(super) const SUBSCRIPTIONS: &str = "SELECT subname, datname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid \
     WHERE subenabled AND datallowconn AND datconnlimit <> -2 ORDER BY 1";
@@ -45,6 +54,8 @@ pub(super) struct Slot {
     plugin: String,
     pub(super) is_active: bool,
     confirmed: Lsn,
+    /// What its WAL sender has sent. The consumer may not have applied that.
+    sent: Lsn,
     is_two_phase: bool,
     is_failover: bool,
 }
@@ -57,6 +68,7 @@ pub(super) async fn slots(connection: &mut Connection) -> Result<Vec<Slot>> {
         plugin: text(row, 2),
         is_active: row.flag(3),
         confirmed: row.value(4).unwrap_or(Lsn::ZERO),
+        sent: row.value(7).unwrap_or(Lsn::ZERO),
         is_two_phase: row.flag(5),
         is_failover: row.flag(6),
     });
@@ -80,48 +92,98 @@ pub(super) async fn create(login: &Login, slots: &[Slot]) -> Result<()> {
 
 /// Ends all writes on the primary, and waits for the consumers of the active `slots`. Updates their positions, which an older version does
 /// not save when it stops. The server then admits no session, and must be stopped.
-pub(super) async fn catch_up(postgres: &LocalPostgres, connection: &mut Connection, slots: &mut [Slot]) -> Result<()> {
+pub(super) async fn catch_up(
+    postgres: &LocalPostgres,
+    connection: &mut Connection,
+    slots: &mut Vec<Slot>,
+    progress: &Progress,
+    cancel: &Cancel,
+) -> Result<()> {
     let postmaster = postgres.postmaster().await.context("PostgreSQL is not running")?;
     postgres.list_wal_senders(&postmaster).await;
     // A smart shutdown keeps the WAL senders running for as long as `connection` is open.
     postmaster.signal(Signal::SIGTERM);
-    let limit = Deadline::after(CATCH_UP);
-    let mut end_of_writes = None;
-    while !limit.has_passed() {
-        if !connection.query(END_WRITERS, Deadline::after(QUERY)).await?.is_empty() {
-            end_of_writes = None;
-        } else if end_of_writes.is_none() {
+    let wait = async {
+        // The second pass finds a session that was still logging in at the signal.
+        for pass in 0..2 {
+            if !end_writers(connection).await? && pass > 0 {
+                break;
+            }
             // The checkpoint flushes asynchronous commits.
-            let rows = connection.query("CHECKPOINT; SELECT pg_current_wal_flush_lsn()", Deadline::after(QUERY)).await?;
-            end_of_writes = rows.first().and_then(|row| row.value::<Lsn>(0));
+            let flush = connection.checkpoint(Deadline::after(CHECKPOINT));
+            checkpoint::while_progressing(postgres, |text| progress.say(text), flush).await??;
+            await_confirmations(connection, slots, HELD_STALL, progress).await?;
         }
-        let now = self::slots(connection).await?;
-        for slot in slots.iter_mut() {
-            slot.confirmed = now.iter().find(|found| found.name == slot.name).map_or(slot.confirmed, |found| found.confirmed);
-        }
-        if end_of_writes.is_some_and(|end| slots.iter().all(|slot| !slot.is_active || slot.confirmed >= end)) {
-            break;
-        }
-        tokio::time::sleep(POLL).await;
-    }
-    Ok(())
+        Ok(())
+    };
+    until_cancelled(cancel, wait).await?
 }
 
-/// Names the active slots whose consumers do not confirm the present position in the time for which [`catch_up`] would wait.
-pub(super) async fn slow_consumers(connection: &mut Connection) -> Result<Vec<String>> {
-    let limit = Deadline::after(CATCH_UP);
+/// Returns whether there were any. The commits of one that does not end count as unread changes later.
+async fn end_writers(connection: &mut Connection) -> Result<bool> {
+    let limit = Deadline::after(HELD_STALL);
+    let mut has_found_any = false;
+    while !limit.has_passed() && !connection.query(END_WRITERS, Deadline::after(QUERY)).await?.is_empty() {
+        has_found_any = true;
+        sleep(POLL).await;
+    }
+    Ok(has_found_any)
+}
+
+/// Lets the consumers catch up while the primary serves. Returns the slots of those that stall, or for which [`catch_up`] would not wait.
+pub(super) async fn slow_consumers(connection: &mut Connection, progress: &Progress) -> Result<Vec<Slot>> {
+    let mut slots = slots(connection).await?;
+    let began = Instant::now();
+    let slow = await_confirmations(connection, &mut slots, SERVED_STALL, progress).await?;
+    if !slow.is_empty() || began.elapsed() < HELD_STALL {
+        return Ok(slow);
+    }
+    await_confirmations(connection, &mut slots, HELD_STALL, progress).await
+}
+
+pub(super) async fn flushed(connection: &mut Connection) -> Result<Lsn> {
     let rows = connection.query("SELECT pg_current_wal_flush_lsn()", Deadline::after(QUERY)).await?;
-    let position = rows.first().and_then(|row| row.value(0)).unwrap_or(Lsn::ZERO);
+    rows.first().and_then(|row| row.value(0)).context("the primary reports no WAL position")
+}
+
+/// Waits until the consumers of the active `slots` have confirmed the present position, or have made no progress for `limit`. Updates
+/// `slots`, and returns those that are behind. One whose consumer disconnects meanwhile stays active.
+async fn await_confirmations(
+    connection: &mut Connection,
+    slots: &mut Vec<Slot>,
+    limit: Duration,
+    progress: &Progress,
+) -> Result<Vec<Slot>> {
+    let goal = flushed(connection).await?;
+    let mut stall = Stall::new(limit);
     loop {
-        let slow = names(slots(connection).await?.iter().filter(|slot| slot.is_active && slot.confirmed < position));
-        if slow.is_empty() || limit.has_passed() {
-            return Ok(slow);
+        update_positions(slots, &self::slots(connection).await?);
+        let behind: Vec<Slot> = slots.iter().filter(|slot| slot.is_active && slot.confirmed < goal).cloned().collect();
+        if behind.is_empty() || stall.has_stalled(positions(&behind, goal)) {
+            return Ok(behind);
         }
-        tokio::time::sleep(POLL * 4).await;
+        let bytes = behind.iter().map(|slot| goal.saturating_sub(slot.confirmed)).max().unwrap_or_default();
+        progress.say(format!("waiting for the consumers of the logical slots {}: {bytes} bytes left", names(&behind).join(", ")));
+        sleep(POLL).await;
     }
 }
 
-/// The WAL of a stopped primary.
+/// A consumer that fails and reconnects gets the same changes again, which is no progress. A dropped slot has no consumer to wait for.
+fn update_positions(slots: &mut Vec<Slot>, now: &[Slot]) {
+    slots.retain_mut(|slot| {
+        let Some(found) = now.iter().find(|found| found.name == slot.name) else { return false };
+        slot.confirmed = found.confirmed;
+        slot.sent = slot.sent.max(found.sent);
+        true
+    });
+}
+
+/// What changes while consumers approach `goal`. A sender continues beyond it, even if its consumer confirms nothing.
+fn positions(slots: &[Slot], goal: Lsn) -> Vec<[Lsn; 2]> {
+    slots.iter().map(|slot| [slot.confirmed, slot.sent.min(goal)]).collect()
+}
+
+/// The primary's WAL up to `end`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FinalWal<'a> {
     pub(super) programs: &'a Installation,
@@ -182,4 +244,36 @@ pub(super) async fn disable_subscriptions(login: &Login) -> Result<Option<String
         disabled.push(name);
     }
     Ok(listing("these subscriptions are disabled, because they would skip changes; create them again with a new copy", &disabled))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn slot(confirmed: u64, sent: u64) -> Slot {
+        Slot {
+            name: "feed".to_owned(),
+            database: String::new(),
+            plugin: String::new(),
+            is_active: true,
+            confirmed: Lsn(confirmed),
+            sent: Lsn(sent),
+            is_two_phase: false,
+            is_failover: false,
+        }
+    }
+
+    #[test]
+    fn repeated_and_later_changes_are_no_progress() {
+        for (before, now, is_progress) in [
+            (slot(10, 50), slot(20, 50), true),
+            (slot(10, 50), slot(10, 60), true),
+            (slot(10, 50), slot(10, 20), false),
+            (slot(10, 100), slot(10, 200), false),
+        ] {
+            let mut slots = vec![before.clone()];
+            update_positions(&mut slots, std::slice::from_ref(&now));
+            assert_eq!(positions(&slots, Lsn(100)) != positions(&[before], Lsn(100)), is_progress, "{now:?}");
+        }
+    }
 }

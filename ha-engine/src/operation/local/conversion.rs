@@ -68,7 +68,9 @@ impl Conversion {
             .args(["-b", &shown(&old.programs.directory), "-d", &shown(&old.data), "-o", &old.options(survey.archives)])
             .args(["-B", &shown(&new.programs.directory), "-D", &shown(&new.data), "-O", &new.options(false)])
             .args((new.programs.major() >= 15).then_some("--no-sync"));
-        let done = scratch::tagged(&directory, program).run(cancel, None).await?;
+        // Its `pg_ctl` would give up on a shutdown after a minute, whatever the progress.
+        let program = scratch::tagged(&directory, program.env("PGCTLTIMEOUT", "86400"));
+        let done = scratch::unless_stuck(&[&old.data, &new.data], async { Ok(program.run(cancel, None).await?) }).await?;
         if done.success() {
             return Ok(());
         }

@@ -1,6 +1,7 @@
 //! An operation's work on the files of the local PostgreSQL. [`Disk`](super::disk::Disk) documents the steps.
 
 mod analyze;
+mod archiver;
 mod backup;
 mod bundle;
 mod consumers;

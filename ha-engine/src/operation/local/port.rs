@@ -9,8 +9,8 @@ use dcs_core::model::Lsn;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
 
-use super::Node;
 use super::login::Login;
+use super::{Node, archiver};
 use crate::cancel::Cancel;
 use crate::operation::disk::{Converted, Data, Disk, Ledger, Work};
 use crate::types::operation::request::{Assessment, RecoveryTarget, Request};
@@ -25,6 +25,10 @@ impl Disk for Node {
 
     async fn progress(&self) -> Option<String> {
         self.progress.describe().await
+    }
+
+    fn say(&self, text: String) {
+        self.progress.say(text);
     }
 
     fn clear_progress(&self) {
@@ -90,9 +94,20 @@ impl Disk for Node {
         *self.prepared.lock().await = None;
     }
 
-    async fn await_consumers(&self) -> Result<bool> {
+    async fn await_wal_readers(&self, cancel: &Cancel) -> Result<()> {
+        match self.prepared.lock().await.as_ref() {
+            Some(prepared) => Node::await_wal_readers(self, prepared, cancel).await,
+            None => self.await_archiver(archiver::OPTIONAL).await.map(drop),
+        }
+    }
+
+    async fn await_checkpoint_record(&self, checkpoint: Lsn) {
+        Node::await_checkpoint_record(self, checkpoint).await;
+    }
+
+    async fn await_consumers(&self, cancel: &Cancel) -> Result<bool> {
         match self.prepared.lock().await.as_mut() {
-            Some(prepared) => Node::await_consumers(self, prepared).await,
+            Some(prepared) => Node::await_consumers(self, prepared, cancel).await,
             None => Ok(false),
         }
     }

@@ -1,7 +1,8 @@
 //! What a long step is doing. It is worked out only when a client asks.
 
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 use super::{output, tree};
 use crate::postgres::{blocking, locked};
@@ -11,6 +12,8 @@ pub(super) enum Activity {
     Doing(String),
     /// In this scratch directory.
     PgUpgrade(PathBuf),
+    /// With the number of files that a standby has created.
+    Linking(Arc<AtomicUsize>),
     /// The restore method fills `directory`. The present data, if any, have `expected` bytes.
     Restoring {
         directory: PathBuf,
@@ -48,6 +51,7 @@ impl Activity {
         match self {
             Self::Doing(text) => Some(text),
             Self::PgUpgrade(directory) => Some(format!("pg_upgrade: {}", pg_upgrade_step(&directory)?)),
+            Self::Linking(files) => Some(format!("linking and unpacking: {} files", files.load(Ordering::Relaxed))),
             Self::Restoring { directory, expected } => {
                 let total = expected.map(|bytes| format!(" of about {} MiB", bytes >> 20)).unwrap_or_default();
                 Some(format!("restoring the backup: {} MiB{total}", tree::size(&directory) >> 20))

@@ -74,9 +74,8 @@ impl Node {
         }
         found.losses.extend(listing("these logical slots without a consumer, if they have unread changes", &idle));
         *locked(&self.expendable_slots) = idle;
-        self.progress.say("waiting for the consumers of the logical slots");
         let refusal = "the consumers of these logical slots confirm too slowly for the hold; let them catch up, or stop them";
-        found.problems.extend(listing(refusal, &consumers::slow_consumers(&mut connection).await?));
+        found.problems.extend(listing(refusal, &consumers::names(&consumers::slow_consumers(&mut connection, &self.progress).await?)));
         Ok(())
     }
 

@@ -6,25 +6,29 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use dcs_core::Deadline;
 use nix::sys::signal::Signal;
 use tempfile::TempDir;
 
 use super::output::errors_in;
 use crate::cancel::Cancel;
-use crate::postgres::process::postmaster::Process;
+use crate::postgres::process::postmaster::{PidFile, Process, is_of_kind};
 use crate::postgres::process::runner::{Finished, Program};
 use crate::postgres::process::{processes, server_processes};
 use crate::postgres::{PROGRAM, blocking};
+use crate::stall::Stall;
 
 /// The variable by which the next agent finds the programs that outlived this one. Its value is the scratch directory.
 const TAG: &str = "QUORATE_SCRATCH";
 
 pub(super) const POLL: Duration = Duration::from_millis(25);
 
-/// How long a leftover server gets for a clean shutdown.
+/// How long the clean shutdown of a leftover server may make no progress, and how long the immediate one may take.
 const SHUTDOWN: Duration = Duration::from_secs(30);
+
+/// How long a private server may take to start on cleanly stopped data, or make no progress in its shutdown. It is `pg_ctl`'s default.
+const STUCK: Duration = Duration::from_secs(60);
 
 /// A directory for temporary data, and the way into the servers that run there.
 #[derive(Clone, Debug)]
@@ -78,26 +82,80 @@ pub(super) async fn run(directory: &Path, what: &str, program: Program, cancel: 
     Ok(done)
 }
 
-/// Ends the programs and servers of the scratch `directory`, also those of a killed agent, and the server of `data`.
-pub(super) async fn sweep(directory: &Path, data: Option<&Path>) -> Result<()> {
-    let (gentle, limit) = (Deadline::after(SHUTDOWN), Deadline::after(SHUTDOWN * 2));
+/// The programs of the scratch `directory`. Blocks.
+pub(super) fn tagged_pids(directory: &Path) -> impl Iterator<Item = i32> {
     let tag = format!("{TAG}={}", directory.display());
-    let homes: Vec<PathBuf> = [directory.join("new"), directory.join("copy")].into_iter().chain(data.map(Path::to_owned)).collect();
-    loop {
-        let (tag, homes, stop) = (tag.clone(), homes.clone(), if gentle.has_passed() { Signal::SIGQUIT } else { Signal::SIGINT });
-        let left = blocking(move || {
-            let has_tag = |all: Vec<u8>| all.split(|byte| *byte == 0).any(|variable| variable == tag.as_bytes());
-            let tagged = processes::pids().filter(|pid| fs::read(format!("/proc/{pid}/environ")).is_ok_and(has_tag));
-            let found: Vec<Process> =
-                tagged.filter_map(Process::of).chain(homes.iter().filter_map(|home| Process::owner_of(home))).collect();
-            for process in &found {
-                // A killed postmaster would leak its shared memory.
-                process.signal(if server_processes::is_server(process.pid()) { stop } else { Signal::SIGKILL });
+    let has_tag = move |all: Vec<u8>| all.split(|byte| *byte == 0).any(|variable| variable == tag.as_bytes());
+    processes::pids().filter(move |pid| fs::read(format!("/proc/{pid}/environ")).is_ok_and(&has_tag))
+}
+
+/// Runs `work`, which must be safe to drop, unless it gets stuck on a start or a shutdown of the server of one of `homes`.
+pub(super) async fn unless_stuck<T>(homes: &[&Path], work: impl Future<Output = Result<T>>) -> Result<T> {
+    let watch = async {
+        let mut stall = Stall::new(STUCK);
+        loop {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let homes: Vec<PathBuf> = homes.iter().map(|home| home.to_path_buf()).collect();
+            let reading = blocking(move || homes.iter().find_map(|home| transition_of(home))).await;
+            if stall.has_stalled(reading) && reading.is_some() {
+                return anyhow!("a private server has made no progress in its start or shutdown for {} s", STUCK.as_secs());
             }
-            found.first().map(Process::pid)
+        }
+    };
+    tokio::select! {
+        biased;
+        done = work => done,
+        error = watch => Err(error),
+    }
+}
+
+/// The PID of the server of `home` and the progress of its checkpointer, if it is starting or stopping. Blocks.
+fn transition_of(home: &Path) -> Option<(i32, Option<u64>)> {
+    let server = Process::owner_of(home)?;
+    let is_ready = PidFile::read(home)?.status.as_deref() == Some("ready");
+    (!is_ready).then(|| (server.pid(), checkpointed_bytes(&server)))
+}
+
+/// Ends the programs and servers of the scratch `directory`, also those of a killed agent, and the server of `data`. An immediate
+/// shutdown would empty the unlogged tables of those data.
+pub(super) async fn sweep(directory: &Path, data: Option<&Path>) -> Result<()> {
+    let homes: Vec<PathBuf> = [directory.join("new"), directory.join("copy")].into_iter().chain(data.map(Path::to_owned)).collect();
+    let mut stall = Stall::new(SHUTDOWN);
+    let mut immediate: Option<Deadline> = None;
+    loop {
+        let stop = if immediate.is_some() { Signal::SIGQUIT } else { Signal::SIGINT };
+        let (directory, homes) = (directory.to_owned(), homes.clone());
+        let left = blocking(move || {
+            let servers: Vec<Process> = homes.iter().filter_map(|home| Process::owner_of(home)).collect();
+            let progress: Vec<u64> = servers.iter().filter_map(checkpointed_bytes).collect();
+            let found: Vec<Process> = tagged_pids(&directory).filter_map(Process::of).chain(servers).collect();
+            found.iter().for_each(|process| end(process, stop));
+            found.first().map(|first| (first.pid(), progress))
         });
-        let Some(pid) = left.await else { return Ok(()) };
-        ensure!(!limit.has_passed(), "process {pid} of an earlier step does not end");
+        let Some((pid, progress)) = left.await else { return Ok(()) };
+        ensure!(!immediate.is_some_and(Deadline::has_passed), "process {pid} of an earlier step does not end");
+        if stall.has_stalled(progress) {
+            immediate.get_or_insert_with(|| Deadline::after(SHUTDOWN));
+        }
         tokio::time::sleep(POLL).await;
     }
+}
+
+/// Blocks.
+fn end(process: &Process, stop: Signal) {
+    // Its postmaster stops it, and reading a signal would look like progress.
+    if is_checkpointer(process.pid()) && stop == Signal::SIGINT {
+        return;
+    }
+    // A killed postmaster would leak its shared memory.
+    process.signal(if server_processes::is_server(process.pid()) { stop } else { Signal::SIGKILL });
+}
+
+/// A private server has few buffers, so it never spends long in `fsync`. Blocks.
+fn checkpointed_bytes(server: &Process) -> Option<u64> {
+    processes::bytes_moved(processes::child_pids(server.pid()).into_iter().find(|pid| is_checkpointer(*pid))?)
+}
+
+fn is_checkpointer(pid: i32) -> bool {
+    processes::title(pid).is_some_and(|title| is_of_kind(&title, &["checkpointer"]))
 }

@@ -73,12 +73,13 @@ fn a_standby_keeps_its_own_tables_and_accepts_only_the_primarys_files() {
     tables.split(' ').for_each(|table| fs::hard_link(old.join(table), new.join(table)).unwrap());
     write(&own, "base/5/1 base/5/2_init", "own");
     let digest = bundle::pack(&old, &new, format(1), &file).unwrap();
-    bundle::unpack(&own, &built, &format(1), &file, &digest).unwrap();
+    bundle::unpack(&own, &built, &format(1), &file, &digest, &0.into()).unwrap();
     assert_eq!(json!(contents(&built)), json!({"PG_VERSION": "18", "base/5/9": "18", "base/5/1": "own", "base/5/2_init": "own"}));
 
-    let other_format = bundle::unpack(&own, &root.path().join("refused"), &format(0), &file, &digest).unwrap_err();
+    let other_format = bundle::unpack(&own, &root.path().join("refused"), &format(0), &file, &digest, &0.into()).unwrap_err();
     assert!(other_format.to_string().contains("checksum version"));
-    let refusal = |digest| bundle::unpack(&own, &root.path().join("refused"), &format(1), &file, digest).unwrap_err().to_string();
+    let refusal =
+        |digest| bundle::unpack(&own, &root.path().join("refused"), &format(1), &file, digest, &0.into()).unwrap_err().to_string();
     fs::remove_file(own.join("base/5/1")).unwrap();
     assert!(refusal(&digest).contains("cannot link"));
     let escaping = json!({"directories": [], "links": [], "files": [["../outside", 0]]}).to_string();
@@ -105,7 +106,7 @@ fn equal_blocks_are_packed_once_and_a_crc_collision_is_harmless() {
     write(&new, "global/4", "");
     let digest = bundle::pack(&old, &new, format(1), &file).unwrap();
     assert!(digest.bytes < 2 * catalog.len() as u64, "{digest:?}");
-    bundle::unpack(&old, &built, &format(1), &file, &digest).unwrap();
+    bundle::unpack(&old, &built, &format(1), &file, &digest, &0.into()).unwrap();
     assert!(contents(&built) == contents(&new));
 
     // Even with a matching checksum, damage must neither panic nor yield a short file.
@@ -115,7 +116,7 @@ fn equal_blocks_are_packed_once_and_a_crc_collision_is_harmless() {
         tree::remove(&built).unwrap();
         fs::write(&file, damaged).unwrap();
         assert!(
-            bundle::unpack(&old, &built, &format(1), &file, &digest_of(damaged).unwrap())
+            bundle::unpack(&old, &built, &format(1), &file, &digest_of(damaged).unwrap(), &0.into())
                 .unwrap_err()
                 .to_string()
                 .contains("cannot unpack")
@@ -227,6 +228,6 @@ fn a_standby_links_a_tablespace_that_pg_upgrade_has_renumbered() {
         symlink(root.join(volume), data.join("pg_tblspc").join(oid)).unwrap();
     }
     let digest = bundle::pack(&old, &new, format(1), &file).unwrap();
-    bundle::unpack(&own, &built, &format(1), &file, &digest).unwrap();
+    bundle::unpack(&own, &built, &format(1), &file, &digest, &0.into()).unwrap();
     assert_eq!(fs::read_to_string(built.join("pg_tblspc/16400/PG_14_1/6/16390")).unwrap(), "own");
 }

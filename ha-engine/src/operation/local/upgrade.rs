@@ -1,6 +1,8 @@
 //! One node's part of a major upgrade.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -11,14 +13,16 @@ use super::consumers::{self, FinalWal, KEEPS_SLOTS, Slot};
 use super::conversion::{Conversion, describe_changes};
 use super::login::Login;
 use super::output::listing;
+use super::progress::Activity;
 use super::scratch::{self, POLL};
 use super::tables::{REWRITTEN_CATALOGS, Snapshot};
-use super::{Converted, Node, Work, bundle, swap, tree};
+use super::{Converted, Node, Work, archiver, bundle, swap, tree};
 use crate::cancel::Cancel;
 use crate::postgres::client::connection::Connection;
 use crate::postgres::datadir::wal;
 use crate::postgres::process::runner::Program;
 use crate::postgres::{PROGRAM, locked};
+use crate::stall::Stall;
 use crate::types::observation::Monitor;
 use crate::types::operation::{Digest, Identity};
 use crate::types::page_format::PageFormat;
@@ -31,6 +35,9 @@ const RECEIVE_STALL: Duration = Duration::from_secs(3);
 
 /// The same for one that has received everything. A single record, such as that of `DROP DATABASE`, can take long.
 const REPLAY_STALL: Duration = Duration::from_secs(45);
+
+/// The same before the hold, where a query may hold the replay up.
+const EARLY_REPLAY_STALL: Duration = Duration::from_secs(10);
 
 /// A query holds the replay up, and the standby is about to stop anyway. Returns whether the replay is delayed on purpose.
 const FREE_REPLAY: &str = "SELECT current_setting('recovery_min_apply_delay') <> '0', pg_wal_replay_resume(), \
@@ -59,7 +66,31 @@ impl Node {
         Ok(Prepared { conversion, rewritten_catalogs, slots: Vec::new(), last_session: None })
     }
 
-    pub(crate) async fn await_consumers(&self, prepared: &mut Prepared) -> Result<bool> {
+    /// The conversion would fail for the same reasons, but only after the clients have waited.
+    pub(crate) async fn await_wal_readers(&self, prepared: &Prepared, cancel: &Cancel) -> Result<()> {
+        if let Some(file) = self.await_archiver(archiver::NEEDED).await? {
+            bail!("the archiver makes no progress with {file}; repair `archive_command`");
+        }
+        let mut connection = Login::of(&self.postgres).connect(None).await?;
+        let connected = consumers::names(consumers::slots(&mut connection).await?.iter().filter(|slot| slot.is_active));
+        // A consumer that has connected since the check may be absent only for a moment when the primary stops.
+        locked(&self.expendable_slots).retain(|name| !connected.contains(name));
+        let slow = consumers::slow_consumers(&mut connection, &self.progress).await?;
+        if slow.is_empty() {
+            return Ok(());
+        }
+        // Some consumers confirm only the changes that they receive.
+        let Monitor::Primary(primary) = self.postgres.ask_monitor(false, Deadline::after(PROGRAM)).await?.0 else {
+            bail!("it is no longer the primary");
+        };
+        let old = &prepared.conversion.old;
+        let end = consumers::flushed(&mut connection).await?;
+        let segments = self.postgres.segments().await?;
+        let wal = FinalWal { programs: &old.programs, directory: &old.data.join("pg_wal"), segments, timeline: primary.timeline.0, end };
+        consumers::split_by_progress(&slow, &[], wal, &old.scratch, cancel).await.map(drop)
+    }
+
+    pub(crate) async fn await_consumers(&self, prepared: &mut Prepared, cancel: &Cancel) -> Result<bool> {
         if prepared.conversion.old.programs.major() >= KEEPS_SLOTS {
             return Ok(false);
         }
@@ -68,10 +99,9 @@ impl Node {
         if !prepared.slots.iter().any(|slot| slot.is_active) {
             return Ok(false);
         }
-        self.progress.say("waiting for the consumers of the logical slots");
         // The hook may need a session.
         self.postgres.call_before_stop(None).await;
-        if let Err(error) = consumers::catch_up(&self.postgres, &mut connection, &mut prepared.slots).await {
+        if let Err(error) = consumers::catch_up(&self.postgres, &mut connection, &mut prepared.slots, &self.progress, cancel).await {
             tracing::warn!("cannot wait for the consumers of the logical slots: {error:#}");
         }
         prepared.last_session = Some(connection);
@@ -136,6 +166,25 @@ impl Node {
         self.changed_tables().await?.map_or(Ok(()), |changes| bail!(changes))
     }
 
+    pub(crate) async fn await_checkpoint_record(&self, checkpoint: Lsn) {
+        let delay = Login::of(&self.postgres).names("SHOW recovery_min_apply_delay").await;
+        if !delay.is_ok_and(|delay| delay == ["0"]) {
+            return;
+        }
+        let mut stall = Stall::new(EARLY_REPLAY_STALL);
+        while let Ok((Monitor::Standby(standby), _)) = self.postgres.ask_monitor(false, Deadline::after(PROGRAM)).await {
+            if standby.replayed > checkpoint || standby.replay_paused || stall.has_stalled(standby.replayed) {
+                return;
+            }
+            self.show_replay(standby.replayed, checkpoint);
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    fn show_replay(&self, replayed: Lsn, goal: Lsn) {
+        self.progress.say(format!("replaying the WAL: {} bytes left", goal.saturating_sub(replayed)));
+    }
+
     pub(crate) async fn await_replay(&self, shutdown: &Identity, cancel: &Cancel) {
         let mut reached = (Lsn::ZERO, Lsn::ZERO);
         let mut stall = Deadline::after(RECEIVE_STALL);
@@ -149,6 +198,7 @@ impl Node {
                 let received = standby.received;
                 if (received, standby.replayed) != reached {
                     reached = (received, standby.replayed);
+                    self.show_replay(standby.replayed, Lsn(shutdown.checkpoint));
                     stall = Deadline::after(if received.0 > shutdown.checkpoint && !is_delayed { REPLAY_STALL } else { RECEIVE_STALL });
                 }
             }
@@ -171,9 +221,11 @@ impl Node {
         self.verify_stop(shutdown, work).await?;
         let format = self.page_format(work).await?;
         self.begin_linking(shutdown.major, to).await?;
+        let files = Arc::new(AtomicUsize::new(0));
+        self.progress.set(Activity::Linking(Arc::clone(&files)));
         self.on_disk(move |places| {
             swap::apply(&[places.disabling()?])?;
-            bundle::unpack(&places.data, &places.new_data(), &format, &places.bundle(), &digest)?;
+            bundle::unpack(&places.data, &places.new_data(), &format, &places.bundle(), &digest, &files)?;
             tree::remove(&places.bundle())?;
             places.stage_wal()
         })

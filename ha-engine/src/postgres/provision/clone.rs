@@ -20,7 +20,7 @@ use crate::postgres::datadir::{data_dir, volumes};
 use crate::postgres::process::options::{self, MethodContext};
 use crate::postgres::process::runner::Program;
 use crate::postgres::{LocalPostgres, PROGRAM, blocking, shown};
-use crate::settings::{CommandLine, ReplicaMethod};
+use crate::settings::{CommandLine, ReplicaMethod, values};
 use crate::types::observation::Upstream;
 use crate::types::server::{CloneSource, OperationFailed};
 
@@ -33,8 +33,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// The polling interval for `backup_label`.
 const LOOK_FOR_LABEL: Duration = Duration::from_millis(100);
 
-/// How long a base backup may neither read nor write anything. It waits for a checkpoint first, which takes as long as
-/// the source's `checkpoint_timeout` says.
+/// How long a base backup may neither read nor write anything, besides its wait for the source's checkpoints.
 const PATIENCE: Duration = Duration::from_secs(60 * 60);
 
 /// How long the machine of the source may acknowledge no packet. By default, its WAL sender gives up after half of that.
@@ -187,7 +186,7 @@ impl LocalPostgres {
             .arg(format!("--label={}", LABEL))
             .args(&options.arguments)
             .arg("--no-password")
-            .patience(PATIENCE)
+            .patience(PATIENCE + self.checkpoint_wait())
             .loud();
         // A spread checkpoint takes seconds on an idle cluster and minutes on a busy one. A new primary has no clients that
         // a fast one could disturb.
@@ -255,6 +254,13 @@ impl LocalPostgres {
         // Half a copy must not be taken for a data directory.
         self.empty_data_directory().await;
         Err(Failure::Method(cause))
+    }
+
+    /// A base backup waits for a running checkpoint and then for its own, and each is spread over `checkpoint_timeout`.
+    fn checkpoint_wait(&self) -> Duration {
+        let configured = self.settings().postgresql.parameters.get("checkpoint_timeout").map(|text| Value::from(text.as_str()));
+        let seconds = configured.and_then(|value| u32::try_from(values::int(&value, Some("s"))?).ok());
+        Duration::from_secs(seconds.unwrap_or_default().into()) * 2
     }
 
     /// Whether a cluster has appeared that `pg_basebackup` did not write, for example because a volume was mounted meanwhile.

@@ -72,6 +72,28 @@ async fn logical_replication_survives_upgrade_under_writes(store: StoreKind) -> 
     Ok(())
 }
 
+/// The subscriber applies one transaction for longer than clients would be held, and reports no progress meanwhile.
+#[scenario(extended(etcd), safety)]
+async fn upgrade_waits_for_a_slow_subscriber_before_the_hold(store: StoreKind) -> Result<()> {
+    let Some(builder) = builder(store) else { return Ok(()) };
+    let (cluster, partner) = start_with_partner(builder, PLAIN).await?;
+    let primary = cluster.leader().await?;
+    let slow = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.1); RETURN NEW; END'; \
+        CREATE TRIGGER slow BEFORE INSERT ON notes FOR EACH ROW EXECUTE FUNCTION slow(); ALTER TABLE notes ENABLE ALWAYS TRIGGER slow";
+    postgres::execute(&partner, slow).await?;
+    refused(&cluster.ctl(&UPGRADE[..4]).await?, "still waits for confirmation")?;
+    primary.execute("INSERT INTO notes SELECT generate_series(1, 300)").await?;
+
+    let output = cluster.ctl(&UPGRADE).await?.success()?;
+
+    let before_hold = output.split("holding clients").next().unwrap_or_default();
+    ensure!(before_hold.contains("waiting for the consumers of the logical slots feed"), "{output}");
+    primary.execute("INSERT INTO notes VALUES ('last')").await?;
+    eventually_returns(&partner, "SELECT count(*) FROM notes", "302").await?;
+    cluster.finish_unchecked();
+    Ok(())
+}
+
 async fn ensure_slot_stays_missing(cluster: &Cluster) -> Result<()> {
     // Replaces the agents, because a new agent can rely only on the store and its cutover marker.
     let primary = cluster.leader().await?;
@@ -94,8 +116,8 @@ async fn upgrade_does_not_recreate_slot_with_unread_changes(store: StoreKind) ->
     let primary = cluster.leader().await?;
 
     // A stuck consumer fails the preflight checks, or rolls the upgrade back if it gets stuck after them.
-    // The publisher ends the consumer's session after this timeout at the latest.
-    primary.execute("ALTER SYSTEM SET wal_sender_timeout = '40s'").await?;
+    // The publisher would otherwise end the consumer's session.
+    primary.execute("ALTER SYSTEM SET wal_sender_timeout = '10min'").await?;
     primary.execute("SELECT pg_reload_conf()").await?;
     let blocker = postgres::connect(&partner, tokio_postgres::config::TargetSessionAttrs::Any, WAIT_TIMEOUT).await?;
     blocker.batch_execute("BEGIN; LOCK notes").await?;

@@ -9,8 +9,10 @@ use crate::cancel::Cancel;
 use crate::operation::local::login::Login;
 use crate::operation::local::output::on_one_line;
 use crate::operation::local::{Node, scratch};
+use crate::postgres::blocking;
 use crate::postgres::client::connection::Target;
 use crate::postgres::datadir::layout::beside;
+use crate::postgres::process::processes;
 use crate::postgres::process::runner::{Program, RunError};
 use crate::settings::CommandLine;
 
@@ -53,6 +55,12 @@ impl Node {
     /// Kills what is left of an earlier backup.
     pub(crate) async fn end_backup(&self) -> Result<()> {
         scratch::sweep(&self.backup_tag()?, None).await
+    }
+
+    /// What the running backup's processes have read and written on this host.
+    pub(crate) async fn bytes_moved_by_backup(&self) -> u64 {
+        let Ok(tag) = self.backup_tag() else { return 0 };
+        blocking(move || scratch::tagged_pids(&tag).filter_map(processes::bytes_moved).fold(0, u64::wrapping_add)).await
     }
 
     pub(crate) fn backup_progress(&self) -> Option<String> {

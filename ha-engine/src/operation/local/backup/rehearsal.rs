@@ -3,23 +3,15 @@
 //! Without a target, a recovery would end at the first gap in the archive and report no error. The rehearsal therefore marks the end of the
 //! WAL with a restore point, and must reach that.
 
-use std::time::Duration;
-
 use anyhow::Result;
-use dcs_core::Deadline;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use crate::operation::local::login::{Login, text};
+use crate::operation::local::login::Login;
 use crate::operation::local::recovery::{Purpose, Recovery};
 use crate::operation::local::restore::while_there_is_room;
-use crate::operation::local::{Node, Work};
+use crate::operation::local::{Node, Work, archiver};
 use crate::operation::until_cancelled;
-use crate::postgres::datadir::wal::{self, Status};
 use crate::types::operation::request::RecoveryTarget;
-
-/// How long the archiver gets for the restore point. After a failure, PostgreSQL pauses for a minute.
-const ARCHIVER: Duration = Duration::from_secs(70);
-const POLL: Duration = Duration::from_millis(50);
 
 impl Node {
     /// Returns the report. The caller removes the copy with the stage.
@@ -54,18 +46,11 @@ impl Node {
         Ok(report)
     }
 
-    /// If the archiver does not finish in time, the recovery shows how far the archive reaches.
+    /// If the archiver stalls, the recovery shows how far the archive reaches.
     async fn archive_restore_point(&self, name: &str) -> Result<()> {
-        self.progress.say("waiting for the archiver");
         let login = Login::of(&self.postgres);
-        let rows = login.query(None, &format!("SELECT pg_walfile_name(pg_create_restore_point('{name}'))")).await?;
+        login.query(None, &format!("SELECT pg_create_restore_point('{name}')")).await?;
         login.query(None, "SELECT pg_switch_wal()").await?;
-        let segment = rows.first().map(|row| text(row, 0)).unwrap_or_default();
-        let queued = wal::status_file(&self.postgres.data_dir(), &segment, Status::Ready);
-        let deadline = Deadline::after(ARCHIVER);
-        while tokio::fs::try_exists(&queued).await? && !deadline.has_passed() {
-            sleep(POLL).await;
-        }
-        Ok(())
+        self.await_archiver(archiver::NEEDED).await.map(drop)
     }
 }
