@@ -1,6 +1,7 @@
 //! `quoratectl upgrade-postgres` and `quoratectl restore`.
 
 mod adopted;
+mod catch_up;
 mod kills;
 mod released;
 mod replication;
