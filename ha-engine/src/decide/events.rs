@@ -10,6 +10,7 @@ use serde_json::{Map, Value};
 use super::divergence::rewind::{Verdict, verdict};
 use super::journal::{Record, Rule};
 use super::state::action::{Rebuild, Task};
+use super::state::failsafe::Extension;
 use super::state::memory::{Critical, RefusedRewind, RewindState, State};
 use super::state::retry::Pauses;
 use super::state::rollback::Marker;
@@ -43,6 +44,8 @@ pub(crate) enum Event<'a> {
     LockRenewed(LeaderLease, bool),
     LeaseDropped,
     ReclaimAttempted,
+    /// All members have acknowledged a failsafe request that no decision has asked for.
+    FailsafeAcknowledged(Extension),
     /// With whether the store has confirmed the write.
     FailsafeWritten(Map<String, Value>, bool),
     /// The health verdict, and the postmaster that the cycle has observed.
@@ -104,6 +107,10 @@ impl State {
             }
             Event::LeaseDropped => (self.lock.lease, self.lock.is_verified) = (None, false),
             Event::ReclaimAttempted => self.rollback.just_detected = false,
+            Event::FailsafeAcknowledged(extension) => {
+                self.lock.extend(extension.lease);
+                self.failsafe.extension = Some(extension);
+            }
             Event::FailsafeWritten(map, done) => self.failsafe = self.failsafe.clone().after_write(map, done),
             Event::Probed(health, postmaster) => self.fitness.see(health, postmaster, now),
             Event::PeersProbed(verdicts) => self.fitness.peers.see(verdicts, settings.global.health().hang_timeout, now),

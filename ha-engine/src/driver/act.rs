@@ -18,8 +18,8 @@ use crate::types::severity::Severity;
 impl Engine {
     pub(super) async fn act(&mut self, decision: Decision, obs: &Observation) {
         let Decision { state, commands, task, message, wake_at, watch_members, sync_watch, journal, chores } = decision;
-        let lease = state.lease();
-        self.report(Event::Decided(Box::new(state)));
+        self.adopt_decided(state);
+        let lease = self.state.lease();
         self.guard_lease();
         self.settle_fence(&obs.server).await;
         self.time_takeover();
@@ -48,9 +48,6 @@ impl Engine {
                 continue;
             }
             self.carry_out(command, obs).await;
-            if !demotes {
-                self.renew_if_due().await;
-            }
         }
         self.tasks.workers.begin(&self.postgres, chores);
         let became_primary = matches!(self.postgres.local().role, Role::Primary | Role::Promoted);
@@ -75,7 +72,7 @@ impl Engine {
     }
 
     async fn carry_out(&mut self, command: Command, obs: &Observation) {
-        let postgres = Arc::clone(&self.postgres);
+        let (dcs, postgres) = (Arc::clone(&self.dcs), Arc::clone(&self.postgres));
         match command {
             Command::Log(severity, text) => log(severity, &text),
             Command::SetRole(role) => self.postgres.set_role(role),
@@ -104,7 +101,7 @@ impl Engine {
             }
             Command::ReleaseLock(last_lsn) => self.yield_lock(&obs.server, last_lsn).await,
             Command::WriteInitialize(how, system_id) => {
-                let outcome = self.dcs.initialize(how, system_id.as_str(), self.short_write()).await;
+                let outcome = self.writing(dcs.initialize(how, system_id.as_str(), self.short_write())).await;
                 log_failure("write the system identifier to the store", outcome);
             }
             Command::CancelInitialize => {
@@ -113,16 +110,17 @@ impl Engine {
                 log_failure("remove the initialize key", self.dcs.cancel_initialization(deadline).await);
             }
             Command::WriteConfig => {
-                let outcome = self.dcs.set_config(&self.config.dynamic, None, self.short_write()).await;
+                let document = self.config.dynamic.clone();
+                let outcome = self.writing(dcs.set_config(&document, None, self.short_write())).await;
                 log_failure("write the configuration to the store", outcome);
             }
             Command::WriteStatus(status) => {
                 let legacy = self.has_legacy_member();
-                log_failure("write the status to the store", self.dcs.write_status(&status, legacy, self.short_write()).await);
+                log_failure("write the status to the store", self.writing(dcs.write_status(&status, legacy, self.short_write())).await);
             }
             Command::WriteFailsafe(map) => self.write_failsafe(map).await,
             Command::WriteHistory(history) => {
-                let outcome = self.dcs.set_history(&history, self.short_write()).await;
+                let outcome = self.writing(dcs.set_history(&history, self.short_write())).await;
                 log_failure("write the timeline history to the store", outcome);
             }
             Command::Call(event) => self.postgres.call(event),

@@ -60,7 +60,7 @@ impl Engine {
     }
 
     async fn write(&mut self, ask: &Ask) -> Answer {
-        let postgres = Arc::clone(&self.postgres);
+        let (dcs, postgres) = (Arc::clone(&self.dcs), Arc::clone(&self.postgres));
         match ask {
             Ask::Word(appeal) => self.ask_for_word(appeal).await,
             Ask::Divergence(leader) => Answer::Divergence(self.compare_with(leader).await),
@@ -101,13 +101,13 @@ impl Engine {
                 answer
             }
             Ask::WriteFailover(request, expected) => {
-                let outcome = self.dcs.set_failover(request, expected.as_ref(), self.short_write()).await;
+                let outcome = self.writing(dcs.set_failover(request, expected.as_ref(), self.short_write())).await;
                 written("write the failover key", outcome.map(|write| write.is_applied()))
             }
-            Ask::DeleteSync(expected) => written("clear /sync", self.dcs.delete_sync(expected.as_ref(), self.short_write()).await),
+            Ask::DeleteSync(expected) => written("clear /sync", self.writing(dcs.delete_sync(expected.as_ref(), self.short_write())).await),
             Ask::WriteSync(record, expected) => {
-                let deadline = self.deadline_before_renewal(self.clock.now());
-                Answer::SyncWritten(match write_sync(&*self.dcs, record, expected.as_ref(), deadline).await {
+                let deadline = Deadline::after(self.settings.global.retry_timeout);
+                Answer::SyncWritten(match self.writing(write_sync(&*dcs, record, expected.as_ref(), deadline)).await {
                     Ok(Write::Applied(revision)) => SyncWrite::Applied(revision),
                     Ok(Write::Refused) => {
                         tracing::info!("Synchronous replication key updated by someone else");

@@ -79,6 +79,8 @@ pub(super) struct StoreState {
     pub(super) refused: bool,
     /// A renewal in the middle of this cycle has failed.
     pub(super) renewal_failed: bool,
+    /// A failsafe request in the middle of this cycle has extended the lease.
+    pub(super) is_lease_extended: bool,
     /// The lease of a lock that was acquired in this cycle. The state gets it only with the decision.
     pub(super) acquired: Option<LeaderLease>,
     /// The store's rollback count at the last load.

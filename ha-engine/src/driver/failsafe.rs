@@ -12,6 +12,7 @@ use serde_json::{Map, Value};
 use tokio::time::timeout;
 
 use super::fence::Fence;
+use super::renewal::Attempt;
 use super::{Engine, STORE_ELECTION};
 use crate::decide::events::Event;
 use crate::decide::failsafe;
@@ -92,7 +93,8 @@ impl Engine {
     /// The leader's deadline for store calls. In failsafe mode it leaves time to contact all other members.
     pub(super) fn store_must_answer_by(&self) -> Option<Moment> {
         let stop_at = self.stop_at()?;
-        if !self.settings.global.failsafe_mode || !self.state.failsafe().names_others(&self.me) {
+        // A check without other members must end in time too. Their keys expire on a slow store.
+        if !self.settings.global.failsafe_mode || self.state.failsafe().targets(&self.me).is_none() {
             return Some(stop_at);
         }
         // With a short lease the store gets half, or up to two thirds for an election of its own.
@@ -105,6 +107,28 @@ impl Engine {
     /// The store's time was cut short for this request. If a member rejects it or is slow, the store gets the rest of `retry_timeout`:
     /// one failed host can both start an election in the store and leave a member silent.
     pub(super) async fn ask_for_word(&mut self, appeal: &Appeal) -> Answer {
+        self.appeal(appeal, self.schedule.cycle_started + self.settings.global.retry_timeout).await
+    }
+
+    /// Sends a failsafe request after a renewal has failed in the middle of other work. Returns whether the lease was extended.
+    pub(super) async fn extend_without_store(&mut self) -> bool {
+        let server = self.current_server().filter(|_| !self.operation.suspended && self.stop_at().is_some());
+        let Some(appeal) = server.and_then(|server| failsafe::appeal(&self.state, &self.settings.global, &self.me, &server)) else {
+            return false;
+        };
+        let before = self.state.lease();
+        if let Answer::Word(Some(extension)) = self.appeal(&appeal, self.clock.now() + self.settings.global.retry_timeout).await {
+            tracing::warn!("the store is slow: continuing as the leader because failsafe mode is enabled and all members are accessible");
+            self.store.is_lease_extended = true;
+            self.report(Event::FailsafeAcknowledged(extension));
+            self.guard_lease();
+            self.publish();
+        }
+        self.state.lease() != before
+    }
+
+    /// Until `store_until`, the store is tried again if a member does not acknowledge promptly.
+    async fn appeal(&mut self, appeal: &Appeal, store_until: Moment) -> Answer {
         let known = self.state.lease();
         let started = self.clock.now();
         let budget = known.map_or(self.settings.global.retry_timeout, |lease| {
@@ -125,7 +149,7 @@ impl Engine {
         let _ = timeout(PROMPT_RESPONSE, request.as_mut()).await;
 
         let is_acknowledged = request.as_mut().output_mut().is_some_and(|positions| positions.is_some());
-        if !is_acknowledged && self.renew_beside(request.as_mut(), deadline).await {
+        if !is_acknowledged && self.renew_beside(request.as_mut(), store_until, deadline).await {
             return Answer::Word(None);
         }
         request.as_mut().await;
@@ -137,25 +161,33 @@ impl Engine {
         Answer::Word(Some(Extension { lease: LeaderLease::granted(started, self.settings.global.ttl), positions }))
     }
 
-    /// Tries to renew the lock in what is left of this cycle's `retry_timeout`, while `request` goes on. Returns whether it was renewed.
-    async fn renew_beside(&mut self, request: impl Future<Output = ()>, deadline: Deadline) -> bool {
-        let left = (self.schedule.cycle_started + self.settings.global.retry_timeout).saturating_since(self.clock.now());
+    /// Tries to renew the lock by `until`, while `request` goes on. Returns whether it was renewed.
+    async fn renew_beside(&mut self, request: impl Future<Output = ()>, until: Moment, deadline: Deadline) -> bool {
+        let left = until.saturating_since(self.clock.now());
         if left.is_zero() || self.stop_at().is_none() {
             return false;
         }
         let deadline = deadline.at_most(left);
         let mut renewal = pin!(self.try_to_renew(deadline, |_| deadline));
         // The renewal is never dropped, because its outcome must be settled.
-        tokio::select! {
+        let attempt = tokio::select! {
             biased;
-            is_renewed = &mut renewal => is_renewed,
+            attempt = &mut renewal => attempt,
             () = request => renewal.await,
-        }
+        };
+        attempt == Attempt::Renewed
     }
 
     /// Writes the map of members that receive failsafe requests.
     pub(super) async fn write_failsafe(&mut self, map: Map<String, Value>) {
-        let outcome = self.dcs.write_failsafe(&map, self.short_write()).await;
+        // The lease may outlast the lock now. A new member has promised nothing, so it must not be admitted to elections.
+        if self.store.is_lease_extended {
+            return;
+        }
+        // A failsafe request during the write must reach the new members too.
+        self.report(Event::FailsafeWritten(map.clone(), false));
+        let dcs = Arc::clone(&self.dcs);
+        let outcome = self.writing(dcs.write_failsafe(&map, self.short_write())).await;
         if let Err(error) = &outcome {
             tracing::error!("could not write the failsafe member list to the store: {}", error.chain());
         }

@@ -171,6 +171,7 @@ impl Engine {
     async fn run_cycles(&mut self) -> (Ended, bool) {
         while !self.shutting_down {
             self.cycle().await;
+            self.store.acquired = None;
             self.published.timings.cycles.add(self.clock.now().saturating_since(self.schedule.cycle_started));
             if let Some(exit) = self.exit.take() {
                 tracing::error!(critical = true, "{}", exit.message);

@@ -33,7 +33,7 @@ impl Engine {
     pub(super) async fn cycle(&mut self) {
         let started = self.clock.now();
         self.schedule.cycle_started = started;
-        (self.store.refused, self.store.renewal_failed) = (false, false);
+        (self.store.refused, self.store.renewal_failed, self.store.is_lease_extended) = (false, false, false);
         if self.guards.fence.has_fired() {
             let what = "PostgreSQL was stopped: the leader lock could not be renewed before its lease was about to expire";
             self.note(Record::new(Rule::DemoteLeaseEnded, what));
@@ -69,10 +69,7 @@ impl Engine {
             let now = Now { moment: self.clock.now(), wall: self.clock.wall() };
             input.store_error.clone_from(&self.store.error);
             match decide::step(&input, &self.settings.global, &self.state, now, &answers) {
-                Ok(decision) => {
-                    self.store.acquired = None;
-                    return self.act(decision, &input.obs).await;
-                }
+                Ok(decision) => return self.act(decision, &input.obs).await,
                 Err(asks) => {
                     let is_failsafe_check = asks.iter().any(|ask| matches!(ask, Ask::Word(_)));
                     let before = self.state.lease();

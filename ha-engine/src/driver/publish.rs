@@ -33,7 +33,8 @@ impl Engine {
             },
         );
         self.mark_if_parked(&mut record);
-        if let Err(error) = self.dcs.touch_member(&record, self.short_write()).await {
+        let dcs = Arc::clone(&self.dcs);
+        if let Err(error) = self.writing(dcs.touch_member(&record, self.short_write())).await {
             tracing::warn!("could not publish the member key: {}", error.chain());
             return false;
         }

@@ -1,22 +1,37 @@
 //! Schedules renewals of the leader lock, including during a slow cycle.
 //!
 //! The loop renews concurrently with whatever it awaits, so one task owns the lease and a renewal can never race with a release. The
-//! schedule follows the lease that the store granted, which can be shorter than `ttl`.
+//! schedule follows the lease that the store granted, which can be shorter than `ttl`. In failsafe mode, a failsafe request follows at once
+//! if the store does not respond. Neither waits for another write to the store.
 
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use dcs_core::model::Leader;
-use dcs_core::{Deadline, Error, LeaderLease, Moment, Renewal};
+use dcs_core::{Deadline, Error, ErrorKind, Fate, LeaderLease, Moment, Renewal};
 use tokio::sync::watch;
 
 use super::Engine;
 use super::fence::Fence;
 use crate::decide::events::Event;
+use crate::decide::state::memory::State;
 use crate::types::exclusion::{Settled, Wanted};
 
 /// A permanently stuck loop loses a short lease no later than it would lose this one, the lowest `ttl` outside the fast profile. A longer
 /// lease needs no renewal within a cycle: the deadlines of a cycle's steps fit into it.
 const STUCK_LOOP: Duration = Duration::from_secs(20);
+
+/// A step that ends so soon starts no renewal. On a slow store one is always due, and each step would wait for its own.
+const QUICK_STEP: Duration = Duration::from_millis(50);
+
+/// The result of a renewal apart from the cycle's view.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Attempt {
+    Renewed,
+    /// The store has responded, and only a decision can act on what it shows.
+    Refused,
+    StoreFailed,
+}
 
 /// The time from the proof of `lease` until the primary must be stopped.
 fn usable(lease: LeaderLease) -> Duration {
@@ -34,18 +49,24 @@ impl Engine {
         Some(self.stop_at()?.saturating_sub(self.reserve(self.state.lease()?)))
     }
 
-    /// Renews `leader` in the store and applies the new lease immediately. A late response carries an invalid lease.
-    pub(super) async fn send_renewal(&mut self, leader: &Leader, deadline: Deadline) -> Result<Renewal, Error> {
+    /// Renews `leader` in the store, unless a failsafe promise forbids it.
+    async fn request_renewal(&self, leader: &Leader, deadline: Deadline) -> Result<Renewal, Error> {
         let Ok(request) = self.begin(Wanted::Again) else { return Ok(Renewal::Lost) };
-        let asked = self.clock.now();
         let outcome = self.dcs.renew_leader(leader, deadline).await;
-        let now = self.clock.now();
         let settled = match &outcome {
-            Ok(Renewal::Renewed(lease)) if lease.is_valid(now) => Settled::Ours(*lease),
+            Ok(Renewal::Renewed(lease)) if lease.is_valid(self.clock.now()) => Settled::Ours(*lease),
             Ok(Renewal::Lost) => Settled::NotOurs,
             Ok(Renewal::Renewed(_)) | Err(_) => Settled::Unknown,
         };
         self.guards.exclusion.lock().settle(request, settled);
+        outcome
+    }
+
+    /// Renews `leader` in the store and applies the new lease immediately. A late response carries an invalid lease.
+    pub(super) async fn send_renewal(&mut self, leader: &Leader, deadline: Deadline) -> Result<Renewal, Error> {
+        let asked = self.clock.now();
+        let outcome = self.request_renewal(leader, deadline).await;
+        let now = self.clock.now();
         if let Ok(Renewal::Renewed(lease)) = &outcome
             && lease.is_valid(now)
         {
@@ -77,57 +98,140 @@ impl Engine {
         }
     }
 
-    /// When a cycle that is still running must renew again. `None` if it must not; see [`STUCK_LOOP`].
-    fn next_renewal_in_cycle(&self) -> Option<Moment> {
-        let (global, lease) = (&self.settings.global, self.state.lease()?);
-        let due = self.renewal_due()?.min(lease.sent_at() + global.loop_wait + global.loop_wait / 4);
-        let is_stuck = due > self.schedule.cycle_started + STUCK_LOOP.saturating_sub(lease.valid_until().saturating_since(lease.sent_at()));
-        (self.lock_is_mine() && !is_stuck && !self.store.renewal_failed).then_some(due)
+    /// When `lease` must be renewed if no cycle begins by then.
+    fn overdue_at(&self, lease: LeaderLease) -> Moment {
+        let loop_wait = self.settings.global.loop_wait;
+        Fence::stop_at(lease).saturating_sub(self.reserve(lease)).min(lease.sent_at() + loop_wait + loop_wait / 4)
     }
 
-    /// Renews now if the cycle has taken so long that it is due.
-    pub(super) async fn renew_if_due(&mut self) {
-        if self.next_renewal_in_cycle().is_some_and(|due| due <= self.clock.now()) {
-            self.renew_in_cycle().await;
+    /// When a cycle that is still running must renew again. `None` if it must not; see [`STUCK_LOOP`].
+    fn next_renewal_in_cycle(&self) -> Option<Moment> {
+        let lease = self.lease_to_keep()?;
+        let due = self.overdue_at(lease);
+        let is_stuck = due > self.schedule.cycle_started + STUCK_LOOP.saturating_sub(lease.valid_until().saturating_since(lease.sent_at()));
+        (!is_stuck && !self.store.renewal_failed).then_some(due)
+    }
+
+    /// The same during a write to the store. Each has a deadline, so the loop is not stuck.
+    fn next_renewal_in_write(&self) -> Option<Moment> {
+        self.lease_to_keep().filter(|_| !self.store.renewal_failed).map(|lease| self.overdue_at(lease))
+    }
+
+    /// The lease that the loop extends while it waits.
+    fn lease_to_keep(&self) -> Option<LeaderLease> {
+        let leads_without_store = self.store.view.is_none() && self.state.failsafe().extension.is_some();
+        let held = self.state.lease().filter(|_| self.lock_is_mine() || leads_without_store || self.store.acquired.is_some());
+        held.into_iter().chain(self.store.acquired).find(|lease| self.clock.now() < Fence::stop_at(*lease))
+    }
+
+    /// Waits for `work`, which must not write to the store, and keeps the lease meanwhile.
+    pub(super) async fn renewing<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        match self.keep_lease_during(work.as_mut(), Self::next_renewal_in_cycle).await {
+            Some(done) => done,
+            None => work.await,
         }
     }
 
-    /// Waits for `work`, which must not write to the store, and renews the lock meanwhile.
-    pub(super) async fn renewing<T>(&mut self, work: impl Future<Output = T>) -> T {
-        let mut work = std::pin::pin!(work);
-        while let Some(due) = self.next_renewal_in_cycle() {
-            if let Ok(done) = tokio::time::timeout(due.saturating_since(self.clock.now()), &mut work).await {
-                return done;
+    /// Waits for a write to any key but the lock, and keeps the lease meanwhile. If that fails, it abandons the write, because the next
+    /// cycle needs the rest of the lease.
+    pub(super) async fn writing<T>(&mut self, write: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        // A shutdown has its own renewals, and may have ended them on purpose.
+        if self.shutting_down {
+            return write.await;
+        }
+        let mut write = pin!(write);
+        if let Some(done) = self.keep_lease_during(write.as_mut(), Self::next_renewal_in_write).await {
+            return done;
+        }
+        if self.lease_to_keep().is_none() {
+            return write.await;
+        }
+        let error = Error::new(self.dcs.store_name(), "write a key", ErrorKind::Unavailable, Fate::Unknown);
+        Err(error.because("the leader lock must be renewed first"))
+    }
+
+    /// Returns the result of `work`, or `None` as soon as no further renewal is scheduled.
+    async fn keep_lease_during<F: Future>(&mut self, mut work: Pin<&mut F>, next: fn(&Self) -> Option<Moment>) -> Option<F::Output> {
+        while let Some(due) = next(self) {
+            if let Ok(done) = tokio::time::timeout(due.saturating_since(self.clock.now()).max(QUICK_STEP), &mut work).await {
+                return Some(done);
             }
-            let mut renewal = std::pin::pin!(self.renew_in_cycle());
+            // The renewal is never dropped, because its outcome must be settled.
+            let mut renewal = pin!(self.keep_lease());
             tokio::select! {
                 biased;
                 () = &mut renewal => {}
                 done = &mut work => {
                     renewal.await;
-                    return done;
+                    return Some(done);
                 }
             }
         }
-        work.await
+        None
     }
 
     /// Only a success has an effect. After anything else the next cycle starts at once and decides.
-    async fn renew_in_cycle(&mut self) {
+    async fn keep_lease(&mut self) {
+        if let Some(acquired) = self.store.acquired.filter(|_| self.stop_at().is_none()) {
+            self.store.renewal_failed = !self.renew_acquired(acquired).await;
+            return;
+        }
         let for_load = self.deadline_before_renewal(self.clock.now());
-        self.store.renewal_failed = !self.try_to_renew(for_load, Self::store_deadline).await;
+        self.store.renewal_failed = match self.try_to_renew(for_load, Self::store_deadline).await {
+            Attempt::Renewed => false,
+            Attempt::Refused => true,
+            Attempt::StoreFailed => !self.extend_without_store().await,
+        };
     }
 
-    /// Reads the lock and renews it, apart from the cycle's view. Returns whether the lease has changed.
-    pub(super) async fn try_to_renew(&mut self, for_load: Deadline, for_renewal: impl FnOnce(&Self) -> Deadline) -> bool {
-        let before = self.state.lease();
-        let view = self.dcs.load(for_load).await.ok().filter(|_| self.dcs.rollbacks() == self.store.rollbacks);
-        // The fence may have acted during the load.
-        if let Some(leader) = view.and_then(|view| view.leader).filter(|leader| leader.name == self.me && self.stop_at().is_some())
-            && let Err(error) = self.send_renewal(&leader, for_renewal(self)).await
-        {
-            tracing::warn!("could not renew the leader lock: {}", error.chain());
+    /// Renews a lock that this cycle has won. The decision may still give it up, so nothing else learns of the lease yet.
+    async fn renew_acquired(&mut self, acquired: LeaderLease) -> bool {
+        let left = Fence::stop_at(acquired).saturating_since(self.clock.now());
+        let deadline = Deadline::after(left.min(self.settings.global.retry_timeout));
+        let Ok(Some(leader)) = self.read_own_lock(deadline).await else { return false };
+        let Ok(Renewal::Renewed(lease)) = self.request_renewal(&leader, deadline).await else { return false };
+        let is_unbroken = acquired.is_valid(self.clock.now());
+        if is_unbroken {
+            self.store.acquired = Some(lease);
         }
-        self.state.lease() != before
+        is_unbroken
+    }
+
+    /// Adopts the state of a decision. One that has won the lock knows only the lease of that request. The lock may have been renewed since,
+    /// and after a lost response that lease is older than the one from the last failsafe request.
+    pub(super) fn adopt_decided(&mut self, state: State) {
+        let known = self.state.lease();
+        let acquired = self.store.acquired.take();
+        let keeps_new_lock = acquired.is_some() && state.lease().is_some() && state.lease() != known;
+        self.report(Event::Decided(Box::new(state)));
+        if keeps_new_lock && let Some(latest) = known.into_iter().chain(acquired).max_by_key(|lease| lease.sent_at()) {
+            self.report(Event::LockRenewed(latest, true));
+        }
+    }
+
+    /// Reads the lock and renews it, apart from the cycle's view.
+    pub(super) async fn try_to_renew(&mut self, for_load: Deadline, for_renewal: impl FnOnce(&Self) -> Deadline) -> Attempt {
+        let leader = match self.read_own_lock(for_load).await {
+            // The fence may have acted during the load.
+            Ok(Some(leader)) if self.stop_at().is_some() => leader,
+            Ok(_) => return Attempt::Refused,
+            Err(_) => return Attempt::StoreFailed,
+        };
+        let before = self.state.lease();
+        match self.send_renewal(&leader, for_renewal(self)).await {
+            Ok(_) if self.state.lease() != before => Attempt::Renewed,
+            Ok(_) => Attempt::Refused,
+            Err(error) => {
+                tracing::warn!("could not renew the leader lock: {}", error.chain());
+                Attempt::StoreFailed
+            }
+        }
+    }
+
+    /// The lock, if it names this node and the store has not been rolled back.
+    async fn read_own_lock(&self, deadline: Deadline) -> Result<Option<Leader>, Error> {
+        let leader = self.dcs.load(deadline).await?.leader;
+        Ok(leader.filter(|leader| leader.name == self.me && self.dcs.rollbacks() == self.store.rollbacks))
     }
 }

@@ -32,9 +32,10 @@ use super::state::failsafe::{Usage, usable};
 use super::state::member_key::{has_stopped, is_listed_as_stopped};
 use super::state::memory::State;
 use super::state::standing::PeerReport;
+use crate::settings::GlobalConfig;
 pub use crate::types::exclusion;
 use crate::types::exclusion::Promise;
-use crate::types::observation::Observation;
+use crate::types::observation::ServerObservation;
 
 /// Whether `/failsafe` excludes `me` from elections. A damaged or empty key excludes no node.
 pub(super) fn keeps_out(view: &ClusterView, me: &MemberName) -> bool {
@@ -165,7 +166,7 @@ pub(super) fn may_go_on(c: &mut Cycle<'_>) -> Result<bool, Vec<Ask>> {
         c.warn("failsafe mode cannot be used: the last known /failsafe key is damaged, or does not list this node");
         return Ok(false);
     };
-    let ask = Ask::Word(Appeal { targets, slots: own_slots(c.obs) });
+    let ask = Ask::Word(Appeal { targets, slots: own_slots(c.me(), &c.obs.server) });
     let extension = match c.answer(&ask) {
         None => return Err(vec![ask]),
         Some(Answer::Word(Some(extension))) => extension,
@@ -176,13 +177,24 @@ pub(super) fn may_go_on(c: &mut Cycle<'_>) -> Result<bool, Vec<Ask>> {
     Ok(true)
 }
 
+/// The request with which a leader may extend its lease between two decisions. It applies where the rules for a lost store would send one.
+pub(crate) fn appeal(state: &State, cfg: &GlobalConfig, me: &MemberName, server: &ServerObservation) -> Option<Appeal> {
+    if !cfg.failsafe_mode || cfg.pause || cfg.standby_cluster.is_some() {
+        return None;
+    }
+    if state.server.bootstrapping || !server.is_or_becomes_primary() {
+        return None;
+    }
+    Some(Appeal { targets: state.failsafe.targets(me)?, slots: own_slots(me, server) })
+}
+
 /// The positions of the local slots, and this server's position under its own slot name.
-fn own_slots(obs: &Observation) -> Option<BTreeMap<String, Lsn>> {
-    let seen = obs.server.slots.as_ref()?;
+fn own_slots(me: &MemberName, server: &ServerObservation) -> Option<BTreeMap<String, Lsn>> {
+    let seen = server.slots.as_ref()?;
     let mut slots: BTreeMap<String, Lsn> = seen
         .iter()
         .filter_map(|slot| Some((slot.name.clone(), if slot.logical { slot.confirmed_flush_lsn } else { slot.restart_lsn }?)))
         .collect();
-    slots.insert(slot_name_from_member(obs.me.as_str()), obs.server.monitor.lsn()?);
+    slots.insert(slot_name_from_member(me.as_str()), server.monitor.lsn()?);
     Some(slots)
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dcs_core::Deadline;
-use dcs_core::fault::Connection;
+use dcs_core::fault::{Call, Connection, Fault, Odds};
 use dcs_core::model::{FailoverRequest, MemberName};
 use serde_json::json;
 
@@ -289,4 +289,43 @@ async fn lasting_store_outage_with_a_frozen_member_stops_the_primary_within_its_
     cut(&nodes, Connection::Silent);
     cluster.until(Duration::from_secs(30), "a has stopped", || cluster.world.writable().is_empty()).await;
     assert!(cluster.clock.now() + Duration::from_secs(1) < lease.valid_until());
+}
+
+/// Every request is delayed, and the position changes all the time, so each cycle has keys to write. With the longer delays the lock and
+/// the member keys expire now and then.
+#[tokio::test(start_paused = true)]
+async fn slow_store_keeps_the_primary() {
+    for (seconds, is_alone) in [(2, false), (3, false), (5, false), (3, true)] {
+        let (cluster, nodes) = with_ttl_10().await;
+        if is_alone {
+            nodes[1..].iter().for_each(|node| node.task.abort());
+            tokio::time::sleep(Duration::from_secs(15)).await;
+        }
+        let starts = cluster.world.server("a").starts;
+        let odds = Odds { delay: 1.0, longest: Duration::from_secs(seconds), ..Odds::default() };
+        nodes.iter().for_each(|node| node.plan.set_odds(odds));
+        for second in 0..400 {
+            cluster.world.change("a", |server| server.lsn += 1);
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            assert_eq!(cluster.world.writable(), ["a"], "delays up to {seconds} s, alone: {is_alone}, after {second} s");
+        }
+        assert_eq!(cluster.world.server("a").starts, starts);
+    }
+}
+
+/// The store confirms one renewal late, and then responds to no write.
+#[tokio::test(start_paused = true)]
+async fn failsafe_request_waits_for_no_other_write() {
+    let (cluster, nodes) = with_ttl_10().await;
+    let a = &nodes[0];
+    let lease = || a.handle.snapshot().lease.expect("it leads");
+    cluster.world.change("a", |server| server.lsn += 1);
+    a.plan.next(Some(Call::Renew), Fault::Delay(Duration::from_secs(2)));
+    let before = lease();
+    cluster.until(Duration::from_secs(5), "a renews", || lease() != before && a.plan.left() == 0).await;
+    a.plan.set_connection(Connection::Silent);
+    let last = lease();
+    cluster.until(Duration::from_secs(10), "the members acknowledge", || is_active(a)).await;
+    assert!(cluster.clock.now() < last.sent_at() + Duration::from_secs(5), "{last:?} {:?}", cluster.clock.now());
+    assert_eq!(cluster.world.writable(), ["a"]);
 }

@@ -181,3 +181,22 @@ async fn at_ttl_5_a_slow_cycle_does_not_delay_the_renewal() {
         assert!(age < SECOND * 3 / 2, "{age:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn renewal_waits_for_no_other_write() {
+    let cluster = Cluster::new();
+    let [a, _b, _c] = cluster.of_three().await;
+    configure(&a, json!({"ttl": 20, "loop_wait": 2, "retry_timeout": 9})).await;
+    tokio::time::sleep(SECOND * 12).await;
+    // The write of `/sync`, and those of the cycles after it.
+    configure(&a, json!({"ttl": 20, "loop_wait": 2, "retry_timeout": 9, "synchronous_mode": true})).await;
+    for _ in 0..5 {
+        a.plan.next(Some(Call::Put), Fault::DropRequest);
+    }
+    for _ in 0..300 {
+        tokio::time::sleep(SECOND / 10).await;
+        let age = cluster.clock.now().saturating_since(a.handle.snapshot().lease.expect("it leads").sent_at());
+        assert!(age < SECOND * 3, "{age:?}");
+    }
+    assert_eq!(a.plan.left(), 0);
+}
