@@ -62,7 +62,7 @@ pub struct Failover {
     /// That member and all that are equally good.
     #[serde(default)]
     pub(crate) candidates: Vec<String>,
-    /// The longest wait for the leader lock to expire.
+    /// The longest wait for the leader lock to expire. `None` also if the successor must then replay a backlog, which takes an unknown time.
     pub within_seconds: Option<u64>,
     /// Whether commits would be lost.
     pub loss: Loss,
@@ -338,8 +338,15 @@ impl Cluster<'_> {
             None => (Loss::Unknown, "The loss is unknown, because the leader does not report its position.".to_owned()),
         };
         let (names, seconds) = (candidates.join(" or "), self.election.wait.as_secs());
-        let summary = format!("{}, {names} would take over within {seconds} s. {effect}", self.premise(leader));
-        Failover { successor: successor.map(ToString::to_string), candidates, within_seconds: Some(seconds), loss, lag_bytes, summary }
+        let backlogs = self.survey.backlogs.iter().filter(|(name, _)| self.election.winners().any(|winner| winner == name));
+        let backlog = backlogs.map(|(_, bytes)| *bytes).max();
+        let when = match backlog {
+            None => format!("within {seconds} s"),
+            Some(bytes) => format!("only after replaying a backlog of {} of WAL, which takes an unknown time", size(bytes)),
+        };
+        let summary = format!("{}, {names} would take over {when}. {effect}", self.premise(leader));
+        let within_seconds = backlog.is_none().then_some(seconds);
+        Failover { successor: successor.map(ToString::to_string), candidates, within_seconds, loss, lag_bytes, summary }
     }
 
     /// How the standbys that may lead differ from the leader.

@@ -13,11 +13,16 @@ use super::finding::Diagnostics;
 use crate::client::http::endpoint_url;
 use crate::client::peers::read_report;
 use crate::format::bounded;
+use crate::format::status_json::Status;
 
 /// The timeout of `GET /patroni`, as in an election.
 const STATUS: Duration = Duration::from_secs(2);
 /// The timeout of `GET /diagnostics`, which is longer than that of its probes.
 const DIAGNOSTICS: Duration = Duration::from_secs(4);
+/// A standby that keeps up replays within this time what it has received.
+const REPLAY: Duration = Duration::from_millis(500);
+/// Received WAL can end in the middle of a record, which is not replayed until the rest arrives.
+const PARTIAL_RECORD: u64 = 8192;
 
 /// The status code and body of a response, or why there was none.
 pub(crate) type Reply = Result<(u16, String), String>;
@@ -46,6 +51,29 @@ pub(crate) async fn statuses<F: Future<Output = Reply>>(members: &[PeerTarget], 
     Responses(join_all(polls).await)
 }
 
+/// The bytes of WAL that each standby has received and not replayed, if it does not keep up. Only a second poll tells a backlog from the
+/// WAL that is in flight on every busy standby.
+async fn backlogs<F: Future<Output = Reply>>(
+    members: &[PeerTarget],
+    first: &Responses,
+    get: impl Fn(String) -> F,
+) -> Vec<(MemberName, u64)> {
+    let backlog = |status: Status<'_>| status.received() - status.replayed();
+    let is_behind = |member: &&PeerTarget| first.of(&member.name).is_some_and(|status| backlog(Status(status)) > PARTIAL_RECORD);
+    let behind: Vec<PeerTarget> = members.iter().filter(is_behind).cloned().collect();
+    if behind.is_empty() {
+        return Vec::new();
+    }
+    tokio::time::sleep(REPLAY).await;
+    let second = statuses(&behind, get).await;
+    let lasting = |member: PeerTarget| {
+        let before = Status(first.of(&member.name)?);
+        let now = second.of(&member.name).map_or(before, Status);
+        (now.replayed().saturating_add(PARTIAL_RECORD) < before.received()).then(|| (member.name, backlog(now)))
+    };
+    behind.into_iter().filter_map(lasting).collect()
+}
+
 async fn fetch(request: impl Future<Output = Reply>, limit: Duration) -> Result<Value, String> {
     let (status, body) = tokio::time::timeout(limit, request).await.map_err(|_| format!("no response within {} s", limit.as_secs()))??;
     bounded::parse(&body).ok().filter(Value::is_object).ok_or_else(|| format!("status {status} without a JSON object"))
@@ -58,6 +86,8 @@ pub(crate) struct Survey {
     /// The cluster, or why the store could not be read.
     pub(super) view: Result<ClusterView, String>,
     pub(super) statuses: Responses,
+    /// See [`backlogs`].
+    pub(super) backlogs: Vec<(MemberName, u64)>,
     /// Those of the members that sent any.
     pub(super) diagnostics: Vec<Diagnostics>,
 }
@@ -96,9 +126,13 @@ impl Survey {
         // A request that is no longer polled would keep what it holds, such as the turn to create the HTTP client.
         drop((known, started));
         // The statuses must be newer than the view, because the lag is the difference between their positions.
-        let (statuses, diagnostics) = tokio::join!(statuses(&members, &get), diagnostics);
+        let positions = async {
+            let statuses = statuses(&members, &get).await;
+            (backlogs(&members, &statuses, &get).await, statuses)
+        };
+        let ((backlogs, statuses), diagnostics) = tokio::join!(positions, diagnostics);
         // Patroni and older agents take the path for a health check.
         let diagnostics = diagnostics.into_iter().filter_map(|body| serde_json::from_value(body.ok()?).ok()).collect();
-        Self { scope: scope.to_owned(), view, statuses, diagnostics }
+        Self { scope: scope.to_owned(), view, statuses, backlogs, diagnostics }
     }
 }

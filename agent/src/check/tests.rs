@@ -147,3 +147,25 @@ async fn an_expired_certificate_replaces_the_advice_to_restore_the_store() {
         assert_eq!(fix.contains("restore a majority"), !is_renewal, "{error}: {fix}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn takeover_time_is_promised_only_without_a_replay_backlog() {
+    const END: u64 = 67_171_424;
+    // The member that is 500 kB behind at first, and how many bytes it replays in a millisecond. pg1 has received the most WAL.
+    for (slow, speed, expected) in [("pg1", 10, None), ("pg1", 2000, Some(30)), ("pg2", 0, Some(30))] {
+        let began = Instant::now();
+        let get = async |url: String| {
+            let received = if url.contains("pg2") { END - 1 } else { END };
+            let progress = u64::try_from(began.elapsed().as_millis()).unwrap() * speed;
+            let backlog = if url.contains(slow) { 500_000_u64.saturating_sub(progress) } else { 0 };
+            let xlog = json!({"received_location": received, "replayed_location": received - backlog});
+            let role = if url.contains("pg0") { "primary" } else { "replica" };
+            Ok((200, json!({"state": "running", "role": role, "replication_state": "streaming", "xlog": xlog}).to_string()))
+        };
+        let survey = Survey::take("demo", ready(Ok(view(&DEMO))), pending(), get).await;
+        let failover = assess(&survey, Vec::new(), jiff::Timestamp::UNIX_EPOCH).failover;
+        assert_eq!((failover.successor.as_deref(), failover.within_seconds), (Some("pg1"), expected), "{slow} {speed}");
+        assert_eq!(failover.summary.contains("within"), expected.is_some(), "{}", failover.summary);
+        assert_eq!(failover.summary.contains("backlog"), expected.is_none(), "{}", failover.summary);
+    }
+}
