@@ -246,6 +246,11 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Resumes paused WAL replay (PostgreSQL 14 and later pause after a parameter decrease).
     async fn resume_replay(&self, deadline: Deadline);
 
+    /// Ends the sessions for which WAL replay is waiting now, and returns whether there were any. The default ends none.
+    async fn end_replay_conflict(&self, _deadline: Deadline) -> bool {
+        false
+    }
+
     /// Runs CHECKPOINT; true if the control file shows the current timeline afterwards.
     async fn checkpoint(&self, cancel: &Cancel) -> bool;
 

@@ -68,7 +68,7 @@ use self::journal::{Record, Rule};
 use self::lifecycle::{bootstrap, busy, identity, recovery, starting};
 pub use self::operator::restart;
 pub(crate) use self::peers::target;
-use self::role::{archive, consistency, handover, leader, missing_wal, replica, standby, unlocked};
+use self::role::{archive, consistency, handover, leader, missing_wal, replay, replica, standby, unlocked};
 use self::state::action::{Answers, Ask, Command, Decision, Task};
 use self::state::memory::{Critical, RewindState, State};
 use self::state::sync::SyncMemory;
@@ -95,6 +95,7 @@ pub(crate) fn step(input: &Input, cfg: &GlobalConfig, state: &State, now: Now, a
     stray::note_manual_promotion(&mut c);
     missing_wal::observe(&mut c);
     let message = store_lost::decide(&mut c)?;
+    replay::for_promotion(&mut c);
     Ok(c.finish(message))
 }
 
@@ -106,6 +107,7 @@ fn conclude(mut c: Cycle<'_>, message: String) -> Decision {
     // This writes configuration files, so it comes after the urgent commands.
     slots::enforce_feedback(&mut c);
     watchdog::disarm_unless_leading(&mut c);
+    replay::for_promotion(&mut c);
     if !c.commands.iter().any(|command| matches!(command, Command::Exit(_))) {
         c.push(Command::TouchMember);
     }
@@ -244,6 +246,7 @@ fn remember_view(c: &mut Cycle<'_>) {
     stray::note_manual_promotion(c);
     if !c.obs.server.is_primary() {
         (c.state.replication.pending_names, c.state.stalls) = Default::default();
+        c.state.replication.checkpoint_delay = None;
         // Proofs are valid only while this server is the primary.
         let SyncMemory { decides_names, appointed, .. } = c.state.sync;
         c.state.sync = SyncMemory { decides_names, appointed: appointed && c.lock_is_mine(), ..SyncMemory::default() };

@@ -1,17 +1,19 @@
-//! Runs slow routine work beside the loop: logical slots, the archive and the search for missing WAL.
+//! Runs slow routine work beside the loop: logical slots, the archive, the search for missing WAL and replay conflicts.
 //!
 //! Each kind has at most one task. The cycle after its end gets the result, and requests what remains.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use dcs_core::Deadline;
+use dcs_core::model::Role;
 use futures::FutureExt as _;
 use tokio::task::{JoinError, JoinHandle};
 
 use super::Engine;
 use crate::cancel::{Cancel, CancelSource};
 use crate::decide::events::Event;
-use crate::decide::state::action::Chores;
+use crate::decide::state::action::{Chores, ReplayPriority};
 use crate::ports::Postgres;
 use crate::types::observation::LogicalReport;
 use crate::types::server::OperationFailed;
@@ -20,6 +22,12 @@ use crate::types::wal::{ArchiveReport, MissingSegment};
 
 /// How long an agent that shuts down waits for a running `archive_command`.
 const LAST_FILE: Duration = Duration::from_secs(10);
+
+/// The pause between two checks for replay conflicts doubles from the first to the second. One conflict often follows another.
+const AFTER_A_CONFLICT: Duration = Duration::from_millis(10);
+const BETWEEN_CONFLICTS: Duration = Duration::from_millis(200);
+/// Timeout for resolving one.
+const CONFLICT: Duration = Duration::from_secs(6);
 
 /// A task's result, and whether a cycle should see it immediately. `None` if the task has failed.
 type Ended<R> = Option<(R, bool)>;
@@ -99,6 +107,7 @@ pub(super) struct Workers {
     pub(super) wal_probe: Worker<Option<MissingSegment>>,
     /// Whether the server would now accept a withheld setting.
     pub(super) settings_trial: Worker<bool>,
+    replay: Worker<()>,
 }
 
 impl Workers {
@@ -133,6 +142,11 @@ impl Workers {
                 Some((segment, is_news))
             });
         }
+        self.replay.take();
+        match chores.replay {
+            Some(priority) => self.replay.begin(|cancel| end_replay_conflicts(Arc::clone(postgres), priority, cancel)),
+            None => self.replay.stop(),
+        }
     }
 
     pub(super) fn abandon(&mut self) {
@@ -140,6 +154,7 @@ impl Workers {
         self.archive.abandon();
         self.wal_probe.abandon();
         self.settings_trial.abandon();
+        self.replay.abandon();
     }
 
     /// Lets a running `archive_command` finish, because killing it can leave a truncated file in the archive.
@@ -162,11 +177,26 @@ impl Workers {
     }
 }
 
+async fn end_replay_conflicts(postgres: Arc<dyn Postgres>, priority: ReplayPriority, cancel: Cancel) -> Ended<()> {
+    let mut pause = BETWEEN_CONFLICTS;
+    loop {
+        tokio::select! {
+            biased;
+            () = cancel.cancelled() => return None,
+            () = tokio::time::sleep(pause) => {}
+        }
+        let is_due = priority == ReplayPriority::Now || postgres.local().role == Role::Promoted;
+        let had_conflict = is_due && postgres.end_replay_conflict(Deadline::after(CONFLICT)).await;
+        pause = if had_conflict { AFTER_A_CONFLICT } else { (pause * 2).min(BETWEEN_CONFLICTS) };
+    }
+}
+
 impl Engine {
     /// Starts or stops forcing `hot_standby_feedback` on. The next cycle retries after a failure.
     pub(super) async fn enforce_feedback(&mut self, on: bool) {
         let patience = self.deadline_before_renewal(self.clock.now());
-        let outcome = match patience.bound("a new hot_standby_feedback", self.postgres.enforce_feedback(on)).await {
+        let postgres = Arc::clone(&self.postgres);
+        let outcome = match self.renewing(patience.bound("a new hot_standby_feedback", postgres.enforce_feedback(on))).await {
             Ok(outcome) => outcome.map_err(|error| error.to_string()),
             Err(late) => Err(late.to_string()),
         };

@@ -239,6 +239,11 @@ impl Postgres for LocalPostgres {
         self.resume_wal_replay(deadline).await;
     }
 
+    async fn end_replay_conflict(&self, deadline: Deadline) -> bool {
+        let ended = self.end_conflicting_sessions(deadline).await;
+        ended.inspect_err(|error| tracing::debug!("could not check for queries that hold up WAL replay: {error}")).unwrap_or(false)
+    }
+
     async fn checkpoint(&self, cancel: &Cancel) -> bool {
         self.archive_placeholders();
         self.checkpoint_after_promotion(cancel).await

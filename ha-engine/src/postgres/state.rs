@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use dcs_core::model::{Lsn, SystemId, Timeline};
 
+use super::config::commit_waiting::CommitWaiting;
 use super::config::parameters::{Parameters, Substitute};
 use super::config::recovery::Recovery;
 use super::datadir::control::Identity;
@@ -133,6 +134,7 @@ pub(super) struct CachedState {
     pub(super) unread: bool,
     /// `synchronous_standby_names` as last decided; nothing: the agent has not decided.
     pub(super) synchronous_names: Option<String>,
+    pub(super) commit_waiting: CommitWaiting,
     /// The WAL senders just before the last fast shutdown, by the PID of their postmaster.
     pub(super) wal_senders: Option<(i32, Vec<crate::types::server::WalSender>)>,
     pub(super) last_commit: Option<LastCommit>,

@@ -3,6 +3,7 @@
 mod archiving;
 mod building;
 mod changing;
+mod conflicts;
 mod embedding;
 mod lab;
 mod lifecycle;

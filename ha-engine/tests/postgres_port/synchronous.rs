@@ -195,6 +195,34 @@ async fn a_checkpoint_that_goes_on(lab: Lab) {
     assert_eq!((shown.settled, shown.names.as_str()), (true, "pg2"));
 }
 
+/// The checkpointer only turns the waiting on and off, so other names need not wait for it.
+async fn other_names_during_a_checkpoint(lab: Lab) {
+    let brief = || dcs_core::Deadline::after(Duration::from_secs(2));
+    let primary = lab.synchronous_primary("pg1").await;
+    let standby = lab.standby("pg2", &primary).await;
+    standby.eventually_streams().await;
+    primary.postgres.set_synchronous_names(Some("pg2"), soon()).await.expect("set");
+    let _held = HeldCheckpoint::catch(&primary, &primary).await;
+    let shown = primary.postgres.set_synchronous_names(Some("ANY 1 (pg2,pg3)"), soon()).await.expect("set").expect("a primary");
+    assert!(shown.settled);
+
+    primary.postgres.set_synchronous_names(Some(""), soon()).await.expect("set");
+    primary.postgres.set_synchronous_names(Some("nobody"), brief()).await.expect_err("it may have loaded the empty value");
+    let restarted = LocalPostgres::new(Arc::new(primary.settings.clone()), Arc::new(BootClock));
+    restarted.adopt(soon()).await;
+    assert!(!restarted.synchronous_replication(soon()).await.expect("a primary").settled, "a new agent knows nothing");
+
+    // The checkpointer has in fact never loaded the empty value, and a commit that waits shows it.
+    let confirmed = eventually("the value is confirmed", async || match restarted.synchronous_replication(soon()).await {
+        Some(sample) if sample.settled => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    tokio::select! {
+        outcome = primary.sql("SELECT pg_logical_emit_message(true, 'protected', 'commit')") => panic!("it did not wait: {outcome:?}"),
+        () = confirmed => {}
+    }
+}
+
 /// Without a synchronous mode. Commits here do not wait for the name, which no standby has.
 async fn the_operators_own_names(lab: Lab) {
     let node = |name: &str| {
@@ -250,6 +278,7 @@ crate::lab_tests! {
     hard_case_78_a_commit_that_waits_for_a_standby_is_seen_and_the_record_for_standbys_does_not_wait => a_commit_that_waits;
     an_agent_that_is_started_after_its_primary_keeps_whom_commits_wait_for => an_agent_that_is_started_later;
     text_is_not_in_force_while_a_checkpoint_keeps_commits_from_waiting => a_checkpoint_that_goes_on;
+    loaded_names_can_be_replaced_during_a_checkpoint => other_names_during_a_checkpoint;
     hard_case_80_without_a_synchronous_mode_the_operators_names_count_on_every_primary => the_operators_own_names;
     a_copy_is_known_as_one_until_it_is_claimed => a_copy_and_its_leader;
     what_alter_system_or_the_original_configuration_say_of_standbys_gives_way_to_what_was_decided => a_text_from_elsewhere;

@@ -148,7 +148,8 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
         return Ok(as_primary.to_owned());
     }
     if matches!(c.role(), Role::Primary | Role::Promoted) {
-        // The promotion was accepted, and the monitoring query does not show it yet.
+        // The promotion was accepted, and the monitoring query does not show it yet. A long replay outlasts the task.
+        c.wake_at(c.now.moment + PREPARE_AGAIN);
         return Ok(as_primary.to_owned());
     }
     let overdue = handover::are_names_overdue(c);
@@ -184,7 +185,7 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
 
 /// Other nodes can rewind from this one only once its control file shows the new timeline.
 fn check_checkpoint_after_promotion(c: &mut Cycle<'_>) {
-    if c.state.repair.rewind != RewindState::Checkpoint && c.task.is_none() {
+    if c.state.repair.rewind != RewindState::Checkpoint && c.task.is_none() && !sync::first_checkpoint::is_delayed(c) {
         c.push(Command::CheckpointAfterPromotion);
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod handover;
 pub(super) mod leader;
 pub(super) mod missing_wal;
 pub(super) mod reconnect;
+pub(super) mod replay;
 pub(super) mod replica;
 pub(super) mod standby;
 pub(super) mod unlocked;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dcs_core::model::{FailoverRequest, Status, Timeline};
 
-use super::{leader, replica, standby};
+use super::{leader, replay, replica, standby};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::election::facts::exceeds_lag;
 use crate::decide::election::{incumbent, race, rollback};
@@ -53,6 +53,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
     if !c.paused() {
         c.wake_at(c.now.moment + RACE_AGAIN);
     }
+    replay::for_election(c);
     let nofailover = c.obs.tags.nofailover();
     let names_a_candidate = c.failover().is_some_and(|key| key.request.candidate.is_some());
     if names_a_candidate || (nofailover && !c.paused()) {
@@ -90,6 +91,8 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
     c.state.lock.in_switchover = c
         .failover()
         .is_some_and(|key| key.request.leader.is_some() && key.request.scheduled_at.is_none_or(|at| at.instant() <= c.now.wall));
+    let former_leader = c.failover().and_then(|key| key.request.leader.clone());
+    c.state.replication.switched_over_from = former_leader.filter(|_| c.state.lock.in_switchover);
     if has_lease && let Some(key) = c.view.failover.clone() {
         let request = &key.request;
         if c.paused() && request.leader.is_some() && request.candidate.is_some() {

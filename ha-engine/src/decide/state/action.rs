@@ -45,6 +45,16 @@ pub(crate) struct Chores {
     pub(crate) archive: Option<ArchiveWork>,
     /// Ask whether this upstream or the archive has the WAL after this position.
     pub(crate) wal_probe: Option<(Upstream, Option<Lsn>)>,
+    /// End the queries that hold up WAL replay, until a decision omits this.
+    pub(crate) replay: Option<ReplayPriority>,
+}
+
+/// From when WAL replay takes precedence over queries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReplayPriority {
+    /// Once the server has accepted the promotion request. Until then the promotion can be called off.
+    OncePromoting,
+    Now,
 }
 
 /// Distinguishes the reloads of the view within one cycle.

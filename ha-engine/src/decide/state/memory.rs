@@ -175,6 +175,10 @@ pub(crate) struct Replication {
     pub(crate) copy_goal: Option<Goal>,
     /// A value of `synchronous_standby_names` that was written and not seen in force. The server may still load it.
     pub(crate) pending_names: Option<String>,
+    /// The former leader, if this node last took the lock in a switchover.
+    pub(crate) switched_over_from: Option<MemberName>,
+    /// While the checkpoint after a promotion waits for standbys: the sum of their replay positions, and when that last grew.
+    pub(crate) checkpoint_delay: Option<(u64, Moment)>,
     /// Whether this server was a standby in maintenance mode, and this agent has not written `/sync` for it since. If it is a primary
     /// now, an operator has promoted it.
     pub(crate) was_paused_standby: bool,

@@ -119,6 +119,11 @@ impl Proof {
         (proof, taken && !named.is_empty())
     }
 
+    /// Whether `text` has been seen in effect in every server process.
+    pub(crate) fn is_in_force(&self, text: &str) -> bool {
+        self.barrier.is_some() && self.about.as_ref().is_some_and(|(_, about)| about == text)
+    }
+
     /// The standbys that hold every acknowledged commit.
     pub(crate) fn proven(&self) -> &Names {
         &self.proven

@@ -29,6 +29,7 @@ mod absences;
 pub mod copies;
 pub(crate) mod electorate;
 mod eligible;
+pub(crate) mod first_checkpoint;
 pub(crate) mod handoff;
 #[cfg(test)]
 #[path = "../../../tests/unit/sync_model/mod.rs"]

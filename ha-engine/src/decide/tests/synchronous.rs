@@ -1,6 +1,7 @@
 //! Synchronous modes within a decision: the passes of the primary.
 
 mod elections;
+mod first_checkpoint;
 mod manual_promotions;
 
 use SyncWord::{Async, Sync};

@@ -28,6 +28,8 @@ const WAIT_FOR_SLOT: Duration = Duration::from_secs(5);
 const LOOK_FOR_SLOT: Duration = Duration::from_millis(100);
 /// How long a new primary may take to switch WAL segments for its logical consumers.
 const SKIP_WAL: Duration = Duration::from_secs(2);
+/// Longer than the replay before any promotion. The health checks detect one that hangs.
+const ANY_REPLAY: Duration = Duration::from_secs(365 * 86_400);
 /// How long a restart waits for a slow reload.
 const WAIT_FOR_SETTINGS: Duration = Duration::from_secs(60);
 /// After a `pre_promote` that takes longer, an asynchronous cluster polls its members again.
@@ -289,7 +291,9 @@ impl Tools {
             tracing::warn!("not promoting: the leader lock was not confirmed in time");
             return PromoteOutcome::Cancelled;
         }
-        let outcome = self.postgres.promote(self.settings.global.loop_wait, &self.while_leading()).await;
+        // The loop can finish a slow promotion, but only this task skips WAL afterwards.
+        let limit = if self.may_trail_consumers { ANY_REPLAY } else { self.settings.global.loop_wait };
+        let outcome = self.postgres.promote(limit, &self.while_leading()).await;
         if outcome == PromoteOutcome::Promoted && self.may_trail_consumers {
             // A consumer skips the commits before the position that it reached on the old timeline. Leave a whole segment of positions
             // unused, for the WAL that it received after the last published position.

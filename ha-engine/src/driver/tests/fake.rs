@@ -414,6 +414,7 @@ impl Postgres for FakePostgres {
     async fn promote(&self, _: Duration, _: &Cancel) -> PromoteOutcome {
         self.set_role(Role::Promoted);
         tokio::time::sleep(self.server().promotion_takes.max(A_MOMENT)).await;
+        self.until(|server| !server.blocks_replay).await;
         if self.server().promotion_crashes {
             self.world.change(&self.name, |server| server.running = false);
             return PromoteOutcome::Failed;
@@ -432,6 +433,10 @@ impl Postgres for FakePostgres {
     }
 
     async fn resume_replay(&self, _: Deadline) {}
+
+    async fn end_replay_conflict(&self, _: Deadline) -> bool {
+        self.server().blocks_replay && self.world.change(&self.name, |server| std::mem::take(&mut server.blocks_replay))
+    }
 
     async fn checkpoint(&self, _: &Cancel) -> bool {
         true

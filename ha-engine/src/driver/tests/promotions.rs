@@ -152,3 +152,20 @@ async fn a_running_promotion_does_not_continue_with_a_recreated_lock() {
     cluster.until(SECOND * 60, "b has decided", || has_released() || cluster.world.server("b").primary).await;
     assert!(!cluster.world.server("b").primary, "b was promoted on the timeline that c has left");
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_an_accepted_promotion_ends_a_query_that_holds_up_replay() {
+    let cluster = Cluster::new();
+    let [a, b, _c] = cluster.of_three().await;
+    cluster.world.change("c", |server| server.blocks_replay = true);
+    cluster
+        .world
+        .change("b", |server| (server.blocks_replay, server.lsn, server.pre_promote) = (true, 1100, PrePromote::Takes(SECOND * 5)));
+    dies(&cluster, &a, "a");
+    cluster.until(SECOND * 40, "b has the lock", || is_leader(&b)).await;
+    tokio::time::sleep(SECOND * 4).await;
+    assert!(cluster.world.server("b").blocks_replay, "pre_promote can still call the promotion off");
+    cluster.until(SECOND * 2, "b is the primary", || cluster.world.writable() == ["b"]).await;
+    tokio::time::sleep(SECOND * 60).await;
+    assert!(cluster.world.server("c").blocks_replay);
+}

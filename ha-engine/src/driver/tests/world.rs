@@ -81,6 +81,8 @@ pub(super) struct Server {
     pub(super) pre_promote: PrePromote,
     /// How long a promotion takes.
     pub(super) promotion_takes: Duration,
+    /// A query holds up its replay.
+    pub(super) blocks_replay: bool,
     /// The server dies in every promotion, as it does when its disk is full.
     pub(super) promotion_crashes: bool,
     /// How long copying another server to here takes.

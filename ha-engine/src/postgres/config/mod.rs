@@ -1,6 +1,7 @@
 //! PostgreSQL's configuration: parameters, recovery settings and the files that hold them.
 
 pub mod catalog;
+pub(super) mod commit_waiting;
 pub(crate) mod files;
 pub(super) mod gucs;
 pub(super) mod hba;

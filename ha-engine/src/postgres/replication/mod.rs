@@ -1,5 +1,6 @@
 //! Following, promotion, synchronous replication and replication slots.
 
+mod conflicts;
 pub(super) mod follow;
 pub(super) mod logical_slots;
 mod missing_wal;

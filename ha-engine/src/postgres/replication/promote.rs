@@ -117,6 +117,7 @@ impl LocalPostgres {
                     tracing::info!("Waking up the startup process of PostgreSQL after the promotion request");
                 }
                 nudges += 1;
+                self.cached().commit_waiting.expect_reload(now);
                 process.signal(Signal::SIGHUP);
                 pause = (pause * 4).min(LONGEST_PAUSE);
                 nudge_at = now + pause;
@@ -176,10 +177,9 @@ impl LocalPostgres {
 
     /// Sends SIGHUP, which reloads the configuration and wakes waiting processes. Runs no callback.
     pub(crate) async fn signal_reload(&self) -> bool {
-        match self.postmaster().await {
-            Some(process) if !process.single_user => process.signal(Signal::SIGHUP) == Signalled::Yes,
-            _ => false,
-        }
+        let Some(process) = self.postmaster().await.filter(|process| !process.single_user) else { return false };
+        self.announce_reload().await;
+        process.signal(Signal::SIGHUP) == Signalled::Yes
     }
 
     /// Reloads the server's configuration, and calls `on_reload` unless told otherwise.

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use crate::postgres::LocalPostgres;
 use crate::postgres::client::connection::{Connection, PATIENT_OPTIONS, Row};
+use crate::postgres::config::commit_waiting::{CommitWaiting, Reading};
 use crate::postgres::config::parameters::SyncNames;
 use crate::types::server::{OperationFailed, ReplicationConnection};
 use crate::types::sync_names::StandbyNames;
@@ -23,7 +24,10 @@ const PATIENCE: Duration = Duration::from_millis(300);
 /// The longest wait for the configured value to take effect, unless something overrides it.
 const OVERRULED: Duration = Duration::from_secs(1);
 
-/// Timeout for that checkpoint.
+/// Timeout for the sample that precedes a reload.
+const BEFORE_RELOAD: Duration = Duration::from_secs(1);
+
+/// How long the connection that requests a checkpoint stays open. The checkpoint continues without it.
 const HURRY: Duration = Duration::from_secs(60);
 
 /// The first version whose checkpointer shows that it rests between writes.
@@ -32,19 +36,20 @@ const SHOWS_WRITE_DELAY: u32 = 150_000;
 /// Reads all standby state in one statement, for consistency.
 ///
 /// Each process reloads the configuration independently. After a tenth of a second, all that check for a reload have done so. The
-/// checkpointer does not check during an immediate checkpoint, and commits start waiting for standbys only once it has reloaded. It has
-/// reloaded when it is seen in one of the two wait events at which it checks.
+/// checkpointer has reloaded when it is seen in one of the two wait events at which it checks.
 const SAMPLE: &str = "SELECT pg_catalog.current_setting('synchronous_commit'), \
     pg_catalog.current_setting('synchronous_standby_names'), \
-    pg_catalog.clock_timestamp() - pg_catalog.pg_conf_load_time() >= '100 ms'::pg_catalog.interval \
-    AND (pg_catalog.current_setting('synchronous_standby_names') = '' OR EXISTS (SELECT 1 \
-    FROM pg_catalog.pg_stat_get_activity(NULL) AS a WHERE a.backend_type = 'checkpointer' \
-    AND a.wait_event IN ('CheckpointerMain', 'CheckpointWriteDelay'))), \
+    pg_catalog.clock_timestamp() - pg_catalog.pg_conf_load_time() >= '100 ms'::pg_catalog.interval, \
     CASE WHEN pg_catalog.pg_is_in_recovery() THEN NULL ELSE pg_catalog.pg_current_wal_flush_lsn() END, \
     EXISTS (SELECT 1 FROM pg_catalog.pg_stat_get_activity(NULL) AS a WHERE a.wait_event = 'SyncRep'), \
     (SELECT pg_catalog.json_agg(s) FROM (SELECT a.application_name, w.sync_state, w.write_lsn, w.flush_lsn, w.replay_lsn \
     FROM pg_catalog.pg_stat_get_wal_senders() AS w, pg_catalog.pg_stat_get_activity(w.pid) AS a \
-    WHERE w.state = 'streaming') AS s)";
+    WHERE w.state = 'streaming') AS s), \
+    (EXTRACT(EPOCH FROM pg_catalog.pg_conf_load_time()) * 1000000)::pg_catalog.int8, \
+    (SELECT pg_catalog.max(pg_catalog.concat(a.pid, ' ', EXTRACT(EPOCH FROM a.backend_start))) \
+    FROM pg_catalog.pg_stat_get_activity(NULL) AS a WHERE a.backend_type = 'checkpointer'), \
+    EXISTS (SELECT 1 FROM pg_catalog.pg_stat_get_activity(NULL) AS a WHERE a.backend_type = 'checkpointer' \
+    AND a.wait_event IN ('CheckpointerMain', 'CheckpointWriteDelay'))";
 
 const CONNECTIONS: &str = "SELECT w.pid, a.application_name, pg_catalog.host(a.client_addr), s.slot_name, w.flush_lsn \
     FROM pg_catalog.pg_stat_get_wal_senders() AS w JOIN pg_catalog.pg_stat_get_activity(NULL) AS a ON a.pid = w.pid \
@@ -59,8 +64,23 @@ struct Shown {
     sample: Option<SyncSample>,
 }
 
-fn read_answer(row: &Row) -> Option<Shown> {
-    let (names, loaded) = (row.text(1)?.to_owned(), row.flag(2));
+fn read_checkpointer(row: &Row) -> Option<Reading> {
+    let (commits_wait, rests) = (row.flag(4), row.flag(8));
+    Some(Reading {
+        checkpointer: row.text(7)?.to_owned(),
+        loaded_at: row.value(6)?,
+        has_names: !row.text(1)?.is_empty(),
+        is_confirmed: row.flag(2) && (rests || commits_wait),
+    })
+}
+
+fn read_answer(row: &Row, waiting: &mut CommitWaiting) -> Option<Shown> {
+    match read_checkpointer(row) {
+        Some(reading) => waiting.see(reading, Instant::now()),
+        None => waiting.forget(),
+    }
+    let names = row.text(1)?.to_owned();
+    let loaded = row.flag(2) && (names.is_empty() || waiting.is_on());
     let Some(flushed) = row.value(3) else {
         return Some(Shown { names, settled: loaded, sample: None });
     };
@@ -119,11 +139,25 @@ impl LocalPostgres {
 
     async fn show_synchronous_replication(&self, deadline: Deadline) -> Option<Shown> {
         match self.heartbeat.query(&self.target(), SAMPLE, deadline).await {
-            Ok((rows, _)) => rows.first().and_then(read_answer),
+            Ok((rows, _)) => read_answer(rows.first()?, &mut self.cached().commit_waiting),
             Err(error) => {
                 tracing::debug!("could not read the synchronous replication status: {error}");
                 None
             }
+        }
+    }
+
+    /// Keeps what is known about the checkpointer across the reload that follows, if the value stays non-empty.
+    pub(super) async fn announce_reload(&self) {
+        let stays_on = {
+            let cached = self.cached();
+            cached.commit_waiting.is_on() && cached.parameters.get(SyncNames::PARAMETER).is_some_and(|names| !names.is_empty())
+        };
+        // The sample detects an operator's reload, which this one would hide.
+        if stays_on && self.show_synchronous_replication(Deadline::after(BEFORE_RELOAD)).await.is_some() {
+            self.cached().commit_waiting.expect_reload(Instant::now());
+        } else {
+            self.cached().commit_waiting.forget();
         }
     }
 

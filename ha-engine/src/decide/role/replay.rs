@@ -1,0 +1,158 @@
+//! Decides when WAL replay takes precedence over the queries on a standby.
+//!
+//! A promotion first replays all WAL, and a query can hold that up for `max_standby_streaming_delay`, which may be unlimited. Such a query
+//! is ended only while the cluster accepts no commits for lack of that replay.
+
+use std::time::Duration;
+
+use dcs_core::model::{Member, Role};
+
+use crate::decide::cycle::{Cycle, InterimUpstream};
+use crate::decide::state::action::{ReplayPriority, Task};
+use crate::decide::sync::electorate::Electorate;
+use crate::settings::SyncMode;
+use crate::types::observation::{Monitor, STREAMING, TaskKind};
+
+/// An election that another member can win is over by then, even if a poll times out.
+const ELECTION: Duration = Duration::from_secs(5);
+
+/// By the time that the nudges of a disconnected standby are so far apart, the other standbys have connected to a new primary.
+const RECONNECTION: Duration = Duration::from_secs(4);
+
+/// At the end of every cycle.
+pub(crate) fn for_promotion(c: &mut Cycle<'_>) {
+    if c.is_primary() {
+        return;
+    }
+    let is_requested = c.role() == Role::Promoted;
+    let is_prepared = matches!(c.task, Some(Task::Promote { .. }));
+    let is_under_way = c.obs.task.as_ref().is_some_and(|task| matches!(task.kind, TaskKind::Promote { .. }));
+    if is_requested || is_prepared || is_under_way {
+        c.chores.replay = Some(ReplayPriority::OncePromoting);
+    } else if blocks_first_commit(c) {
+        c.chores.replay = Some(ReplayPriority::Now);
+    } else if c.lock_is_mine() && c.state.lock.lease.is_some() && may_promote(c) && replays_own_log(c) {
+        // The holder of an inherited lock is promoted only when it knows the end of its WAL.
+        c.chores.replay = Some(ReplayPriority::Now);
+    }
+}
+
+/// After an election that this node has not won. Its position may depend on its replay: a restarted standby does not know the end of its
+/// WAL, and none fetches WAL from another before it has replayed its own.
+pub(super) fn for_election(c: &mut Cycle<'_>) {
+    if !may_promote(c) || c.free_for() < ELECTION + c.cfg.primary_race_backoff() {
+        return;
+    }
+    let catches_up = matches!(c.interim_upstream, Some(InterimUpstream::Standby(_)));
+    let may_win_or_vote = match Electorate::of(&c.view, c.cfg) {
+        Some(electorate) => electorate.includes(c.me()),
+        None => !c.obs.tags.nofailover(),
+    };
+    if catches_up || (replays_own_log(c) && may_win_or_vote) {
+        c.chores.replay = Some(ReplayPriority::Now);
+    }
+}
+
+/// Whether a new primary in strict mode has no standby, and this one cannot connect to it before it has replayed its backlog.
+fn blocks_first_commit(c: &Cycle<'_>) -> bool {
+    let is_strict = c.cfg.synchronous_mode != SyncMode::Off && c.cfg.synchronous_mode_strict;
+    if !is_strict || !may_promote(c) || c.obs.tags.nosync() {
+        return false;
+    }
+    let (Some(own), Some(leaders)) = (c.state.timelines.own, c.state.timelines.leader) else {
+        return false;
+    };
+    let nudge = c.state.replication.upstream.as_ref().and_then(|upstream| upstream.nudge);
+    if own >= leaders || nudge.is_none_or(|nudge| nudge.pause() < RECONNECTION) {
+        return false;
+    }
+    let acknowledges = |member: &Member| {
+        let record = &member.record;
+        record.timeline == Some(leaders) && record.replication_state.as_deref() == Some(STREAMING) && !record.tags.nosync()
+    };
+    !c.view.members.iter().any(acknowledges)
+}
+
+fn may_promote(c: &Cycle<'_>) -> bool {
+    !c.paused() && c.cfg.standby_cluster.is_none()
+}
+
+fn replays_own_log(c: &Cycle<'_>) -> bool {
+    matches!(&c.obs.server.monitor, Monitor::Standby(standby) if standby.replays_own_log)
+}
+
+#[cfg(test)]
+mod tests {
+    use dcs_core::model::{Revision, SyncRecord, Timeline};
+    use serde_json::json;
+
+    use super::ReplayPriority::{Now, OncePromoting};
+    use super::*;
+    use crate::decide::tests::{Situation, global, standby_answer};
+
+    fn restarted(mut situation: Situation) -> Situation {
+        let Monitor::Standby(standby) = &mut situation.obs.server.monitor else { panic!("not a standby") };
+        (standby.replays_own_log, standby.replication_state) = (true, None);
+        situation
+    }
+
+    /// The lock has been free for so long, and `b` has more WAL. `/sync` lists `listed`, if any.
+    fn loser(seconds: u64, listed: Option<&str>) -> Situation {
+        let mut situation = Situation::replica().peer("b", standby_answer(2000));
+        situation.state.lock.free_since = Some(situation.now.saturating_sub(Duration::from_secs(seconds)));
+        if let Some(listed) = listed {
+            situation.cfg = global(json!({"synchronous_mode": true}));
+            situation.view.sync.revision = Some(Revision::from(3_i64));
+            situation.view.sync.record = SyncRecord { leader: Some("c".into()), standbys: vec!["b".into(), listed.into()], quorum: 0 };
+        }
+        situation
+    }
+
+    #[test]
+    fn follower_ends_queries_only_if_strict_commits_wait_for_it() {
+        for (is_strict, timeline, other_streams, expected) in
+            [(true, 2, false, true), (false, 2, false, false), (true, 1, false, false), (true, 2, true, false)]
+        {
+            let mut situation = Situation::replica().led_by("b");
+            situation.cfg = global(json!({"synchronous_mode": true, "synchronous_mode_strict": is_strict}));
+            let Monitor::Standby(standby) = &mut situation.obs.server.monitor else { panic!("not a standby") };
+            standby.replication_state = None;
+            situation.view.members[1..].iter_mut().for_each(|member| member.record.timeline = Some(Timeline(timeline)));
+            situation.view.members[2].record.replication_state = other_streams.then(|| STREAMING.to_owned());
+            let mut ends_queries = Vec::new();
+            for _ in 0..10 {
+                let decision = situation.decide();
+                ends_queries.push(decision.chores.replay == Some(Now));
+                (situation.state, situation.now) = (decision.state, situation.now + Duration::from_secs(1));
+            }
+            assert_eq!((ends_queries[1], ends_queries[9]), (false, expected), "{is_strict} {timeline} {other_streams}");
+        }
+    }
+
+    #[test]
+    fn queries_yield_only_to_replay_that_delays_a_new_primary() {
+        let mut requested = Situation::replica().led_by("a");
+        requested.obs.server.role = Role::Promoted;
+        let mut inherited = restarted(Situation::replica().led_by("a"));
+        inherited.state.lock.is_verified = false;
+        let promoting = TaskKind::Promote { pre_promote_pending: true };
+        for (what, mut situation, expected) in [
+            ("a replica", Situation::replica().led_by("b"), None),
+            ("a restarted replica", restarted(Situation::replica().led_by("b")), None),
+            ("the candidate of a switchover", Situation::replica().led_by("b").requested(Some("b"), Some("a")), None),
+            ("the winner", Situation::replica(), Some(OncePromoting)),
+            ("during pre_promote", Situation::replica().led_by("a").busy(promoting), Some(OncePromoting)),
+            ("a promotion that outlasts its task or its agent", requested, Some(OncePromoting)),
+            ("an inherited lock", inherited, Some(Now)),
+            ("a loser that knows its position", loser(60, None), None),
+            ("a short election", restarted(loser(1, None)), None),
+            ("a long election", restarted(loser(60, None)), Some(Now)),
+            ("a long election with its vote", restarted(loser(60, Some("a"))), Some(Now)),
+            ("a long election without its vote", restarted(loser(60, Some("d"))), None),
+            ("nofailover", restarted(loser(60, None)).tagged("nofailover", json!(true)), None),
+            ("maintenance mode", restarted(loser(60, None)).paused(), None),
+        ] {
+            assert_eq!(situation.decide_after_reservation().chores.replay, expected, "{what}");
+        }
+    }
+}

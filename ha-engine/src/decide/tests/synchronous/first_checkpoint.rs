@@ -1,0 +1,79 @@
+//! When a new primary requests its first checkpoint.
+
+use std::time::Duration;
+
+use dcs_core::model::{Lsn, Timeline};
+use serde_json::json;
+
+use super::{Async, Command, Situation, SyncWord, decided, key, leader};
+
+/// Decides `seconds` later, and keeps the state.
+fn checkpoints_after(situation: &mut Situation, seconds: u64) -> bool {
+    situation.now = situation.now + Duration::from_secs(seconds);
+    situation.obs.cycle_started = situation.now;
+    let decision = decided(situation);
+    situation.state = decision.state;
+    decision.commands.contains(&Command::CheckpointAfterPromotion)
+}
+
+fn alone() -> Situation {
+    key(leader(json!(true), "", &[]), "a", 0, &[])
+}
+
+#[test]
+fn checkpoint_follows_the_loading_of_the_names() {
+    assert!(!checkpoints_after(&mut alone(), 0), "no standby has connected yet");
+    for is_loaded in [false, true] {
+        let mut situation = key(leader(json!(true), "", &[("b", Async, 900)]), "a", 0, &[]);
+        situation.names_settable = is_loaded;
+        assert_eq!(checkpoints_after(&mut situation, 0), is_loaded);
+    }
+}
+
+/// If none comes, the checkpointer must be free to turn the waiting off.
+#[test]
+fn quorum_checkpoint_waits_for_a_voter_unless_strict() {
+    for (streaming, is_strict, expected) in [(&[][..], false, false), (&[("b", SyncWord::Quorum, 900)], false, true), (&[], true, true)] {
+        let mut situation = key(leader(json!("quorum"), "ANY 1 (b,c)", streaming), "a", 1, &["b", "c"]);
+        situation.cfg.synchronous_mode_strict = is_strict;
+        assert_eq!(checkpoints_after(&mut situation, 0), expected, "{streaming:?} {is_strict}");
+    }
+}
+
+#[test]
+fn checkpoint_waits_only_for_standbys_that_can_come() {
+    let with_b = |change: fn(&mut Situation)| {
+        let mut situation = alone().history(&[(1, 900)]);
+        situation.view.members.truncate(2);
+        change(&mut situation);
+        checkpoints_after(&mut situation, 0)
+    };
+    fn stop(situation: &mut Situation) {
+        situation.view.members[1].record.state = Some("stopped".to_owned());
+    }
+    fn replay_to(situation: &mut Situation, position: u64) {
+        let record = &mut situation.view.members[1].record;
+        (record.timeline, record.replay_lsn) = (Some(Timeline(1)), Some(Lsn(position)));
+    }
+    assert!(with_b(|it| it.view.members.truncate(1)), "no other member");
+    assert!(with_b(stop), "it is stopped");
+    assert!(with_b(|it| drop(it.view.members[1].record.tags.0.insert("nosync".to_owned(), json!(true)))), "nosync");
+    assert!(with_b(|it| replay_to(it, 901)), "it needs a rewind");
+    assert!(!with_b(|it| replay_to(it, 900)), "it can follow");
+    let restarts = |situation: &mut Situation| {
+        stop(situation);
+        situation.state.replication.switched_over_from = Some("b".into());
+    };
+    assert!(!with_b(restarts), "the leader of the switchover is about to start");
+}
+
+#[test]
+fn checkpoint_waits_as_long_as_a_standby_replays() {
+    let mut situation = alone();
+    for position in 1..10 {
+        situation.view.members[1].record.replay_lsn = Some(Lsn(position));
+        assert!(!checkpoints_after(&mut situation, 15));
+    }
+    assert!(!checkpoints_after(&mut situation, 19));
+    assert!(checkpoints_after(&mut situation, 1), "rewinds need the checkpoint");
+}
