@@ -46,6 +46,9 @@ impl EngineHandle {
     }
 
     async fn reduce_backlog(&self, global: &GlobalConfig) {
+        if self.health().is_unresponsive() {
+            return;
+        }
         let Some(view) = self.last_view() else { return };
         let others = view.members.iter().filter(|member| member.name != self.me && !member.record.tags.nofailover());
         let consumers = Consumers {
