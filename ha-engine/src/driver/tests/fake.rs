@@ -348,7 +348,8 @@ impl Postgres for FakePostgres {
     }
 
     async fn end_of_commits(&self) -> Option<Lsn> {
-        Some(Lsn(self.server().lsn))
+        let server = self.server();
+        server.flushes_commits.then_some(Lsn(server.lsn))
     }
 
     async fn kill_orphans(&self, _: Deadline) -> bool {

@@ -61,6 +61,8 @@ pub(super) struct Server {
     pub(super) divergence: Option<DivergenceFacts>,
     /// How long the checkpoint before a planned stop takes. It makes progress throughout.
     pub(super) flush_takes: Duration,
+    /// A stop finds the end of its commits before the shutdown checkpoint.
+    pub(super) flushes_commits: bool,
     /// What its archiver and WAL senders have left.
     pub(super) backlog: Option<crate::ports::Backlog>,
     /// How long a clean stop takes before its checkpoint is written.

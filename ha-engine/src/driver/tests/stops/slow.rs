@@ -127,7 +127,11 @@ async fn an_exiting_agent_releases_early_only_to_a_complete_successor() {
     let cluster = Cluster::new();
     let [a, b, _c] = cluster.of_three().await;
     let ttl = a.handle.snapshot().settings.global.ttl;
-    cluster.world.change("a", |server| (server.stop_takes, server.late_lsn) = (SECOND * 600, Some(2000)));
+    cluster.world.change("a", |server| {
+        server.stop_takes = SECOND * 600;
+        server.flushes_commits = true;
+        server.late_lsn = Some(2000);
+    });
     a.handle.send(Command::Shutdown).await.expect("it runs");
     // The fake's probes show no work, so a longer wait would count as a stall.
     tokio::time::sleep(ttl - SECOND * 3).await;
