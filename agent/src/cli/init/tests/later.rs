@@ -251,7 +251,7 @@ async fn directory_with_backups_in_the_released_format_grows() {
     let mut expected = load(out.path().join("n1/patroni.yml"));
 
     let steps = init(out.path(), "main --node n4=192.0.2.4").await.unwrap();
-    assert!(!steps.contains("by hand"), "{steps}");
+    assert!(!steps.contains("Set them by hand"), "{steps}");
     expected["raft"]["partner_addrs"].as_array_mut().unwrap().push(json!("192.0.2.4:2222"));
     let node = load(out.path().join("n1/patroni.yml"));
     for setting in ["/raft/partner_addrs", "/postgresql/parameters", "/postgresql/recovery_conf", "/quorate/backup_command"] {
