@@ -105,6 +105,16 @@ pub fn discarding_archiver() -> Value {
     json!({"postgresql": {"parameters": {"archive_mode": "on", "archive_command": "true"}}})
 }
 
+/// Adapts a node's configuration file to the archiver of slow mode.
+pub fn adapt_to_slow_archiver(file: &mut Value) {
+    // With small segments, a small backlog has many files.
+    if let Some(options) = file["bootstrap"]["initdb"].as_array_mut() {
+        options.push(json!({"wal-segsize": "1"}));
+    }
+    // A cluster that archives cannot be upgraded without this hook.
+    merge(file, &json!({"quorate": {"upgrade_hook": "true"}}));
+}
+
 /// The inputs for a node's local configuration file.
 #[derive(Debug)]
 pub struct Local<'a> {

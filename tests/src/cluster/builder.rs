@@ -433,9 +433,8 @@ impl Builder {
             bin_dir,
             dynamic,
         });
-        if let Some(options) = settings["bootstrap"]["initdb"].as_array_mut().filter(|_| self.speed == Speed::SlowMode) {
-            // A small backlog then has many files for the archiver.
-            options.push(json!({"wal-segsize": "1"}));
+        if self.speed == Speed::SlowMode {
+            settings::adapt_to_slow_archiver(&mut settings);
         }
         settings::merge(&mut settings, &self.local);
         for (_, patch) in self.local_of.iter().filter(|(node, _)| *node == usize::from(index)) {

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 
 use super::Cluster;
-use crate::node::Node;
+use crate::node::{Node, Response};
 use crate::poll::{self, WAIT_TIMEOUT};
 use crate::slow::Slow;
 
@@ -12,6 +12,12 @@ impl Cluster {
     #[must_use]
     pub const fn is_in_slow_mode(&self) -> bool {
         self.slow_mode
+    }
+
+    /// Whether a switchover in slow mode has outlasted the 20 seconds for which the REST API, like Patroni's, waits for the result.
+    #[must_use]
+    pub fn is_still_switching(&self, response: &Response) -> bool {
+        self.slow_mode && response.status == 503 && response.body.contains("status unknown")
     }
 
     /// In slow mode, runs everything at full speed until the next [`Cluster::add_backlog`]. This shortens the set-up of a scenario.

@@ -16,8 +16,8 @@ async fn switchover_without_candidate_promotes_any_replica(store: StoreKind) -> 
     let response = cluster.switchover(old, &old.name, None).await?;
 
     let new = cluster.eventually_leader_other_than(old).await?;
-    ensure!(response.status == 200, "{response:?}");
-    ensure!(response.body == format!("Successfully switched over to \"{}\"", new.name), "{response:?}");
+    let has_succeeded = response.status == 200 && response.body == format!("Successfully switched over to \"{}\"", new.name);
+    ensure!(has_succeeded || cluster.is_still_switching(&response), "{response:?}");
     cluster.eventually_follows(old, new).await?;
     cluster.finish(Loss::None).await
 }
@@ -115,8 +115,8 @@ async fn manual_failover_promotes_the_candidate(store: StoreKind) -> Result<()> 
 
     let response = old.send("POST", "/failover", &json!({"candidate": candidate.name})).await?;
 
-    ensure!(response.status == 200, "{response:?}");
-    ensure!(response.body == format!("Successfully failed over to \"{}\"", candidate.name), "{response:?}");
+    let has_succeeded = response.status == 200 && response.body == format!("Successfully failed over to \"{}\"", candidate.name);
+    ensure!(has_succeeded || cluster.is_still_switching(&response), "{response:?}");
     cluster.eventually_leads(candidate).await?;
     cluster.eventually_follows(old, candidate).await?;
     cluster.finish(Loss::None).await

@@ -94,7 +94,9 @@ async fn in_place_recovery_keeps_configuration_and_reclones_replica(store: Store
     let [first, second] = cluster.nodes() else { bail!("two nodes were asked for") };
     first.start()?;
     cluster.leader().await?;
-    cluster.patch_config(&json!({"synchronous_mode": true})).await?;
+    // The first leader publishes the configuration after it has become primary.
+    poll::until("the configuration can be changed", WAIT_TIMEOUT, async || cluster.patch_config(&json!({"synchronous_mode": true})).await)
+        .await?;
     first.execute("CREATE TABLE story ()").await?;
     pgbackrest::run(first, "--compress-type=lz4 backup").await?;
     first.execute("SELECT pg_create_restore_point('good')").await?;

@@ -26,7 +26,8 @@ pub(super) async fn inodes(cluster: &Cluster) -> Result<Vec<u64>> {
 pub(super) async fn switch_over(cluster: &Cluster) -> Result<&Node> {
     let former = cluster.leader().await?;
     let response = cluster.switchover(former, &former.name, None).await?;
-    ensure!(response.status == 200, "{}", response.body);
+    ensure!(response.status == 200 || cluster.is_still_switching(&response), "{}", response.body);
+    cluster.eventually_leader_other_than(former).await?;
     let leader = cluster.eventually_settled().await?;
     eventually_synchronous(cluster, leader, 1).await.map(|_| leader)
 }
