@@ -21,6 +21,8 @@ pub enum Event {
     Commits(Name),
     /// An agent started its server as a primary.
     StartedAsPrimary(Name),
+    /// A server that is not shutting down completed a requested checkpoint.
+    Checkpointed(Name),
     Rewound(Name),
     /// A base backup was completed.
     Cloned(Name),

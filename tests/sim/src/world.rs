@@ -17,6 +17,7 @@ mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -47,10 +48,28 @@ use crate::{Name, STORE};
 pub enum StoreMode {
     #[default]
     Up,
+    /// Every write waits for this many slow disk syncs. Reads and watches are not delayed.
+    Slow(u32),
     /// Connections are refused.
     Refusing,
     /// Requests get no response.
     Silent,
+}
+
+impl StoreMode {
+    fn responds(self) -> bool {
+        matches!(self, Self::Up | Self::Slow(_))
+    }
+}
+
+/// How long a sync takes in [`StoreMode::Slow`], in milliseconds.
+const SLOW_SYNC: RangeInclusive<u64> = 300..=1_800;
+
+/// Whether the store must write to its disks for a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    Read,
+    Write,
 }
 
 /// The reply to a request that was not lost.
@@ -198,10 +217,11 @@ impl World {
     pub fn send_to_store<R: Send + 'static>(
         &self,
         from: Name,
+        access: Access,
         request: impl Fn(&mut State, Moment) -> R + Send + Sync + 'static,
     ) -> oneshot::Receiver<Reply<R>> {
         let (reply, response) = oneshot::channel();
-        self.lock().send_to_store(from, Arc::new(request), reply);
+        self.lock().send_to_store(from, access, Arc::new(request), reply);
         response
     }
 
@@ -211,7 +231,7 @@ impl World {
         let watcher = Watcher { client: from, prefix: prefix.to_owned(), after, reply };
         let mut world = self.lock();
         world.send(Plane::Store, from, STORE, move |world| match world.store_mode {
-            StoreMode::Up => {
+            StoreMode::Up | StoreMode::Slow(_) => {
                 world.watchers.push(watcher);
                 world.notify_watchers();
             }
@@ -294,13 +314,13 @@ impl Inner {
         self.send(Plane::Store, STORE, client, move |_| drop(reply.send(Reply::Refused)));
     }
 
-    fn send_to_store<R: Send + 'static>(&mut self, from: Name, request: Request<R>, reply: oneshot::Sender<Reply<R>>) {
+    fn send_to_store<R: Send + 'static>(&mut self, from: Name, access: Access, request: Request<R>, reply: oneshot::Sender<Reply<R>>) {
         let LinkQuality { lost, doubled, .. } = self.network.link_quality(Plane::Store, from);
         if lost > 0.0 && self.rng.u8(..) < 10 {
             // The network keeps retransmitting after the client has timed out, so the request is applied late and gets no response.
             let at = self.now + Duration::from_millis(self.rng.u64(2_000..15_000));
             self.schedule(at, move |world| {
-                if world.store_mode == StoreMode::Up && world.network.is_open(Plane::Store, from, STORE) {
+                if world.store_mode.responds() && world.network.is_open(Plane::Store, from, STORE) {
                     world.change_store(|state, now| drop(request(state, now)));
                 }
             });
@@ -309,16 +329,22 @@ impl Inner {
         if doubled > 0.0 && self.rng.f64() < doubled {
             let again = Arc::clone(&request);
             self.send(Plane::Store, from, STORE, move |world| {
-                if world.store_mode == StoreMode::Up {
+                if world.store_mode.responds() {
                     world.change_store(|state, now| drop(again(state, now)));
                 }
             });
         }
+        let apply = move |world: &mut Self, reply: oneshot::Sender<Reply<R>>| {
+            let response = world.change_store(|state, now| request(state, now));
+            world.send(Plane::Store, STORE, from, move |_| drop(reply.send(Reply::Response(response))));
+        };
         self.send(Plane::Store, from, STORE, move |world| match world.store_mode {
-            StoreMode::Up => {
-                let response = world.change_store(|state, now| request(state, now));
-                world.send(Plane::Store, STORE, from, move |_| drop(reply.send(Reply::Response(response))));
+            StoreMode::Slow(syncs) if access == Access::Write => {
+                // The write takes effect even if the client has stopped waiting for it.
+                let at = world.now + Duration::from_millis((0..syncs).map(|_| world.rng.u64(SLOW_SYNC)).sum());
+                world.schedule(at, move |world| apply(world, reply));
             }
+            StoreMode::Up | StoreMode::Slow(_) => apply(world, reply),
             StoreMode::Refusing => world.refuse(from, reply),
             StoreMode::Silent => {}
         });
@@ -348,7 +374,7 @@ impl Inner {
             }
             let unnamed = changes.is_none();
             let changes = Changes { keys: changes.unwrap_or_default(), unnamed, cursor: Cursor(self.store.revision()) };
-            if self.store_mode == StoreMode::Up {
+            if self.store_mode.responds() {
                 let reply = watcher.reply;
                 self.send(Plane::Store, STORE, watcher.client, move |_| drop(reply.send(Reply::Response(changes))));
             }
@@ -386,6 +412,10 @@ impl Inner {
     fn handle_server_event(&mut self, node: Name, event: ServerEvent) {
         match event {
             ServerEvent::Note(text) => self.trace.note(self.now, node, &text),
+            ServerEvent::Checkpointed => {
+                self.trace.note(self.now, node, "checkpoint complete");
+                self.record(Event::Checkpointed(node));
+            }
             ServerEvent::Acknowledged { row, end } => {
                 self.trace.note(self.now, node, &format!("row {row} acknowledged, at {end}"));
                 self.check_acknowledgement(node, row, end);

@@ -1,7 +1,7 @@
 //! An agent process's view of the simulated PostgreSQL on its node.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dcs_core::Clock;
@@ -23,6 +23,14 @@ pub struct LocalServer {
     pub(crate) world: World,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) local: Watched<LocalState>,
+    known: Mutex<Known>,
+}
+
+/// What this agent process has learned about a server process, which is identified by its ID.
+#[derive(Debug, Default)]
+pub(crate) struct Known {
+    /// Its checkpointer has loaded a non-empty `synchronous_standby_names`, and the value has not been empty since.
+    pub(crate) commits_wait_in: Option<u64>,
 }
 
 impl LocalServer {
@@ -36,7 +44,28 @@ impl LocalServer {
             conn_url: format!("postgres://{me}:5432/postgres"),
             proxy_url: None,
         };
-        Self { me, world, clock, local: Watched::new(local) }
+        Self { me, world, clock, local: Watched::new(local), known: Mutex::default() }
+    }
+
+    pub(crate) fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Writes `synchronous_standby_names` and reloads.
+    pub(crate) fn reload_names(&self, text: &str) {
+        self.known().commits_wait_in.take_if(|_| text.is_empty());
+        self.change(|server, rng, now| server.set_names(text, now, rng));
+    }
+
+    /// Whether a query of `process` proves, now or earlier, that its checkpointer makes commits wait.
+    pub(crate) fn knows_that_commits_wait(&self, process: &Process, now: Duration) -> bool {
+        let has_names = !process.names_text.is_empty() && process.new_names.is_none();
+        let is_confirmed = process.checkpointer.is_idle(now) || process.commits.iter().any(|commit| commit.waits);
+        let mut known = self.known();
+        if has_names && is_confirmed {
+            known.commits_wait_in = Some(process.id);
+        }
+        known.commits_wait_in == Some(process.id)
     }
 
     /// Calls `inspect` with the server and the current time.
@@ -93,6 +122,19 @@ impl LocalServer {
                 () = tokio::time::sleep_until(deadline) => return None,
             }
         }
+    }
+
+    /// Runs `CHECKPOINT`, which takes at least `span`. The server finishes it even if the agent stops waiting.
+    pub(crate) async fn run_checkpoint(&self, span: Duration, limit: Duration, cancel: &Cancel) {
+        let request = self.change(|server, _, _| {
+            let process = server.process.as_mut().filter(|process| process.accepts_queries() && !process.postmaster_hung)?;
+            Some((process.id, process.checkpointer.request(span)))
+        });
+        let Some((id, number)) = request else { return };
+        self.note("requests a checkpoint");
+        // A shutdown ends the session.
+        let is_waiting = |process: &Process| process.id == id && process.stopping.is_none() && !process.checkpointer.has_completed(number);
+        self.until(limit, cancel, |server, _| (!server.process.as_ref().is_some_and(is_waiting)).then_some(())).await;
     }
 
     pub(crate) async fn started(&self, role: Option<Role>, launched: bool, limit: Duration, cancel: &Cancel) -> StartOutcome {

@@ -28,9 +28,12 @@ use crate::model::server::{Phase, Process, RELOADED, Server};
 use crate::model::status;
 use crate::model::wal::Kind;
 use crate::scenario::trigger::Transition;
+use crate::world::provision::is_checkpointed;
 
 /// The default start timeout (`pg_ctl_timeout`).
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the checkpoint before a planned stop takes on a small server.
+const CHECKPOINT_BEFORE_STOP: Duration = Duration::from_millis(100);
 
 #[async_trait]
 impl Postgres for LocalServer {
@@ -56,7 +59,7 @@ impl Postgres for LocalServer {
             Some((standby, None)) => {
                 self.set_role(if standby { Role::Replica } else { Role::Demoted });
                 // The next start writes the configuration, without the names that the previous agent had set.
-                self.change(|server, rng, now| server.set_names("", now, rng));
+                self.reload_names("");
             }
             Some((standby, Some((accepts_queries, primary)))) => {
                 // Like the real port, derive the role from the files until the server accepts queries.
@@ -227,7 +230,7 @@ impl Postgres for LocalServer {
             return StopOutcome::Stopped(None);
         };
         if request.checkpoint_first {
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            self.flush_buffers(request.timeout).await;
         }
         if !request.part_of_restart {
             self.enter(ServerState::Stopping);
@@ -394,25 +397,16 @@ impl Postgres for LocalServer {
 
     async fn checkpoint(&self, cancel: &Cancel) -> bool {
         let span = Duration::from_millis(self.world.lock().rng.u64(50..3_000));
-        let id = self.change(|server, _, now| {
-            let process = server.process.as_mut()?;
-            process.fast_checkpoint_until = now + span;
-            Some(process.id)
-        });
-        tokio::select! {
-            biased;
-            () = cancel.cancelled() => return false,
-            () = tokio::time::sleep(span) => {}
+        let is_current = || self.process(|process, data, _| process.stopping.is_none() && is_checkpointed(process, data)) == Some(true);
+        if !is_current() {
+            self.run_checkpoint(span, FOREVER, cancel).await;
         }
-        self.change(|server, _, _| {
-            let (Some(data), Some(process)) = (&mut server.data, &server.process) else { return false };
-            let done = process.phase == Phase::Production && process.stopping.is_none() && Some(process.id) == id;
-            if done {
-                data.control.checkpoint_timeline = data.wal.timeline;
-                (data.control.minimum, data.control.minimum_timeline) = (0, 0);
-            }
-            done
-        })
+        is_current()
+    }
+
+    async fn flush_buffers(&self, limit: Option<Duration>) -> bool {
+        self.run_checkpoint(CHECKPOINT_BEFORE_STOP, limit.unwrap_or(FOREVER), &Cancel::never()).await;
+        true
     }
 
     async fn write_wal_record(&self, _: Deadline) {
@@ -433,7 +427,7 @@ impl Postgres for LocalServer {
             accepts_queries.then(|| SyncSample {
                 level: CommitLevel::Flush,
                 names: process.names_text.clone(),
-                settled: loaded && (process.names_text.is_empty() || process.fast_checkpoint_until <= now),
+                settled: loaded && (process.names_text.is_empty() || self.knows_that_commits_wait(process, now)),
                 flushed: Lsn(data.wal.flushed),
                 commits_wait: process.commits.iter().any(|commit| commit.waits),
                 walsenders: status::walsenders(process),
@@ -454,13 +448,11 @@ impl Postgres for LocalServer {
             });
             return Err(OperationFailed("PostgreSQL is not running".to_owned()));
         }
-        self.change(|server, rng, now| {
-            if server.process.as_ref().is_none_or(|process| process.names_text != wanted || process.new_names.is_some()) {
-                server.set_names(&wanted, now, rng);
-            } else if let Some(data) = &mut server.data {
-                data.names.clone_from(&wanted);
-            }
-        });
+        if self.process(|process, _, _| process.names_text == wanted && process.new_names.is_none()) == Some(true) {
+            self.change(|server, _, _| server.data.iter_mut().for_each(|data| data.names.clone_from(&wanted)));
+        } else {
+            self.reload_names(&wanted);
+        }
         let primary = self.local().role == Role::Primary;
         while !deadline.has_passed() {
             if primary {
@@ -468,9 +460,9 @@ impl Postgres for LocalServer {
                 {
                     return Ok(Some(sample));
                 }
-            } else if self
-                .process(|process, _, now| process.names_text == wanted && (wanted.is_empty() || process.fast_checkpoint_until <= now))
-                == Some(true)
+            } else if self.process(|process, _, now| {
+                process.names_text == wanted && (wanted.is_empty() || self.knows_that_commits_wait(process, now))
+            }) == Some(true)
             {
                 return Ok(None);
             }
@@ -480,7 +472,7 @@ impl Postgres for LocalServer {
     }
 
     async fn preset_synchronous_names(&self, text: &str) -> bool {
-        self.change(|server, rng, now| server.set_names(text, now, rng));
+        self.reload_names(text);
         true
     }
 

@@ -1,5 +1,6 @@
 //! The simulated PostgreSQL, network and trace. These modules do not depend on the agents.
 
+pub mod checkpointer;
 pub mod data;
 pub mod network;
 pub mod server;

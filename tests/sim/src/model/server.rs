@@ -8,6 +8,7 @@ use ha_engine::decide::sync::names::{Kind as NamesKind, StandbyNames};
 use ha_engine::decide::sync::sample::SyncWord;
 use ha_engine::ports::StopMode;
 
+use super::checkpointer::{Checkpointer, Load};
 use super::data::{ControlState, Data, OperationFiles};
 use super::wal::Kind;
 use super::watch::Watched;
@@ -94,8 +95,7 @@ pub struct Process {
     pub names_text: String,
     pub names_loaded_at: Duration,
     pub new_names: Option<(Duration, String)>,
-    /// Until this time the checkpointer runs a fast checkpoint and does not read the configuration.
-    pub fast_checkpoint_until: Duration,
+    pub checkpointer: Checkpointer,
     /// Whether commits wait for standbys. As in PostgreSQL, the checkpointer sets this flag.
     pub waits: bool,
     pub commits: Vec<Commit>,
@@ -177,6 +177,8 @@ pub enum ServerEvent {
     Acknowledged { row: u64, end: u64 },
     /// The server has become a primary.
     Promoted { timeline: u32, at: u64 },
+    /// A server that is not shutting down has completed a requested checkpoint.
+    Checkpointed,
     /// A message for the trace.
     Note(String),
 }
@@ -335,7 +337,7 @@ impl Server {
             names_text,
             names_loaded_at: now,
             new_names: None,
-            fast_checkpoint_until: now,
+            checkpointer: Checkpointer::default(),
             waits: false,
             commits: Vec::new(),
             walsenders: BTreeMap::new(),
@@ -389,6 +391,9 @@ impl Server {
             StopMode::Fast => {
                 let checkpoint = if self.stops_slowly { between(rng, 10_000, 60_000) } else { between(rng, 20, 1_500) };
                 let checkpoint_at = clients_gone_at + checkpoint;
+                if self.faults.slow_checkpoints.is_some() {
+                    process.checkpointer.request(Duration::ZERO);
+                }
                 Stopping { mode, clients_gone_at, checkpoint_at, gone_at: checkpoint_at + between(rng, 20, 200), announced }
             }
         };
@@ -398,6 +403,15 @@ impl Server {
         process.hung &= mode == StopMode::Fast;
         process.receiver.connection = None;
         self.changed();
+    }
+
+    /// Returns a number that changes while the checkpointer works, or `None` if the server is down.
+    pub fn checkpoint_progress(&self, now: Duration) -> Option<u64> {
+        let process = self.process.as_ref()?;
+        let is_blocked = process.hung || self.faults.shutdown_stalls || now < self.disk_stalls_until;
+        let shuts_down = !is_blocked && process.stopping.is_some_and(|stop| now < stop.checkpoint_at);
+        let shutdown = if shuts_down { now.as_millis().try_into().unwrap_or(0) } else { 0 };
+        Some(process.checkpointer.progress() + shutdown)
     }
 
     /// Whether a shutdown in `mode` is in progress.
@@ -447,7 +461,7 @@ impl Server {
             process.names_text = text;
             process.names_loaded_at = now;
         }
-        if process.fast_checkpoint_until <= now {
+        if !process.checkpointer.is_writing(now) {
             process.waits = process.names.kind != NamesKind::Off;
         }
         for (standby, sender) in &process.walsenders {
@@ -537,6 +551,7 @@ impl Server {
                 process.commits.clear();
             }
         }
+        changed |= disk && self.advance_checkpoint(now, &mut events);
         changed |= self.advance_shutdown(now, disk, &mut events);
         if changed {
             self.changed();
@@ -544,9 +559,25 @@ impl Server {
         events
     }
 
+    /// Returns whether a checkpoint was completed.
+    fn advance_checkpoint(&mut self, now: Duration, events: &mut Vec<ServerEvent>) -> bool {
+        let (Some(data), Some(process)) = (&mut self.data, &mut self.process) else { return false };
+        if process.stopping.is_some_and(|stop| stop.mode == StopMode::Immediate || self.faults.shutdown_stalls) {
+            return false;
+        }
+        let timeline = (process.phase == Phase::Production).then_some(data.wal.timeline);
+        let Some(checkpoint) = process.checkpointer.tick(now, self.faults.slow_checkpoints, timeline) else { return false };
+        if let Some(timeline) = checkpoint.timeline {
+            data.control.checkpoint_timeline = timeline;
+            (data.control.minimum, data.control.minimum_timeline) = (0, 0);
+        }
+        events.extend(process.stopping.is_none().then_some(ServerEvent::Checkpointed));
+        true
+    }
+
     fn advance_shutdown(&mut self, now: Duration, disk: bool, events: &mut Vec<ServerEvent>) -> bool {
         let (Some(data), Some(process)) = (&mut self.data, &mut self.process) else { return false };
-        let is_held_up = self.faults.shutdown_stalls || self.faults.slow_command;
+        let is_held_up = self.faults.shutdown_stalls || self.faults.slow_command || process.checkpointer.has_requests();
         let Some(stop) = process.stopping.filter(|stop| stop.mode == StopMode::Immediate || !is_held_up) else {
             return false;
         };
@@ -584,6 +615,8 @@ pub struct PersistentFaults {
     pub shutdown_stalls: bool,
     pub slow_command: bool,
     pub overloaded: bool,
+    /// See [`FaultKind::SlowCheckpoints`](crate::FaultKind::SlowCheckpoints). The server stays healthy.
+    pub slow_checkpoints: Option<Load>,
     pub longest_lease: Option<Duration>,
 }
 

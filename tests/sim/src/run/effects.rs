@@ -38,6 +38,7 @@ impl FaultKind {
             }
             Self::StoreSilent => sim.world.lock().store_mode = if begins { StoreMode::Silent } else { StoreMode::Up },
             Self::StoreRefuses => sim.world.lock().store_mode = if begins { StoreMode::Refusing } else { StoreMode::Up },
+            Self::StoreSlow(syncs) => sim.world.lock().store_mode = if begins { StoreMode::Slow(syncs) } else { StoreMode::Up },
             Self::StoreRestored(_) if begins => rollback::back_up(sim),
             Self::StoreRestored(kind) => rollback::roll_back(sim, kind),
             Self::StoreWiped(kind) if begins => rollback::roll_back(sim, kind),
@@ -59,7 +60,7 @@ impl FaultKind {
             }),
             Self::FastCheckpoint(Target::Node(node)) if begins => {
                 let until = sim.now() + lasts;
-                sim.with_server(node, |server| server.process.iter_mut().for_each(|process| process.fast_checkpoint_until = until));
+                sim.with_server(node, |server| server.process.iter_mut().for_each(|process| process.checkpointer.busy_until = until));
             }
             Self::SlowReplay(Target::Node(node)) => sim.with_server(node, |server| server.replays_slowly = begins),
             Self::LateSyncWrites(Target::Node(node)) if begins => {
@@ -129,6 +130,10 @@ impl FaultKind {
             }
             Self::SlowStart(Target::Node(node)) => sim.with_server(node, |server| server.starts_slowly = begins),
             Self::SlowStop(Target::Node(node)) => sim.with_server(node, |server| server.stops_slowly = begins),
+            Self::SlowCheckpoints(Target::Node(node), load) => sim.with_server(node, |server| {
+                server.faults.slow_checkpoints = begins.then_some(load);
+                server.process.iter_mut().for_each(|process| process.checkpointer.last_begun_at = None);
+            }),
             Self::ClockJumps(Target::Node(node), seconds) => sim.host(node).set_wall_clock(if begins { seconds } else { 0 }),
             Self::NoWatchdog(Target::Node(node)) => sim.world.lock().fencing.entry(node).or_default().device.broken = begins,
             Self::Switchover if begins => operators::switchover(sim, None, true),

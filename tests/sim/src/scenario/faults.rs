@@ -7,6 +7,7 @@ use fastrand::Rng;
 
 use super::changes::{Change, StoreKey};
 use crate::Name;
+use crate::model::checkpointer::Load;
 use crate::model::network::Plane;
 
 /// The node that a fault affects.
@@ -41,6 +42,8 @@ pub enum FaultKind {
     OnlyStore(Target),
     StoreSilent,
     StoreRefuses,
+    /// Each write to the store, including a renewal, waits for this many disk syncs of 0.3 to 1.8 s. The embedded store needs two.
+    StoreSlow(u32),
     /// The store is backed up when the fault begins, and restored when it ends.
     StoreRestored(Rollback),
     /// The store loses all of its data.
@@ -92,6 +95,8 @@ pub enum FaultKind {
     SlowStart(Target),
     /// PostgreSQL needs a long checkpoint in a clean shutdown.
     SlowStop(Target),
+    /// The server is large, and all of its buffers are dirty. Each checkpoint makes steady progress, and takes up to 100 s.
+    SlowCheckpoints(Target, Load),
     /// The wall clock jumps forward or backward by the given number of seconds.
     ClockJumps(Target, i64),
     /// Every process of the running PostgreSQL is frozen. Only a kill ends the fault early.
@@ -215,6 +220,7 @@ impl FaultKind {
             | Self::NoStart(target)
             | Self::SlowStart(target)
             | Self::SlowStop(target)
+            | Self::SlowCheckpoints(target, _)
             | Self::ClockJumps(target, _)
             | Self::NoWatchdog(target)
             | Self::PostgresHangs(target)
@@ -234,6 +240,7 @@ impl FaultKind {
             | Self::StoppedByHand(target) => Some(target),
             Self::StoreSilent
             | Self::StoreRefuses
+            | Self::StoreSlow(_)
             | Self::StoreRestored(_)
             | Self::StoreWiped(_)
             | Self::Switchover
@@ -263,7 +270,7 @@ impl FaultKind {
             | Self::AgentEnds(target)
             | Self::MachineDies(target)
             | Self::MachineSleeps(target) => Some(Some(target)),
-            Self::StoreSilent | Self::StoreRefuses => Some(None),
+            Self::StoreSilent | Self::StoreRefuses | Self::StoreSlow(_) => Some(None),
             _ => None,
         };
         self == other || (victim(self).is_some() && victim(self) == victim(other)) || self.changes_same_item(other)
@@ -273,6 +280,7 @@ impl FaultKind {
     fn changes_same_item(self, other: Self) -> bool {
         match (self, other) {
             (Self::Configured(one), Self::Configured(other)) => one.setting() == other.setting(),
+            (Self::SlowCheckpoints(one, _), Self::SlowCheckpoints(other, _)) => one == other,
             (Self::KeyDamaged(one) | Self::KeyDeleted(one), Self::KeyDamaged(other) | Self::KeyDeleted(other)) => one == other,
             _ => false,
         }

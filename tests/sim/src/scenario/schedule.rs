@@ -11,6 +11,7 @@ use super::setup::Tag;
 use super::trigger::{TRANSITIONS, Transition, Trigger};
 use super::{Scenario, incidents};
 use crate::Name;
+use crate::model::checkpointer::Load;
 use crate::model::network::PLANES;
 
 /// Adds the faults to `scenario`: its seed's [incident](incidents), then faults at random times and at transitions.
@@ -25,6 +26,8 @@ pub(crate) fn schedule(rng: &mut Rng, scenario: &mut Scenario) {
         scenario.faults.push(Fault { at, ..fault });
     }
     add_health_faults(rng, scenario, begin);
+    add_slow_checkpoints(rng, scenario, begin);
+    add_slow_store(rng, scenario, begin);
     scenario.faults.sort_by_key(|fault| fault.at);
 }
 
@@ -96,6 +99,42 @@ fn add_health_faults(rng: &mut Rng, scenario: &mut Scenario, begin: Duration) {
             Some(on) => scenario.triggers.push(Trigger { from: at, on, delay: Duration::ZERO, lasts, kind }),
             None => scenario.faults.push(Fault { at, lasts, kind }),
         }
+    }
+}
+
+/// Makes most servers large for some minutes in a third of the histories, and adds an event that needs a checkpoint.
+fn add_slow_checkpoints(rng: &mut Rng, scenario: &mut Scenario, begin: Duration) {
+    if rng.u8(0..3) > 0 {
+        return;
+    }
+    // An upgrade or a restore comes first in its history.
+    let at = if scenario.has_operation() { Duration::ZERO } else { begin + scenario.span.mul_f64(rng.f64() / 2.0) };
+    let lasts = millis(rng, 90_000..240_000);
+    for node in scenario.names() {
+        if let Some(load) = rng.choice([None, Some(Load::Light), Some(Load::Light), Some(Load::Heavy)]).flatten() {
+            scenario.faults.push(Fault { at, lasts, kind: FaultKind::SlowCheckpoints(Target::Node(node), load) });
+        }
+    }
+    let kind = match rng.u8(0..5) {
+        0 | 1 => FaultKind::AgentEnds(Target::Leader),
+        2 => FaultKind::Switchover,
+        3 => FaultKind::Restart(Target::Leader),
+        _ => FaultKind::MachineDies(Target::Leader),
+    };
+    let at = at.max(begin) + millis(rng, 1_000..20_000);
+    scenario.faults.push(Fault { at, lasts: millis(rng, 30_000..150_000), kind });
+    // Another fault strikes during the shutdown checkpoint, or during the successor's first checkpoint.
+    for on in [Transition::StopBegun, Transition::Promoted] {
+        let delay = millis(rng, 0..20_000);
+        scenario.triggers.push(Trigger { delay, ..trigger(rng, scenario.names(), at, on) });
+    }
+}
+
+/// Delays the store's writes for a while in a quarter of the histories.
+fn add_slow_store(rng: &mut Rng, scenario: &mut Scenario, begin: Duration) {
+    if rng.u8(0..4) == 0 {
+        let at = begin + scenario.span.mul_f64(rng.f64());
+        scenario.faults.push(Fault { at, lasts: millis(rng, 20_000..120_000), kind: FaultKind::StoreSlow(rng.u32(1..=2)) });
     }
 }
 

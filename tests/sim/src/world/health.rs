@@ -64,8 +64,7 @@ pub(crate) fn probes(server: &Server, now: Duration) -> Option<Probes> {
     probes.children = counter(overloaded && !process.postmaster_hung);
     probes.device = counter(overloaded && !disk_stalls);
     probes.busy = overloaded && !process.hung;
-    let checkpoints = process.stopping.is_some_and(|stop| now < stop.checkpoint_at) && !server.faults.shutdown_stalls;
-    probes.work = counter(checkpoints && !disk_stalls);
+    probes.work = server.checkpoint_progress(now).unwrap_or(0);
     let stalls = if probes.stage == Stage::Stopping { server.faults.shutdown_stalls } else { server.faults.promotion_stalls };
     probes.unblocked = !(stalls || process.hung || process.postmaster_hung || overloaded);
     Some(probes)

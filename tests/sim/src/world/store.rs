@@ -13,7 +13,7 @@ use dcs_core::{
     KeyValueStore, LeaderLease, LockAttempt, LockRenewal, Moment, Snapshot, Timing, Write,
 };
 
-use super::{Reply, World};
+use super::{Access, Reply, StoreMode, World};
 use crate::Name;
 use crate::scenario::trigger::Transition;
 
@@ -80,14 +80,18 @@ impl Client {
     async fn call<R: Send + 'static>(
         &self,
         operation: &'static str,
+        access: Access,
         deadline: Deadline,
         request: impl Fn(&mut State, Moment) -> R + Send + Sync + 'static,
     ) -> Result<R, Error> {
         let attempt = (self.local().timing.retry_timeout / 3).max(Duration::from_secs(1));
-        let until = deadline.at_most(attempt);
+        // The embedded store recognizes a retry, so its client gets the response to a slow write.
+        let is_slow = access == Access::Write && matches!(self.world.lock().store_mode, StoreMode::Slow(_));
+        let until = if is_slow { deadline } else { deadline.at_most(attempt) };
         // A restore breaks every connection, so a request sent before it is not applied after it.
         let epoch = self.world.lock().store.rollbacks();
-        let response = self.world.send_to_store(self.me, move |state, now| (state.rollbacks() == epoch).then(|| request(state, now)));
+        let response =
+            self.world.send_to_store(self.me, access, move |state, now| (state.rollbacks() == epoch).then(|| request(state, now)));
         match until.bound(operation, response).await {
             Ok(Ok(Reply::Response(Some(response)))) => {
                 let mut local = self.local();
@@ -139,7 +143,7 @@ impl Client {
             expiries.note(held.id, now, held.ttl);
             state.refresh(held.id, now)
         };
-        if self.call("refresh the lease", deadline, refresh).await? {
+        if self.call("refresh the lease", Access::Write, deadline, refresh).await? {
             Ok(self.keep(held.id, held.ttl, sent_at))
         } else {
             self.new_handle(deadline).await
@@ -155,7 +159,7 @@ impl Client {
             expiries.note(id, now, ttl);
             id
         };
-        let id = self.call("make a lease", deadline, grant).await?;
+        let id = self.call("make a lease", Access::Write, deadline, grant).await?;
         Ok(self.keep(id, ttl, sent_at))
     }
 
@@ -206,7 +210,7 @@ impl Client {
                     LockAction::Write => Ok(Some(state.put_bound(&key, owner.as_bytes(), held.id)?)),
                 })
             };
-            let Some(result) = self.call("write the leader lock", deadline, transaction).await? else {
+            let Some(result) = self.call("write the leader lock", Access::Write, deadline, transaction).await? else {
                 self.forget(held.id);
                 continue;
             };
@@ -257,14 +261,14 @@ impl KeyValueStore for Client {
     async fn read(&self, prefix: &str, _: Consistency, deadline: Deadline) -> Result<Snapshot, Error> {
         let prefix = prefix.to_owned();
         let read = move |state: &mut State, _| Snapshot { entries: state.entries(&prefix), cursor: Cursor(state.revision()) };
-        let snapshot = self.call("read the cluster", deadline, read).await?;
+        let snapshot = self.call("read the cluster", Access::Read, deadline, read).await?;
         self.local().leads = snapshot.entries.iter().any(|entry| self.is_my_lock(entry));
         Ok(snapshot)
     }
 
     async fn get(&self, key: &str, deadline: Deadline) -> Result<Option<Entry>, Error> {
         let key = key.to_owned();
-        self.call("read a key", deadline, move |state, _| state.get(&key)).await
+        self.call("read a key", Access::Read, deadline, move |state, _| state.get(&key)).await
     }
 
     async fn put(&self, key: &str, value: &[u8], expect: Expect<'_>, deadline: Deadline) -> Result<Write, Error> {
@@ -282,18 +286,18 @@ impl KeyValueStore for Client {
                 return Err(Error::new(STORE, "write a key", ErrorKind::Unavailable, Fate::Unknown));
             }
         }
-        self.call("write a key", deadline, move |state, _| state.put(&key, &value, expect.as_expect())).await
+        self.call("write a key", Access::Write, deadline, move |state, _| state.put(&key, &value, expect.as_expect())).await
     }
 
     async fn delete(&self, key: &str, expect: Expect<'_>, deadline: Deadline) -> Result<Deletion, Error> {
         self.check_write(key, &[], expect);
         let (key, expect) = (key.to_owned(), Expected::of(expect));
-        self.call("delete a key", deadline, move |state, _| state.delete(&key, expect.as_expect())).await
+        self.call("delete a key", Access::Write, deadline, move |state, _| state.delete(&key, expect.as_expect())).await
     }
 
     async fn delete_prefix(&self, prefix: &str, deadline: Deadline) -> Result<(), Error> {
         let prefix = prefix.to_owned();
-        self.call("delete keys", deadline, move |state, _| state.delete_prefix(&prefix)).await
+        self.call("delete keys", Access::Write, deadline, move |state, _| state.delete_prefix(&prefix)).await
     }
 
     fn handle(&self) -> Option<Handle> {
@@ -310,7 +314,7 @@ impl KeyValueStore for Client {
         let gone = || Error::new(STORE, operation, ErrorKind::HandleGone, Fate::NotApplied);
         let held = self.local().handle.ok_or_else(gone)?;
         let (key, value) = (key.to_owned(), value.to_owned());
-        let written = self.call(operation, deadline, move |state, _| state.put_bound(&key, &value, held.id)).await?;
+        let written = self.call(operation, Access::Write, deadline, move |state, _| state.put_bound(&key, &value, held.id)).await?;
         written.ok_or_else(|| {
             self.forget(held.id);
             gone()
@@ -353,7 +357,7 @@ impl KeyValueStore for Client {
             self.world.lock().check_release(self.me);
         }
         let (key, revision) = (key.to_owned(), held.revision.clone());
-        self.call("release the leader lock", deadline, move |state, _| state.delete(&key, Expect::Revision(&revision))).await
+        self.call("release the leader lock", Access::Write, deadline, move |state, _| state.delete(&key, Expect::Revision(&revision))).await
     }
 
     async fn wait_for_changes(&self, prefix: &str, after: Cursor, deadline: Deadline) -> Result<Changes, Error> {

@@ -8,4 +8,5 @@ mod proofs;
 mod script;
 mod seeds;
 mod sites;
+mod slow;
 mod times;

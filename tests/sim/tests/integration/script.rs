@@ -10,6 +10,8 @@ pub(crate) const C: Target = Target::Node("c");
 
 /// The number of seeds that a script tries before its expected events count as unreachable.
 const TIMINGS: u64 = 8;
+/// The number of seeds with which [`Script::always_shows`] runs a script.
+const REPETITIONS: u64 = 2;
 
 #[derive(Clone)]
 pub(crate) struct Script(pub(crate) Scenario);
@@ -52,16 +54,36 @@ impl Script {
         let mut report = String::new();
         for seed in 1..=TIMINGS {
             let outcome = play(&Scenario { seed, ..self.0.clone() });
-            let mut rest = outcome.events.iter();
-            let missing = events.iter().position(|expected| !rest.any(|(_, event)| event == expected));
-            if missing.is_none() && outcome.unfired.is_empty() {
-                return outcome;
-            }
-            let missing = missing.map(|index| &events[index..]);
-            report = format!("{}\nmissing: {missing:?}; not fired: {:?}", outcome.history.join("\n"), outcome.unfired);
+            let Some(missing) = describe_missing(&outcome, events) else { return outcome };
+            report = missing;
         }
         panic!("the situation did not arise:\n{report}");
     }
+
+    /// Like [`Self::shows`], for a result that must not depend on a race. Returns the histories of several seeds, which all have `events`.
+    #[track_caller]
+    pub(crate) fn always_shows(&self, events: &[Event]) -> Vec<Outcome> {
+        let mut outcomes = Vec::new();
+        for seed in 1..=REPETITIONS {
+            let outcome = play(&Scenario { seed, ..self.0.clone() });
+            if let Some(report) = describe_missing(&outcome, events) {
+                panic!("seed {seed}, mode {}:\n{report}", self.0.mode);
+            }
+            outcomes.push(outcome);
+        }
+        outcomes
+    }
+}
+
+/// Returns a report unless every trigger fired and `events` occurred in order.
+fn describe_missing(outcome: &Outcome, events: &[Event]) -> Option<String> {
+    let mut rest = outcome.events.iter();
+    let missing = events.iter().position(|expected| !rest.any(|(_, event)| event == expected));
+    if missing.is_none() && outcome.unfired.is_empty() {
+        return None;
+    }
+    let missing = missing.map(|index| &events[index..]);
+    Some(format!("{}\nmissing: {missing:?}; not fired: {:?}", outcome.history.join("\n"), outcome.unfired))
 }
 
 /// Runs a scenario and asserts that every invariant held.
