@@ -152,6 +152,8 @@ impl Host {
                     task.abort();
                 }
             }
+            // No router holds clients here.
+            drop(handle.prepare_shutdown().await);
             // An engine that has already exited needs no shutdown.
             handle.send(ha_engine::Command::Shutdown).await.unwrap_or_default();
         });

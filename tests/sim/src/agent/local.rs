@@ -5,13 +5,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use dcs_core::Clock;
-use dcs_core::model::{Role, ServerState};
+use dcs_core::model::{Lsn, Role, ServerState};
 use ha_engine::Cancel;
-use ha_engine::ports::{LocalState, Postgres, StartOutcome};
+use ha_engine::ports::{LocalState, Postgres, StartOutcome, StopMode};
 
 use crate::Name;
-use crate::model::data::Data;
+use crate::model::data::{ControlState, Data};
 use crate::model::server::{Process, Server};
+use crate::model::wal::Kind;
 use crate::model::watch::Watched;
 use crate::scenario::trigger::Transition;
 use crate::world::{Inner, World};
@@ -31,6 +32,8 @@ pub struct LocalServer {
 pub(crate) struct Known {
     /// Its checkpointer has loaded a non-empty `synchronous_standby_names`, and the value has not been empty since.
     pub(crate) commits_wait_in: Option<u64>,
+    /// Its sessions have ended, and no commit follows this flushed position.
+    pub(crate) end_of_commits: Option<(u64, Lsn)>,
 }
 
 impl LocalServer {
@@ -137,6 +140,25 @@ impl LocalServer {
         self.until(limit, cancel, |server, _| (!server.process.as_ref().is_some_and(is_waiting)).then_some(())).await;
     }
 
+    /// Waits until a shutdown has ended the sessions, and then flushes a record that follows their commits.
+    pub(crate) async fn flush_last_commits(&self) -> Option<(u64, Lsn)> {
+        let id = self.process(|process, _, now| (process.accepts_queries() && process.is_writable(now)).then_some(process.id))??;
+        while self.process(|process, _, now| process.is_writable(now))? {
+            tokio::time::sleep(SESSION_POLL).await;
+        }
+        self.change(|server, _, now| {
+            let (data, process) = (server.data.as_mut()?, server.process.as_ref()?);
+            let is_fast = process.stopping.is_some_and(|stop| stop.mode == StopMode::Fast);
+            let responds = process.id == id && is_fast && !process.hung && now >= server.disk_stalls_until;
+            if !responds || data.control.state != ControlState::InProduction {
+                return None;
+            }
+            let end = data.wal.append(Kind::Noop, 40);
+            data.wal.flush();
+            Some((id, Lsn(end)))
+        })
+    }
+
     pub(crate) async fn started(&self, role: Option<Role>, launched: bool, limit: Duration, cancel: &Cancel) -> StartOutcome {
         if let Some(role) = role {
             self.set_role(role);
@@ -190,5 +212,7 @@ impl LocalServer {
 
 /// The timeout used for waits that have no limit.
 pub(crate) const FOREVER: Duration = Duration::from_secs(86_400);
+/// How often a shutdown checks whether the sessions have ended.
+pub(crate) const SESSION_POLL: Duration = Duration::from_millis(20);
 /// The duration of a query over a local socket.
 pub(crate) const QUERY: Duration = Duration::from_millis(2);

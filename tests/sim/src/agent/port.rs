@@ -14,13 +14,13 @@ use ha_engine::decide::sync::sample::{CommitLevel, SyncSample};
 use ha_engine::health::Probes;
 use ha_engine::ports::{
     CallbackEvent, CloneSource, ControlData, DivergenceFacts, FollowPlan, Inconclusive, KeptWal, LocalState, OperationFailed, Postgres,
-    PromoteOutcome, RecoveryDiff, RewindOutcome, ServerStatus, SlotState, StartOutcome, StatusReport, StopEvent, StopHook, StopMode,
-    StopOutcome, StopRequest, WalToKeep,
+    PromoteOutcome, RecoveryDiff, RewindOutcome, ServerStatus, ShutdownWork, SlotState, StartOutcome, StatusReport, StopEvent, StopHook,
+    StopMode, StopOutcome, StopRequest, WalToKeep,
 };
 use ha_engine::settings::{BootstrapSettings, EffectiveSettings};
 use tokio::sync::{mpsc, watch};
 
-use super::local::{FOREVER, LocalServer, QUERY};
+use super::local::{FOREVER, LocalServer, QUERY, SESSION_POLL};
 use super::provision::{compare, copy, query, remove, rewind};
 use crate::event::Event;
 use crate::model::data::{ControlState, Data};
@@ -261,7 +261,7 @@ impl Postgres for LocalServer {
                     clients_gone.then_some(())
                 };
                 while self.inspect(cut_off).is_none() {
-                    tokio::time::sleep(Duration::from_millis(20)).await;
+                    tokio::time::sleep(SESSION_POLL).await;
                 }
                 self.change(|server, _, _| server.orphan = None);
                 // A send error only means that the receiver needs no more events.
@@ -284,6 +284,34 @@ impl Postgres for LocalServer {
         }
         let position = self.inspect(|server, _| if server.process.is_none() { clean(server) } else { None });
         StopOutcome::Stopped(position.filter(|_| request.mode == StopMode::Fast))
+    }
+
+    async fn flush_and_stop(&self, request: StopRequest, events: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
+        let mut stop = self.stop(request, events);
+        tokio::select! {
+            biased;
+            end = self.flush_last_commits() => self.known().end_of_commits = end,
+            outcome = &mut stop => return outcome,
+        }
+        stop.await
+    }
+
+    async fn end_of_commits(&self) -> Option<Lsn> {
+        let (id, end) = self.known().end_of_commits?;
+        self.process(|process, _, _| (process.id == id).then_some(end))?
+    }
+
+    async fn checkpoint_progress(&self) -> Option<u64> {
+        self.inspect(Server::checkpoint_progress)
+    }
+
+    /// The model has no archiver process and no logical WAL sender.
+    async fn shutdown_work(&self) -> Option<ShutdownWork> {
+        self.process(|process, data, _| {
+            let mut work = ShutdownWork::default();
+            work.is_checkpointed = data.control.state == ControlState::ShutDown;
+            process.stopping.is_some_and(|stop| stop.announced || !process.hung).then_some(work)
+        })?
     }
 
     async fn kill_orphans(&self, _: Deadline) -> bool {
