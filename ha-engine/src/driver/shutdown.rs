@@ -9,7 +9,7 @@ use dcs_core::{Deadline, Renewal};
 use super::Engine;
 use super::handle::Command;
 use super::polling::{INTERVAL, PEER};
-use super::step_down::{Cause, Event, Order, Progress, StepDown};
+use super::step_down::{Cause, Event, Order, Progress, Request, StepDown};
 use crate::decide::election::facts::Election;
 use crate::decide::election::successors::Successors;
 use crate::decide::role::handover::{self, SlowExit};
@@ -69,7 +69,14 @@ impl Engine {
             tokio::select! {
                 biased;
                 progress = running.next() => match progress {
-                    Progress::Request(request) => self.serve_step_down(request).await,
+                    Progress::Request(request) => {
+                        let is_release = matches!(request, Request::Lease(..));
+                        self.serve_step_down(request).await;
+                        // A quorum election waits while the member key shows a primary, and the shutdown may continue for minutes.
+                        if is_release && matches!(running.state(), StepDown::Exiting(_)) {
+                            self.touch_member().await;
+                        }
+                    }
                     Progress::Ended(outcome) => return outcome.state,
                 },
                 // Keep the lock during a stop that takes longer than `ttl`.
