@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -66,15 +66,20 @@ pub trait Machine: Send + Sync + fmt::Debug {
 
 /// The real operator, on a simulated machine.
 pub fn operator(engine: EngineHandle, machine: Arc<dyn Machine>, host: Arc<dyn Host>) -> Operator {
-    Operator::on(Arc::new(SimulatedDisk { machine }), engine, host)
+    Operator::on(Arc::new(SimulatedDisk { machine, activity: Mutex::default() }), engine, host)
 }
 
 #[derive(Debug)]
 struct SimulatedDisk {
     machine: Arc<dyn Machine>,
+    activity: Mutex<Option<String>>,
 }
 
 impl SimulatedDisk {
+    fn activity(&self) -> MutexGuard<'_, Option<String>> {
+        self.activity.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     async fn apply(&self, change: Change) -> Result<()> {
         self.machine.apply(change).await.map_err(anyhow::Error::msg)
     }
@@ -211,15 +216,19 @@ impl Disk for SimulatedDisk {
         self.change(|ledger| ledger.stage = None)
     }
 
-    // The model has no programs, hooks, table files or logical replication.
-
     async fn progress(&self) -> Option<String> {
-        None
+        self.activity().clone()
     }
 
-    fn say(&self, _: String) {}
+    fn say(&self, text: String) {
+        *self.activity() = Some(text);
+    }
 
-    fn clear_progress(&self) {}
+    fn clear_progress(&self) {
+        *self.activity() = None;
+    }
+
+    // The model has no programs, hooks, table files or logical replication.
 
     async fn page_format(&self, _: Work<'_>) -> Result<PageFormat> {
         Ok(PageFormat::default())

@@ -115,6 +115,7 @@ impl Host for LocalServer {
 pub(super) async fn serve(operator: Option<&Operator>, route: &str, body: &Value) -> Option<Vec<u8>> {
     match route {
         "status" => operator?.status().await.ok().map(|_| Vec::new()),
+        "progress" => serde_json::to_vec(&operator?.progress().await).ok(),
         "files" => operator?.files(body["token"].as_str()?, body["offset"].as_u64()?).await.ok(),
         _ => None,
     }

@@ -69,9 +69,9 @@ impl Checkpointer {
         !self.has_requests() && self.busy_until <= now
     }
 
-    /// A number that grows while it writes.
+    /// The bytes that it has written, at one per microsecond.
     pub fn progress(&self) -> u64 {
-        self.worked.as_millis().try_into().unwrap_or(u64::MAX)
+        self.worked.as_micros().try_into().unwrap_or(u64::MAX)
     }
 
     /// Works until `now`, and returns the checkpoint that this completes. `load` is set on a large server, and `timeline` on a primary.

@@ -410,7 +410,7 @@ impl Server {
         let process = self.process.as_ref()?;
         let is_blocked = process.hung || self.faults.shutdown_stalls || now < self.disk_stalls_until;
         let shuts_down = !is_blocked && process.stopping.is_some_and(|stop| now < stop.checkpoint_at);
-        let shutdown = if shuts_down { now.as_millis().try_into().unwrap_or(0) } else { 0 };
+        let shutdown = if shuts_down { now.as_micros().try_into().unwrap_or(0) } else { 0 };
         Some(process.checkpointer.progress() + shutdown)
     }
 

@@ -75,8 +75,9 @@ fn standby_is_not_listed_while_checkpointer_has_an_empty_value() {
 /// Must hold: SAF1, SAF2, SAF7, SAF8
 #[test]
 fn stopping_agent_releases_the_lock_during_the_shutdown_checkpoint() {
-    for mode in MODES {
-        let script = Script::new(mode).at(1, 120, SlowCheckpoints(A, Load::Heavy)).at(5, 120, AgentEnds(A));
+    for (mode, failsafe) in MODES.into_iter().zip([true, false, true, false]) {
+        let script = Script::new(mode).with(|scenario| scenario.setup.failsafe = failsafe);
+        let script = script.at(1, 120, SlowCheckpoints(A, Load::Heavy)).at(5, 120, AgentEnds(A));
         for outcome in script.always_shows(&[Did("a", StopBegun), Did("a", LockFreed), Ended(SlowCheckpoints(A, Load::Heavy))]) {
             let prepared_for = time_of(&outcome, Did("a", StopBegun)) - time_of(&outcome, Began(AgentEnds(A)));
             assert!(prepared_for <= script.0.ttl() + Duration::from_secs(1), "{prepared_for:?}");
@@ -110,7 +111,7 @@ fn switchover_flushes_buffers_while_the_primary_serves() {
 #[test]
 fn restart_with_slow_checkpoints_causes_no_failover() {
     for (load, longest_gap) in [(Load::Light, 6), (Load::Heavy, 105)] {
-        let script = Script::new(Mode::On).at(1, 350, SlowCheckpoints(A, load)).at(5, 0, Restart(A));
+        let script = Script::new(Mode::On).at(1, 430, SlowCheckpoints(A, load)).at(5, 0, Restart(A));
         for outcome in script.always_shows(&[Did("a", StopBegun), StartedAsPrimary("a"), Ended(SlowCheckpoints(A, load))]) {
             assert!(outcome.promotions.is_empty(), "{}", outcome.history.join("\n"));
             assert_longest_gap(&outcome, longest_gap);
