@@ -230,6 +230,11 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Stops and starts the server, keeping role and recovery settings.
     async fn restart(&self, timeout: Duration, cancel: &Cancel) -> StartOutcome;
 
+    /// The same after [`Postgres::flush_buffers`], without another checkpoint. The default runs one nevertheless.
+    async fn restart_flushed(&self, timeout: Duration, cancel: &Cancel) -> StartOutcome {
+        self.restart(timeout, cancel).await
+    }
+
     /// Writes recovery settings for `plan` and makes the server follow them: reload if it runs and that suffices
     /// (`reload_only`), restart if it runs, start otherwise.
     async fn follow(&self, plan: &FollowPlan, reload_only: bool, timeout: Option<Duration>, cancel: &Cancel) -> StartOutcome;

@@ -214,9 +214,11 @@ impl Postgres for LocalPostgres {
     }
 
     async fn restart(&self, timeout: Duration, cancel: &Cancel) -> StartOutcome {
-        // For a stopped server, the data directory determines the role, not the state before the stop.
-        let role = Some(self.role()).filter(|role| !matches!(role, Role::Demoted | Role::Uninitialized));
-        self.restart_server(start::Start { role, timeout: Some(timeout), callback: start::Callback::OnRestart }, cancel).await
+        self.restart_server(self.start_in_same_role(timeout), cancel).await
+    }
+
+    async fn restart_flushed(&self, timeout: Duration, cancel: &Cancel) -> StartOutcome {
+        self.restart_with(StopRequest::fast(None), self.start_in_same_role(timeout), cancel).await
     }
 
     async fn follow(&self, plan: &FollowPlan, reload_only: bool, timeout: Option<Duration>, cancel: &Cancel) -> StartOutcome {

@@ -342,7 +342,11 @@ impl Run {
         if let Cause::Restart(timeout) = self.order.cause {
             // The port stops and starts in one call, so that a concurrent stop cancels the start.
             let cancel = self.order.cancel.clone();
-            self.stop.spawn(async move { Event::Restarted(postgres.restart(timeout, &cancel).await) });
+            let has_flushed = self.has_flushed;
+            self.stop.spawn(async move {
+                let restart = if has_flushed { postgres.restart_flushed(timeout, &cancel) } else { postgres.restart(timeout, &cancel) };
+                Event::Restarted(restart.await)
+            });
         } else if self.policy.mode == Mode::Kill {
             let deadline = Deadline::after(self.policy.timeout.unwrap_or_default());
             self.stop.spawn(async move {

@@ -15,7 +15,7 @@ use crate::postgres::datadir::data_dir;
 use crate::postgres::process::postmaster::{Launch, PidFile, Process};
 use crate::postgres::state::Pending;
 use crate::postgres::{LocalPostgres, PROGRAM, blocking, locked};
-use crate::types::server::{CallbackEvent, StartOutcome, StopHook, StopMode, StopOutcome, StopRequest};
+use crate::types::server::{CallbackEvent, StartOutcome, StopMode, StopOutcome, StopRequest};
 
 /// How often the pid file of a starting server is read.
 const POLL: Duration = Duration::from_millis(25);
@@ -333,7 +333,18 @@ impl LocalPostgres {
         }
     }
 
+    /// The second half of a requested restart.
+    pub(crate) fn start_in_same_role(&self, timeout: Duration) -> Start {
+        // For a stopped server, the data directory determines the role, not the state before the stop.
+        let role = Some(self.role()).filter(|role| !matches!(role, Role::Demoted | Role::Uninitialized));
+        Start { role, timeout: Some(timeout), callback: Callback::OnRestart }
+    }
+
     pub(crate) async fn restart_server(&self, start: Start, cancel: &Cancel) -> StartOutcome {
+        self.restart_with(StopRequest::graceful(None), start, cancel).await
+    }
+
+    pub(crate) async fn restart_with(&self, stop: StopRequest, start: Start, cancel: &Cancel) -> StartOutcome {
         self.enter(ServerState::Restarting);
         match start.callback {
             Callback::OnStart => self.cached().pending = Pending::Event(CallbackEvent::Start),
@@ -341,7 +352,7 @@ impl LocalPostgres {
             Callback::AsDecided => {}
         }
         let begun = Begun { stops: self.cached().stops };
-        let stop = StopRequest { mode: StopMode::Fast, checkpoint_first: true, hook: StopHook::Run, timeout: None, part_of_restart: true };
+        let stop = StopRequest { part_of_restart: true, ..stop };
         let outcome = match self.stop_server(stop, None).await {
             StopOutcome::Stopped(_) if cancel.is_cancelled() => StartOutcome::Failed,
             StopOutcome::Stopped(ended_as_primary) => {

@@ -59,7 +59,6 @@ impl Steps<'_> {
         self.list.push(Step { heading, commands: Vec::new() });
     }
 
-    /// Starts new members, and waits until they vote and stream.
     /// Each standby needs a WAL sender and a slot, and each clone a second sender. Only the cluster knows its present limits.
     fn raise_replication_limits(&mut self, change: &Change) {
         let clones = change.added.iter().filter(|member| member.kind == Kind::Node).count();
@@ -74,6 +73,7 @@ impl Steps<'_> {
         self.add(format!("Raise the limits for {nodes} nodes, unless `quoratectl show-config` shows that they suffice"), commands);
     }
 
+    /// Starts new members, and waits until they vote and stream.
     fn join(&mut self, members: &[&Member]) {
         self.start(members);
         let mut commands = Vec::new();
