@@ -130,9 +130,8 @@ async fn end_writers(connection: &mut Connection) -> Result<bool> {
     Ok(has_found_any)
 }
 
-/// Lets the consumers catch up while the primary serves. Returns the slots of those that stall, or for which [`catch_up`] would not wait.
-pub(super) async fn slow_consumers(connection: &mut Connection, progress: &Progress) -> Result<Vec<Slot>> {
-    let mut slots = slots(connection).await?;
+/// Lets the consumers of `slots` catch up while the primary serves. Returns those that stall, or for which [`catch_up`] would not wait.
+pub(super) async fn slow_consumers(connection: &mut Connection, mut slots: Vec<Slot>, progress: &Progress) -> Result<Vec<Slot>> {
     let began = Instant::now();
     let slow = await_confirmations(connection, &mut slots, SERVED_STALL, progress).await?;
     if !slow.is_empty() || began.elapsed() < HELD_STALL {
@@ -193,29 +192,30 @@ pub(super) struct FinalWal<'a> {
     pub(super) end: Lsn,
 }
 
-/// Splits `slots` into those whose consumers have read everything, and the others. Fails unless the latter are `expendable`.
-pub(super) async fn split_by_progress(
-    slots: &[Slot],
-    expendable: &[String],
-    wal: FinalWal<'_>,
-    scratch: &Scratch,
-    cancel: &Cancel,
-) -> Result<(Vec<Slot>, Vec<Slot>)> {
+/// Splits `slots` into those whose consumers have read everything, and the others.
+pub(super) async fn split_by_progress(slots: &[Slot], wal: FinalWal<'_>, scratch: &Scratch, cancel: &Cancel) -> (Vec<Slot>, Vec<Slot>) {
     let mut read = Vec::new();
     let mut unread = Vec::new();
     for slot in slots {
         let list = if has_no_changes_after(slot.confirmed, wal, scratch, cancel).await { &mut read } else { &mut unread };
         list.push(slot.clone());
     }
-    let late = names(unread.iter().filter(|slot| slot.is_active || !expendable.contains(&slot.name)));
-    if let Some(problem) = listing("the consumers of these logical slots have not confirmed the last changes", &late) {
+    (read, unread)
+}
+
+/// Fails if there are `late` slots, whose unread changes the upgrade would lose.
+pub(super) fn ensure_none_late<'a>(late: impl IntoIterator<Item = &'a Slot>) -> Result<()> {
+    if let Some(problem) = listing("the consumers of these logical slots have not confirmed the last changes", &names(late)) {
         bail!("{problem}; stop the writes until they have, or drop the slots");
     }
-    Ok((read, unread))
+    Ok(())
 }
 
 /// WAL that cannot be read counts as changes.
 async fn has_no_changes_after(start: Lsn, wal: FinalWal<'_>, scratch: &Scratch, cancel: &Cancel) -> bool {
+    if start == wal.end {
+        return true;
+    }
     // Without their names, `pg_waldump` takes the segment size from any file, also from one that is still empty.
     let files = [start, Lsn(wal.end.0.saturating_sub(1))].map(|lsn| wal.segments.name(wal.timeline, wal.segments.number(lsn)));
     for kind in ["Transaction", "LogicalMessage"] {

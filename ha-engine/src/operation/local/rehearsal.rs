@@ -66,7 +66,8 @@ impl Node {
 
     async fn assess_slots(&self, login: &Login, from: u32, found: &mut Assessment) -> Result<()> {
         let mut connection = login.connect(None).await?;
-        let idle = consumers::names(consumers::slots(&mut connection).await?.iter().filter(|slot| !slot.is_active));
+        let slots = consumers::slots(&mut connection).await?;
+        let idle = consumers::names(slots.iter().filter(|slot| !slot.is_active));
         if from >= KEEPS_SLOTS {
             let refusal = "pg_upgrade refuses a logical slot with unread changes; connect a consumer to these, or drop them";
             found.problems.extend(listing(refusal, &idle));
@@ -75,7 +76,9 @@ impl Node {
         found.losses.extend(listing("these logical slots without a consumer, if they have unread changes", &idle));
         *locked(&self.expendable_slots) = idle;
         let refusal = "the consumers of these logical slots confirm too slowly for the hold; let them catch up, or stop them";
-        found.problems.extend(listing(refusal, &consumers::names(&consumers::slow_consumers(&mut connection, &self.progress).await?)));
+        found
+            .problems
+            .extend(listing(refusal, &consumers::names(&consumers::slow_consumers(&mut connection, slots, &self.progress).await?)));
         Ok(())
     }
 

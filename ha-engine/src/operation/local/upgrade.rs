@@ -72,22 +72,35 @@ impl Node {
             bail!("the archiver makes no progress with {file}; repair `archive_command`");
         }
         let mut connection = Login::of(&self.postgres).connect(None).await?;
-        let connected = consumers::names(consumers::slots(&mut connection).await?.iter().filter(|slot| slot.is_active));
+        let mut connected = consumers::slots(&mut connection).await?;
+        connected.retain(|slot| slot.is_active);
         // A consumer that has connected since the check may be absent only for a moment when the primary stops.
-        locked(&self.expendable_slots).retain(|name| !connected.contains(name));
-        let slow = consumers::slow_consumers(&mut connection, &self.progress).await?;
-        if slow.is_empty() {
-            return Ok(());
+        locked(&self.expendable_slots).retain(|name| connected.iter().all(|slot| slot.name != *name));
+        let behind = self.with_unread_changes(connected, prepared, &mut connection, cancel).await?;
+        let slow = consumers::slow_consumers(&mut connection, behind, &self.progress).await?;
+        consumers::ensure_none_late(&self.with_unread_changes(slow, prepared, &mut connection, cancel).await?)
+    }
+
+    /// Some consumers confirm only the changes that they receive, and so never reach the end of the WAL.
+    async fn with_unread_changes(
+        &self,
+        slots: Vec<Slot>,
+        prepared: &Prepared,
+        connection: &mut Connection,
+        cancel: &Cancel,
+    ) -> Result<Vec<Slot>> {
+        if slots.is_empty() {
+            return Ok(slots);
         }
-        // Some consumers confirm only the changes that they receive.
         let Monitor::Primary(primary) = self.postgres.ask_monitor(false, Deadline::after(PROGRAM)).await?.0 else {
             bail!("it is no longer the primary");
         };
         let old = &prepared.conversion.old;
-        let end = consumers::flushed(&mut connection).await?;
+        let end = consumers::flushed(connection).await?;
         let segments = self.postgres.segments().await?;
         let wal = FinalWal { programs: &old.programs, directory: &old.data.join("pg_wal"), segments, timeline: primary.timeline.0, end };
-        consumers::split_by_progress(&slow, &[], wal, &old.scratch, cancel).await.map(drop)
+        let (_, unread) = consumers::split_by_progress(&slots, wal, &old.scratch, cancel).await;
+        Ok(unread)
     }
 
     pub(crate) async fn await_consumers(&self, prepared: &mut Prepared, cancel: &Cancel) -> Result<bool> {
@@ -147,7 +160,9 @@ impl Node {
         let segments = self.postgres.segments().await?;
         let wal = FinalWal { programs: &old.programs, directory: &old.data.join("pg_wal"), segments, timeline: shutdown.timeline, end };
         let expendable = locked(&self.expendable_slots).clone();
-        consumers::split_by_progress(&prepared.slots, &expendable, wal, &old.scratch, cancel).await
+        let (read, unread) = consumers::split_by_progress(&prepared.slots, wal, &old.scratch, cancel).await;
+        consumers::ensure_none_late(unread.iter().filter(|slot| slot.is_active || !expendable.contains(&slot.name)))?;
+        Ok((read, unread))
     }
 
     pub(crate) async fn changed_tables(&self) -> Result<Option<String>> {
