@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
-use tests::{Agent, Cluster, Loss, StoreKind};
+use tests::{Agent, Cluster, Loss, Slow, StoreKind};
 use tokio::time::Instant;
 
 /// The primary's whole node is killed. Writes resume within twice the `ttl`.
@@ -140,6 +140,10 @@ async fn agent_shutdown_hands_over_immediately_without_loss(store: StoreKind) ->
     let cluster = Cluster::builder().store(store).long_ttl().start().await?;
     let old = cluster.leader().await?;
     let created = old.data_created_at()?;
+    if cluster.is_in_slow_mode() {
+        // No agent could promote a standby before it has replayed its backlog.
+        cluster.others(old).try_for_each(|standby| standby.full_speed(Slow::Replay))?;
+    }
 
     let stopped = Instant::now();
     let status = old.stop().await?;
