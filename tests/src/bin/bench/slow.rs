@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
+use futures::{StreamExt, stream};
 use nix::sys::signal::Signal;
 use serde_json::json;
 use tests::checker::Pace;
@@ -30,6 +31,11 @@ const EVENTS: [(&str, Event); 4] = [
     ("stop of the leader's agent", Event::AgentStop),
 ];
 
+const MODES: [(&str, bool); 2] = [("asynchronous", false), ("synchronous", true)];
+
+/// How many clusters run at once. They mostly sleep.
+const CLUSTERS: usize = 3;
+
 /// What the clients of one cluster observed.
 struct Outcome {
     gap: Duration,
@@ -43,25 +49,25 @@ impl Outcome {
     }
 }
 
-/// Prints the table. The four clusters of an event run concurrently, because they mostly sleep.
+/// Prints the table.
 pub(crate) async fn compare(version: &str) -> Result<()> {
     let (ttl, backlog) = (TIMES.ttl.as_secs(), (TIMES.ttl * slow::TTLS).as_secs());
     println!("The longest write gap in seconds, from the event until all nodes follow again. Three nodes, a jittery etcd, ttl {ttl}.");
     println!("The checkpoints, the standbys' replay and the archiver each have {backlog} s of work.\n");
     println!("{:<42} {:>22} {:>22}  target", "", "Quorate", version);
-    for (name, event) in EVENTS {
-        let (asynchronous, synchronous) = tokio::try_join!(both_agents(event, false), both_agents(event, true))?;
-        for (mode, (ours, theirs)) in [("asynchronous", asynchronous), ("synchronous", synchronous)] {
-            let keeps_more_commits = ours.lost_rows < theirs.lost_rows;
-            let verdict = crate::table::verdict(ours.gap <= theirs.gap || keeps_more_commits, "no longer, or fewer rows lost");
-            println!("{:<42} {:>22} {:>22}  {verdict}", format!("{name}, {mode}"), ours.cell(), theirs.cell());
-        }
+    let rows =
+        EVENTS.into_iter().flat_map(|(name, event)| MODES.map(|(mode, synchronous)| (format!("{name}, {mode}"), event, synchronous)));
+    let runs = rows.clone().flat_map(|(_, event, synchronous)| [Agent::Quorate, Agent::Patroni].map(|agent| (agent, event, synchronous)));
+    let mut outcomes =
+        stream::iter(runs).map(|(agent, event, synchronous)| slow::scope(measure(agent, event, synchronous))).buffered(CLUSTERS);
+    for (name, ..) in rows {
+        let ours = outcomes.next().await.context("a run is missing")?.with_context(|| format!("Quorate, {name}"))?;
+        let theirs = outcomes.next().await.context("a run is missing")?.with_context(|| format!("Patroni, {name}"))?;
+        let keeps_more_commits = ours.lost_rows < theirs.lost_rows;
+        let verdict = crate::table::verdict(ours.gap <= theirs.gap || keeps_more_commits, "no longer, or fewer rows lost");
+        println!("{name:<42} {:>22} {:>22}  {verdict}", ours.cell(), theirs.cell());
     }
     Ok(())
-}
-
-async fn both_agents(event: Event, synchronous: bool) -> Result<(Outcome, Outcome)> {
-    slow::scope(async { tokio::try_join!(measure(Agent::Quorate, event, synchronous), measure(Agent::Patroni, event, synchronous)) }).await
 }
 
 async fn measure(agent: Agent, event: Event, synchronous: bool) -> Result<Outcome> {

@@ -51,7 +51,7 @@ async fn under_load(cluster: &Cluster, work: impl Future<Output = Result<()>>) -
 }
 
 /// A failover works on the new version afterwards.
-#[scenario(ci(raft), extended(etcd), slow(raft))]
+#[scenario(ci(raft), extended(etcd))]
 async fn upgrade_under_pgbench_fails_no_transaction(store: StoreKind) -> Result<()> {
     let Some(builder) = builder(store) else { return Ok(()) };
     // The hold must outlast its own lease.

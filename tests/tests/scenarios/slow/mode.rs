@@ -95,6 +95,8 @@ async fn rewind_takes_several_ttl() -> Result<()> {
     let cluster = Cluster::builder().with_links().slow_mode().start().await?;
     only(&cluster, &[Slow::Rewinds])?;
     let old = diverge(&cluster).await?;
+    // Since PostgreSQL 19, a rewind copies only the WAL after the divergence.
+    cluster.leader().await?.write_wal_backlog().await?;
 
     old.start()?;
 
