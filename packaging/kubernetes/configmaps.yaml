@@ -23,7 +23,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 spec:
   maxUnavailable: 1
   selector:
@@ -39,7 +39,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 ---
 # What a member needs only to start and to stop. A change here replaces no pod.
 apiVersion: v1
@@ -52,7 +52,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: setup
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 data:
   bootstrap.yml: |
     bootstrap:
@@ -332,7 +332,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 rules:
   # The state of the cluster.
   - apiGroups: [""]
@@ -367,7 +367,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 rules:
   - apiGroups: [""]
     resources: [endpoints]
@@ -384,7 +384,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 subjects:
   - kind: ServiceAccount
     name: "demo"
@@ -404,7 +404,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 subjects:
   - kind: ServiceAccount
     name: "demo"
@@ -426,7 +426,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 spec:
   selector: {application: quorate, cluster-name: "demo", role: primary}
   ports:
@@ -443,7 +443,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 spec:
   selector: {application: quorate, cluster-name: "demo", role: replica}
   ports:
@@ -460,7 +460,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -478,7 +478,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
   annotations:
     # Distinguishes the clusters of one release, so that the chart can refuse to rename one.
     quorate/chart-path: "quorate"
@@ -549,7 +549,7 @@ spec:
             weight: 100
       containers:
         - name: quorate
-          image: "quorate:0.1.2"
+          image: "quorate:0.1.3"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

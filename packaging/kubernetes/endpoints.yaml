@@ -23,7 +23,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 spec:
   maxUnavailable: 1
   selector:
@@ -39,7 +39,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 ---
 # What a member needs only to start and to stop. A change here replaces no pod.
 apiVersion: v1
@@ -52,7 +52,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: setup
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 data:
   bootstrap.yml: |
     bootstrap:
@@ -332,7 +332,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 rules:
   # The state of the cluster.
   - apiGroups: [""]
@@ -371,7 +371,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 rules:
   - apiGroups: [""]
     resources: [endpoints]
@@ -388,7 +388,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 subjects:
   - kind: ServiceAccount
     name: "demo"
@@ -408,7 +408,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 subjects:
   - kind: ServiceAccount
     name: "demo"
@@ -430,7 +430,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 spec:
   # No selector: the leader writes the Endpoints of the same name, together with the lock.
   ports:
@@ -447,7 +447,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 spec:
   selector: {application: quorate, cluster-name: "demo", role: replica}
   ports:
@@ -464,7 +464,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -483,7 +483,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
   annotations: {helm.sh/resource-policy: keep}
 spec:
   clusterIP: None
@@ -499,7 +499,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
   annotations: {helm.sh/resource-policy: keep}
 spec:
   clusterIP: None
@@ -514,7 +514,7 @@ metadata:
     app.kubernetes.io/name: "quorate"
     app.kubernetes.io/instance: "demo"
     app.kubernetes.io/component: postgresql
-    app.kubernetes.io/version: "0.1.2"
+    app.kubernetes.io/version: "0.1.3"
   annotations:
     # Distinguishes the clusters of one release, so that the chart can refuse to rename one.
     quorate/chart-path: "quorate"
@@ -589,7 +589,7 @@ spec:
             weight: 100
       containers:
         - name: quorate
-          image: "quorate:0.1.2"
+          image: "quorate:0.1.3"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
