@@ -2,4 +2,5 @@
 
 mod mode;
 mod protection;
+mod replay;
 mod stops;
