@@ -4,12 +4,17 @@
 //! requested too early leaves the cluster without a synchronous standby until it ends, or makes commits wait for voters that never come.
 //! Rewinds need that checkpoint, so the delay lasts only while a standby is expected.
 
+use std::time::Duration;
+
 use dcs_core::model::{Member, Role, ServerState};
 
 use crate::decide::cycle::Cycle;
 use crate::decide::state::sync_watch::SyncWatch;
 use crate::settings::SyncMode;
 use crate::types::sync_names::StandbyNames;
+
+/// What a standby may need to connect, besides a cycle of its agent. PostgreSQL retries every 5 s by default, however low `ttl` is.
+const RECONNECTION: Duration = Duration::from_secs(10);
 
 /// Whether the checkpoint must wait. Runs after this cycle's changes to the synchronous standbys.
 pub(crate) fn is_delayed(c: &mut Cycle<'_>) -> bool {
@@ -33,7 +38,7 @@ pub(crate) fn is_delayed(c: &mut Cycle<'_>) -> bool {
     if replayed > *furthest {
         (*furthest, *since) = (replayed, c.now.moment);
     }
-    let until = *since + c.cfg.loop_wait + c.cfg.retry_timeout;
+    let until = *since + c.cfg.loop_wait + c.cfg.retry_timeout + RECONNECTION;
     if c.now.moment >= until {
         return false;
     }

@@ -444,11 +444,11 @@ fn waits_for_reconnection(c: &mut Cycle<'_>, pass: &Pass, since: Moment) -> bool
     waits
 }
 
-/// Applies changes one at a time until none is left, or until `loop_wait` has passed and the lock must be renewed. Returns the
-/// standbys whose proof is pending.
+/// Applies changes one at a time until none is left, or until the next cycle is due. Returns the standbys whose proof is pending.
 fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
     let wanted = Wanted::of(c.cfg);
-    let until = c.obs.cycle_started + c.cfg.loop_wait;
+    // On a slow store, the load and the renewal alone can take a short `loop_wait` in every cycle.
+    let until = c.obs.cycle_started + c.cfg.loop_wait.max(c.cfg.retry_timeout);
     let members = receivers::members(c);
     for step in 1..=MOST_CHANGES {
         pass.sample.walsenders.retain(|sender| !c.state.receivers.distrusted.contains(&sender.application_name));

@@ -88,6 +88,14 @@ fn switching_on_ends_with_a_proven_standby_in_the_key() {
 }
 
 #[test]
+fn slow_store_does_not_starve_the_choice_of_standbys() {
+    let mut situation = key(leader(json!(true), "b", &[("c", Async, 1000)]), "a", 0, &["b"]);
+    situation.cfg.loop_wait = situation.now.saturating_since(situation.obs.cycle_started) / 2;
+    decided(&mut situation);
+    assert_eq!(changes(&situation), ["a/0/", "'c'", "a/0/c"]);
+}
+
+#[test]
 fn a_standby_behind_the_barrier_is_awaited_and_not_listed() {
     let mut situation = key(leader(json!(true), "", &[("b", Async, 999)]), "a", 0, &[]);
     let decision = decided(&mut situation);

@@ -74,6 +74,6 @@ fn checkpoint_waits_as_long_as_a_standby_replays() {
         situation.view.members[1].record.replay_lsn = Some(Lsn(position));
         assert!(!checkpoints_after(&mut situation, 15));
     }
-    assert!(!checkpoints_after(&mut situation, 19));
+    assert!(!checkpoints_after(&mut situation, 29));
     assert!(checkpoints_after(&mut situation, 1), "rewinds need the checkpoint");
 }
