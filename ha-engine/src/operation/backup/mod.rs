@@ -22,8 +22,8 @@ pub use self::new_cluster::RecoveryState;
 use super::local::Node;
 use super::{Loaded, Operator, Refusal, until_cancelled};
 use crate::decide::journal::{self, Rule};
-use crate::settings::BackupPolicy;
 use crate::settings::value::bool_word;
+use crate::settings::{BackupPolicy, SyncMode};
 use crate::types::backup::{Backup, BackupReason, Backups, Subject};
 use crate::types::operation::{Phase, Record};
 
@@ -166,6 +166,9 @@ impl Operator {
         if known.backups.requested.is_none() && self.awaits_archiving(node).await? {
             return Ok(LONGEST_WAIT);
         }
+        if known.backups.requested.is_none() && self.awaits_first_checkpoint() {
+            return Ok(RETRY);
+        }
         let Some(backup) = self.claim(&policy).await? else { return Ok(LONGEST_WAIT) };
 
         self.report_backup(format!("starting {}", backup.reason), false);
@@ -194,6 +197,13 @@ impl Operator {
         }
         let subject = self.subject(record, view);
         Facts { backups: &record.backups, schedule: policy.schedule.as_ref(), subject: &subject, now }.next()
+    }
+
+    /// A backup requests an immediate checkpoint, which would keep a new primary from loading its synchronous standbys.
+    fn awaits_first_checkpoint(&self) -> bool {
+        let view = self.engine.last_view().unwrap_or_default();
+        let is_pending = view.member(&self.engine.me).is_some_and(|member| member.record.checkpoint_after_promote == Some(false));
+        is_pending && self.config().synchronous_mode != SyncMode::Off
     }
 
     /// Whether archiving is configured, and needs a restart. After a reload, the backup command appears before the engine knows that.
