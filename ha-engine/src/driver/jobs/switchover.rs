@@ -1,5 +1,7 @@
 //! The task of a switchover or a manual failover: a step-down, and then a start as a standby or as the primary.
 
+use std::sync::Arc;
+
 use dcs_core::Renewal;
 use dcs_core::model::{FailoverRequest, Role};
 
@@ -66,8 +68,9 @@ impl Engine {
         if !self.lock_is_mine() || !matches!(self.renew(&view).await, Ok(Renewal::Renewed(_))) {
             return false;
         }
+        let dcs = Arc::clone(&self.dcs);
         if let Some(key) = view.failover.as_ref().filter(|key| key.request == *request)
-            && let Err(error) = self.dcs.set_failover(&FailoverRequest::default(), Some(&key.revision), self.short_write()).await
+            && let Err(error) = self.writing(dcs.set_failover(&FailoverRequest::default(), Some(&key.revision), self.short_write())).await
         {
             tracing::error!("could not clear the failover key: {}", error.chain());
         }
