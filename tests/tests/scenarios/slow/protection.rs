@@ -12,8 +12,9 @@ async fn primary_is_replaced_during_its_first_checkpoint(store: StoreKind) -> Re
     let cluster = Cluster::builder().store(store).slow_mode().dynamic(&json!({"synchronous_mode": true})).start().await?;
     let first = cluster.leader().await?;
     let second = cluster.node(&eventually_synchronous(&cluster, first, 1).await?[0])?;
-    // The second node's checkpoint outlasts the scenario. To keep that short, no other work has a backlog.
-    second.slow_by(Slow::Checkpoints, Slow::Checkpoints.step(cluster.times.ttl) * 10)?;
+    // The second node's checkpoint outlasts the scenario, but meets `checkpoint_timeout`: one that is behind schedule reloads nothing.
+    // To keep the scenario short, no other work has a backlog.
+    second.slow_by(Slow::Checkpoints, Slow::Checkpoints.step(cluster.times.ttl) * 4)?;
     for node in cluster.nodes() {
         node.full_speed(Slow::Replay)?;
         node.full_speed(Slow::Archiving)?;
