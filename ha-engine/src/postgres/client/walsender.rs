@@ -176,7 +176,7 @@ impl Walsender {
         self.change_slot(&format!("CREATE_REPLICATION_SLOT \"{name}\" TEMPORARY PHYSICAL"), deadline).await
     }
 
-    pub(crate) async fn drop_slot(&mut self, name: &str, deadline: Deadline) -> Result<SlotResult, WalsenderError> {
+    pub(crate) async fn drop_named_slot(&mut self, name: &str, deadline: Deadline) -> Result<SlotResult, WalsenderError> {
         self.change_slot(&format!("DROP_REPLICATION_SLOT \"{name}\""), deadline).await
     }
 

@@ -46,10 +46,10 @@ impl LocalPostgres {
         let recreate = async {
             let mut source = self.open_walsender(node, deadline).await?;
             let release = Deadline::after(RELEASE);
-            let mut dropped = source.drop_slot(&slot, deadline).await?;
+            let mut dropped = source.drop_named_slot(&slot, deadline).await?;
             while dropped == SlotResult::Active && !release.has_passed() {
                 tokio::time::sleep(POLL).await;
-                dropped = source.drop_slot(&slot, deadline).await?;
+                dropped = source.drop_named_slot(&slot, deadline).await?;
             }
             if dropped == SlotResult::Done {
                 source.create_slot(&slot, deadline).await?;
@@ -88,7 +88,7 @@ impl LocalPostgres {
         let created = source.create_temporary_slot(&slot, deadline).await?;
         // The server may not have removed it by the time `pg_basebackup` needs its place.
         if created == SlotResult::Done {
-            source.drop_slot(&slot, deadline).await?;
+            source.drop_named_slot(&slot, deadline).await?;
         }
         source.close(deadline).await;
         Ok(created)
