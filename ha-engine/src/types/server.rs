@@ -105,8 +105,17 @@ pub struct WalSender {
     pub(crate) last_reply: Option<String>,
     /// `wal_sender_timeout`, unless that is off.
     pub(crate) timeout: Option<Duration>,
-    /// During a shutdown: changes while it sends WAL or changes.
-    pub(crate) progress: u64,
+    /// Known only during a shutdown.
+    pub(crate) progress: SenderProgress,
+}
+
+/// Changes while a WAL sender sends WAL or decoded changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SenderProgress {
+    /// The newest WAL segment that it was seen to read.
+    pub(crate) segment: Option<String>,
+    /// The rounded amount of data that its receiver has not taken from a TCP connection.
+    pub(crate) queued: u64,
 }
 
 impl WalSender {

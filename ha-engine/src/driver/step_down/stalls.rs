@@ -18,7 +18,7 @@ use super::policy::{Abort, Lock, Policy, Senders};
 use super::{Executor, Request};
 use crate::decide::operator::catch_up::{self, Exposure};
 use crate::stall::Stall;
-use crate::types::server::WalSender;
+use crate::types::server::{SenderProgress, WalSender};
 
 /// How long a WAL sender may hold up the shutdown without progress, if its receiver can resume later.
 const GRACE: Duration = Duration::from_secs(5);
@@ -74,7 +74,7 @@ pub(super) fn must_end(sender: &WalSender, exposure: Exposure, blocking: Blockin
 struct Watched {
     exposure: Exposure,
     since: Instant,
-    progress: Stall<u64>,
+    progress: Stall<SenderProgress>,
     is_terminated: bool,
 }
 
@@ -105,7 +105,8 @@ pub(super) async fn end_blocking_senders(
                     entry.insert(Watched { exposure, since, progress: Stall::new(GRACE), is_terminated: false })
                 }
             };
-            let blocking = Blocking { in_total: known.since.elapsed(), without_progress: known.progress.unchanged_for(sender.progress) };
+            let blocking =
+                Blocking { in_total: known.since.elapsed(), without_progress: known.progress.unchanged_for(sender.progress.clone()) };
             if !known.is_terminated && must_end(sender, known.exposure, blocking, &policy) {
                 known.is_terminated = true;
                 if known.exposure == Exposure::AtRisk && sender.is_logical {

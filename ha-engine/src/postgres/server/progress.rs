@@ -1,7 +1,6 @@
 //! Reads the progress of checkpoints and shutdowns from outside the server, which accepts no queries while it stops.
 
 use std::fs;
-use std::hash::{DefaultHasher, Hash, Hasher};
 
 use crate::postgres::datadir::control::ClusterState;
 use crate::postgres::datadir::wal::{self, Status};
@@ -9,6 +8,7 @@ use crate::postgres::process::postmaster::{PidFile, Process, is_of_kind};
 use crate::postgres::process::processes;
 use crate::postgres::{LocalPostgres, blocking};
 use crate::types::backlog::ShutdownWork;
+use crate::types::server::SenderProgress;
 use crate::types::wal::is_segment;
 
 /// A checkpointer that only polls for the WAL senders also uses a tick of CPU time now and then.
@@ -57,19 +57,18 @@ fn child(postmaster: &Process, kind: &str) -> Option<i32> {
     children.find(|pid| processes::title(*pid).is_some_and(|title| is_of_kind(&title, &[kind])))
 }
 
-/// A number that changes when a WAL sender opens another WAL segment, or its receiver takes data from a TCP connection. Blocks.
+/// The progress of a WAL sender, which had made the `known` progress before. Blocks.
 ///
-/// The I/O counters do not help: a logical sender that waits for a confirmation reads its last page again and again.
-pub(super) fn of_wal_sender(pid: i32) -> u64 {
+/// A logical sender that waits for a confirmation opens, reads and closes its last segment in a loop. Neither its I/O counters nor its
+/// open files alone therefore show progress.
+pub(super) fn of_wal_sender(pid: i32, known: &SenderProgress) -> SenderProgress {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
     let names: Vec<String> = descriptors.filter_map(|fd| Some(fs::read_link(fd.path()).ok()?.file_name()?.to_str()?.to_owned())).collect();
-    let segment = names.iter().filter(|name| is_segment(name)).max();
+    let segment = names.iter().filter(|name| is_segment(name)).chain(&known.segment).max().cloned();
     let sockets: Vec<&str> = names.iter().filter_map(|name| name.strip_prefix("socket:[")?.strip_suffix(']')).collect();
     let tables = ["tcp", "tcp6"].map(|table| fs::read_to_string(format!("/proc/{pid}/net/{table}")).unwrap_or_default());
     let queued: u64 = tables.iter().map(|table| send_queue(table, &sockets)).sum();
-    let mut hasher = DefaultHasher::new();
-    (segment, queued / QUEUE_STEP).hash(&mut hasher);
-    hasher.finish()
+    SenderProgress { segment, queued: queued / QUEUE_STEP }
 }
 
 /// The unacknowledged bytes of the sockets with these inodes, from a table such as `/proc/net/tcp`.
@@ -90,6 +89,20 @@ mod tests {
     use std::os::unix::fs::MetadataExt as _;
 
     use super::*;
+
+    #[test]
+    fn only_a_newer_segment_is_progress() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = |name: &str| fs::File::create(directory.path().join(name)).unwrap();
+        let read = |known: &SenderProgress| of_wal_sender(std::process::id().cast_signed(), known);
+        let file = open("FFFFFFFF0000000000000003");
+        let first = read(&SenderProgress::default());
+        drop(file);
+        assert_eq!(first.segment.as_deref(), Some("FFFFFFFF0000000000000003"));
+        assert_eq!(read(&first).segment, first.segment);
+        let _next = open("FFFFFFFF0000000000000004");
+        assert!(read(&first).segment > first.segment);
+    }
 
     #[test]
     fn the_send_queue_shows_what_the_receiver_has_not_taken() {

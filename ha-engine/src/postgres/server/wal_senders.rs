@@ -11,7 +11,7 @@ use crate::postgres::datadir::control::ClusterState;
 use crate::postgres::process::postmaster::{PidFile, Process};
 use crate::postgres::{LocalPostgres, blocking};
 use crate::types::backlog::Backlog;
-use crate::types::server::WalSender;
+use crate::types::server::{SenderProgress, WalSender};
 
 /// How long the list may delay the shutdown.
 const QUERY: Duration = Duration::from_secs(3);
@@ -75,7 +75,7 @@ impl LocalPostgres {
             return senders;
         }
         let data_dir = self.data_dir();
-        blocking(move || {
+        let awaited = blocking(move || {
             let is_stopping = PidFile::read(&data_dir).is_some_and(|file| file.status.as_deref() == Some("stopping"));
             // The senders are asked to finish only after the last session. A child that only rejects a connection sets no title.
             if !is_stopping || postmaster.client_backends().iter().any(|title| title.starts_with("postgres: ")) {
@@ -84,11 +84,17 @@ impl LocalPostgres {
             let alive = postmaster.wal_senders();
             senders.retain(|sender| alive.contains(&sender.pid));
             for sender in &mut senders {
-                sender.progress = progress::of_wal_sender(sender.pid);
+                sender.progress = progress::of_wal_sender(sender.pid, &sender.progress);
             }
             awaited(senders, ClusterState::peek(&data_dir))
-        })
-        .await
+        });
+        let awaited = awaited.await;
+        for known in self.cached().wal_senders.iter_mut().flat_map(|(_, senders)| senders) {
+            if let Some(sender) = awaited.iter().find(|sender| sender.pid == known.pid) {
+                known.progress = sender.progress.clone();
+            }
+        }
+        awaited
     }
 }
 
@@ -106,7 +112,7 @@ fn read_sender(row: &Row) -> Option<WalSender> {
         confirmed: row.value(9).unwrap_or_default(),
         last_reply: row.value(10),
         timeout: row.value(11).filter(|millis| *millis > 0).map(Duration::from_millis),
-        progress: 0,
+        progress: SenderProgress::default(),
     })
 }
 

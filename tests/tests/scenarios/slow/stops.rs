@@ -114,7 +114,8 @@ async fn switchover_is_undone_for_a_late_transaction(store: StoreKind) -> Result
     cluster.finish(Loss::None).await
 }
 
-#[scenario(extended(etcd), safety)]
+/// What a waiting WAL sender does differs between PostgreSQL's versions.
+#[scenario(extended(etcd), safety, versions)]
 async fn restart_keeps_the_slot_of_a_busy_subscriber(store: StoreKind) -> Result<()> {
     let cluster = pair(store, json!({})).await?;
     let leader = cluster.leader().await?;
