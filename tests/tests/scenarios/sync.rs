@@ -153,8 +153,12 @@ async fn strict_mode_switchover_and_failover_lose_no_commit(store: StoreKind) ->
     cluster.eventually_writes().await?;
     poll::until("the listed standby is the one that commits wait for", WAIT_TIMEOUT, async || {
         let waited_for = new.ask("SELECT application_name FROM pg_stat_replication WHERE sync_state = 'sync'").await?;
-        let key = key(&cluster).await?;
-        ensure!(standbys(&key) == [waited_for], "{key}");
+        let before = key(&cluster).await?;
+        ensure!(standbys(&before) == [waited_for], "{before}");
+        // On a slow store, a cycle that began before that standby connected may still be changing the key.
+        crate::store::eventually_has_read_the_store_for(new, 2).await?;
+        let after = key(&cluster).await?;
+        ensure!(standbys(&after) == standbys(&before), "{after}");
         Ok(())
     })
     .await?;

@@ -177,6 +177,13 @@ async fn hand_over(store: StoreKind, tool: Tool) -> Result<()> {
     fs::remove_file(outage(old))?;
     old.start()?;
     cluster.eventually_follows(old, new).await?;
+    // The agent marks its pinned segments as ready one at a time.
+    let pinned = old.data_dir.with_extension("unarchived");
+    poll::until("the former primary has no pinned WAL", WAIT_TIMEOUT, async || {
+        ensure!(!pinned.exists(), "{} exists", pinned.display());
+        Ok(())
+    })
+    .await?;
     eventually_true(old, "SELECT count(*) = 0 FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'").await?;
     switch_over(&cluster, new, old).await?;
     eventually_archived(&archive, &write_segments(old, 1).await?).await?;
