@@ -26,6 +26,8 @@ pub struct ShutdownWork {
     pub is_checkpointed: bool,
     /// The number of files that wait for the archiver. `None` if no archiver runs.
     pub unarchived: Option<usize>,
+    /// Changes while the running `archive_command` writes data.
+    pub archiver_output: u64,
     /// Whether a WAL sender still runs.
     pub has_senders: bool,
     /// Whether one of them may be logical.

@@ -189,7 +189,7 @@ impl CatchUp {
 pub(crate) fn refusal(sender: &WalSender, problem: &str) -> String {
     format!(
         "{} {problem}, and would lose changes because the successor lacks its slot; \
-         retry when it has caught up, make the slot permanent, or stop the consumer",
+         retry when it is connected and has caught up, make the slot permanent, or stop the consumer",
         sender.receiver()
     )
 }

@@ -18,13 +18,14 @@ use super::policy::{Abort, Lock, Policy, Senders};
 use super::{Executor, Request};
 use crate::decide::operator::catch_up::{self, Exposure};
 use crate::stall::Stall;
+use crate::types::backlog::ShutdownWork;
 use crate::types::server::{SenderProgress, WalSender};
 
 /// How long a WAL sender may hold up the shutdown without progress, if its receiver can resume later.
 const GRACE: Duration = Duration::from_secs(5);
 /// How long a switchover holds the writes for a consumer at risk that had caught up before the stop.
 const LAST_CHANGES: Duration = Duration::from_secs(12);
-/// How long the archiver may hold up the shutdown without archiving a file. The next primary archives the rest instead.
+/// How long the archiver may hold up the shutdown without progress. The next primary archives the rest instead.
 const ARCHIVER: Duration = Duration::from_secs(30);
 /// How long the shutdown of a cluster operation may make no progress at all.
 const SHUTDOWN: Duration = Duration::from_secs(90);
@@ -126,10 +127,37 @@ pub(super) async fn end_blocking_senders(
     }
 }
 
+/// Whether an exiting primary has released the lock, and no consumer or archive depends on the rest of its shutdown.
+pub(super) fn is_only_checkpoint_left(state: StepDown, work: ShutdownWork) -> bool {
+    let has_files = work.unarchived.is_some_and(|files| files > 0);
+    if work.has_logical_senders || has_files {
+        return false;
+    }
+    state == StepDown::Exiting(Fate::Released) && !work.is_checkpointed
+}
+
+/// Tells a hung archiver from a slow one. Ending a command in the middle of a copy would leave a truncated file in the archive.
+pub(super) struct ArchiverWatch(Stall<(usize, u64)>);
+
+impl ArchiverWatch {
+    pub(super) const fn new() -> Self {
+        Self(Stall::new(ARCHIVER))
+    }
+
+    /// Whether only the archiver is left, and it has neither finished a file nor written data for too long.
+    pub(super) fn is_hung(&mut self, work: ShutdownWork) -> bool {
+        let Some(files) = work.unarchived else { return false };
+        if !work.is_checkpointed || work.has_senders {
+            return false;
+        }
+        self.0.has_stalled((files, work.archiver_output))
+    }
+}
+
 impl Executor {
     /// Sends [`Event::Dispensable`] once the rest of the shutdown is not worth waiting for.
     pub(super) async fn abort_when(self, abort: Abort, state: watch::Receiver<StepDown>, signals: mpsc::Sender<Event>) {
-        let mut archiver = Stall::new(ARCHIVER);
+        let mut archiver = ArchiverWatch::new();
         let mut shutdown = Stall::new(SHUTDOWN);
         loop {
             sleep(SLOW_POLL).await;
@@ -137,14 +165,8 @@ impl Executor {
             let state = *state.borrow();
             let is_due = match abort {
                 Abort::Never => return,
-                Abort::OnceReplaced => {
-                    let is_shipping = work.has_logical_senders || work.unarchived.is_some_and(|files| files > 0);
-                    state == StepDown::Exiting(Fate::Released) && !work.is_checkpointed && !is_shipping
-                }
-                Abort::StalledArchiver => {
-                    let only_archiver_is_left = work.is_checkpointed && !work.has_senders && work.unarchived.is_some();
-                    only_archiver_is_left && archiver.has_stalled(work.unarchived)
-                }
+                Abort::OnceReplaced => is_only_checkpoint_left(state, work),
+                Abort::StalledArchiver => archiver.is_hung(work),
                 Abort::StalledShutdown => {
                     let senders = self.postgres.blocking_wal_senders().await;
                     shutdown.has_stalled((work, senders, self.postgres.checkpoint_progress().await))

@@ -4,12 +4,13 @@ use dcs_core::model::{ClusterView, Lsn};
 use serde_json::json;
 
 use super::consumers::may_serve_member;
-use super::machine::{Command, Event, LeaseCommand, StepDown, next};
+use super::machine::{Command, Event, Fate, LeaseCommand, StepDown, next};
 use super::policy::{Cause, Lock, Policy};
-use super::stalls::{Blocking, must_end};
+use super::stalls::{ArchiverWatch, Blocking, is_only_checkpoint_left, must_end};
 use crate::decide::operator::catch_up::Exposure;
 use crate::driver::fenced::Fenced;
 use crate::settings::GlobalConfig;
+use crate::types::backlog::ShutdownWork;
 use crate::types::server::{ShutdownPosition, StopEvent, WalSender};
 
 const END: ShutdownPosition = ShutdownPosition { checkpoint: Lsn(900), checkpoint_end: Lsn(1000), final_lsn: Lsn(800) };
@@ -157,4 +158,38 @@ fn a_wal_sender_ends_by_its_progress_and_exposure() {
             "{cause:?} {exposure:?} {blocking:?}"
         );
     }
+}
+
+/// The second at which the archiver counts as hung, within ten minutes.
+async fn hung_after(work_at: impl Fn(usize) -> ShutdownWork) -> Option<usize> {
+    let mut watch = ArchiverWatch::new();
+    for second in 0..600 {
+        if watch.is_hung(work_at(second)) {
+            return Some(second);
+        }
+        tokio::time::advance(Duration::from_secs(1)).await;
+    }
+    None
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_archiver_without_progress_is_ended() {
+    let hung = ShutdownWork { is_checkpointed: true, unarchived: Some(100), ..ShutdownWork::default() };
+    assert_eq!(hung_after(|_| hung).await, Some(30));
+    assert_eq!(hung_after(|second| ShutdownWork { unarchived: Some(100 - second / 25), ..hung }).await, None);
+    assert_eq!(hung_after(|second| ShutdownWork { archiver_output: second as u64 / 25, ..hung }).await, None);
+    assert_eq!(hung_after(|_| ShutdownWork { is_checkpointed: false, ..hung }).await, None);
+    assert_eq!(hung_after(|_| ShutdownWork { has_senders: true, ..hung }).await, None);
+    assert_eq!(hung_after(|_| ShutdownWork { unarchived: None, ..hung }).await, None);
+}
+
+#[test]
+fn a_replaced_primary_finishes_its_consumers_and_its_archive() {
+    let released = StepDown::Exiting(Fate::Released);
+    let idle = ShutdownWork { unarchived: Some(0), ..ShutdownWork::default() };
+    assert!(is_only_checkpoint_left(released, idle));
+    assert!(!is_only_checkpoint_left(StepDown::Stopping { proof: Some(proof()), end: None }, idle));
+    assert!(!is_only_checkpoint_left(released, ShutdownWork { unarchived: Some(1), ..idle }));
+    assert!(!is_only_checkpoint_left(released, ShutdownWork { has_logical_senders: true, ..idle }));
+    assert!(!is_only_checkpoint_left(released, ShutdownWork { is_checkpointed: true, ..idle }));
 }

@@ -168,7 +168,15 @@ pub(crate) fn bytes_moved(pid: i32) -> Option<u64> {
     Some(count("rchar:")?.wrapping_add(count("wchar:")?))
 }
 
-/// The same for `pid` and each of its descendants.
+/// What the descendants of `pid` have written. The page counter also moves within one long system call, which is all that `cp` makes.
+pub(crate) fn bytes_written_below(pid: i32) -> u64 {
+    let tables: Vec<String> = descendants(pid).iter().filter_map(|stat| read_entry(stat.pid, "io")).collect();
+    let counts = tables.iter().flat_map(|table| table.lines()).filter_map(|line| line.split_once(':'));
+    let writes = counts.filter(|(label, _)| matches!(*label, "wchar" | "write_bytes"));
+    writes.filter_map(|(_, count)| count.trim().parse().ok()).fold(0, u64::wrapping_add)
+}
+
+/// [`bytes_moved`] for `pid` and each of its descendants.
 pub(crate) fn traffic(pid: i32) -> Option<Vec<(i32, u64)>> {
     let of = |pid: i32| Some((pid, bytes_moved(pid)?));
     let own = of(pid)?;

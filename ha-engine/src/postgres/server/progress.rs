@@ -14,6 +14,9 @@ use crate::types::wal::is_segment;
 /// A checkpointer that only polls for the WAL senders also uses a tick of CPU time now and then.
 const TICKS_OF_WORK: u64 = 100;
 
+/// A command that only logs its retries needs long to write this much.
+const OUTPUT_STEP: u64 = 64 << 10;
+
 /// Keepalive messages alone never fill this much of a socket's send queue.
 const QUEUE_STEP: u64 = 8192;
 
@@ -39,11 +42,13 @@ impl LocalPostgres {
                 return None;
             }
             let files = || wal::with_status(&data_dir, &[Status::Ready]).map_or(usize::MAX, |files| files.len());
+            let archiver = child(&postmaster, "archiver");
             let senders = postmaster.wal_senders();
             let is_physical = |pid: &i32| listed.iter().any(|sender| sender.pid == *pid && !sender.is_logical);
             Some(ShutdownWork {
                 is_checkpointed: matches!(ClusterState::peek(&data_dir), Some(ClusterState::ShutDown | ClusterState::ShutDownInRecovery)),
-                unarchived: child(&postmaster, "archiver").map(|_| files()),
+                unarchived: archiver.map(|_| files()),
+                archiver_output: archiver.map_or(0, processes::bytes_written_below) / OUTPUT_STEP,
                 has_senders: !senders.is_empty(),
                 has_logical_senders: !senders.iter().all(is_physical),
             })
