@@ -299,6 +299,7 @@ fn build_client(tls: &ClientTls, timing: Timing) -> Result<reqwest::Client, Fail
         .tls_backend_preconfigured(config)
         .redirect(reqwest::redirect::Policy::none())
         .no_proxy()
+        .dns_resolver(dcs_core::names::HttpResolver::default())
         // Leave time to try another address if the host name resolves to several and the first is unreachable.
         .connect_timeout((timing.retry_timeout / 6).max(MIN_ATTEMPT_TIMEOUT))
         .tcp_keepalive(idle)

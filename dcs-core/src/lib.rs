@@ -23,6 +23,8 @@ mod lease;
 #[cfg(feature = "memory")]
 pub mod memory;
 pub mod model;
+#[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
+pub mod names;
 pub mod options;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod own_writes;

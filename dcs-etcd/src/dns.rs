@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use dcs_core::Deadline;
+use dcs_core::{Deadline, names};
 use futures::future::join_all;
 use tokio::time::Instant;
 
@@ -112,11 +112,8 @@ pub(crate) async fn resolve_all(endpoints: Vec<Endpoint>, deadline: Deadline) ->
 
 async fn resolve(endpoint: &Endpoint, deadline: Deadline) -> Result<Vec<SocketAddr>, String> {
     let host = endpoint.host.as_str();
-    let problem = match deadline.bound("the name server did not answer", tokio::net::lookup_host((host, endpoint.port))).await {
-        Ok(Ok(found)) => match found.collect::<Vec<_>>() {
-            found if found.is_empty() => "it has no address".to_owned(),
-            found => return Ok(found),
-        },
+    let problem = match deadline.bound("the name server did not answer", names::resolve(host, endpoint.port)).await {
+        Ok(Ok(found)) => return Ok(found),
         Ok(Err(error)) => error.to_string(),
         Err(expired) => expired.to_string(),
     };

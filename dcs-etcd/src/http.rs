@@ -1,7 +1,7 @@
 //! HTTP helpers for the v2 API and for querying peers.
 
 use dcs_core::tls::{ClientTls, TlsError};
-use dcs_core::{Fate, answer};
+use dcs_core::{Fate, answer, names};
 
 use crate::failure::{Class, Failure};
 
@@ -14,6 +14,7 @@ pub(crate) fn builder(tls: &ClientTls) -> Result<reqwest::ClientBuilder, TlsErro
     Ok(reqwest::Client::builder()
         .tls_backend_preconfigured(tls.config()?)
         .no_proxy()
+        .dns_resolver(names::HttpResolver::default())
         .redirect(reqwest::redirect::Policy::none())
         .retry(reqwest::retry::never())
         .http1_only()

@@ -2,7 +2,6 @@
 
 use std::future::Future;
 use std::io;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -69,8 +68,7 @@ impl Connector {
 
     /// Connects to the first reachable address of `host`. The remaining time is divided evenly among the untried addresses.
     async fn connect_tcp(&self, host: &str, port: u16, deadline: Deadline) -> Result<TcpStream, BoxError> {
-        let found = deadline.bound("look up the server", tokio::net::lookup_host((host, port))).await??;
-        let addresses: Vec<SocketAddr> = found.collect();
+        let addresses = deadline.bound("look up the server", dcs_core::names::resolve(host, port)).await??;
         let mut last: BoxError = "the server's name has no address".into();
         for (index, address) in addresses.iter().enumerate() {
             let left = u32::try_from(addresses.len() - index).unwrap_or(u32::MAX);

@@ -4,7 +4,8 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use dcs_core::Deadline;
+use dcs_core::{Deadline, names};
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::OnceCell;
 
 use crate::client::{AttemptError, Client, RequestTarget};
@@ -41,13 +42,18 @@ impl RemoteCluster {
         self.0.target().reload(config.security.clone()).await
     }
 
-    /// Loads the certificates and derives the password key, which is slow. Otherwise the first request does so, within its deadline.
+    /// Loads the certificates, derives the password key and resolves the names of the nodes, all of which can be slow. Otherwise the
+    /// first request does so, within its deadline.
     ///
     /// # Errors
     ///
     /// The certificates or the password are invalid.
     pub async fn prepare(&self) -> Result<(), ClusterError> {
-        self.0.target().security().await.map(drop).map_err(cluster_error)
+        let remote = self.0.target();
+        // The lookups run together, and one node suffices.
+        let mut lookups: FuturesUnordered<_> = remote.nodes.iter().map(|node| names::learn(node.host())).collect();
+        let (security, _) = tokio::join!(remote.security(), lookups.next());
+        security.map(drop).map_err(cluster_error)
     }
 
     /// The address of the connected node, which receives the next request.

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use dcs_core::Deadline;
 use dcs_core::tls::ClientTls;
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::host::Host;
@@ -25,7 +24,7 @@ pub(crate) async fn of(host: &Host, tls: Option<&ClientTls>) -> String {
 }
 
 async fn probe(host: &Host, tls: Option<&ClientTls>) -> String {
-    let stream = match TcpStream::connect((host.name.as_str(), host.port)).await {
+    let stream = match dcs_core::names::connect(&host.name, host.port).await {
         Ok(stream) => stream,
         Err(error) => return error.to_string(),
     };

@@ -96,7 +96,8 @@ impl Exhibitor {
         fastrand::shuffle(&mut named);
         fastrand::shuffle(&mut configured);
         configured.retain(|host| !named.contains(host));
-        let client = reqwest::Client::builder().timeout(REQUEST_TIMEOUT).no_proxy().build();
+        let client =
+            reqwest::Client::builder().timeout(REQUEST_TIMEOUT).no_proxy().dns_resolver(dcs_core::names::HttpResolver::default()).build();
         let client = client.map_err(|error| Failure::NoHosts(format!("waiting on exhibitor: {error}")))?;
         let mut problem = "no host".to_owned();
         for host in named.into_iter().chain(configured) {

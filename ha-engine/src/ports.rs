@@ -68,6 +68,12 @@ pub trait Postgres: Send + Sync + fmt::Debug {
         (self.local().state == ServerState::Running && self.local().role != Role::Promoted).then(Probes::default)
     }
 
+    /// Like [`probe`](Self::probe), for a healthy server on which the engine runs no task. The counters of progress may keep their last
+    /// values as long as every probe passes.
+    async fn probe_routinely(&self, deadline: Deadline) -> Option<Probes> {
+        self.probe(deadline).await
+    }
+
     /// Inspects this node and tries the logins to `others` that it would need after a failover. Changes nothing. The default finds no
     /// fault.
     async fn diagnose(&self, _others: &[Upstream], _deadline: Deadline) -> Diagnosis {
@@ -503,6 +509,10 @@ pub trait Peers: Send + Sync + fmt::Debug {
     /// Sends `POST <api_url>/failsafe` to all targets concurrently. Succeeds only if all of them acknowledge, and returns the WAL positions
     /// that they reported. An unreachable target is retried once within the deadline. A rejection ends the call immediately.
     async fn ask_for_word(&self, targets: &[PeerTarget], call: &FailsafeCall, deadline: Deadline) -> Option<BTreeMap<MemberName, Lsn>>;
+
+    /// Receives the members after each read of the store. An implementation can resolve their host names in the background, before a call
+    /// needs them. It must not block.
+    fn expect(&self, _members: &[dcs_core::model::Member]) {}
 
     /// Whether anything answers `GET /liveness` at `api_url`, with any status.
     async fn is_alive(&self, api_url: &str, deadline: Deadline) -> bool;

@@ -192,7 +192,7 @@ async fn try_logins(handle: &EngineHandle, peers: &HttpPeers, view: &ClusterView
 async fn hosts_of(view: &ClusterView, deadline: Deadline) -> BTreeSet<String> {
     let names: Vec<String> =
         view.members.iter().filter_map(|member| Some(ConnUrl::parse(member.record.conn_url.as_deref()?)?.host)).collect();
-    let resolved = join_all(names.iter().map(|name| deadline.bound("a host name", tokio::net::lookup_host((name.clone(), 0))))).await;
+    let resolved = join_all(names.iter().map(|name| deadline.bound("a host name", dcs_core::names::resolve(name, 0)))).await;
     resolved.into_iter().flatten().flatten().flatten().map(|address| address.ip().to_string()).chain(names).collect()
 }
 

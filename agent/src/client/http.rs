@@ -109,6 +109,7 @@ impl HttpClientSettings {
             .tls_backend_preconfigured(self.tls().config()?)
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
+            .dns_resolver(dcs_core::names::HttpResolver::default())
             .pool_max_idle_per_host(0)
             .tcp_keepalive(Duration::from_secs(3))
             .build()

@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use dcs_core::Deadline;
-use dcs_core::model::{Lsn, MemberName, Tags, Timeline};
+use dcs_core::model::{Lsn, Member, MemberName, Tags, Timeline};
+use dcs_core::names;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use ha_engine::decide::failsafe::exclusion::FailsafeCall;
 use ha_engine::decide::observation::{PeerAnswer, PeerStatus, PeerTarget};
+use ha_engine::endpoint::ConnUrl;
 use ha_engine::health::Level;
 use ha_engine::ports::{PeerReport, Peers, Standing};
 use serde_json::{Map, Value, json};
@@ -103,6 +105,10 @@ impl Peers for HttpPeers {
         Some(positions)
     }
 
+    fn expect(&self, members: &[Member]) {
+        members.iter().flat_map(host_names).for_each(|host| names::prefetch(&host));
+    }
+
     async fn is_alive(&self, api_url: &str, deadline: Deadline) -> bool {
         let Some(url) = endpoint_url(api_url, "liveness") else { return false };
         let limit = LIVENESS_LIMIT.min(deadline.remaining());
@@ -125,6 +131,13 @@ impl Peers for HttpPeers {
         }
         !is_other
     }
+}
+
+/// The hosts of the member's agent and server.
+fn host_names(member: &Member) -> impl Iterator<Item = String> {
+    let agent = member.record.api_url.as_deref().and_then(|url| Some(reqwest::Url::parse(url).ok()?.domain()?.to_owned()));
+    let server = member.record.conn_url.as_deref().and_then(ConnUrl::parse).map(|url| url.host);
+    agent.into_iter().chain(server)
 }
 
 /// Whether a field of a status is present and not `expected`. Old versions of Patroni report no name.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use http::Method;
 use serde_json::Value;
+use tokio::time::error::Elapsed;
 
 use dcs_core::model::Member;
 
@@ -33,10 +34,19 @@ pub trait Agents: Send + Sync {
     /// No connection could be made, or it broke before the answer was complete.
     async fn call(&self, method: Method, url: &str, body: Option<&Value>) -> Result<Answer, Unreachable>;
 
+    /// Resolves the host of `url`, if this is its first use. A slow name server must not use up the timeout of a request.
+    async fn locate(&self, _url: &str) {}
+
     /// The URL of the agent that the configuration file belongs to, if it is a node's file.
     fn own_url(&self) -> Option<String> {
         None
     }
+}
+
+/// Sends `GET url`, and waits at most `limit` once the host is located.
+pub(super) async fn get_within(agents: &dyn Agents, url: &str, limit: Duration) -> Result<Result<Answer, Unreachable>, Elapsed> {
+    agents.locate(url).await;
+    tokio::time::timeout(limit, agents.call(Method::GET, url, None)).await
 }
 
 /// Limits each read-only request. A request that changes something has its limit in `Session::send`, where a timeout is `Unfinished`.
@@ -52,6 +62,10 @@ impl Agents for WithTimeout {
         let limit = if method == Method::GET { self.timeout } else { Duration::MAX };
         let response = tokio::time::timeout(limit, self.agents.call(method, url, body)).await;
         response.map_err(|_| Unreachable(format!("{url}: no response within {limit:?}")))?
+    }
+
+    async fn locate(&self, url: &str) {
+        self.agents.locate(url).await;
     }
 
     fn own_url(&self) -> Option<String> {

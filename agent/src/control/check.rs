@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use dcs_core::model::ClusterView;
+use futures::future::join_all;
 use ha_engine::decide::forecast::targets;
 use http::Method;
 
@@ -26,7 +27,9 @@ pub(crate) async fn report(
 ) -> Report {
     let view = async {
         let cluster = cluster.await?;
-        cluster.view_by(cluster.deadline().at_most(STORE)).await.map_err(|error| error.message)
+        let view = cluster.view_by(cluster.deadline().at_most(STORE)).await.map_err(|error| error.message)?;
+        join_all(targets(&view).iter().map(|member| agents.locate(&member.api_url))).await;
+        Ok(view)
     };
     let known = async {
         let members = journal::members_of_own_agent(agents, scope).await.map(|(_, members)| members).unwrap_or_default();

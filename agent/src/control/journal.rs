@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use dcs_core::model::{Member, MemberRecord, Revision};
-use http::Method;
 use serde_json::Value;
 
 use super::agents::{self, Agents};
@@ -13,7 +12,8 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The journal of a member. `endpoint` may have a query.
 pub(crate) async fn read(agents: &dyn Agents, member: &Member, endpoint: &str) -> Result<Value, String> {
-    let answer = tokio::time::timeout(PATIENCE, async { agents.call(Method::GET, &agents::url(member, Some(endpoint))?, None).await })
+    let url = agents::url(member, Some(endpoint)).map_err(|unreachable| unreachable.to_string())?;
+    let answer = agents::get_within(agents, &url, PATIENCE)
         .await
         .map_err(|_| format!("no response within {} seconds", PATIENCE.as_secs()))?
         .map_err(|unreachable| unreachable.to_string())?;

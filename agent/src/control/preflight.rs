@@ -46,7 +46,7 @@ impl Session<'_> {
 
     async fn diagnostics(self, member: &Member) -> Option<Diagnostics> {
         let url = format!("{}?fresh=true", agents::url(member, Some("diagnostics")).ok()?);
-        let answer = tokio::time::timeout(DIAGNOSIS, self.agents.call(Method::GET, &url, None)).await.ok()?.ok()?;
+        let answer = agents::get_within(self.agents, &url, DIAGNOSIS).await.ok()?.ok()?;
         serde_json::from_str(&answer.text).ok()
     }
 

@@ -76,7 +76,14 @@ impl Agents for RestClient {
         self.own_url.clone()
     }
 
+    async fn locate(&self, url: &str) {
+        if let Some(host) = reqwest::Url::parse(url).ok().as_ref().and_then(reqwest::Url::domain) {
+            dcs_core::names::learn(host).await;
+        }
+    }
+
     async fn call(&self, method: Method, url: &str, body: Option<&Value>) -> Result<Answer, Unreachable> {
+        self.locate(url).await;
         let client = self.client().await?;
         let mut attempt = 1;
         let mut response = loop {

@@ -119,6 +119,7 @@ impl Session<'_> {
     ) -> Result<Answer, Error> {
         let url = agents::url(member, Some(endpoint))?;
         let liveness_url = agents::url(member, Some("liveness"))?;
+        self.agents.locate(&url).await;
         let limit = self.limit.unwrap_or(Duration::MAX);
         let late = |_| Error::new(ErrorKind::Unfinished, format!("no response within {} s; it may still be in progress", limit.as_secs()));
         let answer = tokio::select! {
@@ -150,7 +151,7 @@ impl Session<'_> {
     /// The member's `GET /patroni`.
     pub(crate) async fn status(self, member: &Member) -> Result<Value, Error> {
         let unreachable = |reason: &str| Error::new(ErrorKind::Unreachable, reason);
-        let answer = timeout(STATUS, self.agents.call(Method::GET, &agents::url(member, Some("patroni"))?, None)).await;
+        let answer = agents::get_within(self.agents, &agents::url(member, Some("patroni"))?, STATUS).await;
         let answer = answer.map_err(|_| unreachable("its agent does not respond"))??;
         let status = serde_json::from_str(&answer.text).ok().filter(|status: &Value| status["state"].is_string());
         status.ok_or_else(|| unreachable("its response has no `state` field"))

@@ -143,8 +143,8 @@ async fn resolve(host: &str, port: u16) -> Vec<IpAddr> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return vec![address.to_canonical()];
     }
-    match tokio::net::lookup_host((host, port)).await {
-        Ok(addresses) => addresses.map(|address| address.ip().to_canonical()).collect(),
+    match dcs_core::names::resolve(host, port).await {
+        Ok(addresses) => addresses.iter().map(|address| address.ip().to_canonical()).collect(),
         Err(_) => Vec::new(),
     }
 }

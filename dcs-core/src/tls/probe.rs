@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 
 use super::{ClientTls, Verify};
 use crate::host_port::Bracketed;
@@ -59,7 +58,7 @@ fn client_hello(host: &str) -> Option<Vec<u8>> {
 /// The first `length` bytes of the response to `request`.
 async fn exchange(host: &str, port: u16, request: &[u8], length: usize) -> Option<Vec<u8>> {
     let exchange = async {
-        let (mut stream, mut response) = (TcpStream::connect((host, port)).await?, vec![0; length]);
+        let (mut stream, mut response) = (crate::names::connect(host, port).await?, vec![0; length]);
         stream.write_all(request).await?;
         stream.read_exact(&mut response).await.map(|_| response)
     };

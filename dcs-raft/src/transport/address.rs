@@ -4,8 +4,8 @@ use std::fmt;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
-use dcs_core::Deadline;
 use dcs_core::host_port::{self, Bracketed};
+use dcs_core::{Deadline, names};
 
 use super::error::TransportError;
 
@@ -27,14 +27,11 @@ impl Address {
         self.port
     }
 
-    /// Resolves the host to at least one socket address. The result is never cached, because DNS records change.
+    /// Resolves the host to at least one socket address.
     pub(super) async fn resolve(&self, deadline: Deadline) -> Result<Vec<SocketAddr>, TransportError> {
-        let resolve = |source| TransportError::Resolve { host: self.host.clone(), source };
-        let looked_up = tokio::net::lookup_host((self.host.as_str(), self.port));
-        let found = deadline.bound("resolve a name", looked_up).await;
+        let found = deadline.bound("resolve a name", names::resolve(&self.host, self.port)).await;
         let found = found.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
-        let found: Vec<_> = found.map_err(resolve)?.collect();
-        if found.is_empty() { Err(resolve(std::io::Error::other("it has no address"))) } else { Ok(found) }
+        found.map_err(|source| TransportError::Resolve { host: self.host.clone(), source })
     }
 }
 

@@ -4,7 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::{Deadline, Timing};
+use dcs_core::tls::Verify;
+use dcs_core::{Deadline, Timing, names};
 use zookeeper_client as zk;
 
 use super::{Client, Hosts, ROOT, Settings, end_when_idle};
@@ -72,16 +73,17 @@ impl Client {
         true
     }
 
-    /// Connects to one host. Tries each of its addresses in order, or connects by name with TLS, where the certificate must match the name.
+    /// Connects to one host. Tries each of its addresses in order, or connects by name if the certificate must match the name.
     async fn try_host(&self, host: &Host, settings: &Settings) -> Result<Connection, Failure> {
-        let limit = connect_timeout(settings.timing);
+        let limit = connect_timeout(settings.timing) + lookup_delay(host, settings);
         let unreachable = |error: &dyn fmt::Display| Failure::Unreachable(format!("{host}: {error}"));
-        let targets = if settings.access.tls.is_some() {
+        let targets = if verifies_name(settings) {
             vec![format!("tcp+tls://{host}")]
         } else {
-            let looked_up = Deadline::after(limit).bound("look up a name", tokio::net::lookup_host((host.name.as_str(), host.port)));
+            let scheme = if settings.access.tls.is_some() { "tcp+tls" } else { "tcp" };
+            let looked_up = Deadline::after(limit).bound("look up a name", names::resolve(&host.name, host.port));
             let addresses = looked_up.await.map_err(|expired| unreachable(&expired))?.map_err(|error| unreachable(&error))?;
-            addresses.map(|address| format!("tcp://{address}")).collect()
+            addresses.iter().map(|address| format!("{scheme}://{address}")).collect()
         };
         let mut failure = unreachable(&"the name has no address");
         for target in targets {
@@ -123,7 +125,7 @@ impl Client {
         resume: Option<&Arc<Session>>,
     ) -> Result<Connection, Failure> {
         let asked = resume.map_or(settings.timing.ttl, |session| session.requested_timeout);
-        let read_timeout = read_timeout(settings.timing);
+        let read_timeout = read_timeout(settings.timing) + lookup_delay(host, settings);
         let mut connector =
             zk::Client::connector().with_session_timeout(asked).with_connection_timeout(read_timeout).with_fail_eagerly().with_detached();
         for (scheme, credential) in &settings.access.auth {
@@ -175,6 +177,15 @@ impl Client {
         slot.serial += 1;
         slot.serial
     }
+}
+
+fn verifies_name(settings: &Settings) -> bool {
+    settings.access.tls.as_ref().is_some_and(|tls| tls.verify == Verify::Full)
+}
+
+/// The library can verify a certificate only against a name that it resolves itself, within its one timeout for connecting and reading.
+fn lookup_delay(host: &Host, settings: &Settings) -> Duration {
+    if verifies_name(settings) { names::delay(&host.name) } else { Duration::ZERO }
 }
 
 /// Returns the timeout for connecting to one server.

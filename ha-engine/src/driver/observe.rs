@@ -169,6 +169,7 @@ impl Engine {
     pub(super) fn take_view(&mut self, view: ClusterView) -> Arc<ClusterView> {
         let view = Arc::new(view);
         self.report_damages(&view);
+        self.peers.expect(&view.members);
         self.guards.work.see(self.dcs.announcement());
         self.store.view_loaded_at = Some(self.clock.now());
         self.store.last_seen = self.clock.wall().as_second();

@@ -70,7 +70,7 @@ impl Wire {
             }
             Place::Host(host) => host,
         };
-        let mut stream = TcpStream::connect((host.as_str(), target.port)).await?;
+        let mut stream = dcs_core::names::connect(host, target.port).await?;
         stream.set_nodelay(true)?;
         SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
         let Attempt::Tls { config, required } = attempt else { return Ok(over(Box::new(stream))) };
