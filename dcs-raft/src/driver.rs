@@ -1,8 +1,8 @@
-//! The thread that owns a replica. Disk writes block, so they run here instead of in the async runtime. No state is shared.
+//! The thread that owns a replica. Disk writes block, so they run here instead of in the async runtime. No state of it is shared.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use crate::changes::ChangeLog;
 use crate::command::Member;
 use crate::identity::NodeId;
 use crate::message::{ChangedKey, PeerFrame, Request, Response};
+use crate::node::is_plain_heartbeat_response;
 use crate::replica::{Outlet, Replica, ReplicaError};
 use crate::storage::Storage;
 use crate::transport::{LinkReport, PeerLinks};
@@ -29,10 +30,36 @@ enum Input {
     Stop,
 }
 
+/// The responses to heartbeats that wait for the thread's next wake-up. They would cause most wake-ups of an idle leader.
+///
+/// The thread handles them before its next input or tick, so to Raft the delay is that of a slower network.
+#[derive(Debug, Default)]
+struct Deferred {
+    /// Whether the replica is a leader whose followers have its whole log, so that a response asks for nothing.
+    is_open: bool,
+    frames: BTreeMap<NodeId, PeerFrame>,
+}
+
+impl Deferred {
+    /// Returns `frame` if it cannot wait.
+    fn offer(&mut self, from: NodeId, frame: PeerFrame) -> Option<PeerFrame> {
+        if !self.is_open || !matches!(&frame, PeerFrame::Raft(message) if is_plain_heartbeat_response(message)) {
+            return Some(frame);
+        }
+        self.frames.insert(from, frame);
+        None
+    }
+}
+
+fn lock(deferred: &Mutex<Deferred>) -> MutexGuard<'_, Deferred> {
+    deferred.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 /// A handle to the replica's thread. Dropping it ends the thread.
 #[derive(Debug)]
 pub(crate) struct Driver {
     inputs: SyncSender<Input>,
+    deferred: Arc<Mutex<Deferred>>,
     thread: Mutex<Option<JoinHandle<()>>>,
     ended: watch::Receiver<Option<String>>,
     members: watch::Receiver<BTreeMap<NodeId, Member>>,
@@ -57,9 +84,11 @@ impl Driver {
         let (ended_sender, ended) = watch::channel(None);
         let mut dispatcher =
             Dispatcher { links, changes: changes.clone(), members: members_sender, pending: HashMap::new(), last_token: 0 };
+        let deferred = Arc::<Mutex<Deferred>>::default();
+        let waiting = Arc::clone(&deferred);
         let thread = std::thread::Builder::new().name("raft".to_owned()).spawn(move || {
             dispatcher.members(replica.state().members());
-            let reason = match run(replica, &queue, &mut dispatcher, &*clock, heartbeat) {
+            let reason = match run(replica, &queue, &waiting, &mut dispatcher, &*clock, heartbeat) {
                 Ok(()) => "it was stopped".to_owned(),
                 Err(error) => {
                     let problem = chain(&error);
@@ -69,11 +98,12 @@ impl Driver {
             };
             ended_sender.send_replace(Some(reason));
         })?;
-        Ok(Self { inputs, thread: Mutex::new(Some(thread)), ended, members, changes })
+        Ok(Self { inputs, deferred, thread: Mutex::new(Some(thread)), ended, members, changes })
     }
 
     /// Queues a frame from another node, or drops the frame if the queue is full.
     pub(crate) fn frame(&self, from: NodeId, frame: PeerFrame) {
+        let Some(frame) = lock(&self.deferred).offer(from, frame) else { return };
         if let Err(TrySendError::Full(_)) = self.inputs.try_send(Input::Frame(from, Box::new(frame))) {
             tracing::debug!("the Raft node is overloaded; dropped a frame from node {from}");
         }
@@ -132,6 +162,7 @@ impl Driver {
 fn run<S: Storage>(
     mut replica: Replica<S>,
     queue: &Receiver<Input>,
+    deferred: &Mutex<Deferred>,
     dispatcher: &mut Dispatcher,
     clock: &dyn Clock,
     heartbeat: Duration,
@@ -144,7 +175,8 @@ fn run<S: Storage>(
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         };
         let now = clock.now();
-        for input in first.into_iter().chain(queue.try_iter()).take(MAX_BATCH) {
+        let responses = std::mem::take(&mut lock(deferred).frames).into_iter().map(|(from, frame)| Input::Frame(from, Box::new(frame)));
+        for input in responses.chain(first).chain(queue.try_iter().take(MAX_BATCH - 1)) {
             match input {
                 Input::Frame(from, frame) => {
                     dispatcher.links.heard(from);
@@ -172,6 +204,7 @@ fn run<S: Storage>(
             }
         }
         replica.settle(now, dispatcher)?;
+        lock(deferred).is_open = replica.is_idle_leader();
     }
 }
 
@@ -233,9 +266,28 @@ mod tests {
     use super::*;
     use crate::command::Foundation;
     use crate::identity::ClusterId;
+    use crate::message::RaftMessage;
     use crate::replica::Options;
     use crate::storage::memory::MemoryDisk;
     use crate::transport::{LocalNode, Security, SecuritySettings};
+
+    #[test]
+    fn only_an_idle_leader_defers_frames_and_only_those_that_nothing_waits_for() {
+        const APPEND_RESPONSE: u8 = 4;
+        const HEARTBEAT: u8 = 8;
+        const HEARTBEAT_RESPONSE: u8 = 9;
+        let frame = |kind, context: &[u8]| PeerFrame::Raft(RaftMessage { kind, context: context.to_vec(), ..RaftMessage::default() });
+        for (is_open, frame, waits) in [
+            (true, frame(HEARTBEAT_RESPONSE, b""), true),
+            (false, frame(HEARTBEAT_RESPONSE, b""), false),
+            (true, frame(HEARTBEAT_RESPONSE, b"a read"), false),
+            (true, frame(HEARTBEAT, b""), false),
+            (true, frame(APPEND_RESPONSE, b""), false),
+        ] {
+            let mut deferred = Deferred { is_open, ..Deferred::default() };
+            assert_eq!((deferred.offer(NodeId(2), frame).is_none(), deferred.frames.len()), (waits, usize::from(waits)));
+        }
+    }
 
     #[tokio::test]
     async fn requests_beyond_one_batch_all_get_responses() {
@@ -259,7 +311,7 @@ mod tests {
         };
         let receivers: Vec<_> = (0..=2 * MAX_BATCH).map(submit).collect();
         drop(inputs);
-        run(replica, &queue, &mut dispatcher, &BootClock, Duration::from_secs(1)).unwrap();
+        run(replica, &queue, &Mutex::default(), &mut dispatcher, &BootClock, Duration::from_secs(1)).unwrap();
         for receiver in receivers {
             assert!(matches!(receiver.await, Ok(Response::Identity(_))));
         }

@@ -41,6 +41,11 @@ const HEARTBEAT_TICKS: usize = 1;
 const RESPONSES: [MessageType; 3] =
     [MessageType::MsgRequestVoteResponse, MessageType::MsgAppendResponse, MessageType::MsgHeartbeatResponse];
 
+/// Whether `message` responds to a heartbeat that confirms no read.
+pub(crate) fn is_plain_heartbeat_response(message: &RaftMessage) -> bool {
+    message.kind == MessageType::MsgHeartbeatResponse as u8 && message.context.is_empty()
+}
+
 /// The parameters of the election timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ElectionTiming {
@@ -377,6 +382,12 @@ impl Node {
         let contact = self.contacts.get(self.term(), node.0);
         let liveness = contact.liveness(self.timing.election_ticks);
         Some(PeerProgress { matched: progress.matched, next: progress.next_idx, liveness, silent_ticks: contact.silent_ticks })
+    }
+
+    /// Whether this node is the leader, and every member has its whole log.
+    pub(crate) fn is_idle_leader(&self) -> bool {
+        let last = self.raw.raft.raft_log.last_index();
+        self.role() == Role::Leader && self.raw.raft.prs().iter().all(|(_, progress)| progress.matched == last)
     }
 
     pub(crate) fn hard_state(&self) -> HardState {

@@ -218,6 +218,11 @@ impl<S: Storage> Replica<S> {
         self.serve(now, pending::Requester::Local(token), request, outlet);
     }
 
+    /// Whether this is the leader, and no follower needs an entry from it.
+    pub(crate) fn is_idle_leader(&self) -> bool {
+        self.node.is_idle_leader()
+    }
+
     /// Reports that frames to `node` were lost, or may have been.
     pub fn lost_frames(&mut self, node: NodeId) {
         if self.failed_write.is_none() {

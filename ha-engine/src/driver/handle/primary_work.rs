@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use dcs_core::Deadline;
 use dcs_core::model::Announcement;
+use dcs_core::{Deadline, Moment};
 use tokio::sync::{Mutex, watch};
 
 use super::{EngineGone, EngineHandle};
 use crate::driver::Fence;
 
-/// How often the server's state and the clock are checked. Timers do not advance while the machine is suspended.
+/// How often a clock without an alarm is read. Timers do not advance while the machine is suspended.
 const CHECK: Duration = Duration::from_millis(50);
 
 /// This node is not, or is no longer, the primary.
@@ -72,11 +72,6 @@ impl EngineHandle {
     pub async fn while_primary<T>(&self, work: impl Future<Output = T>) -> Result<T, NotPrimary> {
         // Registered before the first check, and dropped after `work`.
         let mut cancelled = self.work.leadership.subscribe();
-        let demoted = async {
-            while self.may_work() {
-                tokio::time::sleep(CHECK).await;
-            }
-        };
         let mut work = std::pin::pin!(work);
         // The check comes before every poll, so work that was starved does not resume after the lease.
         let checked = std::future::poll_fn(|context| {
@@ -86,7 +81,7 @@ impl EngineHandle {
             biased;
             _ = cancelled.changed() => Err(NotPrimary),
             done = checked => done,
-            () = demoted => Err(NotPrimary),
+            () = self.until_demoted() => Err(NotPrimary),
         }
     }
 
@@ -103,7 +98,30 @@ impl EngineHandle {
         Ok(())
     }
 
+    /// Completes when work must end. It wakes only for a new snapshot, a change of the server's state, and the end of the lease.
+    async fn until_demoted(&self) {
+        let (mut snapshots, mut states) = (self.subscribe(), self.postgres.subscribe());
+        loop {
+            snapshots.mark_unchanged();
+            states.mark_unchanged();
+            let Some(until) = self.work_until() else { return };
+            let due = self.clock.alarm(until).unwrap_or_else(|| Box::pin(tokio::time::sleep(CHECK)));
+            tokio::select! {
+                Ok(()) = snapshots.changed() => {}
+                Ok(()) = states.changed() => {}
+                () = self.mailbox.closed() => {}
+                () = due => {}
+            }
+        }
+    }
+
     fn may_work(&self) -> bool {
-        !self.mailbox.is_closed() && self.primary_lease().is_some_and(|lease| self.clock.now() < Fence::stop_at(lease))
+        self.work_until().is_some()
+    }
+
+    /// When work must end, or `None` if none may run now.
+    fn work_until(&self) -> Option<Moment> {
+        let until = Fence::stop_at(self.primary_lease()?);
+        (!self.mailbox.is_closed() && self.clock.now() < until).then_some(until)
     }
 }
