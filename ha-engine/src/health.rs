@@ -55,6 +55,8 @@ pub struct Probes {
     pub query: Probe,
     /// A new connection, without a login.
     pub connection: Probe,
+    /// The internal error with which the server has failed the last login. Refusals by authentication, TLS or a limit are none.
+    pub login_error: Option<String>,
     /// A small write and fsync on the data and WAL volumes.
     pub storage: Probe,
     /// Whether that write failed for lack of space.
@@ -128,6 +130,8 @@ pub struct Health {
     pub(crate) unresponsive: bool,
     /// How long the agent's query has returned errors since it last succeeded.
     pub(crate) rejected: Duration,
+    /// New sessions have failed with an internal error for `quorate.hang_timeout`. The open ones may still work.
+    pub(crate) fails_logins: bool,
 }
 
 impl Health {

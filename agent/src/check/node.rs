@@ -70,6 +70,10 @@ fn connections(node: &Node<'_>) -> Vec<Finding> {
         let fix = format!("check `pg_hba` and the rewind user's grants on {peer}, and `postgresql.authentication.rewind` here");
         Warning.finding("login.rewind", format!("it could not rewind from {peer} after a failover: {error}"), fix).towards(peer)
     });
+    let limits = node.diagnosis.connection_limits.iter().map(|(peer, error)| {
+        let fix = format!("close sessions on {peer} or raise `max_connections`, and keep applications off superuser roles");
+        Warning.finding("login.rewind", format!("it could not rewind from {peer}, which is out of connections: {error}"), fix).towards(peer)
+    });
     let rest = node.peer_faults.iter().map(|(peer, fault)| match fault {
         PeerFault::Unreachable(error) => {
             let fix = format!("check the firewall, `restapi.connect_address` on {peer}, and the certificates in `ctl` here");
@@ -80,7 +84,7 @@ fn connections(node: &Node<'_>) -> Vec<Finding> {
             Warning.finding("peer.denied", format!("{peer} would reject its failsafe requests: {response}"), fix).towards(peer)
         }
     });
-    replication.chain(rewind).chain(rest).collect()
+    replication.chain(rewind).chain(limits).chain(rest).collect()
 }
 
 fn store(node: &Node<'_>) -> Vec<Finding> {

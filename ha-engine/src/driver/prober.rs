@@ -15,6 +15,7 @@ use crate::decide::journal::{Record, Rule};
 use crate::decide::target;
 use crate::health::{Evidence, Health, Level, PERIOD, Stage};
 use crate::ports::Postgres;
+use crate::types::server::LocalState;
 
 /// How long one round waits for its probes.
 const ROUND: Duration = Duration::from_secs(1);
@@ -28,6 +29,8 @@ pub(super) struct Prober {
     reported: Level,
     /// The evidence that they show.
     summary: String,
+    /// Whether the loop knows that new sessions fail.
+    fails_logins: bool,
 }
 
 impl Prober {
@@ -36,7 +39,7 @@ impl Prober {
         let (crashes, crashed) = mpsc::channel(8);
         // Detached: the task ends when the crash sender is dropped.
         drop(tokio::spawn(probe(clock, postgres, snapshot, crashed, verdicts)));
-        Self { health, crashes, reported: Level::Healthy, summary: String::new() }
+        Self { health, crashes, reported: Level::Healthy, summary: String::new(), fails_logins: false }
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<Health> {
@@ -49,7 +52,8 @@ impl Prober {
 
     /// Completes when the server has failed, and the loop has not acted on that yet. Safe to cancel.
     pub(super) async fn has_failed(&self) {
-        if self.reported == Level::Failed || self.subscribe().wait_for(Health::is_failed).await.is_err() {
+        let is_news = |health: &Health| health.is_failed() || (health.fails_logins && !self.fails_logins);
+        if self.reported == Level::Failed || self.subscribe().wait_for(is_news).await.is_err() {
             std::future::pending().await
         }
     }
@@ -65,10 +69,20 @@ async fn probe(
     let (mut evidence, mut changes) = (Evidence::default(), postgres.subscribe());
     loop {
         let next_round = tokio::time::sleep(PERIOD);
-        let role = changes.borrow_and_update().role;
-        let probes = postgres.probe(Deadline::after(ROUND)).await;
+        let LocalState { role, state, .. } = *changes.borrow_and_update();
+        // The rules judge a task, a start and a promotion by the server's progress.
+        let is_settled = state == ServerState::Running && role != Role::Promoted && snapshot.borrow().task.is_none();
+        let is_routine = is_settled && verdicts.borrow().level == Level::Healthy;
+        let deadline = Deadline::after(ROUND);
+        let probes = if is_routine { postgres.probe_routinely(deadline).await } else { postgres.probe(deadline).await };
         evidence.add(probes, role, clock.now());
-        verdicts.send_replace(evidence.verdict(&snapshot.borrow().settings.global.health()));
+        let verdict = evidence.verdict(&snapshot.borrow().settings.global.health());
+        // Subscribers wait for a failure. Waking the loop for each healthy round would double the cost of an idle agent.
+        verdicts.send_if_modified(|last| {
+            let is_news = last.level != Level::Healthy || verdict.level != Level::Healthy || verdict.is_unresponsive();
+            *last = verdict;
+            is_news
+        });
         tokio::select! {
             biased;
             crash = crashed.recv() => match crash {
@@ -94,7 +108,7 @@ impl Engine {
     /// Polls the other members' health if this leader may have to hand over.
     pub(super) async fn poll_peer_health(&mut self) {
         let (health, peers) = (self.prober.health(), Arc::clone(&self.peers));
-        let verdicts = if self.lock_is_mine() && (health.is_failed() || health.storage_stalled) {
+        let verdicts = if self.lock_is_mine() && (health.is_failed() || health.storage_stalled || health.fails_logins) {
             let others = self.store.view.iter().flat_map(|view| &view.members).filter(|member| member.name != self.me);
             let targets: Vec<_> = others.filter_map(target).collect();
             let answers = self.renewing(peers.health(&targets, self.within_lease(Deadline::after(PERIOD)))).await;
@@ -109,6 +123,7 @@ impl Engine {
     /// Returns the current verdict, and reports a change of it.
     pub(super) fn report_health(&mut self) -> Health {
         let health = self.prober.health();
+        self.prober.fails_logins = health.fails_logins;
         // Every start and stop is "degraded" for a moment, and has its own records. A shutdown that waits is worth a warning.
         let shutdown_waits = health.stage() == Some(Stage::Stopping) && health.idle >= PERIOD;
         let is_routine = health.level == Level::Degraded && health.stage() != Some(Stage::Ready) && !shutdown_waits;

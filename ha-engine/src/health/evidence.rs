@@ -52,6 +52,7 @@ struct Server {
     rejected: Option<Duration>,
     query: Stall,
     connection: Stall,
+    login: Stall,
     storage: Stall,
     wal: Stall,
     /// Recovery, checkpoints and shutdown.
@@ -95,6 +96,7 @@ impl Evidence {
             Some(server) => server.findings(policy),
             None => vec![(Level::Degraded, "PostgreSQL is not running".to_owned())],
         };
+        findings.extend(self.server.as_ref().and_then(|server| server.login_finding(policy)));
         let crashes = self.crashes.len();
         // A primary that no other node has replaced serves again after its recovery, and must not stay failed.
         let is_recent = self.crashes.last().is_some_and(|at| self.probed_at < *at + PERIOD * 3);
@@ -120,6 +122,7 @@ impl Evidence {
             unresponsive: server.is_some_and(|server| !server.query.stuck.is_zero() && !server.connection.stuck.is_zero()),
             stuck: server.map_or(Duration::ZERO, |server| server.query.stuck.max(server.connection.stuck)),
             rejected: server.and_then(|server| server.rejected).unwrap_or_default(),
+            fails_logins: server.is_some_and(|server| server.fails_logins(policy)),
         }
     }
 }
@@ -149,6 +152,7 @@ impl Server {
             self.had_session = probes.query == Probe::Passed;
             self.wal = self.wal.after(probes.backlog && !advanced, slow_storage, elapsed);
         }
+        self.login = self.login.after(probes.login_error.is_some() && probes.stage == Stage::Ready, false, elapsed);
         self.rejected = match probes.query {
             Probe::Passed => None,
             Probe::Silent => self.rejected,
@@ -167,6 +171,17 @@ impl Server {
         self.position = probes.position.or(self.position);
         self.checkpointer = probes.checkpointer.or(self.checkpointer);
         (self.last, self.probed_at, self.role) = (probes, now, Some(role));
+    }
+
+    fn fails_logins(&self, policy: &HealthPolicy) -> bool {
+        policy.detects_hangs && self.login.stuck >= policy.hang_timeout
+    }
+
+    /// A leader stays degraded: its sessions still commit, and end in a switchover. A failed one would be killed.
+    fn login_finding(&self, policy: &HealthPolicy) -> Option<(Level, String)> {
+        let error = self.last.login_error.as_ref().filter(|_| self.login.waiting.is_some())?;
+        let level = failed_if(self.fails_logins(policy) && self.role == Some(Role::Replica));
+        Some((level, format!("new sessions fail, which a restart of PostgreSQL may repair: {error}")))
     }
 
     fn findings(&self, policy: &HealthPolicy) -> Vec<(Level, String)> {

@@ -140,3 +140,22 @@ fn only_errors_count_as_rejected_queries() {
         assert_eq!(verdict(&json!({}), Role::Replica, 10, symptom).rejected, PERIOD * rounds, "{what}");
     }
 }
+
+#[test]
+fn internal_login_errors_count_after_hang_timeout_and_never_make_a_leader_fail() {
+    let fails: Symptom = |probes, _| probes.login_error = Some("could not open shared memory segment".to_owned());
+    let sometimes: Symptom = |probes, round| probes.login_error = (round % 4 != 0).then(|| "cache lookup failed".to_owned());
+    for (settings, role, rounds, symptom, expected) in [
+        (json!({}), Role::Primary, 5, fails, (Degraded, false)),
+        (json!({}), Role::Primary, 6, fails, (Degraded, true)),
+        (json!({}), Role::StandbyLeader, 6, fails, (Degraded, true)),
+        (json!({}), Role::Replica, 5, fails, (Degraded, false)),
+        (json!({}), Role::Replica, 6, fails, (Failed, true)),
+        (json!({}), Role::Primary, 31, sometimes, (Degraded, false)),
+        (json!({"hang_timeout": 0}), Role::Replica, 30, fails, (Degraded, false)),
+    ] {
+        let health = verdict(&settings, role, rounds, symptom);
+        assert_eq!((health.level, health.fails_logins), expected, "{settings}, {role:?}, {rounds}");
+        assert!(!health.is_unresponsive());
+    }
+}

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use dcs_core::Deadline;
 
-use super::client::connection::{Session, Target};
+use super::client::connection::Target;
+use super::client::session::Session;
 use super::datadir::wal::{self, Status};
 use super::process::postmaster::Process;
 use super::{PROGRAM, blocking};

@@ -47,9 +47,10 @@ use dcs_core::model::{Role, ServerState};
 use dcs_core::{Clock, Deadline};
 use tokio::sync::watch;
 
-use self::client::connection::{Session, Target};
+use self::client::connection::{SqlError, Target};
 #[doc(hidden)]
 pub use self::client::pipeline;
+use self::client::session::{Lent, Session, Work};
 pub use self::client::user_query as inquiry;
 pub use self::config::catalog;
 use self::config::files;
@@ -88,7 +89,7 @@ pub struct LocalPostgres {
     settings: Mutex<Arc<EffectiveSettings>>,
     cached: Mutex<CachedState>,
     heartbeat: Arc<Session>,
-    restapi: Session,
+    restapi: Arc<Session>,
     callbacks: Callbacks,
     control: control::Cache,
     reports: status::Cache,
@@ -115,14 +116,15 @@ impl LocalPostgres {
             conn_url: String::new(),
             proxy_url: None,
         };
+        let restapi = Arc::new(Session::new("restapi"));
         let postgres = Arc::new(Self {
             clock,
             state: watch::Sender::new(state),
             configured: Mutex::new(Arc::clone(&settings)),
             settings: Mutex::new(settings),
             cached: Mutex::default(),
-            heartbeat: Arc::new(Session::new("heartbeat")),
-            restapi: Session::new("restapi"),
+            heartbeat: Arc::new(Session::new("heartbeat").with_spare(&restapi)),
+            restapi,
             callbacks: Callbacks::default(),
             control: control::Cache::default(),
             reports: status::Cache::default(),
@@ -190,6 +192,11 @@ impl LocalPostgres {
         let settings = self.settings();
         let Addresses { sql, port, .. } = self.cached().addresses.clone();
         Target::new(&sql, port, &settings.postgresql.authentication.superuser, &settings.postgresql.database)
+    }
+
+    /// A connection to the local server for `work`. See [`Session::separate`].
+    async fn separate_session(&self, work: Work, deadline: Deadline) -> Result<Lent, SqlError> {
+        self.heartbeat.separate(&self.target(), work, deadline).await
     }
 
     /// The local server, for the replication protocol.

@@ -10,6 +10,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::client::walsender;
 use super::datadir::markers::{self, Marker};
+use super::monitor::probes::Round;
 use super::server::{start, stop};
 use super::{LocalPostgres, blocking, locked};
 use crate::cancel::Cancel;
@@ -198,7 +199,11 @@ impl Postgres for LocalPostgres {
     }
 
     async fn probe(&self, deadline: Deadline) -> Option<Probes> {
-        self.run_probes(deadline).await
+        self.run_probes(Round::Full, deadline).await
+    }
+
+    async fn probe_routinely(&self, deadline: Deadline) -> Option<Probes> {
+        self.run_probes(Round::Routine, deadline).await
     }
 
     async fn fence(&self, deadline: Deadline) -> bool {
@@ -304,8 +309,12 @@ impl Postgres for LocalPostgres {
     }
 
     async fn end_wal_receiver(&self) {
+        let host = self.cached().upstream.as_ref().map(|upstream| upstream.host.clone());
+        // The receiver resolves the name by itself. A new one would wait for a slow resolver again.
+        let is_resolver_slow = host.is_some_and(|host| !dcs_core::names::delay(&host).is_zero());
+        let least_age = if is_resolver_slow { dcs_core::names::SLOW_LOOKUP } else { Duration::ZERO };
         if let Some(process) = self.postmaster().await {
-            blocking(move || process.end_wal_receiver()).await;
+            blocking(move || process.end_wal_receiver(least_age)).await;
         }
     }
 

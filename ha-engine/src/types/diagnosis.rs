@@ -10,6 +10,8 @@ pub struct Diagnosis {
     pub replication_logins: Vec<(String, String)>,
     /// The same for the rewind user, including missing privileges. Not tried without `use_pg_rewind`.
     pub rewind_logins: Vec<(String, String)>,
+    /// The members that had no free connection for a rewind, with the error.
+    pub connection_limits: Vec<(String, String)>,
     /// The volumes of the data and the WAL.
     pub volumes: Vec<Space>,
     /// The replication slots that have no consumer and keep more WAL than `max_wal_size`, with that amount in bytes.

@@ -87,10 +87,14 @@ fn must_exclude_forks(c: &Cycle<'_>, request: &FailoverRequest) -> bool {
     is_open && unaware.any(|report| c.state.timelines.forked_members.contains_key(&report.name))
 }
 
+pub(crate) fn best_candidate(c: &Cycle<'_>, eligible: &[MemberName]) -> Option<MemberName> {
+    let rank = |key: &MemberRecord| (key.replication_state.is_some(), c.state.sites.rank(key.site()), key.tags.failover_priority());
+    eligible.iter().max_by_key(|name| c.view.member(name).map(|member| rank(&member.record))).cloned()
+}
+
 /// Names the best of `eligible` in the request. Returns `false` if the request could not be updated.
 fn name_candidate(c: &mut Cycle<'_>, request: &mut FailoverRequest, eligible: &[MemberName]) -> Outcome<bool> {
-    let rank = |key: &MemberRecord| (key.replication_state.is_some(), c.state.sites.rank(key.site()), key.tags.failover_priority());
-    request.candidate = eligible.iter().max_by_key(|name| c.view.member(name).map(|member| rank(&member.record))).cloned();
+    request.candidate = best_candidate(c, eligible);
     c.written(Ask::WriteFailover(request.clone(), c.failover().map(|key| key.revision.clone())))
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use dcs_core::model::Role;
 
+use super::logins;
 use super::{handover, replica, standby};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::election::{history, inherited, race, rollback};
@@ -87,6 +88,7 @@ pub(crate) fn keep(c: &mut Cycle<'_>) -> Outcome {
             }
             return Ok(line);
         }
+        logins::request_switchover(c)?;
         if standby_cluster {
             return standby::lead(c);
         }

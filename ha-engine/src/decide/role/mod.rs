@@ -4,6 +4,7 @@ pub(super) mod archive;
 pub(super) mod consistency;
 pub(crate) mod handover;
 pub(super) mod leader;
+mod logins;
 pub(super) mod missing_wal;
 pub(super) mod reconnect;
 pub(super) mod replay;

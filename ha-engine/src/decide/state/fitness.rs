@@ -26,6 +26,8 @@ pub(crate) struct Fitness {
     /// Since when a hand-over has been due.
     pub(crate) due_since: Option<Moment>,
     pub(crate) handovers: Vec<Moment>,
+    /// When this node last requested a switchover because its server fails new sessions.
+    pub(crate) switchover_requested_at: Option<Moment>,
 }
 
 impl Fitness {

@@ -1,12 +1,13 @@
-//! A lock holder whose server rejects the agent's sessions.
+//! A lock holder whose server rejects new sessions.
 
 use std::time::Duration;
 
-use dcs_core::model::{Role, ServerState};
+use dcs_core::model::{FailoverRequest, Role, ServerState};
 use serde_json::json;
 
 use super::{Situation, global, standby_answer};
-use crate::decide::state::action::Command;
+use crate::decide::state::action::{Ask, Command};
+use crate::health::Level;
 use crate::types::observation::Monitor;
 
 /// The default at `ttl: 30`.
@@ -56,5 +57,53 @@ fn ordinary_query_failures_cause_no_handover() {
         change(&mut situation);
         let decision = situation.decide();
         assert!(!decision.commands.contains(&Command::Kill) && !decision.message.contains("handing over"), "{what}: {}", decision.message);
+    }
+}
+
+/// The primary has failed new sessions for `hang_timeout`. `b` and `c` are current, with these verdicts.
+fn failing_logins(b: Level, c: Level) -> Situation {
+    let mut situation = Situation::primary().led_by("a").peer("b", standby_answer(1000)).peer("c", standby_answer(1000));
+    let (verdicts, now) = ([("b".into(), b), ("c".into(), c)].into(), situation.obs.cycle_started);
+    situation.state.fitness.peers.see(Some(verdicts), HANG_TIMEOUT, now);
+    situation.state.fitness.health.fails_logins = true;
+    situation
+}
+
+fn stored_request(situation: &mut Situation) -> Option<FailoverRequest> {
+    let decision = situation.decide();
+    assert!(!decision.commands.contains(&Command::Kill), "{}", decision.message);
+    situation.asked.iter().find_map(|ask| match ask {
+        Ask::WriteFailover(request, _) if !request.is_empty() => Some(request.clone()),
+        _ => None,
+    })
+}
+
+#[test]
+fn leader_that_fails_logins_requests_a_switchover_to_a_healthy_standby() {
+    let request =
+        |candidate: Option<&str>| FailoverRequest { leader: Some("a".into()), candidate: candidate.map(Into::into), scheduled_at: None };
+    for (b, c, expected) in [
+        (Level::Healthy, Level::Healthy, Some(request(None))),
+        (Level::Healthy, Level::Degraded, Some(request(Some("b")))),
+        (Level::Failed, Level::Healthy, Some(request(Some("c")))),
+        (Level::Degraded, Level::Failed, None),
+    ] {
+        assert_eq!(stored_request(&mut failing_logins(b, c)), expected, "{b:?}, {c:?}");
+    }
+}
+
+#[test]
+fn failing_logins_cause_no_request_while_paused_or_soon_after_one() {
+    type Change = fn(&mut Situation);
+    let cases: [(&str, Change); 4] = [
+        ("logins work again", |s| s.state.fitness.health.fails_logins = false),
+        ("maintenance mode", |s| s.cfg.pause = true),
+        ("no member responds", |s| s.peers.clear()),
+        ("a request was just refused", |s| s.state.fitness.switchover_requested_at = Some(s.obs.cycle_started)),
+    ];
+    for (what, change) in cases {
+        let mut situation = failing_logins(Level::Healthy, Level::Healthy);
+        change(&mut situation);
+        assert_eq!(stored_request(&mut situation), None, "{what}");
     }
 }

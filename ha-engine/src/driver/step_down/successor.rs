@@ -137,7 +137,10 @@ impl Search {
         let mut previous = Duration::MAX;
         loop {
             let began = self.node.clock.now();
-            self.marker = self.node.postgres.write_wal_marker(false, Deadline::after(limit)).await.ok_or("the primary cannot write WAL")?;
+            let Some(marker) = self.node.postgres.write_wal_marker(false, Deadline::after(limit)).await else {
+                return self.await_candidate_without_session(began, status).await;
+            };
+            self.marker = marker;
             self.pass(Phase::Receive(self.marker), began, Some(status)).await?;
             self.pass(Phase::Replay(self.marker), began, Some(status)).await?;
             // The candidate is now as far behind as this round has taken.
@@ -150,6 +153,17 @@ impl Search {
             }
             previous = took;
         }
+    }
+
+    /// A server that fails every login may have left the agent no session. The last published position then stands in for the marker.
+    /// The lock still goes only to a candidate that has the shutdown checkpoint.
+    async fn await_candidate_without_session(&mut self, began: Moment, status: &mut Status) -> Result<(), String> {
+        let probes = self.node.postgres.probe(self.budget()).await;
+        if probes.is_none_or(|probes| probes.login_error.is_none()) {
+            return Err("the primary cannot write WAL".to_owned());
+        }
+        self.marker = self.view.status.last_lsn;
+        self.pass(Phase::Receive(self.marker), began, Some(status)).await
     }
 
     /// Waits until a candidate has the WAL up to `end`, and would take the lock.

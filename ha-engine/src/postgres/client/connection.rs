@@ -1,9 +1,8 @@
-//! SQL connections: one persistent connection per purpose, plus short-lived ones.
+//! SQL connections.
 //!
 //! Statements use the simple query protocol: one round trip, text values, and nothing to prepare again after a reconnect.
 
 use dcs_core::{Deadline, chain};
-use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio_postgres::config::SslMode;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage, SimpleQueryRow};
@@ -34,6 +33,10 @@ const NEWER_TIMEOUTS: [(u32, &str); 2] = [(140_000, "SET idle_session_timeout = 
 
 /// The statement was cancelled, e.g. by `statement_timeout`.
 const QUERY_CANCELED: &str = "57014";
+/// The limit of the server, the database or the role is reached.
+const TOO_MANY_CONNECTIONS: &str = "53300";
+/// The class of errors with which a server ends or refuses sessions while it starts or stops.
+const OPERATOR_INTERVENTION: &str = "57P";
 
 /// Why a statement failed.
 #[derive(Debug, thiserror::Error)]
@@ -75,6 +78,24 @@ impl SqlError {
         matches!(self, Self::Late) || (matches!(self, Self::Connect { code: None, .. }) && waited >= CONNECT_TIMEOUT)
     }
 
+    /// The SQLSTATE with which the server has refused a new session.
+    pub(crate) fn login_code(&self) -> Option<&str> {
+        match self {
+            Self::Connect { code, .. } => code.as_deref(),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_out_of_connections(&self) -> bool {
+        self.login_code() == Some(TOO_MANY_CONNECTIONS)
+    }
+
+    /// Whether a login has failed after `waited` although the server may serve its open sessions: it neither hangs, starts nor stops.
+    pub(crate) fn leaves_open_sessions(&self, waited: std::time::Duration) -> bool {
+        let is_in_transition = self.login_code().is_some_and(|code| code.starts_with(OPERATOR_INTERVENTION));
+        matches!(self, Self::Connect { .. }) && !is_in_transition && !self.is_timeout(waited)
+    }
+
     /// Whether trying again on a new connection may help.
     pub(crate) fn is_connection_problem(&self) -> bool {
         !matches!(self, Self::Refused { .. })
@@ -83,7 +104,7 @@ impl SqlError {
     fn from_statement(error: &tokio_postgres::Error) -> Self {
         match error.as_db_error() {
             // 57P01, 57P02, 57P03, 57P05: the server is about to close the connection, whatever was asked.
-            Some(server) if !server.code().code().starts_with("57P") => {
+            Some(server) if !server.code().code().starts_with(OPERATOR_INTERVENTION) => {
                 Self::Refused { code: server.code().code().to_owned(), message: server.message().to_owned() }
             }
             _ => Self::Lost(chain(error)),
@@ -121,6 +142,8 @@ pub(crate) struct Connection {
     pub(crate) server_version: u32,
     /// Whether a statement is still running, or may be: the next one would queue behind it.
     tainted: bool,
+    /// Whether statements ignore the connection's `statement_timeout`.
+    is_patient: bool,
 }
 
 impl Connection {
@@ -181,7 +204,7 @@ impl Connection {
                 tracing::debug!("a connection to PostgreSQL ended: {}", chain(&error));
             }
         });
-        Ok(Self { client, driver, server_version, tainted: false })
+        Ok(Self { client, driver, server_version, tainted: false, is_patient: false })
     }
 
     /// Runs a checkpoint. Since PostgreSQL 19 it flushes unlogged tables, as the shutdown checkpoint must, only on request.
@@ -214,6 +237,7 @@ impl Connection {
     /// A dropped call leaves the statement running; the connection must not be used again ([`Self::is_usable`]).
     pub(crate) async fn query(&mut self, sql: &str, deadline: Deadline) -> Result<Vec<Row>, SqlError> {
         self.tainted = true;
+        let sql = if self.is_patient { &format!("SET LOCAL statement_timeout = 0; {sql}") } else { sql };
         let answer = deadline.bound("a statement", self.client.simple_query(sql)).await.map_err(|_| SqlError::Late)?;
         let answer = answer.map_err(|error| SqlError::from_statement(&error));
         self.tainted = matches!(answer, Err(ref error) if error.is_connection_problem());
@@ -224,6 +248,11 @@ impl Connection {
                 _ => None,
             })
             .collect())
+    }
+
+    /// Turns the statement timeout off or on again. While it is off, statements run in a transaction block.
+    pub(super) const fn set_patient(&mut self, is_patient: bool) {
+        self.is_patient = is_patient;
     }
 
     /// The underlying client, for statements without a deadline.
@@ -251,54 +280,6 @@ pub(crate) fn version_of(text: Option<&str>) -> u32 {
     let number: String = text.unwrap_or_default().chars().take_while(|letter| letter.is_ascii_digit() || *letter == '.').collect();
     let mut parts = number.split('.').map(|part| part.parse::<u32>().unwrap_or(0));
     parts.next().unwrap_or(0).saturating_mul(10_000).saturating_add(parts.next().unwrap_or(0))
-}
-
-/// A persistent connection that reconnects on demand.
-#[derive(Debug)]
-pub(crate) struct Session {
-    name: &'static str,
-    application_name: String,
-    connection: Mutex<Option<Connection>>,
-}
-
-impl Session {
-    /// A session called `name` in log lines; not connected.
-    pub(crate) fn new(name: &'static str) -> Self {
-        Self { name, application_name: format!("Patroni {name}"), connection: Mutex::new(None) }
-    }
-
-    /// Runs statements, connecting first if necessary. Also returns the server's version.
-    ///
-    /// # Errors
-    ///
-    /// [`SqlError`]. A connection that missed the deadline is thrown away: the server may still be busy with the old
-    /// statement.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call throws the connection away.
-    pub(crate) async fn query(&self, target: &Target, sql: &str, deadline: Deadline) -> Result<(Vec<Row>, u32), SqlError> {
-        let mut slot = deadline.bound("the connection", self.connection.lock()).await.map_err(|_| SqlError::Late)?;
-        // Take the connection out during the statement, so that a dropped call discards it.
-        let mut connection = match slot.take().filter(Connection::is_usable) {
-            Some(connection) => connection,
-            None => {
-                tracing::info!("establishing a new patroni {} connection to postgres", self.name);
-                Connection::open(target, &self.application_name, KEPT_OPTIONS, deadline).await?
-            }
-        };
-        let result = connection.query(sql, deadline).await;
-        let version = connection.server_version;
-        if connection.is_usable() {
-            *slot = Some(connection);
-        }
-        Ok((result?, version))
-    }
-
-    /// Closes the connection; true if there was one.
-    pub(crate) async fn close(&self) -> bool {
-        self.connection.lock().await.take().is_some()
-    }
 }
 
 /// `text` as a string literal.

@@ -84,23 +84,35 @@ async fn scram(wire: &mut Wire, scram: Scram) -> Result<(), Trouble> {
 
 /// The previous failed attempt. `sslmode` `prefer` and `allow` make two per host, and the first often has the real cause.
 #[derive(Debug, Default)]
-pub(super) struct Failures(Option<(Place, String)>);
+pub(super) struct Failures(Option<Failure>);
+
+#[derive(Debug)]
+struct Failure {
+    place: Place,
+    reason: String,
+    code: Option<String>,
+}
+
+/// `pg_hba.conf` has no rule for this attempt.
+const NO_RULE: &str = "28000";
 
 impl Failures {
     /// `trouble`, with the reason of the other attempt at the same host if that differs.
     pub(super) fn add(&mut self, way: &Way, trouble: Trouble) -> Trouble {
-        let reason = match &trouble {
-            Trouble::Io(error) => chain(error).to_string(),
-            Trouble::Refused { message, .. } => message.clone(),
+        let (reason, code) = match &trouble {
+            Trouble::Io(error) => (chain(error).to_string(), None),
+            Trouble::Refused { code, message } => (message.clone(), Some(code.clone())),
         };
-        let former = self.0.replace((way.place.clone(), reason.clone()));
-        let Some((_, former)) = former.filter(|(place, former)| *place == way.place && *former != reason) else { return trouble };
+        let former = self.0.replace(Failure { place: way.place.clone(), reason: reason.clone(), code });
+        let former = former.filter(|former| former.place == way.place && former.reason != reason);
+        let Some(Failure { reason: former, code: former_code, .. }) = former else { return trouble };
         let message = match way.attempt {
             Attempt::Plain => format!("with TLS: {former}; without TLS: {reason}"),
             Attempt::Tls { .. } => format!("without TLS: {former}; with TLS: {reason}"),
         };
         match trouble {
             Trouble::Io(error) => Trouble::Io(io::Error::new(error.kind(), message)),
+            Trouble::Refused { code, .. } if code == NO_RULE => Trouble::Refused { code: former_code.unwrap_or(code), message },
             Trouble::Refused { code, .. } => Trouble::Refused { code, message },
         }
     }

@@ -6,6 +6,7 @@ pub(super) mod libpq_env;
 mod login;
 pub mod pipeline;
 mod scram;
+pub(crate) mod session;
 mod target;
 pub(super) mod tls;
 pub mod user_query;

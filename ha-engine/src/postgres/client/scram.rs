@@ -2,11 +2,14 @@
 
 use std::io;
 use std::num::NonZeroU32;
+use std::sync::Mutex;
 
 use aws_lc_rs::{digest, hmac, pbkdf2, rand};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use postgres_protocol::authentication::sasl::{SCRAM_SHA_256, SCRAM_SHA_256_PLUS};
+
+use crate::postgres::locked;
 
 /// The server chooses the count before it has authenticated itself. More would not fit into a connection attempt.
 const MOST_ITERATIONS: u32 = 5_000_000;
@@ -34,6 +37,27 @@ pub(super) struct Scram {
 pub(super) struct Verifier {
     key: hmac::Key,
     signed: String,
+}
+
+#[derive(PartialEq, Eq)]
+struct Derivation {
+    password: String,
+    salt: Vec<u8>,
+    iterations: NonZeroU32,
+}
+
+type Salted = [u8; digest::SHA256_OUTPUT_LEN];
+
+/// Keeps the last result, as RFC 5802 allows. The derivation is most of the cost of the login probe.
+fn salted_password(derivation: Derivation) -> Salted {
+    static LAST: Mutex<Option<(Derivation, Salted)>> = Mutex::new(None);
+    if let Some((_, salted)) = locked(&LAST).as_ref().filter(|(last, _)| *last == derivation) {
+        return *salted;
+    }
+    let (Derivation { password, salt, iterations }, mut salted) = (&derivation, Salted::default());
+    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, *iterations, salt, password.as_bytes(), &mut salted);
+    *locked(&LAST) = Some((derivation, salted));
+    salted
 }
 
 fn failed(reason: &str) -> io::Error {
@@ -83,8 +107,7 @@ impl Scram {
             let remedy = "lower scram_iterations and set the password again";
             return Err(failed(&format!("the password has {iterations} iterations, and the limit is {MOST_ITERATIONS}: {remedy}")));
         }
-        let mut salted = [0; digest::SHA256_OUTPUT_LEN];
-        pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, iterations, &salt, self.password.as_bytes(), &mut salted);
+        let salted = salted_password(Derivation { password: self.password.clone(), salt, iterations });
         let key = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
         let (client_key, server_key) = (hmac::sign(&key(&salted), b"Client Key"), hmac::sign(&key(&salted), b"Server Key"));
 

@@ -6,7 +6,8 @@ use std::path::Path;
 use dcs_core::{Deadline, chain};
 use futures::future::join_all;
 
-use crate::postgres::client::connection::{Connection, SHORT_OPTIONS, SqlError, text_array};
+use crate::postgres::client::connection::{SqlError, text_array};
+use crate::postgres::client::session::Work;
 use crate::postgres::client::walsender::Walsender;
 use crate::postgres::datadir::volumes;
 use crate::postgres::{LocalPostgres, blocking};
@@ -45,15 +46,21 @@ impl LocalPostgres {
             deadline.bound("the free space", blocking(move || space(&data_dir))),
             self.read_faults(deadline),
         );
-        let failures = |results: Vec<Result<(), String>>| {
-            others.iter().zip(results).filter_map(|(other, result)| Some((other.name.clone(), result.err()?))).collect()
-        };
-        Diagnosis {
-            replication_logins: failures(replication),
-            rewind_logins: failures(rewind),
-            volumes: volumes.unwrap_or_default(),
-            ..faults.unwrap_or_else(|error| Diagnosis { query_error: Some(error.to_string()), ..Diagnosis::default() })
+        let mut found = faults.unwrap_or_else(|error| Diagnosis { query_error: Some(error.to_string()), ..Diagnosis::default() });
+        found.volumes = volumes.unwrap_or_default();
+        for (other, login) in others.iter().zip(replication) {
+            found.replication_logins.extend(login.err().map(|error| (other.name.clone(), error)));
         }
+        for (other, login) in others.iter().zip(rewind) {
+            let name = other.name.clone();
+            match login {
+                Ok(denied) if denied.is_empty() => {}
+                Ok(denied) => found.rewind_logins.push((name, format!("the rewind user may not execute {}", denied.join(", ")))),
+                Err(error) if error.is_out_of_connections() => found.connection_limits.push((name, error.to_string())),
+                Err(error) => found.rewind_logins.push((name, error.to_string())),
+            }
+        }
+        found
     }
 
     async fn try_replication_login(&self, other: &Upstream, deadline: Deadline) -> Result<(), String> {
@@ -64,18 +71,16 @@ impl LocalPostgres {
         identity.map(drop).map_err(|error| chain(&error))
     }
 
-    async fn try_rewind_login(&self, other: &Upstream, deadline: Deadline) -> Result<(), String> {
-        let target = self.upstream_target(other, self.settings().postgresql.authentication.rewind());
+    /// The rewind functions that the agent may not execute on `other`.
+    async fn try_rewind_login(&self, other: &Upstream, deadline: Deadline) -> Result<Vec<String>, SqlError> {
         let sql = format!("SELECT f FROM unnest({}) f WHERE NOT has_function_privilege(f, 'EXECUTE')", text_array(REWIND_FUNCTIONS));
-        let query = async { Connection::open(&target, "Patroni", SHORT_OPTIONS, deadline).await?.query(&sql, deadline).await };
-        let rows = query.await.map_err(|error| error.to_string())?;
-        let missing: Vec<&str> = rows.iter().filter_map(|row| row.text(0)).collect();
-        if missing.is_empty() { Ok(()) } else { Err(format!("the rewind user may not execute {}", missing.join(", "))) }
+        let rows = self.connect_to_member(other, deadline).await?.query(&sql, deadline).await?;
+        Ok(rows.iter().filter_map(|row| row.value(0)).collect())
     }
 
     /// Uses its own connection, so that it never delays a status request.
     async fn read_faults(&self, deadline: Deadline) -> Result<Diagnosis, SqlError> {
-        let mut connection = Connection::open(&self.target(), "Patroni", SHORT_OPTIONS, deadline).await?;
+        let mut connection = self.separate_session(Work::Short, deadline).await?;
         let mut found = Diagnosis::default();
         for row in connection.query(FAULTS, deadline).await? {
             let subject = row.text(1).unwrap_or_default().to_owned();

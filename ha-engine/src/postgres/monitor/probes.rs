@@ -2,8 +2,12 @@
 //!
 //! Each probe runs by itself, and at most one of each kind is in flight. A probe that is stuck in the kernel therefore holds one
 //! thread, and later rounds report it as silent until it ends.
+//!
+//! A *routine* round of a healthy server runs only the query and the write. It needs no connection probe while the postmaster waits for
+//! connections, and no signs of progress while nothing stalls.
 
 mod activity;
+mod login;
 mod storage;
 
 use std::io::{self, ErrorKind};
@@ -11,19 +15,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use dcs_core::Deadline;
+use dcs_core::{Deadline, names};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::Instant;
 
 use self::activity::Activity;
+use self::login::Login;
 use crate::health::{Probe, Probes, Stage};
 use crate::postgres::LocalPostgres;
-use crate::postgres::client::connection::{Place, Row, Session, Target};
+use crate::postgres::client::connection::{Place, Row, SqlError, Target};
+use crate::postgres::client::session::Session;
+use crate::postgres::locked;
 
 /// After this time a query or a connection is given up and tried again.
 const ATTEMPT: Duration = Duration::from_secs(6);
+/// How long a routine round that has found a stall waits for the signs of progress.
+const BASELINE: Duration = Duration::from_millis(200);
 
 /// The position, whether anything waits for it to advance, and the checkpointer. PostgreSQL 13 and 17 renamed wait events.
 const SAMPLE: &str = "WITH a AS (SELECT pid, backend_type, pg_catalog.lower(wait_event) AS event FROM pg_catalog.pg_stat_get_activity(NULL)) \
@@ -84,7 +93,7 @@ impl<T: Send + 'static> Slot<T> {
     }
 
     fn send_to_worker(&self, mut job: Job) -> io::Result<()> {
-        let mut worker = crate::postgres::locked(&self.worker);
+        let mut worker = locked(&self.worker);
         if let Some(sender) = &*worker {
             let Err(mpsc::SendError(unsent)) = sender.send(job) else { return Ok(()) };
             job = unsent;
@@ -101,6 +110,8 @@ impl<T: Send + 'static> Slot<T> {
 pub(crate) struct InFlight {
     query: Slot<(Probe, Option<Row>)>,
     connection: Slot<Probe>,
+    login: Slot<Result<(), SqlError>>,
+    last_login: std::sync::Mutex<Login>,
     storage: Slot<io::Result<()>>,
     activity: Slot<Option<Activity>>,
     device: Arc<storage::Device>,
@@ -108,44 +119,75 @@ pub(crate) struct InFlight {
     last_activity: std::sync::Mutex<Activity>,
     /// Whether the query of the last round got no answer.
     is_query_silent: AtomicBool,
+    /// Whether the last round found nothing that waits or fails.
+    was_clean: AtomicBool,
+}
+
+/// How much a round must find out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Round {
+    Full,
+    /// Only whether something has begun to stall.
+    Routine,
 }
 
 impl LocalPostgres {
-    pub(crate) async fn run_probes(&self, deadline: Deadline) -> Option<Probes> {
+    pub(crate) async fn run_probes(&self, round: Round, deadline: Deadline) -> Option<Probes> {
         let known = self.cached().postmaster.clone();
         let postmaster = known.filter(|process| process.is_postmaster() && process.is_alive())?.pid();
         let (probes, target, data_dir) = (&self.probes, self.target(), self.data_dir());
+        let is_login_due = locked(&probes.last_login).is_due(postmaster, self.clock.now());
+        let is_routine = round == Round::Routine
+            && !is_login_due
+            && probes.was_clean.load(Ordering::Relaxed)
+            && activity::awaits_connections(postmaster);
         // Before the other probes, so that their own processes do not count as activity.
-        let (directory, device) = (data_dir.clone(), Arc::clone(&probes.device));
-        let is_query_silent = probes.is_query_silent.load(Ordering::Relaxed);
-        let read = move || Some(Activity::read(postmaster, &directory, &device, is_query_silent));
-        if let Some(Some(activity)) = probes.activity.thread(deadline.at_most(deadline.remaining() / 2), read, |_| None).await {
-            *crate::postgres::locked(&probes.last_activity) = activity;
+        if !is_routine {
+            self.read_activity(postmaster, deadline.at_most(deadline.remaining() / 2)).await;
         }
-        let activity = crate::postgres::locked(&probes.last_activity).clone();
-        let stage = if activity.stage == Stage::Ready && self.server_state().is_starting() { Stage::Starting } else { activity.stage };
+        let stage = locked(&probes.last_activity).stage;
+        let stage = if stage == Stage::Ready && self.server_state().is_starting() { Stage::Starting } else { stage };
         let ask_server = async {
             if stage != Stage::Ready {
                 return (Some((Probe::Passed, None)), Some(Probe::Passed));
             }
             let query = probes.query.task(deadline, query(Arc::clone(&self.heartbeat), target.clone()));
-            tokio::join!(query, probes.connection.task(deadline, connect(target.clone())))
+            if is_routine {
+                return (query.await, Some(Probe::Passed));
+            }
+            let login = async {
+                if is_login_due {
+                    self.probe_login(postmaster, deadline).await;
+                }
+            };
+            let (query, connection, ()) = tokio::join!(query, probes.connection.task(deadline, connect(target.clone())), login);
+            (query, connection)
         };
         let device = Arc::clone(&probes.device);
         let write = probes.storage.thread(deadline, move || storage::write(&data_dir, &device), Err);
         let ((query, connection), written) = tokio::join!(ask_server, write);
         let (query, row) = query.unwrap_or((Probe::Silent, None));
+        let backlog = row.as_ref().is_some_and(|row| row.flag(1));
+        let has_passed = query == Probe::Passed && connection == Some(Probe::Passed) && matches!(written, Some(Ok(())));
+        let is_clean = stage == Stage::Ready && has_passed && !backlog;
+        // The next round measures progress from here.
+        if is_routine && !is_clean {
+            self.read_activity(postmaster, Deadline::after(BASELINE)).await;
+        }
+        probes.was_clean.store(is_clean, Ordering::Relaxed);
         probes.is_query_silent.store(query == Probe::Silent, Ordering::Relaxed);
+        let activity = locked(&probes.last_activity).clone();
         Some(Probes {
             postmaster,
-            stage,
+            stage: if is_routine { activity.stage } else { stage },
             query,
             connection: connection.unwrap_or(Probe::Silent),
+            login_error: locked(&probes.last_login).error(postmaster),
             disk_full: matches!(&written, Some(Err(error)) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)),
             storage: written
                 .map_or(Probe::Silent, |written| written.map_or_else(|error| Probe::Error(error.to_string()), |()| Probe::Passed)),
             position: row.as_ref().and_then(|row| row.value(0)),
-            backlog: row.as_ref().is_some_and(|row| row.flag(1)),
+            backlog,
             checkpointer: row.as_ref().and_then(|row| row.value(2)),
             children: activity.children,
             work: activity.work,
@@ -155,6 +197,29 @@ impl LocalPostgres {
             unblocked: activity.unblocked,
             awaited: activity.awaited,
         })
+    }
+
+    async fn read_activity(&self, postmaster: i32, deadline: Deadline) {
+        let (probes, data_dir) = (&self.probes, self.data_dir());
+        let (device, is_query_silent) = (Arc::clone(&probes.device), probes.is_query_silent.load(Ordering::Relaxed));
+        let read = move || Some(Activity::read(postmaster, &data_dir, &device, is_query_silent));
+        if let Some(Some(activity)) = probes.activity.thread(deadline, read, |_| None).await {
+            *locked(&probes.last_activity) = activity;
+        }
+    }
+
+    /// A login that succeeds also leaves the agent a second session, for the time when the server admits none.
+    async fn probe_login(&self, postmaster: i32, deadline: Deadline) {
+        // The roles may not exist yet.
+        if self.cached().stage.is_bootstrap() {
+            return;
+        }
+        let (session, target) = (Arc::clone(&self.restapi), self.target());
+        let login = async move { session.try_login(&target, Deadline::after(ATTEMPT)).await };
+        if let Some(result) = self.probes.login.task(deadline, login).await {
+            let hang_timeout = self.settings().global.health().hang_timeout;
+            *locked(&self.probes.last_login) = Login::after(postmaster, result, hang_timeout, self.clock.now());
+        }
     }
 }
 
@@ -174,7 +239,7 @@ async fn connect(target: Target) -> Probe {
         // Only the search for the default socket reads the disk.
         let places = if target.hosts.is_empty() { crate::postgres::blocking(move || target.places()).await } else { target.places() };
         match places.into_iter().next() {
-            Some(Place::Host(host)) => hang_up(TcpStream::connect((host.as_str(), port)).await?).await,
+            Some(Place::Host(host)) => hang_up(names::connect(&host, port).await?).await,
             Some(Place::Socket(directory)) => hang_up(UnixStream::connect(directory.join(format!(".s.PGSQL.{port}"))).await?).await,
             None => Ok(()),
         }
@@ -203,7 +268,7 @@ mod tests {
         let first = thread().await;
         assert!(first.is_some() && thread().await == first);
         // What a panic leaves: a channel without a receiver.
-        *crate::postgres::locked(&slot.worker) = Some(mpsc::channel().0);
+        *locked(&slot.worker) = Some(mpsc::channel().0);
         assert!(thread().await.is_some_and(|next| Some(next) != first));
     }
 

@@ -12,9 +12,6 @@ use crate::postgres::client::connection::SqlError;
 use crate::postgres::{LocalPostgres, locked};
 use crate::types::server::{LocalState, ServerStatus, StatusReport};
 
-/// The server has no free connection slot.
-const TOO_MANY_CONNECTIONS: &str = "53300";
-
 /// The last report, and the lock for producing the next.
 #[derive(Debug, Default)]
 pub(crate) struct Cache {
@@ -58,10 +55,10 @@ impl LocalPostgres {
             return None;
         }
         let sql = query::status_sql(self.major().await?);
-        let target = self.target();
+        let (target, began) = (self.target(), tokio::time::Instant::now());
         let answer = match self.restapi.query(&target, &sql, deadline).await {
             // Use the loop's existing connection. A replica that has reached `max_connections` is still a valid candidate.
-            Err(SqlError::Connect { code: Some(code), .. }) if code == TOO_MANY_CONNECTIONS => {
+            Err(error) if error.leaves_open_sessions(began.elapsed()) => {
                 // Only the wait times out. Dropping the statement would close the connection, and the loop could not open another.
                 let (session, sql) = (Arc::clone(&self.heartbeat), sql.clone());
                 let asked = tokio::spawn(async move { session.query(&target, &sql, Deadline::after(MONITOR)).await });

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use crate::postgres::LocalPostgres;
 use crate::postgres::client::connection::{Connection, Row, SHORT_OPTIONS, SqlError, Target};
+use crate::postgres::client::session::Work;
 use crate::postgres::config::parameters::Parameters;
 use crate::postgres::state::DatabaseNeeds;
 use crate::settings::value::bool_word;
@@ -69,7 +70,7 @@ impl LocalPostgres {
         deadline: Deadline,
     ) -> Result<BTreeSet<String>, SqlError> {
         let (settings, mut service, mut libraries) = (self.settings(), Service::default(), BTreeSet::new());
-        let mut session = Connection::open(&self.target(), "Patroni", SHORT_OPTIONS, deadline).await?;
+        let mut session = self.separate_session(Work::Short, deadline).await?;
         session.query(VALUES, deadline).await?.iter().for_each(|row| values.insert(text(row, 0), text(row, 1)));
         found.faults.extend(session.query(RELOAD_ERRORS, deadline).await?.iter().map(|row| (Fault::Reload, text(row, 0))));
         for row in session.query(BACKLOG, deadline).await? {

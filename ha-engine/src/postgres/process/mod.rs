@@ -2,6 +2,7 @@
 
 pub(crate) mod archive_commands;
 pub(super) mod callbacks;
+pub(super) mod lock_files;
 pub(super) mod options;
 pub(super) mod polling;
 pub(crate) mod postmaster;

@@ -15,7 +15,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::Moment;
+use dcs_core::{BootClock, Clock as _, Moment};
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -110,7 +110,7 @@ impl Process {
 
     /// The process that the pid file names, if it is not a running postmaster of this directory. A new postmaster would mistake it for one:
     /// even an unreaped zombie accepts signals.
-    fn squatter_of(data_dir: &Path) -> Option<i32> {
+    pub(crate) fn squatter_of(data_dir: &Path) -> Option<i32> {
         let file = PidFile::read(data_dir)?;
         let pid = file.pid.checked_abs()?;
         match Self::of(pid) {
@@ -243,9 +243,9 @@ impl Process {
         }
     }
 
-    /// Asks its WAL receiver to end, unless it streams.
-    pub(crate) fn end_wal_receiver(&self) {
-        let receivers = processes::children(self.pid()).into_iter();
+    /// Asks its WAL receiver to end, unless it streams or is younger than `least_age`.
+    pub(crate) fn end_wal_receiver(&self, least_age: Duration) {
+        let receivers = processes::children(self.pid()).into_iter().filter(|child| BootClock.now() - child.started() >= least_age);
         for receiver in receivers.filter(|child| {
             processes::title(child.pid).is_some_and(|title| is_of_kind(&title, &["walreceiver"]) && !title.contains(" streaming "))
         }) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use dcs_core::keys::slot_name_from_member;
 use dcs_core::{Deadline, chain};
 
-use crate::postgres::client::connection::{CONNECT_TIMEOUT, Connection, SHORT_OPTIONS, literal};
+use crate::postgres::client::connection::{CONNECT_TIMEOUT, literal};
 use crate::postgres::client::walsender::{SlotResult, Walsender, WalsenderError};
 use crate::postgres::{LocalPostgres, PROGRAM};
 use crate::types::observation::Upstream;
@@ -70,14 +70,13 @@ impl LocalPostgres {
 
     /// Whether `slot` is known to exist, and to be neither in use nor invalid.
     async fn is_slot_available(&self, node: &Upstream, slot: &str) -> bool {
-        let target = self.upstream_target(node, self.settings().postgresql.authentication.rewind());
         let sql = format!(
             "SELECT 1 FROM pg_catalog.pg_replication_slots s WHERE slot_name = {} AND slot_type = 'physical' AND NOT active \
              AND restart_lsn IS NOT NULL AND pg_catalog.to_json(s) ->> 'wal_status' IS DISTINCT FROM 'lost'",
             literal(slot)
         );
         let deadline = Deadline::after(CONNECT_TIMEOUT);
-        let Ok(mut connection) = Connection::open(&target, "Patroni", SHORT_OPTIONS, deadline).await else { return false };
+        let Ok(mut connection) = self.connect_to_member(node, deadline).await else { return false };
         connection.query(&sql, deadline).await.is_ok_and(|rows| !rows.is_empty())
     }
 

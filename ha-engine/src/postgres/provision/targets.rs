@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use dcs_core::Deadline;
 
-use crate::postgres::client::connection::{CONNECT_TIMEOUT, Connection, SHORT_OPTIONS};
+use crate::postgres::client::connection::{CONNECT_TIMEOUT, SHORT_OPTIONS};
 use crate::postgres::datadir::volumes::{self, Kind};
 use crate::postgres::process::options::wal_directory;
 use crate::postgres::{LocalPostgres, blocking, shown};
@@ -38,7 +38,7 @@ impl LocalPostgres {
     /// The locations of the source's tablespaces, if it accepts an SQL connection.
     async fn tablespaces_of(&self, node: &Upstream) -> Option<Vec<PathBuf>> {
         let deadline = Deadline::after(CONNECT_TIMEOUT);
-        let mut connection = Connection::open(&self.leader_target(node), "Patroni", SHORT_OPTIONS, deadline).await.ok()?;
+        let mut connection = self.connect_to_leader(node, SHORT_OPTIONS, deadline).await.ok()?;
         let rows = connection.query("SELECT pg_catalog.pg_tablespace_location(oid) FROM pg_catalog.pg_tablespace", deadline).await.ok()?;
         Some(rows.iter().filter_map(|row| row.value::<PathBuf>(0)).filter(|path| path.is_absolute()).collect())
     }

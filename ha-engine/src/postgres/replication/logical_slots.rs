@@ -14,9 +14,7 @@ use dcs_core::model::Lsn;
 
 use super::slot_wal::Incomplete;
 use crate::cancel::Cancel;
-use crate::postgres::client::connection::{
-    CONNECT_TIMEOUT, Connection, PATIENT_OPTIONS, SHORT_OPTIONS, SqlError, from_hex, literal, text_array,
-};
+use crate::postgres::client::connection::{CONNECT_TIMEOUT, Connection, PATIENT_OPTIONS, SqlError, from_hex, literal, text_array};
 use crate::postgres::datadir::data_dir;
 use crate::postgres::process::umask;
 use crate::postgres::{LocalPostgres, blocking};
@@ -172,9 +170,7 @@ impl LocalPostgres {
         sql: &str,
         deadline: Deadline,
     ) -> Result<Vec<crate::postgres::client::connection::Row>, SqlError> {
-        let settings = self.settings();
-        let target = self.upstream_target(leader, settings.postgresql.authentication.rewind());
-        Connection::open(&target, "Patroni", SHORT_OPTIONS, deadline).await?.query(sql, deadline).await
+        self.connect_to_member(leader, deadline).await?.query(sql, deadline).await
     }
 
     pub(crate) async fn read_slots_of(

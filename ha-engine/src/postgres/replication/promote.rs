@@ -12,7 +12,7 @@ use nix::sys::signal::Signal;
 use tokio::time::Instant;
 
 use crate::cancel::Cancel;
-use crate::postgres::client::connection::{Connection, PATIENT_OPTIONS};
+use crate::postgres::client::session::Work;
 use crate::postgres::datadir::control::ClusterState;
 use crate::postgres::datadir::data_dir;
 use crate::postgres::datadir::markers;
@@ -155,7 +155,7 @@ impl LocalPostgres {
         }
         let forever = Deadline::after(Duration::from_secs(365 * 86_400));
         let checkpoint = async {
-            let mut connection = Connection::open(&self.target(), "Patroni", PATIENT_OPTIONS, forever).await?;
+            let mut connection = self.separate_session(Work::Long, forever).await?;
             connection.checkpoint(forever).await
         };
         let result = tokio::select! {

@@ -72,9 +72,7 @@ impl LocalPostgres {
         let slots: Vec<(String, Lsn)> = rows.iter().filter_map(|row| row.value(0).zip(row.value(1))).collect();
         let position = self.ask_monitor(false, deadline).await.map_err(failed)?.0.lsn().unwrap_or_default();
         let oldest = self.find_oldest_wal(position).await.ok_or_else(|| failed("cannot list pg_wal"))?;
-        let target = self.leader_target(leader);
-        let mut source =
-            Connection::open(&target, "Patroni", PATIENT_OPTIONS, Deadline::after(CONNECT_TIMEOUT * 2)).await.map_err(failed)?;
+        let mut source = self.connect_to_leader(leader, PATIENT_OPTIONS, Deadline::after(CONNECT_TIMEOUT * 2)).await.map_err(failed)?;
         for (_, restart) in &slots {
             self.fetch_snapshot(&mut source, *restart).await?;
         }

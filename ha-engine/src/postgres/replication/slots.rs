@@ -4,7 +4,7 @@ use dcs_core::Deadline;
 use dcs_core::model::Lsn;
 
 use crate::postgres::LocalPostgres;
-use crate::postgres::client::connection::{CONNECT_TIMEOUT, Connection, SHORT_OPTIONS, SqlError, literal};
+use crate::postgres::client::connection::{CONNECT_TIMEOUT, SqlError, literal};
 use crate::postgres::monitor::query;
 use crate::types::observation::{SlotObservation, Upstream};
 use crate::types::severity::Severity;
@@ -116,13 +116,10 @@ impl LocalPostgres {
 
     /// Whether `upstream` has this slot, with a row in `pg_replication_slots` that meets `condition`.
     pub(crate) async fn find_slot_on(&self, upstream: &Upstream, slot: &str, condition: &'static str, deadline: Deadline) -> Option<bool> {
-        let settings = self.settings();
-        // Every role that can log in can read the slot catalog.
-        let target = self.upstream_target(upstream, settings.postgresql.authentication.rewind());
         let sql = format!("SELECT 1 FROM pg_catalog.pg_replication_slots WHERE slot_name = {} AND {condition}", literal(slot));
         let ask = async {
             let deadline = deadline.at_most(CONNECT_TIMEOUT * 2);
-            let mut connection = Connection::open(&target, "Patroni", SHORT_OPTIONS, deadline).await?;
+            let mut connection = self.connect_to_member(upstream, deadline).await?;
             connection.query(&sql, deadline).await
         };
         match ask.await {

@@ -8,7 +8,8 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::postgres::LocalPostgres;
-use crate::postgres::client::connection::{Connection, PATIENT_OPTIONS, Row};
+use crate::postgres::client::connection::Row;
+use crate::postgres::client::session::Work;
 use crate::postgres::config::commit_waiting::{CommitWaiting, Reading};
 use crate::postgres::config::parameters::SyncNames;
 use crate::types::server::{OperationFailed, ReplicationConnection};
@@ -225,11 +226,11 @@ impl LocalPostgres {
     /// Before PostgreSQL 15, a spread checkpoint, which usually takes minutes, hides whether the checkpointer has reloaded. Requesting
     /// another checkpoint makes it finish quickly.
     fn hurry_checkpoint(&self) {
-        let target = self.target();
+        let (session, target) = (std::sync::Arc::clone(&self.heartbeat), self.target());
         // Detached: the server finishes the checkpoint in its own time.
         drop(tokio::spawn(async move {
             let limit = Deadline::after(HURRY);
-            let checkpoint = async { Connection::open(&target, "Patroni", PATIENT_OPTIONS, limit).await?.checkpoint(limit).await };
+            let checkpoint = async { session.separate(&target, Work::Long, limit).await?.checkpoint(limit).await };
             if let Err(error) = checkpoint.await {
                 tracing::debug!("could not request an immediate checkpoint: {error}");
             }

@@ -4,7 +4,8 @@ use dcs_core::Deadline;
 use dcs_core::model::Lsn;
 
 use crate::postgres::LocalPostgres;
-use crate::postgres::client::connection::{Connection, PATIENT_OPTIONS, SHORT_OPTIONS, SqlError};
+use crate::postgres::client::connection::SqlError;
+use crate::postgres::client::session::Work;
 
 /// The statement that writes the record.
 ///
@@ -27,9 +28,10 @@ impl LocalPostgres {
     /// Returns the first position after what was flushed before. The WAL writer flushes the record within `wal_writer_delay`.
     pub(crate) async fn write_marker_record(&self, switch_segment: bool, deadline: Deadline) -> Option<Lsn> {
         let write = async {
-            let mut connection = Connection::open(&self.target(), "Patroni", PATIENT_OPTIONS, deadline).await?;
+            let mut connection = self.separate_session(Work::Patient, deadline).await?;
             let rows = connection.query("SELECT pg_catalog.pg_current_wal_flush_lsn()", deadline).await?;
-            connection.query(statement(connection.server_version), deadline).await?;
+            let sql = statement(connection.server_version);
+            connection.query(sql, deadline).await?;
             if switch_segment {
                 connection.query("SELECT pg_catalog.pg_switch_wal()", deadline).await?;
             }
@@ -42,7 +44,8 @@ impl LocalPostgres {
     }
 
     async fn try_write_record(&self, deadline: Deadline) -> Result<(), SqlError> {
-        let mut connection = Connection::open(&self.target(), "Patroni", SHORT_OPTIONS, deadline).await?;
-        connection.query(statement(connection.server_version), deadline).await.map(drop)
+        let mut connection = self.separate_session(Work::Short, deadline).await?;
+        let sql = statement(connection.server_version);
+        connection.query(sql, deadline).await.map(drop)
     }
 }

@@ -7,6 +7,8 @@ use dcs_core::chain;
 
 use crate::cancel::Cancel;
 use crate::postgres::config::files;
+use crate::postgres::process::lock_files;
+use crate::postgres::process::postmaster::Process;
 use crate::postgres::process::runner::{Program, RunError};
 use crate::postgres::{LocalPostgres, blocking};
 use crate::types::server::OperationFailed;
@@ -38,6 +40,14 @@ impl LocalPostgres {
         let mut program = Program::new(self.program("postgres")).arg("--single").arg("-D").arg(self.data_dir());
         for (name, value) in &options {
             program = program.arg("-c").arg(format!("{name}={value}"));
+        }
+        let data_dir = self.data_dir();
+        let squatter = blocking(move || {
+            lock_files::remove_stale(&data_dir, &[]);
+            Process::squatter_of(&data_dir)
+        });
+        if let Some(pid) = squatter.await {
+            program = program.env("PG_GRANDPARENT_PID", pid.to_string());
         }
         let failed = |error: RunError| OperationFailed(format!("crash recovery: {}", chain(&error)));
         let done = program.arg("template1").run(cancel, None).await.map_err(failed)?;

@@ -12,6 +12,7 @@ use crate::cancel::Cancel;
 use crate::postgres::client::walsender::{Readiness, probe};
 use crate::postgres::config::{files, parameters};
 use crate::postgres::datadir::data_dir;
+use crate::postgres::process::lock_files;
 use crate::postgres::process::postmaster::{Launch, PidFile, Process};
 use crate::postgres::state::Pending;
 use crate::postgres::{LocalPostgres, PROGRAM, blocking, locked};
@@ -169,6 +170,16 @@ impl LocalPostgres {
         self.enter(ServerState::Stopped);
     }
 
+    async fn remove_stale_lock_files(&self, parameters: &parameters::Parameters) {
+        const DIRECTORIES: &str = "unix_socket_directories";
+        let directories = match parameters.get(DIRECTORIES) {
+            Some(directories) => directories.to_owned(),
+            None => self.configured_value(DIRECTORIES).await.unwrap_or_default(),
+        };
+        let (data_dir, port) = (self.data_dir(), self.cached().addresses.port);
+        blocking(move || lock_files::remove_stale(&data_dir, &lock_files::sockets(&data_dir, &directories, port))).await;
+    }
+
     /// Everything before the launch: values, directories, files.
     async fn prepare_start(&self, role: Role, cancel: &Cancel) -> Result<Launch, String> {
         let Some(major) = self.major().await else {
@@ -201,6 +212,7 @@ impl LocalPostgres {
         }
         // A standby that needs its upstream to become consistent stays in the starting state until it gets another upstream.
         self.remember_written(major).await;
+        self.remove_stale_lock_files(&parameters).await;
         let paths = self.paths();
         Ok(Launch {
             program: self.program("postgres"),

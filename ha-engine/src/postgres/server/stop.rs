@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::cancel::Cancel;
-use crate::postgres::client::connection::{Connection, PATIENT_OPTIONS};
+use crate::postgres::client::session::Work;
 use crate::postgres::datadir::control::ClusterState;
 use crate::postgres::process::postmaster::{PidFile, Process, Signalled};
 use crate::postgres::process::runner::Program;
@@ -334,7 +334,7 @@ impl LocalPostgres {
     pub(crate) async fn checkpoint_before_stop(&self, timeout: Option<Duration>) {
         let deadline = Deadline::after(timeout.unwrap_or(Duration::from_secs(365 * 86_400)));
         let checkpoint = async {
-            let mut connection = Connection::open(&self.target(), "Patroni", PATIENT_OPTIONS, deadline).await?;
+            let mut connection = self.separate_session(Work::Long, deadline).await?;
             connection.checkpoint(deadline).await
         };
         if let Err(error) = checkpoint.await {

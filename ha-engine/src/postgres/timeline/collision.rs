@@ -9,7 +9,7 @@ use std::io::{Read, Seek, SeekFrom};
 use dcs_core::Deadline;
 use dcs_core::model::{HistoryLine, Lsn, Timeline};
 
-use crate::postgres::client::connection::{CONNECT_TIMEOUT, Connection, SHORT_OPTIONS};
+use crate::postgres::client::connection::{CONNECT_TIMEOUT, SHORT_OPTIONS};
 use crate::postgres::datadir::control_data::LocalPosition;
 use crate::postgres::{LocalPostgres, blocking};
 use crate::types::observation::Upstream;
@@ -145,7 +145,7 @@ impl LocalPostgres {
         );
         let ask = async {
             let deadline = deadline.at_most(CONNECT_TIMEOUT * 2);
-            let mut connection = Connection::open(&self.leader_target(leader), "Patroni", SHORT_OPTIONS, deadline).await?;
+            let mut connection = self.connect_to_leader(leader, SHORT_OPTIONS, deadline).await?;
             connection.query(&sql, deadline).await
         };
         match ask.await {

@@ -7,10 +7,9 @@ use dcs_core::{Deadline, chain};
 
 use super::{history, waldump};
 use crate::postgres::LocalPostgres;
-use crate::postgres::client::connection::{CONNECT_TIMEOUT, Connection, SHORT_OPTIONS, SqlError, Target};
+use crate::postgres::client::connection::{CONNECT_TIMEOUT, SHORT_OPTIONS, SqlError};
 use crate::postgres::client::walsender::{Identity, Walsender};
 use crate::postgres::datadir::control_data::LocalPosition;
-use crate::settings::Credentials;
 use crate::types::observation::{Monitor, Upstream};
 use crate::types::server::{DivergenceFacts, Inconclusive};
 
@@ -21,23 +20,20 @@ fn inconclusive(reason: impl Into<String>) -> Inconclusive {
     Inconclusive(reason.into())
 }
 
+/// What an SQL login shows about the server to compare with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SourceRole {
+    Primary,
+    OutOfConnections,
+    /// It is in recovery, or the login has failed for another reason.
+    Unusable,
+}
+
 impl LocalPostgres {
-    /// The connection target for `upstream` with a user's credentials.
-    pub(crate) fn upstream_target(&self, upstream: &Upstream, credentials: &Credentials) -> Target {
-        let settings = self.settings();
-        let dbname = upstream.dbname.as_deref().filter(|name| !name.is_empty()).unwrap_or(&settings.postgresql.database);
-        Target::new(&upstream.host, upstream.port.unwrap_or(5432), credentials, dbname)
-    }
-
-    /// The connection target for the leader, as the rewind user.
-    pub(crate) fn leader_target(&self, leader: &Upstream) -> Target {
-        let settings = self.settings();
-        self.upstream_target(leader, settings.postgresql.authentication.rewind()).writable()
-    }
-
     pub(crate) async fn compare_histories(&self, leader: &Upstream, deadline: Deadline) -> Result<DivergenceFacts, Inconclusive> {
         let (local, checkpoint_end) = self.local_position(deadline).await?;
-        if !self.is_not_in_recovery(leader, deadline).await {
+        // The replication connection needs no free SQL connection, and checks the role too.
+        if self.role_of_source(leader, deadline).await == SourceRole::Unusable {
             return Err(inconclusive(format!("{} cannot be used for a comparison now", leader.name)));
         }
         let (leader_timeline, leader_history) = self.ask_leader(leader, local.timeline, deadline).await?;
@@ -108,27 +104,35 @@ impl LocalPostgres {
         end
     }
 
-    /// Whether `leader` accepts writes.
+    /// Whether `leader` admits an SQL session and accepts writes.
     pub(crate) async fn is_not_in_recovery(&self, leader: &Upstream, deadline: Deadline) -> bool {
+        self.role_of_source(leader, deadline).await == SourceRole::Primary
+    }
+
+    async fn role_of_source(&self, leader: &Upstream, deadline: Deadline) -> SourceRole {
         let sql = "SELECT pg_catalog.pg_is_in_recovery()";
         let ask = async {
             let deadline = deadline.at_most(CONNECT_TIMEOUT * 2);
-            let mut connection = Connection::open(&self.leader_target(leader), "Patroni", SHORT_OPTIONS, deadline).await?;
+            let mut connection = self.connect_to_leader(leader, SHORT_OPTIONS, deadline).await?;
             connection.query(sql, deadline).await
         };
         match ask.await {
-            Ok(rows) if rows.first().is_some_and(|row| !row.flag(0)) => true,
+            Ok(rows) if rows.first().is_some_and(|row| !row.flag(0)) => SourceRole::Primary,
             Ok(_) => {
                 tracing::info!("Leader is still in_recovery and therefore can't be used for rewind");
-                false
+                SourceRole::Unusable
             }
             Err(SqlError::Connect { reason, .. }) if reason.contains("does not allow writes") => {
                 tracing::info!("Leader is still in_recovery and therefore can't be used for rewind");
-                false
+                SourceRole::Unusable
+            }
+            Err(error) if error.is_out_of_connections() => {
+                tracing::warn!("{} has no free connection, which a rewind needs: {error}", leader.name);
+                SourceRole::OutOfConnections
             }
             Err(error) => {
                 tracing::error!("Exception when working with leader: {error}");
-                false
+                SourceRole::Unusable
             }
         }
     }

@@ -8,5 +8,6 @@ pub(super) mod keep_wal;
 pub(crate) mod lineage;
 pub(super) mod rewind;
 pub(super) mod skipped_timelines;
+mod source;
 mod target;
 pub(crate) mod waldump;

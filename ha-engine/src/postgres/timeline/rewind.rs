@@ -9,7 +9,7 @@ use dcs_core::model::{HistoryLine, Timeline};
 use super::history;
 use super::lineage::Lineage;
 use crate::cancel::Cancel;
-use crate::postgres::client::connection::{Connection, NEUTRAL_OPTIONS, PATIENT_OPTIONS, SHORT_OPTIONS};
+use crate::postgres::client::connection::{NEUTRAL_OPTIONS, PATIENT_OPTIONS, SHORT_OPTIONS};
 use crate::postgres::client::conninfo::with_keepalives;
 use crate::postgres::client::walsender::{Walsender, WalsenderError};
 use crate::postgres::datadir::control::{ClusterState, ReadError};
@@ -42,6 +42,8 @@ const MOST_DROPS: u32 = 3;
 enum Attempt {
     Done,
     Cancelled,
+    /// The source was out of connections. Nothing has changed.
+    NotAdmitted,
     /// It has lost its connection after it began to write.
     Disconnected,
     Failed {
@@ -119,6 +121,7 @@ impl LocalPostgres {
                 RewindOutcome::Done
             }
             Attempt::Cancelled => not_yet("cancelled".to_owned()),
+            Attempt::NotAdmitted => not_yet(format!("{} has no free connection for pg_rewind", source.name)),
             Attempt::Disconnected => {
                 let is_healthy = self.is_not_in_recovery(source, Deadline::after(QUESTION)).await;
                 self.cached().dropped_rewinds += u32::from(is_healthy);
@@ -145,7 +148,7 @@ impl LocalPostgres {
     async fn may_read_files_of(&self, source: &Upstream) -> Option<bool> {
         let sql = "SELECT pg_catalog.has_function_privilege('pg_catalog.pg_read_binary_file(text, bigint, bigint, boolean)', 'EXECUTE')";
         let deadline = Deadline::after(QUESTION);
-        let mut connection = Connection::open(&self.leader_target(source), "Patroni", SHORT_OPTIONS, deadline).await.ok()?;
+        let mut connection = self.connect_to_leader(source, SHORT_OPTIONS, deadline).await.ok()?;
         Some(connection.query(sql, deadline).await.ok()?.first()?.flag(0))
     }
 
@@ -157,7 +160,7 @@ impl LocalPostgres {
             control => PageFormat::of_control(&control?),
         };
         let deadline = Deadline::after(QUESTION);
-        let mut connection = Connection::open(&self.leader_target(source), "Patroni", SHORT_OPTIONS, deadline).await?;
+        let mut connection = self.connect_to_leader(source, SHORT_OPTIONS, deadline).await?;
         Ok(own.rewind_obstacle(&connection.page_format(deadline).await?, source.name.as_str()))
     }
 
@@ -262,7 +265,7 @@ impl LocalPostgres {
     async fn checkpoint_on(&self, source: &Upstream, cancel: &Cancel) -> Result<(), &'static str> {
         let run = async {
             let deadline = Deadline::after(Duration::from_secs(86_400));
-            let mut connection = Connection::open(&self.leader_target(source), "Patroni", PATIENT_OPTIONS, deadline).await?;
+            let mut connection = self.connect_to_leader(source, PATIENT_OPTIONS, deadline).await?;
             let rows = connection.query("SELECT pg_catalog.pg_is_in_recovery()", deadline).await?;
             if rows.first().is_none_or(|row| row.flag(0)) {
                 return Ok(false);
@@ -289,7 +292,7 @@ impl LocalPostgres {
              FROM pg_catalog.pg_control_checkpoint()";
         let deadline = Deadline::after(QUESTION);
         let ask = async {
-            let mut connection = Connection::open(&self.leader_target(source), "Patroni", SHORT_OPTIONS, deadline).await?;
+            let mut connection = self.connect_to_leader(source, SHORT_OPTIONS, deadline).await?;
             connection.query(sql, deadline).await
         };
         match ask.await {
@@ -334,9 +337,9 @@ impl LocalPostgres {
         let settings = self.settings();
         let settings = &settings.postgresql;
         let major = self.major().await.unwrap_or_default();
-        let conninfo =
-            crate::postgres::client::conninfo::ConnInfo::for_upstream(source, settings.authentication.rewind(), &settings.database)
-                .with("target_session_attrs", "read-write");
+        let credentials = self.rewind_credentials(source, Deadline::after(QUESTION)).await;
+        let conninfo = crate::postgres::client::conninfo::ConnInfo::for_upstream(source, &credentials, &settings.database)
+            .with("target_session_attrs", "read-write");
         // This comes first, because a standby's configuration puts the replication user into the password file.
         let mut restore_commands = self.restore_commands_for_rewind().await;
         let handover = self.hand_over(conninfo, major).await;
@@ -407,6 +410,9 @@ impl LocalPostgres {
             if begun && has_lost_connection(&done.stderr) {
                 return Attempt::Disconnected;
             }
+            if !begun && is_out_of_connections(&done.stderr) {
+                return Attempt::NotAdmitted;
+            }
             let missing = missing_segment(&done.stderr).or_else(|| missing_segment(&done.stdout));
             let Some(missing) = missing.filter(|_| !restore_commands.is_empty()) else { return Attempt::Failed { begun } };
             // A segment that is still reported missing after a fetch would be fetched forever.
@@ -438,6 +444,10 @@ fn has_begun(stdout: &str, stderr: &str, gave_up: bool) -> bool {
     let reason = stderr.lines().rfind(|line| line.starts_with("pg_rewind: error: ") || line.starts_with("pg_rewind: fatal: "));
     let was_reading = gave_up && reason.is_some_and(|line| WHILE_READING.iter().any(|error| line.contains(error)));
     !was_reading && [stdout, stderr].iter().any(|said| said.contains("rewinding from last common checkpoint"))
+}
+
+fn is_out_of_connections(stderr: &str) -> bool {
+    ["too many clients", "too many connections", "connection slots are reserved"].iter().any(|error| stderr.contains(error))
 }
 
 fn has_lost_connection(stderr: &str) -> bool {

@@ -17,7 +17,8 @@ use dcs_core::model::Timeline;
 use crate::cancel::Cancel;
 use crate::ports::Postgres;
 use crate::postgres::archiver::Archiver;
-use crate::postgres::client::connection::{Session, Target};
+use crate::postgres::client::connection::Target;
+use crate::postgres::client::session::Session;
 use crate::postgres::config::files;
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 

@@ -1,4 +1,4 @@
-//! Signs of progress and of a hang that need no answer from the server. Everything here blocks.
+//! Signs of progress and of a hang that need no answer from the server. A reading blocks.
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -22,6 +22,15 @@ const HELPERS: &[&str] = &["background writer", "walwriter", "walsummarizer", "s
 const SHIPPERS: &[&str] = &["archiver", "walsender"];
 /// Parts of the kernel function names in which a process waits for a lock, a full log pipe or the cgroup freezer.
 const BLOCKED_IN: [&str; 5] = ["futex", "semtimedop", "pipe_write", "freezer", "refrigerator"];
+/// The same for `select`, `poll` and `epoll_wait`.
+const POLLING_IN: [&str; 4] = ["ep_poll", "epoll_wait", "do_select", "poll_schedule_timeout"];
+
+/// Whether the postmaster sleeps in its main loop, which a new connection would end. False if the kernel does not say.
+///
+/// This reads one file in `/proc`, and does not block.
+pub(super) fn awaits_connections(postmaster: i32) -> bool {
+    processes::read_entry(postmaster, "wchan").is_some_and(|function| POLLING_IN.iter().any(|part| function.contains(part)))
+}
 
 /// One reading. The fields are those of [`Probes`](crate::health::Probes).
 #[derive(Clone, Debug, Default)]

@@ -1,0 +1,50 @@
+//! Switches over from a leader that fails new sessions with an internal error, as it does after systemd's `RemoveIPC` has deleted its
+//! shared memory files.
+//!
+//! The open sessions still commit, so the leader is not killed. It stores the request that an operator would, and the switchover loses no
+//! commit. Its restart as a standby recreates the files.
+
+use std::time::Duration;
+
+use dcs_core::model::FailoverRequest;
+
+use crate::decide::cycle::{Cycle, Outcome};
+use crate::decide::election::successors;
+use crate::decide::journal::Rule;
+use crate::decide::operator::requests;
+use crate::decide::state::action::Ask;
+
+/// The pause after a request that has not led to a switchover.
+const RETRY: Duration = Duration::from_secs(60);
+
+/// Runs on the lock holder, after the renewal.
+pub(super) fn request_switchover(c: &mut Cycle<'_>) -> Outcome<()> {
+    let fitness = &c.state.fitness;
+    if !fitness.health.fails_logins || c.paused() {
+        return Ok(());
+    }
+    // A scheduled switchover would be void after this one.
+    let has_request = c.failover().is_some_and(|key| key.request.scheduled_at.is_none());
+    let has_asked = fitness.switchover_requested_at.is_some_and(|at| c.obs.cycle_started < at + RETRY);
+    if has_request || has_asked {
+        return Ok(());
+    }
+    let why = fitness.health.summary();
+    let mut request = FailoverRequest { leader: Some(c.me().clone()), ..FailoverRequest::default() };
+    let eligible = successors::eligible(c, Some(&request), None)?;
+    let healthy: Vec<_> = eligible.iter().filter(|name| c.state.fitness.peers.is_healthy(name)).cloned().collect();
+    if healthy.is_empty() {
+        c.noted(Rule::DemoteNobodyElse, format!("keeping the leader lock because no eligible node is known to be healthy: {why}"));
+        return Ok(());
+    }
+    // With a free choice, the switchover also considers the logical slots.
+    if healthy.len() < eligible.len() {
+        request.candidate = requests::best_candidate(c, &healthy);
+    }
+    if c.written(Ask::WriteFailover(request, c.failover().map(|key| key.revision.clone())))? {
+        c.state.fitness.switchover_requested_at = Some(c.obs.cycle_started);
+        c.warned(Rule::DemoteTooSlow, format!("requesting a switchover: {why}"));
+        c.wake_at(c.now.moment);
+    }
+    Ok(())
+}
