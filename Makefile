@@ -230,6 +230,8 @@ book:
 ##   agents      start-up, idle cost, switchover, failover and health checks, beside Patroni
 ##   requests    the idle load on each store (STORE="Kubernetes Endpoints" selects one)
 ##   switchover  start-up, idle cost and switchovers, beside Patroni and the same steps by hand
+##   idle        an idle leader beside Patroni, and memory over 400 switchovers (SWITCHOVERS=20 makes that 80)
+##   idle-init   idle agents on hosts from `quorate init`, as root
 ##   loaded      switchovers under pgbench
 ##   clients     switchovers through PgBouncer (SWITCHOVERS=20 sets their number)
 ##   upgrade     a major upgrade, beside the same steps by hand

@@ -12,6 +12,7 @@ mod bootstrap;
 mod configuration;
 mod damage;
 mod disk;
+mod environment;
 mod failover;
 mod failsafe;
 mod guard;

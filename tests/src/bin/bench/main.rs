@@ -11,6 +11,7 @@ mod elections;
 mod faults;
 mod floor;
 mod generated;
+mod idle;
 mod incidents;
 mod load;
 mod loaded;
@@ -33,8 +34,22 @@ use crate::measure::Plan;
 use crate::table::StoreResult;
 
 /// The parts that `--only` can select.
-const PARTS: [&str; 12] =
-    ["stores", "agents", "requests", "switchover", "loaded", "clients", "incidents", "slow", "faults", "overload", "elections", "upgrade"];
+const PARTS: [&str; 14] = [
+    "stores",
+    "agents",
+    "requests",
+    "switchover",
+    "loaded",
+    "clients",
+    "incidents",
+    "slow",
+    "faults",
+    "overload",
+    "elections",
+    "upgrade",
+    "idle",
+    "idle-init",
+];
 /// The number of leading `PARTS` that run by default.
 const DEFAULT_PARTS: usize = 3;
 
@@ -122,6 +137,13 @@ async fn compare(options: &Options) -> Result<()> {
     if parts.contains(&"faults") {
         generated::enter()?;
         faults::run(*faults, *ttl).await?;
+    }
+    if parts.contains(&"idle") {
+        idle::compare(plan.through_poolers).await?;
+    }
+    if parts.contains(&"idle-init") {
+        generated::enter()?;
+        idle::on_generated_files().await?;
     }
     if parts.contains(&"switchover") {
         compare_agents(plan, false).await?;

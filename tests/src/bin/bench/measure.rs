@@ -270,7 +270,7 @@ async fn requests(cluster: &Cluster, plan: &Plan) -> Result<f64> {
 }
 
 /// Returns the mean resource usage of `nodes` over `span`.
-async fn idle(nodes: &[Node], span: Duration) -> Result<Usage> {
+pub(crate) async fn idle(nodes: &[Node], span: Duration) -> Result<Usage> {
     let count = f64::from(u32::try_from(nodes.len())?);
     let times = || nodes.iter().map(processor_times).collect::<Result<Vec<_>>>();
     let before = times()?;
@@ -290,7 +290,7 @@ fn agent_processes(node: &Node) -> Result<Vec<Pid>> {
     Ok(process::working_in(&node.directory).into_iter().filter(|pid| guards.contains(pid) || is_not_postgres(*pid)).collect())
 }
 
-fn resident_memory(node: &Node) -> Result<f64> {
+pub(crate) fn resident_memory(node: &Node) -> Result<f64> {
     let mut kibibytes = 0_u32;
     for pid in agent_processes(node)? {
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;

@@ -1,0 +1,72 @@
+//! The cost of an idle leader, beside Patroni and on the files of `quorate init`, and its memory over many switchovers.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use tests::hosts::Hosts;
+use tests::{Agent, Loss, StoreKind};
+use tokio::time::sleep;
+
+use crate::generated::Generated;
+use crate::measure::{self, builder};
+
+/// How long a new cluster may finish its start before a measurement.
+const WARM_UP: Duration = Duration::from_secs(20);
+const WINDOW: Duration = Duration::from_secs(120);
+/// The memory is read after each of so many batches of switchovers.
+const BATCHES: usize = 4;
+
+/// The CPU time of the agent and its lease guard, in clock ticks of 10 ms.
+const TICKS: &str = r#"for pid in $(pgrep -x 'quorate|exe'); do cat /proc/$pid/stat; done | awk '{ sum += $14 + $15 } END { print sum }'"#;
+
+pub(crate) async fn compare(switchovers: usize) -> Result<()> {
+    for agent in [Agent::Quorate, Agent::Patroni] {
+        let cluster = builder(agent).assemble().await?;
+        cluster.start_all()?;
+        let leader = cluster.eventually_settled().await?;
+        sleep(WARM_UP).await;
+        let used = measure::idle(std::slice::from_ref(leader), WINDOW).await?;
+        measure::print_progress(agent, &format!("idle leader on etcd: {:.1} MiB, {:.0} ms/min", used.memory, used.processor * 60.0));
+        cluster.finish_unchecked();
+    }
+    memory_growth(switchovers).await
+}
+
+/// Needs its own namespaces. The agent that leads Raft too uses the most, so this prints every host.
+pub(crate) async fn on_generated_files() -> Result<()> {
+    let hosts = Hosts::start(&[1, 2, 3]).await?;
+    let cluster = Generated::start(&hosts, StoreKind::Raft, None).await?;
+    let primary = cluster.eventually_healthy().await?;
+    sleep(WARM_UP).await;
+    let (before, began) = (ticks(&hosts, cluster.nodes).await?, Instant::now());
+    sleep(WINDOW).await;
+    let (after, minutes) = (ticks(&hosts, cluster.nodes).await?, began.elapsed().as_secs_f64() / 60.0);
+    for ((host, before), after) in cluster.nodes.into_iter().zip(before).zip(after) {
+        let role = if host == primary { "leader" } else { "standby" };
+        measure::print_progress(
+            Agent::Quorate,
+            &format!("idle {role} from `quorate init`: {:.0} ms/min", (after - before) * 10.0 / minutes),
+        );
+    }
+    hosts.finish().await
+}
+
+async fn ticks(hosts: &Hosts, nodes: [u8; 3]) -> Result<Vec<f64>> {
+    let mut ticks = Vec::new();
+    for host in nodes {
+        ticks.push(hosts.run_on(host, TICKS).await?.trim().parse()?);
+    }
+    Ok(ticks)
+}
+
+async fn memory_growth(switchovers: usize) -> Result<()> {
+    let cluster = builder(Agent::Quorate).members(2).start().await?;
+    for batch in 0..=BATCHES {
+        for _ in 0..if batch == 0 { 0 } else { switchovers } {
+            measure::switch_over(&cluster, cluster.eventually_settled().await?).await?;
+        }
+        let memory = cluster.nodes().iter().map(measure::resident_memory).collect::<Result<Vec<_>>>()?;
+        measure::print_progress(Agent::Quorate, &format!("after {} switchovers: {memory:.1?} MiB", batch * switchovers));
+    }
+    cluster.finish(Loss::None).await
+}
