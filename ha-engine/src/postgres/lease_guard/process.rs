@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -31,7 +32,8 @@ type Observed = (i32, i64);
 pub struct GuardProcess {
     data_dir: PathBuf,
     generation: u64,
-    record: Arc<File>,
+    /// Lock it after `said`.
+    record: Arc<Mutex<Arc<File>>>,
     record_path: PathBuf,
     /// What the record said when this agent found it.
     found: Option<Moment>,
@@ -65,8 +67,9 @@ impl GuardProcess {
         // Later agents have higher numbers, as long as the machine runs; then the record is gone, too.
         let generation = u64::try_from(clock.now().since_origin().as_nanos()).unwrap_or(u64::MAX);
         let found = Record::read(&record).and_then(|left| left.until);
+        let record = Arc::new(Mutex::new(Arc::new(record)));
         let (named, said, running) = (Arc::default(), Arc::default(), Arc::default());
-        Ok(Self { record_path: record::path_of(&data_dir), data_dir, generation, record: Arc::new(record), found, named, said, running })
+        Ok(Self { record_path: record::path_of(&data_dir), data_dir, generation, record, found, named, said, running })
     }
 
     /// Starts the process, unless it runs, and waits until it is ready. Blocks.
@@ -78,25 +81,62 @@ impl GuardProcess {
         let mut slot = locked(&self.running);
         if let Some(running) = &mut *slot {
             match running.child.try_wait()? {
-                None => return Ok(()),
+                None if self.has_record() => return Ok(()),
+                None => return self.replace_record(running),
                 Some(status) => tracing::error!("the lease guard has ended unexpectedly ({status}); starting another one"),
             }
         }
-        let (child, ours) = spawn(self.generation, &self.data_dir, &self.record)?;
+        *slot = Some(self.launch(&self.record())?);
+        Ok(())
+    }
+
+    fn record(&self) -> Arc<File> {
+        Arc::clone(&locked(&self.record))
+    }
+
+    /// Whether the record still has a name. systemd's `RemoveIPC` deletes it, and the next agent would then not find this one's guard.
+    fn has_record(&self) -> bool {
+        self.record().metadata().map_or(true, |metadata| metadata.nlink() > 0)
+    }
+
+    /// Moves to a new record with a new guard. The former guard stays in charge until that one is ready.
+    fn replace_record(&self, running: &mut Running) -> io::Result<()> {
+        let file = record::open(&self.data_dir)?;
+        if Record::read(&file).is_some_and(|found| found.generation > self.generation) {
+            return Err(io::Error::other("a later agent of this data directory has its own record"));
+        }
+        tracing::warn!("{} was deleted, possibly by systemd's `RemoveIPC`: replacing the lease guard", self.record_path.display());
+        // As in `new`.
+        let _ = file.try_lock_shared();
+        locked(&self.said).map_or(Ok(()), |record| record.write(&file))?;
+        let successor = self.launch(&file)?;
+        {
+            // The deadline may have moved meanwhile.
+            let said = locked(&self.said);
+            said.map_or(Ok(()), |record| record.write(&file))?;
+            *locked(&self.record) = Arc::new(file);
+        }
+        let mut former = std::mem::replace(running, successor);
+        former.child.kill()?;
+        former.child.wait().map(drop)
+    }
+
+    /// Starts a guard for `record`, and waits until it is ready.
+    fn launch(&self, record: &File) -> io::Result<Running> {
+        let (mut child, ours) = spawn(self.generation, &self.data_dir, record)?;
         let pid = child.id();
         ours.set_read_timeout(Some(READY))?;
         let mut said = String::new();
         BufReader::new(&ours).read_line(&mut said)?;
-        *slot = Some(Running { child, _link: ours });
         match said.trim() {
-            "" => return Err(io::Error::other("it exited immediately")),
+            "" => return Err(io::Error::other(format!("it exited immediately ({})", child.wait()?))),
             LOCKED => tracing::info!("lease guard started, locked in memory (pid {pid})"),
             why => tracing::info!(
                 "lease guard started (pid {pid}), not locked in memory: {why}; if this machine swaps, raise the memlock limit \
                  (`LimitMEMLOCK=infinity` under systemd, or the container runtime's setting)"
             ),
         }
-        Ok(())
+        Ok(Running { child, _link: ours })
     }
 
     /// Removes what guard and agent share, if nothing is held. The guard itself ends with this process.
@@ -122,11 +162,11 @@ impl GuardProcess {
         Some(name)
     }
 
-    /// Starts the process again if it has gone, outside the runtime.
+    /// Starts the process again if it or its record has gone, outside the runtime.
     fn ensure_running(&self) {
         // Held while it is being started.
         let Ok(mut running) = self.running.try_lock() else { return };
-        if running.as_mut().is_some_and(|running| matches!(running.child.try_wait(), Ok(None))) {
+        if running.as_mut().is_some_and(|running| matches!(running.child.try_wait(), Ok(None))) && self.has_record() {
             return;
         }
         let guard = self.clone();
@@ -188,7 +228,7 @@ impl LeaseGuard for GuardProcess {
         let mut said = locked(&self.said);
         if *said != Some(record) {
             // A few bytes in memory.
-            match record.write(&self.record) {
+            match record.write(&self.record()) {
                 Ok(()) => *said = Some(record),
                 Err(error) => tracing::error!("cannot pass the lease deadline to the lease guard: {error}"),
             }

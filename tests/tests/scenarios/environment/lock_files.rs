@@ -1,10 +1,13 @@
-//! Lock files whose PID another process has received after a power failure.
+//! Lock files whose PID another process has received after a power failure, and a deleted record of the lease guard.
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use tests::{Cluster, StoreKind, skip};
+use nix::sys::signal::Signal;
+use tests::poll::{self, WAIT_TIMEOUT};
+use tests::settings::Times;
+use tests::{Cluster, Loss, StoreKind, shared_memory, skip};
 
 use crate::rejoin::{UNREPLICATED, diverge};
 
@@ -37,4 +40,39 @@ async fn former_primary_rejoins_although_its_pid_is_reused(store: StoreKind) -> 
         other.kill().await?;
     }
     cluster.finish(UNREPLICATED).await
+}
+
+/// A guard with a deleted record could not be relieved, and stopped the primary of the next agent.
+#[scenario(extended(etcd), safety)]
+async fn lease_guard_gets_a_new_record_after_remove_ipc(store: StoreKind) -> Result<()> {
+    if skip::unless_quorate("Patroni has no lease guard")? {
+        return Ok(());
+    }
+    let cluster = Cluster::builder().store(store).members(2).times(Times::steady()).start().await?;
+    let leader = cluster.leader().await?;
+    let (postmaster, mut guards) = (leader.postmaster(), leader.guards());
+    let mut eventually_has_one_new_guard = async || {
+        let replaced = poll::until("a new guard is the only one", WAIT_TIMEOUT, async || {
+            let now = leader.guards();
+            ensure!(now.len() == 1 && now != guards, "{guards:?}, {now:?}");
+            Ok(now)
+        });
+        guards = replaced.await?;
+        anyhow::Ok(())
+    };
+
+    shared_memory::release_records_below(&leader.directory);
+
+    eventually_has_one_new_guard().await?;
+    leader.kill_agent().await?;
+    leader.start()?;
+    eventually_has_one_new_guard().await?;
+    cluster.eventually_leads(leader).await?;
+    ensure!(leader.postmaster() == postmaster, "PostgreSQL was stopped");
+    leader.signal_agent(Signal::SIGSTOP)?;
+    cluster.eventually_leader_other_than(leader).await?;
+    ensure!(leader.postmaster().is_none(), "the guard has not stopped the primary");
+    leader.signal_agent(Signal::SIGCONT)?;
+    cluster.eventually_returns(leader).await?;
+    cluster.finish(Loss::PRIMARY_CRASH).await
 }
