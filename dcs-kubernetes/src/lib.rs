@@ -26,6 +26,7 @@ mod cache;
 mod client;
 mod config;
 mod connect;
+mod discovery;
 mod error;
 mod factory;
 mod freshness;

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use dcs_core::keys::parse_group;
 use dcs_core::model::{
     Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, OperationKey, Revision, Sites, Status, SyncRecord,
 };
@@ -29,8 +28,8 @@ use crate::config::Config;
 use crate::error::{Class, Failure, STORE};
 use crate::freshness::Freshness;
 use crate::known::KnownState;
-use crate::object::{Annotations, List, Names, Object, annotation};
-use crate::paths::{GROUP_LABEL, Paths};
+use crate::object::{Annotations, Names, Object, annotation};
+use crate::paths::Paths;
 use crate::shared::{Once, Shared};
 use crate::view::{operation_of, view_of};
 use crate::watch::{both_listed, list, run};
@@ -158,40 +157,6 @@ impl Kubernetes {
     async fn list_everything(&self, deadline: Deadline) -> Result<(), Failure> {
         let (objects, pods) = tokio::join!(list(&self.shared, Kind::Objects, deadline), list(&self.shared, Kind::Pods, deadline));
         objects.and(pods).map(drop)
-    }
-
-    /// Collects the Citus groups from the labels of all objects and pods, without retrying.
-    async fn groups_once(&self, deadline: Deadline) -> Result<BTreeSet<u32>, Failure> {
-        let mut groups = BTreeSet::new();
-        for kind in [Kind::Objects, Kind::Pods] {
-            let list: List = self.shared.client.call(&ApiRequest::get(self.shared.paths.list(kind)), deadline).await?;
-            groups.extend(list.items.iter().flatten().filter_map(|object| parse_group(object.label(GROUP_LABEL)?)));
-        }
-        Ok(groups)
-    }
-
-    /// The scopes of all PostgreSQL clusters whose objects have the configured labels.
-    pub(crate) async fn list_scopes(&self, deadline: Deadline) -> Result<BTreeSet<String>, Error> {
-        const OPERATION: &str = "list the clusters";
-        let config = self.shared.config.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let request = ApiRequest::get(self.shared.paths.list_all_scopes(&config));
-        let mut tries = self.tries(OPERATION, deadline);
-        let list: List = loop {
-            match self.shared.client.call(&request, deadline).await {
-                Ok(list) => break list,
-                Err(failure) => try_again(&mut tries, failure, OPERATION).await?,
-            }
-        };
-        // An election has neither annotation.
-        let is_cluster = |object: &&Object| object.annotation(annotation::INITIALIZE).or(object.annotation(annotation::CONFIG)).is_some();
-        Ok(list
-            .items
-            .iter()
-            .flatten()
-            .filter(is_cluster)
-            .filter_map(|object| object.label(&config.scope_label))
-            .map(str::to_owned)
-            .collect())
     }
 
     /// Reads one object from the server and updates the cache.
