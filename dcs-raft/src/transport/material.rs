@@ -15,6 +15,7 @@ use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
 use rustls::{ClientConfig, DigitallySignedStruct, PeerIncompatible, ServerConfig, SignatureScheme};
 
+use super::key_cache;
 use super::kind::Kind;
 use super::proof::ProofKey;
 
@@ -79,7 +80,8 @@ impl Material {
             return Err(SecurityError::EmptyPassword);
         }
         let kind = Kind::of(password.is_some(), tls.is_some());
-        let proof = password.as_deref().map(ProofKey::derive);
+        let private_key = tls.as_ref().map(|files| files.key.as_deref().unwrap_or(&files.cert));
+        let proof = password.as_deref().map(|password| key_cache::proof_key(password, private_key));
         let tls = match tls {
             Some(files) => Some(from_files(files)?),
             None if proof.is_some() => Some(with_generated_key().map_err(SecurityError::Key)?),

@@ -17,7 +17,7 @@ pub(super) type Binding = [u8; 32];
 /// The exporter label from which TLS derives a [`Binding`].
 pub(super) const BINDING_LABEL: &[u8] = b"EXPORTER-quorate-raft-password";
 
-const SALT: &[u8] = b"quorate raft transport, password, version 1";
+pub(super) const SALT: &[u8] = b"quorate raft transport, password, version 1";
 const ITERATIONS: NonZeroU32 = match NonZeroU32::new(600_000) {
     Some(iterations) => iterations,
     None => panic!("it is not zero"),
@@ -39,16 +39,23 @@ impl Side {
     }
 }
 
+/// The result of the key derivation.
+pub(super) type DerivedKey = [u8; LENGTH];
+
+/// Deliberately slow, to make guessing the password expensive.
+pub(super) fn derive(password: &str) -> DerivedKey {
+    let mut key = [0; LENGTH];
+    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ITERATIONS, SALT, password.as_bytes(), &mut key);
+    key
+}
+
 /// The HMAC key, derived once from the password.
 #[derive(Clone)]
 pub(super) struct ProofKey(hmac::Key);
 
 impl ProofKey {
-    /// Deliberately slow, to make guessing the password expensive.
-    pub(super) fn derive(password: &str) -> Self {
-        let mut key = [0; LENGTH];
-        pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ITERATIONS, SALT, password.as_bytes(), &mut key);
-        Self(hmac::Key::new(hmac::HMAC_SHA256, &key))
+    pub(super) fn new(key: &DerivedKey) -> Self {
+        Self(hmac::Key::new(hmac::HMAC_SHA256, key))
     }
 
     /// Computes the proof that `side` sends on this connection.
@@ -81,7 +88,7 @@ mod tests {
 
     #[test]
     fn proof_is_bound_to_password_side_and_connection() {
-        let (key, other) = (ProofKey::derive("secret"), ProofKey::derive("Secret"));
+        let (key, other) = (ProofKey::new(&derive("secret")), ProofKey::new(&derive("Secret")));
         let (here, elsewhere) = ([1; 32], [2; 32]);
         let proof = key.proof(Side::Connecting, &here);
         assert!(key.is_proved_by(Side::Connecting, &here, &proof));
