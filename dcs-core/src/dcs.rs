@@ -385,3 +385,37 @@ pub trait Dcs: Send + Sync + fmt::Debug {
         None
     }
 }
+
+impl dyn Dcs {
+    /// Replaces the dynamic configuration with `config` if it is still `seen`, which was read at `revision`. Unlike [`Dcs::set_config`],
+    /// it is not refused for a new revision alone: in Kubernetes, a write of the history changes that too.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Dcs::set_failover`].
+    pub async fn replace_config(
+        &self,
+        seen: &serde_json::Map<String, serde_json::Value>,
+        revision: &Revision,
+        config: &serde_json::Map<String, serde_json::Value>,
+        deadline: Deadline,
+    ) -> Result<Write, Error> {
+        /// A load from a watch cache can lag behind the write that caused the refusal.
+        const CACHE_DELAY: Duration = Duration::from_millis(50);
+        let mut revision = revision.clone();
+        loop {
+            let written = self.set_config(config, Some(&revision), deadline).await?;
+            if written.is_applied() {
+                return Ok(written);
+            }
+            let Some(stored) = self.load(deadline).await?.config else { return Ok(Write::Refused) };
+            if stored.data.as_ref() != Some(seen) || deadline.remaining() <= CACHE_DELAY {
+                return Ok(Write::Refused);
+            }
+            if stored.revision == revision {
+                tokio::time::sleep(CACHE_DELAY).await;
+            }
+            revision = stored.revision;
+        }
+    }
+}

@@ -97,6 +97,7 @@ pub(super) fn all() -> Vec<Case> {
         }
         values: {
             a33_a_configuration_is_written_only_with_its_current_revision,
+            a33_only_a_changed_configuration_is_a_conflict,
             a34_two_writers_with_one_revision_have_one_winner,
             a35_a_configuration_without_revision_overwrites_and_creates,
             a36_a_failover_request_is_cleared_only_if_it_is_the_one_acted_on,

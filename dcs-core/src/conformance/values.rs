@@ -30,6 +30,19 @@ pub(super) async fn a33_a_configuration_is_written_only_with_its_current_revisio
     assert!(write_config(&a, 3, Some(&second)).await.is_applied());
 }
 
+pub(super) async fn a33_only_a_changed_configuration_is_a_conflict(scene: Scene) {
+    let (a, b) = (scene.member("a").await, scene.member("b").await);
+    write_config(&a, 1, None).await;
+    let (seen, revision) = stored_config(&b).await;
+    let replace = async |number| b.must("replace config", b.dcs.replace_config(&seen, &revision, &config(number), b.soon()).await);
+
+    // A switchover writes the history between the read and the write.
+    a.must("write history", a.dcs.set_history(&json!([[1, 2, "promoted"]]), a.soon()).await);
+    assert!(replace(2).await.is_applied(), "the configuration has not changed");
+    assert_eq!(replace(3).await, Write::Refused);
+    assert_eq!(stored_config(&b).await.0, config(2));
+}
+
 pub(super) async fn a34_two_writers_with_one_revision_have_one_winner(scene: Scene) {
     let (a, b) = (scene.member("a").await, scene.member("b").await);
     write_config(&a, 0, None).await;

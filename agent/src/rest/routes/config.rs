@@ -46,9 +46,11 @@ pub(super) async fn patch(app: &App, headers: &HeaderMap, body: Body) -> Reply {
         if let Err(problem) = bounded::check_config(&data) {
             return Reply::error_page(StatusCode::PAYLOAD_TOO_LARGE, problem);
         }
-        match app.handle.dcs().set_config(&data, Some(revision), deadline).await {
+        match app.handle.dcs().replace_config(before, revision, &data, deadline).await {
             Ok(Write::Applied(_)) => {}
             Ok(Write::Refused) => {
+                // The read of the other change may have hidden it from the engine's watch.
+                app.handle.wake();
                 let explanation = "The configuration was changed concurrently; retry the request";
                 return Reply::error_page(StatusCode::CONFLICT, explanation);
             }
