@@ -1,5 +1,10 @@
 //! The certificates that a program uses, and when they expire. The log, the metrics and the cluster check share this code.
 
+mod changes;
+mod in_use;
+mod presented;
+mod server;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -9,6 +14,9 @@ use dcs_core::chain;
 use ha_engine::settings::PostgresSettings;
 use tokio::sync::watch;
 
+pub(crate) use self::changes::{Changes, PERIOD};
+pub(crate) use self::in_use::InUse;
+pub(crate) use self::server::keep_server_current;
 use crate::config::LocalConfig;
 
 const HOUR: i64 = 60 * 60;
@@ -28,6 +36,8 @@ enum Usage {
     Identity,
     /// Trusted CAs.
     Trust,
+    /// A private key, which is watched and never read.
+    Key,
 }
 
 /// Certificate files.
@@ -40,11 +50,18 @@ impl Files {
         let mut files = Self::default();
         if let Ok(ctl) = local.ctl() {
             files.add(ctl.certfile, ctl.cacert);
+            files.add_key(ctl.keyfile);
         }
         let path = |key: &str| local.value(key)?.as_str().map(PathBuf::from);
         match local.store_sections().into_iter().find(|section| local.tree().contains_key(*section)) {
-            Some("raft") => files.add(path("raft.tls.cert"), path("raft.tls.ca")),
-            Some(store) => files.add(path(&format!("{store}.cert")), path(&format!("{store}.cacert"))),
+            Some("raft") => {
+                files.add(path("raft.tls.cert"), path("raft.tls.ca"));
+                files.add_key(path("raft.tls.key"));
+            }
+            Some(store) => {
+                files.add(path(&format!("{store}.cert")), path(&format!("{store}.cacert")));
+                files.add_key(path(&format!("{store}.key")));
+            }
             None => {}
         }
         files
@@ -55,6 +72,7 @@ impl Files {
         let mut files = Self::of_client(local);
         if let Some(tls) = local.rest_api().ok().and_then(|(rest, _)| rest.tls) {
             files.add(Some(tls.certfile), tls.cafile);
+            files.add_key(tls.keyfile);
         }
         let logins = &postgresql.authentication;
         for login in [&logins.superuser, &logins.replication, logins.rewind()] {
@@ -72,7 +90,7 @@ impl Files {
     }
 
     /// These files and `server`, the certificate that PostgreSQL reports. Files that the agent does not manage may name it.
-    pub(crate) fn with_server(mut self, server: Option<PathBuf>) -> Self {
+    fn with_server(mut self, server: Option<PathBuf>) -> Self {
         self.add(server, None);
         self
     }
@@ -83,12 +101,24 @@ impl Files {
         }
     }
 
+    /// The key may be in the certificate's file.
+    fn add_key(&mut self, key: Option<PathBuf>) {
+        if let Some(key) = key {
+            self.0.entry(key).or_insert(Usage::Key);
+        }
+    }
+
+    pub(crate) fn paths(self) -> Vec<PathBuf> {
+        self.0.into_keys().collect()
+    }
+
     /// Reads the files. Returns nothing if the disk does not respond.
-    pub(crate) async fn read(self) -> Vec<Certificate> {
+    pub(crate) async fn read(mut self) -> Vec<Certificate> {
+        self.0.retain(|_, usage| *usage != Usage::Key);
         if self.0.is_empty() {
             return Vec::new();
         }
-        let read = |(path, usage): (PathBuf, Usage)| Certificate { validity: validity(&path, usage), path };
+        let read = |(path, usage): (PathBuf, Usage)| Certificate { validity: validity(&path, usage), path, in_use: None };
         let reading = tokio::task::spawn_blocking(move || self.0.into_iter().map(read).collect());
         tokio::time::timeout(READ_LIMIT, reading).await.ok().and_then(Result::ok).unwrap_or_default()
     }
@@ -106,6 +136,7 @@ fn decisive(all: Vec<Range<i64>>, usage: Usage) -> Option<Range<i64>> {
         _ if all.len() > LONGEST_CHAIN => all.into_iter().max_by_key(|validity| validity.end),
         Usage::Identity => all.into_iter().min_by_key(|validity| validity.end),
         Usage::Trust => all.into_iter().next(),
+        Usage::Key => None,
     }
 }
 
@@ -115,6 +146,8 @@ pub(crate) struct Certificate {
     pub(crate) path: PathBuf,
     /// In seconds since the epoch.
     pub(crate) validity: Result<Range<i64>, String>,
+    /// The validity of the certificate that the file held before, if that one is still in use.
+    pub(crate) in_use: Option<Range<i64>>,
 }
 
 /// A certificate that needs to be renewed.
@@ -126,9 +159,14 @@ pub(crate) struct Expiry {
 }
 
 impl Certificate {
+    /// The validity that ends first: that of the certificate in use, or that of the file.
+    pub(crate) fn first_to_end(&self) -> Option<&Range<i64>> {
+        self.validity.iter().chain(&self.in_use).min_by_key(|validity| validity.end)
+    }
+
     /// `None` unless the certificate has expired at `now`, or will soon.
     pub(crate) fn expiry(&self, now: i64) -> Option<Expiry> {
-        let validity = self.validity.as_ref().ok()?;
+        let validity = self.first_to_end()?;
         let left = validity.end.saturating_sub(now);
         // A short-lived certificate is normally renewed after two thirds of its life.
         let notice = (validity.end.saturating_sub(validity.start) / 4).min(30 * DAY);
@@ -138,7 +176,8 @@ impl Certificate {
         }
         let end = jiff::Timestamp::from_second(validity.end).ok()?;
         let verb = if has_expired { "expired" } else { "expires" };
-        Some(Expiry { has_expired, text: format!("the certificate in {} {verb} at {end}", self.path.display()) })
+        let place = if self.validity.as_ref() == Ok(validity) { "in" } else { "that was last loaded from" };
+        Some(Expiry { has_expired, text: format!("the certificate {place} {} {verb} at {end}", self.path.display()) })
     }
 }
 
@@ -212,7 +251,7 @@ mod tests {
 
     #[test]
     fn warnings_repeat_daily_and_errors_hourly() {
-        let certificates = [Certificate { path: "c.pem".into(), validity: Ok(0..365 * DAY) }];
+        let certificates = [Certificate { path: "c.pem".into(), validity: Ok(0..365 * DAY), in_use: None }];
         let mut reminders = Reminders::default();
         for (now, expected) in [
             (300 * DAY, None),

@@ -3,6 +3,7 @@
 //! ```text
 //!   configuration ─► store, PostgreSQL, peers ─► engine starts ─► REST API ─► engine runs
 //!   SIGHUP, POST /reload ─► engine reloads the files ─► store, REST API, peers and log are updated
+//!   changed certificate files ─► store, REST API and peers are updated; PostgreSQL reloads
 //!   SIGTERM, SIGINT ─► routers drain ─► REST API stops ─► engine stops PostgreSQL and releases the lock
 //! ```
 
@@ -23,9 +24,9 @@ use self::builder::{AgentBuilder, Process};
 use self::lifetime::{Lifetime, StopOnDrop};
 use self::operation::{AgentHost, OperatorTask};
 use self::reload::{Link, ReloadingSource};
-use self::renewals::Renewals;
+use self::renewals::{Renewals, Watched};
 use self::running::Running;
-use crate::certificates::{Files, log_expiry};
+use crate::certificates::{Files, keep_server_current, log_expiry};
 use crate::client::http::{HttpClientError, HttpClientSettings};
 use crate::client::peers::HttpPeers;
 use crate::config::{AgentSettings, ConfigError, CtlSettings, LocalConfig, RestApiSettings, RestTimeouts, stores};
@@ -120,10 +121,11 @@ impl Agent {
         let mut stop = std::pin::pin!(stop);
         let open = async {
             let lifetime = Lifetime::begin(effective.postgresql.data_dir.clone()).await;
+            let watched = Watched::before_loading(Files::of_agent(&settings.local(), &effective.postgresql)).await;
             let renewals = Renewals::before_opening(settings.local()).await;
-            stores::open(&store, effective.global.timing(), Arc::clone(&clock)).await.map(|opened| (lifetime, renewals, opened))
+            stores::open(&store, effective.global.timing(), Arc::clone(&clock)).await.map(|opened| (lifetime, watched, renewals, opened))
         };
-        let ((lifetime, owner, alive), renewals, stores::Opened { dcs, access: mut store }) = tokio::select! {
+        let ((lifetime, owner, alive), watched, renewals, stores::Opened { dcs, access: mut store }) = tokio::select! {
             biased;
             () = &mut stop => return Ok(None),
             opened = open => opened?,
@@ -144,7 +146,7 @@ impl Agent {
         let begun = tokio::select! {
             biased;
             () = stop => Ok(None),
-            begun = Self::begin(dcs, raft, clock, Arc::clone(&settings), effective, guarded, process) => begun.map(Some),
+            begun = Self::begin(dcs, raft, clock, Arc::clone(&settings), effective, watched, guarded, process) => begun.map(Some),
         };
         let Ok(Some((running, link))) = begun else {
             // The caller may retry, which needs the embedded Raft node's files and address.
@@ -161,19 +163,22 @@ impl Agent {
     }
 
     /// The startup steps after the store is open.
+    #[expect(clippy::too_many_arguments, reason = "each is the result of an earlier step")]
     async fn begin(
         dcs: Arc<dyn Dcs>,
         raft: Option<stores::RaftNode>,
         clock: Arc<dyn Clock>,
         settings: Arc<AgentSettings>,
         effective: Arc<EffectiveSettings>,
+        certificates: Watched,
         guarded: bool,
         process: Process,
     ) -> Result<(Running, Link), StartError> {
         let peers = Arc::new(HttpPeers::new(client(settings.local().ctl()?).await?));
         let postgres = LocalPostgres::new(Arc::clone(&effective), Arc::clone(&clock));
-        let ((reloaded, reloads), followed) = (watch::channel(0), watch::Sender::default());
-        let source = Arc::new(ReloadingSource { settings: Arc::clone(&settings), reloads: reloaded });
+        let reloads = certificates.reloads.subscribe();
+        let followed = watch::Sender::default();
+        let source = Arc::new(ReloadingSource { settings: Arc::clone(&settings), reloads: certificates.reloads.clone() });
         let link = Link { reloads: reloads.clone(), followed: followed.subscribe(), _owner: None };
         let watchdog = Arc::new(MachineWatchdog::new(Arc::clone(&clock)));
         let guard = if guarded { guard::start(&effective, &*clock).await } else { None };
@@ -197,7 +202,7 @@ impl Agent {
         };
         let (mut engine, handle) = Engine::new(parts);
         let handle = handle.supervised_by(Arc::new(link.clone()));
-        let expiry_log = start_expiry_log(&handle, Arc::clone(&settings), reloads.clone());
+        let mut certificate_tasks = start_expiry_log(&handle, Arc::clone(&settings), reloads.clone());
         let host = Arc::new(AgentHost { settings: Arc::clone(&settings), peers: Arc::clone(&peers) });
         let operator = Arc::new(Operator::open(handle.clone(), postgres, host).await.map_err(StartError::Refused)?);
         let (rest_settings, mut warnings) = settings.local().rest_api()?;
@@ -211,14 +216,32 @@ impl Agent {
         for warning in warnings {
             tracing::warn!("{warning}");
         }
-        let host = rest::Host::new(Arc::clone(&peers), Arc::clone(&settings), process.upgrader.clone(), Arc::clone(&operator));
+        certificate_tasks.spawn(keep_server_current(handle.clone(), Arc::clone(&certificates.in_use)));
+        let in_use = Arc::clone(&certificates.in_use);
+        let host = rest::Host::new(Arc::clone(&peers), Arc::clone(&settings), process.upgrader.clone(), Arc::clone(&operator), in_use);
         let rest = Arc::new(rest::serve_for(Some(host), &rest_settings, timeouts, handle.clone(), Arc::clone(&peers) as _, raft).await?);
         // Routers retry twice a second. One in this process has to open the store first.
         let has_router = settings.local().router().is_ok_and(|router| router.is_some());
         handle.routers().await_calls(Duration::from_millis(if has_router { 5000 } else { 1500 }));
         let (engine, operator) = (tokio::spawn(engine.run()), OperatorTask::start(operator));
         let upgrader = process.upgrader;
-        Ok((Running { handle, engine, operator, rest, settings, peers, guard, upgrader, reloads, followed, _expiry_log: expiry_log }, link))
+        Ok((
+            Running {
+                handle,
+                engine,
+                operator,
+                rest,
+                settings,
+                peers,
+                guard,
+                upgrader,
+                reloads,
+                followed,
+                certificates,
+                _certificate_tasks: certificate_tasks,
+            },
+            link,
+        ))
     }
 
     /// A handle to the engine. A clone keeps the agent running after the `Agent` is dropped, but not after [`Agent::run`] is cancelled.

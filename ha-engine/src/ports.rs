@@ -16,7 +16,7 @@ pub use crate::decide::state::walsenders::SYNC_EXCLUDED;
 use crate::health::{Level, Probes};
 use crate::settings::{BootstrapSettings, EffectiveSettings, WatchdogSettings};
 pub use crate::types::backlog::{Backlog, ShutdownWork};
-pub use crate::types::diagnosis::{Diagnosis, Fencing, Space};
+pub use crate::types::diagnosis::{Diagnosis, Fencing, Space, TlsFiles};
 use crate::types::exclusion::FailsafeCall;
 use crate::types::observation::{LogicalReport, PeerAnswer, PeerTarget, ServerObservation, SlotObservation, Upstream};
 pub use crate::types::page_format::PageFormat;
@@ -78,6 +78,11 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// fault.
     async fn diagnose(&self, _others: &[Upstream], _deadline: Deadline) -> Diagnosis {
         Diagnosis::default()
+    }
+
+    /// The TLS files that the running server is configured with. `None` if it cannot be queried. The default has no files.
+    async fn tls_files(&self, _deadline: Deadline) -> Option<TlsFiles> {
+        Some(TlsFiles::default())
     }
 
     /// Finds out whether this server would start, could be promoted, and would serve its clients. Changes nothing, and runs no configured

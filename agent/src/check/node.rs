@@ -17,6 +17,9 @@ pub(super) const EMPTY: &str = "member.empty";
 /// The code of the finding that a certificate has expired, or will soon.
 pub(super) const EXPIRY: &str = "certificate.expiry";
 
+/// The remedy for a certificate file that is not in use.
+const UNLOADED: &str = "reload the member; if that does not help, its log or PostgreSQL's shows why, such as a key that does not match";
+
 /// What an agent has observed.
 pub(super) struct Node<'a> {
     pub(super) snapshot: &'a Snapshot,
@@ -199,14 +202,22 @@ pub(super) fn disk(path: &std::path::Path, used: u64, available: u64) -> Option<
 
 pub(super) fn certificate(certificate: &Certificate, scope: &str, now: i64) -> Option<Finding> {
     match &certificate.validity {
-        Ok(_) => expiry(certificate, scope, now),
+        Ok(_) => expiry(certificate, scope, now).or_else(|| unloaded(certificate)),
         Err(error) => Some(Warning.finding("certificate.unreadable", error, "restore the file, which the next start needs")),
     }
+}
+
+fn unloaded(certificate: &Certificate) -> Option<Finding> {
+    certificate.in_use.as_ref()?;
+    let cause = format!("{} has changed, but its previous certificate is still in use", certificate.path.display());
+    Some(Warning.finding("certificate.unloaded", cause, UNLOADED))
 }
 
 /// The finding for a certificate that needs to be renewed.
 pub(crate) fn expiry(certificate: &Certificate, scope: &str, now: i64) -> Option<Finding> {
     let expiry = certificate.expiry(now)?;
     let severity = if expiry.has_expired { Critical } else { Warning };
-    Some(severity.finding(EXPIRY, expiry.text, certificates::renewal(Some(scope))))
+    let is_renewed = Certificate { in_use: None, ..certificate.clone() }.expiry(now).is_none();
+    let fix = if is_renewed { UNLOADED.to_owned() } else { certificates::renewal(Some(scope)) };
+    Some(severity.finding(EXPIRY, expiry.text, fix))
 }

@@ -21,7 +21,7 @@ use super::finding::{Diagnostics, Finding, Voters, is_fenced};
 use super::node::{self, Node, PeerFault};
 use super::routers::RouterLog;
 use super::{backups, logins, own_file, preflight, service, survey};
-use crate::certificates::Files;
+use crate::certificates::{Files, InUse};
 use crate::client::http::endpoint_url;
 use crate::client::peers::HttpPeers;
 use crate::config::AgentSettings;
@@ -88,6 +88,7 @@ impl LastInspection {
 }
 
 /// Runs the probes and judges them.
+#[expect(clippy::too_many_arguments, reason = "each is another part of the agent")]
 pub(crate) async fn diagnose(
     handle: &EngineHandle,
     peers: &HttpPeers,
@@ -95,6 +96,7 @@ pub(crate) async fn diagnose(
     raft: Option<&RaftNode>,
     routers: &RouterLog,
     last_inspection: &LastInspection,
+    in_use: &InUse,
     depth: Depth,
 ) -> Diagnostics {
     let (deadline, snapshot) = (Deadline::after(LIMIT), handle.snapshot());
@@ -103,8 +105,11 @@ pub(crate) async fn diagnose(
     others.retain(|member| member.name != handle.me);
     let leads = snapshot.is_leader(handle.clock().now()) && matches!(handle.postgres().local().role, Role::Primary | Role::StandbyLeader);
     let view = handle.last_view().unwrap_or_default();
-    let ((diagnosis, untried), inspection, hosts, peer_faults, can_rewind, (voters, raft_problem)) = tokio::join!(
+    let local = source.local();
+    let read_certificates = || in_use.read(Files::of_agent(&local, &settings.postgresql), &settings.postgresql.listen);
+    let ((diagnosis, untried), mut certificates, inspection, hosts, peer_faults, can_rewind, (voters, raft_problem)) = tokio::join!(
         try_logins(handle, peers, &view, deadline),
+        read_certificates(),
         last_inspection.reuse_or_run(depth, handle, source, deadline),
         hosts_of(&view, deadline),
         join_all(others.iter().map(|peer| call(peers, peer, settings.global.failsafe_mode, deadline))),
@@ -112,8 +117,9 @@ pub(crate) async fn diagnose(
         voters(raft, deadline),
     );
     let Inspection { preflight: flight, own_file, alarms, .. } = inspection;
-    let local = source.local();
-    let files = Files::of_agent(&local, &settings.postgresql).with_server(diagnosis.certificate.clone());
+    if diagnosis.query_error.is_none() && in_use.set_server_file(diagnosis.certificate.as_deref()) {
+        certificates = read_certificates().await;
+    }
     let dynamic = view.config.as_ref().and_then(|config| config.data.as_ref());
     let (now, wal) = (handle.clock().wall(), handle.wal_status());
     let node = Node {
@@ -125,7 +131,7 @@ pub(crate) async fn diagnose(
         peer_faults: peer_faults.into_iter().flatten().collect(),
         alarms: alarms.into_iter().chain(raft_problem).collect(),
         can_rewind: can_rewind.unwrap_or(true),
-        certificates: files.read().await,
+        certificates,
         overrides: dynamic.map(|dynamic| local.overrides(dynamic)).unwrap_or_default(),
         now: now.as_second(),
     };

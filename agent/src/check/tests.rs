@@ -30,8 +30,21 @@ fn a_certificate_gets_notice_by_its_lifetime() {
     const HOUR: i64 = 3600;
     let cases = [(24, 7, None), (24, 5, Some(Warning)), (8760, 721, None), (8760, 719, Some(Warning)), (8760, 0, Some(Critical))];
     for (lifetime, left, expected) in cases {
-        let file = Certificate { path: "c.pem".into(), validity: Ok(0..lifetime * HOUR) };
+        let file = Certificate { path: "c.pem".into(), validity: Ok(0..lifetime * HOUR), in_use: None };
         assert_eq!(certificate(&file, "demo", (lifetime - left) * HOUR).map(|finding| finding.severity), expected, "{lifetime} {left}");
+    }
+}
+
+#[test]
+fn certificate_in_use_counts_until_the_new_file_is_loaded() {
+    for (in_use, now, expected) in [
+        (None, 200, None),
+        (Some(0..100), 10, Some(("certificate.unloaded", Warning))),
+        (Some(0..100), 200, Some(("certificate.expiry", Critical))),
+    ] {
+        let finding = certificate(&Certificate { path: "c.pem".into(), validity: Ok(0..1000), in_use }, "demo", now);
+        assert_eq!(finding.as_ref().map(|finding| (finding.code.as_str(), finding.severity)), expected);
+        assert!(finding.is_none_or(|finding| finding.fix.starts_with("reload")));
     }
 }
 
@@ -133,7 +146,7 @@ async fn the_leader_explains_why_a_standby_is_not_synchronous() {
 
 #[tokio::test(start_paused = true)]
 async fn an_expired_certificate_replaces_the_advice_to_restore_the_store() {
-    let expired = certificate(&Certificate { path: "admin.crt".into(), validity: Ok(0..1) }, "demo", 2);
+    let expired = certificate(&Certificate { path: "admin.crt".into(), validity: Ok(0..1), in_use: None }, "demo", 2);
     for (error, own, is_renewal) in [
         ("TLS failed: invalid peer certificate: certificate expired: verification time 2 (UNIX)", None, true),
         ("TLS failed: received fatal alert: CertificateExpired", None, true),

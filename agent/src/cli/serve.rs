@@ -11,7 +11,7 @@ use ha_engine::driver::Ended;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
-use crate::certificates::{Files, log_expiry};
+use crate::certificates::{Changes, Files, log_expiry};
 use crate::config::{Environment, LocalConfig, LogLevel};
 use crate::control::settings::Settings;
 use crate::process::pid1;
@@ -218,6 +218,7 @@ async fn run_agent_and_router(local: LocalConfig, log: &Mutex<Log>, signals: Sig
 /// Runs a router until a signal arrives.
 async fn run_router(mut local: LocalConfig, log: &Mutex<Log>, mut signals: Signals) -> ExitCode {
     local.log_warnings_about("");
+    let mut certificates = Changes::of(Files::of_client(&local).paths()).await;
     let opened = Router::open(&local).await.map_err(|error| chain(&error));
     let missing = || "the section `quorate.router` is missing; add it with `include` and `databases`".to_owned();
     let router = match opened.and_then(|router| router.ok_or_else(missing)) {
@@ -236,6 +237,10 @@ async fn run_router(mut local: LocalConfig, log: &Mutex<Log>, mut signals: Signa
             tokio::select! {
                 () = &mut asked_to_stop => break,
                 Some(()) = signals.hangup.recv() => crate::process::systemd::reloading(),
+                () = certificates.next(Files::of_client(&local).paths()) => {
+                    configs.send_replace(local.clone());
+                    continue;
+                }
             }
             let former = local.clone();
             let Ok(read) = tokio::task::spawn_blocking(move || former.read_again()).await else { break };
@@ -313,6 +318,7 @@ async fn run_raft_controller(local: LocalConfig, log: &Mutex<Log>, mut signals: 
     let (configs, reloads) = watch::channel(local.clone());
     let mut expiry = tokio::task::JoinSet::new();
     expiry.spawn(log_expiry(Settings::of(&local).scope, reloads, Files::of_client));
+    let mut certificates = Changes::of(Files::of_client(&local).paths()).await;
     let mut controller = match crate::raft::controller::RaftController::start(local).await {
         Ok(controller) => controller,
         Err(error) => {
@@ -324,11 +330,16 @@ async fn run_raft_controller(local: LocalConfig, log: &Mutex<Log>, mut signals: 
     crate::process::systemd::ready();
     let mut asked_to_stop = std::pin::pin!(signals.asked_to_stop());
     let code = loop {
+        let certificate_paths = Files::of_client(&configs.borrow()).paths();
         tokio::select! {
             () = &mut asked_to_stop => break ExitCode::SUCCESS,
             // The node has logged the cause. The service manager may restart it.
             _ = controller.ended() => break ExitCode::FAILURE,
             Some(()) = signals.hangup.recv() => {}
+            () = certificates.next(certificate_paths) => {
+                controller.reload_certificates().await;
+                continue;
+            }
         }
         crate::process::systemd::reloading();
         let local = controller.reload().await;

@@ -66,14 +66,17 @@ impl RaftController {
                 Err(error) => tracing::error!("reload failed, keeping the previous configuration: {}", chain(&error)),
             },
             // The configuration comes from the environment and cannot change, but certificate files can.
-            Ok(None) => {
-                if let Err(error) = secrets_of(&self.local, &self.node).await {
-                    tracing::error!("reload failed, keeping the previous certificates: {}", chain(&error));
-                }
-            }
+            Ok(None) => self.reload_certificates().await,
             Err(error) => tracing::error!("reload failed, keeping the previous configuration: {}", chain(&error)),
         }
         &self.local
+    }
+
+    /// Reloads the certificate files of the active configuration. Errors are logged.
+    pub(crate) async fn reload_certificates(&self) {
+        if let Err(error) = secrets_of(&self.local, &self.node).await {
+            tracing::error!("reload failed, keeping the previous certificates: {}", chain(&error));
+        }
     }
 
     /// Waits until the node fails, which happens only on a storage error, and returns the reason.

@@ -55,7 +55,7 @@ fn about_check(page: &mut Page, report: Option<&Report>) {
 fn about_certificates(page: &mut Page, certificates: &[Certificate]) {
     let readable = certificates.iter().filter_map(|certificate| {
         let labels = format!(",file=\"{}\"", escaped(&certificate.path.to_string_lossy()));
-        Some((labels, certificate.validity.as_ref().ok()?))
+        Some((labels, certificate.first_to_end()?))
     });
     page.head("gauge", "quorate_certificate_expiry_timestamp_seconds", "Epoch seconds when the certificate in this file expires.");
     for (labels, validity) in readable.clone() {
@@ -87,8 +87,8 @@ mod tests {
     #[test]
     fn findings_are_counted_and_readable_certificates_are_listed() {
         let certificates = [
-            Certificate { path: "/a\".crt".into(), validity: Ok(5..9) },
-            Certificate { path: "/gone".into(), validity: Err(String::new()) },
+            Certificate { path: "/a\".crt".into(), validity: Ok(5..9), in_use: None },
+            Certificate { path: "/gone".into(), validity: Err(String::new()), in_use: None },
         ];
         let expected = [
             "quorate_check_timestamp_seconds{} 60",

@@ -9,7 +9,7 @@ use http::Method;
 
 use super::background::Background;
 use super::throttle::Throttle;
-use crate::certificates::Certificate;
+use crate::certificates::{Certificate, InUse};
 use crate::check::{LastInspection, Reply, Report, RouterLog};
 use crate::client::peers::HttpPeers;
 use crate::config::AgentSettings;
@@ -25,6 +25,7 @@ pub(crate) struct Host {
     /// Present if the agent is the whole process.
     pub(super) upgrader: Option<Upgrader>,
     pub(super) operator: Arc<Operator>,
+    pub(super) in_use: Arc<InUse>,
     pub(super) routers: RouterLog,
     pub(super) diagnostics: Throttle<Bytes>,
     pub(super) monitoring_diagnostics: Throttle<Bytes>,
@@ -40,13 +41,20 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    pub(crate) fn new(peers: Arc<HttpPeers>, settings: Arc<AgentSettings>, upgrader: Option<Upgrader>, operator: Arc<Operator>) -> Self {
+    pub(crate) fn new(
+        peers: Arc<HttpPeers>,
+        settings: Arc<AgentSettings>,
+        upgrader: Option<Upgrader>,
+        operator: Arc<Operator>,
+        in_use: Arc<InUse>,
+    ) -> Self {
         let seconds = Duration::from_secs;
         Self {
             peers,
             settings,
             upgrader,
             operator,
+            in_use,
             routers: RouterLog::default(),
             diagnostics: Throttle::new(seconds(1)),
             monitoring_diagnostics: Throttle::new(seconds(30)),

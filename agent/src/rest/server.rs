@@ -17,6 +17,7 @@ use super::app::{App, Live};
 use super::connection::{Acceptor, Connection, HeadTimer};
 use super::host::Host;
 use super::{socket, tls};
+use crate::certificates::PERIOD;
 use crate::config::stores::RaftNode;
 use crate::config::{RestApiSettings, RestListen, RestTimeouts};
 use crate::telemetry::LogHandle;
@@ -83,7 +84,7 @@ pub(crate) async fn serve_for(
     let acceptor = Acceptor::new(tls::config(settings).await?, timeouts);
     let app = Arc::new(App::new(handle, peers, raft, host, Live::new(settings, timeouts).await));
     let listening = Listening::start(settings, &acceptor, &app).await?;
-    let certificates = tls::watch(watched, acceptor.clone(), tls::PERIOD);
+    let certificates = tls::watch(watched, acceptor.clone(), PERIOD);
     Ok(RestServer { app, acceptor, running: Mutex::new(Running { settings: settings.clone(), listening, certificates }) })
 }
 
@@ -172,7 +173,7 @@ impl RestServer {
         self.acceptor.set_tls(tls);
         self.acceptor.set_timeouts(timeouts);
         self.app.set_live(Live::new(settings, timeouts).await);
-        running.certificates = tls::watch(watched, self.acceptor.clone(), tls::PERIOD);
+        running.certificates = tls::watch(watched, self.acceptor.clone(), PERIOD);
         running.settings = settings.clone();
         Ok(())
     }

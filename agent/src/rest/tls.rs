@@ -2,16 +2,14 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use dcs_core::tls::{ServerTls, TlsError};
 use tokio::task::JoinHandle;
 
 use super::connection::Acceptor;
+use crate::certificates::Changes;
 use crate::config::RestApiSettings;
-
-/// The interval for checking the files.
-pub(super) const PERIOD: Duration = Duration::from_secs(10);
 
 /// The TLS settings; `None` for plain HTTP.
 fn server_tls(settings: &RestApiSettings) -> Option<ServerTls> {
@@ -53,7 +51,7 @@ pub(super) fn watch(watched: Option<Watched>, acceptor: Acceptor, period: Durati
 pub(super) struct Watched {
     tls: ServerTls,
     files: Vec<PathBuf>,
-    marks: Vec<Mark>,
+    changes: Changes,
 }
 
 impl Watched {
@@ -61,17 +59,15 @@ impl Watched {
     pub(super) async fn new(settings: &RestApiSettings) -> Option<Self> {
         let tls = server_tls(settings)?;
         let files: Vec<PathBuf> = tls.files().into_iter().map(PathBuf::from).collect();
-        let marks = marks(&files).await;
-        Some(Self { tls, files, marks })
+        let changes = Changes::of(files.clone()).await;
+        Some(Self { tls, files, changes })
     }
 
     /// Reloads the files if they changed, and returns whether they did. If they are unusable, the previous certificates stay active.
     pub(super) async fn look(&mut self, acceptor: &Acceptor) -> bool {
-        let marks = marks(&self.files).await;
-        if marks == self.marks {
+        if !self.changes.check(self.files.clone()).await {
             return false;
         }
-        self.marks = marks;
         match read(self.tls.clone()).await {
             Ok(config) => {
                 tracing::info!("The certificates of the REST API have changed, using the new ones");
@@ -84,16 +80,4 @@ impl Watched {
         }
         true
     }
-}
-
-/// File metadata for detecting changes; `None` if the file is missing.
-type Mark = Option<(SystemTime, u64)>;
-
-async fn marks(files: &[PathBuf]) -> Vec<Mark> {
-    let mut marks = Vec::with_capacity(files.len());
-    for file in files {
-        let metadata = tokio::fs::metadata(file).await.ok();
-        marks.push(metadata.and_then(|metadata| Some((metadata.modified().ok()?, metadata.len()))));
-    }
-    marks
 }

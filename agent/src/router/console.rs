@@ -53,6 +53,12 @@ impl Setup {
         self.version[..] < [1, 25][..] && self.get("server_tls_sslmode") == "verify-full"
     }
 
+    /// The certificates and keys that PgBouncer reads at a reload.
+    pub(super) fn tls_files(&self) -> Vec<std::path::PathBuf> {
+        let files = self.settings.iter().filter(|(key, path)| key.contains("_tls_") && key.ends_with("_file") && !path.is_empty());
+        files.map(|(_, path)| path.into()).collect()
+    }
+
     pub(super) fn shares_port(&self) -> bool {
         self.get("so_reuseport") == "1"
     }

@@ -92,7 +92,10 @@ impl Router {
             Some(former) => former.pooler.files.clone(),
             None => Files::open(&settings.include).await?,
         };
-        let pooler = Pooler::new(settings, files).await?;
+        let mut pooler = Pooler::new(settings, files).await?;
+        if let Some(former) = former {
+            pooler.succeed(&former.pooler);
+        }
         let routing = former.map_or_else(|| Routing::at_start(pooler.is_paused(), Instant::now()), |former| former.routing.clone());
         let (loaded, views) = watch::channel(former.map(|former| Arc::clone(&former.views.borrow())).unwrap_or_default());
         let mut loader = JoinSet::new();

@@ -51,6 +51,11 @@ impl Pooler {
         Ok(Self { files, processes, configured, working, trial: Trial::Pending, needs_sync: false, state: State::default() })
     }
 
+    /// Takes over what `former` knows about the same PgBouncer processes.
+    pub(super) fn succeed(&mut self, former: &Self) {
+        self.processes.iter_mut().zip(&former.processes).for_each(|(process, former)| process.succeed(former));
+    }
+
     /// Whether the router has paused any database.
     pub(super) fn is_paused(&self) -> bool {
         self.processes.iter().any(Process::is_paused)

@@ -10,6 +10,7 @@ use super::console::{ALL_PAUSED, Console, ConsoleError, Setup, command};
 use super::files::{FileError, PauseFile};
 use super::probes::{self, Prober};
 use super::steps::{self, Observed, Pauses, Pool, Progress, Server, Step, Wanted};
+use crate::certificates::{self, Changes};
 use crate::config::Database;
 
 /// The longest wait for server logins before a pause: in a drain, while writers wait for a new route, and otherwise.
@@ -52,6 +53,8 @@ pub(super) struct Process {
     /// Whether any connection may lead to a server that has left the route.
     may_be_stranded: bool,
     next_setup: Deadline,
+    certificates: Changes,
+    next_certificate_check: Deadline,
     /// The sessions since the file changed.
     visits: usize,
     /// The processes that listen on its port with `so_reuseport`.
@@ -75,11 +78,19 @@ impl Process {
             has_connected: false,
             may_be_stranded: true,
             next_setup: Deadline::after(Duration::ZERO),
+            certificates: Changes::default(),
+            next_certificate_check: Deadline::after(Duration::ZERO),
             visits: 0,
             listeners: 0,
             seen: Observed::default(),
             problems: Vec::new(),
         })
+    }
+
+    /// Continues the watch of the certificate files where `former` has left it.
+    pub(super) fn succeed(&mut self, former: &Self) {
+        self.certificates = former.certificates.clone();
+        self.progress.has_new_certificates = former.progress.has_new_certificates;
     }
 
     /// Whether the router has paused any database.
@@ -124,6 +135,13 @@ impl Process {
             self.listeners = if let Some(port) = shared { probes::listeners(port).await } else { 0 };
             self.next_setup = Deadline::after(SETUP_PERIOD);
         }
+        if is_calm && self.next_certificate_check.has_passed() {
+            if self.certificates.check(console.setup.tls_files()).await {
+                tracing::info!("the certificate files of PgBouncer have changed: reloading it");
+                self.progress.has_new_certificates = true;
+            }
+            self.next_certificate_check = Deadline::after(certificates::PERIOD);
+        }
         (self.progress.cannot_pause, self.progress.has_dropped) = (false, false);
         let mut has_reloaded = false;
         let pass = loop {
@@ -142,6 +160,8 @@ impl Process {
                     self.save().await;
                 }
                 Step::Reload => {
+                    // PgBouncer may refuse unusable files. The next change of them causes another attempt.
+                    self.progress.has_new_certificates = false;
                     self.run(&mut console, &["RELOAD".to_owned()]).await?;
                     (has_reloaded, self.may_be_stranded) = (true, true);
                 }

@@ -167,6 +167,8 @@ pub(super) struct Progress {
     pub(super) cannot_pause: bool,
     /// Connections were dropped in this pass.
     pub(super) has_dropped: bool,
+    /// Its certificate files have changed since its last reload.
+    pub(super) has_new_certificates: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -194,7 +196,7 @@ pub(super) fn next(wanted: Wanted<'_>, seen: &Observed, pauses: &Pauses, progres
         return Step::Forget(names);
     }
     let (entries, due) = (&wanted.entries.by_name, &wanted.outdated(seen) - &progress.ignored);
-    let affects_all = due.contains(wanted.marker) || (seen.reload_affects_all && !due.is_empty());
+    let affects_all = progress.has_new_certificates || due.contains(wanted.marker) || (seen.reload_affects_all && !due.is_empty());
     let moves_writes = |name: &&String| due.contains(*name) && entries.get(*name).is_some_and(|entry| !entry.read_only);
     let can_pause = |name: &&String| !progress.cannot_pause && seen.pools.get(*name).is_some_and(|pool| !pool.paused);
     let affected = entries.values().filter(|entry| affects_all || wanted.is_held(entry) || due.contains(&entry.name));
@@ -207,7 +209,7 @@ pub(super) fn next(wanted: Wanted<'_>, seen: &Observed, pauses: &Pauses, progres
     if let Some(names) = any(busy.filter(|name| pauses.paused.contains(*name) && !pauses.moved.contains(*name))) {
         return Step::MarkMoved(names);
     }
-    if !due.is_empty() {
+    if !due.is_empty() || progress.has_new_certificates {
         return Step::Reload;
     }
     let (mut lost, mut undecided) = (Vec::new(), BTreeSet::new());

@@ -1,20 +1,39 @@
-//! Gives the store renewed certificates while the agent starts.
+//! Loads certificate files that were replaced, without rereading the configuration.
 //!
-//! An agent with expired certificates waits for the store, and handles a reload only after it has reached it. Until then systemd may not
-//! even deliver the reload, so the agent watches the files.
+//! An agent with expired certificates waits for the store, and handles a reload only after it has reached it. So the store gets new
+//! certificates on its own while the agent starts. Afterwards a change counts as a reload of everything outside the engine.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use dcs_core::chain;
+use tokio::sync::watch;
 
 use super::StartError;
-use crate::certificates::{Certificate, Files};
+use crate::certificates::{Certificate, Changes, Files, InUse};
 use crate::config::{LocalConfig, stores};
 
 /// The time between two reads of the files.
 const POLL: Duration = Duration::from_secs(2);
 
+/// The certificate files of a started agent.
+pub(super) struct Watched {
+    pub(super) changes: Changes,
+    pub(super) in_use: Arc<InUse>,
+    /// Announces a reload to the components outside the engine.
+    pub(super) reloads: watch::Sender<u64>,
+}
+
+impl Watched {
+    /// Reads `files` before any component does, so that no later change is missed.
+    pub(super) async fn before_loading(files: Files) -> Self {
+        let watched = Self { changes: Changes::of(files.clone().paths()).await, in_use: Arc::default(), reloads: watch::Sender::new(0) };
+        watched.in_use.set_loaded(files.read().await);
+        watched
+    }
+}
+
+/// The certificate files of the store while the agent starts.
 pub(super) struct Renewals {
     local: Arc<LocalConfig>,
     in_use: Vec<Certificate>,

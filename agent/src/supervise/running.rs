@@ -12,7 +12,9 @@ use tokio::task::{JoinError, JoinHandle, JoinSet};
 use super::lifetime::Lifetime;
 use super::operation::OperatorTask;
 use super::reload::{Followed, log_failure};
+use super::renewals::Watched;
 use super::{StartError, client};
+use crate::certificates::{Changes, Files};
 use crate::client::peers::HttpPeers;
 use crate::config::{AgentSettings, RestTimeouts, stores};
 use crate::process::upgrade::{self, Upgrader};
@@ -30,8 +32,9 @@ pub(super) struct Running {
     pub(super) upgrader: Option<Upgrader>,
     pub(super) reloads: watch::Receiver<u64>,
     pub(super) followed: watch::Sender<Followed>,
-    /// Dropping it ends the task.
-    pub(super) _expiry_log: JoinSet<()>,
+    pub(super) certificates: Watched,
+    /// Dropping it ends the tasks.
+    pub(super) _certificate_tasks: JoinSet<()>,
 }
 
 impl Running {
@@ -39,7 +42,9 @@ impl Running {
     pub(super) async fn supervise(mut self, store: &mut stores::Access, lifetime: &Lifetime) -> Ended {
         let mut stop = std::pin::pin!(lifetime.ending());
         loop {
+            let certificate_paths = self.certificate_files().paths();
             tokio::select! {
+                () = self.certificates.changes.next(certificate_paths) => self.certificates.reloads.send_modify(|count| *count += 1),
                 ended = &mut self.engine => {
                     self.operator.stop().await;
                     self.rest.shutdown().await;
@@ -69,8 +74,23 @@ impl Running {
         ended
     }
 
+    fn certificate_files(&self) -> Files {
+        Files::of_agent(&self.settings.local(), &self.handle.snapshot().settings.postgresql)
+    }
+
     /// Applies a reload to the components outside the engine. Returns the failures.
-    async fn follow_reload(&self, store: &mut stores::Access) -> Vec<String> {
+    async fn follow_reload(&mut self, store: &mut stores::Access) -> Vec<String> {
+        let files = self.certificate_files();
+        self.certificates.changes = Changes::of(files.clone().paths()).await;
+        let on_disk = files.read().await;
+        let failures = self.reload_components(store).await;
+        if failures.is_empty() {
+            self.certificates.in_use.set_loaded(on_disk);
+        }
+        failures
+    }
+
+    async fn reload_components(&self, store: &mut stores::Access) -> Vec<String> {
         let (local, mut failures) = (self.settings.local(), Vec::new());
         let mut failed = |part: &str, error: StartError| {
             let failure = format!("keeping the previous {part} settings: {}", chain(&error));

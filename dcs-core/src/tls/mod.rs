@@ -330,11 +330,13 @@ pub fn server_end_point(certificate: &CertificateDer<'_>) -> Option<Vec<u8>> {
 #[doc(hidden)]
 pub fn validities(path: &Path) -> Result<Vec<std::ops::Range<i64>>, TlsError> {
     let certificates = pem::certificates(path)?;
-    Ok(certificates
-        .iter()
-        .filter_map(|der| der::CertFields::read(der))
-        .map(|cert_fields| cert_fields.not_before..cert_fields.not_after)
-        .collect())
+    Ok(certificates.iter().filter_map(validity_of).collect())
+}
+
+/// The validity of `certificate`, in seconds since the epoch; `None` if it is malformed.
+#[doc(hidden)]
+pub fn validity_of(certificate: &CertificateDer<'_>) -> Option<std::ops::Range<i64>> {
+    der::CertFields::read(certificate).map(|cert_fields| cert_fields.not_before..cert_fields.not_after)
 }
 
 /// Whether the server is certain to compute the same [`server_end_point`]. For Ed25519, for example, none is defined.

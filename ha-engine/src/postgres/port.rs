@@ -87,6 +87,10 @@ impl Postgres for LocalPostgres {
         self.run_diagnosis(others, deadline).await
     }
 
+    async fn tls_files(&self, deadline: Deadline) -> Option<crate::ports::TlsFiles> {
+        self.read_tls_files(deadline).await.ok()
+    }
+
     async fn can_rewind(&self) -> bool {
         self.rewind_possible().await
     }

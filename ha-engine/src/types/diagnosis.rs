@@ -28,6 +28,16 @@ pub struct Diagnosis {
     pub query_error: Option<String>,
 }
 
+/// The files that a server reads for TLS at its start and at each reload. It has none if `ssl` is off.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TlsFiles {
+    /// The certificate.
+    pub certificate: Option<PathBuf>,
+    /// The key, the CA and the revocation list.
+    pub others: Vec<PathBuf>,
+}
+
 /// A file system.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

@@ -27,7 +27,9 @@ const SCRAPE: Duration = Duration::from_millis(700);
 pub(super) async fn diagnostics(app: &App, host: &Host, uri: &Uri) -> Reply {
     let work = async |depth| {
         let raft = app.raft.as_ref();
-        let found = check::diagnose(&app.handle, &host.peers, &host.settings, raft, &host.routers, &host.last_inspection, depth).await;
+        let found =
+            check::diagnose(&app.handle, &host.peers, &host.settings, raft, &host.routers, &host.last_inspection, &host.in_use, depth)
+                .await;
         rendered(&check::with_backups(found, &app.handle, &host.operator).await)
     };
     let query = Query::parse(uri.query());
@@ -46,7 +48,8 @@ pub(super) async fn metrics(app: &App) -> String {
     let Some(host) = &app.host else { return String::new() };
     let report = host.monitoring_check.get(check_for_monitoring(app.handle.clone(), Arc::clone(&host.peers)));
     let settings = Arc::clone(&app.handle.snapshot().settings);
-    let certificates = host.certificates.get(async { Files::of_agent(&host.settings.local(), &settings.postgresql).read().await }).await;
+    let read = async { host.in_use.read(Files::of_agent(&host.settings.local(), &settings.postgresql), &settings.postgresql.listen).await };
+    let certificates = host.certificates.get(read).await;
     let (scope, name) = (&settings.scope, app.handle.me.as_str());
     let backups = backup_metrics::metrics_text(scope, name, &host.operator.backup_status());
     check_metrics::metrics_text(scope, name, report.as_deref(), &certificates) + &backups

@@ -42,7 +42,12 @@ fn with<T>(name: &str, host: &str, facts: &str, judge: impl FnOnce(Wanted<'_>, &
         reload_affects_all: has("tls"),
     };
     let pauses = Pauses { pgbouncer: None, paused: name_if("ours"), moved: name_if("moved"), limit: None };
-    let progress = Progress { ignored: name_if("ignored"), cannot_pause: has("global"), has_dropped: has("dropped") };
+    let progress = Progress {
+        ignored: name_if("ignored"),
+        cannot_pause: has("global"),
+        has_dropped: has("dropped"),
+        has_new_certificates: has("renewed"),
+    };
     judge(Wanted { entries: &entries, marker: "marker", routing: &routing }, &seen, &pauses, &progress)
 }
 
@@ -57,6 +62,8 @@ fn every_state_of_pgbouncer_has_a_step_towards_the_wanted_one() {
             ("new", "busy tls", Step::Done),
             ("new", "busy changed", pause()),
             ("new", "busy changed ours paused", Step::Reload),
+            ("new", "busy renewed", pause()),
+            ("new", "busy renewed ours paused", Step::Reload),
             // A switchover.
             ("new", "hold busy", pause()),
             ("new", "hold busy ours", Step::Forget(app())),

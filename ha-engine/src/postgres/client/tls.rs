@@ -5,8 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
+use dcs_core::Deadline;
 use dcs_core::tls::{ClientTls, Verify};
 use rustls::ClientConfig;
 
@@ -162,9 +164,45 @@ fn client_config(mode: Mode, options: &BTreeMap<String, String>) -> Result<Clien
         }
         _ => {}
     }
-    let mut config = tls.config_like_libpq().map_err(|error| TlsError(error.chain()))?;
+    let mut config = config_during_renewal(&tls).map_err(|error| TlsError(error.chain()))?;
     config.alpn_protocols = vec![b"postgresql".to_vec()];
     Ok(config)
+}
+
+/// How long a previous certificate stands in while the files do not match. After that the failure must show, because the WAL receiver
+/// reads the same files.
+const MISMATCH_LIMIT: Duration = Duration::from_secs(120);
+
+/// The last configuration that could be built from `settings`.
+struct LastUsable {
+    settings: ClientTls,
+    config: ClientConfig,
+    /// Set by the first mismatch.
+    usable_until: Option<Deadline>,
+}
+
+static LAST_USABLE: Mutex<Vec<LastUsable>> = Mutex::new(Vec::new());
+
+/// Builds the configuration from the files. If the certificate has been replaced and its key not yet, the previous pair stands in.
+fn config_during_renewal(settings: &ClientTls) -> Result<ClientConfig, dcs_core::tls::TlsError> {
+    let built = settings.config_like_libpq();
+    if settings.cert.is_none() {
+        return built;
+    }
+    let mut known = LAST_USABLE.lock().unwrap_or_else(PoisonError::into_inner);
+    match built {
+        Ok(config) => {
+            known.retain(|last| last.settings != *settings);
+            known.push(LastUsable { settings: settings.clone(), config: config.clone(), usable_until: None });
+            Ok(config)
+        }
+        Err(mismatch @ dcs_core::tls::TlsError::Identity { .. }) => {
+            let Some(last) = known.iter_mut().find(|last| last.settings == *settings) else { return Err(mismatch) };
+            let usable_until = last.usable_until.get_or_insert_with(|| Deadline::after(MISMATCH_LIMIT));
+            if usable_until.has_passed() { Err(mismatch) } else { Ok(last.config.clone()) }
+        }
+        Err(error) => Err(error),
+    }
 }
 
 #[cfg(test)]
@@ -185,6 +223,20 @@ mod tests {
         assert!(matches!(require.as_slice(), [Attempt::Tls { required: true, .. }]));
         let disable = attempts(&options(&[("sslmode", "disable")])).expect("no files are needed");
         assert!(matches!(disable.as_slice(), [Attempt::Plain]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn previous_pair_stands_in_briefly_until_the_key_matches() {
+        let files = store_servers::certificates::CertificateDir::open().expect("openssl is installed");
+        let (old, new) = (files.self_signed("old", "DNS:a"), files.self_signed("new", "DNS:a"));
+        let login = options(&[("sslcert", &old.cert.to_string_lossy()), ("sslkey", &old.key.to_string_lossy())]);
+        assert!(attempts(&login).is_ok());
+        std::fs::copy(&new.cert, &old.cert).expect("copied");
+        assert!(attempts(&login).is_ok());
+        tokio::time::advance(super::MISMATCH_LIMIT * 2).await;
+        assert!(attempts(&login).is_err());
+        std::fs::copy(&new.key, &old.key).expect("copied");
+        assert!(attempts(&login).is_ok());
     }
 
     #[test]

@@ -11,7 +11,7 @@ use crate::postgres::client::session::Work;
 use crate::postgres::client::walsender::Walsender;
 use crate::postgres::datadir::volumes;
 use crate::postgres::{LocalPostgres, blocking};
-use crate::types::diagnosis::{Diagnosis, Space};
+use crate::types::diagnosis::{Diagnosis, Space, TlsFiles};
 use crate::types::observation::Upstream;
 
 /// The functions that `pg_rewind` calls on its source.
@@ -36,7 +36,24 @@ const FAULTS: &str = "\
     UNION ALL SELECT 'commit', setting, 0 FROM pg_settings WHERE name = 'synchronous_commit' AND setting IN ('off', 'local') \
     UNION ALL SELECT 'certificate', current_setting('ssl_cert_file'), 0 WHERE current_setting('ssl')::boolean";
 
+const TLS_FILES: &str = "\
+    SELECT name, current_setting(name) FROM unnest('{ssl_cert_file, ssl_key_file, ssl_ca_file, ssl_crl_file}'::text[]) name \
+    WHERE current_setting('ssl')::boolean AND current_setting(name) <> ''";
+
 impl LocalPostgres {
+    pub(crate) async fn read_tls_files(&self, deadline: Deadline) -> Result<TlsFiles, SqlError> {
+        let mut connection = self.separate_session(Work::Short, deadline).await?;
+        let mut files = TlsFiles::default();
+        for row in connection.query(TLS_FILES, deadline).await? {
+            let path = self.data_dir().join(row.text(1).unwrap_or_default());
+            match row.text(0) {
+                Some("ssl_cert_file") => files.certificate = Some(path),
+                _ => files.others.push(path),
+            }
+        }
+        Ok(files)
+    }
+
     pub(crate) async fn run_diagnosis(&self, others: &[Upstream], deadline: Deadline) -> Diagnosis {
         let rewinds = self.settings().postgresql.use_pg_rewind;
         let data_dir = self.data_dir();
