@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use dcs_core::keys::slot_name_from_member;
+use dcs_core::model::ClusterView;
 use futures::future::join_all;
 use ha_engine::decide::observation::PeerTarget;
 use ha_engine::journal::CAPACITY;
@@ -62,6 +64,7 @@ async fn state(app: &App, host: &Host) -> Value {
         (name.to_string(), json!({"status": status.as_ref().ok(), "error": status.as_ref().err()}))
     };
     let snapshot = app.handle.snapshot();
+    let raft = raft.map(|status| status.unwrap_or_else(|problem| json!({ "problem": problem })));
     json!({
         "name": app.handle.me.as_str(),
         "scope": snapshot.settings.scope,
@@ -71,8 +74,36 @@ async fn state(app: &App, host: &Host) -> Value {
         "members": statuses.0.iter().map(member).collect::<Map<_, _>>(),
         "operation": host.operator.active().map(|operation| json!({"phase": operation.phase, "summary": operation.to_string()})),
         "backups": backups(&host.operator.backup_status()),
-        "raft": raft.map(|status| status.unwrap_or_else(|problem| json!({ "problem": problem }))),
+        "absent": absent(&app.handle.last_view().unwrap_or_default(), raft.as_ref()),
+        "raft": raft,
     })
+}
+
+/// The members whose keys have expired, each with what remains of it. Those that only Raft remembers have an address for a name.
+fn absent(view: &ClusterView, raft: Option<&Value>) -> Map<String, Value> {
+    let listed: Vec<String> = view.members.iter().map(|member| slot_name_from_member(member.name.as_str())).collect();
+    let mut absent = Map::new();
+    for slot in view.status.retain_slots.iter().filter(|slot| !listed.contains(slot)) {
+        absent.insert(slot.clone(), "It has left the cluster, and its slot still keeps WAL".into());
+    }
+    // The slots expire after `member_slots_ttl`. Until then, a voter may be one of those members.
+    if !absent.is_empty() {
+        return absent;
+    }
+    for peer in raft.and_then(|raft| raft["peers"].as_array()).into_iter().flatten() {
+        let Some(address) = peer["address"].as_str() else { continue };
+        let is_lost_voter = peer["voter"] == true && peer["connected"] == false;
+        if is_lost_voter && !has_member_on_host_of(view, address) {
+            absent.insert(address.to_owned(), "A Raft voter that does not respond".into());
+        }
+    }
+    absent
+}
+
+fn has_member_on_host_of(view: &ClusterView, address: &str) -> bool {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    let authority = format!("//{host}:");
+    view.members.iter().any(|member| member.record.api_url.as_deref().is_some_and(|url| url.contains(&authority)))
 }
 
 fn backups(status: &BackupStatus) -> Option<Value> {
@@ -103,4 +134,28 @@ async fn journal(host: &Host, member: &PeerTarget) -> Option<(String, Value)> {
     let (_, body) = tokio::time::timeout(JOURNAL, host.get(url)).await.ok()?.ok()?;
     let entries = bounded::parse::<Value>(&body).ok()?.get_mut("entries").filter(|entries| entries.is_array())?.take();
     Some((member.name.to_string(), entries))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ctl::testing::view;
+
+    #[test]
+    fn dead_host_stays_on_the_page_after_its_key_expires() {
+        let member = ("members/pg-1", r#"{"api_url":"http://10.0.0.1:8008/patroni"}"#);
+        let voter = |host: u8, connected: bool| json!({"address": format!("10.0.0.{host}:2222"), "voter": true, "connected": connected});
+        for (slots, voters, expected) in [
+            (json!(["pg_1"]), json!([voter(2, true)]), &[][..]),
+            (json!(["pg_1", "pg_2"]), json!([]), &["pg_2"]),
+            (json!(["pg_1", "pg_2"]), json!([voter(2, false)]), &["pg_2"]),
+            (json!(["pg_1"]), json!([voter(2, false)]), &["10.0.0.2:2222"]),
+            // Its key has not expired yet.
+            (json!(["pg_1"]), json!([voter(1, false)]), &[]),
+        ] {
+            let status = json!({"optime": 1, "retain_slots": slots}).to_string();
+            let found = absent(&view(&[member, ("status", &status)]), Some(&json!({ "peers": voters })));
+            assert_eq!(Vec::from_iter(found.keys().map(String::as_str)), expected, "{slots} {voters}");
+        }
+    }
 }

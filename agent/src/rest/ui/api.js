@@ -56,6 +56,7 @@
  * @property {{reachable: boolean, last_seen: number}} store
  * @property {{members: Listing[], pause?: boolean, scheduled_switchover?: {at: string, to?: string}} | null} cluster
  * @property {Record<string, {status: Status | null, error: string | null}>} members
+ * @property {Record<string, string>} [absent] Members without a key, by slot name or Raft address, and what remains of each.
  * @property {{phase: string, summary: string} | null} operation The major upgrade or restore in progress.
  * @property {{last_success_ms: number | null, running_on: string | null, failed: boolean, overdue: boolean} | null} backups
  * @property {Raft | null} raft

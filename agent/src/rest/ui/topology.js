@@ -45,7 +45,10 @@ export function updateMembers(previous, state) {
   const listings = new Map(state.cluster?.members.map((listing) => [listing.name, listing]));
   const polls = new Map(Object.entries(state.members));
   const kept = new Map(previous.filter((member) => now - member.knownAt < KEEP_DEPARTED_MS).map((member) => [member.name, member]));
-  const names = [...new Set([...listings.keys(), ...polls.keys(), ...kept.keys()])];
+  const absent = new Map(
+    Object.entries(state.absent ?? {}).filter(([label]) => ![...kept.values()].some((member) => isKnownAs(member, label))),
+  );
+  const names = [...new Set([...listings.keys(), ...polls.keys(), ...kept.keys(), ...absent.keys()])];
   names.sort((a, b) => a.localeCompare(b, "en", { numeric: true }));
   return names.map((name) => {
     const before = kept.get(name);
@@ -59,8 +62,9 @@ export function updateMembers(previous, state) {
       listing: listings.get(name) ?? before?.listing ?? null,
       listed: state.store.reachable && listings.has(name),
       status,
-      error: polls.get(name)?.error ?? null,
-      knownAt: listings.has(name) || polls.has(name) ? now : (before?.knownAt ?? now),
+      error: polls.get(name)?.error ?? absent.get(name) ?? null,
+      // A member that is known only as absent disappears as soon as the agent no longer reports it.
+      knownAt: listings.has(name) || polls.has(name) ? now : (before?.knownAt ?? 0),
       polledAt: now,
       lostAt: status || !recent ? null : lostAt,
       time,
@@ -69,6 +73,15 @@ export function updateMembers(previous, state) {
       receivedWalAt: receivedWal ? time : (before?.receivedWalAt ?? 0),
     };
   });
+}
+
+/**
+ * Whether `label` is the slot name or the Raft address of a member.
+ * @param {Member} member
+ * @param {string} label
+ */
+function isKnownAs({ name, listing }, label) {
+  return label === name.toLowerCase().replace(/[-.]/g, "_") || label.replace(/^\[|\]?:\d+$/g, "") === listing?.host;
 }
 
 /**

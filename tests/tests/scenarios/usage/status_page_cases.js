@@ -116,5 +116,20 @@
   ]) {
     expect(JSON.stringify(config), Object.values(api.timingsOf?.(config) ?? {}).join(), pattern);
   }
+
+  const names = (polls) => {
+    const update = (members, [listed, absent]) =>
+      topology.updateMembers(members, {
+        time: at(0),
+        store: { reachable: true },
+        cluster: { members: listed.map((name) => ({ name, role: "replica", state: "running", host: `${name}.example` })) },
+        members: {},
+        absent: Object.fromEntries(absent.map((label) => [label, "gone"])),
+      });
+    return polls.reduce(update, []).map(({ name }) => name).join();
+  };
+  expect("opened after a host died", names([[["a"], ["pg_b"]]]), /^a,pg_b$/);
+  expect("open while it died", names([[["a", "pg-b"], []], [["a"], ["pg_b"]], [["a"], ["pg-b.example:2222"]]]), /^a,pg-b$/);
+  expect("it has returned", names([[["a"], ["pg_b"]], [["a", "pg-b"], []]]), /^a,pg-b$/);
   return faults;
 })();
