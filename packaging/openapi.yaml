@@ -325,7 +325,7 @@ paths:
         "401": {$ref: "#/components/responses/Unauthorized"}
         "403": {$ref: "#/components/responses/Forbidden"}
         "422": {description: The configuration or a part of it was not applied., content: {text/html: {}}}
-        "503": {$ref: "#/components/responses/Unavailable"}
+        "503": {description: "The agent is stopping, or has applied the configuration and cannot write its member key.", content: {text/html: {}}}
 
   /restart:
     post:
@@ -942,6 +942,14 @@ components:
             version: {type: string}
             started: {$ref: "#/components/schemas/Time", description: When the agent started or was upgraded.}
             config_revision: {type: string, description: The store's revision of the dynamic configuration that the agent has applied.}
+            unapplied_config:
+              type: object
+              description: A revision of the dynamic configuration that the agent has rejected, or defers during an upgrade or restore.
+              required: [revision, reason]
+              properties:
+                revision: {type: string}
+                reason: {type: string, enum: [rejected, deferred]}
+            task: {type: [string, "null"], description: The long task that the agent is running.}
             preparing_stop: {type: string, description: What a slow switchover or restart or the agent's own stop is waiting for while PostgreSQL still serves.}
             health: {$ref: "#/components/schemas/Health"}
             standing:
@@ -1410,6 +1418,10 @@ components:
             properties:
               status: {oneOf: [{$ref: "#/components/schemas/Status"}, {type: "null"}]}
               error: {type: [string, "null"], description: Why there is no status.}
+        absent:
+          type: object
+          description: The members without a key, by slot name or Raft address, and what remains of each.
+          additionalProperties: {type: string}
         operation:
           type: [object, "null"]
           description: The major upgrade or restore in progress.

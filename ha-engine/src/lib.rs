@@ -26,6 +26,6 @@ pub use crate::cancel::{Cancel, CancelSource};
 pub use crate::driver::handle::FailsafeRefusal as NoWord;
 pub use crate::driver::handle::fencing_token::WorkError;
 pub use crate::driver::handle::primary_work::NotPrimary;
-pub use crate::driver::handle::reload::{ReloadError, Supervisor};
+pub use crate::driver::handle::reload::{ReloadError, Supervisor, UnappliedConfig};
 pub use crate::driver::handle::{Command, EngineGone, EngineHandle, FailsafeRefusal, RestartAnswer, Snapshot};
 pub use crate::types::restart::RestartRequest;

@@ -94,12 +94,15 @@ pub struct Console {
     aside: Option<Box<dyn Write + Send>>,
     is_terminal: bool,
     answers: Box<dyn Answers>,
+    /// Whether a refusal makes the command fail.
+    is_strict: bool,
+    has_refusal: bool,
 }
 
 impl Console {
     /// A console with the given output and answers.
     pub fn new(out: Box<dyn Write + Send>, is_terminal: bool, answers: Box<dyn Answers>) -> Self {
-        Self { out, aside: None, is_terminal, answers }
+        Self { out, aside: None, is_terminal, answers, is_strict: false, has_refusal: false }
     }
 
     /// Standard output and standard input.
@@ -120,6 +123,31 @@ impl Console {
     /// The output cannot be written.
     pub fn line(&mut self, text: impl AsRef<str>) -> Result<(), Failure> {
         self.write(&format!("{}\n", text.as_ref()))
+    }
+
+    /// This console, on which a refusal makes the command fail if `is_strict` is set.
+    pub(crate) fn strict(self, is_strict: bool) -> Self {
+        Self { is_strict, ..self }
+    }
+
+    pub(crate) fn is_strict(&self) -> bool {
+        self.is_strict
+    }
+
+    /// Writes a line about a request that was not carried out, after which `patronictl` exits with 0.
+    pub(crate) fn refusal(&mut self, text: impl AsRef<str>) -> Result<(), Failure> {
+        self.note_refusal();
+        self.line(text)
+    }
+
+    /// Like [`Console::refusal`], for one that is reported in another way.
+    pub(crate) fn note_refusal(&mut self) {
+        self.has_refusal = true;
+    }
+
+    /// Fails after a refusal in strict mode.
+    pub(crate) fn outcome(&self) -> Result<(), Failure> {
+        if self.is_strict && self.has_refusal { Err(Failure::Told) } else { Ok(()) }
     }
 
     /// Writes text that has its own line ends.

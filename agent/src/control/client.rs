@@ -193,7 +193,7 @@ impl Client {
         Self { cluster: Cluster { timeout, ..self.cluster }, agents: WithTimeout { timeout, ..self.agents } }
     }
 
-    fn session(&self) -> Session<'_> {
+    pub(super) fn session(&self) -> Session<'_> {
         Session { cluster: &self.cluster, agents: &self.agents, limit: Some(self.agents.timeout) }
     }
 
@@ -236,7 +236,7 @@ impl Client {
         let names = [member.to_owned()];
         let member = session.member(member).await?;
         if restart.pending {
-            session.await_config(&names, OtherAgents::before_pending_restart(std::slice::from_ref(&member))).await?;
+            session.settle_config(&names, OtherAgents::before_pending_restart(std::slice::from_ref(&member))).await?;
         }
         session.restart(&member, &restart).await?;
         session.await_member_keys(&names).await;
@@ -300,7 +300,7 @@ impl Client {
     ///
     /// Nothing is stored after [`ErrorKind::Conflict`] (it has changed), [`ErrorKind::Invalid`] (the agents would not use a value as
     /// written), and [`ErrorKind::Unauthorized`] or [`ErrorKind::Unreachable`] (PostgreSQL could not try the change). After
-    /// [`ErrorKind::Unfinished`] the patch is stored, and a member has not applied it.
+    /// [`ErrorKind::Unfinished`] the patch is stored, and a member is late, has rejected it, or defers it during an upgrade or restore.
     pub async fn patch_config(&self, base: &Config, patch: &Value) -> Result<Config, Error> {
         self.session().patch_config(base, patch).await
     }

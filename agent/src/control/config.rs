@@ -33,10 +33,10 @@ impl Session<'_> {
         Ok(Config { document: stored.data.unwrap_or_default(), revision: stored.revision })
     }
 
-    /// Stores `document` if the configuration still has `revision`.
-    pub(crate) async fn replace_config(self, revision: &Revision, document: Map<String, Value>) -> Result<Config, Error> {
+    /// Stores `document` if the configuration is still that of `base`.
+    pub(crate) async fn replace_config(self, base: &Config, document: Map<String, Value>) -> Result<Config, Error> {
         bounded::check_config(&document).map_err(|problem| Error::new(ErrorKind::Invalid, problem))?;
-        let written = self.cluster.dcs.set_config(&document, Some(revision), self.cluster.deadline()).await;
+        let written = self.cluster.dcs.replace_config(&base.document, &base.revision, &document, self.cluster.deadline()).await;
         self.cluster.wake_engine();
         match written.map_err(|error| self.cluster.store_error(&error))? {
             Write::Applied(revision) => Ok(Config { document, revision }),
@@ -69,7 +69,7 @@ impl Session<'_> {
         if !invalid.is_empty() {
             return Err(Error::new(ErrorKind::Invalid, format!("the patch was not applied: {}", invalid.join("; "))));
         }
-        let stored = self.replace_config(&base.revision, document).await?;
+        let stored = self.replace_config(base, document).await?;
         let applied = self.await_config(&[], OtherAgents::Await).await;
         applied.map_err(|error| Error::new(ErrorKind::Unfinished, format!("the patch is stored, but {error}")))?;
         Ok(stored)

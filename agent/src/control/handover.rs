@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use dcs_core::model::{ClusterView, FailoverRequest, Member, MemberName, Role, ScheduledTime};
-use ha_engine::decide::journal::Rule;
 use ha_engine::settings::SyncMode;
 use http::Method;
 use serde_json::{Value, json};
@@ -72,6 +71,13 @@ impl Kind {
             Self::Failover => "failover",
         }
     }
+
+    pub(crate) fn title(self) -> &'static str {
+        match self {
+            Self::Switchover => "Switchover",
+            Self::Failover => "Failover",
+        }
+    }
 }
 
 /// What a handover may resort to.
@@ -110,6 +116,25 @@ impl Request {
         }
         body
     }
+}
+
+/// What became of a request that was meant for the store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Stored {
+    /// It is in the store.
+    Pending,
+    /// This member has taken over meanwhile, and the request is not in the store.
+    Overtaken(MemberName),
+}
+
+/// The holder of the lock, unless that is still `old`.
+fn successor<'v>(view: &'v ClusterView, old: Option<&MemberName>) -> Option<&'v MemberName> {
+    view.leader_name().filter(|leader| Some(*leader) != old)
+}
+
+/// The member whose agent gets the request: the leader, or the candidate if there is none.
+fn addressee(view: &ClusterView, request: &Request) -> Option<Member> {
+    session::leader(view).or_else(|| view.member(&request.candidate.as_deref()?.into()).cloned())
 }
 
 /// The checks that need only the store's view. The agent makes the others.
@@ -175,8 +200,8 @@ impl Session<'_> {
     /// Sends the request to the leader, or to the candidate if there is none. Returns the agent's text.
     pub(crate) async fn request_handover(self, view: &ClusterView, request: &Request, latitude: Latitude) -> Result<String, Error> {
         let probe_timeout = if latitude >= Latitude::Store { FALLBACK_AFTER } else { session::PROBE_TIMEOUT };
-        let member = session::leader(view).or_else(|| view.member(&request.candidate.as_deref()?.into()).cloned());
-        let (member, body) = (member.ok_or_else(|| Error::new(ErrorKind::Unreachable, "no leader or candidate found"))?, request.body());
+        let member = addressee(view, request).ok_or_else(|| Error::new(ErrorKind::Unreachable, "no leader or candidate found"))?;
+        let body = request.body();
         let answer = match self.send_probing(&member, Method::POST, request.kind.word(), Some(&body), probe_timeout).await {
             Err(error) if request.kind == Kind::Switchover && error.status == Some(501) && error.message.contains(NOT_SUPPORTED) => {
                 self.send_probing(&member, Method::POST, "failover", Some(&body), probe_timeout).await
@@ -186,8 +211,13 @@ impl Session<'_> {
         Ok(answer?.text)
     }
 
-    /// Writes the request into the store, for a cluster whose agent cannot be reached.
-    pub(crate) async fn store_handover(self, request: &Request) -> Result<(), Error> {
+    /// Writes the request into the store, for a cluster whose agent cannot be reached. `old` was the leader when the request was made.
+    ///
+    /// A request that remains after another member has taken over would cause a second change of leader.
+    pub(crate) async fn store_handover(self, old: Option<&MemberName>, request: &Request) -> Result<Stored, Error> {
+        if let Some(new) = successor(&self.cluster.view().await?, old) {
+            return Ok(Stored::Overtaken(new.clone()));
+        }
         let name = |name: &Option<String>| name.as_deref().filter(|name| !name.is_empty()).map(MemberName::from);
         let key = FailoverRequest { leader: name(&request.leader), candidate: name(&request.candidate), scheduled_at: request.at };
         let written = match request.site() {
@@ -195,7 +225,19 @@ impl Session<'_> {
             None => self.cluster.dcs.set_failover(&key, None, self.cluster.deadline()).await,
         };
         self.cluster.wake_engine();
-        written.map(drop).map_err(|error| self.cluster.store_error(&error))
+        written.map_err(|error| self.cluster.store_error(&error))?;
+        Ok(self.withdraw_if_overtaken(old, &key).await.map_or(Stored::Pending, Stored::Overtaken))
+    }
+
+    /// The lock can change hands between the check and the write. Removes `key` in that case, and returns the new leader.
+    pub(super) async fn withdraw_if_overtaken(self, old: Option<&MemberName>, key: &FailoverRequest) -> Option<MemberName> {
+        let view = self.cluster.view().await.ok()?;
+        let new = successor(&view, old)?;
+        if let Some(stored) = view.failover.as_ref().filter(|stored| stored.request == *key) {
+            let nothing = FailoverRequest::default();
+            self.cluster.dcs.set_failover(&nothing, Some(&stored.revision), self.cluster.deadline()).await.ok()?;
+        }
+        Some(new.clone())
     }
 
     /// Checks and sends the request, and waits until the new leader serves.
@@ -213,15 +255,14 @@ impl Session<'_> {
         }
         match self.request_handover(&view, &request, latitude).await {
             Err(error) if error.kind == ErrorKind::Unreachable && latitude >= Latitude::Store => {
-                // A request that is stored after another member has taken over would cause a second change of leader.
-                let now = self.cluster.view().await?;
-                if now.is_unlocked() || now.leader_name() == view.leader_name() {
-                    tracing::warn!("{error}; writing the {} request into the store", request.kind.word());
-                    self.store_handover(&request).await?;
-                }
+                tracing::warn!("{error}; writing the {} request into the store", request.kind.word());
+                self.store_handover(view.leader_name(), &request).await?;
             }
             // The agent stops waiting after two cycles.
-            Err(error) if error.kind != ErrorKind::Unfinished || error.status.is_none() => return Err(error),
+            Err(error) if error.kind != ErrorKind::Unfinished || error.status.is_none() => {
+                let Some(reason) = self.explain_refusal(&view, &request, &error).await else { return Err(error) };
+                return Err(Error { message: format!("{}: {reason}", error.message), ..error });
+            }
             _ => {}
         }
         self.await_successor(view.leader_name()).await
@@ -234,7 +275,7 @@ impl Session<'_> {
         loop {
             let reason = match self.cluster.view().await {
                 Ok(view) if view.leader_name() == old && view.failover.is_none() && began.elapsed() >= STALE => {
-                    let reason = self.last_refusal(&view).await;
+                    let reason = self.last_refusal(view.leader_member()).await.map(|refusal| refusal.to_string());
                     let reason = reason.unwrap_or_else(|| "the cluster dropped the request; `quoratectl why` shows the reason".to_owned());
                     return Err(Error::new(ErrorKind::Failed, reason));
                 }
@@ -265,11 +306,22 @@ impl Session<'_> {
         self.preparation(leader).await.is_some()
     }
 
-    /// Why the leader has refused the request, if that is the last thing that it has recorded about one.
-    async fn last_refusal(self, view: &ClusterView) -> Option<String> {
-        let journal = journal::read(self.agents, view.leader_member()?, "journal").await.ok()?;
-        let is_about_request = |entry: &&Value| entry["rule"].as_str().is_some_and(|rule| rule.starts_with("request."));
-        let last = journal["entries"].as_array()?.iter().rfind(is_about_request)?;
-        last["what"].as_str().filter(|_| last["rule"] == Rule::RequestImpossible.name()).map(printable)
+    /// What the journal adds to the `error` with which an agent has responded to `request`.
+    pub(crate) async fn explain_refusal(self, view: &ClusterView, request: &Request, error: &Error) -> Option<String> {
+        if !matches!(error.status, Some(412 | 503)) {
+            return None;
+        }
+        let refusal = self.last_refusal(addressee(view, request).as_ref()).await?;
+        // The agent has refused before the request reached the store, or has responded with the journal's text.
+        if refusal.what.ends_with(&error.message) {
+            return Some(refusal.candidates.join("; ")).filter(|reasons| !reasons.is_empty());
+        }
+        let has_reached_election = error.message == format!("{} failed", request.kind.title()) || error.kind == ErrorKind::Unfinished;
+        let is_about_candidate = refusal.candidate.is_none() || refusal.candidate == request.candidate;
+        (has_reached_election && is_about_candidate && !refusal.is_of_rest_api).then(|| refusal.to_string())
+    }
+
+    async fn last_refusal(self, member: Option<&Member>) -> Option<journal::Refusal> {
+        journal::last_refusal(&journal::read(self.agents, member?, "journal").await.ok()?)
     }
 }

@@ -1,11 +1,14 @@
 //! Reads the members' journals.
 
+use std::fmt;
 use std::time::Duration;
 
 use dcs_core::model::{Member, MemberRecord, Revision};
+use ha_engine::decide::journal::Rule;
 use serde_json::Value;
 
 use super::agents::{self, Agents};
+use super::preflight::printable;
 
 /// The timeout of a request.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -19,6 +22,53 @@ pub(crate) async fn read(agents: &dyn Agents, member: &Member, endpoint: &str) -
         .map_err(|unreachable| unreachable.to_string())?;
     let journal: Value = serde_json::from_str(&answer.text).unwrap_or_default();
     if journal["entries"].is_array() { Ok(journal) } else { Err("its agent keeps no journal".to_owned()) }
+}
+
+/// A journal entry about a switchover or failover that did not take place.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Refusal {
+    pub(super) what: String,
+    /// The candidate that the request named.
+    pub(super) candidate: Option<String>,
+    /// The verdict on each member that was considered.
+    pub(super) candidates: Vec<String>,
+    /// Whether the request was refused before it reached the store.
+    pub(super) is_of_rest_api: bool,
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.what)?;
+        if self.candidates.is_empty() { Ok(()) } else { write!(f, " ({})", self.candidates.join("; ")) }
+    }
+}
+
+/// The latest entry of `journal` about a switchover or failover request, if that is a refusal.
+pub(super) fn last_refusal(journal: &Value) -> Option<Refusal> {
+    // A repeated entry keeps its place, and only its last time changes.
+    let entries = journal["entries"].as_array()?.iter();
+    let last = entries.filter(|entry| is_about_request(entry)).max_by_key(|entry| entry["last_time"].as_str())?;
+    if last["rule"] == Rule::RequestAccepted.name() || last["rule"] == Rule::RaceWon.name() {
+        return None;
+    }
+    let verdict = |candidate: &Value| Some(printable(&format!("{}: {}", candidate["member"].as_str()?, candidate["reason"].as_str()?)));
+    let facts = &last["facts"];
+    Some(Refusal {
+        what: printable(last["what"].as_str()?),
+        candidate: facts["candidate"].as_str().or(facts["requested_candidate"].as_str()).map(str::to_owned),
+        candidates: last["candidates"].as_array().into_iter().flatten().filter_map(verdict).collect(),
+        is_of_rest_api: last["rule"] == Rule::RequestRefused.name(),
+    })
+}
+
+fn is_about_request(entry: &Value) -> bool {
+    // That rule also records mistakes in the dynamic configuration.
+    if entry["rule"] == Rule::RequestRefused.name() {
+        return entry["what"].as_str().is_some_and(|what| what.starts_with("rejected a "));
+    }
+    // Without a leader, the candidate judges the request in its election.
+    let is_election = entry["facts"]["requested_candidate"].is_string() || entry["rule"] == Rule::RaceWon.name();
+    is_election || entry["rule"].as_str().is_some_and(|rule| rule.starts_with("request."))
 }
 
 /// The name of the agent of the configuration file and the members that it last saw, if it belongs to the cluster `scope`.

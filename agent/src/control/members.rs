@@ -83,9 +83,57 @@ pub(crate) fn version_number(version: &str) -> Result<u64, Error> {
     Err(Error::new(ErrorKind::Invalid, problem))
 }
 
-/// Whether the member with this status is copying its data.
-pub(crate) fn is_cloning(status: &Value) -> bool {
-    Status(status).state() == ServerState::CreatingReplica.as_str()
+/// How far a member is from running its new server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Progress {
+    Running,
+    /// It copies the data, which has no time limit.
+    Copying,
+    /// PostgreSQL stops, or replays WAL.
+    Working,
+    Waiting,
+    Failed(&'static str),
+}
+
+/// Judges the statuses of a member that restarts or reinitializes its server.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NewServer {
+    /// The start time of the server that must be replaced.
+    former_start: Option<Value>,
+    /// Whether a failed start may still be that of the former server.
+    may_show_former_failure: bool,
+    without_data: Duration,
+}
+
+impl NewServer {
+    /// For a member that had the status `before` when it was asked to reinitialize.
+    pub(crate) fn replacing(before: &Value) -> Self {
+        let former_start = Some(before["postmaster_start_time"].clone()).filter(|time| !time.is_null());
+        Self { former_start, may_show_former_failure: Status(before).has_failed_to_start(), without_data: Duration::ZERO }
+    }
+
+    /// Takes the next `status`, which was requested `interval` after the last.
+    pub(crate) fn observe(&mut self, status: &Value, interval: Duration) -> Progress {
+        let state = Status(status).state().parse();
+        if matches!(state, Ok(ServerState::CreatingReplica)) {
+            self.may_show_former_failure = false;
+            return Progress::Copying;
+        }
+        if status["role"] == Role::Uninitialized.as_str() {
+            self.without_data += interval;
+        }
+        let is_former = self.former_start.as_ref() == Some(&status["postmaster_start_time"]);
+        match state {
+            Ok(ServerState::Running) if !is_former => Progress::Running,
+            Ok(ServerState::Running) if Status(status).has_no_task() => Progress::Failed("has kept its data; read its log"),
+            Ok(ServerState::StartFailed | ServerState::RestartFailed) if !self.may_show_former_failure => {
+                Progress::Failed("could not start PostgreSQL; read its log")
+            }
+            _ if self.without_data >= WITHOUT_DATA => Progress::Failed("could not copy the data, and keeps trying; read its log"),
+            Ok(ServerState::Stopping | ServerState::Starting) => Progress::Working,
+            _ => Progress::Waiting,
+        }
+    }
 }
 
 impl Session<'_> {
@@ -115,7 +163,9 @@ impl Session<'_> {
     /// Restarts the member's server and waits until it runs.
     pub(super) async fn restart(self, member: &Member, restart: &Restart) -> Result<(), Error> {
         match self.request_restart(member, restart, None).await {
-            Err(error) if error.kind == ErrorKind::Unfinished && error.status.is_some() => self.await_server(member, None).await,
+            Err(error) if error.kind == ErrorKind::Unfinished && error.status.is_some() => {
+                self.await_server(member, NewServer::default()).await
+            }
             outcome => outcome.map(drop),
         }
     }
@@ -129,13 +179,13 @@ impl Session<'_> {
     pub(super) async fn reinitialize(self, member: &Member, how: Reinitialize) -> Result<(), Error> {
         let before = self.status(member).await?;
         self.request_reinitialize(member, how).await?;
-        self.await_server(member, Some(&before["postmaster_start_time"])).await
+        self.await_server(member, NewServer::replacing(&before)).await
     }
 
-    /// Waits until the member runs a server other than the one started at `former`. A running copy has no time limit.
-    async fn await_server(self, member: &Member, former: Option<&Value>) -> Result<(), Error> {
-        let (name, mut wait, mut without_data) = (&member.name, self.wait(), Duration::ZERO);
-        let failed = |what: &str| Error::new(ErrorKind::Failed, format!("{name} {what}; read its log"));
+    /// Waits until the member runs its new server. A running copy has no time limit.
+    async fn await_server(self, member: &Member, mut server: NewServer) -> Result<(), Error> {
+        let name = &member.name;
+        let mut wait = self.wait();
         loop {
             let status = match self.status(member).await {
                 Ok(status) => status,
@@ -145,18 +195,11 @@ impl Session<'_> {
                     continue;
                 }
             };
-            match Status(&status).state().parse() {
-                Ok(ServerState::Running) if Some(&status["postmaster_start_time"]) != former => return Ok(()),
-                Ok(ServerState::CreatingReplica) => wait = self.wait(),
-                // Before a reinitialization this may be the state of the old server.
-                Ok(ServerState::StartFailed | ServerState::RestartFailed) if former.is_none() => {
-                    return Err(failed("could not start PostgreSQL"));
-                }
-                _ if status["role"] == Role::Uninitialized.as_str() => without_data += POLL,
-                _ => {}
-            }
-            if without_data >= WITHOUT_DATA {
-                return Err(failed("could not copy the data, and keeps trying"));
+            match server.observe(&status, POLL) {
+                Progress::Running => return Ok(()),
+                Progress::Copying => wait = self.wait(),
+                Progress::Working | Progress::Waiting => {}
+                Progress::Failed(problem) => return Err(Error::new(ErrorKind::Failed, format!("{name} {problem}"))),
             }
             wait.again(format!("{name} is in the state `{}`", Status(&status).state())).await?;
         }
@@ -171,7 +214,35 @@ impl Session<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::version_number;
+    use super::*;
+
+    /// Each row is the status before the request, the statuses after it, and the verdict on the last.
+    #[test]
+    fn only_a_new_running_server_completes_a_reinitialization() {
+        let running =
+            |start: &str, task: Option<&str>| json!({"state": "running", "postmaster_start_time": start, "quorate": {"task": task}});
+        let state = |state: &str| json!({"state": state, "role": "replica"});
+        let old = running("old", None);
+        let empty = json!({"state": "stopped", "role": "uninitialized"});
+        let copying = json!({"state": "creating replica", "role": "uninitialized"});
+        for (before, after, expected) in [
+            (&old, vec![running("old", Some("reinitialize"))], "Waiting"),
+            (&old, vec![json!({"state": "running", "postmaster_start_time": "old"})], "Waiting"),
+            (&old, vec![old.clone()], "has kept its data"),
+            (&old, vec![copying.clone(); 100], "Copying"),
+            (&old, vec![copying.clone(), empty.clone()], "Waiting"),
+            (&old, vec![empty.clone(), copying.clone(), empty.clone(), empty.clone()], "could not copy"),
+            (&old, vec![copying.clone(), empty.clone(), state("starting")], "Working"),
+            (&old, vec![copying.clone(), empty.clone(), running("new", None)], "Running"),
+            (&old, vec![state("start failed")], "could not start"),
+            (&state("start failed"), vec![state("start failed")], "Waiting"),
+            (&state("start failed"), vec![copying.clone(), state("start failed")], "could not start"),
+        ] {
+            let mut server = NewServer::replacing(before);
+            let verdicts = Vec::from_iter(after.iter().map(|status| server.observe(status, Duration::from_secs(10))));
+            assert!(format!("{:?}", verdicts.last()).contains(expected), "{after:?}: {verdicts:?}");
+        }
+    }
 
     #[test]
     fn versions_have_two_numbers_since_10_and_three_before() {

@@ -66,7 +66,7 @@ impl Session<'_> {
         let older_than = restart.older_than.as_deref().map(version_number).transpose()?;
         let (leader, limit) = (first_leader(&self.cluster.name, &view)?, self.limit.unwrap_or(STEP));
         let others = if restart.pending { OtherAgents::before_pending_restart(&view.members) } else { OtherAgents::Ignore };
-        self.await_config(&[], others).await?;
+        self.settle_config(&[], others).await?;
         let members = view.members.into_iter().filter(|member| !member.record.other.contains_key(FORMER_DATA)).collect();
         let plan = Plan { session: self, limit, members, leader, older_than, restart };
         Run { plan, progress: &mut progress, has_begun: false }.restart_all().await

@@ -25,7 +25,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long those probes may go without a response before the agent counts as unreachable.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long one step may take, unless the caller sets a limit.
-pub(super) const STEP: Duration = Duration::from_secs(600);
+pub(crate) const STEP: Duration = Duration::from_secs(600);
 
 /// One cluster, opened.
 #[derive(Clone, Debug)]

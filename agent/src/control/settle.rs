@@ -1,6 +1,6 @@
 //! Waits until the members have applied and published a change, so that the next call sees its effect.
 //!
-//! A member whose agent does not respond is not awaited. It applies the stored configuration when it starts.
+//! A member whose agent stays silent is not awaited. It applies the stored configuration when it starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,13 +8,17 @@ use std::time::Duration;
 use dcs_core::model::{ClusterView, Member, MemberName};
 use futures::future::join_all;
 use ha_engine::decide::observation::STREAMING;
+use tokio::time::Instant;
 
-use super::error::Error;
+use super::error::{Error, ErrorKind};
 use super::session::{Session, loop_wait};
 use crate::format::status_json::Status;
 
 /// The time that a member may take beyond two cycles.
 const ALLOWANCE: Duration = Duration::from_secs(30);
+
+/// How long a member is polled again after a status request has failed.
+const SILENCE_LIMIT: Duration = Duration::from_secs(3);
 
 /// How to treat agents that do not report which configuration they have applied: Patroni and Quorate 0.1.1 or older.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,27 +35,61 @@ impl OtherAgents {
     }
 }
 
-impl Session<'_> {
-    /// Waits until the members in `names`, or all if it is empty, have applied the stored configuration and published its effect.
-    pub(crate) async fn await_config(self, names: &[String], others: OtherAgents) -> Result<(), Error> {
-        let mut store_reads = BTreeMap::<MemberName, BTreeSet<u64>>::new();
-        let is_done = |view: &ClusterView, member: &Member, status: Status<'_>| {
-            // Agents ignore an empty or damaged configuration.
-            let Some(config) = view.config.as_ref().filter(|config| config.data.as_ref().is_some_and(|data| !data.is_empty())) else {
-                return true;
-            };
-            if let Some(applied) = status.config_revision() {
-                return applied == config.revision.as_str() && publishes_pending_restart(member, status);
-            }
-            let Some(last_read) = status.last_store_read().filter(|_| others == OtherAgents::Await) else {
-                return true;
-            };
-            // The first read may predate the write. The second finds the configuration, and its cycle has ended by the third.
-            let reads = store_reads.entry(member.name.clone()).or_default();
-            reads.insert(last_read);
-            reads.len() >= 3 && publishes_pending_restart(member, status)
+/// What is known about the members' handling of the stored configuration.
+struct ConfigWait {
+    others: OtherAgents,
+    /// The times at which each agent that reports no revision has read the store.
+    store_reads: BTreeMap<MemberName, BTreeSet<u64>>,
+    /// Why a member will not apply it soon, for each such member.
+    unapplied: Vec<String>,
+}
+
+impl ConfigWait {
+    /// Whether `member` has applied the configuration and published its effect, or has reported that it will not.
+    fn is_settled(&mut self, view: &ClusterView, member: &Member, status: Status<'_>) -> bool {
+        // Agents ignore an empty or damaged configuration.
+        let Some(config) = view.config.as_ref().filter(|config| config.data.as_ref().is_some_and(|data| !data.is_empty())) else {
+            return true;
         };
-        self.await_each(names, "has not applied the configuration; read its log", is_done).await
+        if let Some(unapplied) = status.unapplied_config() {
+            if unapplied.revision != config.revision.as_str() {
+                return false;
+            }
+            let why = if unapplied.is_rejected {
+                "has rejected the configuration; read its log"
+            } else {
+                "defers the configuration until an upgrade or restore has ended"
+            };
+            self.unapplied.push(format!("{} {why}", member.name));
+            return true;
+        }
+        if let Some(applied) = status.config_revision() {
+            return applied == config.revision.as_str() && publishes_pending_restart(member, status);
+        }
+        let Some(last_read) = status.last_store_read().filter(|_| self.others == OtherAgents::Await) else {
+            return true;
+        };
+        // The first read may predate the write. The second finds the configuration, and its cycle has ended by the third.
+        let reads = self.store_reads.entry(member.name.clone()).or_default();
+        reads.insert(last_read);
+        reads.len() >= 3 && publishes_pending_restart(member, status)
+    }
+}
+
+impl Session<'_> {
+    /// Waits until the members in `names`, or all if it is empty, have applied the stored configuration and published its effect. Fails
+    /// if one has rejected or deferred it.
+    pub(crate) async fn await_config(self, names: &[String], others: OtherAgents) -> Result<(), Error> {
+        let unapplied = self.settle_config(names, others).await?;
+        if unapplied.is_empty() { Ok(()) } else { Err(Error::new(ErrorKind::Unfinished, unapplied.join("; "))) }
+    }
+
+    /// Like [`Session::await_config`], but returns a sentence about each member that has rejected or deferred the configuration.
+    pub(super) async fn settle_config(self, names: &[String], others: OtherAgents) -> Result<Vec<String>, Error> {
+        let mut wait = ConfigWait { others, store_reads: BTreeMap::new(), unapplied: Vec::new() };
+        let problem = "has not applied the configuration; read its log";
+        self.await_each(names, problem, |view, member, status| wait.is_settled(view, member, status)).await?;
+        Ok(wait.unapplied)
     }
 
     /// Waits until the member keys in `names`, or all if it is empty, show the result of a restart. The restart has succeeded even if a
@@ -66,7 +104,7 @@ impl Session<'_> {
         }
     }
 
-    /// Polls each member until `is_done` has held for it once.
+    /// Polls each member until `is_done` has held for it once, or it has been silent for [`SILENCE_LIMIT`].
     async fn await_each(
         self,
         names: &[String],
@@ -77,19 +115,32 @@ impl Session<'_> {
         let wait = self.wait_at_most(ALLOWANCE + 2 * Duration::from_secs(loop_wait(&view).into()));
         let mut awaited: Vec<MemberName> = view.members.iter().map(|member| member.name.clone()).collect();
         awaited.retain(|member| names.is_empty() || names.iter().any(|name| member == name.as_str()));
+        let mut silent_since = BTreeMap::<MemberName, Instant>::new();
         loop {
             let members: Vec<&Member> = awaited.iter().filter_map(|name| view.member(name)).collect();
             let statuses = join_all(members.iter().map(|member| self.status(member))).await;
             awaited.clear();
             for (member, status) in members.into_iter().zip(statuses) {
-                if status.is_ok_and(|status| !is_done(&view, member, Status(&status))) {
+                let is_awaited = match status {
+                    Ok(status) => {
+                        silent_since.remove(&member.name);
+                        !is_done(&view, member, Status(&status))
+                    }
+                    Err(_) => silent_since.entry(member.name.clone()).or_insert_with(Instant::now).elapsed() < SILENCE_LIMIT,
+                };
+                if is_awaited {
                     awaited.push(member.name.clone());
                 }
             }
-            let Some(late) = awaited.first() else {
+            if awaited.is_empty() {
                 return Ok(());
-            };
-            wait.again(format!("{late} {problem}")).await?;
+            }
+            match awaited.iter().find(|name| !silent_since.contains_key(*name)) {
+                Some(late) => wait.again(format!("{late} {problem}")).await?,
+                // A member that is down is no error, even if the limit is shorter than the wait for it.
+                None if wait.again("").await.is_err() => return Ok(()),
+                None => {}
+            }
             // After a failed read, the next round uses the previous view.
             view = self.cluster.view().await.unwrap_or(view);
         }

@@ -68,7 +68,7 @@ impl Job {
 /// [`Parsed`] with a [`Job`].
 #[derive(Debug)]
 pub(crate) enum Request {
-    Run(Global, Box<Job>),
+    Run { global: Global, is_strict: bool, job: Box<Job> },
     ForTheShell(ForTheShell),
     Answer(String),
 }
@@ -139,8 +139,10 @@ impl Invocation {
         match Request::parse(arguments)? {
             Request::Answer(text) => Ok(Parsed::Answer(text)),
             Request::ForTheShell(wanted) => Ok(Parsed::ForTheShell(wanted)),
-            Request::Run(global, job) => match *job {
-                Job::Command(command, extras) if extras == Extras::default() => Ok(Parsed::Run(Box::new(Self { global, command }))),
+            Request::Run { global, is_strict, job } => match *job {
+                Job::Command(command, extras) if extras == Extras::default() && !is_strict => {
+                    Ok(Parsed::Run(Box::new(Self { global, command })))
+                }
                 _ => Err(Failure::error("this program does not support that command or option: use quoratectl")),
             },
         }

@@ -83,6 +83,24 @@ pub fn unusable(error: &ConfigError) -> Failure {
     open::unusable(error).into()
 }
 
+/// The setting `quorate.strict`.
+pub(super) fn is_strict(config: &LocalConfig) -> Result<bool, Failure> {
+    let Some(value) = config.value("quorate.strict").filter(|value| !value.is_null()) else { return Ok(false) };
+    ha_engine::settings::values::bool_word(value)
+        .ok_or_else(|| Failure::error("`quorate.strict` is not a boolean; write `true` or `false`"))
+}
+
+/// The user's cache directory for this program. After `sudo`, the variables may name that of another user, which is left alone.
+#[cfg(feature = "raft")]
+pub(super) fn cache_directory() -> Option<PathBuf> {
+    use std::os::unix::fs::MetadataExt as _;
+
+    let absolute = |name: &str| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let base = absolute("XDG_CACHE_HOME").or_else(|| Some(absolute("HOME")?.join(".cache")))?;
+    let owner = base.metadata().ok().or_else(|| base.parent()?.metadata().ok())?.uid();
+    (owner == nix::unistd::geteuid().as_raw()).then(|| base.join("quorate"))
+}
+
 fn is_readable(path: &Path) -> bool {
     match fs::metadata(path) {
         Ok(found) if found.is_dir() => fs::read_dir(path).is_ok(),

@@ -56,6 +56,9 @@ pub(crate) struct Typed {
     /// Do not verify certificates of the REST API
     #[arg(short = 'k', long)]
     pub(crate) insecure: bool,
+    /// Exit with 1 if a request is refused
+    #[arg(long, global = true)]
+    pub(crate) strict: bool,
     #[command(subcommand)]
     pub(crate) command: TypedCommand,
 }

@@ -211,8 +211,8 @@ impl Tool {
     /// Runs a command line, without the program's name.
     pub(crate) async fn run(&mut self, arguments: &[&str]) -> Outcome {
         let line = std::iter::once(&self.name).chain(arguments).map(OsString::from);
-        let job = match Request::parse(line) {
-            Ok(Request::Run(_, job)) => *job,
+        let (is_strict, job) = match Request::parse(line) {
+            Ok(Request::Run { is_strict, job, .. }) => (is_strict, *job),
             Ok(Request::ForTheShell(wanted)) => panic!("{wanted:?} is no command on a cluster"),
             Ok(Request::Answer(printed)) => return Outcome { printed, failure: None, requests: Vec::new() },
             Err(failure) => return Outcome { printed: String::new(), failure: Some(failure), requests: Vec::new() },
@@ -224,7 +224,7 @@ impl Tool {
             program: self.name.to_owned(),
             command: job.name(),
             settings: self.settings.clone(),
-            console: Console::new(Box::new(printed.clone()), false, Box::new(answers)),
+            console: Console::new(Box::new(printed.clone()), false, Box::new(answers)).strict(is_strict),
             time: LocalTime::new(Arc::clone(self.server.clock()), TimeZone::fixed(Offset::constant(2))),
             stores: Box::new(MemoryStores(Arc::clone(&self.server))),
             #[cfg(feature = "raft")]

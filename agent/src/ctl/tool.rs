@@ -64,20 +64,20 @@ fn do_what_was_typed(registry: &Registry, program: &str) -> Result<u8, Failure> 
         Request::Answer(text) => print(&text),
         Request::ForTheShell(wanted) => print(&arguments::tell_the_shell(wanted, program)?),
         // Monitoring must not take a check that could not run for a warning.
-        Request::Run(global, job) if matches!(*job, Job::Check(_)) => {
-            Ok(run_to_end(registry, global, *job).unwrap_or_else(|failure| report(&failure).max(check::CRITICAL)))
+        Request::Run { global, is_strict, job } if matches!(*job, Job::Check(_)) => {
+            Ok(run_to_end(registry, global, is_strict, *job).unwrap_or_else(|failure| report(&failure).max(check::CRITICAL)))
         }
-        Request::Run(global, job) => run_to_end(registry, global, *job),
+        Request::Run { global, is_strict, job } => run_to_end(registry, global, is_strict, *job),
     }
 }
 
-fn run_to_end(registry: &Registry, global: Global, job: Job) -> Result<u8, Failure> {
+fn run_to_end(registry: &Registry, global: Global, is_strict: bool, job: Job) -> Result<u8, Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .map_err(|error| Failure::error(format!("cannot start the async runtime: {error}")))?;
-    let ended = runtime.block_on(until_interrupted(run(registry, global, job), ignored_signals()));
+    let ended = runtime.block_on(until_interrupted(run(registry, global, is_strict, job), ignored_signals()));
     // A thread may still be blocked on a prompt.
     runtime.shutdown_background();
     ended
@@ -104,7 +104,7 @@ async fn until_interrupted(command: impl Future<Output = Result<u8, Failure>>, i
     }
 }
 
-async fn run(registry: &Registry, global: Global, mut job: Job) -> Result<u8, Failure> {
+async fn run(registry: &Registry, global: Global, is_strict: bool, mut job: Job) -> Result<u8, Failure> {
     let needs_store = !matches!(&job, Job::Command(Command::Version(options), _) if options.cluster.is_none());
     let installed = needs_store.then_some(Path::new(settings::INSTALLED));
     let config = settings::load_with(registry, &global, Environment::of_this_process(), installed)?;
@@ -115,13 +115,18 @@ async fn run(registry: &Registry, global: Global, mut job: Job) -> Result<u8, Fa
         config.log_warnings_about(topic);
     }
     #[cfg(feature = "raft")]
+    if let Some(directory) = settings::cache_directory() {
+        dcs_raft::transport::cache_keys_in(directory);
+    }
+    #[cfg(feature = "raft")]
     if let Job::RaftByName(command) = &mut job {
         command.read_names(&config);
     }
     if let Job::Check(options) = &mut job {
         options.certificates = Files::of_client(&config).read().await;
     }
-    let outcome = run_with(&config, &global, job).await;
+    let is_strict = settings::is_strict(&config)? || is_strict;
+    let outcome = run_with(&config, &global, is_strict, job).await;
     if !matches!(outcome, Ok(0)) {
         config.log_repeated_keys();
     }
@@ -146,12 +151,12 @@ async fn with_expiry_hint(message: String, config: &LocalConfig) -> String {
     format!("{message}\n\nhint: {}; {}", causes.join("; "), certificates::renewal(Settings::of(config).scope.as_deref()))
 }
 
-async fn run_with(config: &LocalConfig, global: &Global, job: Job) -> Result<u8, Failure> {
+async fn run_with(config: &LocalConfig, global: &Global, is_strict: bool, job: Job) -> Result<u8, Failure> {
     let mut context = Context {
         program: arguments::program(env::args_os().next().as_ref()),
         command: job.name(),
         settings: Settings::of(config),
-        console: Console::standard(),
+        console: Console::standard().strict(is_strict),
         time: LocalTime::system(),
         agents: Box::new(RestClient::new(config, global.insecure)?),
         #[cfg(feature = "raft")]
@@ -178,7 +183,7 @@ pub(super) async fn execute_job(context: &mut Context, job: Job) -> Result<u8, F
         }
         Job::Command(command, extras) => execute_with(context, command, extras).await?,
     }
-    Ok(0)
+    context.console.outcome().map(|()| 0)
 }
 
 /// Runs one command.

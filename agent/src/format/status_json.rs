@@ -9,6 +9,17 @@ use serde_json::{Map, Value};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Status<'a>(pub(crate) &'a Value);
 
+/// The reasons in `quorate.unapplied_config`.
+pub(crate) const REJECTED: &str = "rejected";
+pub(crate) const DEFERRED: &str = "deferred";
+
+/// A revision of the dynamic configuration that an agent is not about to apply.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct UnappliedConfig<'a> {
+    pub(crate) revision: &'a str,
+    pub(crate) is_rejected: bool,
+}
+
 impl<'a> Status<'a> {
     pub(crate) fn state(self) -> &'a str {
         self.0["state"].as_str().unwrap_or("unknown")
@@ -41,6 +52,17 @@ impl<'a> Status<'a> {
     /// The revision of the dynamic configuration that its agent has applied. Patroni and Quorate 0.1.1 report none.
     pub(crate) fn config_revision(self) -> Option<&'a str> {
         self.0["quorate"]["config_revision"].as_str()
+    }
+
+    /// The dynamic configuration that its agent has read, and has rejected or deferred.
+    pub(crate) fn unapplied_config(self) -> Option<UnappliedConfig<'a>> {
+        let unapplied = &self.0["quorate"]["unapplied_config"];
+        Some(UnappliedConfig { revision: unapplied["revision"].as_str()?, is_rejected: unapplied["reason"] == REJECTED })
+    }
+
+    /// Whether its agent reports that it runs no task. Patroni and older agents do not report tasks.
+    pub(crate) fn has_no_task(self) -> bool {
+        self.0["quorate"].get("task").is_some_and(Value::is_null)
     }
 
     /// What a slow planned stop is waiting for.

@@ -111,7 +111,6 @@ impl App {
         failed(StatusCode::BAD_GATEWAY, error)
     }
 
-    /// The response after the engine has stopped.
     /// Wakes the engine, and waits until it has loaded the cluster again. The cycle that was running has then ended.
     pub(super) async fn next_load(&self) {
         let (now, mut snapshots) = (self.handle.clock().now(), self.handle.subscribe());
@@ -119,6 +118,7 @@ impl App {
         let _ = snapshots.wait_for(|snapshot| snapshot.view_loaded_at > Some(now)).await;
     }
 
+    /// The response after the engine has stopped.
     pub(super) fn engine_gone(&self) -> Reply {
         Reply::error_page(StatusCode::SERVICE_UNAVAILABLE, ha_engine::EngineGone.to_string())
     }

@@ -20,6 +20,7 @@ pub use super::dto::Status;
 use super::dto::{health_json, status_json};
 use super::status::{Facts, may_be_asked};
 use crate::format::python;
+use crate::format::status_json::{DEFERRED, REJECTED};
 use crate::telemetry::LogHandle;
 
 /// How old a report may be.
@@ -200,11 +201,16 @@ impl Cache {
         if let Some(revision) = applied_config {
             body["quorate"]["config_revision"] = revision.as_str().into();
         }
+        if let Some(unapplied) = self.handle.unapplied_config() {
+            let reason = if unapplied.is_rejected { REJECTED } else { DEFERRED };
+            body["quorate"]["unapplied_config"] = serde_json::json!({"revision": unapplied.revision.as_str(), "reason": reason});
+        }
         if let Some(preparation) = self.handle.stop_preparation() {
             body["quorate"]["preparing_stop"] = preparation.into();
         }
         if let Some(started) = self.started {
             body["quorate"]["started"] = format!("{started:.3}").into();
+            body["quorate"]["task"] = status.snapshot.task.clone().into();
         }
         if let Some(site) = self.handle.site() {
             body["site"] = site.into();

@@ -95,11 +95,17 @@ async fn converse(situation: &Situation, recorded: &str) -> String {
     let arguments = words(&call[1..]);
     let outcome = tool.run(&arguments.iter().map(String::as_str).collect::<Vec<_>>()).await;
 
-    let mut lines: Vec<String> = typed.into_iter().map(str::to_owned).collect();
+    let mut lines: Vec<String> = typed.iter().copied().map(str::to_owned).collect();
     lines.extend(marked('|', &outcome.printed));
     lines.extend(marked('!', &outcome.failure.as_ref().and_then(Failure::report).unwrap_or_default()));
-    // Patroni has no trial of a configuration, which changes nothing.
-    let requests = outcome.requests.iter().filter(|request| !request.contains("/validate {"));
+    // Patroni has no trial of a configuration and no journal. Neither request changes anything.
+    let requests = outcome.requests.iter().filter(|request| !request.contains("/validate {") && !request.ends_with("/journal"));
+    // `reinit --wait` reads the status before its request, to recognize the former server. Patroni only reads it afterwards.
+    let mut requests = Vec::from_iter(requests);
+    if call.contains("reinit") {
+        requests.sort_by_key(|request| request.starts_with("GET"));
+    }
+    let requests = requests.into_iter();
     lines.extend(requests.map(|request| format!("> {}", sorted(request))));
     lines.extend(changes(&situation.without_the_tool(&outcome.requests), &tool.everything_about_the_cluster()));
     lines.extend(Some(status(&outcome)).filter(|status| *status != 0).map(|status| format!("= {status}")));

@@ -11,6 +11,7 @@ use tokio::task::JoinHandle;
 use super::chores::Workers;
 use super::handle::primary_work::PrimaryWork;
 use super::handle::reload::ReloadError;
+use super::handle::reload::UnappliedConfig;
 use super::handle::{Command, EngineHandle, Snapshot};
 use super::jobs::{RunningJob, TaskEvent};
 use super::operation::Gate;
@@ -41,6 +42,8 @@ pub(super) struct Configuration {
     /// The dynamic configuration behind `settings`, and its revision.
     pub(super) dynamic: Map<String, Value>,
     pub(super) revision: Option<Revision>,
+    /// The document at `revision` could not be used.
+    pub(super) is_rejected: bool,
     /// Settings have changed and are not yet applied to the server.
     pub(super) unapplied_settings: bool,
     /// The dynamic document changed and the cache file has not been written yet.
@@ -127,6 +130,9 @@ pub(super) struct Published {
     pub(super) fencing: watch::Sender<Fencing>,
     pub(super) standing: watch::Sender<Option<Standing>>,
     pub(super) applied_config: watch::Sender<Option<Revision>>,
+    pub(super) unapplied_config: watch::Sender<Option<UnappliedConfig>>,
+    /// When the content of the last successful write of the member key was taken.
+    pub(super) member_key_as_of: watch::Sender<Option<Moment>>,
     pub(super) wal_status: watch::Sender<Arc<WalStatus>>,
     /// What a planned stop is waiting for.
     pub(super) preparation: watch::Sender<Option<String>>,
@@ -223,6 +229,8 @@ impl Engine {
             fencing: self.published.fencing.subscribe(),
             standing: self.published.standing.subscribe(),
             applied_config: self.published.applied_config.subscribe(),
+            unapplied_config: self.published.unapplied_config.subscribe(),
+            member_key_as_of: self.published.member_key_as_of.subscribe(),
             wal_status: self.published.wal_status.subscribe(),
             preparation: self.published.preparation.clone(),
             health: self.prober.subscribe(),
@@ -281,6 +289,8 @@ impl Published {
             fencing: watch::Sender::default(),
             standing: watch::Sender::default(),
             applied_config: watch::Sender::default(),
+            unapplied_config: watch::Sender::default(),
+            member_key_as_of: watch::Sender::default(),
             wal_status: watch::Sender::default(),
             preparation: watch::Sender::default(),
             message: String::new(),

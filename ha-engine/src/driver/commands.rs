@@ -156,6 +156,7 @@ impl Engine {
             return;
         }
         let is_first = self.config.revision.replace(revision.clone()).is_none();
+        self.config.is_rejected = false;
         self.report_mistakes(document, is_first);
         // After an unusable document, whose modes were applied, even the previous document is a change.
         if *document == self.config.dynamic && *document == self.settings.global.document {
@@ -169,6 +170,7 @@ impl Engine {
             }
             Err(error) => {
                 tracing::error!("Exception when setting dynamic_configuration: {error}");
+                self.config.is_rejected = true;
                 self.settings = with_modes_of(&self.settings, document);
             }
         }

@@ -6,6 +6,7 @@ use dcs_core::model::{Tags, Timeline};
 
 use super::Engine;
 use super::handle::Snapshot;
+use super::handle::reload::UnappliedConfig;
 use crate::decide::publication::{self, Publication};
 use crate::decide::sync::handoff;
 use crate::types::diagnosis::Fencing;
@@ -38,6 +39,7 @@ impl Engine {
             tracing::warn!("could not publish the member key: {}", error.chain());
             return false;
         }
+        self.published.member_key_as_of.send_replace(Some(now));
         true
     }
 
@@ -71,8 +73,12 @@ impl Engine {
     /// Only for the end of a cycle. Within one, a leader publishes its snapshot between reading a revision and marking it unapplied.
     pub(super) fn publish_applied_config(&self) {
         let is_applying = self.config.unapplied_settings || self.config.applying.is_some();
-        // During an upgrade or a restore the engine defers new settings, for hours on a kept standby. No client should wait for that.
-        if !is_applying || self.operation.suspended {
+        let is_rejected = self.config.is_rejected;
+        // A kept standby defers new settings for hours, so a client must learn that instead of waiting.
+        let is_deferred = is_applying && self.operation.suspended;
+        let unapplied = self.config.revision.clone().filter(|_| is_rejected || is_deferred);
+        self.published.unapplied_config.send_replace(unapplied.map(|revision| UnappliedConfig { revision, is_rejected }));
+        if !is_applying && !is_rejected {
             self.published.applied_config.send_replace(self.config.revision.clone());
         }
     }

@@ -27,7 +27,7 @@ pub(super) async fn make(options: &Options, registry: &Registry, directory: &mut
     }
     directory.create(CA_KEY, authority.key());
     shared.iter().for_each(|(name, content)| directory.create(name, content.clone()));
-    directory.create(CONTROL_TOOL, render::control_tool(&cluster));
+    directory.create(CONTROL_TOOL, render::control_tool(&cluster) + render::STRICT);
     directory.create(PROMETHEUS, render::prometheus(&cluster));
     directory.create("pgpass", format!("*:*:*:{}:{}", cluster.roles().superuser, shared["superuser.password"]));
 

@@ -54,6 +54,9 @@ pub(super) fn files(cluster: &Cluster, member: &Member, is_founder: bool, path: 
     files
 }
 
+/// Ends the administrator's file of a new cluster. Scripts may rely on the exit statuses in an older one.
+pub(super) const STRICT: &str = "  strict: true  # a refused request exits with 1\n";
+
 /// The administrator's file, as the record's format had it.
 pub(super) fn control_tool(cluster: &Cluster) -> String {
     let head = format!("# For `quoratectl -c`. Relative paths start at this file.\n{}", scope(cluster));

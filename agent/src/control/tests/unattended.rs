@@ -37,7 +37,7 @@ async fn patch_returns_once_members_apply_and_publish_it() {
     let (client, began) = (tool.client(), Instant::now());
     client.patch_config(&client.config().await.unwrap(), &parameter_patch()).await.unwrap();
     assert!(client.topology().await.unwrap().member("pg1").unwrap().pending_restart);
-    assert_eq!(began.elapsed().as_secs(), 5, "the unreachable members cause no wait");
+    assert_eq!(began.elapsed().as_secs(), 5, "the unreachable members cause no further wait");
 }
 
 /// Patroni applies a configuration at the end of the cycle that has read it, so only the next read proves it.
@@ -57,6 +57,33 @@ async fn patch_names_the_member_that_never_applies_it() {
     let error = client.patch_config(&client.config().await.unwrap(), &json!({"ttl": 40})).await.unwrap_err();
     assert!(error.kind == ErrorKind::Unfinished && error.message.contains("pg1"), "{error}");
     assert!(began.elapsed() < secs(61) && tool.stored("config").unwrap().contains("40"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn patch_waits_for_a_member_whose_status_fails_once() {
+    let tool = repeat(demo(&[CONFIG]).await.agent(STATUS, 502, "Bad Gateway"), 40, &applied("old", false));
+    let client = tool.agent(STATUS, 200, &applied(next_revision().await, false)).client();
+    let began = Instant::now();
+    client.patch_config(&client.config().await.unwrap(), &json!({"ttl": 40})).await.unwrap();
+    assert_eq!(began.elapsed().as_secs(), 8);
+}
+
+#[tokio::test(start_paused = true)]
+async fn patch_reports_a_member_that_rejects_or_defers_it() {
+    let status = |revision: &str, reason: &str| {
+        json!({"state": "running", "quorate": {"config_revision": "old", "unapplied_config": {"revision": revision, "reason": reason}}})
+            .to_string()
+    };
+    let revision = next_revision().await;
+    for (reason, expected) in [("rejected", "pg1 has rejected"), ("deferred", "pg1 defers")] {
+        let client = demo(&[CONFIG]).await.agent(STATUS, 200, &status(&revision, reason)).client();
+        let error = client.patch_config(&client.config().await.unwrap(), &json!({"ttl": 40})).await.unwrap_err();
+        assert!(error.kind == ErrorKind::Unfinished && error.message.contains(expected), "{error}");
+    }
+    // The patch corrects a rejected configuration.
+    let tool = repeat(demo(&[CONFIG]).await, 5, &status("earlier", "rejected")).agent(STATUS, 200, &applied(revision, false));
+    let client = tool.client();
+    client.patch_config(&client.config().await.unwrap(), &json!({"ttl": 40})).await.unwrap();
 }
 
 /// Another client has just written the configuration.
@@ -100,6 +127,16 @@ async fn failover_past_a_frozen_leader_returns_with_the_promotion() {
         let began = Instant::now();
         assert_eq!(tool.client().failover("pg1").await.unwrap().new_leader, "pg1");
         assert_eq!((began.elapsed().as_secs(), tool.stored("failover").is_some()), (returned_at, is_stored));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stored_request_is_withdrawn_if_the_lock_changed_hands_first() {
+    let request = dcs_core::model::FailoverRequest { candidate: Some("pg1".into()), ..Default::default() };
+    for (leader, expected) in [("pg0", None), ("pg2", Some("pg2".into()))] {
+        let tool = demo(&[("leader", leader), ("failover", r#"{"member":"pg1"}"#)]).await;
+        assert_eq!(tool.client().session().withdraw_if_overtaken(Some(&"pg0".into()), &request).await, expected);
+        assert_eq!(tool.stored("failover").unwrap().contains("pg1"), expected.is_none());
     }
 }
 

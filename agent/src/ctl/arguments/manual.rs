@@ -7,7 +7,7 @@ pub(super) const SECTIONS: [Section; 3] = [
     Section {
         heading: "EXIT STATUS",
         terms: &[
-            ("0", "Success. Also returned when an agent rejects the request; the rejection is printed on standard output."),
+            ("0", "Success. Without --strict or quorate.strict, also a request that an agent rejects; see the standard output."),
             ("1", "Failure: the cluster state or the store prevents the command, a prompt was declined, or a member is unreachable."),
             ("2", "Invalid command line."),
         ],

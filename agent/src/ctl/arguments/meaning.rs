@@ -66,7 +66,7 @@ impl Typed {
             TypedCommand::ForTheShell(wanted) => return Ok(Request::ForTheShell(wanted)),
         };
         let global = Global { config_file: self.config_file, dcs_url: self.dcs_url, insecure: self.insecure };
-        Ok(Request::Run(global, Box::new(job)))
+        Ok(Request::Run { global, is_strict: self.strict, job: Box::new(job) })
     }
 }
 

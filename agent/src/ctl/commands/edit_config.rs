@@ -142,19 +142,21 @@ pub(crate) async fn run_or_preview(context: &mut Context, options: Options, dry_
     }
     if !options.force {
         if options.requested.uses_standard_input() {
-            return context.console.line("Use --force option to apply changes");
+            return context.console.refusal("Use --force option to apply changes");
         }
         if !context.console.confirm("Apply these changes?").await? {
+            context.console.note_refusal();
             return Ok(());
         }
     }
-    context.on(&cluster).replace_config(&revision, changed).await?;
+    context.on(&cluster).replace_config(&Config { document: data, revision }, changed).await?;
     context.console.line("Configuration changed")?;
     // A `restart --pending` may follow at once. As with `patronictl`, Patroni's members are not awaited.
     if !found.tried_by.is_empty()
         && let Err(error) = context.on(&cluster).await_config(&found.tried_by, OtherAgents::Ignore).await
     {
         tracing::warn!("{error}");
+        context.console.note_refusal();
     }
     Ok(())
 }

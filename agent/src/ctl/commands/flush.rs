@@ -74,7 +74,8 @@ async fn restarts(context: &mut Context, options: &Options) -> Result<(), Failur
             match context.call(&member, Method::DELETE, Some("restart"), None).await {
                 Ok(answer) if answer.status < 400 => format!("Success: {ACTION} for member {name}"),
                 Ok(answer) => {
-                    format!("Failed: {ACTION} for member {name}, status code={}, ({})", answer.status, answer.text)
+                    unanswered.report(context, ACTION, name, &answer.into())?;
+                    continue;
                 }
                 Err(reason) => {
                     unanswered.tell(context, ACTION, name, &reason)?;
@@ -97,7 +98,7 @@ async fn flush_switchover(context: &mut Context, target: &Target) -> Result<(), 
     for member in members::leader_first(&view) {
         match context.call(&member, Method::DELETE, Some("switchover"), None).await {
             Ok(answer) if answer.status == 200 => return context.console.line(format!("Success: {}", answer.text)),
-            Ok(answer) if answer.status == 404 => return context.console.line(format!("Failed: {}", answer.text)),
+            Ok(answer) if answer.status == 404 => return context.console.refusal(format!("Failed: {}", answer.text)),
             Ok(answer) => {
                 context.console.line(format!("Failed: member={}, status_code={}, ({})", member.name, answer.status, answer.text))?
             }

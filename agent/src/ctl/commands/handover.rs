@@ -1,11 +1,13 @@
 //! Prompts and output shared by `switchover` and `failover`. Scripts rely on the order of the prompts.
 
-use dcs_core::model::{ClusterView, ScheduledTime};
+use std::time::Duration;
+
+use dcs_core::model::{ClusterView, MemberName, ScheduledTime};
 use ha_engine::settings::GlobalConfig;
 use http::StatusCode;
 
 use crate::console::failure::Failure;
-use crate::control::handover::{self, Checks, Latitude, Request};
+use crate::control::handover::{self, Checks, Latitude, Request, Stored};
 use crate::control::session::Session;
 use crate::control::{Error, ErrorKind};
 use crate::ctl::context::{Cluster, Context};
@@ -14,6 +16,11 @@ use crate::ctl::preparation;
 use crate::ctl::render::summary;
 use crate::ctl::target::Target;
 use crate::format::python;
+
+/// How long a strict run waits for a stored request, in addition to `ttl`.
+const PROMOTION_ALLOWANCE: Duration = Duration::from_secs(60);
+/// Part of the response when another member than the candidate has taken over.
+const INSTEAD_OF: &str = "\" instead of \"";
 
 /// Switchover or failover.
 #[derive(Clone, Debug)]
@@ -39,13 +46,6 @@ impl Kind {
 
     fn word(&self) -> &'static str {
         self.bare().word()
-    }
-
-    fn title(&self) -> &'static str {
-        match self {
-            Self::Switchover { .. } => "Switchover",
-            Self::Failover => "Failover",
-        }
     }
 }
 
@@ -80,25 +80,63 @@ pub(super) async fn run(
     dialog.confirm(context, request.at).await?;
 
     match send(context, &cluster, &view, &request).await {
-        Ok(text) => {
-            // Report success first: later steps may fail.
-            let now = context.time.event();
-            context.console.line(format!("{now} {text}"))?;
-            let view = cluster.load().await?;
-            context.show_members(&cluster, &cluster.seen(&view))
-        }
-        Err(Error { kind: error, message, status: Some(status) }) => {
-            let result = if error == ErrorKind::Unfinished { "result unknown" } else { "failed" };
-            context.console.line(format!("{} {result}, details: {status}, {message}", kind.title()))
-        }
+        Ok(text) => report_success(context, &cluster, &text).await,
+        Err(error) if error.status.is_some() => report_failure(context, &cluster, &view, &request, &error).await,
         Err(reason) => {
             tracing::warn!("{reason}");
             tracing::warn!("Failing over to DCS");
             let now = context.time.event();
             context.console.line(format!("{now} Could not {} using Patroni api, falling back to DCS", kind.word()))?;
-            context.on(&cluster).store_handover(&request).await?;
-            context.show_members(&cluster, &cluster.seen(&view))
+            send_through_store(context, &cluster, &view, &request).await
         }
+    }
+}
+
+async fn report_success(context: &mut Context, cluster: &Cluster, text: &str) -> Result<(), Failure> {
+    // Report success first: later steps may fail.
+    let now = context.time.event();
+    context.console.line(format!("{now} {text}"))?;
+    if text.contains(INSTEAD_OF) {
+        context.console.note_refusal();
+    }
+    let view = cluster.load().await?;
+    context.show_members(cluster, &cluster.seen(&view))
+}
+
+/// Prints the agent's response, and what its journal adds to that.
+async fn report_failure(
+    context: &mut Context,
+    cluster: &Cluster,
+    view: &ClusterView,
+    request: &Request,
+    error: &Error,
+) -> Result<(), Failure> {
+    let result = if error.kind == ErrorKind::Unfinished { "result unknown" } else { "failed" };
+    let status = error.status.unwrap_or_default();
+    context.console.refusal(format!("{} {result}, details: {status}, {}", request.kind.title(), error.message))?;
+    match context.on(cluster).explain_refusal(view, request, error).await {
+        Some(reason) => context.console.line(format!("Reason: {reason}")),
+        None => Ok(()),
+    }
+}
+
+/// Like `patronictl`, this does not wait for the result, unless the exit status must report it.
+async fn send_through_store(context: &mut Context, cluster: &Cluster, view: &ClusterView, request: &Request) -> Result<(), Failure> {
+    let old = view.leader_name();
+    let title = request.kind.title();
+    match context.on(cluster).store_handover(old, request).await? {
+        Stored::Overtaken(new) if request.at.is_some() => {
+            context.console.refusal(format!("{title} failed, details: {new} has taken over meanwhile"))
+        }
+        Stored::Overtaken(new) => report_success(context, cluster, &success(request, &new)).await,
+        Stored::Pending if context.console.is_strict() && request.at.is_none() => {
+            context.console.progress("Waiting for the new leader");
+            let session = Session { limit: Some(summary::modes(view).ttl + PROMOTION_ALLOWANCE), ..context.on(cluster) };
+            let handover = session.await_successor(old).await;
+            let handover = handover.map_err(|error| Failure::error(format!("{title} was not completed: {error}")))?;
+            report_success(context, cluster, &success(request, &handover.new_leader)).await
+        }
+        Stored::Pending => context.show_members(cluster, &cluster.seen(view)),
     }
 }
 
@@ -114,14 +152,19 @@ async fn send(context: &mut Context, cluster: &Cluster, view: &ClusterView, requ
     let (handover, _) = preparation::showing(&mut context.console, session, leader, session.await_successor(view.leader_name())).await;
     // With a status, the request is not stored a second time.
     let new = handover.map_err(|error| Error { status: Some(StatusCode::SERVICE_UNAVAILABLE.as_u16()), ..error })?.new_leader;
+    Ok(success(request, &new))
+}
+
+/// The agent's response for a request after which `new` leads.
+fn success(request: &Request, new: &MemberName) -> String {
     let (done, title) = match request.kind {
         handover::Kind::Switchover => ("switched over", "Switched over"),
         handover::Kind::Failover => ("failed over", "Failed over"),
     };
-    Ok(match request.candidate.as_deref().filter(|name| !name.is_empty() && *name != new.as_str()) {
-        Some(candidate) => format!("{title} to \"{new}\" instead of \"{candidate}\""),
+    match request.candidate.as_deref().filter(|name| !name.is_empty() && *name != new.as_str()) {
+        Some(candidate) => format!("{title} to \"{new}{INSTEAD_OF}{candidate}\""),
         None => format!("Successfully {done} to \"{new}\""),
-    })
+    }
 }
 
 /// Each group of a Citus cluster has a leader of its own.

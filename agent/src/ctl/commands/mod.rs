@@ -53,6 +53,11 @@ async fn await_condition<T>(limit: Duration, mut condition: impl AsyncFnMut() ->
     }
 }
 
+/// The line for an agent's error response.
+fn rejection(action: &str, member: &str, error: &Error) -> String {
+    format!("Failed: {action} for member {member}, status code={}, ({})", error.status.unwrap_or_default(), error.message)
+}
+
 /// Reports unreachable members and remembers that there were any, so that the command can continue with the others.
 #[derive(Debug, Default)]
 struct Unanswered(bool);
@@ -63,10 +68,10 @@ impl Unanswered {
         context.console.line(format!("Failed: {action} for member {member}, {reason}"))
     }
 
-    /// Prints `error`. A rejection by the agent does not make the command fail.
+    /// Prints `error`. A rejection by the agent makes only a strict command fail.
     fn report(&mut self, context: &mut Context, action: &str, member: &str, error: &Error) -> Result<(), Failure> {
         match error.status {
-            Some(code) => context.console.line(format!("Failed: {action} for member {member}, status code={code}, ({})", error.message)),
+            Some(_) => context.console.refusal(rejection(action, member, error)),
             None => self.tell(context, action, member, error),
         }
     }

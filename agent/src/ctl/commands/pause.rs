@@ -30,10 +30,12 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
         context.console.line(format!("'{word}' request sent, waiting until it is recognized by all nodes"))?;
         outcome = context.on(&cluster).await_pause(&view, options.pause).await;
     }
-    context.console.line(match outcome {
-        Ok(()) => format!("Success: cluster management is {done}"),
-        Err(Error { status: Some(code), message, .. }) => format!("Failed: {word} cluster management status code={code}, ({message})"),
-        Err(Error { kind: ErrorKind::Unfinished, message, .. }) => message,
-        Err(error) => return Err(error.into()),
-    })
+    match outcome {
+        Ok(()) => context.console.line(format!("Success: cluster management is {done}")),
+        Err(Error { status: Some(code), message, .. }) => {
+            context.console.refusal(format!("Failed: {word} cluster management status code={code}, ({message})"))
+        }
+        Err(Error { kind: ErrorKind::Unfinished, message, .. }) => context.console.refusal(message),
+        Err(error) => Err(error.into()),
+    }
 }

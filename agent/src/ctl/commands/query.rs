@@ -87,7 +87,7 @@ async fn statements(context: &mut Context, options: &Options) -> Result<String, 
 }
 
 /// Runs the query once, and returns the result or the error as rows.
-async fn ask(context: &Context, groups: &Groups, options: &Options, login: &Login, statements: &str) -> Result<Listing, Failure> {
+async fn ask(context: &mut Context, groups: &Groups, options: &Options, login: &Login, statements: &str) -> Result<Listing, Failure> {
     let nobody = || match (&options.member, options.role) {
         (Some(member), _) => format!("No connection to member {member} is available"),
         (None, Some(role)) => format!("No connection to role '{}' is available", role.word()),
@@ -101,13 +101,18 @@ async fn ask(context: &Context, groups: &Groups, options: &Options, login: &Logi
             let question = Question { address, login, in_recovery: options.role.and_then(recovery_of), statements };
             match context.databases.ask(question).await {
                 Ok(Outcome::Rows(answer)) => return Ok(listing(answer)),
-                Ok(Outcome::Done) => format!("ERROR, SQLSTATE: {NOTHING_TO_FETCH}"),
+                Ok(Outcome::Done) => return Ok(message_row(context, format!("ERROR, SQLSTATE: {NOTHING_TO_FETCH}"))),
                 Ok(Outcome::AnotherRole) => nobody(),
                 Err(refusal) => format!("ERROR, SQLSTATE: {}", refusal.code.unwrap_or(refusal.message).replace('\n', " ")),
             }
         }
     };
-    Ok(Listing { rows: vec![vec![context.time.seconds().into(), message.into()]], ..Listing::default() })
+    context.console.note_refusal();
+    Ok(message_row(context, message))
+}
+
+fn message_row(context: &Context, message: String) -> Listing {
+    Listing { rows: vec![vec![context.time.seconds().into(), message.into()]], ..Listing::default() }
 }
 
 /// The recovery state that a server must report to have this role.

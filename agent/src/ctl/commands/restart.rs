@@ -73,9 +73,7 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
             let action = "flush scheduled restart";
             match context.call(&member, Method::DELETE, Some("restart"), None).await {
                 Ok(answer) if answer.status < 400 => {}
-                Ok(answer) => {
-                    context.console.line(format!("Failed: {action} for member {name}, status code={}, ({})", answer.status, answer.text))?
-                }
+                Ok(answer) => unanswered.report(context, action, name, &answer.into())?,
                 Err(reason) => {
                     unanswered.tell(context, action, name, &reason)?;
                     continue;
@@ -95,7 +93,7 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
                 }
             }
             Err(Error { status: Some(409), .. }) => {
-                context.console.line(format!("Failed: another restart is already scheduled on member {name}"))?;
+                context.console.refusal(format!("Failed: another restart is already scheduled on member {name}"))?;
             }
             Err(error) => unanswered.report(context, "restart", name, &error)?,
         }

@@ -46,11 +46,10 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
         named && member.record.api_url.is_some()
     };
     for member in members::of_role_anywhere(&groups, Role::Any).into_iter().filter(asked) {
-        let line = match versions(context, &member).await {
-            Ok(versions) => format!("{}: {versions}", member.name),
-            Err(reason) => format!("{}: failed to get version: {reason}", member.name),
-        };
-        context.console.line(line)?;
+        match versions(context, &member).await {
+            Ok(versions) => context.console.line(format!("{}: {versions}", member.name))?,
+            Err(reason) => context.console.refusal(format!("{}: failed to get version: {reason}", member.name))?,
+        }
     }
     Ok(())
 }

@@ -8,4 +8,5 @@ mod members;
 mod query;
 #[cfg(feature = "raft")]
 mod raft;
+mod refusals;
 mod why;

@@ -10,8 +10,10 @@ use crate::rest::app::App;
 use crate::rest::query::Query;
 use crate::rest::reply::Reply;
 
-/// How long the response waits for the member key. Without a store, no cycle writes it.
+/// How long the response waits for the member key, in addition to `retry_timeout`.
 const PUBLICATION: Duration = Duration::from_secs(3);
+/// Clients recognize an unfinished request by the words "status unknown".
+const UNPUBLISHED: &str = "reloaded, but the member key could not be written; status unknown to the other members until the store responds";
 
 pub(super) async fn post(app: &App, uri: &Uri) -> Reply {
     if Query::parse(uri.query()).get("wait") != Some("true") {
@@ -21,13 +23,12 @@ pub(super) async fn post(app: &App, uri: &Uri) -> Reply {
     }
     match app.handle.try_reload().await {
         Ok(()) => {
-            // The next cycle publishes new tags and pending restarts, and it has ended when the one after it loads the cluster.
-            let published = async {
-                app.next_load().await;
-                app.next_load().await;
-            };
-            let _ = tokio::time::timeout(PUBLICATION, published).await;
-            Reply::text(StatusCode::OK, "reloaded")
+            // The member key shows new tags and pending restarts.
+            let limit = app.handle.snapshot().settings.global.retry_timeout + PUBLICATION;
+            match tokio::time::timeout(limit, app.handle.publish_member_key()).await {
+                Ok(()) => Reply::text(StatusCode::OK, "reloaded"),
+                Err(_) => Reply::text(StatusCode::SERVICE_UNAVAILABLE, UNPUBLISHED),
+            }
         }
         Err(ReloadError::Gone(_)) => app.engine_gone(),
         Err(error) => Reply::text(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()),

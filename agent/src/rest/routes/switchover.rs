@@ -18,7 +18,7 @@ use dcs_core::model::{ClusterView, FailoverRequest, Member, MemberName, Schedule
 use dcs_core::{Deadline, Write};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use ha_engine::decide::journal::{Record, Rule};
+use ha_engine::decide::journal::{Candidate, Record, Rule};
 use ha_engine::decide::observation::{PeerAnswer, PeerTarget};
 use ha_engine::journal::Entry;
 use ha_engine::settings::SyncMode;
@@ -35,8 +35,26 @@ use crate::rest::reply::Reply;
 /// Timeout for polling the candidates.
 const POLL_LIMIT: Duration = Duration::from_secs(2);
 
+/// How long a refusal waits for its journal entry, which a client reads next.
+const JOURNAL_LIMIT: Duration = Duration::from_millis(500);
+
 /// A request is refused with this status and text.
 type Refusal = (StatusCode, String);
+
+/// Why a request cannot succeed now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Obstacle {
+    /// The response, in Patroni's words.
+    problem: String,
+    /// Why each candidate cannot take over, for the journal.
+    candidates: Vec<Candidate>,
+}
+
+impl From<String> for Obstacle {
+    fn from(problem: String) -> Self {
+        Self { problem, candidates: Vec::new() }
+    }
+}
 
 /// The kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,6 +98,7 @@ impl Kind {
 }
 
 pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body, kind: Kind) -> Reply {
+    let believed_to_lead = app.handle.snapshot().view.as_ref().is_some_and(|view| view.leader_name() == Some(&app.handle.me));
     let body = match app.read_object(headers, body, Presence::Required).await {
         Ok(body) => body,
         Err(reply) => return reply,
@@ -101,7 +120,7 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body, kind: Kind)
     let (kind, request) = match asked.check(kind, modes, app.handle.clock().wall()) {
         Ok(checked) => checked,
         Err((status, problem)) => {
-            note_refusal(app, kind, &names, &problem);
+            note_refusal(app, kind, &names, problem.clone().into()).await;
             return Reply::text(status, problem);
         }
     };
@@ -109,13 +128,18 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body, kind: Kind)
     let site = body.get("site").filter(|site| is_set(site) && request.candidate.is_none()).map(text);
     let possible = match &site {
         Some(site) if !view.members.iter().any(|member| member.record.site() == Some(site)) => {
-            Err(format!("{} is not possible: site {site} has no members", kind.name()))
+            Err(format!("{} is not possible: site {site} has no members", kind.name()).into())
+        }
+        // The request may have waited in the socket of a frozen leader. It would now change the leader a second time.
+        _ if kind == Kind::Failover && believed_to_lead && view.leader_name().is_some_and(|leader| *leader != app.handle.me) => {
+            Err(format!("failover is not possible: leader name does not match, {} has taken over", shown(view.leader_name())).into())
         }
         _ if request.scheduled_at.is_some() => Ok(()),
         _ => is_possible(app, &view, modes, kind, &request, site.as_deref()).await,
     };
-    if let Err(problem) = possible {
-        note_refusal(app, kind, &names, &problem);
+    if let Err(obstacle) = possible {
+        let problem = obstacle.problem.clone();
+        note_refusal(app, kind, &names, obstacle).await;
         return Reply::text(StatusCode::PRECONDITION_FAILED, problem);
     }
     let refused_before = last_refusal(app);
@@ -153,10 +177,18 @@ fn last_refusal(app: &App) -> Option<Entry> {
 }
 
 /// Records in the journal a rejected request, which the leader never sees.
-fn note_refusal(app: &App, kind: Kind, (leader, candidate): &(Option<MemberName>, Option<MemberName>), problem: &str) {
-    let what = format!("rejected a {} request: {problem}", kind.name());
+async fn note_refusal(app: &App, kind: Kind, (leader, candidate): &(Option<MemberName>, Option<MemberName>), obstacle: Obstacle) {
+    let what = format!("rejected a {} request: {}", kind.name(), obstacle.problem);
     let record = Record::new(Rule::RequestRefused, what).fact_if("leader", leader.as_ref()).fact_if("candidate", candidate.as_ref());
-    app.handle.note(record);
+    let record = record.with_candidates(obstacle.candidates);
+    app.handle.note(record.clone());
+    if record.candidates.is_empty() {
+        return;
+    }
+    let mut snapshots = app.handle.subscribe();
+    let has_record =
+        |entry: &Entry| entry.record.candidates == record.candidates && entry.last >= app.handle.clock().wall() - JOURNAL_LIMIT;
+    let _ = tokio::time::timeout(JOURNAL_LIMIT, snapshots.wait_for(|snapshot| snapshot.journal.entries().any(has_record))).await;
 }
 
 impl Outcome {
@@ -280,7 +312,7 @@ async fn is_possible(
     kind: Kind,
     request: &FailoverRequest,
     site: Option<&str>,
-) -> Result<(), String> {
+) -> Result<(), Obstacle> {
     let newest = view.history.as_ref().and_then(|history| history.cluster_timeline());
     let targets = candidates(view, modes, kind, request)?
         .into_iter()
@@ -294,32 +326,42 @@ async fn is_possible(
     // Stop at the first good response: another member may be dead.
     let mut asked: FuturesUnordered<_> =
         targets.map(|(target, published)| ask(peers.as_ref(), target, published, newest, deadline)).collect();
-    while let Some(can) = asked.next().await {
-        if can {
-            return Ok(());
-        }
+    let mut candidates = Vec::new();
+    while let Some(unfit) = asked.next().await {
+        let Some(candidate) = unfit else { return Ok(()) };
+        candidates.push(candidate);
     }
-    Err(format!("{} is not possible: no good candidates have been found", kind.name()))
+    Err(Obstacle { problem: format!("{} is not possible: no good candidates have been found", kind.name()), candidates })
 }
 
+/// Polls `target`. `None` if it could take over.
 async fn ask(
     peers: &dyn ha_engine::ports::Peers,
     target: PeerTarget,
     published: &Tags,
     newest: Option<Timeline>,
     deadline: Deadline,
-) -> bool {
-    let answers = peers.poll(std::slice::from_ref(&target), deadline).await;
-    answers.iter().any(|(_, answer)| match answer {
-        PeerAnswer::Status(status) => {
-            // A node on an old or stray timeline may report `nofailover` only so that agents that compare bare positions skip it. An
-            // explicit request uses the tag in its member key instead.
-            let behind = status.timeline.zip(newest).is_some_and(|(theirs, newest)| theirs < newest);
-            let tags = if behind || status.tags.0.contains_key("stray_timeline") { published } else { &status.tags };
-            !tags.nofailover() && !status.watchdog_failed
-        }
-        PeerAnswer::Unreachable => false,
-    })
+) -> Option<Candidate> {
+    let answer = peers.poll(std::slice::from_ref(&target), deadline).await.pop().map_or(PeerAnswer::Unreachable, |(_, answer)| answer);
+    let reason = objection(&answer, published, newest)?.to_owned();
+    Some(Candidate { member: target.name, reason, position: None, timeline: None })
+}
+
+/// Why a member that has responded with `answer` cannot take over.
+fn objection(answer: &PeerAnswer, published: &Tags, newest: Option<Timeline>) -> Option<&'static str> {
+    let PeerAnswer::Status(status) = answer else { return Some("is not reachable, or its server is not running") };
+    // A node on an old or stray timeline may report `nofailover` only so that agents that compare bare positions skip it. An explicit
+    // request uses the tag in its member key instead.
+    let behind = status.timeline.zip(newest).is_some_and(|(theirs, newest)| theirs < newest);
+    let tags = if behind || status.tags.0.contains_key("stray_timeline") { published } else { &status.tags };
+    if tags.nofailover() {
+        return Some(if published.nofailover() {
+            "is tagged nofailover"
+        } else {
+            "has withdrawn from elections; `quoratectl check` shows why"
+        });
+    }
+    status.watchdog_failed.then_some("is not watchdog capable")
 }
 
 /// The members eligible to become leader.

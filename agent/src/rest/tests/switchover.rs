@@ -294,3 +294,19 @@ async fn a_switchover_can_be_scheduled_and_cancelled() {
     assert_eq!(node.load().await.failover, None);
     assert_eq!(node.send("DELETE", "/switchover", None).await.status, 404);
 }
+
+/// The request has waited in the socket while this agent was frozen, and `c` has taken over.
+#[tokio::test]
+async fn thawed_leader_refuses_a_failover_from_before_its_replacement() {
+    let (node, [a, b, c]) = cluster().await;
+    node.cycle().await;
+    a.release_leader(None, deadline()).await.unwrap();
+    assert!(matches!(c.attempt_to_acquire_leader(deadline()).await, Ok(Acquisition::Won(_))));
+    let (status, text) = post(&node, "/failover", r#"{"candidate": "b"}"#).await;
+    assert!(status == 412 && text.contains("c has taken over") && node.load().await.failover.is_none(), "{text}");
+
+    // Once it knows the new leader, it passes a request on like any other member.
+    node.cycle().await;
+    let ((status, _), ()) = tokio::join!(post(&node, "/failover", r#"{"candidate": "b"}"#), hand_over(&node, &c, &b));
+    assert_eq!(status, 200);
+}

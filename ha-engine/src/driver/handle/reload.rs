@@ -1,9 +1,10 @@
-//! A reload that reports its failure.
+//! What became of a reload, and of a new dynamic configuration.
 
 use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use dcs_core::model::Revision;
 
 use super::{EngineGone, EngineHandle};
 
@@ -17,6 +18,17 @@ pub enum ReloadError {
     /// The engine has exited.
     #[error(transparent)]
     Gone(#[from] EngineGone),
+}
+
+/// A revision of the dynamic configuration that the engine has read, and is not about to apply.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UnappliedConfig {
+    /// The revision.
+    pub revision: Revision,
+    /// Whether it cannot be used. Otherwise it is deferred until an upgrade or a restore has ended.
+    pub is_rejected: bool,
 }
 
 /// The program around an engine. It is dropped with the last handle that has it.
@@ -33,6 +45,23 @@ impl EngineHandle {
     #[must_use]
     pub fn supervised_by(self, supervisor: Arc<dyn Supervisor>) -> Self {
         Self { supervisor: Some(supervisor), ..self }
+    }
+
+    /// The stored dynamic configuration, if the engine has rejected or deferred it.
+    #[doc(hidden)]
+    pub fn unapplied_config(&self) -> Option<UnappliedConfig> {
+        self.unapplied_config.borrow().clone()
+    }
+
+    /// Wakes the engine, and waits until the member key shows the node's present state, or no engine runs. Cancel safe.
+    #[doc(hidden)]
+    pub async fn publish_member_key(&self) {
+        let now = self.clock.now();
+        let mut as_of = self.member_key_as_of.clone();
+        as_of.mark_unchanged();
+        self.wake();
+        // A write that is in flight has older content.
+        while as_of.changed().await.is_ok() && *as_of.borrow() < Some(now) {}
     }
 
     /// Like [`EngineHandle::reload`], but reports a failure. With an agent's handle this includes the REST API and the store's

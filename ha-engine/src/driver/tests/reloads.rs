@@ -4,6 +4,8 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use dcs_core::Deadline;
+use dcs_core::fault::Connection;
+use dcs_core::model::Revision;
 use serde_json::{Map, Value, json};
 
 use super::{Cluster, Node, is_leader, settings};
@@ -208,4 +210,56 @@ async fn a_restart_waits_for_the_settings_that_were_changed_before_it() {
     };
     let (applied, ()) = tokio::join!(restart, thaw);
     assert!(applied.ends_with(&[1, 2]), "{applied:?}");
+}
+
+/// Stores `document`, and returns its revision.
+async fn store_config(node: &Node, document: Value) -> Revision {
+    let document = document.as_object().cloned().expect("an object");
+    let written = node.handle.dcs().set_config(&document, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
+    node.handle.wake();
+    let dcs_core::Write::Applied(revision) = written else { panic!("the write has no condition") };
+    revision
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_configuration_is_not_reported_as_applied() {
+    let cluster = Cluster::new();
+    let node = cluster.node("a").await;
+    cluster.until(Duration::from_secs(30), "it leads", || is_leader(&node)).await;
+    let rejected = store_config(&node, json!({"ttl": "abc"})).await;
+    cluster.until(Duration::from_secs(30), "it reports the rejection", || node.handle.unapplied_config().is_some()).await;
+    assert_eq!(node.handle.unapplied_config(), Some(crate::UnappliedConfig { revision: rejected.clone(), is_rejected: true }));
+    assert_ne!(node.handle.applied_config(), Some(rejected));
+
+    let corrected = Some(store_config(&node, json!({"ttl": 40})).await);
+    cluster.until(Duration::from_secs(30), "it applies the correction", || node.handle.applied_config() == corrected).await;
+    assert_eq!(node.handle.unapplied_config(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn configuration_is_reported_as_deferred_during_an_operation() {
+    let cluster = Cluster::new();
+    let [a, b, _c] = cluster.of_three().await;
+    b.handle.gate.send_modify(|gate| gate.is_wanted = true);
+    let revision = store_config(&a, json!({"ttl": 40})).await;
+    cluster.until(Duration::from_secs(30), "it reports the deferral", || b.handle.unapplied_config().is_some()).await;
+    assert_eq!(b.handle.unapplied_config(), Some(crate::UnappliedConfig { revision: revision.clone(), is_rejected: false }));
+    assert_ne!(b.handle.applied_config().as_ref(), Some(&revision));
+
+    b.handle.gate.send_modify(|gate| gate.is_wanted = false);
+    cluster.until(Duration::from_secs(30), "it applies it", || b.handle.applied_config().as_ref() == Some(&revision)).await;
+    assert_eq!(b.handle.unapplied_config(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_key_counts_as_published_only_after_its_write() {
+    let cluster = Cluster::new();
+    let [_a, b, _c] = cluster.of_three().await;
+    let is_published_within =
+        async |seconds| tokio::time::timeout(Duration::from_secs(seconds), b.handle.publish_member_key()).await.is_ok();
+    assert!(is_published_within(1).await);
+    b.plan.set_connection(Connection::Silent);
+    assert!(!is_published_within(15).await);
+    b.plan.set_connection(Connection::Up);
+    assert!(is_published_within(30).await);
 }

@@ -154,10 +154,15 @@ async fn lost_synchronous_standby(operator: &Operator, page: &mut Page) -> Resul
 
 async fn expired_certificates(operator: &Operator, page: &mut Page) -> Result<()> {
     let main = operator.run("realpath main").await?;
+    // A certificate that ends before it begins would cause another message.
     let expire = |name: &str| {
         format!(
-            "openssl x509 -x509toreq -copy_extensions copy -in {name}.crt -key {name}.key > request
-             openssl x509 -req -copy_extensions copy -in request -CA {main}/ca.crt -CAkey {main}/ca.key -days -1 > {name}.crt"
+            "signing=$(mktemp -d); touch $signing/index
+             printf '%s\\n' [ca] default_ca=d [d] database=$signing/index new_certs_dir=$signing rand_serial=yes default_md=sha256 \\
+               policy=p copy_extensions=copy [p] commonName=supplied > $signing/config
+             openssl x509 -x509toreq -copy_extensions copy -in {name}.crt -key {name}.key > $signing/request
+             openssl ca -batch -notext -config $signing/config -cert {main}/ca.crt -keyfile {main}/ca.key -in $signing/request \\
+               -startdate 200101000000Z -enddate 200201000000Z > {name}.crt; rm -r $signing"
         )
     };
     operator.run(&expire("main/admin")).await?;
@@ -166,7 +171,8 @@ async fn expired_certificates(operator: &Operator, page: &mut Page) -> Result<()
         operator.hosts.run_on(host, &format!("{}; systemctl restart quorate", expire("/etc/quorate/node"))).await?;
     }
     let symptom = operator.run("! quoratectl list 2>&1").await?;
-    ensure!(symptom.contains("invalid peer certificate: Expired"), "{symptom}");
+    let row = include_str!("../../../../docs/how-to/emergencies.md").lines().find(|line| line.contains("(#expired-certificates)"));
+    ensure!(row.and_then(|row| row.split('`').nth(1)).is_some_and(|quoted| symptom.contains(quoted)), "{symptom}");
 
     operator.follow(&page.take("Expired certificates")?).await?;
     operator.eventually_sound().await?;

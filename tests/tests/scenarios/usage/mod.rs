@@ -1,5 +1,6 @@
 //! Scenarios that follow a user through the command lines, the demo and the libraries.
 
+mod certificates;
 pub(crate) mod check;
 pub(crate) mod client;
 mod control_tool;
@@ -9,6 +10,7 @@ mod diagnostics;
 mod embedding;
 mod host;
 mod init;
+mod refusals;
 pub(crate) mod site;
 mod status_page;
 mod walkthroughs;

@@ -180,7 +180,7 @@ impl Steps<'_> {
                 let (others, switchover) = (self.list_without(member), self.control_tool("switchover --force"));
                 let mut commands = Vec::new();
                 if member.kind == Kind::Node {
-                    commands.push(format!("until {others} | grep -qw Leader; do {switchover}; sleep 2; done"));
+                    commands.push(format!("until {others} | grep -qw Leader; do {switchover} || true; sleep 2; done"));
                 }
                 commands.push(remove);
                 self.add(heading, commands);
