@@ -24,7 +24,7 @@ pub struct Diagnosis {
     pub local_commit: Option<String>,
     /// The certificate that the server presents to clients.
     pub certificate: Option<PathBuf>,
-    /// Why the local server could not be queried.
+    /// Why the local server could not be queried, or has admitted no new session.
     pub query_error: Option<String>,
 }
 

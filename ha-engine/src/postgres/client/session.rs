@@ -104,25 +104,26 @@ impl Session {
     pub(crate) async fn separate(&self, target: &Target, work: Work, deadline: Deadline) -> Result<Lent, SqlError> {
         let (options, began) = (if work == Work::Short { SHORT_OPTIONS } else { PATIENT_OPTIONS }, Instant::now());
         let error = match Connection::open(target, "Patroni", options, deadline).await {
-            Ok(connection) => return Ok(Lent { connection: Some(connection), owner: Owner::Nobody }),
+            Ok(connection) => return Ok(Lent { connection: Some(connection), owner: Owner::Nobody, refusal: None }),
             Err(error) if error.leaves_open_sessions(began.elapsed()) => error,
             Err(error) => return Err(error),
         };
         let Some(mut lent) = self.lend(work, deadline).await else { return Err(error) };
         tracing::debug!("using an open session: {error}");
         lent.set_patient(work != Work::Short);
+        lent.refusal = Some(error);
         Ok(lent)
     }
 
     async fn lend(&self, work: Work, deadline: Deadline) -> Option<Lent> {
         if let Some(connection) = self.take_spare(deadline).await {
-            return Some(Lent { connection: Some(connection), owner: Owner::Spare(self.spare.clone()?) });
+            return Some(Lent { connection: Some(connection), owner: Owner::Spare(self.spare.clone()?), refusal: None });
         }
         if work == Work::Long {
             return None;
         }
         let mut slot = deadline.bound("the connection", Arc::clone(&self.connection).lock_owned()).await.ok()?;
-        Some(Lent { connection: Some(slot.take().filter(Connection::is_usable)?), owner: Owner::Waiting(slot) })
+        Some(Lent { connection: Some(slot.take().filter(Connection::is_usable)?), owner: Owner::Waiting(slot), refusal: None })
     }
 
     /// Closes the connection; true if there was one.
@@ -146,6 +147,8 @@ pub(crate) struct Lent {
     /// `None` only during the drop.
     connection: Option<Connection>,
     owner: Owner,
+    /// Why no new connection could be opened, if this is a persistent one.
+    pub(crate) refusal: Option<SqlError>,
 }
 
 #[derive(Debug)]

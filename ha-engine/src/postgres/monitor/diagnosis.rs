@@ -98,7 +98,7 @@ impl LocalPostgres {
     /// Uses its own connection, so that it never delays a status request.
     async fn read_faults(&self, deadline: Deadline) -> Result<Diagnosis, SqlError> {
         let mut connection = self.separate_session(Work::Short, deadline).await?;
-        let mut found = Diagnosis::default();
+        let mut found = Diagnosis { query_error: connection.refusal.as_ref().map(ToString::to_string), ..Diagnosis::default() };
         for row in connection.query(FAULTS, deadline).await? {
             let subject = row.text(1).unwrap_or_default().to_owned();
             match row.text(0) {

@@ -34,7 +34,8 @@ pub(crate) fn remove_stale(data_dir: &Path, sockets: &[PathBuf]) {
         remove(&pid_file);
     }
     for socket in sockets {
-        let lock_file = socket.with_added_extension("lock");
+        let mut lock_file = socket.clone();
+        lock_file.as_mut_os_string().push(".lock");
         if (is_abandoned(&lock_file) || names_another_process(&lock_file)) && has_no_listener(socket) {
             remove(&lock_file);
         }

@@ -1,11 +1,11 @@
 //! The cost of an idle leader, beside Patroni and on the files of `quorate init`, and its memory over many switchovers.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
 use tests::hosts::Hosts;
 use tests::{Agent, Loss, StoreKind};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::generated::Generated;
 use crate::measure::{self, builder};

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tests::poll::{self, WAIT_TIMEOUT};
 use tests::settings::Times;
 use tests::{Cluster, Node, StoreKind, skip};
+use tokio::time::Instant;
 
 /// One HA cycle, five rounds of probes and one login.
 const WINDOW: Duration = Duration::from_secs(10);
