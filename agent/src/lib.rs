@@ -21,6 +21,7 @@ mod router;
 pub mod supervise;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub mod telemetry;
+mod volumes;
 
 // The crates that this API mentions, so that a host needs no other dependency.
 #[cfg(feature = "consul")]

@@ -34,6 +34,7 @@ use crate::control::Client;
 use crate::process::clock::AlarmClock;
 use crate::rest::{self, RestError, RestServer};
 use crate::telemetry::LogHandle;
+use crate::volumes::member_file;
 
 /// Why an agent could not start.
 #[derive(Debug, thiserror::Error)]
@@ -115,10 +116,17 @@ impl Agent {
         stop: impl Future<Output = ()> + Send,
     ) -> Result<Option<Self>, StartError> {
         let clock: Arc<dyn Clock> = Arc::new(AlarmClock);
+        let mut stop = std::pin::pin!(stop);
+        // Everything below reads or creates files on the volumes. `AgentSettings` reports invalid paths.
+        let volumes = local.volumes().unwrap_or_default();
+        tokio::select! {
+            biased;
+            () = member_file::await_volumes(&volumes, process.on_waiting) => {}
+            () = &mut stop => return Ok(None),
+        }
         let settings = Arc::new(AgentSettings::new(local)?);
         let store = settings.local().store()?;
         let effective = settings.effective(&settings.initial_dynamic())?;
-        let mut stop = std::pin::pin!(stop);
         let open = async {
             let lifetime = Lifetime::begin(effective.postgresql.data_dir.clone()).await;
             let watched = Watched::before_loading(Files::of_agent(&settings.local(), &effective.postgresql)).await;
@@ -202,7 +210,8 @@ impl Agent {
         };
         let (mut engine, handle) = Engine::new(parts);
         let handle = handle.supervised_by(Arc::new(link.clone()));
-        let mut certificate_tasks = start_expiry_log(&handle, Arc::clone(&settings), reloads.clone());
+        let mut background = start_expiry_log(&handle, Arc::clone(&settings), reloads.clone());
+        background.spawn(volumes::record_membership(handle.subscribe(), Arc::clone(&settings), reloads.clone()));
         let host = Arc::new(AgentHost { settings: Arc::clone(&settings), peers: Arc::clone(&peers) });
         let operator = Arc::new(Operator::open(handle.clone(), postgres, host).await.map_err(StartError::Refused)?);
         let (rest_settings, mut warnings) = settings.local().rest_api()?;
@@ -216,7 +225,7 @@ impl Agent {
         for warning in warnings {
             tracing::warn!("{warning}");
         }
-        certificate_tasks.spawn(keep_server_current(handle.clone(), Arc::clone(&certificates.in_use)));
+        background.spawn(keep_server_current(handle.clone(), Arc::clone(&certificates.in_use)));
         let in_use = Arc::clone(&certificates.in_use);
         let host = rest::Host::new(Arc::clone(&peers), Arc::clone(&settings), process.upgrader.clone(), Arc::clone(&operator), in_use);
         let rest = Arc::new(rest::serve_for(Some(host), &rest_settings, timeouts, handle.clone(), Arc::clone(&peers) as _, raft).await?);
@@ -238,7 +247,7 @@ impl Agent {
                 reloads,
                 followed,
                 certificates,
-                _certificate_tasks: certificate_tasks,
+                _background: background,
             },
             link,
         ))
@@ -347,3 +356,4 @@ mod running;
 #[cfg(feature = "raft")]
 #[cfg(test)]
 mod tests;
+mod volumes;

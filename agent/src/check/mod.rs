@@ -5,7 +5,7 @@
 //!   the caller:  the store's view, GET /patroni of each member ────┴─► survey ─► cluster ─► Report
 //! ```
 //!
-//! `probes`, `own_file` and `survey` only observe. The other modules judge, in pure functions.
+//! `probes`, `own_file`, `volumes` and `survey` only observe. The other modules judge, in pure functions.
 //!
 //! The command waits up to 5 s for the store, and then up to 4 s for the members, which it asks concurrently. While it reads the store, it
 //! starts the probes of the members that its own agent knows, and it uses that list if the store is down. An agent's probes take at most
@@ -27,6 +27,7 @@ mod service;
 mod survey;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 pub(crate) use self::backups::utc;
 pub(crate) use self::cluster::assess;

@@ -3,7 +3,7 @@
 use ha_engine::Snapshot;
 use ha_engine::decide::empty_node;
 use ha_engine::ports::{Diagnosis, SlotCondition, WalStatus};
-use ha_engine::settings::SyncMode;
+use ha_engine::settings::{Membership, SyncMode};
 
 use super::finding::Severity::{Critical, Info, Warning};
 use super::finding::{Finding, size};
@@ -28,6 +28,7 @@ pub(super) struct Node<'a> {
     pub(super) is_running: bool,
     pub(super) diagnosis: Diagnosis,
     pub(super) wal: &'a WalStatus,
+    pub(super) membership: Membership,
     pub(super) peer_faults: Vec<(String, PeerFault)>,
     pub(super) alarms: Vec<String>,
     pub(super) can_rewind: bool,
@@ -53,12 +54,13 @@ pub(super) fn findings(node: &Node<'_>) -> Vec<Finding> {
     found.extend(node.diagnosis.volumes.iter().filter_map(|volume| disk(&volume.path, volume.used, volume.available)));
     found.extend(node.certificates.iter().filter_map(|file| certificate(file, &node.snapshot.settings.scope, node.now)));
     found.extend(node.overrides.iter().map(|found| Warning.finding("config.overridden", found.to_string(), Override::REMEDY)));
-    found.extend(empty(node.snapshot));
+    found.extend(empty(node.snapshot, &node.membership));
     found
 }
 
-fn empty(snapshot: &Snapshot) -> Option<Finding> {
-    let wait = empty_node::wait_of(snapshot.view.as_ref()?, &snapshot.settings)?;
+fn empty(snapshot: &Snapshot, membership: &Membership) -> Option<Finding> {
+    let member_file = if let Membership::Recorded(file) = membership { Some(file.as_path()) } else { None };
+    let wait = empty_node::wait_of_member(snapshot.view.as_ref()?, &snapshot.settings, member_file)?;
     Some(Warning.finding(EMPTY, format!("it has no data and waits: {}", wait.cause), wait.remedy))
 }
 

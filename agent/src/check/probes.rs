@@ -20,13 +20,14 @@ use super::finding::Severity::Warning;
 use super::finding::{Diagnostics, Finding, Voters, is_fenced};
 use super::node::{self, Node, PeerFault};
 use super::routers::RouterLog;
-use super::{backups, logins, own_file, preflight, service, survey};
+use super::{backups, logins, own_file, preflight, service, survey, volumes};
 use crate::certificates::{Files, InUse};
 use crate::client::http::endpoint_url;
 use crate::client::peers::HttpPeers;
 use crate::config::AgentSettings;
 use crate::config::stores::RaftNode;
 use crate::format::status_json::Status;
+use crate::volumes::member_file;
 
 /// The timeout of all probes, which run concurrently.
 const LIMIT: Duration = Duration::from_millis(2500);
@@ -107,7 +108,7 @@ pub(crate) async fn diagnose(
     let view = handle.last_view().unwrap_or_default();
     let local = source.local();
     let read_certificates = || in_use.read(Files::of_agent(&local, &settings.postgresql), &settings.postgresql.listen);
-    let ((diagnosis, untried), mut certificates, inspection, hosts, peer_faults, can_rewind, (voters, raft_problem)) = tokio::join!(
+    let ((diagnosis, untried), mut certificates, inspection, hosts, peer_faults, can_rewind, (voters, raft_problem), volumes) = tokio::join!(
         try_logins(handle, peers, &view, deadline),
         read_certificates(),
         last_inspection.reuse_or_run(depth, handle, source, deadline),
@@ -115,8 +116,10 @@ pub(crate) async fn diagnose(
         join_all(others.iter().map(|peer| call(peers, peer, settings.global.failsafe_mode, deadline))),
         deadline.bound("pg_rewind's prerequisites", handle.postgres().can_rewind()),
         voters(raft, deadline),
+        deadline.bound("the member file", volumes::check(&local, member_file::shows_live_cluster(&view))),
     );
     let Inspection { preflight: flight, own_file, alarms, .. } = inspection;
+    let volumes::Protection { membership, finding: unguarded } = volumes.unwrap_or_default();
     if diagnosis.query_error.is_none() && in_use.set_server_file(diagnosis.certificate.as_deref()) {
         certificates = read_certificates().await;
     }
@@ -128,6 +131,7 @@ pub(crate) async fn diagnose(
         is_running: handle.postgres().local().state == ServerState::Running,
         diagnosis,
         wal: &wal,
+        membership,
         peer_faults: peer_faults.into_iter().flatten().collect(),
         alarms: alarms.into_iter().chain(raft_problem).collect(),
         can_rewind: can_rewind.unwrap_or(true),
@@ -136,7 +140,7 @@ pub(crate) async fn diagnose(
         now: now.as_second(),
     };
     let all = [node::findings(&node), preflight::findings(&flight, node.is_leader), untried].concat();
-    let findings = all.into_iter().chain(own_file).map(|finding| finding.on(handle.me.as_str())).collect();
+    let findings = all.into_iter().chain(own_file).chain(unguarded).map(|finding| finding.on(handle.me.as_str())).collect();
     Diagnostics {
         name: handle.me.to_string(),
         time: format!("{now:.3}"),

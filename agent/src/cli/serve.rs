@@ -20,6 +20,8 @@ use crate::router::{self, Router};
 use crate::supervise::builder::Process;
 use crate::supervise::{Agent, check_configuration};
 use crate::telemetry::Log;
+#[cfg(feature = "raft")]
+use crate::volumes::member_file;
 
 /// Exit status when the log could not be flushed at shutdown.
 const LOG_STUCK: u8 = 5;
@@ -318,6 +320,11 @@ async fn run_raft_controller(local: LocalConfig, log: &Mutex<Log>, mut signals: 
     let (configs, reloads) = watch::channel(local.clone());
     let mut expiry = tokio::task::JoinSet::new();
     expiry.spawn(log_expiry(Settings::of(&local).scope, reloads, Files::of_client));
+    let volumes = local.volumes().unwrap_or_default();
+    tokio::select! {
+        () = member_file::await_volumes(&volumes, crate::process::systemd::ready) => {}
+        () = signals.asked_to_stop() => return ExitCode::SUCCESS,
+    }
     let mut certificates = Changes::of(Files::of_client(&local).paths()).await;
     let mut controller = match crate::raft::controller::RaftController::start(local).await {
         Ok(controller) => controller,
@@ -326,6 +333,7 @@ async fn run_raft_controller(local: LocalConfig, log: &Mutex<Log>, mut signals: 
             return ExitCode::FAILURE;
         }
     };
+    member_file::ensure_recorded(&volumes).await;
     // Do not wait for a cluster: the other nodes may start later.
     crate::process::systemd::ready();
     let mut asked_to_stop = std::pin::pin!(signals.asked_to_stop());
@@ -343,6 +351,7 @@ async fn run_raft_controller(local: LocalConfig, log: &Mutex<Log>, mut signals: 
         }
         crate::process::systemd::reloading();
         let local = controller.reload().await;
+        member_file::ensure_recorded(&local.volumes().unwrap_or_default()).await;
         apply_log_settings(log, local);
         configs.send_replace(local.clone());
         crate::process::systemd::ready();

@@ -289,6 +289,10 @@ impl LocalConfig {
         Ok(super::sections::operation::read(&self.root())?)
     }
 
+    pub(crate) fn volumes(&self) -> Result<super::VolumeSettings, ConfigError> {
+        Ok(super::sections::volumes::read(&self.root())?)
+    }
+
     /// How is logged, and what is doubtful about it.
     ///
     /// # Errors

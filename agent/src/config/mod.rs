@@ -68,6 +68,7 @@ pub use self::sections::rest_api::{BasicAuth, RestApiSettings, RestListen, RestT
 pub(crate) use self::sections::router::{Database, RouterSettings};
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::sections::store::{STORES, StoreSettings};
+pub(crate) use self::sections::volumes::VolumeSettings;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::source::Origin;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]

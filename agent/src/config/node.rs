@@ -11,7 +11,7 @@ use super::local::LocalConfig;
 use super::merge;
 use super::section::Section;
 use super::sections::rest_api::RestApiSettings;
-use super::sections::{bootstrap, postgresql, tags, watchdog};
+use super::sections::{bootstrap, postgresql, tags, volumes, watchdog};
 
 /// The settings of this node under `dynamic`, with warnings about adjusted or rejected values.
 pub(super) fn effective(local: &LocalConfig, dynamic: &Map<String, Value>) -> Result<(EffectiveSettings, Vec<String>), ConfigError> {
@@ -22,6 +22,7 @@ pub(super) fn effective(local: &LocalConfig, dynamic: &Map<String, Value>) -> Re
     check_citus(&root)?;
     site(local)?;
     local.operations()?;
+    local.volumes()?;
     if let Some(guard) = lease_guard(&root)? {
         global.lease_guard = guard;
     }
@@ -70,6 +71,7 @@ pub(super) fn problems(local: &LocalConfig) -> Vec<ConfigError> {
         postgresql.err(),
         passfile,
         watchdog::check(&root).err(),
+        volumes::check(&root).err(),
     ];
     let store = local.store().and_then(|store| Ok(super::stores::check(&store)?));
     let others = [local.log().err(), local.ctl().err(), local.router().err(), local.operations().err(), store.err()];

@@ -7,6 +7,7 @@ use ha_engine::postgres::{catalog, cluster_wide};
 use ha_engine::settings::{GlobalConfig, values};
 use serde_json::{Map, Value, json};
 
+use super::sections::{operation, volumes};
 use super::{merge, overrides, schema, secrets, spelling};
 
 /// The limit of mistakes in one review.
@@ -122,8 +123,8 @@ pub(crate) fn mistakes_given(document: &Map<String, Value>, accepted: &[&Vec<Str
         };
         Some(format!("`{key}` is {}, and must be {complaint}: {effect}", quoted(value)))
     });
-    let of_operations = super::sections::operation::KEYS.map(|key| format!("quorate.{key}"));
-    let local_only = merge::LOCAL_ONLY.iter().map(|key| format!("postgresql.{key}")).chain(of_operations);
+    let of_quorate = operation::KEYS.iter().chain(&volumes::KEYS).map(|key| format!("quorate.{key}"));
+    let local_only = merge::LOCAL_ONLY.iter().map(|key| format!("postgresql.{key}")).chain(of_quorate);
     let local_only = local_only
         .filter(|key| at(document, key).is_some())
         .map(|key| format!("`{key}` is ignored here: it belongs in each node's own file"));

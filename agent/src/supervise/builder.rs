@@ -25,7 +25,7 @@ pub struct AgentBuilder {
 /// What the `quorate` program adds to an agent.
 #[derive(Debug)]
 pub(crate) struct Process {
-    /// Called if the agent is alive and still waits for a Raft majority.
+    /// Called if the agent is alive and still waits for a volume or a Raft majority.
     pub(crate) on_waiting: fn(),
     pub(crate) upgrader: Option<Upgrader>,
 }

@@ -6,13 +6,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use ha_engine::operation::{Host, Operator};
-use ha_engine::settings::{EffectiveSettings, OperationSettings};
+use ha_engine::settings::{EffectiveSettings, Membership, OperationSettings};
 use serde_json::{Map, Value};
 use tokio::task::JoinHandle;
 
 use crate::client::http::{endpoint_url, explain};
 use crate::client::peers::HttpPeers;
 use crate::config::AgentSettings;
+use crate::volumes::member_file;
 
 /// The longest valid response, in bytes.
 const MAX_RESPONSE: u64 = 16 << 20;
@@ -35,6 +36,10 @@ impl Host for AgentHost {
 
     fn preview(&self, document: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, String> {
         self.settings.preview(document).map_err(|error| error.to_string())
+    }
+
+    async fn membership(&self) -> Membership {
+        member_file::membership(&self.settings.local().volumes().unwrap_or_default()).await
     }
 
     async fn post(&self, api_url: &str, route: &str, body: &Value, limit: Duration) -> Result<(u16, Bytes), String> {

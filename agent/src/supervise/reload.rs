@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use dcs_core::chain;
-use ha_engine::settings::{EffectiveSettings, SettingsError, SettingsSource};
+use ha_engine::settings::{EffectiveSettings, Membership, SettingsError, SettingsSource};
 use ha_engine::{EngineGone, ReloadError, Supervisor};
 use serde_json::{Map, Value};
 use tokio::runtime::Handle;
@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use super::lifetime::Token;
 use crate::config::{AgentSettings, LocalConfig};
 use crate::rest;
+use crate::volumes::member_file;
 
 /// Patroni's text comes first, because operators search for it.
 pub(super) fn log_failure(local: &LocalConfig, failure: &str) {
@@ -59,6 +60,7 @@ impl ReloadingSource {
     }
 }
 
+#[async_trait]
 impl SettingsSource for ReloadingSource {
     fn effective(&self, dynamic: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, SettingsError> {
         self.settings.effective(dynamic)
@@ -97,6 +99,10 @@ impl SettingsSource for ReloadingSource {
 
     fn has_dynamic_cache(&self) -> bool {
         self.settings.has_dynamic_cache()
+    }
+
+    async fn membership(&self) -> Membership {
+        member_file::membership(&self.settings.local().volumes().unwrap_or_default()).await
     }
 
     fn store_dynamic_cache(&self, dynamic: &Map<String, Value>) -> Result<(), SettingsError> {

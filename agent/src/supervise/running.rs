@@ -34,7 +34,7 @@ pub(super) struct Running {
     pub(super) followed: watch::Sender<Followed>,
     pub(super) certificates: Watched,
     /// Dropping it ends the tasks.
-    pub(super) _certificate_tasks: JoinSet<()>,
+    pub(super) _background: JoinSet<()>,
 }
 
 impl Running {

@@ -39,6 +39,8 @@ pub(crate) struct Input {
     pub(crate) obs: Observation,
     /// See [`Dcs::hosts`](dcs_core::Dcs::hosts). It is read only while the store has no cluster.
     pub(crate) store_hosts: usize,
+    /// The file that shows that this node has been a member. It is read only while the node has no data.
+    pub(crate) member_file: Option<std::path::PathBuf>,
     /// Why the last request to the store failed.
     pub(crate) store_error: Option<String>,
     /// Whether the promotion task is late after a slow election or `pre_promote`, and waits for the end of this cycle.

@@ -1,6 +1,7 @@
 //! Explains why a node without data neither clones nor creates a cluster. The log, the journal and `quoratectl check` share the texts.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use dcs_core::keys::slot_name_from_member;
 use dcs_core::model::{ClusterView, Member, MemberName, Role, ServerState};
@@ -25,17 +26,26 @@ pub(super) struct EmptyNode<'a> {
     pub(super) name: &'a MemberName,
     pub(super) scope: &'a str,
     pub(super) has_bootstrap: bool,
+    /// The file that shows that it has been a member.
+    pub(super) member_file: Option<&'a Path>,
     pub(super) is_nofailover: bool,
     pub(super) is_paused: bool,
 }
 
 /// Why the node with `settings` waits, if its member key in `view` shows that it is stopped and has no data.
 pub fn wait_of(view: &ClusterView, settings: &crate::settings::EffectiveSettings) -> Option<Wait> {
+    wait_of_member(view, settings, None)
+}
+
+/// Like [`wait_of`], for a node whose `member_file` may show that it has been a member.
+#[doc(hidden)]
+pub fn wait_of_member(view: &ClusterView, settings: &crate::settings::EffectiveSettings, member_file: Option<&Path>) -> Option<Wait> {
     view.member(&settings.name).filter(|member| is_stopped(member) && member.record.other.contains_key(EMPTY_DATA))?;
     let node = EmptyNode {
         name: &settings.name,
         scope: &settings.scope,
         has_bootstrap: settings.bootstrap.is_some(),
+        member_file,
         is_nofailover: settings.tags.nofailover(),
         is_paused: settings.global.pause,
     };
@@ -67,6 +77,15 @@ impl EmptyNode<'_> {
     }
 
     fn wait_for_founder(self) -> Option<Wait> {
+        if let Some(file) = self.member_file {
+            let cause = "the store has no cluster, and a node that has been a member does not create one again";
+            let remedy = format!(
+                "start a member that has the data, mount its volume, or recover a backup. To create the cluster again, empty {} and \
+                 restart the agent; with a `bootstrap` section, it then starts an empty database",
+                file.display()
+            );
+            return Some(stuck(cause, remedy));
+        }
         if !self.has_bootstrap {
             let cause = "the cluster does not exist yet, and a node without a `bootstrap` section does not create it";
             return Some(routine(cause, "start a member that has the data or a `bootstrap` section"));
@@ -102,7 +121,8 @@ impl EmptyNode<'_> {
     }
 
     fn start_over(self) -> String {
-        format!("`quoratectl remove {}` deletes the cluster's keys, and the nodes then start a new, empty database", self.scope)
+        let condition = self.member_file.map(|file| format!(" once you have emptied {}", file.display())).unwrap_or_default();
+        format!("`quoratectl remove {}` deletes the cluster's keys, and the nodes then start a new, empty database{condition}", self.scope)
     }
 
     /// The members that the store remembers and that have no member key. `/status` knows them only by their slot names.

@@ -15,7 +15,7 @@ use crate::decide::journal::{Record, Rule};
 use crate::decide::operator::restart::{refusal, unstartable};
 use crate::decide::state::action::{Rebuild, Task};
 use crate::decide::{Follower, reinitialize_source};
-use crate::settings::{EffectiveSettings, GlobalConfig, SettingsError, by_role};
+use crate::settings::{EffectiveSettings, GlobalConfig, Membership, SettingsError, by_role};
 use crate::types::observation::Postmaster;
 use crate::types::restart::{RestartRequest, ScheduledRestart};
 
@@ -133,6 +133,9 @@ impl Engine {
         }
         if self.operation.suspended {
             return self.reinitialize_suspended();
+        }
+        if let Ok(Membership::VolumeMissing(reason)) = self.short_write().bound("the member file", self.source.membership()).await {
+            return Some(reason);
         }
         if force {
             self.cancel_task().await;

@@ -1,5 +1,6 @@
 //! One cycle of the loop: observe, decide and act within a time budget.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::{Answer, Answers, Ask};
 use crate::decide::{self, Input, Now};
-use crate::settings::{EffectiveSettings, ReplicaMethod, SyncMode};
-use crate::types::observation::{Monitor, Observation, Postmaster, RewindPolicy, StoreFailed};
+use crate::settings::{EffectiveSettings, Membership, ReplicaMethod, SyncMode};
+use crate::types::observation::{DataDir, Monitor, Observation, Postmaster, RewindPolicy, StoreFailed};
 
 /// Timeout for observing the server: twice its statement timeout, plus a margin.
 const OBSERVE_SERVER: Duration = Duration::from_secs(6);
@@ -261,7 +262,8 @@ impl Engine {
             deadline = deadline.at_most(OBSERVE_AT_LEAST);
         }
         let postgres = Arc::clone(&self.postgres);
-        let server = self.renewing(postgres.observe(with_slots, deadline)).await;
+        let mut server = self.renewing(postgres.observe(with_slots, deadline)).await;
+        let member_file = self.apply_membership(&mut server.data_dir, deadline).await;
         self.server = Some(Arc::new(server.clone()));
         self.report(Event::SettingsWithheld(postgres.withheld_settings().into_iter().map(|rejection| rejection.setting).collect()));
         self.poll_peer_health().await;
@@ -336,6 +338,7 @@ impl Engine {
         Input {
             obs,
             store_hosts,
+            member_file,
             store_error: None,
             promotion_waits: self.awaits_confirmation(),
             stop_is_being_prepared: self.published.preparation.borrow().is_some(),
@@ -347,6 +350,22 @@ impl Engine {
             archive_is_busy: self.tasks.workers.archive.is_busy(),
             missing_segment: self.tasks.workers.wal_probe.take(),
         }
+    }
+
+    /// Marks an empty data directory as inaccessible if its volume is missing. Otherwise returns the member file of a node without data.
+    async fn apply_membership(&mut self, data_dir: &mut DataDir, deadline: Deadline) -> Option<PathBuf> {
+        if !matches!(data_dir, DataDir::Empty | DataDir::HalfCopy) {
+            return None;
+        }
+        let source = Arc::clone(&self.source);
+        let reason = match self.renewing(deadline.bound("the member file", source.membership())).await {
+            Ok(Membership::Unrecorded) => return None,
+            Ok(Membership::Recorded(file)) => return Some(file),
+            Ok(Membership::VolumeMissing(reason)) => reason,
+            Err(late) => late.to_string(),
+        };
+        *data_dir = DataDir::Inaccessible(reason);
+        None
     }
 
     async fn rewind_policy(&mut self, settings: &EffectiveSettings) -> RewindPolicy {

@@ -48,7 +48,7 @@ use crate::cancel::{Cancel, CancelSource};
 use crate::driver::handle::EngineHandle;
 use crate::driver::operation::{Gate, change_gate};
 use crate::postgres::LocalPostgres;
-use crate::settings::{EffectiveSettings, GlobalConfig, OperationSettings};
+use crate::settings::{EffectiveSettings, GlobalConfig, Membership, OperationSettings};
 pub use crate::types::backup::{Backup, BackupReason, Backups};
 pub use crate::types::operation::request::{Assessment, RecoveryTarget, Request};
 use crate::types::operation::{Cutover, Record};
@@ -70,6 +70,11 @@ pub trait Host: Send + Sync + fmt::Debug {
     /// The message for a document that cannot be used. The default always fails.
     fn preview(&self, _document: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, String> {
         Err("this program does not implement `Host::preview`".to_owned())
+    }
+
+    /// Whether this node has been a member. It then does not create a cluster from a backup again.
+    async fn membership(&self) -> Membership {
+        Membership::Unrecorded
     }
 }
 

@@ -23,8 +23,10 @@ mod wal;
 mod watchdog;
 
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use dcs_core::model::{MemberName, Tags};
 use serde_json::{Map, Value};
 
@@ -84,7 +86,21 @@ pub struct SettingsError {
     pub message: String,
 }
 
+/// What a node's host has recorded outside the node's volumes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Membership {
+    /// The node is new, or keeps no record.
+    #[default]
+    Unrecorded,
+    /// This file shows that the node has been a member, so it never creates a cluster.
+    Recorded(PathBuf),
+    /// The node has been a member, and must not be cloned either. The text has the cause and the remedy.
+    VolumeMissing(String),
+}
+
 /// Where settings come from. The agent implements it over its local configuration.
+#[async_trait]
 pub trait SettingsSource: Send + Sync + fmt::Debug {
     /// The effective settings with `dynamic` as the dynamic configuration.
     ///
@@ -125,6 +141,11 @@ pub trait SettingsSource: Send + Sync + fmt::Debug {
 
     /// Whether a dynamic configuration was ever cached here, which means that this node belongs to a cluster.
     fn has_dynamic_cache(&self) -> bool;
+
+    /// Whether this node has been a member. The engine asks before it fills a data directory.
+    async fn membership(&self) -> Membership {
+        Membership::Unrecorded
+    }
 
     /// Keeps `dynamic` in the cache file beside the data directory (blocking; called on a blocking thread).
     ///

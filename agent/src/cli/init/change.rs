@@ -41,6 +41,9 @@ pub(super) struct Change {
     pub(super) unplaced: BTreeMap<String, Vec<String>>,
     /// The new paths of the removed members' directories.
     pub(super) set_aside: Vec<String>,
+    /// The `--bin-dir` and `--data-dir` of this run. They apply only to the new members, so the record does not keep them.
+    bin_dir: Option<String>,
+    data_dir: Option<String>,
 }
 
 pub(super) fn make(options: &Options, before: Cluster, authority: &Authority, directory: &mut Directory) -> Result<Change> {
@@ -62,7 +65,7 @@ pub(super) fn make(options: &Options, before: Cluster, authority: &Authority, di
         }
     }
     let issuer = Issuer { authority, cert_names: &change.after.cert_names, days: options.days };
-    change.add_members(options, &issuer, &access, directory)?;
+    change.add_members(&issuer, &access, directory)?;
     if change.renewed_for_days.is_some() {
         for holder in change.staying().map(Some).chain([None]) {
             issuer.renew(holder, directory)?;
@@ -113,6 +116,8 @@ impl Change {
             line_edits: BTreeMap::new(),
             unplaced: BTreeMap::new(),
             set_aside: Vec::new(),
+            bin_dir: options.bin_dir.clone(),
+            data_dir: options.data_dir.clone(),
         })
     }
 
@@ -224,14 +229,20 @@ impl Change {
         self.after.members.iter().filter(|member| !self.added.contains(member))
     }
 
-    fn add_members(&self, options: &Options, issuer: &Issuer<'_>, access: &Files, directory: &mut Directory) -> Result<()> {
+    /// The changed cluster, with the directories of the new members.
+    pub(super) fn for_new_members(&self) -> Cluster {
+        let mut cluster = self.after.clone();
+        cluster.bin_dir = self.bin_dir.clone().unwrap_or(cluster.bin_dir);
+        cluster.data_dir = self.data_dir.clone().or(cluster.data_dir);
+        cluster
+    }
+
+    fn add_members(&self, issuer: &Issuer<'_>, access: &Files, directory: &mut Directory) -> Result<()> {
         for member in &self.added {
             let read = |name: String| directory.read(&name).map(|content| (name, content));
             let mut shared = self.after.shared_files(member.kind).into_iter().map(read).collect::<Result<Files>>()?;
             shared.extend(access.clone());
-            let mut known = Cluster { members: self.partners_of(member), ..self.after.clone() };
-            known.bin_dir = options.bin_dir.clone().unwrap_or(known.bin_dir);
-            known.data_dir = options.data_dir.clone().or(known.data_dir);
+            let known = Cluster { members: self.partners_of(member), ..self.for_new_members() };
             members::add_files(&known, member, false, &shared, directory)?;
             issuer.issue(Some(member), directory)?;
         }

@@ -376,6 +376,11 @@ impl Kind {
         if self == Self::Node { "patroni.yml".to_owned() } else { format!("{self}.yml") }
     }
 
+    /// The file in which its agent records that it has been a member. A router keeps no state.
+    pub(super) fn member_file(self) -> Option<String> {
+        (self != Self::Router).then(|| format!("{self}.member"))
+    }
+
     /// The name of its copy of a shared file. A witness runs as another user than a router in the same `/etc/quorate`.
     pub(super) fn copy_of(self, file: &str) -> String {
         if self == Self::Witness { format!("witness-{file}") } else { file.to_owned() }

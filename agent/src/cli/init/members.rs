@@ -16,6 +16,7 @@ pub(super) fn add_files(cluster: &Cluster, member: &Member, is_founder: bool, sh
     );
     let mut files = render::files(cluster, member, is_founder, &path);
     files.extend(cluster.shared_files(member.kind).into_iter().map(|name| (member.kind.copy_of(&name), shared[&name].clone())));
+    files.extend(member.kind.member_file().map(|name| (name, String::new())));
     if member.kind == Kind::Node {
         let data_dir = cluster.data_dir_of(member, &path);
         files.extend(backup::render::files(cluster, member, &data_dir, shared));

@@ -371,8 +371,10 @@ fn widened(addresses: &str, host: &str) -> String {
 }
 
 fn quorate(cluster: &Cluster, kind: Kind) -> String {
-    let commands = if kind == Kind::Node { lines(2, backup::render::commands(cluster)) } else { String::new() };
-    quorate_with(&commands, &Vec::from_iter(cluster.secrets(kind).into_iter().map(|(key, file)| (key, kind.copy_of(&file)))))
+    let mut settings = if kind == Kind::Node { backup::render::commands(cluster) } else { Vec::new() };
+    settings
+        .extend(kind.member_file().map(|file| format!("member_file: {file}  # the agent writes it, and then waits for missing volumes")));
+    quorate_with(&lines(2, settings), &Vec::from_iter(cluster.secrets(kind).into_iter().map(|(key, file)| (key, kind.copy_of(&file)))))
 }
 
 /// The section `quorate`, with the lines of further `settings`.

@@ -10,4 +10,5 @@ pub(super) mod rest_api;
 pub(super) mod router;
 pub(super) mod store;
 pub(super) mod tags;
+pub(super) mod volumes;
 pub(super) mod watchdog;

@@ -103,6 +103,7 @@ impl From<Observation> for Input {
             archive_report: None,
             archive_is_busy: false,
             missing_segment: None,
+            member_file: None,
         }
     }
 }

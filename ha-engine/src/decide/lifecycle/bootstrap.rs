@@ -52,6 +52,7 @@ fn explain_wait(c: &mut Cycle<'_>) {
         name: c.me(),
         scope: &c.obs.scope,
         has_bootstrap: c.obs.may_bootstrap,
+        member_file: c.input.member_file.as_deref(),
         is_nofailover: c.obs.tags.nofailover(),
         is_paused: c.paused(),
     };
@@ -67,10 +68,8 @@ fn explain_wait(c: &mut Cycle<'_>) {
 
 /// Fills the data directory by bootstrapping or cloning.
 fn fill(c: &mut Cycle<'_>) -> Outcome {
-    // An incomplete base backup proves that a cluster exists, except in a standby cluster, which bootstraps from one.
-    let may_found = c.obs.may_bootstrap && (c.obs.server.data_dir == DataDir::Empty || c.cfg.standby_cluster.is_some());
     let claimed = has_claimed(c);
-    if c.view.is_unlocked() && (c.view.initialize.is_none() || claimed) && !c.obs.tags.nofailover() && may_found {
+    if c.view.is_unlocked() && (c.view.initialize.is_none() || claimed) && may_found(c) {
         if claimed {
             c.info("the previous agent was killed during bootstrap: bootstrapping again");
         } else if let Some(why) = existing_cluster(c) {
@@ -124,6 +123,19 @@ fn fill(c: &mut Cycle<'_>) -> Outcome {
     explain_wait(c);
     let whom = if c.cfg.standby_cluster.is_some() { "standby_leader" } else { "leader" };
     Ok(c.noted(Rule::CloneWaits, format!("waiting for {whom} to bootstrap")))
+}
+
+/// Whether this node may create a cluster if the store has none.
+fn may_found(c: &Cycle<'_>) -> bool {
+    if !c.obs.may_bootstrap || c.obs.tags.nofailover() {
+        return false;
+    }
+    // Clients would commit to an empty database with the passwords and addresses of the former one.
+    if c.input.member_file.is_some() {
+        return false;
+    }
+    // An incomplete base backup proves that a cluster exists, except in a standby cluster, which bootstraps from one.
+    c.obs.server.data_dir == DataDir::Empty || c.cfg.standby_cluster.is_some()
 }
 
 /// Why a cluster may exist although `/initialize` is missing. A new one would take writes, and the old members would exit.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use dcs_core::model::Role;
 
 use super::{Situation, standby_answer};
-use crate::decide::state::action::{Ask, Command};
+use crate::decide::state::action::{Ask, Command, Task};
 use crate::settings::SyncMode;
 use crate::types::observation::DataDir;
 
@@ -53,6 +53,21 @@ fn wiped() -> Situation {
         member.record.other.insert("empty_data".to_owned(), true.into());
     }
     situation
+}
+
+#[test]
+fn former_member_clones_but_never_bootstraps() {
+    let mut situation = wiped();
+    situation.input.member_file = Some("/etc/node.member".into());
+    situation.view.initialize = None;
+    let decision = situation.decide();
+    assert!(!situation.asked.contains(&Ask::ClaimBootstrap));
+    assert!(explanation(&decision.commands).is_some_and(|line| line.contains("empty /etc/node.member")), "{decision:?}");
+
+    let mut situation = Situation::stopped(Role::Uninitialized).led_by("b");
+    situation.obs.server.data_dir = DataDir::Empty;
+    situation.input.member_file = Some("/etc/node.member".into());
+    assert!(matches!(situation.decide().task, Some(Task::Clone { .. })));
 }
 
 fn explanation(commands: &[Command]) -> Option<&str> {

@@ -1,5 +1,7 @@
 //! How a node rejoins and what it discards, and how an agent shuts down.
 
+mod volumes;
+
 use std::time::Duration;
 
 use dcs_core::Deadline;

@@ -19,7 +19,7 @@ use crate::operation::disk::Work;
 use crate::operation::local::Node;
 use crate::operation::{Operator, until_cancelled};
 use crate::postgres::locked;
-use crate::settings::{OperationSettings, RecoverySettings};
+use crate::settings::{Membership, OperationSettings, RecoverySettings};
 use crate::types::credentials::without_credentials;
 
 /// How long the engine gets to apply the recovered configuration.
@@ -88,6 +88,10 @@ impl Operator {
     async fn try_to_create(&self, node: &Node, stop: &Cancel) -> Result<()> {
         let settings = self.host.settings();
         let Some(recovery) = &settings.recovery else { return Ok(()) };
+        // The backup lacks every commit since the first recovery.
+        if self.host.membership().await != Membership::Unrecorded {
+            return Ok(());
+        }
         if !node.is_empty().await? || until_cancelled(stop, self.await_verdict()).await?? == Verdict::ClusterExists {
             return Ok(());
         }

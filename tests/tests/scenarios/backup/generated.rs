@@ -267,7 +267,14 @@ async fn archive_gap_fails_rehearsal_and_recovery() -> Result<()> {
     shell.until("sql 'SELECT count(*) FROM t' | grep 3").await?;
     // The recovery section stays in the configuration file, and has no further effect.
     shell.run("sql 'INSERT INTO t VALUES (4)'; power_off n1; start_all").await?;
-    shell.until("sql 'SELECT count(*) FROM t' | grep 4").await.map(drop)
+    shell.until("sql 'SELECT count(*) FROM t' | grep 4").await?;
+
+    // Nor does it return to the backup once the data and the keys are gone.
+    shell.run("power_off n1; mv out/n1/data kept; start_all").await?;
+    shell.until("finding member.empty; printf 'main\\nYes I am aware\\n' | ctl remove main").await?;
+    shell.run("power_off n1; start_all").await?;
+    shell.until("finding member.empty | grep 'does not create one again'").await?;
+    shell.run("! finding recovery.running && [ ! -e out/n1/data.operation ] && [ ! -e out/n1/data ]").await.map(drop)
 }
 
 /// The primary is lost before it has archived a segment that the standbys no longer have.

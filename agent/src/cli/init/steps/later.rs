@@ -9,7 +9,8 @@ use crate::cli::init::render;
 use crate::cli::init::shell::{pattern, quoted};
 
 pub(in crate::cli::init) fn after_change(change: &Change, directory: &Directory) -> String {
-    let mut steps = Steps { cluster: &change.after, directory, list: Vec::new() };
+    let cluster = change.for_new_members();
+    let mut steps = Steps { cluster: &cluster, directory, list: Vec::new() };
     for (path, lines) in &change.unplaced {
         steps.add(format!("Your edits kept these lines from being set in {path}. Set them by hand"), lines.clone());
     }

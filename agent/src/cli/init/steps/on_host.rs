@@ -16,6 +16,7 @@ pub(super) fn install(cluster: &Cluster, member: &Member, before_start: Vec<Stri
     if cluster.data_dir.is_some() && member.kind != Kind::Router {
         commands.extend(cluster.home_of(member).map(|home| format!("install -d -o {} -m 700 {}", user(member), quoted(&home))));
     }
+    commands.extend(require_mounts(cluster, member));
     commands.extend(before_start);
     let packaged = cluster.bin_dir.strip_prefix("/usr/pgsql").and_then(|rest| rest.split('/').next()).unwrap_or_default();
     commands.extend(match member.kind {
@@ -32,6 +33,23 @@ pub(super) fn install(cluster: &Cluster, member: &Member, before_start: Vec<Stri
         ],
     });
     commands
+}
+
+/// Orders the member's unit after the mounts of its directories. `systemctl enable` then reads the file.
+fn require_mounts(cluster: &Cluster, member: &Member) -> Option<String> {
+    let home = cluster.home_of(member).filter(|_| member.kind != Kind::Router)?;
+    let mut paths = Vec::from_iter(cluster.store.is_none().then(|| format!("{home}/raft")));
+    paths.extend((member.kind == Kind::Node).then(|| cluster.data_dir_of(member, &home)));
+    let paths = Vec::from_iter(paths.iter().map(|path| unit_word(path))).join(" ");
+    let setting = quoted(&format!("RequiresMountsFor={paths}"));
+    let file = format!("/etc/systemd/system/{}.service.d/mounts.conf", units(member.kind));
+    Some(format!("printf '[Unit]\\n%s\\n' {setting} | install -D -m 644 /dev/stdin {file}"))
+}
+
+/// `path` as one word of a setting in a unit file.
+fn unit_word(path: &str) -> String {
+    let word = path.replace('%', "%%");
+    if word.contains([' ', '"', '\'', '\\']) { format!("\"{}\"", word.replace('\\', r"\\").replace('"', "\\\"")) } else { word }
 }
 
 /// Installs only these `files` from the copied directory: the user may have edited the others on the host.

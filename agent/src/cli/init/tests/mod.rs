@@ -57,6 +57,24 @@ async fn each_member_gets_only_its_own_secrets_in_a_directory_that_can_move() {
 }
 
 #[tokio::test]
+async fn nodes_and_witnesses_get_a_member_file_and_wait_for_their_mounts() {
+    let out = tempfile::tempdir().unwrap();
+    let members = "main --node a=192.0.2.1 --node b=192.0.2.2 --witness w=192.0.2.3 --router r=192.0.2.3";
+    let steps = init(out.path(), &format!("{members} --data-dir /srv/100%")).await.unwrap();
+    for (configuration, file) in [("a/patroni.yml", "a/node.member"), ("w/witness.yml", "w/witness.member")] {
+        assert_eq!(load(out.path().join(configuration))["quorate"]["member_file"], json!(out.path().join(file)));
+        assert_eq!(fs::read_to_string(out.path().join(file)).unwrap(), "");
+    }
+    for expected in ["'RequiresMountsFor=/srv/100%%/a/raft /srv/100%%/a/data'", "'RequiresMountsFor=/srv/100%%/w/raft'"] {
+        assert!(steps.contains(expected), "{steps}");
+    }
+    assert_eq!(steps.matches("RequiresMountsFor").count(), 3);
+
+    let steps = init(out.path(), "main --replace a=192.0.2.4 --data-dir /new").await.unwrap();
+    assert!(steps.contains("'RequiresMountsFor=/new/a/raft /new/a/data'"), "{steps}");
+}
+
+#[tokio::test]
 async fn only_a_large_cluster_gets_more_senders_and_slots() {
     for (count, limit, is_raised_later) in [(5, json!(null), false), (12, json!(24), true)] {
         let root = tempfile::tempdir().unwrap();

@@ -1,0 +1,14 @@
+//! Protects a node against volumes that are missing.
+
+pub(crate) mod member_file;
+mod mounts;
+
+use std::path::{Path, PathBuf};
+
+/// `path` with `.extension` appended.
+fn beside(path: &Path, extension: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(".");
+    name.push(extension);
+    name.into()
+}
