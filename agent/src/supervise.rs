@@ -184,6 +184,9 @@ impl Agent {
     ) -> Result<(Running, Link), StartError> {
         let peers = Arc::new(HttpPeers::new(client(settings.local().ctl()?).await?));
         let postgres = LocalPostgres::new(Arc::clone(&effective), Arc::clone(&clock));
+        if let Some(superuser) = settings.local().bootstrap_superuser()? {
+            postgres.set_bootstrap_superuser(superuser);
+        }
         let reloads = certificates.reloads.subscribe();
         let followed = watch::Sender::default();
         let source = Arc::new(ReloadingSource { settings: Arc::clone(&settings), reloads: certificates.reloads.clone() });

@@ -289,6 +289,10 @@ impl LocalConfig {
         Ok(super::sections::operation::read(&self.root())?)
     }
 
+    pub(crate) fn bootstrap_superuser(&self) -> Result<Option<Credentials>, ConfigError> {
+        Ok(super::sections::bootstrap::superuser(&self.root())?)
+    }
+
     pub(crate) fn volumes(&self) -> Result<super::VolumeSettings, ConfigError> {
         Ok(super::sections::volumes::read(&self.root())?)
     }

@@ -23,6 +23,7 @@ pub(super) fn effective(local: &LocalConfig, dynamic: &Map<String, Value>) -> Re
     site(local)?;
     local.operations()?;
     local.volumes()?;
+    local.bootstrap_superuser()?;
     if let Some(guard) = lease_guard(&root)? {
         global.lease_guard = guard;
     }
@@ -68,6 +69,7 @@ pub(super) fn problems(local: &LocalConfig) -> Vec<ConfigError> {
         RestApiSettings::read(&root).err(),
         bootstrap::read(&root).err(),
         bootstrap::check_users(&root).err(),
+        bootstrap::superuser(&root).err().filter(|error| error.key != "quorate"),
         postgresql.err(),
         passfile,
         watchdog::check(&root).err(),

@@ -123,7 +123,7 @@ pub(crate) fn mistakes_given(document: &Map<String, Value>, accepted: &[&Vec<Str
         };
         Some(format!("`{key}` is {}, and must be {complaint}: {effect}", quoted(value)))
     });
-    let of_quorate = operation::KEYS.iter().chain(&volumes::KEYS).map(|key| format!("quorate.{key}"));
+    let of_quorate = operation::KEYS.iter().chain(&volumes::KEYS).chain(&["bootstrap_superuser"]).map(|key| format!("quorate.{key}"));
     let local_only = merge::LOCAL_ONLY.iter().map(|key| format!("postgresql.{key}")).chain(of_quorate);
     let local_only = local_only
         .filter(|key| at(document, key).is_some())

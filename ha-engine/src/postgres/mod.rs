@@ -40,7 +40,7 @@ pub(crate) mod timeline;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use dcs_core::model::{Role, ServerState};
@@ -69,7 +69,7 @@ pub use self::process::umask;
 use self::server::halt;
 use self::state::{Addresses, CachedState};
 use crate::ports::Postgres as _;
-use crate::settings::{EffectiveSettings, PostgresSettings};
+use crate::settings::{Credentials, EffectiveSettings, PostgresSettings};
 pub use crate::settings::{cluster_wide, shell_words as words, value};
 use crate::types::server::{CallbackEvent, LocalState, OperationFailed};
 
@@ -101,6 +101,8 @@ pub struct LocalPostgres {
     /// Held while the agent runs `archive_command`, which it does only while PostgreSQL has no archiver.
     archive_turn: tokio::sync::Mutex<()>,
     launcher: Arc<Mutex<halt::Launcher>>,
+    /// See [`LocalPostgres::set_bootstrap_superuser`].
+    bootstrap_superuser: OnceLock<Credentials>,
 }
 
 impl LocalPostgres {
@@ -134,6 +136,7 @@ impl LocalPostgres {
             writing: tokio::sync::Mutex::default(),
             archive_turn: tokio::sync::Mutex::default(),
             launcher: Arc::default(),
+            bootstrap_superuser: OnceLock::new(),
         });
         postgres.assemble_parameters();
         postgres.resolve_addresses();

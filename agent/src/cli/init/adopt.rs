@@ -94,7 +94,7 @@ fn has_secret(rule: &str) -> bool {
 
 /// The statements that create the agent's users. They hold SCRAM verifiers, so the server's log gets no password.
 pub(super) fn roles_script(roles: &Roles, shared: &Files) -> String {
-    let Roles { superuser, replication, rewind } = roles;
+    let Roles { superuser, replication, rewind, .. } = roles;
     let login = |user: &str| format!("LOGIN PASSWORD '{}'", scram_sha_256(shared[&format!("{user}.password")].trim().as_bytes()));
     let [first, second, third] = ["superuser", "replication", "rewind"].map(login);
     format!(

@@ -49,6 +49,9 @@ pub(super) struct Cluster {
     pub(super) backups: Option<Repository>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) origin: Option<Origin>,
+    /// Whether the agent's superuser is another role than the administrator's. Earlier versions gave both the same role.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_agent_superuser: bool,
 }
 
 /// An application's database, and its owner of the same name.
@@ -126,8 +129,10 @@ pub(super) struct NamedHost {
     pub(super) host: String,
 }
 
-/// The names of the agent's PostgreSQL users.
+/// The names of the cluster's PostgreSQL users.
 pub(super) struct Roles {
+    /// The superuser for people. The others are the agent's.
+    pub(super) administrator: &'static str,
     pub(super) superuser: &'static str,
     pub(super) replication: &'static str,
     pub(super) rewind: &'static str,
@@ -249,7 +254,7 @@ impl Cluster {
     /// Names and verifiers go into SQL and shell commands.
     fn check_database(&self, Database { name, verifier }: &Database) -> Result<()> {
         checked_name(name).with_context(|| format!("the database {name:?} is invalid"))?;
-        let Roles { superuser, replication, rewind } = self.roles();
+        let Roles { superuser, replication, rewind, .. } = self.roles();
         let reserved = [superuser, replication, rewind, "postgres", "template0", "template1", "public", "none", "pgbouncer"];
         ensure!(
             !reserved.contains(&name.as_str()) && !name.starts_with("pg_"),
@@ -291,10 +296,12 @@ impl Cluster {
 
     /// An adopted server's users keep their passwords, so the agent gets users of its own there.
     pub(super) fn roles(&self) -> Roles {
-        match self.adopted {
-            None => Roles { superuser: "postgres", replication: "replicator", rewind: "rewinder" },
-            Some(_) => Roles { superuser: "quorate_superuser", replication: "quorate_replication", rewind: "quorate_rewind" },
+        const OWN: &str = "quorate_superuser";
+        if self.adopted.is_some() {
+            return Roles { administrator: OWN, superuser: OWN, replication: "quorate_replication", rewind: "quorate_rewind" };
         }
+        let superuser = if self.has_agent_superuser { OWN } else { "postgres" };
+        Roles { administrator: "postgres", superuser, replication: "replicator", rewind: "rewinder" }
     }
 
     /// The secret settings that such a member needs, each with its file.
@@ -307,9 +314,10 @@ impl Cluster {
         match kind {
             Kind::Node => {
                 secrets.push(password("restapi.authentication", "rest"));
-                secrets.extend(
-                    ["superuser", "replication", "rewind"].map(|user| password(&format!("postgresql.authentication.{user}"), user)),
-                );
+                let of_superuser = if self.has_agent_superuser { "agent" } else { "superuser" };
+                secrets.push(password("postgresql.authentication.superuser", of_superuser));
+                secrets.extend(["replication", "rewind"].map(|user| password(&format!("postgresql.authentication.{user}"), user)));
+                secrets.extend(self.has_agent_superuser.then(|| password("quorate.bootstrap_superuser", "superuser")));
             }
             Kind::Router => secrets.push(password("ctl.authentication", "rest")),
             Kind::Witness => {}

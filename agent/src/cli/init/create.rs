@@ -29,7 +29,7 @@ pub(super) async fn make(options: &Options, registry: &Registry, directory: &mut
     shared.iter().for_each(|(name, content)| directory.create(name, content.clone()));
     directory.create(CONTROL_TOOL, render::control_tool(&cluster) + render::STRICT);
     directory.create(PROMETHEUS, render::prometheus(&cluster));
-    directory.create("pgpass", format!("*:*:*:{}:{}", cluster.roles().superuser, shared["superuser.password"]));
+    directory.create("pgpass", format!("*:*:*:{}:{}", cluster.roles().administrator, shared["superuser.password"]));
 
     let issuer = Issuer { authority: &authority, cert_names: &cluster.cert_names, days: options.days };
     issuer.issue(None, directory)?;
@@ -69,6 +69,7 @@ async fn describe(options: &Options, registry: &Registry, shared: &mut Files) ->
         data_dir: options.data_dir.clone(),
         client_networks: options.client_networks.iter().map(ToString::to_string).collect(),
         store,
+        has_agent_superuser: adopted.is_none(),
         adopted,
         members: Vec::new(),
         ttl: options.ttl,

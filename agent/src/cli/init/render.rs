@@ -65,7 +65,7 @@ pub(super) fn control_tool(cluster: &Cluster) -> String {
     let mut names = String::new();
     if cluster.format > 1 {
         let tls = "sslmode: verify-full, sslrootcert: ca.crt, sslcert: admin.crt, sslkey: admin.key";
-        let superuser = cluster.roles().superuser;
+        let superuser = cluster.roles().administrator;
         logins += &format!("postgresql:  # for `quoratectl query`\n  authentication:\n    superuser: {{username: {superuser}, {tls}}}\n");
         secrets.push(("postgresql.authentication.superuser.password".to_owned(), "superuser.password".to_owned()));
         names = raft_names(cluster);
@@ -295,10 +295,10 @@ fn client_rules(cluster: &Cluster) -> impl Iterator<Item = String> {
 
 /// Members are recognized by their certificates, so a new or moved member needs no new rule.
 fn member_rules(cluster: &Cluster) -> Vec<String> {
-    let Roles { superuser, replication, rewind } = cluster.roles();
-    // The rules of an existing server may not admit the superuser.
-    let has_foreign_rules = cluster.adopted.is_some();
-    let internal = if has_foreign_rules { format!("{superuser},{replication},{rewind}") } else { format!("{replication},{rewind}") };
+    let Roles { superuser, replication, rewind, .. } = cluster.roles();
+    // People log in as `postgres` without a certificate. The rules of an existing server or a backup may not admit another superuser.
+    let is_internal = cluster.has_agent_superuser || cluster.adopted.is_some();
+    let internal = if is_internal { format!("{superuser},{replication},{rewind}") } else { format!("{replication},{rewind}") };
     vec![with_certificate("replication", replication), with_certificate("all", &internal)]
 }
 
@@ -317,7 +317,8 @@ fn access_rules(indent: usize, cluster: &Cluster) -> String {
 }
 
 fn postgresql(cluster: &Cluster, member: &Member) -> String {
-    let (port, Roles { superuser, replication, rewind }) = (cluster.ports.postgresql, cluster.roles());
+    let port = cluster.ports.postgresql;
+    let Roles { superuser, replication, rewind, .. } = cluster.roles();
     let mut listen = format!("{}:{}", Bracketed(client_host(cluster, member)), member.port(port));
     let mut directories = format!("data_dir: {}", in_home(cluster, member, "data"));
     let has_own_socket = cluster.is_local || cluster.data_dir.is_some();
@@ -374,6 +375,10 @@ fn quorate(cluster: &Cluster, kind: Kind) -> String {
     let mut settings = if kind == Kind::Node { backup::render::commands(cluster) } else { Vec::new() };
     settings
         .extend(kind.member_file().map(|file| format!("member_file: {file}  # the agent writes it, and then waits for missing volumes")));
+    if kind == Kind::Node && cluster.has_agent_superuser {
+        let administrator = cluster.roles().administrator;
+        settings.push(format!("bootstrap_superuser: {{username: {administrator}}}  # for people; the agent sets only its first password"));
+    }
     quorate_with(&lines(2, settings), &Vec::from_iter(cluster.secrets(kind).into_iter().map(|(key, file)| (key, kind.copy_of(&file)))))
 }
 

@@ -48,6 +48,14 @@ fn collect_differences(path: &str, wanted: &Map<String, Value>, there: &Map<Stri
     }
 }
 
+/// `quorate.bootstrap_superuser`. It is not in `bootstrap`, because a recovery from a backup needs it too.
+pub(crate) fn superuser(root: &Section<'_>) -> Result<Option<Credentials>, KeyError> {
+    let Some(quorate) = root.section("quorate")? else { return Ok(None) };
+    let Some(user) = quorate.section("bootstrap_superuser")? else { return Ok(None) };
+    let username = Some(user.required_text("username")?);
+    Ok(Some(Credentials { username, password: user.text("password")?.map(Secret::new), ..Credentials::default() }))
+}
+
 /// Validates the users, whose errors [`read`] ignores.
 pub(crate) fn check_users(root: &Section<'_>) -> Result<(), KeyError> {
     root.section("bootstrap").ok().flatten().map_or(Ok(()), |section| users(&section).map(drop))

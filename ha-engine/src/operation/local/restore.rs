@@ -129,14 +129,16 @@ impl Node {
         self.postgres.shutdown_position_if_clean().await.map(|position| position.final_lsn)
     }
 
-    /// Gives the agent's users their current passwords. It copies the verifiers, because `pg_hba.conf` depends on their method, and
+    /// Gives the configured users their current passwords. It copies the verifiers, because `pg_hba.conf` depends on their method, and
     /// PgBouncer's user list on their salt.
     async fn renew_roles(&self, connection: &mut Connection) -> Result<()> {
         let (settings, deadline) = (self.postgres.settings(), Deadline::after(QUERY));
         let users = &settings.postgresql.authentication;
         self.postgres.ensure_role(connection, &users.superuser, "SUPERUSER", deadline).await?;
         self.postgres.ensure_replication_roles(connection, deadline).await?;
-        let names = [&users.superuser, &users.replication, users.rewind()].map(|user| user.username.clone().unwrap_or_default());
+        let bootstrap_superuser = self.postgres.bootstrap_superuser();
+        let names = [&bootstrap_superuser, &users.superuser, &users.replication, users.rewind()]
+            .map(|user| user.username.clone().unwrap_or_default());
         let sql = format!(
             "SELECT rolname, rolpassword, 'VALID UNTIL ' || quote_literal(to_json(coalesce(rolvaliduntil, 'infinity')) #>> '{{}}') \
              FROM pg_authid WHERE rolname = ANY({})",

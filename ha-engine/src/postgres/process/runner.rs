@@ -14,7 +14,7 @@ use std::time::Duration;
 use dcs_core::Deadline;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -22,6 +22,7 @@ use tokio::task::JoinHandle;
 use super::processes;
 use super::recent_lines::RecentLines;
 use crate::cancel::Cancel;
+use crate::settings::Secret;
 
 /// How long a program may take to end after SIGTERM.
 const GRACE: Duration = Duration::from_secs(10);
@@ -49,6 +50,8 @@ pub(crate) struct Program {
     arguments: Vec<OsString>,
     environment: Vec<(OsString, OsString)>,
     directory: Option<OsString>,
+    /// Its standard input.
+    input: Option<Secret>,
     /// Whether every line of output goes to the log.
     loud: bool,
     /// How long it may neither read nor write anything.
@@ -128,6 +131,7 @@ impl Program {
             arguments: Vec::new(),
             environment: Vec::new(),
             directory: None,
+            input: None,
             loud: false,
             patience: None,
             outlives: false,
@@ -157,6 +161,12 @@ impl Program {
     /// Sets the working directory.
     pub(crate) fn in_directory(mut self, directory: impl Into<OsString>) -> Self {
         self.directory = Some(directory.into());
+        self
+    }
+
+    /// Sets its standard input, which must fit into a pipe's buffer.
+    pub(crate) fn reading(mut self, input: Secret) -> Self {
+        self.input = Some(input);
         self
     }
 
@@ -229,12 +239,16 @@ impl Program {
         let mut child = command
             .args(&self.arguments)
             .envs(self.environment.iter().map(|(name, value)| (name, value)))
-            .stdin(Stdio::null())
+            .stdin(if self.input.is_some() { Stdio::piped() } else { Stdio::null() })
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .kill_on_drop(!self.outlives)
             .spawn()
             .map_err(io)?;
+        if let Some((mut pipe, input)) = child.stdin.take().zip(self.input.as_ref()) {
+            // A program that has closed its input reports its own error.
+            let _ = pipe.write_all(input.expose().as_bytes()).await;
+        }
         let stdout = Collector::start(child.stdout.take(), self);
         let stderr = Collector::start(child.stderr.take(), self);
         let mut guard = TreeGuard::new(&child);

@@ -68,7 +68,7 @@ impl LocalPostgres {
 
     async fn initdb(&self, how: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
         let settings = self.settings();
-        let superuser = &settings.postgresql.authentication.superuser;
+        let superuser = self.bootstrap_superuser();
         let arguments = options::initdb(&how.initdb).map_err(failed)?;
         let mut program = Program::new(self.program("initdb")).args(&arguments).loud();
         if let Some(username) = &superuser.username {
@@ -95,7 +95,8 @@ impl LocalPostgres {
             return Err(failed(format!("initdb exited with code {}", done.code())));
         }
         self.forget_version();
-        self.major().await.map(drop).ok_or_else(|| failed("initdb left no PG_VERSION"))
+        self.major().await.ok_or_else(|| failed("initdb left no PG_VERSION"))?;
+        self.create_own_superuser(cancel).await
     }
 
     async fn run_custom_method(&self, how: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {

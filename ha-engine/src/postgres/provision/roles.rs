@@ -1,10 +1,14 @@
 //! Creates the agent's database roles in a new cluster.
 
-use dcs_core::Deadline;
+use dcs_core::{Deadline, chain};
+use postgres_protocol::password::scram_sha_256;
 
-use crate::postgres::LocalPostgres;
+use crate::cancel::Cancel;
 use crate::postgres::client::connection::{Connection, SqlError, identifier, literal};
-use crate::settings::Credentials;
+use crate::postgres::process::runner::Program;
+use crate::postgres::{LocalPostgres, blocking};
+use crate::settings::{Credentials, Secret};
+use crate::types::server::OperationFailed;
 
 /// Functions that `pg_rewind` calls on its source.
 const REWIND_FUNCTIONS: [&str; 4] = [
@@ -23,6 +27,32 @@ const SPEAK: &str = "RESET log_min_error_statement; RESET log_min_duration_state
      RESET pg_stat_statements.track_utility; RESET pgaudit.log; RESET log_error_verbosity";
 
 impl LocalPostgres {
+    /// Leaves the role that `initdb` creates to people. The agent's superuser is then a second role. Only the first call counts.
+    #[doc(hidden)]
+    pub fn set_bootstrap_superuser(&self, credentials: Credentials) {
+        self.bootstrap_superuser.get_or_init(|| credentials);
+    }
+
+    /// The role that `initdb` creates. Every backup of the cluster has it.
+    pub(crate) fn bootstrap_superuser(&self) -> Credentials {
+        self.bootstrap_superuser.get().cloned().unwrap_or_else(|| self.settings().postgresql.authentication.superuser.clone())
+    }
+
+    /// Adds the agent's superuser to a new data directory, unless `initdb` has created it. The agent logs in as soon as the server starts,
+    /// so this uses single-user mode.
+    pub(super) async fn create_own_superuser(&self, cancel: &Cancel) -> Result<(), OperationFailed> {
+        let Credentials { username, password, .. } = self.settings().postgresql.authentication.superuser.clone();
+        let Some(name) = username.filter(|name| Some(name) != self.bootstrap_superuser().username.as_ref()) else { return Ok(()) };
+        let verifier = blocking(move || password.map(|password| scram_sha_256(password.expose().as_bytes()))).await;
+        let password = verifier.as_deref().map_or_else(|| "NULL".to_owned(), literal);
+        let statement = Secret::new(format!("CREATE ROLE {} SUPERUSER LOGIN PASSWORD {password}\n", identifier(&name)));
+        let program = Program::new(self.program("postgres")).args(["--single", "-D"]).arg(self.data_dir());
+        let program = program.args(["-c", "exit_on_error=on", "-c", "log_min_error_statement=panic", "template1"]).reading(statement);
+        let failed = |reason: &str| OperationFailed(format!("cannot create the agent's superuser {name}: {reason}"));
+        let done = program.run(cancel, None).await.map_err(|error| failed(&chain(&error)))?;
+        if done.success() { Ok(()) } else { Err(failed(done.stderr.trim())) }
+    }
+
     /// Creates or alters the role of `credentials` with `attributes`; nothing without a name. It may log in unless they say
     /// otherwise.
     pub(crate) async fn ensure_role(

@@ -49,7 +49,7 @@ async fn copied_directories_form_a_secure_expandable_cluster() -> Result<()> {
     site.run("! grep -E 'ERROR|CRITICAL|no pg_hba.conf entry' n?.log").await?;
     let state = "SELECT current_setting('data_checksums'), current_setting('synchronous_standby_names') > '', count(*) \
                  FROM pg_authid WHERE rolpassword LIKE 'SCRAM%'";
-    ensure!(site.run(&format!("sql \"{state}\"")).await? == "on|t|3");
+    ensure!(site.run(&format!("sql \"{state}\"")).await? == "on|t|4");
 
     site.run_on(4, "sql 'SELECT 1' sslcert=none").await?;
     site.run_on(4, "sql 'SELECT 1' sslmode=disable 2>&1 | grep 'no pg_hba.conf entry'").await?;
@@ -60,6 +60,9 @@ async fn copied_directories_form_a_secure_expandable_cluster() -> Result<()> {
         ensure!(site.run(&request).await? == status, "{options}");
     }
 
+    // The check opens new sessions, and the new node knows only the first password.
+    site.run(r#"sql "ALTER ROLE postgres PASSWORD 'changed'"; echo '*:*:*:postgres:changed' > out/pgpass"#).await?;
+    ensure!(site.run("sql 'SELECT rolname FROM pg_roles WHERE oid = 10'").await? == "postgres");
     site.run("quorate init main --node n4=$H4 --out out").await?;
     deploy(4).await?;
     site.until("whole 3").await.map(drop)

@@ -92,7 +92,7 @@ impl Steps<'_> {
     fn psql(&self) -> String {
         let files = [("sslrootcert", "ca.crt"), ("sslcert", "admin.crt"), ("sslkey", "admin.key"), ("passfile", "pgpass")];
         let files = files.map(|(key, name)| format!("{key}={}", conninfo_value(&self.directory.path_of(name)))).join(" ");
-        let login = format!("{} dbname=postgres user={} {files}", primary(self.cluster), self.cluster.roles().superuser);
+        let login = format!("{} dbname=postgres user={} {files}", primary(self.cluster), self.cluster.roles().administrator);
         format!("psql {}", quoted(&login))
     }
 

@@ -248,6 +248,7 @@ async fn directory_with_backups_in_the_released_format_grows() {
     fs::write(out.path().join(RECORD), RECORD_OF_FORMAT_2).unwrap();
     fs::write(out.path().join("n1/patroni.yml"), NODE_OF_FORMAT_2).unwrap();
     fs::write(out.path().join("n1/pgbackrest.conf"), PGBACKREST_OF_FORMAT_2).unwrap();
+    fs::remove_file(out.path().join("agent.password")).unwrap();
     let mut expected = load(out.path().join("n1/patroni.yml"));
 
     let steps = init(out.path(), "main --node n4=192.0.2.4").await.unwrap();
@@ -257,6 +258,8 @@ async fn directory_with_backups_in_the_released_format_grows() {
     for setting in ["/raft/partner_addrs", "/postgresql/parameters", "/postgresql/recovery_conf", "/quorate/backup_command"] {
         assert_eq!(node.pointer(setting).unwrap(), expected.pointer(setting).unwrap(), "{setting}");
     }
+    let login = |node: &Value| ["username", "password"].map(|key| node["postgresql"]["authentication"]["superuser"][key].clone());
+    assert_eq!(login(&load(out.path().join("n4/patroni.yml"))), login(&node));
     assert_eq!(fs::read_to_string(out.path().join("n1/pgbackrest.conf")).unwrap(), PGBACKREST_OF_FORMAT_2);
     assert!(fs::read_to_string(out.path().join("n4/pgbackrest.conf")).unwrap().contains("repo1-path=/mnt/backups\n"));
 }

@@ -75,6 +75,22 @@ async fn nodes_and_witnesses_get_a_member_file_and_wait_for_their_mounts() {
 }
 
 #[tokio::test]
+async fn agents_do_not_log_in_as_postgres() {
+    let out = tempfile::tempdir().unwrap();
+    let steps = init(out.path(), THREE).await.unwrap();
+    let node = load(out.path().join("n1/patroni.yml"));
+    let administrator = &load(out.path().join(CONTROL_TOOL))["postgresql"]["authentication"]["superuser"];
+    let expected = json!({"username": "postgres", "password": administrator["password"]});
+    assert_eq!(node["quorate"]["bootstrap_superuser"], expected);
+    assert!(administrator["username"] == "postgres" && steps.contains("user=postgres"), "{steps}");
+    for login in node["postgresql"]["authentication"].as_object().unwrap().values() {
+        assert!(login["username"] != "postgres" && login["password"] != administrator["password"], "{}", login["username"]);
+    }
+    let rule = "hostssl all quorate_superuser,replicator,rewinder all scram-sha-256 clientcert=verify-ca";
+    assert_eq!(node["bootstrap"]["dcs"]["postgresql"]["pg_hba"][1], rule);
+}
+
+#[tokio::test]
 async fn only_a_large_cluster_gets_more_senders_and_slots() {
     for (count, limit, is_raised_later) in [(5, json!(null), false), (12, json!(24), true)] {
         let root = tempfile::tempdir().unwrap();

@@ -54,8 +54,9 @@ impl Node {
         work: Work<'_>,
     ) -> Result<(Option<Map<String, Value>>, Vec<String>)> {
         let programs = self.configured_programs().await?;
-        let superuser = &self.postgres.settings().postgresql.authentication.superuser;
-        let scratch = Scratch::new(&places.work, superuser.username.as_deref().unwrap_or("postgres")).await?;
+        // The backup may lack the agent's own superuser.
+        let bootstrap_superuser = self.postgres.bootstrap_superuser();
+        let scratch = Scratch::new(&places.work, bootstrap_superuser.username.as_deref().unwrap_or("postgres")).await?;
         if let Some(command) = &settings.precondition {
             scratch.run("`quorate.recovery.precondition`", Program::new(&command.program).args(&command.arguments), work.cancel).await?;
         }
@@ -100,7 +101,9 @@ impl Node {
             None => cached,
         };
         let (mut connection, deadline) = (login.connect(None).await?, Deadline::after(QUERY));
-        postgres.ensure_role(&mut connection, superuser, "SUPERUSER", deadline).await?;
+        for superuser in [&bootstrap_superuser, &postgres.settings().postgresql.authentication.superuser] {
+            postgres.ensure_role(&mut connection, superuser, "SUPERUSER", deadline).await?;
+        }
         // `pg_rewind` needs its privileges in the agent's database.
         let mut connection = login.connect(Some(&postgres.settings().postgresql.database)).await?;
         postgres.ensure_replication_roles(&mut connection, deadline).await?;
