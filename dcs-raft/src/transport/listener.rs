@@ -17,7 +17,7 @@ use super::address::Address;
 use super::error::TransportError;
 use super::log_limiter::LogLimiter;
 use super::secure::Security;
-use super::{Task, lock};
+use super::{Task, lock, socket};
 use crate::identity::{ClusterId, NodeId};
 use crate::message::{PeerFrame, Request, Response, Welcome};
 
@@ -86,7 +86,8 @@ impl std::fmt::Debug for Listener {
 }
 
 impl Listener {
-    /// Listens on `bind`: the first address of its host that belongs to this machine. Port 0 stands for any free port.
+    /// Listens on `bind`: the first address of its host that belongs to this machine. Port 0 stands for any free port, and `[::]` for all
+    /// addresses of both families.
     ///
     /// # Errors
     ///
@@ -94,7 +95,7 @@ impl Listener {
     pub async fn start(bind: &Address, security: Arc<Security>, accept: Arc<dyn Accept>, limits: Limits) -> Result<Self, TransportError> {
         let cannot = |source| TransportError::Listen { address: bind.to_string(), source };
         let found = bind.resolve(Deadline::after(limits.handshake)).await?;
-        let listener = TcpListener::bind(found.as_slice()).await.map_err(cannot)?;
+        let listener = socket::listen(&found).await.map_err(cannot)?;
         let address = listener.local_addr().map_err(cannot)?;
         let shared = Arc::new(Shared { security, accept, limits, log_limiter: LogLimiter::new(LOG_INTERVAL), registry: Mutex::default() });
         let (stop, stopped) = oneshot::channel();

@@ -1,10 +1,11 @@
 //! TCP options: no Nagle delay, and detection of a dead host within seconds.
 
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use dcs_core::Deadline;
 use nix::sys::socket::{setsockopt, sockopt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::address::Address;
 use super::error::TransportError;
@@ -16,6 +17,24 @@ const IDLE_SECONDS: u32 = 2;
 /// The interval between keepalive probes, in seconds. The connection fails after `PROBES` probes without a response.
 const PROBE_SECONDS: u32 = 1;
 const PROBES: u32 = 3;
+
+/// The standard library's.
+const BACKLOG: u32 = 128;
+
+/// Listens on the first of `addresses` that this machine has. `[::]` includes IPv4 whatever `net.ipv6.bindv6only` says, and means only
+/// IPv4 on a kernel without IPv6.
+pub(super) async fn listen(addresses: &[SocketAddr]) -> std::io::Result<TcpListener> {
+    let Some(&any) = addresses.iter().find(|address| address.ip() == Ipv6Addr::UNSPECIFIED) else {
+        return TcpListener::bind(addresses).await;
+    };
+    let Ok(socket) = TcpSocket::new_v6() else {
+        return TcpListener::bind((Ipv4Addr::UNSPECIFIED, any.port())).await;
+    };
+    setsockopt(&socket, sockopt::Ipv6V6Only, &false)?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(any)?;
+    socket.listen(BACKLOG)
+}
 
 /// Tries the host's addresses in order, and returns the first connection that succeeds.
 pub(super) async fn connect(address: &Address, deadline: Deadline) -> Result<TcpStream, TransportError> {

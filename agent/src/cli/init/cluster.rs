@@ -112,6 +112,9 @@ pub(super) struct Member {
     pub(super) host: String,
     /// Added to each port, so that members can share a host.
     offset: u16,
+    /// Whether a member with a DNS name listens on IPv6 too. Earlier versions wrote `0.0.0.0`, which later edits must still match.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_dual_stack: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -165,7 +168,7 @@ impl Cluster {
                 );
                 continue;
             }
-            let mut new = Member { kind, name: name.clone(), host: host.clone(), offset: 0 };
+            let mut new = Member { kind, name: name.clone(), host: host.clone(), offset: 0, is_dual_stack: !is_address(host) };
             while self.members.iter().any(|member| member.has_ports_of(&new)) {
                 new.offset += 1;
             }
@@ -208,7 +211,10 @@ impl Cluster {
         for (kind, NamedHost { name, host }) in wanted {
             let member = self.members.iter_mut().find(|member| (member.kind, &member.name) == (kind, name));
             let member = member.with_context(|| format!("the cluster has no {kind} `{name}`\n\nhint: omit --renew to add it"))?;
-            member.host.clone_from(host);
+            if member.host != *host {
+                member.host.clone_from(host);
+                member.is_dual_stack = !is_address(host);
+            }
         }
         self.check()
     }

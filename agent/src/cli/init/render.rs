@@ -141,7 +141,10 @@ fn in_home(cluster: &Cluster, member: &Member, name: &str) -> String {
 
 /// A host may resolve its own name to a loopback address, so a member with a DNS name listens on all addresses.
 fn listen_host<'a>(cluster: &Cluster, member: &'a Member) -> &'a str {
-    if cluster.is_local || is_address(&member.host) { &member.host } else { "0.0.0.0" }
+    if cluster.is_local || is_address(&member.host) {
+        return &member.host;
+    }
+    if member.is_dual_stack { "*" } else { "0.0.0.0" }
 }
 
 /// Where `member` listens for clients. An extra certificate name may be a virtual IP, which the host has only at times.
@@ -149,12 +152,13 @@ fn client_host<'a>(cluster: &Cluster, member: &'a Member) -> &'a str {
     if cluster.is_local || cluster.cert_names.is_empty() { listen_host(cluster, member) } else { "*" }
 }
 
-fn listen(cluster: &Cluster, member: &Member, port: u16) -> String {
-    format!("{}:{}", Bracketed(listen_host(cluster, member)), member.port(port))
+fn listen(host: &str, member: &Member, port: u16) -> String {
+    format!("{}:{}", Bracketed(host), member.port(port))
 }
 
 fn rest_api(cluster: &Cluster, member: &Member) -> String {
-    let (listen, address) = (text(&listen(cluster, member, cluster.ports.rest)), text(&member.address(cluster.ports.rest)));
+    let listen = text(&listen(listen_host(cluster, member), member, cluster.ports.rest));
+    let address = text(&member.address(cluster.ports.rest));
     format!(
         "restapi:
   listen: {listen}
@@ -180,7 +184,9 @@ fn store(cluster: &Cluster, member: Option<&Member>) -> String {
     }
     let (port, mut keys) = (cluster.ports.raft, Vec::new());
     if let Some(voter) = member.filter(|member| member.kind != Kind::Router) {
-        let (address, listen) = (voter.address(port), listen(cluster, voter, port));
+        let address = voter.address(port);
+        // Raft has no `*`.
+        let listen = listen(&listen_host(cluster, voter).replace('*', "::"), voter, port);
         keys.push(format!("self_addr: {}", text(&address)));
         keys.extend((listen != address).then(|| format!("bind_addr: {}", text(&listen))));
         keys.push(format!("data_dir: {}", in_home(cluster, voter, "raft")));
@@ -319,7 +325,7 @@ fn access_rules(indent: usize, cluster: &Cluster) -> String {
 fn postgresql(cluster: &Cluster, member: &Member) -> String {
     let port = cluster.ports.postgresql;
     let Roles { superuser, replication, rewind, .. } = cluster.roles();
-    let mut listen = format!("{}:{}", Bracketed(client_host(cluster, member)), member.port(port));
+    let mut listen = listen(client_host(cluster, member), member, port);
     let mut directories = format!("data_dir: {}", in_home(cluster, member, "data"));
     let has_own_socket = cluster.is_local || cluster.data_dir.is_some();
     let mut socket = has_own_socket.then(|| "'..'  # beside the data directory; remove this line for the system's default".to_owned());
@@ -418,7 +424,11 @@ server_tls_key_file = {etc}/router.key
 "
     );
     let own = member.host.parse::<std::net::IpAddr>().map(|address| ipnet::IpNet::from(address).to_string());
-    let own = ["127.0.0.0/8".to_owned()].into_iter().chain(own).map(|network| format!("hostssl all all {network} scram-sha-256"));
+    let own = ["127.0.0.0/8", "::1/128"]
+        .map(String::from)
+        .into_iter()
+        .chain(own)
+        .map(|network| format!("hostssl all all {network} scram-sha-256"));
     let files = [("pgbouncer.ini", ini), ("pgbouncer_hba.conf", lines(0, own.chain(client_rules(cluster))))];
     (section, files.map(|(name, content)| (name.to_owned(), content)).into())
 }

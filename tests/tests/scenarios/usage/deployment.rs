@@ -158,6 +158,39 @@ async fn cluster_gains_backups_and_recovers_on_new_hosts() -> Result<()> {
     hosts.finish().await
 }
 
+/// A node and the router have names with only an IPv6 address. The other nodes have an IPv6 and an IPv4 address.
+/// Covered in CI by `member_with_a_name_listens_on_both_address_families`.
+#[scenario(extended)]
+async fn cluster_with_ipv6_names_and_addresses_fails_over() -> Result<()> {
+    let Some(hosts) = start_hosts(&[1, 2, 3, 4]).await? else { return Ok(()) };
+    let names = r"printf 'fd75::1 db.test\nfd75::4 pool.test\n'";
+    hosts.run(&format!("ip address add fd75::ff/64 dev bridge0 nodad; {names} > names; mount --bind names /etc/hosts")).await?;
+    for host in 1..=4 {
+        hosts.run_on(host, &format!("ip address add fd75::{host}/64 dev eth0 nodad; {names} >> /etc/hosts")).await?;
+    }
+    let members = "--node n1=db.test --node n2=fd75::2 --node n3=$H3 --router r=pool.test";
+    let mut printed = hosts.run(&format!("quorate init main {members} --database app --client-network fd75::/64")).await?;
+    // The harness knows each host by its IPv4 address.
+    for (host, name, for_scp) in [(1, "db.test", "db.test:"), (2, "fd75::2", "'[fd75::2]:'"), (4, "pool.test", "pool.test:")] {
+        let address = hosts.address(host);
+        printed = printed.replace(&format!("On {name},"), &format!("On {address},"));
+        printed = printed.replace(&format!(" {for_scp}\n"), &format!(" {address}:\n"));
+    }
+    let connection = hosts.follow_steps(&hosts.shell()?, &printed).await?.context("a connection string")?;
+    sql(&hosts, &connection, "CREATE TABLE t AS SELECT 7").await?;
+
+    for leader in ["n1", "n2"] {
+        hosts
+            .until(&format!("{CTL} list | grep '^| {leader} .* Leader' || {{ {CTL} failover --candidate {leader} --force; false; }}"))
+            .await?;
+        hosts.until(&format!("{CTL} check; {CTL} list | grep -c streaming | grep 2")).await?;
+        ensure!(sql(&hosts, &connection, "UPDATE t SET \"?column?\" = 7 RETURNING *").await? == "7");
+    }
+    hosts.power_off(2).await?;
+    ensure!(sql(&hosts, &connection, "UPDATE t SET \"?column?\" = 8 RETURNING *").await? == "8");
+    hosts.finish().await
+}
+
 /// With two voters, the old node must leave Raft before it stops.
 #[scenario(extended)]
 async fn single_node_moves_to_another_host() -> Result<()> {

@@ -20,7 +20,7 @@ async fn cluster_with_a_router() -> tempfile::TempDir {
     out
 }
 
-fn edit(path: PathBuf, change: impl FnOnce(String) -> String) {
+pub(super) fn edit(path: PathBuf, change: impl FnOnce(String) -> String) {
     fs::write(&path, change(fs::read_to_string(&path).unwrap())).unwrap();
 }
 

@@ -48,7 +48,6 @@ async fn each_member_gets_only_its_own_secrets_in_a_directory_that_can_move() {
         let partners = json!(["192.0.2.1:2222", "db2.example:2222", "[2001:db8::3]:2222", "192.0.2.5:2222", "192.0.2.1:2223"]);
         assert_eq!(load(out.join(file))["raft"]["partner_addrs"], partners);
     }
-    assert_eq!(load(out.join("n2/patroni.yml"))["raft"]["bind_addr"], "0.0.0.0:2222");
     fs::rename(out.join("on"), root.path().join("etc")).unwrap();
     let moved = load(root.path().join("etc/patroni.yml"));
     assert_eq!((&moved["name"], &moved["postgresql"]["bin_dir"]), (&json!("on"), &json!("/opt/it's #1: {x}")));
@@ -88,6 +87,34 @@ async fn agents_do_not_log_in_as_postgres() {
     }
     let rule = "hostssl all quorate_superuser,replicator,rewinder all scram-sha-256 clientcert=verify-ca";
     assert_eq!(node["bootstrap"]["dcs"]["postgresql"]["pg_hba"][1], rule);
+}
+
+/// The addresses at which a node listens for Raft, the REST API and PostgreSQL.
+fn listeners(out: &Path, node: &str) -> Value {
+    let node = load(out.join(node).join("patroni.yml"));
+    json!([node["raft"].get("bind_addr").unwrap_or(&node["raft"]["self_addr"]), node["restapi"]["listen"], node["postgresql"]["listen"]])
+}
+
+#[tokio::test]
+async fn member_with_a_name_listens_on_both_address_families() {
+    let out = tempfile::tempdir().unwrap();
+    init(out.path(), &format!("{THREE} --router r=pool.example")).await.unwrap();
+    assert_eq!(listeners(out.path(), "n1"), json!(["192.0.2.1:2222", "192.0.2.1:8008", "192.0.2.1:5432"]));
+    assert_eq!(listeners(out.path(), "n2"), json!(["[::]:2222", "*:8008", "*:5432"]));
+    assert_eq!(listeners(out.path(), "n3"), json!(["[2001:db8::3]:2222", "[2001:db8::3]:8008", "[2001:db8::3]:5432"]));
+    assert!(fs::read_to_string(out.path().join("r/pgbouncer.ini")).unwrap().contains("listen_addr = *\n"));
+}
+
+#[tokio::test]
+async fn member_of_an_earlier_version_listens_on_ipv6_once_it_moves() {
+    let out = tempfile::tempdir().unwrap();
+    init(out.path(), THREE).await.unwrap();
+    later::edit(out.path().join(RECORD), |text| text.replace("\"is_dual_stack\": true", "\"is_dual_stack\": false"));
+    later::edit(out.path().join("n2/patroni.yml"), |text| text.replace("[::]:", "0.0.0.0:").replace("'*:", "'0.0.0.0:"));
+    init(out.path(), "main --renew --node n2=db2.example").await.unwrap();
+    assert_eq!(listeners(out.path(), "n2"), json!(["0.0.0.0:2222", "0.0.0.0:8008", "0.0.0.0:5432"]));
+    let steps = init(out.path(), "main --renew --node n2=v6.example").await.unwrap();
+    assert_eq!(listeners(out.path(), "n2"), json!(["[::]:2222", "*:8008", "*:5432"]), "{steps}");
 }
 
 #[tokio::test]
