@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 use super::backups;
 use super::finding::Severity::{self, Critical, Info, Warning};
 use super::finding::{Finding, size};
-use super::node::{EMPTY, EXPIRY, MISSING_WAL};
+use super::node::{ALARM, EMPTY, EXPIRY, MISSING_WAL, is_about_full_disk};
 use super::preflight::{RECOVERY, SKIPPED, promotion_awaits_reload, skipped};
 use super::routers::{self, Route};
 use super::service;
@@ -118,6 +118,17 @@ impl Report {
     pub(crate) fn has_read_the_store(&self) -> bool {
         !self.findings.iter().any(|finding| finding.code == NO_STORE && finding.member.is_none())
     }
+
+    /// Adds the write errors of Raft nodes, each with its address. Without the store, the survey may know no member that could report them.
+    #[cfg(feature = "raft")]
+    pub(crate) fn add_storage_errors(&mut self, errors: &[(String, String)]) {
+        for (address, error) in errors {
+            if !self.findings.iter().any(|finding| finding.code == ALARM && finding.cause.contains(error)) {
+                self.findings.insert(0, super::node::alarm(&format!("the Raft node {address} cannot write: {error}")));
+            }
+        }
+        advise_freeing_space(&mut self.findings);
+    }
 }
 
 /// Judges `survey`. `extra` are the caller's own findings.
@@ -160,6 +171,7 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
     }
     backups::prefer_the_primary(&mut findings, &survey.diagnostics);
     advise_renewal(&mut findings, &survey.scope);
+    advise_freeing_space(&mut findings);
     merge_skipped(&mut findings, survey.diagnostics.len());
     findings.sort_by(|one, other| other.severity.cmp(&one.severity).then_with(|| one.member.cmp(&other.member)));
     let leader = survey.view.as_ref().ok().and_then(ClusterView::leader_name).map(ToString::to_string);
@@ -190,6 +202,16 @@ fn advise_renewal(findings: &mut [Finding], scope: &str) {
     // A store that has lost its majority to expired certificates does not report the cause.
     for finding in findings.iter_mut().filter(|finding| finding.code == NO_STORE || is_refusal(finding)) {
         finding.fix = format!("a certificate has expired, so first {}", certificates::renewal(Some(scope)));
+    }
+}
+
+/// A Raft node on a full disk stops voting, so the store looks as if its servers were down.
+fn advise_freeing_space(findings: &mut [Finding]) {
+    if !findings.iter().any(|finding| finding.code == ALARM && is_about_full_disk(&finding.cause)) {
+        return;
+    }
+    for finding in findings.iter_mut().filter(|finding| finding.code == NO_STORE) {
+        "the store's disks are full, so first free space there".clone_into(&mut finding.fix);
     }
 }
 

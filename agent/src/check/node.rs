@@ -4,6 +4,7 @@ use ha_engine::Snapshot;
 use ha_engine::decide::empty_node;
 use ha_engine::ports::{Diagnosis, SlotCondition, WalStatus};
 use ha_engine::settings::{Membership, SyncMode};
+use nix::errno::Errno;
 
 use super::finding::Severity::{Critical, Info, Warning};
 use super::finding::{Finding, size};
@@ -16,6 +17,8 @@ pub(super) const MISSING_WAL: &str = "replication.missing_wal";
 pub(super) const EMPTY: &str = "member.empty";
 /// The code of the finding that a certificate has expired, or will soon.
 pub(super) const EXPIRY: &str = "certificate.expiry";
+/// The code of the finding that the store cannot write.
+pub(super) const ALARM: &str = "store.alarm";
 
 /// The remedy for a certificate file that is not in use.
 const UNLOADED: &str = "reload the member; if that does not help, its log or PostgreSQL's shows why, such as a key that does not match";
@@ -94,11 +97,7 @@ fn connections(node: &Node<'_>) -> Vec<Finding> {
 
 fn store(node: &Node<'_>) -> Vec<Finding> {
     let Snapshot { view, timings, settings, .. } = node.snapshot;
-    let alarm = |alarm| {
-        let fix = "free space on the store's servers; for etcd, compact and defragment, then run `etcdctl alarm disarm`";
-        Critical.finding("store.alarm", format!("the store reports: {alarm}"), fix)
-    };
-    let mut found: Vec<Finding> = node.alarms.iter().map(alarm).collect();
+    let mut found = Vec::from_iter(node.alarms.iter().map(|text| alarm(&format!("the store reports: {text}"))));
     if view.is_none() {
         found.push(Critical.finding("store.unreachable", "its last read of the store failed", "see the agent's log for the store's error"));
     }
@@ -112,6 +111,20 @@ fn store(node: &Node<'_>) -> Vec<Finding> {
         }
     }
     found
+}
+
+pub(super) fn alarm(cause: &str) -> Finding {
+    let fix = if is_about_full_disk(cause) {
+        "free space on that volume. If `pg_wal` has filled it, a restart of the agent releases `quorate.reserve_file`; see Emergencies"
+    } else {
+        "free space on the store's servers; for etcd, compact and defragment, then run `etcdctl alarm disarm`"
+    };
+    Critical.finding(ALARM, cause, fix)
+}
+
+/// The error arrives as text from another process.
+pub(super) fn is_about_full_disk(error: &str) -> bool {
+    [Errno::ENOSPC, Errno::EDQUOT].into_iter().any(|errno| error.contains(&format!("(os error {})", errno as i32)))
 }
 
 fn rewind(node: &Node<'_>) -> Option<Finding> {

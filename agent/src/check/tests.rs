@@ -161,6 +161,20 @@ async fn an_expired_certificate_replaces_the_advice_to_restore_the_store() {
     }
 }
 
+#[cfg(feature = "raft")]
+#[tokio::test(start_paused = true)]
+async fn full_disks_replace_the_advice_to_restore_the_store() {
+    for (error, is_full) in [(Some("No space left on device (os error 28)"), true), (Some("I/O error (os error 5)"), false), (None, false)]
+    {
+        let survey = Survey::take("demo", ready(Err("no majority".to_owned())), ready(Vec::new()), async |_| pending().await).await;
+        let mut report = assess(&survey, Vec::new(), jiff::Timestamp::UNIX_EPOCH);
+        report.add_storage_errors(&Vec::from_iter(error.map(|error| ("a:2222".to_owned(), error.to_owned()))));
+        let finding = |code: &str| report.findings.iter().find(|finding| finding.code == code);
+        assert_eq!(finding("store.alarm").map(|alarm| alarm.fix.contains("reserve_file")), error.map(|_| is_full), "{report:?}");
+        assert_eq!(finding("store.unreachable").unwrap().fix.contains("restore a majority"), !is_full, "{report:?}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn takeover_time_is_promised_only_without_a_replay_backlog() {
     const END: u64 = 67_171_424;

@@ -78,7 +78,26 @@ const fn is_raft_node(_: &Context) -> bool {
 
 async fn survey(context: &Context, options: &Options, scope: &str) -> Report {
     let cluster = async { context.open_one(&options.target).await.map_err(|failure| failure.to_string()) };
-    check::report(&*context.agents, scope, cluster, context.settings.citus, &options.certificates, || context.time.instant()).await
+    let now = || context.time.instant();
+    let report = check::report(&*context.agents, scope, cluster, context.settings.citus, &options.certificates, now).await;
+    if report.has_read_the_store() { report } else { with_storage_errors(context, report).await }
+}
+
+/// Asks each Raft node whether it can write. That needs no majority.
+#[cfg(feature = "raft")]
+async fn with_storage_errors(context: &Context, mut report: Report) -> Report {
+    const TIMEOUT: Duration = Duration::from_secs(3);
+
+    let Ok(config) = &context.raft else { return report };
+    let view = crate::ctl::raft_nodes::RaftNodes::new(config).look(dcs_core::Deadline::after(TIMEOUT)).await;
+    let errors = view.statuses().filter_map(|status| Some((status.address.clone(), status.storage_problem.clone()?)));
+    report.add_storage_errors(&Vec::from_iter(errors));
+    report
+}
+
+#[cfg(not(feature = "raft"))]
+async fn with_storage_errors(_: &Context, report: Report) -> Report {
+    report
 }
 
 fn text(report: &Report) -> String {
