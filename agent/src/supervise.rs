@@ -34,7 +34,7 @@ use crate::control::Client;
 use crate::process::clock::AlarmClock;
 use crate::rest::{self, RestError, RestServer};
 use crate::telemetry::LogHandle;
-use crate::volumes::member_file;
+use crate::volumes::{member_file, reserve};
 
 /// Why an agent could not start.
 #[derive(Debug, thiserror::Error)]
@@ -129,6 +129,9 @@ impl Agent {
         let effective = settings.effective(&settings.initial_dynamic())?;
         let open = async {
             let lifetime = Lifetime::begin(effective.postgresql.data_dir.clone()).await;
+            if let Some(file) = &volumes.reserve_file {
+                reserve::release_if_full(file).await;
+            }
             let watched = Watched::before_loading(Files::of_agent(&settings.local(), &effective.postgresql)).await;
             let renewals = Renewals::before_opening(settings.local()).await;
             stores::open(&store, effective.global.timing(), Arc::clone(&clock)).await.map(|opened| (lifetime, watched, renewals, opened))
@@ -215,6 +218,7 @@ impl Agent {
         let handle = handle.supervised_by(Arc::new(link.clone()));
         let mut background = start_expiry_log(&handle, Arc::clone(&settings), reloads.clone());
         background.spawn(volumes::record_membership(handle.subscribe(), Arc::clone(&settings), reloads.clone()));
+        background.spawn(volumes::keep_reserve(handle.subscribe(), Arc::clone(&settings), reloads.clone()));
         let host = Arc::new(AgentHost { settings: Arc::clone(&settings), peers: Arc::clone(&peers) });
         let operator = Arc::new(Operator::open(handle.clone(), postgres, host).await.map_err(StartError::Refused)?);
         let (rest_settings, mut warnings) = settings.local().rest_api()?;

@@ -31,13 +31,14 @@ const TLS_FILES: [(&[&str], &[&str]); 6] = [
 ];
 
 /// The other settings to which `quorate.relative_paths` applies.
-const OTHER_PATHS: [&str; 8] = [
+const OTHER_PATHS: [&str; 9] = [
     "log.dir",
     "postgresql.bin_dir",
     "postgresql.config_dir",
     "postgresql.data_dir",
     "postgresql.pgpass",
     "quorate.member_file",
+    "quorate.reserve_file",
     "quorate.router.include",
     "raft.data_dir",
 ];

@@ -1,12 +1,18 @@
-//! Keeps the member file up to date while the agent runs.
+//! Keeps the member file and the disk reserve up to date while the agent runs.
 
+use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
+use dcs_core::model::ServerState;
 use ha_engine::Snapshot;
 use tokio::sync::watch;
 
 use crate::config::AgentSettings;
-use crate::volumes::member_file;
+use crate::volumes::{member_file, reserve};
+
+/// How often the agent tries to grow an incomplete reserve.
+const REFILL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A reload records it again, because the operator may have added the setting or installed the empty file once more.
 pub(super) async fn record_membership(
@@ -19,6 +25,42 @@ pub(super) async fn record_membership(
         member_file::ensure_recorded(&settings.local().volumes().unwrap_or_default()).await;
         if reloads.changed().await.is_err() {
             return;
+        }
+    }
+}
+
+/// Fills the reserve after the start and after each reload.
+pub(super) async fn keep_reserve(
+    mut snapshots: watch::Receiver<Arc<Snapshot>>,
+    settings: Arc<AgentSettings>,
+    mut reloads: watch::Receiver<u64>,
+) {
+    loop {
+        let file = settings.local().volumes().unwrap_or_default().reserve_file;
+        let is_incomplete = match &file {
+            Some(file) => !refill(file, &mut snapshots).await,
+            None => false,
+        };
+        tokio::select! {
+            Ok(()) = reloads.changed() => {}
+            () = tokio::time::sleep(REFILL_INTERVAL), if is_incomplete => {}
+            else => return,
+        }
+    }
+}
+
+/// Returns false if another attempt may add to the reserve. It waits for a running server, because a clone needs the space first.
+async fn refill(file: &Path, snapshots: &mut watch::Receiver<Arc<Snapshot>>) -> bool {
+    let is_running = |snapshot: &Arc<Snapshot>| snapshot.server.as_ref().is_some_and(|server| server.state == ServerState::Running);
+    if snapshots.wait_for(is_running).await.is_err() {
+        return true;
+    }
+    match reserve::refill(file).await {
+        Ok(is_complete) => is_complete,
+        Err(error) if error.kind() == std::io::ErrorKind::StorageFull => false,
+        Err(error) => {
+            tracing::warn!("cannot create the reserve {}: {error}; correct `quorate.reserve_file`, and reload", file.display());
+            true
         }
     }
 }

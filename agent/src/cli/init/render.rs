@@ -26,7 +26,7 @@ pub(super) const DEFAULT_REPLICATION_LIMIT: usize = 10;
 pub(super) fn files(cluster: &Cluster, member: &Member, is_founder: bool, path: &str) -> Files {
     let Member { kind, name, .. } = member;
     let head = format!("# The {kind} {name} of the cluster {}. Relative paths start at this file.\n", cluster.name);
-    let (store, quorate) = (store(cluster, Some(member)), quorate(cluster, *kind));
+    let (store, quorate) = (store(cluster, Some(member)), quorate(cluster, member));
     let mut files = Files::new();
     let sections = match kind {
         Kind::Node => {
@@ -377,10 +377,16 @@ fn widened(addresses: &str, host: &str) -> String {
     Vec::from_iter(all.into_iter().map(|host| Bracketed(host).to_string())).join(",")
 }
 
-fn quorate(cluster: &Cluster, kind: Kind) -> String {
+fn quorate(cluster: &Cluster, member: &Member) -> String {
+    let kind = member.kind;
     let mut settings = if kind == Kind::Node { backup::render::commands(cluster) } else { Vec::new() };
     settings
         .extend(kind.member_file().map(|file| format!("member_file: {file}  # the agent writes it, and then waits for missing volumes")));
+    // The nodes of a trial share the volume of this directory, and get no reserve.
+    if let Some(home) = cluster.home_of(member).filter(|_| kind == Kind::Node) {
+        let file = text(&format!("{}.reserve", cluster.data_dir_of(member, &home)));
+        settings.push(format!("reserve_file: {file}  # on the volume of pg_wal; a restart on a full volume releases it"));
+    }
     if kind == Kind::Node && cluster.has_agent_superuser {
         let administrator = cluster.roles().administrator;
         settings.push(format!("bootstrap_superuser: {{username: {administrator}}}  # for people; the agent sets only its first password"));

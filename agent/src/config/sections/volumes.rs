@@ -1,4 +1,4 @@
-//! The keys of `quorate` that protect a node against missing volumes.
+//! The keys of `quorate` that protect a node against missing and full volumes.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use crate::config::error::KeyError;
 use crate::config::section::Section;
 
 /// The dynamic configuration cannot set these.
-pub(crate) const KEYS: [&str; 1] = ["member_file"];
+pub(crate) const KEYS: [&str; 2] = ["member_file", "reserve_file"];
 
 /// Where a node or a witness keeps its state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -14,11 +14,16 @@ pub(crate) struct VolumeSettings {
     /// The data directory and the Raft directory, as far as it has them.
     pub(crate) directories: Vec<PathBuf>,
     pub(crate) member_file: Option<PathBuf>,
+    pub(crate) reserve_file: Option<PathBuf>,
 }
 
 pub(crate) fn read(root: &Section<'_>) -> Result<VolumeSettings, KeyError> {
     let directories = [path(root, "postgresql", "data_dir")?, path(root, "raft", "data_dir")?];
-    Ok(VolumeSettings { directories: directories.into_iter().flatten().collect(), member_file: path(root, "quorate", "member_file")? })
+    Ok(VolumeSettings {
+        directories: directories.into_iter().flatten().collect(),
+        member_file: path(root, "quorate", "member_file")?,
+        reserve_file: path(root, "quorate", "reserve_file")?,
+    })
 }
 
 /// Validates only [`KEYS`]. The other sections report their own errors.

@@ -114,7 +114,7 @@ fn record_of_format_1_is_read() {
 #[tokio::test(start_paused = true)]
 async fn wait_ends_when_the_volume_returns() {
     let host = Host::member(&[]);
-    let settings = VolumeSettings { directories: host.directories.clone(), member_file: Some(host.file()) };
+    let settings = VolumeSettings { directories: host.directories.clone(), member_file: Some(host.file()), reserve_file: None };
     host.run("mv volume away");
     let mut waiting = std::pin::pin!(await_volumes(&settings, || ()));
     assert!(tokio::time::timeout(Duration::from_secs(90), &mut waiting).await.is_err());

@@ -1,6 +1,7 @@
 //! The page on emergencies. Each function causes one, checks its symptom, and follows the remedy.
 
 use anyhow::{Result, ensure};
+use tests::poll::{self, WAIT_TIMEOUT};
 
 use super::Page;
 use super::operator::{NODES, Operator};
@@ -11,6 +12,11 @@ const PAGE: &str = "how-to/emergencies.md";
 
 /// The first section that the second test covers.
 const SECOND_HALF: &str = "Embedded Raft";
+
+/// The section that has a test of its own.
+const EVERY_DISK: &str = "Every disk is full";
+
+const FILL_THE_REST: &str = "! cat /dev/zero >> /var/lib/postgresql/ballast";
 
 const INSERT: &str = "timeout 5 psql -Xw \"$DSN dbname=app\" -c 'INSERT INTO orders VALUES (0)'";
 
@@ -23,7 +29,7 @@ async fn full_disk_and_no_primary() -> Result<()> {
     hosts.run_on(1, "mount -t tmpfs -o size=1g tmpfs /var/lib/postgresql; chown postgres /var/lib/postgresql").await?;
     let operator = Operator::with_cluster(hosts).await?;
     add_backups_and_data(&operator).await?;
-    let (mut page, _) = Page::open(PAGE)?.split_at(SECOND_HALF)?;
+    let (mut page, _) = Page::open(PAGE)?.split_at(EVERY_DISK)?;
 
     full_disk(&operator, &mut page).await?;
     abandoned_slot(&operator, &mut page).await?;
@@ -32,6 +38,64 @@ async fn full_disk_and_no_primary() -> Result<()> {
     forgotten_pause(&operator, &mut page).await?;
     lost_synchronous_standby(&operator, &mut page).await?;
     page.finish()?;
+    operator.hosts.finish().await
+}
+
+/// The disks fill twice. The second time not even Raft can write, so the slot can only be removed after the restart.
+/// Covered in CI by `only_a_start_on_a_full_volume_releases_half`.
+#[scenario(extended)]
+async fn reserve_brings_back_a_primary_twice() -> Result<()> {
+    const RESERVE: &str = "stat -c %s /var/lib/postgresql/*/*/data.reserve";
+    const COMPLETE: &str = "100663296";
+    let Some(hosts) = start_hosts(&NODES).await? else { return Ok(()) };
+    for host in NODES {
+        hosts.run_on(host, "mount -t tmpfs -o size=400m tmpfs /var/lib/postgresql; chown postgres /var/lib/postgresql").await?;
+    }
+    let operator = Operator::with_cluster(hosts).await?;
+    let (_, page) = Page::open(PAGE)?.split_at(EVERY_DISK)?;
+    let (mut page, _) = page.split_at(SECOND_HALF)?;
+    let remove_slot = page.take(EVERY_DISK)?;
+    let restart = page.take(EVERY_DISK)?;
+    let checkpoints = page.take(EVERY_DISK)?;
+    page.finish()?;
+    operator.sql("CREATE TABLE orders AS SELECT 7 AS n; GRANT ALL ON orders TO app").await?;
+    operator.run("quoratectl edit-config --force -p max_wal_size=48MB -p min_wal_size=32MB -p wal_keep_size=16MB").await?;
+
+    for is_store_full in [false, true] {
+        for host in NODES {
+            let is_complete = async || operator.hosts.run_on(host, &format!("[ $({RESERVE}) = {COMPLETE} ]")).await;
+            poll::until("the reserve is complete", WAIT_TIMEOUT, is_complete).await?;
+        }
+        operator.run("quoratectl edit-config --force -s slots.reports.type=physical").await?;
+        let has_slot = "quoratectl query -m $node -c 'TABLE pg_replication_slots' | grep reports";
+        operator.until(&format!("for node in n1 n2 n3; do {has_slot}; done")).await?;
+        let switch = "timeout 5 psql -Xw \"$DSN\" -c 'SELECT txid_current()' -c 'SELECT pg_switch_wal()' || true";
+        for host in NODES {
+            poll::until("no WAL segment fits", WAIT_TIMEOUT, async || {
+                operator.run(switch).await?;
+                operator.hosts.run_on(host, "[ $(df -m --output=avail /var/lib/postgresql | tail -n 1) -le 16 ]").await
+            })
+            .await?;
+            ensure!(operator.hosts.run_on(host, RESERVE).await? == COMPLETE);
+        }
+        operator.until(&format!("{switch}; ! {INSERT}")).await?;
+
+        if is_store_full {
+            for host in NODES {
+                operator.hosts.run_on(host, FILL_THE_REST).await?;
+            }
+            let grow_store = "timeout 5 quoratectl edit-config --force -s filler=$(openssl rand -hex 50000) > /dev/null || true";
+            operator.until(&format!("{grow_store}; quoratectl check > report || grep 'disks are full' report")).await?;
+            operator.run("grep 'No space left on device' report").await?;
+            operator.follow(&restart).await?;
+            operator.until(&remove_slot.text).await?;
+        } else {
+            operator.follow(&remove_slot).await?;
+            operator.follow(&restart).await?;
+        }
+        eventually_serves(&operator).await?;
+        operator.until(&format!("[ $(quoratectl list | grep -c streaming) = 2 ]\n{}quoratectl check", checkpoints.text)).await?;
+    }
     operator.hosts.finish().await
 }
 

@@ -1,4 +1,4 @@
-//! Clusters from `quorate init` whose volumes are missing.
+//! Clusters from `quorate init` whose volumes are missing or full.
 
 use std::fs;
 

@@ -52,6 +52,7 @@ async fn each_member_gets_only_its_own_secrets_in_a_directory_that_can_move() {
     let moved = load(root.path().join("etc/patroni.yml"));
     assert_eq!((&moved["name"], &moved["postgresql"]["bin_dir"]), (&json!("on"), &json!("/opt/it's #1: {x}")));
     assert_eq!(moved["postgresql"]["parameters"]["ssl_key_file"], json!(root.path().join("etc/node.key")));
+    assert_eq!(moved["quorate"]["reserve_file"], "/var/lib/postgresql/quorate-main/on/data.reserve");
     assert_eq!(moved["postgresql"]["data_dir"], "/var/lib/postgresql/quorate-main/on/data");
 }
 
