@@ -192,7 +192,12 @@ impl Agent {
         }
         let reloads = certificates.reloads.subscribe();
         let followed = watch::Sender::default();
-        let source = Arc::new(ReloadingSource { settings: Arc::clone(&settings), reloads: certificates.reloads.clone() });
+        let unrecorded = Arc::default();
+        let source = Arc::new(ReloadingSource {
+            settings: Arc::clone(&settings),
+            reloads: certificates.reloads.clone(),
+            unrecorded: Arc::clone(&unrecorded),
+        });
         let link = Link { reloads: reloads.clone(), followed: followed.subscribe(), _owner: None };
         let watchdog = Arc::new(MachineWatchdog::new(Arc::clone(&clock)));
         let guard = if guarded { guard::start(&effective, &*clock).await } else { None };
@@ -217,7 +222,7 @@ impl Agent {
         let (mut engine, handle) = Engine::new(parts);
         let handle = handle.supervised_by(Arc::new(link.clone()));
         let mut background = start_expiry_log(&handle, Arc::clone(&settings), reloads.clone());
-        background.spawn(volumes::record_membership(handle.subscribe(), Arc::clone(&settings), reloads.clone()));
+        background.spawn(volumes::record_membership(handle.subscribe(), Arc::clone(&settings), reloads.clone(), unrecorded));
         background.spawn(volumes::keep_reserve(handle.subscribe(), Arc::clone(&settings), reloads.clone()));
         let host = Arc::new(AgentHost { settings: Arc::clone(&settings), peers: Arc::clone(&peers) });
         let operator = Arc::new(Operator::open(handle.clone(), postgres, host).await.map_err(StartError::Refused)?);

@@ -9,7 +9,7 @@ use ha_engine::settings::{EffectiveSettings, Membership, SettingsError, Settings
 use ha_engine::{EngineGone, ReloadError, Supervisor};
 use serde_json::{Map, Value};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::lifetime::Token;
 use crate::config::{AgentSettings, LocalConfig};
@@ -52,6 +52,8 @@ impl Supervisor for Link {
 pub(super) struct ReloadingSource {
     pub(super) settings: Arc<AgentSettings>,
     pub(super) reloads: watch::Sender<u64>,
+    /// Notified when the engine finds the member file empty.
+    pub(super) unrecorded: Arc<Notify>,
 }
 
 impl ReloadingSource {
@@ -102,7 +104,11 @@ impl SettingsSource for ReloadingSource {
     }
 
     async fn membership(&self) -> Membership {
-        member_file::membership(&self.settings.local().volumes().unwrap_or_default()).await
+        let membership = member_file::membership(&self.settings.local().volumes().unwrap_or_default()).await;
+        if membership == Membership::Unrecorded {
+            self.unrecorded.notify_one();
+        }
+        membership
     }
 
     fn store_dynamic_cache(&self, dynamic: &Map<String, Value>) -> Result<(), SettingsError> {

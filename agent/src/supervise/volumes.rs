@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use dcs_core::model::ServerState;
 use ha_engine::Snapshot;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::config::AgentSettings;
 use crate::volumes::{member_file, reserve};
@@ -14,16 +14,24 @@ use crate::volumes::{member_file, reserve};
 /// How often the agent tries to grow an incomplete reserve.
 const REFILL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A reload records it again, because the operator may have added the setting or installed the empty file once more.
+/// Records it again after a reload, which may add the setting, and once the engine has found the file `unrecorded`.
 pub(super) async fn record_membership(
     mut snapshots: watch::Receiver<Arc<Snapshot>>,
     settings: Arc<AgentSettings>,
     mut reloads: watch::Receiver<u64>,
+    unrecorded: Arc<Notify>,
 ) {
     let is_member = |snapshot: &Arc<Snapshot>| snapshot.view.as_deref().is_some_and(member_file::shows_live_cluster);
     while snapshots.wait_for(is_member).await.is_ok() {
-        member_file::ensure_recorded(&settings.local().volumes().unwrap_or_default()).await;
-        if reloads.changed().await.is_err() {
+        let is_writable = member_file::ensure_recorded(&settings.local().volumes().unwrap_or_default()).await;
+        tokio::select! {
+            Ok(()) = reloads.changed() => {}
+            () = unrecorded.notified(), if is_writable => {}
+            else => return,
+        }
+        // The last snapshot may still show a cluster that the operator has removed.
+        snapshots.mark_unchanged();
+        if snapshots.changed().await.is_err() {
             return;
         }
     }

@@ -151,18 +151,18 @@ pub(crate) fn shows_live_cluster(view: &ClusterView) -> bool {
     view.system_id().is_some() && !view.is_unlocked()
 }
 
-/// Records the present volumes, unless a recorded one is missing. Logs a failure.
-pub(crate) async fn ensure_recorded(settings: &VolumeSettings) {
-    let Some(file) = settings.member_file.clone() else { return };
+/// Records the present volumes, unless a recorded one is missing. Logs a failure, and then returns false.
+pub(crate) async fn ensure_recorded(settings: &VolumeSettings) -> bool {
+    let Some(file) = settings.member_file.clone() else { return true };
     let (path, directories) = (file.clone(), settings.directories.clone());
     let recorded = spawn_blocking(move || record(&path, &directories, &Mounts::read())).await;
-    if let Err(error) = recorded.unwrap_or_else(|error| Err(error.into())) {
-        tracing::warn!(
-            "cannot write {}: {error}; without its volumes, this node could start an empty database. Let the agent's user write to that \
-             file, or change `quorate.member_file`, and reload",
-            file.display()
-        );
-    }
+    let Err(error) = recorded.unwrap_or_else(|error| Err(error.into())) else { return true };
+    tracing::warn!(
+        "cannot write {}: {error}; without its volumes, this node could start an empty database. Let the agent's user write to that \
+         file, or change `quorate.member_file`, and reload",
+        file.display()
+    );
+    false
 }
 
 /// Blocks.

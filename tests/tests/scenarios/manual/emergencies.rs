@@ -201,6 +201,8 @@ async fn forgotten_pause(operator: &Operator, page: &mut Page) -> Result<()> {
     operator.follow(&page.take("Resume")?).await?;
     eventually_serves(operator).await?;
     operator.hosts.power_on(1).await?;
+    // The host's volume was in memory, so it is lost permanently.
+    operator.hosts.run_on(1, "truncate -s 0 /etc/quorate/node.member; systemctl restart quorate").await?;
     operator.eventually_sound().await.map(drop)
 }
 

@@ -68,7 +68,7 @@ async fn overrides_and_lost_data_are_explained() -> Result<()> {
     .await?;
     site.until("sql 'SELECT 1'").await?;
     site.run(r#"for file in validation n1.log; do grep 'patroni.yml:.*`tags.a` is written twice' $file; done"#).await?;
-    site.until("quoratectl -c out/n1/patroni.yml query -c 'SELECT current_user' | grep -x postgres").await?;
+    site.until("quoratectl -c out/n1/patroni.yml query -c 'SELECT current_user' | grep -x quorate_superuser").await?;
     site.run(
         r#"sql "CREATE USER other PASSWORD 'secret'"; query() { ctl query -U other -d postgres -c 'SELECT current_user'; }
            PGPASSWORD=secret query | grep -x other; ! PGPASSWORD=wrong query | grep -x other"#,
@@ -91,7 +91,9 @@ async fn overrides_and_lost_data_are_explained() -> Result<()> {
         site.until(&format!("{source} | grep 'quoratectl remove main.*empty database'")).await?;
     }
     site.run("printf 'main\\nYes I am aware\\n' | ctl remove main").await?;
-    site.until("sql 'SELECT 1'").await.map(drop)
+    site.until("ctl check | grep 'does not create one again'").await?;
+    site.run(": > out/n1/node.member").await?;
+    site.until("sql 'SELECT 1'; [ -s out/n1/node.member ]").await.map(drop)
 }
 
 /// Prometheus scrapes the node. A witness and a router report in their logs.
