@@ -70,7 +70,7 @@ fn missing_volume(directories: &[(Recorded, Observed)], mounts: &Mounts) -> Opti
             return Some(format!("{path} is missing or empty, and the marker {} is gone", beside(&recorded.path, MARKER).display()));
         }
     }
-    // Each may be the mount point of a blank volume. No procedure empties both.
+    // Each may be the mount point of a blank volume. A reinitialization or a Raft recovery empties only one.
     let [(data, first), (raft, second)] = directories else { return None };
     (first.is_empty && second.is_empty).then(|| format!("{} and {} are missing or empty", data.path.display(), raft.path.display()))
 }
@@ -89,8 +89,8 @@ fn inspect(file: &Path, directories: &[PathBuf], mounts: &Mounts) -> Membership 
     let observed = Vec::from_iter(recorded.into_iter().map(|recorded| (recorded.clone(), observe(&recorded.path, mounts))));
     let Some(cause) = missing_volume(&observed, mounts) else { return Membership::Recorded(file.to_owned()) };
     Membership::VolumeMissing(format!(
-        "{cause}, but this node has been a member. Mount the volume, and the agent continues. If the volume is lost permanently, empty \
-         {} to start as a new node; if no other member has the data, that creates an empty database",
+        "{cause}, but this node has been a member. Mount the volume, and the agent continues. If you have moved the data, or the \
+         volume is lost permanently, empty {}; if no member has data, that creates an empty database",
         file.display()
     ))
 }

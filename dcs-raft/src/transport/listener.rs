@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use dcs_core::Deadline;
+use dcs_core::{Deadline, names};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinSet};
@@ -94,6 +94,7 @@ impl Listener {
     /// The host does not resolve, or the port cannot be bound.
     pub async fn start(bind: &Address, security: Arc<Security>, accept: Arc<dyn Accept>, limits: Limits) -> Result<Self, TransportError> {
         let cannot = |source| TransportError::Listen { address: bind.to_string(), source };
+        names::learn(bind.host()).await;
         let found = bind.resolve(Deadline::after(limits.handshake)).await?;
         let listener = socket::listen(&found).await.map_err(cannot)?;
         let address = listener.local_addr().map_err(cannot)?;

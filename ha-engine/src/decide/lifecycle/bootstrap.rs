@@ -106,7 +106,9 @@ fn fill(c: &mut Cycle<'_>) -> Outcome {
         return Ok(c.noted(Rule::Clone, format!("trying to bootstrap {from}")));
     }
     let bootstrap_elsewhere = c.view.initialize.as_deref() == Some("");
-    if c.obs.has_leaderless_method && !bootstrap_elsewhere {
+    // The restored backup would take the lock of the empty store.
+    let would_found_again = c.input.member_file.is_some() && c.view.initialize.is_none();
+    if c.obs.has_leaderless_method && !bootstrap_elsewhere && !would_found_again {
         let task = Task::Clone {
             name: "bootstrap (without leader)".to_owned(),
             // The remote member of a standby cluster is there without a leader.

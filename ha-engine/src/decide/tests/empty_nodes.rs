@@ -63,6 +63,8 @@ fn former_member_clones_but_never_bootstraps() {
     let decision = situation.decide();
     assert!(!situation.asked.contains(&Ask::ClaimBootstrap));
     assert!(explanation(&decision.commands).is_some_and(|line| line.contains("empty /etc/node.member")), "{decision:?}");
+    situation.obs.has_leaderless_method = true;
+    assert_eq!(situation.decide().task, None);
 
     let mut situation = Situation::stopped(Role::Uninitialized).led_by("b");
     situation.obs.server.data_dir = DataDir::Empty;

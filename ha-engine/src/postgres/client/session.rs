@@ -5,12 +5,17 @@
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
+use std::time::Duration;
 
 use dcs_core::Deadline;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 
 use super::connection::{Connection, KEPT_OPTIONS, PATIENT_OPTIONS, Row, SHORT_OPTIONS, SqlError, Target};
+
+/// How long an abandoned statement may keep a lent connection from users that wait for it, and from those that do not.
+const SHORT_STATEMENT: Duration = Duration::from_secs(10);
+const LONG_STATEMENT: Duration = Duration::from_secs(3600);
 
 type Slot = Arc<Mutex<Option<Connection>>>;
 
@@ -176,12 +181,34 @@ impl DerefMut for Lent {
 
 impl Drop for Lent {
     fn drop(&mut self) {
-        let Some(mut connection) = self.connection.take().filter(Connection::is_usable) else { return };
+        let Some(mut connection) = self.connection.take() else { return };
         connection.set_patient(false);
-        match &mut self.owner {
-            Owner::Nobody => {}
-            Owner::Spare(slot) => put_if_vacant(slot, connection),
-            Owner::Waiting(slot) => **slot = Some(connection),
+        let owner = std::mem::replace(&mut self.owner, Owner::Nobody);
+        if connection.is_usable() {
+            return owner.receive(connection);
+        }
+        // The borrower has timed out or was cancelled. The connection cannot be replaced, so its statement may finish.
+        let limit = match owner {
+            Owner::Nobody => return,
+            Owner::Spare(_) => LONG_STATEMENT,
+            Owner::Waiting(_) => SHORT_STATEMENT,
+        };
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        drop(runtime.spawn(async move {
+            // An empty statement queues behind the abandoned one.
+            if connection.query("", Deadline::after(limit)).await.is_ok() {
+                owner.receive(connection);
+            }
+        }));
+    }
+}
+
+impl Owner {
+    fn receive(self, connection: Connection) {
+        match self {
+            Self::Nobody => {}
+            Self::Spare(slot) => put_if_vacant(&slot, connection),
+            Self::Waiting(mut slot) => *slot = Some(connection),
         }
     }
 }

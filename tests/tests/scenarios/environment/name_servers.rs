@@ -68,7 +68,6 @@ async fn cluster_works_while_the_first_name_server_is_silent(store: StoreKind) -
     }
     for node in cluster.nodes() {
         node.change_file(|file| {
-            file["raft"]["bind_addr"] = file["raft"]["self_addr"].clone();
             for pointer in ["/restapi/connect_address", "/postgresql/connect_address", "/raft/self_addr"] {
                 file.pointer_mut(pointer).into_iter().for_each(by_name);
             }

@@ -73,6 +73,9 @@ async fn primary_without_free_connections_stays_until_a_switchover(store: StoreK
     let mut sessions = take_every_connection(old, "postgres").await?;
     eventually_has_read_the_store_for(old, HANG_TIMEOUT * 3).await?;
     eventually_has_status(old, "/primary", 200).await?;
+    // The check borrows the open sessions, and must return them.
+    let report = old.get("/diagnostics").await?.body;
+    ensure!(report.contains("login.local"), "{report}");
     // A probe may have held a connection during the first round.
     sessions.extend(take_every_connection(old, "postgres").await?);
 

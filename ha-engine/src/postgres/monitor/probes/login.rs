@@ -10,7 +10,7 @@ use crate::postgres::client::connection::SqlError;
 /// The longest time between two logins to a server that admits them.
 const LONGEST_PAUSE: Duration = Duration::from_secs(14);
 /// The pause after a failed authentication, which the server logs and which may count towards a lockout.
-const AFTER_DENIAL: Duration = Duration::from_secs(300);
+const AFTER_DENIAL: Duration = Duration::from_secs(60);
 
 /// The SQLSTATE classes "System Error" and "Internal Error".
 const INTERNAL: [&str; 2] = ["58", "XX"];
@@ -62,8 +62,8 @@ mod tests {
             ("success", Ok(()), false, 11),
             ("missing shared memory segment", refused(Some("58P01")), true, 0),
             ("damaged catalog", refused(Some("XX001")), true, 0),
-            ("wrong password", refused(Some("28P01")), false, 300),
-            ("no rule in pg_hba.conf", refused(Some("28000")), false, 300),
+            ("wrong password", refused(Some("28P01")), false, 60),
+            ("no rule in pg_hba.conf", refused(Some("28000")), false, 60),
             ("connection limit", refused(Some("53300")), false, 11),
             ("full disk", refused(Some("53100")), false, 11),
             ("shutdown", refused(Some("57P03")), false, 11),
