@@ -180,7 +180,9 @@ impl Server {
     /// A leader stays degraded: its sessions still commit, and end in a switchover. A failed one would be killed.
     fn login_finding(&self, policy: &HealthPolicy) -> Option<(Level, String)> {
         let error = self.last.login_error.as_ref().filter(|_| self.login.waiting.is_some())?;
-        let level = failed_if(self.fails_logins(policy) && self.role == Some(Role::Replica));
+        // A standby that rejects the agent too reports no position, and so is no candidate already.
+        let looks_usable = self.role == Some(Role::Replica) && self.rejected.is_none();
+        let level = failed_if(self.fails_logins(policy) && looks_usable);
         Some((level, format!("new sessions fail, which a restart of PostgreSQL may repair: {error}")))
     }
 

@@ -145,7 +145,9 @@ fn only_errors_count_as_rejected_queries() {
 fn internal_login_errors_count_after_hang_timeout_and_never_make_a_leader_fail() {
     let fails: Symptom = |probes, _| probes.login_error = Some("could not open shared memory segment".to_owned());
     let sometimes: Symptom = |probes, round| probes.login_error = (round % 4 != 0).then(|| "cache lookup failed".to_owned());
+    let without_session: Symptom = |probes, _| (probes.login_error, probes.query) = (Some(String::new()), Probe::Error(String::new()));
     for (settings, role, rounds, symptom, expected) in [
+        (json!({}), Role::Replica, 6, without_session, (Degraded, true)),
         (json!({}), Role::Primary, 5, fails, (Degraded, false)),
         (json!({}), Role::Primary, 6, fails, (Degraded, true)),
         (json!({}), Role::StandbyLeader, 6, fails, (Degraded, true)),
