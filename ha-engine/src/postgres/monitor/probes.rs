@@ -3,8 +3,8 @@
 //! Each probe runs by itself, and at most one of each kind is in flight. A probe that is stuck in the kernel therefore holds one
 //! thread, and later rounds report it as silent until it ends.
 //!
-//! A *routine* round of a healthy server runs only the query and the write. It needs no connection probe while the postmaster waits for
-//! connections, and no signs of progress while nothing stalls.
+//! A *routine* round of a healthy server runs only the query, the write and sometimes a login. It needs no connection probe while the
+//! postmaster waits for connections, and no signs of progress while nothing stalls.
 
 mod activity;
 mod login;
@@ -136,11 +136,7 @@ impl LocalPostgres {
         let known = self.cached().postmaster.clone();
         let postmaster = known.filter(|process| process.is_postmaster() && process.is_alive())?.pid();
         let (probes, target, data_dir) = (&self.probes, self.target(), self.data_dir());
-        let is_login_due = locked(&probes.last_login).is_due(postmaster, self.clock.now());
-        let is_routine = round == Round::Routine
-            && !is_login_due
-            && probes.was_clean.load(Ordering::Relaxed)
-            && activity::awaits_connections(postmaster);
+        let is_routine = round == Round::Routine && probes.was_clean.load(Ordering::Relaxed) && activity::awaits_connections(postmaster);
         // Before the other probes, so that their own processes do not count as activity.
         if !is_routine {
             self.read_activity(postmaster, deadline.at_most(deadline.remaining() / 2)).await;
@@ -149,27 +145,20 @@ impl LocalPostgres {
         let stage = if stage == Stage::Ready && self.server_state().is_starting() { Stage::Starting } else { stage };
         let ask_server = async {
             if stage != Stage::Ready {
-                return (Some((Probe::Passed, None)), Some(Probe::Passed));
+                return (Some((Probe::Passed, None)), Some(Probe::Passed), false);
             }
             let query = probes.query.task(deadline, query(Arc::clone(&self.heartbeat), target.clone()));
-            if is_routine {
-                return (query.await, Some(Probe::Passed));
-            }
-            let login = async {
-                if is_login_due {
-                    self.probe_login(postmaster, deadline).await;
-                }
-            };
-            let (query, connection, ()) = tokio::join!(query, probes.connection.task(deadline, connect(target.clone())), login);
-            (query, connection)
+            let connection =
+                async { if is_routine { Some(Probe::Passed) } else { probes.connection.task(deadline, connect(target.clone())).await } };
+            tokio::join!(query, connection, self.probe_login(postmaster, deadline))
         };
         let device = Arc::clone(&probes.device);
         let write = probes.storage.thread(deadline, move || storage::write(&data_dir, &device), Err);
-        let ((query, connection), written) = tokio::join!(ask_server, write);
+        let ((query, connection, login_failed), written) = tokio::join!(ask_server, write);
         let (query, row) = query.unwrap_or((Probe::Silent, None));
         let backlog = row.as_ref().is_some_and(|row| row.flag(1));
         let has_passed = query == Probe::Passed && connection == Some(Probe::Passed) && matches!(written, Some(Ok(())));
-        let is_clean = stage == Stage::Ready && has_passed && !backlog;
+        let is_clean = stage == Stage::Ready && has_passed && !backlog && !login_failed;
         // The next round measures progress from here.
         if is_routine && !is_clean {
             self.read_activity(postmaster, Deadline::after(BASELINE)).await;
@@ -208,18 +197,20 @@ impl LocalPostgres {
         }
     }
 
-    /// A login that succeeds also leaves the agent a second session, for the time when the server admits none.
-    async fn probe_login(&self, postmaster: i32, deadline: Deadline) {
+    /// Logs in if that is due, and returns whether it has failed or is still waiting. A login that succeeds also leaves the agent a second
+    /// session, for the time when the server admits none.
+    async fn probe_login(&self, postmaster: i32, deadline: Deadline) -> bool {
+        let is_due = locked(&self.probes.last_login).is_due(postmaster, self.clock.now());
         // The roles may not exist yet.
-        if self.cached().stage.is_bootstrap() {
-            return;
+        if !is_due || self.cached().stage.is_bootstrap() {
+            return false;
         }
         let (session, target) = (Arc::clone(&self.restapi), self.target());
         let login = async move { session.try_login(&target, Deadline::after(ATTEMPT)).await };
-        if let Some(result) = self.probes.login.task(deadline, login).await {
-            let hang_timeout = self.settings().global.health().hang_timeout;
-            *locked(&self.probes.last_login) = Login::after(postmaster, result, hang_timeout, self.clock.now());
-        }
+        let Some(result) = self.probes.login.task(deadline, login).await else { return true };
+        let (has_failed, hang_timeout) = (result.is_err(), self.settings().global.health().hang_timeout);
+        *locked(&self.probes.last_login) = Login::after(postmaster, result, hang_timeout, self.clock.now());
+        has_failed
     }
 }
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use tests::hosts::Hosts;
-use tests::{Agent, Loss, StoreKind};
+use tests::{Agent, Loss, Node, StoreKind};
 use tokio::time::{Instant, sleep};
 
 use crate::generated::Generated;
@@ -59,14 +59,21 @@ async fn ticks(hosts: &Hosts, nodes: [u8; 3]) -> Result<Vec<f64>> {
     Ok(ticks)
 }
 
+/// The agent's anonymous memory in MiB. The rest of its resident memory is code, which the kernel can drop at any time.
+fn own_memory(node: &Node) -> Result<f64> {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.agent_pid().context("the agent is not running")?))?;
+    let kibibytes = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).context("a process without RssAnon")?;
+    Ok(kibibytes.trim().trim_end_matches(" kB").parse::<f64>()? / 1024.0)
+}
+
 async fn memory_growth(switchovers: usize) -> Result<()> {
     let cluster = builder(Agent::Quorate).members(2).start().await?;
     for batch in 0..=BATCHES {
         for _ in 0..if batch == 0 { 0 } else { switchovers } {
             measure::switch_over(&cluster, cluster.eventually_settled().await?).await?;
         }
-        let memory = cluster.nodes().iter().map(measure::resident_memory).collect::<Result<Vec<_>>>()?;
-        measure::print_progress(Agent::Quorate, &format!("after {} switchovers: {memory:.1?} MiB", batch * switchovers));
+        let memory = cluster.nodes().iter().map(own_memory).collect::<Result<Vec<_>>>()?;
+        measure::print_progress(Agent::Quorate, &format!("after {} switchovers: {memory:.1?} MiB of heap and stacks", batch * switchovers));
     }
     cluster.finish(Loss::None).await
 }

@@ -290,7 +290,7 @@ fn agent_processes(node: &Node) -> Result<Vec<Pid>> {
     Ok(process::working_in(&node.directory).into_iter().filter(|pid| guards.contains(pid) || is_not_postgres(*pid)).collect())
 }
 
-pub(crate) fn resident_memory(node: &Node) -> Result<f64> {
+fn resident_memory(node: &Node) -> Result<f64> {
     let mut kibibytes = 0_u32;
     for pid in agent_processes(node)? {
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
