@@ -24,8 +24,8 @@ suite[safety]="(binary(scenarios) and $(declared safety) or binary(kill) or pack
 suite[clusters]="(binary(scenarios) and not $(declared no_cluster))"
 
 # The budgets of `ci` and of both tiers together, which scripts/check-tiers enforces.
-declare -A most_clusters=([ci]=102 [all]=545)
-declare -A fewest_safety_tests=([ci]=231 [all]=393)
+declare -A most_clusters=([ci]=102 [all]=556)
+declare -A fewest_safety_tests=([ci]=231 [all]=396)
 
 # The parts of `make test-all`. The first three need more than `scripts/install-deps test` installs.
 suite[interop]=$(scenario '^interop::')

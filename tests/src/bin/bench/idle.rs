@@ -74,6 +74,10 @@ async fn memory_growth(switchovers: usize) -> Result<()> {
         }
         let memory = cluster.nodes().iter().map(own_memory).collect::<Result<Vec<_>>>()?;
         measure::print_progress(Agent::Quorate, &format!("after {} switchovers: {memory:.1?} MiB of heap and stacks", batch * switchovers));
+        if batch == BATCHES / 2 {
+            // Each view of the cluster holds the `history` key, which is unlimited by default.
+            cluster.patch_config(&serde_json::json!({"max_timelines_history": 20})).await?;
+        }
     }
     cluster.finish(Loss::None).await
 }
