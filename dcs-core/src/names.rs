@@ -116,7 +116,7 @@ impl Entry {
     }
 
     /// How long a caller waits for the running lookup. `None` means until it ends.
-    fn patience(&self, now: Moment) -> Option<Duration> {
+    fn wait_limit(&self, now: Moment) -> Option<Duration> {
         if self.addresses.is_empty() {
             return None;
         }
@@ -175,12 +175,12 @@ impl Names {
             return Ok(vec![SocketAddr::new(address, port)]);
         }
         let mut entry = self.refresh(host, RECENT);
-        let patience = entry.borrow().patience(self.clock.now());
+        let wait_limit = entry.borrow().wait_limit(self.clock.now());
         let ended = async { drop(entry.wait_for(|entry| !entry.is_running).await) };
-        match patience {
+        match wait_limit {
             None => ended.await,
             Some(Duration::ZERO) => drop(ended),
-            Some(patience) => tokio::time::timeout(patience, ended).await.unwrap_or_default(),
+            Some(wait_limit) => tokio::time::timeout(wait_limit, ended).await.unwrap_or_default(),
         }
         entry.borrow().result(port)
     }
@@ -347,9 +347,9 @@ mod tests {
         let now = Moment::default();
         let known = Entry { addresses: vec!["10.0.0.1:0".parse().unwrap()], started_at: Some(now), is_running: true, ..Entry::default() };
         assert_eq!([now + PROMPT, now + RECENT].map(|now| known.delay(now)), [Duration::ZERO, RECENT]);
-        assert_eq!(known.patience(now), Some(PROMPT));
-        assert_eq!(known.patience(now + PROMPT), Some(Duration::ZERO));
-        assert_eq!(Entry { took: PROMPT * 2, ..known.clone() }.patience(now), Some(Duration::ZERO));
-        assert_eq!(Entry { addresses: Vec::new(), took: PROMPT * 2, ..known }.patience(now), None);
+        assert_eq!(known.wait_limit(now), Some(PROMPT));
+        assert_eq!(known.wait_limit(now + PROMPT), Some(Duration::ZERO));
+        assert_eq!(Entry { took: PROMPT * 2, ..known.clone() }.wait_limit(now), Some(Duration::ZERO));
+        assert_eq!(Entry { addresses: Vec::new(), took: PROMPT * 2, ..known }.wait_limit(now), None);
     }
 }

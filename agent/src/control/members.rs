@@ -119,7 +119,12 @@ impl NewServer {
             self.may_show_former_failure = false;
             return Progress::Copying;
         }
-        if status["role"] == Role::Uninitialized.as_str() {
+        let is_without_data = status["role"] == Role::Uninitialized.as_str();
+        // Removing the former data, or syncing the copy, takes as long as the data needs.
+        if is_without_data && Status(status).has_task() {
+            return Progress::Working;
+        }
+        if is_without_data {
             self.without_data += interval;
         }
         let is_former = self.former_start.as_ref() == Some(&status["postmaster_start_time"]);
@@ -230,6 +235,7 @@ mod tests {
             (&old, vec![json!({"state": "running", "postmaster_start_time": "old"})], "Waiting"),
             (&old, vec![old.clone()], "has kept its data"),
             (&old, vec![copying.clone(); 100], "Copying"),
+            (&old, vec![json!({"state": "stopped", "role": "uninitialized", "quorate": {"task": "reinitialize"}}); 100], "Working"),
             (&old, vec![copying.clone(), empty.clone()], "Waiting"),
             (&old, vec![empty.clone(), copying.clone(), empty.clone(), empty.clone()], "could not copy"),
             (&old, vec![copying.clone(), empty.clone(), state("starting")], "Working"),

@@ -60,6 +60,11 @@ impl<'a> Status<'a> {
         Some(UnappliedConfig { revision: unapplied["revision"].as_str()?, is_rejected: unapplied["reason"] == REJECTED })
     }
 
+    /// Whether its agent reports a running task.
+    pub(crate) fn has_task(self) -> bool {
+        self.0["quorate"]["task"].is_string()
+    }
+
     /// Whether its agent reports that it runs no task. Patroni and older agents do not report tasks.
     pub(crate) fn has_no_task(self) -> bool {
         self.0["quorate"].get("task").is_some_and(Value::is_null)
