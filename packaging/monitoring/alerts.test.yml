@@ -104,6 +104,21 @@ tests:
     - exp_labels: {severity: warning, scope: standby}
       exp_annotations: {summary: "no member of standby could take over from the leader"}
 
+- name: a primary without a synchronous standby
+  interval: 15s
+  input_series:
+  - {series: 'quorate_commits_alone{scope="healthy", name="a"}', values: 0x8}
+  - {series: 'quorate_commits_alone{scope="promoted", name="b"}', values: 1 0x7}
+  - {series: 'quorate_commits_alone{scope="alone", name="a"}', values: 1x8}
+  - {series: 'quorate_commits_alone{scope="alone", name="b"}', values: 0x8}
+  alert_rule_test:
+  - {eval_time: 0s, alertname: CommitsAlone, exp_alerts: []}
+  - eval_time: 1m
+    alertname: CommitsAlone
+    exp_alerts:
+    - exp_labels: {severity: warning, scope: alone}
+      exp_annotations: {summary: "the primary of alone has no synchronous standby: new commits are on one disk"}
+
 - name: a primary with neither lease guard nor watchdog
   interval: 1m
   input_series:

@@ -102,6 +102,13 @@ groups:
     labels: {severity: warning}
     annotations: {summary: "{{ $labels.name }} of {{ $labels.scope }} cannot catch up: reinitialize it"}
 
+  # A new primary commits alone until its first standby has connected.
+  - alert: CommitsAlone
+    expr: max by (scope) (quorate_commits_alone) == 1
+    for: 15s
+    labels: {severity: warning}
+    annotations: {summary: "the primary of {{ $labels.scope }} has no synchronous standby: new commits are on one disk"}
+
   # Aggregated, so that a change of leader does not restart the timer.
   - alert: NoEligibleSuccessor
     expr: max by (scope) (quorate_eligible_successors unless patroni_is_paused == 1) == 0

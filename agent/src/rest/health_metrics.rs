@@ -31,6 +31,8 @@ pub(super) fn metrics_text(handle: &EngineHandle, snapshot: &Snapshot, successor
     if let Some(successors) = successors {
         page.sample("quorate_eligible_successors", "", successors);
     }
+    page.head("gauge", "quorate_commits_alone", "Value is 1 if this primary commits without a standby in a synchronous mode, 0 otherwise.");
+    page.sample("quorate_commits_alone", "", u8::from(handle.commits_alone()));
     page.head("gauge", "quorate_rejected_settings", "Number of configured values that PostgreSQL rejects; the last working ones stay.");
     page.sample("quorate_rejected_settings", "", handle.postgres().rejected_settings().len());
     about_wal(&mut page, &handle.wal_status());

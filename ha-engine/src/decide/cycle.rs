@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use dcs_core::model::{ClusterView, FailoverKey, FailoverRequest, Lsn, MemberName, Role, Timeline};
 use dcs_core::{Acquisition, Moment, Renewal};
+use jiff::SignedDuration;
 
 use super::journal::{Candidate, Record, Rule};
 use super::state::action::{Answer, Answers, Ask, Chores, Command, Decision, DemoteKind, Reload, Task};
@@ -23,6 +24,9 @@ use crate::types::exclusion::Promise;
 use crate::types::observation::{Observation, PeerTarget, StandbyMonitor, Upstream};
 use crate::types::severity::Severity;
 use crate::types::wal::{ArchiveReport, MissingSegment};
+
+/// How far the clock of a leader may be ahead, for its scheduled switchover to count as due.
+const CLOCK_SKEW: SignedDuration = SignedDuration::from_secs(3);
 
 /// The current time, passed in to keep decisions pure.
 #[derive(Clone, Copy, Debug)]
@@ -47,6 +51,8 @@ pub(crate) struct Input {
     pub(crate) promotion_waits: bool,
     /// Whether a planned stop is waiting for slow work while the server still serves.
     pub(crate) stop_is_being_prepared: bool,
+    /// The candidate that a switchover has asked to make synchronous, until its preparation ends.
+    pub(crate) switchover_candidate: Option<MemberName>,
     /// Whether new settings are still on their way to the server.
     pub(crate) settings_pending: bool,
     /// The failover slots that this standby has from its time as a primary.
@@ -179,9 +185,25 @@ impl<'a> Cycle<'a> {
         decided.unwrap_or(self.obs.server.role)
     }
 
-    /// The request for a switchover or failover, if there is one.
+    /// The request for a switchover or failover, if there is one and it is due.
     pub(super) fn failover(&self) -> Option<&FailoverKey> {
+        self.stored_request().filter(|key| self.is_due(&key.request))
+    }
+
+    /// The request, also if it is scheduled for later. It is only for executing, replacing or withdrawing the request.
+    pub(super) fn stored_request(&self) -> Option<&FailoverKey> {
         self.view.failover.as_ref().filter(|key| !key.request.is_empty() && self.restored_request().is_none())
+    }
+
+    fn is_due(&self, request: &FailoverRequest) -> bool {
+        let Some(at) = request.scheduled_at else { return true };
+        if self.paused() {
+            return false;
+        }
+        // The leader starts a switchover by its own clock.
+        let has_released = self.view.is_unlocked() && request.leader.as_ref().is_some_and(|leader| self.view.member(leader).is_some());
+        let allowance = if has_released { CLOCK_SKEW } else { SignedDuration::ZERO };
+        at.instant().duration_since(self.now.wall) <= allowance
     }
 
     /// A request that a store rollback may have brought back, and that elections therefore ignore: the operator's consent to lose

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dcs_core::model::{ClusterView, Lsn, MemberName, Sites};
+use dcs_core::model::{ClusterView, Lsn, MemberName, Role, Sites};
 use dcs_core::{LeaderLease, Moment};
 use serde_json::{Map, Value};
 
@@ -145,7 +145,13 @@ impl State {
             Event::TaskStarted(_) => {}
             Event::PrePromoteEnded(ok) => self.server.critical = Critical::Done(ok),
             Event::WalAccountedFor(source) => self.repair.wal_accounted_for = Some(source),
-            Event::TaskEnded(result) => self.see_result(result, now),
+            Event::TaskEnded(result) => {
+                // The primary may be starting again.
+                if *result == TaskResult::SwitchoverAborted {
+                    self.server.start_timeout = Some(settings.global.restart_timeout());
+                }
+                self.see_result(result, now);
+            }
             Event::DataExchanged => {
                 // The consumers of these slots must not get new ones.
                 let known_slots = std::mem::take(&mut self.logical.known);
@@ -161,6 +167,12 @@ impl State {
     }
 
     fn see_view(&mut self, view: &ClusterView, rolled_back: bool, settings: &EffectiveSettings, now: Moment) -> Option<Record> {
+        let is_after_outage = self.cluster.store_reached_at.is_none();
+        if is_after_outage && self.cluster.last_locked_at.is_some_and(|at| now >= at + settings.global.ttl) {
+            self.cluster.has_missed_a_term = true;
+        }
+        let is_led = view.leader_member().is_some_and(|leader| leader.record.role() == Some(Role::Primary));
+        self.cluster.has_missed_a_term &= !is_led;
         self.cluster.store_reached_at.get_or_insert(now);
         self.server.commits_locally = commits_locally(settings);
         self.failsafe.map.clone_from(&view.failsafe);

@@ -1,8 +1,9 @@
 //! Predicts the election that would follow the loss of the leader.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
-use dcs_core::model::{ClusterView, MemberName};
+use dcs_core::model::{ClusterView, Lsn, MemberName, Timeline};
 
 use super::election::elect::Verdict;
 use super::election::facts::{Election, Node};
@@ -88,6 +89,34 @@ pub fn forecast_from(view: &ClusterView, cfg: &GlobalConfig, scope: &str, report
     Forecast { standbys: standbys.collect(), synchronous, wait: cfg.ttl + cfg.primary_race_backoff().min(cfg.loop_wait) }
 }
 
+/// How much of the last leader's WAL a standby has.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WalExtent {
+    pub name: MemberName,
+    pub timeline: Option<Timeline>,
+    /// For a stray timeline, its branch point. `None` if that is unknown, or if the standby withholds its position.
+    pub end: Option<Lsn>,
+}
+
+/// The standbys that have responded, in the election's order by WAL: the most advanced first.
+#[doc(hidden)]
+pub fn standbys_by_wal(view: &ClusterView, cfg: &GlobalConfig, scope: &str, reports: &[PeerReport]) -> Vec<WalExtent> {
+    let mut election = Election::new(view, cfg, scope);
+    if rollback::is_announced(view, view.leader_name(), reports.iter()) {
+        election.distrust_store();
+    }
+    election.add(reports);
+    election.nodes.retain(|node| !node.has(Reason::Unreachable) && !node.has(Reason::Primary));
+    let mut nodes: Vec<&Node> = election.nodes.iter().collect();
+    // Of equals, one that may lead comes first.
+    nodes.sort_by_cached_key(|node| Reverse((!node.position.is_zero(), election.rank(node), election.bar(node).is_none(), node.priority)));
+    let extent =
+        |node: &Node| WalExtent { name: node.name.clone(), timeline: node.timeline, end: node.counted().filter(|end| !end.is_zero()) };
+    nodes.into_iter().map(extent).collect()
+}
+
 fn prospect(election: &Election<'_>, node: &Node) -> Prospect {
     let (why, other) = match election.elect(node) {
         Verdict::Take => return Prospect::Wins,
@@ -103,7 +132,7 @@ fn prospect(election: &Election<'_>, node: &Node) -> Prospect {
 
 #[cfg(test)]
 mod tests {
-    use dcs_core::model::{Leader, Lsn, Member, Revision, SyncRecord, Tags, Timeline};
+    use dcs_core::model::{Leader, Member, Revision, SyncRecord, Tags};
     use serde_json::{Value, json};
 
     use super::*;

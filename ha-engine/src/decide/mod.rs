@@ -70,7 +70,7 @@ pub use self::operator::restart;
 pub(crate) use self::peers::target;
 use self::role::{archive, consistency, handover, leader, missing_wal, replay, replica, standby, unlocked};
 use self::state::action::{Answers, Ask, Command, Decision, Task};
-use self::state::memory::{Critical, RewindState, State};
+use self::state::memory::{Critical, Fetch, RewindState, State};
 use self::state::sync::SyncMemory;
 pub(crate) use self::upstream::{Follower, plan_nobody, reinitialize_source};
 use crate::settings::GlobalConfig;
@@ -235,6 +235,7 @@ fn remember_view(c: &mut Cycle<'_>) {
     c.state.lock.free_since = c.view.is_unlocked().then(|| c.state.lock.free_since.unwrap_or(c.now.moment));
     if !c.view.is_unlocked() {
         c.state.timelines.misleads_by_position = false;
+        c.state.replication.fetch = Fetch::NotBegun;
     }
     if !c.lock_is_mine() {
         c.state.lock.lease = None;
@@ -247,6 +248,7 @@ fn remember_view(c: &mut Cycle<'_>) {
     if !c.obs.server.is_primary() {
         (c.state.replication.pending_names, c.state.stalls) = Default::default();
         c.state.replication.checkpoint_delay = None;
+        (c.state.replication.extra_standby, c.state.replication.protection) = Default::default();
         // Proofs are valid only while this server is the primary.
         let SyncMemory { decides_names, appointed, .. } = c.state.sync;
         c.state.sync = SyncMemory { decides_names, appointed: appointed && c.lock_is_mine(), ..SyncMemory::default() };
@@ -266,8 +268,7 @@ fn note_change_of_leader(c: &mut Cycle<'_>) {
     let former = c.state.cluster.last_locked_view.as_ref().and_then(|view| view.leader_name().cloned());
     match (c.view.leader_name().cloned(), former) {
         (None, Some(former)) => {
-            let due = c.failover().filter(|key| key.request.scheduled_at.is_none_or(|at| at.instant() <= c.now.wall));
-            let request = due.map(|key| report::action(&key.request).0);
+            let request = c.failover().map(|key| report::action(&key.request).0);
             let why = match request {
                 Some(action) => format!("a {action} was requested"),
                 None => "it released the lock or did not renew it in time".to_owned(),

@@ -114,7 +114,8 @@ fn add_positions(record: &mut MemberRecord, server: &ServerObservation, state: &
         }
         Monitor::Standby(standby) => {
             record.xlog_location = server.monitor.lsn();
-            record.receive_lsn = Some(standby.received).filter(|lsn| !lsn.is_zero());
+            // A restarted standby reports the start of its WAL segment as received, or nothing.
+            record.receive_lsn = server.monitor.lsn().filter(|lsn| !lsn.is_zero());
             record.replay_lsn = Some(standby.replayed).filter(|lsn| !lsn.is_zero());
             record.replication_state = standby.replication_state.clone();
             record.timeline = standby

@@ -5,7 +5,7 @@ use dcs_core::{LeaderLease, Moment};
 
 use super::election::rollback::primary_timeline;
 use super::state::failsafe::FailsafeMemory;
-use super::state::memory::{RewindState, State};
+use super::state::memory::{Protection, RewindState, State};
 use super::state::rollback::Marker;
 use super::state::shared_timeline::Compared;
 use super::state::sites::SiteState;
@@ -74,6 +74,10 @@ impl State {
     /// Whether this node's position counts as a vote in the synchronous modes.
     pub(crate) fn may_vote(&self) -> bool {
         self.replication.sync_applies && !self.timelines.stray.lacks_commits
+    }
+
+    pub(crate) fn commits_alone(&self) -> bool {
+        matches!(self.replication.protection, Protection::Alone { .. })
     }
 
     pub(crate) fn was_comparison_refused(&self) -> bool {

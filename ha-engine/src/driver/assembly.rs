@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dcs_core::model::{ClusterView, Revision};
+use dcs_core::model::{ClusterView, MemberName, Revision};
 use dcs_core::{LeaderLease, Moment};
 use serde_json::{Map, Value};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -136,6 +136,9 @@ pub(super) struct Published {
     pub(super) wal_status: watch::Sender<Arc<WalStatus>>,
     /// What a planned stop is waiting for.
     pub(super) preparation: watch::Sender<Option<String>>,
+    /// The candidate that a switchover needs as a synchronous standby.
+    pub(super) switchover_candidate: watch::Sender<Option<MemberName>>,
+    pub(super) commits_alone: watch::Sender<bool>,
     pub(super) message: String,
     /// The decision journal.
     pub(super) journal: Journal,
@@ -232,6 +235,7 @@ impl Engine {
             unapplied_config: self.published.unapplied_config.subscribe(),
             member_key_as_of: self.published.member_key_as_of.subscribe(),
             wal_status: self.published.wal_status.subscribe(),
+            commits_alone: self.published.commits_alone.subscribe(),
             preparation: self.published.preparation.clone(),
             health: self.prober.subscribe(),
             last_reload: self.config.last_reload.subscribe(),
@@ -293,6 +297,8 @@ impl Published {
             member_key_as_of: watch::Sender::default(),
             wal_status: watch::Sender::default(),
             preparation: watch::Sender::default(),
+            switchover_candidate: watch::Sender::default(),
+            commits_alone: watch::Sender::default(),
             message: String::new(),
             journal: Journal::default(),
             timings: Timings::default(),

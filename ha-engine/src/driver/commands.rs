@@ -46,7 +46,7 @@ impl Engine {
                     let _ = reply.send(answer);
                     return Next::SleepOn;
                 }
-                let timeout = request.timeout.unwrap_or(self.settings.global.primary_start_timeout);
+                let timeout = request.timeout.unwrap_or(self.settings.global.restart_timeout());
                 self.note(Record::new(Rule::RestartAsked, "a requested restart is starting"));
                 self.start_task(Task::Restart { timeout }, Some(reply));
                 Next::Run

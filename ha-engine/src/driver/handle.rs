@@ -200,6 +200,7 @@ pub struct EngineHandle {
     pub(crate) unapplied_config: watch::Receiver<Option<reload::UnappliedConfig>>,
     pub(crate) member_key_as_of: watch::Receiver<Option<Moment>>,
     pub(crate) wal_status: watch::Receiver<Arc<WalStatus>>,
+    pub(crate) commits_alone: watch::Receiver<bool>,
     pub(crate) preparation: watch::Sender<Option<String>>,
     pub(crate) work: PrimaryWork,
     pub(crate) site: Option<String>,
@@ -237,6 +238,7 @@ impl EngineHandle {
             unapplied_config: watch::Sender::default().subscribe(),
             member_key_as_of: watch::Sender::default().subscribe(),
             wal_status: watch::Sender::default().subscribe(),
+            commits_alone: watch::Sender::default().subscribe(),
             preparation: watch::Sender::default(),
             work: PrimaryWork::default(),
             site: None,
@@ -287,6 +289,11 @@ impl EngineHandle {
     /// The state of the archive, of this standby's supply of WAL and of the logical slots, as of the last cycle.
     pub fn wal_status(&self) -> Arc<WalStatus> {
         Arc::clone(&self.wal_status.borrow())
+    }
+
+    /// Whether this primary acknowledges commits without a standby although a synchronous mode is on, as of the last cycle.
+    pub fn commits_alone(&self) -> bool {
+        *self.commits_alone.borrow()
     }
 
     /// Runs [`Postgres::diagnose`] against the members that were running in the last view.

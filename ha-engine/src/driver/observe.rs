@@ -342,6 +342,7 @@ impl Engine {
             store_error: None,
             promotion_waits: self.awaits_confirmation(),
             stop_is_being_prepared: self.published.preparation.borrow().is_some(),
+            switchover_candidate: self.published.switchover_candidate.borrow().clone(),
             settings_pending,
             leftover_slots,
             failover_slots,

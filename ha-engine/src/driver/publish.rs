@@ -91,6 +91,7 @@ impl Engine {
         let standing = publication::standing(&self.state, server.as_deref(), &self.settings.tags, &self.settings.global, self.clock.now());
         self.published.standing.send_replace(Some(standing));
         self.published.wal_status.send_replace(Arc::new(publication::wal_status(&self.state, server.as_deref())));
+        self.published.commits_alone.send_replace(self.state.commits_alone());
         self.published.snapshot.send_replace(Arc::new(Snapshot {
             view: self.store.view.clone(),
             view_loaded_at: self.store.view_loaded_at,

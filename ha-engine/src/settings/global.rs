@@ -113,6 +113,11 @@ impl GlobalConfig {
         Some(self.primary_stop_timeout).filter(|limit| self.synchronous_mode != SyncMode::Off && !limit.is_zero())
     }
 
+    /// How long a primary may take to start after a planned stop.
+    pub(crate) fn restart_timeout(&self) -> Duration {
+        self.health().restart_timeout.unwrap_or(self.primary_start_timeout)
+    }
+
     /// The timings, as the store needs them.
     pub fn timing(&self) -> Timing {
         Timing { ttl: self.ttl, loop_wait: self.loop_wait, retry_timeout: self.retry_timeout }

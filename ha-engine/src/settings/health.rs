@@ -22,6 +22,8 @@ pub(crate) struct HealthPolicy {
     /// This many crashes in ten minutes mark a primary as failed.
     pub(crate) max_crashes: Option<usize>,
     pub(crate) failover_on_full_disk: bool,
+    /// Replaces `primary_start_timeout` after a planned stop.
+    pub(crate) restart_timeout: Option<Duration>,
 }
 
 impl HealthPolicy {
@@ -34,11 +36,13 @@ impl HealthPolicy {
         });
         let crashes = reader.get("max_crashes", "a number; 0 is off", |value| usize::try_from(values::int(value, None)?).ok());
         let full_disk = reader.get("failover_on_full_disk", "true or false", values::bool_word);
+        let restart = reader.get("restart_timeout", "a number of seconds", |value| u32::try_from(values::int(value, Some("s"))?).ok());
         let policy = Self {
             detects_hangs: seconds != Some(0),
             hang_timeout: seconds.filter(|seconds| *seconds > 0).map_or((ttl / 2).max(LEAST_DEFAULT), Duration::from_secs),
             max_crashes: crashes.filter(|crashes| *crashes > 0),
             failover_on_full_disk: full_disk.unwrap_or(false),
+            restart_timeout: restart.map(|seconds| Duration::from_secs(seconds.into())),
         };
         (policy, reader.warnings)
     }
@@ -84,6 +88,10 @@ mod tests {
             let (read, told) = HealthPolicy::read(json!({"quorate": section}).as_object().unwrap(), Duration::from_secs(ttl));
             let found = (read.detects_hangs, read.hang_timeout.as_secs(), read.max_crashes, read.failover_on_full_disk);
             assert_eq!((found, told.len()), (expected, warnings), "{section}: {told:?}");
+        }
+        for (value, expected, warnings) in [(json!(null), None, 0), (json!("5min"), Some(300), 0), (json!(-1), None, 1)] {
+            let (read, told) = HealthPolicy::read(json!({"quorate": {"restart_timeout": value}}).as_object().unwrap(), Duration::ZERO);
+            assert_eq!((read.restart_timeout.map(|timeout| timeout.as_secs()), told.len()), (expected, warnings), "{value}");
         }
     }
 }

@@ -12,7 +12,7 @@ pub struct RestartRequest {
     pub role: Option<String>,
     /// Only if the running server is older than this.
     pub postgres_version: Option<u32>,
-    /// How long the start may take; `primary_start_timeout` if absent.
+    /// How long the start may take; `quorate.restart_timeout` or `primary_start_timeout` if absent.
     pub timeout: Option<Duration>,
     /// Only if a restart is pending.
     pub restart_pending: bool,

@@ -1,5 +1,7 @@
 //! Synchronous replication: acknowledged commits are never lost, and commits wait no longer than necessary.
 
+mod successors;
+
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -139,10 +141,7 @@ async fn strict_mode_switchover_and_failover_lose_no_commit(store: StoreKind) ->
     let cluster = Cluster::builder().store(store).times(Times::steady()).dynamic(&modes).start().await?;
     let old = cluster.leader().await?;
     let candidates = eventually_synchronous(&cluster, old, 1).await?;
-    let asynchronous = cluster.others(old).find(|node| !candidates.contains(&node.name)).context("a node that is not synchronous")?;
 
-    let response = cluster.switchover(old, &old.name, Some(&asynchronous.name)).await?;
-    ensure!((response.status, response.body.as_str()) == (412, "candidate name does not match with sync_standby"), "{response:?}");
     let response = cluster.switchover(old, &old.name, None).await?;
     ensure!(response.status == 200 || cluster.is_still_switching(&response), "{response:?}");
 

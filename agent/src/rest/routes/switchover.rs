@@ -314,6 +314,8 @@ async fn is_possible(
     site: Option<&str>,
 ) -> Result<(), Obstacle> {
     let newest = view.history.as_ref().and_then(|history| history.cluster_timeline());
+    // Like a named candidate, a site needs no synchronous standby.
+    let modes = if site.is_some() { Modes { synchronous_mode: SyncMode::Off, ..modes } } else { modes };
     let targets = candidates(view, modes, kind, request)?
         .into_iter()
         .filter(|member| site.is_none() || member.record.site() == site)
@@ -372,7 +374,9 @@ fn candidates<'a>(view: &'a ClusterView, modes: Modes, kind: Kind, request: &Fai
     }
     let named_standbys = modes.synchronous_mode == SyncMode::On;
     if let Some(candidate) = &request.candidate {
-        if kind == Kind::Switchover && named_standbys && !view.sync.lists(candidate) {
+        // The leader makes any other standby synchronous first.
+        let may_be_synchronous = view.member(candidate).is_some_and(|member| !member.record.tags.nosync());
+        if kind == Kind::Switchover && named_standbys && !view.sync.lists(candidate) && !may_be_synchronous {
             return Err("candidate name does not match with sync_standby".to_owned());
         }
         return view.member(candidate).map(|member| vec![member]).ok_or_else(|| "candidate does not exists".to_owned());

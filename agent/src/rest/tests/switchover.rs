@@ -92,7 +92,7 @@ async fn in_synchronous_mode_candidates_are_the_standbys_of_the_key() {
     let (node, _members) = cluster().await;
     set_sync(&node, "on", &["b"]).await;
     let text = "candidate name does not match with sync_standby";
-    assert_eq!(post(&node, "/switchover", r#"{"leader": "a", "candidate": "c"}"#).await, (412, text.to_owned()));
+    assert_eq!(post(&node, "/switchover", r#"{"leader": "a", "candidate": "x"}"#).await, (412, text.to_owned()));
     set_sync(&node, "on", &[]).await;
     let text = "switchover is not possible: can not find sync_standby";
     assert_eq!(post(&node, "/switchover", r#"{"leader": "a"}"#).await, (412, text.to_owned()));

@@ -96,6 +96,7 @@ impl From<Observation> for Input {
             store_error: None,
             promotion_waits: false,
             stop_is_being_prepared: false,
+            switchover_candidate: None,
             settings_pending: false,
             leftover_slots: Vec::new(),
             failover_slots: Vec::new(),

@@ -7,10 +7,10 @@ use crate::decide::divergence::shared_timeline;
 use crate::decide::state::reason::Reason;
 use crate::decide::upstream;
 use crate::settings::SyncMode;
-use crate::types::observation::Monitor;
+use crate::types::observation::{Monitor, Upstream};
 
 pub(super) fn interim_upstream(c: &Cycle<'_>, election: &Election<'_>, me: &Node, verdict: &Verdict) -> Option<InterimUpstream> {
-    if c.paused() || c.cfg.standby_cluster.is_some() || c.obs.tags.nostream() || super::rollback::is_suspected(c) {
+    if !may_choose_upstream(c) {
         return None;
     }
     let (why, _) = verdict.refusal()?;
@@ -21,12 +21,20 @@ pub(super) fn interim_upstream(c: &Cycle<'_>, election: &Election<'_>, me: &Node
     if !matches!(why, Reason::MoreWal | Reason::CutOffAhead | Reason::NoQuorum | Reason::Lag | Reason::LacksFinalWal) {
         return None;
     }
-    let source = wal_source(election, me)?;
-    if shared_timeline::is_in_doubt(c, &source.name, me.timeline) {
+    upstream_of(c, wal_source(election, me)?, me).map(InterimUpstream::Standby)
+}
+
+fn may_choose_upstream(c: &Cycle<'_>) -> bool {
+    !c.paused() && c.cfg.standby_cluster.is_none() && !c.obs.tags.nostream() && !super::rollback::is_suspected(c)
+}
+
+/// The server of `source`, if this node may stream from it.
+pub(super) fn upstream_of(c: &Cycle<'_>, source: &Node, me: &Node) -> Option<Upstream> {
+    if !may_choose_upstream(c) || shared_timeline::is_in_doubt(c, &source.name, me.timeline) {
         return None;
     }
     let last_known = c.state.last_locked_view().and_then(|view| view.member(&source.name));
-    c.view.member(&source.name).or(last_known).and_then(upstream::of_member).map(InterimUpstream::Standby)
+    c.view.member(&source.name).or(last_known).and_then(upstream::of_member)
 }
 
 /// Whether the last leader responds as a primary, or still sends WAL while the election is delayed.

@@ -130,7 +130,7 @@ impl Election<'_> {
         if self.cfg.pause {
             return true;
         }
-        self.has_final_wal(node) && !self.is_outside_failsafe(node)
+        !self.leader_has_failed && self.has_final_wal(node) && !self.is_outside_failsafe(node)
     }
 
     pub(super) fn waives(&self, node: &Node, why: Reason) -> bool {

@@ -83,6 +83,9 @@ pub(crate) struct Election<'a> {
     pub(crate) final_timeline: Option<Timeline>,
     /// Whether that leader has stepped down and may still take the lock back.
     pub(crate) is_handover: bool,
+    /// Whether it has instead lost its member key with the lock. Its last published position may then be outdated, and it may still run
+    /// in failsafe mode.
+    pub(crate) leader_has_failed: bool,
     /// Whether the lock has been free for less than one `ttl`.
     pub(crate) is_recent: bool,
     /// Whether a leader may be running in failsafe mode.
@@ -120,6 +123,7 @@ impl<'a> Election<'a> {
             last_lsn: view.status.last_lsn,
             final_timeline: None,
             is_handover: false,
+            leader_has_failed: false,
             is_recent: true,
             failsafe: cfg.failsafe_mode,
             after_rollback: false,
@@ -139,6 +143,22 @@ impl<'a> Election<'a> {
             self.electorate = None;
             self.after_rollback = true;
         }
+    }
+
+    /// The candidate of a switchover, if `/sync` does not let it win.
+    pub(crate) fn unlisted_candidate(&self) -> Option<&MemberName> {
+        let (Some(_), Some(candidate), Some(electorate)) = (&self.request.leader, &self.request.candidate, &self.electorate) else {
+            return None;
+        };
+        (!electorate.includes(candidate)).then_some(candidate)
+    }
+
+    /// Assumes that the leader will list that candidate when it has caught up. Returns it, unless it is tagged `nosync`.
+    pub(crate) fn admit_candidate(&mut self) -> Option<MemberName> {
+        let member = self.view.member(self.unlisted_candidate()?).filter(|member| !member.record.tags.nosync())?;
+        self.electorate = self.electorate.take().map(|electorate| electorate.with_only(&member.name));
+        self.last_lsn = Lsn::ZERO;
+        Some(member.name.clone())
     }
 
     /// Classifies a member's response.

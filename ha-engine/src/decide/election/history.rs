@@ -7,6 +7,7 @@ use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::peers::{self, target};
 use crate::decide::state::action::{Answer, Ask, Command};
+use crate::settings::SyncMode;
 use crate::types::observation::Monitor;
 
 /// A line of the history names the timeline that ended, and readers take the next number for the new one. After skipped numbers the
@@ -250,7 +251,17 @@ fn taken_timeline(c: &Cycle<'_>) -> Option<Timeline> {
         Some((member, timeline)) if is_silent(c, member) => Some(*timeline),
         _ => None,
     };
-    highest_seen(c).max(pending).max(timeline_of_silent_sync_leader(c))
+    highest_seen(c).max(pending).max(timeline_of_silent_sync_leader(c)).max(timeline_of_unseen_leader(c))
+}
+
+/// In asynchronous mode, a leader that fails just after its promotion leaves no trace in the store. If this agent has missed the store for
+/// as long as a lock lasts, any silent member may have begun the next timeline.
+fn timeline_of_unseen_leader(c: &Cycle<'_>) -> Option<Timeline> {
+    let has_silent_member = c.answers.polled().any(|report| report.status.is_none());
+    if c.cfg.synchronous_mode != SyncMode::Off || !c.state.cluster.has_missed_a_term || !has_silent_member {
+        return None;
+    }
+    Some(next(highest_seen(c).max(c.state.timelines.own)?))
 }
 
 /// `/sync` is written before a promotion and `/history` after it, so a leader that only `/sync` names may have begun the next timeline.

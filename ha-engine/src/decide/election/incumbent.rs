@@ -32,10 +32,7 @@ pub(crate) fn is_incumbent(c: &Cycle<'_>) -> Outcome<bool> {
 /// Whether the incumbent takes the free lock.
 pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
     let obeys = c.paused() && !c.obs.tags.nofailover();
-    if obeys
-        && let Some(key) = c.failover()
-        && key.request.scheduled_at.is_none()
-    {
+    if obeys && let Some(key) = c.failover() {
         let request = key.request.clone();
         match &request.candidate {
             Some(candidate) if candidate == c.me() => return Ok(true),

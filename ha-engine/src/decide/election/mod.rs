@@ -8,6 +8,7 @@ mod catch_up;
 pub(super) mod elect;
 mod eligibility;
 pub(crate) mod facts;
+pub(super) mod fetch;
 pub(crate) mod history;
 pub(super) mod incumbent;
 pub(super) mod inherited;

@@ -9,12 +9,13 @@ use super::elect::Verdict;
 use super::facts::{Election, Node};
 use super::lineage::Lineage;
 use super::policy::Policy;
-use super::{backoff, catch_up, history, report, rollback, stray};
+use super::{backoff, catch_up, fetch, history, report, rollback, stray};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::Rule;
 use crate::decide::limits::RACE_AGAIN;
 use crate::decide::peers::{self, is_listed_as_primary, target};
 use crate::decide::state::action::{Answer, Ask, Reload};
+use crate::decide::state::memory::Fetch;
 use crate::decide::state::reason::Reason;
 use crate::decide::state::standing::PeerReport;
 use crate::decide::{failsafe, publication};
@@ -36,6 +37,12 @@ pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
     let mut election = facts(c, &view);
     let (me, verdict) = hold(c, &mut election)?;
     c.state.timelines.misleads_by_position = election.misleads(&me);
+    if verdict == Verdict::Take
+        && let Some(source) = fetch::begin(c, &election, &me)
+    {
+        report::verdict(c, &election, &me, &Verdict::Wait(Reason::FetchingWal, Some(source)));
+        return Ok(false);
+    }
     report::verdict(c, &election, &me, &verdict);
     if verdict == Verdict::Take {
         return Ok(true);
@@ -43,16 +50,20 @@ pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
     c.interim_upstream = catch_up::interim_upstream(c, &election, &me, &verdict);
     // These waits end when the last leader publishes its stop.
     c.watch_members |= matches!(verdict, Verdict::Wait(Reason::ForgottenPromise | Reason::PrimaryBackoff, _));
-    if election.is_named(&me) && election.request.leader.is_some() {
+    if c.stored_request().is_some_and(|key| key.request.leader.is_some() && key.request.candidate.as_ref() == Some(c.me())) {
         c.wake_at(c.now.moment + RACE_AGAIN);
-        withdraw_overdue_switchover(c)?;
+        let is_ordinary_failover = election.request.is_empty() || election.leader_has_failed;
+        let has_lost = is_ordinary_failover && matches!(verdict, Verdict::Defer(..));
+        if has_lost || !c.is_in_first_ttl() {
+            withdraw_switchover(c)?;
+        }
     }
     Ok(false)
 }
 
-/// Patroni's agents defer to the candidate for as long as the request stands.
-fn withdraw_overdue_switchover(c: &mut Cycle<'_>) -> Outcome<()> {
-    if c.paused() || c.is_in_first_ttl() {
+/// Patroni's agents defer to the candidate for as long as the request stands, even if it is not due.
+fn withdraw_switchover(c: &mut Cycle<'_>) -> Outcome<()> {
+    if c.paused() {
         return Ok(());
     }
     // Another member may have taken the lock during the poll.
@@ -123,7 +134,9 @@ fn poll_and_elect(c: &mut Cycle<'_>, election: &mut Election<'_>, members: &[Pee
 /// The last leader, if the election need not wait for its silent host. Its member key is gone, so its lease has ended and it is fenced,
 /// and a synchronous standby has all its commits. Any failsafe promise to it still binds the members that gave one.
 fn dispensable_leader(c: &Cycle<'_>, election: &Election<'_>) -> Option<MemberName> {
-    if !c.cfg.has_low_ttl() || election.electorate.is_none() || election.after_rollback || !election.request.is_empty() {
+    // The election before a fetch has just waited for that host.
+    let may_be_brief = c.cfg.has_low_ttl() || c.state.replication.fetch == Fetch::Ended;
+    if !may_be_brief || election.electorate.is_none() || election.after_rollback || !election.request.is_empty() {
         return None;
     }
     let leader = c.state.last_locked_view()?.leader_name()?;
@@ -172,11 +185,11 @@ pub(super) fn facts<'a>(c: &Cycle<'a>, view: &'a ClusterView) -> Election<'a> {
     election.awaits_positions = was_synchronous && c.free_for() < c.cfg.loop_wait + c.cfg.retry_timeout;
 
     let request = applicable_request(c, view);
-    let is_due = !request.is_empty() && request.scheduled_at.is_none_or(|at| at.instant() <= c.now.wall);
     let mut has_stepped_down = false;
     if let Some(leader) = &request.leader {
         // A leader that is still a member has released the lock and not crashed.
-        has_stepped_down = is_due && view.member(leader).is_some();
+        has_stepped_down = view.member(leader).is_some();
+        election.leader_has_failed = !has_stepped_down;
         let may_return = election.is_recent && !was_succeeded(c, view, leader);
         election.is_handover = has_stepped_down && may_return;
         election.final_timeline = history::last_timeline_of(c, leader);
@@ -186,7 +199,7 @@ pub(super) fn facts<'a>(c: &Cycle<'a>, view: &'a ClusterView) -> Election<'a> {
     if election.is_recent {
         election.sites = c.state.sites.clone();
     }
-    if !is_due || request.candidate.is_some() {
+    if request.is_empty() || request.candidate.is_some() {
         election.sites.named.requested = None;
     }
     election.delays = backoff::delays(c, has_stepped_down || request.candidate.is_some());
@@ -206,8 +219,7 @@ fn applicable_request(c: &Cycle<'_>, view: &ClusterView) -> FailoverRequest {
         return FailoverRequest::default();
     }
     // A restored store may hold a scheduled switchover that was carried out long ago.
-    let ignores_schedules = rollback::is_suspected(c) || c.paused();
-    if key.request.scheduled_at.is_some() && ignores_schedules {
+    if key.request.scheduled_at.is_some() && rollback::is_suspected(c) {
         return FailoverRequest::default();
     }
     key.request.clone()
@@ -296,8 +308,9 @@ fn must_poll(c: &Cycle<'_>, election: &Election<'_>, me: &Node, member: &Member)
 /// Adds this node and the members' responses to the election.
 fn count(c: &Cycle<'_>, election: &mut Election<'_>, me: &Node, reports: &[PeerReport]) {
     election.failsafe = failsafe::applies(c, reports);
-    // The leader of a switchover held the lock until now, so it relies on no promise.
-    if failsafe::may_have_promised(c, reports, election.request.leader.as_ref()) {
+    // A leader that has stepped down held the lock until now, so it relies on no promise.
+    let stepped_down = election.request.leader.as_ref().filter(|_| !election.leader_has_failed);
+    if failsafe::may_have_promised(c, reports, stepped_down) {
         election.delays.push(Reason::ForgottenPromise);
     }
     election.nodes.push(me.clone());

@@ -67,6 +67,7 @@ fn log(c: &mut Cycle<'_>, election: &Election<'_>, me: &Node, why: Reason, other
             "{name} has equally tolerable WAL position and priority {}, while this node has priority {}",
             other.priority, me.priority
         )),
+        Reason::FetchingWal => c.info(format!("fetching WAL from {name} up to {} before the promotion", other.position)),
         Reason::Lag => c.info("My wal position exceeds maximum replication lag"),
         Reason::NoPosition => c.info("Can not figure out my WAL position"),
         Reason::NoTimeline | Reason::OldTimeline => c.info(match me.timeline.zip(cluster_timeline(election.view)) {

@@ -13,6 +13,7 @@ use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::peers::target;
 use crate::decide::state::reason::Reason;
 use crate::decide::state::standing::PeerReport;
+use crate::decide::sync::candidate;
 use crate::types::observation::PeerTarget;
 
 /// The election that would follow a handover.
@@ -23,6 +24,8 @@ pub(crate) struct Successors<'a> {
     pub(crate) candidates: Vec<MemberName>,
     /// The members to poll: the candidates and the voters.
     pub(crate) targets: Vec<PeerTarget>,
+    /// The candidate, if it can win only after the leader has listed it in `/sync`.
+    pub(crate) unlisted: Option<MemberName>,
 }
 
 impl<'a> Successors<'a> {
@@ -62,7 +65,13 @@ impl<'a> Successors<'a> {
                 targets.push(target);
             }
         }
-        Self { election, candidates, targets }
+        Self { election, candidates, targets, unlisted: None }
+    }
+
+    /// The same for a leader that can list the candidate of its switchover.
+    pub(crate) fn admitting(mut election: Election<'a>, me: &MemberName, timeline: Option<Timeline>, site: Option<&str>) -> Self {
+        let unlisted = election.admit_candidate();
+        Self { unlisted, ..Self::of(election, me, timeline, site) }
     }
 
     /// The verdict on each candidate. It must have the leader's WAL up to `goal`, or else be within `maximum_lag_on_failover`.
@@ -145,7 +154,11 @@ pub(crate) fn eligible(c: &mut Cycle<'_>, request: Option<&FailoverRequest>, unp
     if c.is_primary() {
         election.last_lsn = election.last_lsn.max(c.obs.server.monitor.lsn().unwrap_or_default());
     }
-    let successors = Successors::of(election, c.me(), c.state.timeline_as_primary(c.me(), &c.obs.server), None);
+    let timeline = c.state.timeline_as_primary(c.me(), &c.obs.server);
+    let is_running_primary = c.is_primary() && !c.obs.server.state.is_starting();
+    let may_list = is_running_primary && election.unlisted_candidate().is_some_and(|name| candidate::obstacle(c, name).is_none());
+    let successors =
+        if may_list { Successors::admitting(election, c.me(), timeline, None) } else { Successors::of(election, c.me(), timeline, None) };
     let Election { request, electorate, .. } = &successors.election;
     if successors.candidates.is_empty() {
         let (action, title) = report::action(request);

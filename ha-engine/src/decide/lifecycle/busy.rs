@@ -31,7 +31,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
         {
             return Ok(line);
         }
-        if c.input.stop_is_being_prepared {
+        if c.input.stop_is_being_prepared || c.input.switchover_candidate.is_some() {
             keep_serving(c)?;
         }
         return Ok(format!("updated leader lock during {name}"));

@@ -46,6 +46,7 @@ pub(super) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     }
     c.state.lock.is_verified = true;
     c.state.server.recovering = true;
+    c.state.server.start_timeout = Some(c.cfg.restart_timeout());
     c.state.repair.rewind = RewindState::Initial;
     let line = c.start(Task::ResumePrimary);
     Ok(Some(c.noted(Rule::StartPrimary, line)))

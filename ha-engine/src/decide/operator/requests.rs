@@ -9,10 +9,12 @@ use crate::decide::election::successors;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::slots::continuity::{self, Preference};
 use crate::decide::state::action::{Ask, Task};
+use crate::decide::sync::electorate::Electorate;
+use crate::decide::sync::{candidate, may_have_duty};
 
 /// Processes `/failover`. Returns a status line if this node steps down.
 pub(crate) fn process(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    let Some(mut request) = c.failover().map(|key| key.request.clone()) else {
+    let Some(mut request) = c.stored_request().map(|key| key.request.clone()) else {
         return Ok(None);
     };
     if c.paused() && !c.is_primary() {
@@ -57,7 +59,15 @@ pub(crate) fn process(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         let line = format!("{action}: the leader is not running as a primary, so it cannot hand over its WAL; use failover instead");
         return refuse(c, Rule::RequestImpossible, line);
     }
+    if let Some(unlisted) = unlisted_members_of_site(c, &request)
+        && !name_candidate(c, &mut request, &unlisted)?
+    {
+        return Ok(None);
+    }
     let eligible = successors::eligible(c, Some(&request), None)?;
+    if let Some(reason) = obstacle_to_listing(c, &request) {
+        return reject(c, Record::new(Rule::RequestImpossible, format!("switchover is not possible: {reason}")).fact("reason", reason));
+    }
     let choice = match continuity::prefer(c, &request, &eligible) {
         Preference::Any => must_exclude_forks(c, &request).then(|| eligible.clone()),
         Preference::Among(preferred) => Some(preferred),
@@ -78,6 +88,28 @@ pub(crate) fn process(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     refuse(c, Rule::RequestImpossible, format!("{action}: no healthy members found, {kind} is not possible"))
 }
 
+/// Why the candidate of a switchover is not in `/sync`, and must not be added.
+fn obstacle_to_listing(c: &Cycle<'_>, request: &FailoverRequest) -> Option<String> {
+    let name = request.candidate.as_ref().filter(|_| request.leader.is_some())?;
+    if Electorate::of(&c.view, c.cfg)?.includes(name) {
+        return None;
+    }
+    candidate::obstacle(c, name).map(|obstacle| format!("{name} {obstacle}"))
+}
+
+/// The members that could take over in the site that a switchover asks for, if `/sync` lists none of them.
+fn unlisted_members_of_site(c: &Cycle<'_>, request: &FailoverRequest) -> Option<Vec<MemberName>> {
+    let site = c.state.sites.named.requested.as_deref().filter(|_| request.leader.is_some() && request.candidate.is_none())?;
+    let electorate = Electorate::of(&c.view, c.cfg)?;
+    let in_site = may_have_duty(&c.view.members, c.me()).filter(|member| member.record.site() == Some(site));
+    let mut names: Vec<_> = in_site.filter(|member| !member.record.tags.nofailover()).map(|member| member.name.clone()).collect();
+    if names.iter().any(|name| electorate.includes(name)) {
+        return None;
+    }
+    names.retain(|name| candidate::obstacle(c, name).is_none());
+    (!names.is_empty()).then_some(names)
+}
+
 /// A fork under Patroni or Quorate 0.1.0 would take the lock by its own rules, but leaves it to a named candidate. Whether such a
 /// member has answered, and the request names none.
 fn must_exclude_forks(c: &Cycle<'_>, request: &FailoverRequest) -> bool {
@@ -95,7 +127,7 @@ pub(crate) fn best_candidate(c: &Cycle<'_>, eligible: &[MemberName]) -> Option<M
 /// Names the best of `eligible` in the request. Returns `false` if the request could not be updated.
 fn name_candidate(c: &mut Cycle<'_>, request: &mut FailoverRequest, eligible: &[MemberName]) -> Outcome<bool> {
     request.candidate = best_candidate(c, eligible);
-    c.written(Ask::WriteFailover(request.clone(), c.failover().map(|key| key.revision.clone())))
+    c.written(Ask::WriteFailover(request.clone(), c.stored_request().map(|key| key.revision.clone())))
 }
 
 fn refuse(c: &mut Cycle<'_>, rule: Rule, why: String) -> Outcome<Option<String>> {
@@ -103,7 +135,7 @@ fn refuse(c: &mut Cycle<'_>, rule: Rule, why: String) -> Outcome<Option<String>>
 }
 
 fn reject(c: &mut Cycle<'_>, record: Record) -> Outcome<Option<String>> {
-    let candidate = c.failover().and_then(|key| key.request.candidate.clone());
+    let candidate = c.stored_request().and_then(|key| key.request.candidate.clone());
     c.warn(record.what.clone());
     c.note(record.fact_if("candidate", candidate));
     c.info("Cleaning up failover key");

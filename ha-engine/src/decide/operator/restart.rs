@@ -96,7 +96,7 @@ pub(crate) fn scheduled(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
                 c.note(Record::new(Rule::RestartRefused, format!("not proceeding with the scheduled restart: {reason}")));
                 return Ok(None);
             }
-            let timeout = request.timeout.unwrap_or(c.cfg.primary_start_timeout);
+            let timeout = request.timeout.unwrap_or(c.cfg.restart_timeout());
             c.state.server.recovering = true;
             c.state.server.start_timeout = Some(timeout);
             c.task = Some(Task::Restart { timeout });

@@ -4,17 +4,19 @@
 //!   Promises ──► Receive ──► Replay ──► fast shutdown ──► Final ──► release the lock, follow the new leader
 //!       └───────────┴──────────┴ refuse                     └ no candidate in time: keep the lock, start as the primary again
 //! ```
+//!
+//! A [candidate that `/sync` does not list](crate::decide::sync::candidate) passes Receive and Replay once more, before it is listed.
 
 use std::time::Duration;
 
 use dcs_core::model::{ClusterView, Lsn, MemberName, SyncRecord};
 
 use crate::decide::election::facts::{Election, exceeds_lag};
-use crate::decide::election::rollback;
 use crate::decide::election::successors::Successors;
+use crate::decide::election::{history, rollback};
 use crate::decide::state::standing::PeerReport;
 use crate::settings::GlobalConfig;
-use crate::types::server::ShutdownPosition;
+use crate::types::server::{ControlData, ShutdownPosition};
 use crate::types::sync_names::Names;
 use crate::types::sync_sample::SyncSample;
 
@@ -98,6 +100,7 @@ pub(crate) fn next(phase: Phase, successors: &Successors<'_>, progress: &Progres
     let (leader, standbys) = (request.leader.clone(), on_disk.map(|report| report.name.clone()).collect::<Vec<_>>());
     let who = request.candidate.as_ref().map_or_else(|| "no candidate has".to_owned(), |name| format!("{name} has not"));
     let late = format!("{who} received {what} within {} s", limit.as_secs());
+    let is_unlisted = successors.unlisted.is_some();
     match phase {
         Phase::Receive(_) if !ready.is_empty() => Step::Proceed,
         Phase::Receive(_) if *stalled >= limit => Step::Abort(format!("{late}; check its replication")),
@@ -108,10 +111,13 @@ pub(crate) fn next(phase: Phase, successors: &Successors<'_>, progress: &Progres
             Step::Abort("the primary did not shut down cleanly, and no standby is synchronous".to_owned())
         }
         // A terminated primary may have more WAL than any candidate, so its vote cannot be counted on.
-        Phase::Terminated(_) if !unaided.ready(reports, goal).is_empty() => Step::Proceed,
+        Phase::Terminated(_) if !is_unlisted && !unaided.ready(reports, goal).is_empty() => Step::Proceed,
         Phase::Terminated(_) if *waited >= STREAMING * 3 => {
             Step::Abort("the primary did not shut down cleanly, and no candidate can take over".to_owned())
         }
+        Phase::Final(_) if is_unlisted && !standbys.is_empty() => Step::Certify(listing(successors.election.view, standbys)),
+        Phase::Final(_) if is_unlisted && *stalled >= limit => Step::Abort(late),
+        Phase::Final(_) if is_unlisted => Step::Wait,
         Phase::Final(_) if !unaided.ready(reports, goal).is_empty() => Step::Proceed,
         Phase::Final(_) if !standbys.is_empty() && *waited >= VOTERS => Step::Certify(SyncRecord { leader, standbys, quorum: 0 }),
         // The former leader votes once it runs as a standby.
@@ -121,36 +127,50 @@ pub(crate) fn next(phase: Phase, successors: &Successors<'_>, progress: &Progres
     }
 }
 
-/// What an exiting primary does before it releases the lock. `reports` come from all members.
+/// What a primary that has ended its sessions does before it releases the lock. `reports` come from all members.
 ///
-/// Every commit precedes the shutdown checkpoint. A standby that has replayed it therefore has them all on disk, and may be listed in `/sync`
-/// even if commits never waited for it.
-pub(crate) fn before_exit(successors: &Successors<'_>, end: ShutdownPosition, progress: &Progress<'_>) -> Step {
+/// Every commit precedes `end`. A standby that has replayed up to there has them all on disk, and may be listed in `/sync` even if commits
+/// never waited for it.
+pub(crate) fn before_release(successors: &Successors<'_>, end: Lsn, progress: &Progress<'_>) -> Step {
     let Election { view, lineage, .. } = &successors.election;
     let is_rolled_back = rollback::is_announced(view, None, progress.reports.iter());
-    if is_rolled_back || !successors.ready(progress.reports, end.checkpoint_end).is_empty() {
+    if is_rolled_back || !successors.ready(progress.reports, end).is_empty() {
         return Step::Proceed;
     }
     if progress.waited < VOTERS {
         return Step::Wait;
     }
-    let mut complete = Names::default();
+    let mut complete = Vec::new();
     for report in progress.reports {
         let node = successors.election.node(report);
         let is_on_own_timeline = node.timeline.is_some() && node.timeline == lineage.ceiling && !node.is_forked();
-        let has_checkpoint = report.replayed >= Some(end.checkpoint_end);
-        if node.objections.is_empty() && is_on_own_timeline && has_checkpoint {
-            complete.insert(node.name);
+        let has_every_commit = report.replayed >= Some(end);
+        if node.objections.is_empty() && is_on_own_timeline && has_every_commit {
+            complete.push(node.name);
         }
     }
     if complete.is_empty() {
         return Step::Wait;
     }
+    Step::Certify(listing(view, complete))
+}
+
+/// The `/sync` that lets the `complete` standbys win without votes.
+fn listing(view: &ClusterView, complete: Vec<MemberName>) -> SyncRecord {
+    let before = &view.sync.record;
+    let mut standbys: Names = complete.into_iter().collect();
     // Without a quorum, each listed standby has every acknowledged commit too.
-    if view.sync.record.quorum == 0 {
-        complete = complete.union(&view.sync.record.standbys.iter().cloned().collect());
+    if before.quorum == 0 {
+        standbys = standbys.union(&before.standbys.iter().cloned().collect());
     }
-    Step::Certify(SyncRecord { leader: view.sync.record.leader.clone(), standbys: complete.sorted(), quorum: 0 })
+    SyncRecord { leader: before.leader.clone(), standbys: standbys.sorted(), quorum: 0 }
+}
+
+/// A position that a standby reaches only with the shutdown checkpoint, if the stopped data of `control` end the cluster's history.
+pub(crate) fn end_of_stopped_primary(control: &ControlData, view: &ClusterView) -> Option<Lsn> {
+    // An operator may have replaced the data with an older copy.
+    let is_current = control.checkpoint >= view.status.last_lsn && control.checkpoint_timeline >= Some(history::published(view));
+    (control.cluster_state == "shut down" && is_current).then(|| Lsn(control.checkpoint.0.saturating_add(1)))
 }
 
 /// A candidate that has acknowledged a failsafe request within the last `ttl`.

@@ -129,9 +129,14 @@ fn trouble(c: &mut Cycle<'_>, health: &Health) -> Option<(String, Duration)> {
     if rejects_sessions_in_recovery(c, health) && c.obs.cycle_started >= last_progress + hang_timeout {
         return Some((format!("PostgreSQL cannot be promoted ({})", health.summary()), hang_timeout));
     }
-    let limit = c.cfg.primary_start_timeout.max(c.state.server.start_timeout.unwrap_or_default()).max(c.cfg.ttl);
+    let limit = longest_start(c.cfg).max(c.state.server.start_timeout.unwrap_or_default()).max(c.cfg.ttl);
     let what = c.obs.task.as_ref().map_or_else(|| "this node".to_owned(), |task| format!("the task `{}`", task.name));
     (c.obs.cycle_started >= last_progress + limit).then(|| (format!("{what} has made no progress for {} s", limit.as_secs()), hang_timeout))
+}
+
+/// A `primary_start_timeout` that is low for the sake of crashes does not shorten other work.
+fn longest_start(cfg: &GlobalConfig) -> Duration {
+    cfg.primary_start_timeout.max(cfg.restart_timeout())
 }
 
 /// Whether the server awaits its promotion and has rejected the agent for `hang_timeout`, as on a full disk. The agent cannot read its WAL
@@ -198,7 +203,7 @@ fn blocked_failover(c: &mut Cycle<'_>) -> Option<FailoverRequest> {
         Some(task) if task.kind == TaskKind::Rewind => return None,
         // A healthy leader is stepping down already, and waits for a hook or a session.
         Some(task) if task.kind == TaskKind::Demote && fitness.health.unblocked => {
-            now >= task.since + c.cfg.primary_start_timeout.max(c.cfg.ttl) && stalled(task.since, PROMPTLY)
+            now >= task.since + longest_start(c.cfg).max(c.cfg.ttl) && stalled(task.since, PROMPTLY)
         }
         Some(task) if task.kind == TaskKind::Demote || (task.kind == TaskKind::Restart && !is_starting) => {
             stalled(task.since, c.cfg.health().hang_timeout)

@@ -41,7 +41,7 @@ pub(super) fn request_switchover(c: &mut Cycle<'_>) -> Outcome<()> {
     if healthy.len() < eligible.len() {
         request.candidate = requests::best_candidate(c, &healthy);
     }
-    if c.written(Ask::WriteFailover(request, c.failover().map(|key| key.revision.clone())))? {
+    if c.written(Ask::WriteFailover(request, c.stored_request().map(|key| key.revision.clone())))? {
         c.state.fitness.switchover_requested_at = Some(c.obs.cycle_started);
         c.warned(Rule::DemoteTooSlow, format!("requesting a switchover: {why}"));
         c.wake_at(c.now.moment);

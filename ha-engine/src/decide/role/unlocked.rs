@@ -7,11 +7,12 @@ use dcs_core::model::{FailoverRequest, Status, Timeline};
 use super::{leader, replay, replica, standby};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::election::facts::exceeds_lag;
-use crate::decide::election::{incumbent, race, rollback};
+use crate::decide::election::{fetch, incumbent, race, rollback};
 use crate::decide::failsafe;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::limits::RACE_AGAIN;
 use crate::decide::state::action::{Ask, Command, DemoteKind, Reload};
+use crate::decide::state::memory::Fetch;
 use crate::decide::state::reason::Reason;
 use crate::decide::state::rollback::cluster_timeline;
 use crate::settings::SyncMode;
@@ -21,8 +22,12 @@ use crate::types::observation::Monitor;
 const WAIT_FOR_LOCK: Duration = Duration::from_secs(2);
 /// How soon a node checks again whether its received WAL is flushed.
 const FLUSH: Duration = Duration::from_millis(200);
+const FETCHING: &str = "fetching WAL from another standby before taking the leader lock";
 
 pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
+    if fetch::continues(c) {
+        return replica::follow(c, FETCHING, FETCHING, false);
+    }
     // The winner writes itself into `/sync` and may then win alone, so its received WAL must survive a power loss.
     let appointed = c.failover().is_some_and(|key| key.request.candidate.as_ref() == Some(c.me()));
     let in_memory = matches!(&c.obs.server.monitor, Monitor::Standby(standby) if !standby.is_on_disk());
@@ -49,6 +54,9 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
             return replica::follow(c, &format!("demoted self {why}"), &format!("following new leader {why}"), true);
         }
         return acquired(c, appointed);
+    }
+    if matches!(c.state.replication.fetch, Fetch::Running(_)) {
+        return replica::follow(c, FETCHING, FETCHING, false);
     }
     if !c.paused() {
         c.wake_at(c.now.moment + RACE_AGAIN);
@@ -88,14 +96,13 @@ impl Premises {
 /// Runs after this node has taken the lock.
 fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
     let has_lease = c.state.lock.lease.is_some_and(|lease| lease.is_valid(c.now.moment));
-    c.state.lock.in_switchover = c
-        .failover()
-        .is_some_and(|key| key.request.leader.is_some() && key.request.scheduled_at.is_none_or(|at| at.instant() <= c.now.wall));
     let former_leader = c.failover().and_then(|key| key.request.leader.clone());
-    c.state.replication.switched_over_from = former_leader.filter(|_| c.state.lock.in_switchover);
+    c.state.lock.in_switchover = former_leader.is_some();
+    c.state.replication.switched_over_from = former_leader;
     if has_lease && let Some(key) = c.view.failover.clone() {
         let request = &key.request;
-        if c.paused() && request.leader.is_some() && request.candidate.is_some() {
+        // Without its leader, a scheduled switchover would become a failover that may lose commits.
+        if c.paused() && request.leader.is_some() && request.candidate.is_some() && request.scheduled_at.is_none() {
             c.info("Updating failover key after acquiring leader lock...");
             let remaining = FailoverRequest { leader: None, ..request.clone() };
             c.written(Ask::WriteFailover(remaining, Some(key.revision.clone())))?;

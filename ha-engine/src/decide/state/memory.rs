@@ -20,7 +20,7 @@ use super::stray::Stray;
 use super::sync::{Goal, SyncMemory};
 use super::wal::{Archive, LogicalSlots, MissingWal};
 use super::walsenders::{Receivers, Stalls};
-use crate::types::observation::{Postmaster, TransactionId};
+use crate::types::observation::{Postmaster, TransactionId, Upstream};
 use crate::types::restart::ScheduledRestart;
 
 /// What the engine remembers. The driver cannot access the fields.
@@ -79,6 +79,8 @@ pub(crate) struct Cluster {
     pub(crate) led_as: Option<MemberName>,
     /// Since when the store has answered this agent without an outage.
     pub(crate) store_reached_at: Option<Moment>,
+    /// Whether a store outage of at least `ttl` has ended, and no primary has been seen with the lock since.
+    pub(crate) has_missed_a_term: bool,
     pub(crate) was_paused: bool,
     pub(crate) failsafe_usage: Usage,
     /// Whether it is proven that no earlier agent of this node has left a failsafe promise.
@@ -182,6 +184,42 @@ pub(crate) struct Replication {
     /// Whether this server was a standby in maintenance mode, and this agent has not written `/sync` for it since. If it is a primary
     /// now, an operator has promoted it.
     pub(crate) was_paused_standby: bool,
+    pub(crate) fetch: Fetch,
+    /// The last candidate of a switchover that this primary has made synchronous, for as long as commits wait for it.
+    pub(crate) extra_standby: Option<MemberName>,
+    /// What commits wait for on this primary, in a synchronous mode.
+    pub(crate) protection: Protection,
+}
+
+/// The [fetch of WAL](crate::decide::election::fetch) by the winner of an election. There is at most one while the lock is free.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) enum Fetch {
+    #[default]
+    NotBegun,
+    Running(Fetching),
+    Ended,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Fetching {
+    pub(crate) source: Upstream,
+    pub(crate) goal: Lsn,
+    pub(crate) began_at: Moment,
+    /// A number that grows with the received and the replayed position, and when it last did.
+    pub(crate) progress: u64,
+    pub(crate) advanced_at: Moment,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Protection {
+    /// Not observed, or not wanted.
+    #[default]
+    Unknown,
+    Standbys,
+    /// Commits wait for no standby.
+    Alone {
+        is_reported: bool,
+    },
 }
 
 /// A rewind that failed before it changed anything, for example for lack of a privilege on the source. It is retried.

@@ -75,6 +75,7 @@ reasons! {
     Priority = "priority", RacePriority, "{} has as much WAL and a higher failover_priority";
     JustRecovered = "just_recovered", RaceBackoff, "PostgreSQL has just recovered, and other members get time to report their recovery";
     ReplayStalled = "replay_stalled", RaceBackoff, "WAL replay is stalled, so an equally advanced standby goes first";
+    FetchingWal = "fetching_wal", RaceBackoff, "it first fetches the WAL of {}, which then needs no rewind";
     PrimaryBackoff = "primary_race_backoff", RaceBackoff, "primary_race_backoff gives the former leader time to take the lock back";
 }
 

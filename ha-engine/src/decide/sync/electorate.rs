@@ -27,6 +27,12 @@ impl Electorate {
         Self { without: Some(name.clone()), ..self }
     }
 
+    /// The electorate once `name` is known to have every acknowledged commit, and needs no votes.
+    pub(crate) fn with_only(mut self, name: &MemberName) -> Self {
+        (self.sync.record.standbys, self.sync.record.quorum) = (vec![name.clone()], 0);
+        self
+    }
+
     /// Whether votes are counted.
     pub(crate) fn counts_votes(&self) -> bool {
         self.quorum

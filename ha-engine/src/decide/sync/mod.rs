@@ -26,6 +26,7 @@
 //! 7. **Replaced data.** A listing vouches for the data that the node had at the time, so a clone counts as unlisted (`copies`).
 
 mod absences;
+pub(crate) mod candidate;
 pub mod copies;
 pub(crate) mod electorate;
 mod eligible;
@@ -36,6 +37,7 @@ pub(crate) mod handoff;
 mod model;
 mod on_mode;
 pub(crate) mod promotion;
+mod protection;
 mod quorum;
 pub(crate) mod receivers;
 mod second_site;
@@ -103,6 +105,7 @@ pub(crate) struct Scene<'a> {
     pub(crate) sample: &'a SyncSample,
     /// What was proven before.
     pub(crate) proof: &'a Proof,
+    pub(crate) extra: Option<&'a candidate::Extra>,
 }
 
 /// What comes next in a pass.
@@ -135,7 +138,7 @@ pub(crate) fn next_move(scene: &Scene<'_>, names: &StandbyNames, retention: Rete
     let evidence = Evidence { sample, names, mode: wanted.mode, listed: &listed, quorum: record.quorum };
     let (proof, record_needed) = scene.proof.after(&evidence, retention);
     let choice = eligible::Choice { members, me, mode: wanted.mode, count: wanted.count, maximum_lag: wanted.maximum_lag };
-    let active = eligible::active(sample, &choice);
+    let active = candidate::active(sample, &choice, scene.extra);
     let next = strict::keep_listed(scene, names, &active).unwrap_or_else(|| match wanted.mode {
         SyncMode::Quorum => quorum_step(scene, names, &active, &proof),
         SyncMode::On | SyncMode::Off => named_step(scene, names, &active, &proof),
@@ -248,6 +251,7 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
         || waits_for_reconnection(c, &pass, since)
         || absences::awaits_member_keys(c, &pass.record, &pass.sample);
     let awaited = if waits { Names::default() } else { run(c, &mut pass)? };
+    protection::report(c, &pass.record, &pass.sample, since);
     look_out(c, pass, awaited);
     Ok(())
 }
@@ -322,6 +326,7 @@ pub(super) fn clear_key(c: &mut Cycle<'_>) -> Outcome<bool> {
 pub(super) fn turn_off(c: &mut Cycle<'_>) -> Outcome<bool> {
     (c.state.sync.proof, c.state.sync.confirmed, c.state.replication.pending_names) = (Proof::default(), false, None);
     c.state.replication.was_paused_standby = false;
+    (c.state.replication.extra_standby, c.state.replication.protection) = Default::default();
     c.state.receivers.excluded.clear();
     // The previous agent of this primary may have set the names.
     c.state.sync.decides_names |= c.is_primary() && !c.view.sync.is_empty();
@@ -450,6 +455,7 @@ fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
     // On a slow store, the load and the renewal alone can take a short `loop_wait` in every cycle.
     let until = c.obs.cycle_started + c.cfg.loop_wait.max(c.cfg.retry_timeout);
     let members = receivers::members(c);
+    let extra = candidate::extra(c, &pass.sample).filter(|_| wanted.mode == SyncMode::On);
     for step in 1..=MOST_CHANGES {
         pass.sample.walsenders.retain(|sender| !c.state.receivers.distrusted.contains(&sender.application_name));
         pass.sample.walsenders.retain(|sender| !c.state.stalls.bars(&sender.application_name));
@@ -457,7 +463,15 @@ fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
             c.warn(unparsable.to_string());
             StandbyNames::default()
         });
-        let scene = Scene { me: c.me(), members: &members, wanted, record: &pass.record, sample: &pass.sample, proof: &c.state.sync.proof };
+        let scene = Scene {
+            me: c.me(),
+            members: &members,
+            wanted,
+            record: &pass.record,
+            sample: &pass.sample,
+            proof: &c.state.sync.proof,
+            extra: extra.as_ref(),
+        };
         let Move { proof, record_needed, next, none_eligible } = next_move(&scene, &names, Retention::of(wanted.mode));
         c.state.sync.proof = proof;
         if !std::mem::replace(&mut c.state.receivers.none_eligible, none_eligible) && none_eligible {

@@ -38,7 +38,7 @@ use serde_json::{Map, Value, json};
 use super::memory::Memory;
 use super::state::action::{Answer, Answers, Ask, Command, Decision, SyncWrite};
 use super::state::failsafe::Extension;
-use super::state::memory::State;
+use super::state::memory::{Fetch, State};
 use super::{Input, Now, step};
 use crate::ports::{PeerReport, Standing};
 use crate::settings::GlobalConfig;
@@ -239,6 +239,12 @@ impl Situation {
         if name == "a" {
             self.state.lock.lease = Some(lease());
         }
+        self
+    }
+
+    /// This node has already tried to fetch the WAL of the others.
+    pub(super) fn after_fetch(mut self) -> Self {
+        self.state.replication.fetch = Fetch::Ended;
         self
     }
 

@@ -3,6 +3,7 @@
 mod forks;
 mod incumbents;
 mod properties;
+mod schedules;
 mod timeline_ids;
 mod waits;
 

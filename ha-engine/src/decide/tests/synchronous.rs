@@ -1,6 +1,8 @@
 //! Synchronous modes within a decision: the passes of the primary.
 
+mod candidates;
 mod elections;
+mod fetch;
 mod first_checkpoint;
 mod manual_promotions;
 

@@ -225,9 +225,8 @@ impl Run {
                 }
                 self.searches.push(self.search.clone().after_stop(end, self.policy.lock, self.published.subscribe()).boxed());
             }
-            Command::Certify(end) => {
-                let _ = tokio::time::timeout(BRIEFLY, self.search.clone().certify(end)).await;
-            }
+            Command::Certify(Some(end)) => self.search.clone().list_before_release(end.checkpoint_end).await,
+            Command::Certify(None) => self.executor.clone().list_after_earlier_stop().await,
             Command::Demote => self.executor.postgres.set_role(Role::Demoted),
             Command::DisarmWatchdog(proof) => self.executor.watchdog.disable(proof).await,
             Command::Lease(command) => {
@@ -279,9 +278,7 @@ impl Run {
     async fn do_slow_work(&mut self) -> Result<(), String> {
         let is_handover = self.policy.preparation == Preparation::Handover;
         let mut status = Status::new(self.executor.preparation.clone());
-        if is_handover {
-            self.search.before_stop(&mut status).await?;
-        }
+        let _extra_standby = if is_handover { self.search.before_stop(&mut status).await? } else { None };
         let began = tokio::time::Instant::now();
         if self.executor.postgres.local().state == ServerState::Running {
             self.reduce_backlog(&mut status).await?;

@@ -61,6 +61,9 @@ impl Engine {
                 self.step_down(Cause::Interrupt.into()).await
             }
         };
+        if server.postmaster == Postmaster::None && state.has_stopped() {
+            self.executor().list_after_earlier_stop().await;
+        }
         if self.continue_step_down(state, Event::Yield(position)).await != StepDown::Released {
             tracing::error!("PostgreSQL could not be stopped; keeping the leader key until it is");
         }

@@ -94,8 +94,8 @@ pub(super) enum Command {
     Abort,
     /// Results in [`Event::SuccessorReady`] or [`Event::NoSuccessor`], for a successor that has the WAL up to this end.
     FindSuccessor(Option<ShutdownPosition>),
-    /// Lets the standbys that have the WAL up to this end win the election.
-    Certify(ShutdownPosition),
+    /// Lets the standbys that have the WAL up to this end win the election. Without one, the control file may show an earlier clean shutdown.
+    Certify(Option<ShutdownPosition>),
     Demote,
     DisarmWatchdog(Fenced),
     Lease(LeaseCommand),
@@ -166,7 +166,10 @@ fn stopping(proof: Option<Fenced>, end: Option<ShutdownPosition>, policy: &Polic
 fn awaiting_successor(proof: Fenced, end: Option<ShutdownPosition>, has_exited: bool, policy: &Policy, event: Event) -> Transition {
     match event {
         Event::SuccessorReady => release_to_successor(proof, end, has_exited, policy),
-        Event::Yield(_) if policy.lock == Lock::Release => release_to_successor(proof, end, has_exited, policy),
+        Event::Yield(_) if policy.lock == Lock::Release => {
+            let (state, commands) = release_to_successor(proof, end, has_exited, policy);
+            (state, [vec![Command::Certify(end)], commands].concat())
+        }
         Event::Exited(..) if policy.lock == Lock::Release => release_after_exit(proof, end, policy),
         Event::Exited(..) => (StepDown::AwaitingSuccessor { proof, end, has_exited: true }, Vec::new()),
         Event::NoSuccessor if has_exited => exited(Fate::Kept, proof, policy),
@@ -203,7 +206,11 @@ fn release_to_successor(proof: Fenced, end: Option<ShutdownPosition>, has_exited
 
 fn release_after_exit(proof: Fenced, end: Option<ShutdownPosition>, policy: &Policy) -> Transition {
     let (state, mut commands) = exited(Fate::Released, proof, policy);
-    commands.extend(end.map(Command::Certify));
+    // Only an exiting agent stops its server whatever state that is in.
+    let may_have_stopped_earlier = policy.then == Then::MayResume;
+    if end.is_some() || may_have_stopped_earlier {
+        commands.push(Command::Certify(end));
+    }
     if end.is_some() && policy.then != Then::Standby {
         // The role in the member key tells the others that this primary will not resume.
         commands.push(Command::Demote);

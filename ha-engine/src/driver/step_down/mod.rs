@@ -2,13 +2,15 @@
 //!
 //! The [`policy`] table says how the server stops for each cause, and the pure [`machine`] orders the stop, the watchdog, the fence and the
 //! lock. The [`executor`] carries out its commands, and passes those for the lease to the loop, which executes them in [`lease`].
-//! Slow work is done beforehand in [`prepare`], and [`stalls`] ends what holds up the shutdown without progress.
+//! Slow work is done beforehand in [`prepare`], and [`stalls`] ends what holds up the shutdown without progress. [`successor`] waits for a
+//! member that can take over, and [`listing`] adds one to `/sync`.
 //!
 //! The fence, the lease guard and the dead man's switch stop a primary by themselves, because they must work without the loop.
 
 mod consumers;
 mod executor;
 mod lease;
+mod listing;
 mod machine;
 mod policy;
 mod prepare;
@@ -93,6 +95,7 @@ pub(crate) struct Executor {
     settings: Arc<EffectiveSettings>,
     last_view: watch::Receiver<Option<Arc<ClusterView>>>,
     preparation: watch::Sender<Option<String>>,
+    switchover_candidate: watch::Sender<Option<MemberName>>,
     /// See [`Engine::timeline_as_primary`].
     timeline: Option<Timeline>,
 }
@@ -110,6 +113,7 @@ impl Engine {
             settings: Arc::clone(&self.settings),
             last_view: self.published.last_view.subscribe(),
             preparation: self.published.preparation.clone(),
+            switchover_candidate: self.published.switchover_candidate.clone(),
             timeline: self.timeline_as_primary(),
         }
     }

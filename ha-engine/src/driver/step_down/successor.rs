@@ -8,6 +8,7 @@ use dcs_core::{Deadline, Moment};
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
+use super::listing::ExtraStandby;
 use super::machine::{Event, StepDown};
 use super::policy::Lock;
 use super::prepare::{QUICK, Status, is_worth_repeating};
@@ -18,23 +19,22 @@ use crate::decide::election::successors::Successors;
 use crate::decide::operator::catch_up::{self, Trend};
 use crate::decide::operator::switchover::{self, Phase, Progress, Step};
 use crate::decide::role::handover;
-use crate::decide::sync::may_have_duty;
-use crate::decide::target;
 use crate::driver::polling::{PEER, Polling};
-use crate::settings::SyncMode;
 use crate::types::observation::Monitor;
 use crate::types::server::ShutdownPosition;
 use crate::types::sync_sample::SyncSample;
 
 const WITHDRAWN: &str = "its request was withdrawn or replaced";
+/// The head start of the standbys that `/sync` lists, after the sessions have ended.
+const LISTED_FIRST: Duration = Duration::from_millis(500);
 
 /// Each error is the reason why no member can take over.
 #[derive(Clone)]
 pub(super) struct Search {
-    node: Executor,
+    pub(super) node: Executor,
     request: FailoverRequest,
     cancel: Cancel,
-    view: Arc<ClusterView>,
+    pub(super) view: Arc<ClusterView>,
     /// The position that a candidate had replayed before the stop.
     marker: Lsn,
 }
@@ -49,17 +49,23 @@ impl Search {
         self.successors().candidates
     }
 
-    /// Waits until a candidate could take over at once, while the leader still serves.
-    pub(super) async fn before_stop(&mut self, status: &mut Status) -> Result<(), String> {
+    /// Waits until a candidate could take over at once, while the leader still serves. The result must outlive the preparation.
+    pub(super) async fn before_stop(&mut self, status: &mut Status) -> Result<Option<ExtraStandby>, String> {
         if self.view.failsafe.is_some() {
             self.await_promises().await?;
         }
         // A manual failover may lose commits.
+        let mut extra = None;
         if self.request.leader.is_some() {
+            self.probe(status).await?;
+            extra = self.make_candidate_synchronous(status).await?;
+        }
+        // On an idle primary, a standby is listed without having received anything new.
+        if extra.is_some() {
             self.probe(status).await?;
         }
         tracing::info!("Demoting self (graceful)");
-        Ok(())
+        Ok(extra)
     }
 
     /// Checks again after a long preparation, which has outdated the decision to step down.
@@ -90,7 +96,7 @@ impl Search {
         self.view.failover.as_ref().is_some_and(|key| key.request == self.request)
     }
 
-    async fn reload(&mut self) -> Result<(), String> {
+    pub(super) async fn reload(&mut self) -> Result<(), String> {
         self.view = Arc::new(self.node.dcs.load(self.budget()).await.map_err(|_| "the store cannot be reached")?);
         Ok(())
     }
@@ -134,6 +140,8 @@ impl Search {
             };
         }
         let limit = switchover::time_limit(global);
+        // Commits are about to wait for an unlisted candidate.
+        let acceptable = if self.successors().unlisted.is_some() { QUICK } else { limit };
         let mut previous = Duration::MAX;
         loop {
             let began = self.node.clock.now();
@@ -145,7 +153,7 @@ impl Search {
             self.pass(Phase::Replay(self.marker), began, Some(status)).await?;
             // The candidate is now as far behind as this round has taken.
             let took = self.node.clock.now().saturating_since(began);
-            if took <= limit && !is_worth_repeating(took, previous) {
+            if took <= acceptable && !is_worth_repeating(took, previous) {
                 return Ok(());
             }
             if took >= previous {
@@ -176,7 +184,7 @@ impl Search {
         match end {
             None => self.pass(Phase::Terminated(self.marker), self.node.clock.now(), None).await,
             Some(end) if lock == Lock::HandOver => self.pass(Phase::Final(end), self.node.clock.now(), None).await,
-            Some(end) => self.poll_until_exit(end.checkpoint_end, state).await,
+            Some(end) => self.await_successor(end.checkpoint_end, state).await,
         }
     }
 
@@ -188,12 +196,28 @@ impl Search {
         let can_rewind = self.node.settings.postgresql.use_pg_rewind && self.node.postgres.can_rewind().await;
         sleep(handover::wait_for_clean_exit(&self.node.settings.global, can_rewind)).await;
         let Some(end) = self.node.postgres.end_of_commits().await else { return };
-        if self.poll_until_exit(end, state.clone()).await.is_err() || matches!(*state.borrow(), StepDown::Exiting(_)) {
+        if self.await_successor(end, state.clone()).await.is_err() || matches!(*state.borrow(), StepDown::Exiting(_)) {
             return;
         }
         tracing::info!("releasing the leader lock before the shutdown has ended: a successor has flushed every commit, up to {end}");
         // The step-down may have ended.
         let _ = signals.send(Event::Yield(None)).await;
+    }
+
+    /// Waits for a successor with the WAL up to `goal`. A dead standby can hold up the shutdown, so the others are listed meanwhile.
+    async fn await_successor(mut self, goal: Lsn, state: watch::Receiver<StepDown>) -> Result<(), String> {
+        let list_others = async {
+            sleep(LISTED_FIRST).await;
+            self.clone().list_complete_standbys(goal).await
+        };
+        tokio::select! {
+            biased;
+            found = self.poll_until_exit(goal, state.clone()) => return found,
+            true = list_others => {}
+        }
+        // Without the new key, this still waits for the standbys that were listed before.
+        let _ = self.reload().await;
+        self.poll_until_exit(goal, state).await
     }
 
     async fn poll_until_exit(&self, goal: Lsn, state: watch::Receiver<StepDown>) -> Result<(), String> {
@@ -208,34 +232,6 @@ impl Search {
             let has_exited = matches!(*state.borrow(), StepDown::AwaitingSuccessor { has_exited: true, .. });
             if has_exited && reports.len() == successors.targets.len() {
                 return Err("no member can take over at once".to_owned());
-            }
-        }
-    }
-
-    /// Lists the standbys with all WAL in `/sync`, if no other member would take the lock. After a failure the election uses the key as it is.
-    pub(super) async fn certify(mut self, end: ShutdownPosition) {
-        if self.node.settings.global.synchronous_mode == SyncMode::Off || self.reload().await.is_err() {
-            return;
-        }
-        let me = &self.node.me;
-        let leads = self.view.leader_name() == Some(me) && self.view.sync.record.leader.as_ref() == Some(me);
-        let targets: Vec<_> = may_have_duty(&self.view.members, me).filter_map(target).collect();
-        if !leads || targets.is_empty() {
-            return;
-        }
-        let (successors, began) = (self.successors(), self.node.clock.now());
-        let mut polling = Polling::new(&*self.node.peers, &targets);
-        loop {
-            let reports = polling.next().await;
-            let progress = Progress { reports, waited: self.node.clock.now().saturating_since(began), ..Progress::default() };
-            match switchover::before_exit(&successors, end, &progress) {
-                Step::Wait => {}
-                Step::Certify(record) => {
-                    tracing::info!("listing the standbys that have every commit in /sync: {}", record.standbys.join(", "));
-                    let _ = self.node.dcs.set_sync(&record, self.view.sync.revision.as_ref(), self.budget()).await;
-                    return;
-                }
-                _ => return,
             }
         }
     }
@@ -287,10 +283,10 @@ impl Search {
         (sample, self.node.dcs.load(self.budget()).await.unwrap_or_default())
     }
 
-    fn successors(&self) -> Successors<'_> {
+    pub(super) fn successors(&self) -> Successors<'_> {
         let mut election = Election::new(&self.view, &self.node.settings.global, &self.node.settings.scope);
         election.request = self.request.clone();
-        Successors::of(election, &self.node.me, self.node.timeline, self.requested_site().as_deref())
+        Successors::admitting(election, &self.node.me, self.node.timeline, self.requested_site().as_deref())
     }
 
     /// The site that a switchover asks for. A candidate overrides it.
@@ -301,7 +297,7 @@ impl Search {
         self.node.dcs.sites().requested
     }
 
-    fn budget(&self) -> Deadline {
+    pub(super) fn budget(&self) -> Deadline {
         Deadline::after(self.node.settings.global.retry_timeout)
     }
 }

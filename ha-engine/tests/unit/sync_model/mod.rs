@@ -328,6 +328,7 @@ impl World {
             record: &self.sync,
             sample: &sample,
             proof: &primary.proof,
+            extra: None,
         };
         let retention = if self.rules.fresh_proof { Retention::of(self.cfg.synchronous_mode) } else { Retention::Careless };
         let made = next_move(&scene, &primary.names, retention);

@@ -107,14 +107,17 @@ fn found(view: &ClusterView, mode: SyncMode, kind: Kind, leader: &str, candidate
 fn candidates_by_mode() {
     use Kind::{Failover, Switchover};
     use SyncMode::{Off, On, Quorum};
-    let view = view();
+    let mut view = view();
+    view.members.push(member("d", None));
+    view.members[3].record.tags.0.insert("nosync".to_owned(), true.into());
     for (mode, kind, leader, candidate, expected) in [
         (Off, Switchover, "b", "", Err("leader name does not match")),
         (Off, Switchover, "b", "nobody", Err("leader name does not match")),
         (Off, Switchover, "a", "nobody", Err("candidate does not exists")),
         (Off, Switchover, "a", "c", Ok("c")),
         (Off, Switchover, "a", "", Ok("b")),
-        (On, Switchover, "a", "c", Err("candidate name does not match with sync_standby")),
+        (On, Switchover, "a", "c", Ok("c")),
+        (On, Switchover, "a", "d", Err("candidate name does not match with sync_standby")),
         (On, Switchover, "a", "B", Err("candidate does not exists")),
         (On, Switchover, "a", "b", Ok("b")),
         (On, Switchover, "a", "", Ok("b")),

@@ -58,3 +58,15 @@ fn a_promotion_skips_a_timeline_that_only_the_history_or_its_memory_shows() {
     situation.state.timelines.highest_seen = Some(Timeline(5));
     assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(5)) }));
 }
+
+/// Must hold: X28
+#[test]
+fn a_promotion_after_a_long_store_outage_skips_the_timeline_of_a_silent_member() {
+    for (has_missed_a_term, answer, taken) in
+        [(true, PeerAnswer::Unreachable, 2), (true, standby_answer(900), 1), (false, PeerAnswer::Unreachable, 1)]
+    {
+        let mut situation = Situation::replica().peer("b", answer).peer("c", standby_answer(900));
+        situation.state.cluster.has_missed_a_term = has_missed_a_term;
+        assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(taken)) }));
+    }
+}

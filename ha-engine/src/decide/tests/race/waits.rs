@@ -54,7 +54,7 @@ fn a_member_without_the_store_counts_only_for_its_commits() {
     for (document, store_lost, expected) in
         [(json!({}), false, "disconnects"), (json!({}), true, "b"), (json!({"synchronous_mode": true}), true, "takes")]
     {
-        let mut situation = after_c(document, 2000);
+        let mut situation = after_c(document, 2000).after_fetch();
         situation.state.lock.free_since = Some(Moment::ZERO);
         situation.standings.insert("b", Standing { store_lost, ..Standing::default() });
         assert_eq!(outcome(situation), expected);
@@ -86,7 +86,7 @@ fn the_default_lag_limit_applies_where_sync_proves_nothing() {
         [(None, false, "c", true), (None, false, "a", false), (None, true, "c", false), (Some(1_048_576), false, "c", false)]
     {
         // `b` is further, but runs Patroni and bars itself.
-        let mut situation = after_c(json!({"synchronous_mode": true, "maximum_lag_on_failover": limit}), 2000);
+        let mut situation = after_c(json!({"synchronous_mode": true, "maximum_lag_on_failover": limit}), 2000).after_fetch();
         situation.state.server.commits_locally = commits_locally;
         (situation.view.status.last_lsn, situation.view.sync.record.leader) = (Lsn(9 << 20), Some(sync_leader.into()));
         assert_eq!(outcome(situation) == "takes", takes, "{limit:?} {commits_locally} {sync_leader}");

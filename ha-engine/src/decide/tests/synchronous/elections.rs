@@ -251,7 +251,7 @@ fn x27_a_copy_is_what_the_key_says_when_it_has_what_the_leader_had_after_it_was_
 #[test]
 fn who_is_not_listed_does_not_matter_unless_it_is_a_primary() {
     let listed = || key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]);
-    assert_eq!(listed().peer("c", standby_answer(9999)).line(), PROMOTED);
+    assert_eq!(listed().peer("c", standby_answer(9999)).after_fetch().line(), PROMOTED);
     let mut alive = listed().peer("c", standby_answer(1));
     if let Some(PeerAnswer::Status(status)) = alive.peers.get_mut("c") {
         status.in_recovery = false;
@@ -261,7 +261,8 @@ fn who_is_not_listed_does_not_matter_unless_it_is_a_primary() {
 
 #[test]
 fn only_the_former_leader_may_be_ahead() {
-    let mut leader_ahead = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]).peer("b", standby_answer(2000));
+    let mut leader_ahead =
+        key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]).peer("b", standby_answer(2000)).after_fetch();
     let decision = leader_ahead.decide();
     assert_eq!(decision.message, PROMOTED);
     assert!(says(&decision, Severity::Info, "Ignoring the former leader being ahead of us"));
@@ -360,7 +361,7 @@ fn hard_case_79_q9_and_k4_a_switchover_is_for_listed_nodes() {
     assert_eq!(outsider(None, Some("c")).line(), NOT_HEALTHIEST, "and out of a failover to another node");
     let mut listed = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]).requested(Some("b"), None);
     listed.peers.insert("c".to_owned(), standby_answer(9999));
-    assert_eq!(listed.line(), PROMOTED, "c is not listed");
+    assert_eq!(listed.after_fetch().line(), PROMOTED, "c is not listed");
 }
 
 /// Only `c` acknowledged commits while `a` was partitioned.
@@ -393,6 +394,7 @@ fn hard_case_76_m7_a_leader_steps_down_only_if_a_listed_node_can_follow() {
     assert!(says(&decision, Severity::Warning, "no healthy members found"), "only c is healthy, and it is not listed");
 
     let mut with_candidate = leading(&["b"], 0, json!(true)).requested(Some("a"), Some("c"));
+    with_candidate.view.members[2].record.tags.0.insert("nosync".to_owned(), true.into());
     let line = "Switchover candidate=c does not match with sync_standbys=b";
     assert!(says(&with_candidate.decide(), Severity::Warning, line));
     assert_eq!(leading(&["b"], 0, json!(true)).requested(None, Some("c")).line(), "manual failover: demoting myself");
@@ -541,7 +543,7 @@ fn an_answer_from_outside_a_restored_sync_key_stops_the_election() {
         status.timeline = Some(Timeline(timeline));
         status.tags.0.extend(has_noticed.then(|| ("store_rollback".to_owned(), json!(true))));
         let former = key(in_mode(Situation::replica(), json!(true), false), "a", 0, &["b"]);
-        let mut former = former.peer("c", PeerAnswer::Status(status));
+        let mut former = former.peer("c", PeerAnswer::Status(status)).after_fetch();
         former.state.lock.free_since = Some(former.now.saturating_sub(std::time::Duration::from_secs(free_for)));
         former.decide();
         former.asked.contains(&Ask::AcquireLock)

@@ -1,0 +1,79 @@
+//! Before it takes the lock, the winner of a synchronous election streams the WAL of a standby that is further ahead.
+//!
+//! No commit has waited for that WAL. Without it, however, the new timeline would begin behind that standby. It would need a rewind, and the
+//! new primary could have no synchronous standby meanwhile.
+//!
+//! The winner holds no lock while it fetches, so its failure delays no other node. It then repeats the election.
+
+use std::time::Duration;
+
+use dcs_core::model::MemberName;
+
+use super::catch_up;
+use super::facts::{Election, Node};
+use crate::decide::cycle::{Cycle, InterimUpstream};
+use crate::decide::state::memory::{Fetch, Fetching};
+use crate::decide::state::reason::Reason;
+use crate::types::observation::Monitor;
+
+/// The limit of the whole fetch, and of the time without progress.
+const LIMIT: Duration = Duration::from_secs(5);
+const NO_PROGRESS: Duration = Duration::from_secs(2);
+const CHECK_AGAIN: Duration = Duration::from_millis(50);
+/// The promotion must replay what was fetched, and no time limit can shorten that.
+const MOST_BYTES: u64 = 64 << 20;
+
+/// Starts the fetch for `me`, which has won `election`. Returns the source, if there is one.
+pub(super) fn begin(c: &mut Cycle<'_>, election: &Election<'_>, me: &Node) -> Option<MemberName> {
+    // An operator who names a candidate chooses its history.
+    if c.state.replication.fetch != Fetch::NotBegun || election.electorate.is_none() || election.is_appointed(me) {
+        return None;
+    }
+    let sources = election.nodes.iter().filter(|other| has_wal_for(other, me));
+    let reachable = sources.filter_map(|source| Some((source, catch_up::upstream_of(c, source, me)?)));
+    let (source, upstream) = reachable.max_by_key(|(source, _)| source.position)?;
+    let now = c.now.moment;
+    let fetching = Fetching { source: upstream, goal: source.position, began_at: now, progress: progress(c), advanced_at: now };
+    keep_streaming(c, fetching);
+    Some(source.name.clone())
+}
+
+fn has_wal_for(source: &Node, me: &Node) -> bool {
+    let lead = source.position.saturating_sub(me.position);
+    (1..=MOST_BYTES).contains(&lead) && source.shares_timeline_with(me) && !source.has(Reason::Primary)
+}
+
+/// Whether a fetch is still under way. It ends at its goal or at a limit.
+pub(crate) fn continues(c: &mut Cycle<'_>) -> bool {
+    let Fetch::Running(mut fetching) = c.state.replication.fetch.clone() else { return false };
+    // The observation is as old as the cycle.
+    let now = c.obs.cycle_started;
+    if progress(c) > fetching.progress {
+        (fetching.progress, fetching.advanced_at) = (progress(c), now);
+    }
+    let is_complete = c.obs.server.monitor.lsn() >= Some(fetching.goal);
+    let is_overdue = now >= fetching.began_at + LIMIT || now >= fetching.advanced_at + NO_PROGRESS;
+    if is_overdue && !is_complete {
+        c.warn(format!("could not fetch the WAL of {} in time: that member may need a rewind", fetching.source.name));
+    }
+    if is_complete || is_overdue || c.paused() || c.is_primary() {
+        c.state.replication.fetch = Fetch::Ended;
+        return false;
+    }
+    keep_streaming(c, fetching);
+    true
+}
+
+fn keep_streaming(c: &mut Cycle<'_>, fetching: Fetching) {
+    c.interim_upstream = Some(InterimUpstream::Standby(fetching.source.clone()));
+    c.state.replication.fetch = Fetch::Running(fetching);
+    c.wake_at(c.now.moment + CHECK_AGAIN);
+}
+
+/// Replay counts too, because a standby connects to a new upstream only after it has replayed its own WAL.
+fn progress(c: &Cycle<'_>) -> u64 {
+    match &c.obs.server.monitor {
+        Monitor::Standby(standby) => standby.received.max(standby.replayed).0.saturating_add(standby.replayed.0),
+        _ => 0,
+    }
+}

@@ -1,0 +1,67 @@
+//! A switchover from `c` gives its candidate an advantage only if it is due, and `c` has stepped down.
+
+use dcs_core::model::ScheduledTime;
+use jiff::SignedDuration;
+use jiff::tz::Offset;
+use serde_json::json;
+
+use crate::decide::state::action::Ask;
+use crate::decide::tests::{Situation, global, says, standby_answer};
+use crate::types::severity::Severity;
+
+/// `a` is at 1000, which is also the last published position.
+fn switchover(candidate: &str, in_seconds: i64, is_leader_a_member: bool) -> Situation {
+    let mut situation = Situation::replica().requested(Some("c"), Some(candidate));
+    let at = ScheduledTime::new(situation.wall + SignedDuration::from_secs(in_seconds), Offset::UTC);
+    situation.view.failover.iter_mut().for_each(|key| key.request.scheduled_at = Some(at));
+    situation.view.members.retain(|member| is_leader_a_member || member.name != "c");
+    situation
+}
+
+fn takes_the_lock(mut situation: Situation) -> bool {
+    situation.decide();
+    situation.asked.contains(&Ask::AcquireLock)
+}
+
+#[test]
+fn candidate_skips_the_comparison_only_in_a_handover() {
+    for (what, in_seconds, is_leader_a_member, skips) in [
+        ("a handover", 0, true, true),
+        ("the leader's clock is ahead", 2, true, true),
+        ("the leader was stopped earlier", 3600, true, false),
+        ("it has failed earlier", 3600, false, false),
+        ("it has failed, and the time has come since", -5, false, false),
+    ] {
+        assert_eq!(takes_the_lock(switchover("a", in_seconds, is_leader_a_member).peer("b", standby_answer(2000))), skips, "{what}");
+    }
+}
+
+#[test]
+fn no_node_defers_to_a_later_candidate() {
+    for (in_seconds, defers) in [(0, true), (3600, false)] {
+        assert_eq!(takes_the_lock(switchover("b", in_seconds, true).peer("b", standby_answer(1000))), !defers);
+    }
+}
+
+/// The agent has just restarted, and `c` may lead without the store.
+#[test]
+fn candidate_respects_a_promise_that_it_may_have_forgotten() {
+    for (in_seconds, is_leader_a_member, takes) in [(0, true, true), (3600, false, false), (-5, false, false)] {
+        let mut situation = switchover("a", in_seconds, is_leader_a_member).peer("b", standby_answer(1000));
+        situation.cfg = global(json!({"failsafe_mode": true}));
+        let url = |name| format!("http://{name}.example:8008/patroni");
+        situation.view.failsafe = Some(json!({"a": url("a"), "b": url("b"), "c": url("c")}));
+        (situation.obs.started_at, situation.state.cluster.knows_promises) = (situation.obs.cycle_started, false);
+        assert_eq!(takes_the_lock(situation), takes, "{in_seconds}");
+    }
+}
+
+/// `b` may run Patroni, and would then defer to the candidate.
+#[test]
+fn candidate_that_loses_a_failover_withdraws_its_request() {
+    for (in_seconds, position_of_b, withdraws) in [(3600, 2000, true), (-5, 2000, true), (3600, 900, false)] {
+        let mut situation = switchover("a", in_seconds, false).peer("b", standby_answer(position_of_b));
+        let decision = situation.decide();
+        assert_eq!(says(&decision, Severity::Warning, "withdrawing the request"), withdraws, "{in_seconds} {position_of_b}");
+    }
+}
