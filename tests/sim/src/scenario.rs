@@ -81,6 +81,8 @@ pub struct Scenario {
     pub use_pg_rewind: bool,
     /// `remove_data_directory_on_diverged_timelines`
     pub reinitializes: bool,
+    /// Whether the start timeouts, the watchdog's margin and the handling of a failed rewind are those of `quorate init`.
+    pub is_from_init: bool,
     /// `ttl`, `loop_wait` and `retry_timeout`, in seconds.
     pub timing: [u64; 3],
     /// `maximum_lag_on_failover`
@@ -104,6 +106,7 @@ impl Scenario {
             count: if nodes > 3 { rng.u32(1..=2) } else { 1 },
             use_pg_rewind: rng.u8(..) < 200,
             reinitializes: true,
+            is_from_init: false,
             timing: if rng.bool() { [30, 10, 10] } else { [20, 5, 5] },
             maximum_lag: if rng.bool() { DEFAULT_LAG } else { 4_000 },
             setup: Setup::default(),
@@ -129,6 +132,7 @@ impl Scenario {
             count: 1,
             use_pg_rewind: true,
             reinitializes: true,
+            is_from_init: false,
             timing: [30, 10, 10],
             maximum_lag: DEFAULT_LAG,
             setup: Setup::default(),
@@ -183,6 +187,10 @@ impl Scenario {
         if self.has_low_ttl() {
             document["quorate"]["low_ttl"] = json!(true);
         }
+        if self.is_from_init {
+            document.insert("primary_start_timeout".to_owned(), json!(2 * ttl));
+            document["quorate"]["restart_timeout"] = json!(300);
+        }
         document
     }
 
@@ -197,12 +205,13 @@ impl Scenario {
         let mut postgresql = PostgresSettings::new(SCOPE, "data", listen, Authentication::default());
         postgresql.use_pg_rewind = self.use_pg_rewind;
         postgresql.remove_data_directory_on_diverged_timelines = self.reinitializes;
+        postgresql.remove_data_directory_on_rewind_failure = self.is_from_init;
         let settings = InCode::new(name.into(), SCOPE, &format!("http://{name}:8008/patroni"), bootstrap, postgresql);
         let settings = settings.map_err(|error| error.to_string())?;
         let settings = self.setup.site_of(name).into_iter().fold(settings, |settings, site| settings.with_site(format!("site{site}")));
         let mut watchdog = self.setup.watchdog();
         if self.has_low_ttl() {
-            watchdog.safety_margin = -1;
+            watchdog.safety_margin = if self.is_from_init { 2 } else { -1 };
         }
         Ok(settings.with_watchdog(watchdog).with_tags(self.setup.tags_of(name)))
     }

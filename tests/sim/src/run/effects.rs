@@ -138,6 +138,7 @@ impl FaultKind {
             Self::NoWatchdog(Target::Node(node)) => sim.world.lock().fencing.entry(node).or_default().device.broken = begins,
             Self::Switchover if begins => operators::switchover(sim, None, true),
             Self::SwitchoverTo(Target::Node(node)) if begins => operators::switchover(sim, Some(node), true),
+            Self::SwitchoverScheduled(Target::Node(node), seconds) if begins => operators::schedule_switchover(sim, node, seconds),
             Self::Failover(Target::Node(node)) if begins => operators::switchover(sim, Some(node), false),
             Self::Restart(Target::Node(node)) if begins => restart(sim, node),
             Self::Reinitialize(Target::Node(node)) if begins => operators::reinitialize(sim, node, false),

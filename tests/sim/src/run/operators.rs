@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use dcs_core::codec::parse_schedule;
 use dcs_core::model::{FailoverRequest, MemberName};
 use dcs_core::{Deadline, Expect};
 use ha_engine::ports::StopMode;
@@ -210,10 +211,20 @@ pub(crate) fn fail_over_to(sim: &Simulation, candidate: Name) {
 
 /// Simulates `POST /switchover` on the leader if `planned` is set, and `POST /failover` otherwise.
 pub(crate) fn switchover(sim: &mut Simulation, candidate: Option<Name>, planned: bool) {
+    request_handover(sim, candidate, planned, None);
+}
+
+/// Simulates `POST /switchover` with a time that is `seconds` away.
+pub(crate) fn schedule_switchover(sim: &mut Simulation, candidate: Name, seconds: u64) {
+    request_handover(sim, Some(candidate), true, Some(Duration::from_secs(seconds)));
+}
+
+fn request_handover(sim: &mut Simulation, candidate: Option<Name>, planned: bool, delay: Option<Duration>) {
     let Some(leader) = Target::Leader.resolve(sim) else { return };
     let Some(handle) = sim.host(leader).handle() else { return };
     let from = Some(MemberName::from(leader)).filter(|_| planned);
-    let request = FailoverRequest { leader: from, candidate: candidate.map(MemberName::from), scheduled_at: None };
+    let scheduled_at = delay.and_then(|delay| parse_schedule(&(handle.clock().wall() + delay).to_string()).ok());
+    let request = FailoverRequest { leader: from, candidate: candidate.map(MemberName::from), scheduled_at };
     sim.host(leader).spawn(async move {
         let written = handle.dcs().set_failover(&request, None, Deadline::after(Duration::from_secs(5))).await;
         if written.is_ok() {

@@ -125,6 +125,8 @@ pub enum FaultKind {
     Switchover,
     /// The operator requests a switchover to this node.
     SwitchoverTo(Target),
+    /// The operator schedules a switchover to this node, for this many seconds later by the leader's clock.
+    SwitchoverScheduled(Target, u64),
     /// The operator requests a failover to this node, regardless of the current leader.
     Failover(Target),
     /// The operator restarts the node's PostgreSQL.
@@ -212,6 +214,7 @@ impl FaultKind {
             | Self::LateSyncWrites(target)
             | Self::SilentWatch(target)
             | Self::SwitchoverTo(target)
+            | Self::SwitchoverScheduled(target, _)
             | Self::MachineDies(target)
             | Self::MachineSleeps(target)
             | Self::DataLost(target)

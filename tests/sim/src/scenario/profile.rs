@@ -2,8 +2,8 @@
 
 use fastrand::Rng;
 
-use super::Scenario;
 use super::setup::Setup;
+use super::{Mode, Scenario};
 
 /// A family of settings. The replication mode and the tags are chosen separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,6 +14,8 @@ pub enum Profile {
     Sample,
     /// The sample settings with `ttl` 5, plus the scenario's optional features.
     Fast,
+    /// What `quorate init` writes for Raft and etcd.
+    Init,
 }
 
 impl Profile {
@@ -23,6 +25,7 @@ impl Profile {
             0 | 1 => Some(Self::Defaults),
             2 => Some(Self::Sample),
             3 => Some(Self::Fast),
+            4 => Some(Self::Init),
             _ => None,
         }
     }
@@ -33,7 +36,12 @@ impl Profile {
         if self == Self::Fast {
             return Scenario { timing: [5, 1, 2], ..scenario };
         }
-        let setup = Setup { lease_guard: true, tags: scenario.setup.tags, ..Setup::default() };
+        let setup = Setup { lease_guard: true, tags: scenario.setup.tags.clone(), ..Setup::default() };
+        if self == Self::Init {
+            let count = if scenario.mode == Mode::Quorum { (scenario.nodes - 1) / 2 } else { 1 };
+            let setup = Setup { failsafe: true, watchdog: scenario.setup.watchdog, ..setup };
+            return Scenario { timing: [10, 2, 4], count: u32::try_from(count).unwrap_or(1), is_from_init: true, setup, ..scenario };
+        }
         Scenario { timing: [30, 10, 10], count: 1, setup, ..scenario }
     }
 }
@@ -41,7 +49,6 @@ impl Profile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Mode;
 
     #[test]
     fn sample_profile_matches_the_shipped_configuration() {

@@ -9,4 +9,5 @@ mod script;
 mod seeds;
 mod sites;
 mod slow;
+mod successors;
 mod times;
