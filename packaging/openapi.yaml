@@ -1191,6 +1191,14 @@ components:
             loss: {type: string, enum: [none, possible, unknown], description: Whether acknowledged commits would be lost.}
             lag_bytes: {type: [integer, "null"], format: int64}
             summary: {type: string}
+        tolerance:
+          type: object
+          description: How many hosts may fail at once, whichever they are. Absent without a leader.
+          required: [hosts, data, store]
+          properties:
+            hosts: {type: integer, description: The cluster then still takes writes without an operator.}
+            data: {type: integer, description: A standby can then take over and commit.}
+            store: {type: [integer, "null"], description: Embedded Raft then keeps its majority. Null for an external store.}
         findings: {type: array, items: {$ref: "#/components/schemas/Finding"}}
         routers:
           type: array
@@ -1232,6 +1240,7 @@ components:
             votes: {type: boolean, description: This node is a voter.}
             total: {type: integer}
             unreachable: {type: array, description: The addresses of the voters that do not respond., items: {type: string}}
+            responding: {type: array, description: The addresses of the other voters., items: {type: string}}
         leads: {type: boolean, description: This member holds the leader lock and runs as a primary or a standby leader.}
         routers:
           type: array

@@ -20,6 +20,7 @@ use super::preflight::{RECOVERY, SKIPPED, promotion_awaits_reload, skipped};
 use super::routers::{self, Route};
 use super::service;
 use super::survey::Survey;
+use super::tolerance::{self, Tolerance};
 use crate::certificates;
 use crate::config::review;
 use crate::format::status_json::{Status, config_of};
@@ -43,6 +44,9 @@ pub struct Report {
     pub leader: Option<String>,
     /// What would happen if the leader failed.
     pub failover: Failover,
+    /// How many hosts may fail. `None` without a leader, or in the report of an earlier version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tolerance: Option<Tolerance>,
     /// The most severe first.
     pub findings: Vec<Finding>,
     /// The route of each router.
@@ -103,6 +107,7 @@ impl Report {
             status: status_of(&findings),
             leader: None,
             failover: Failover::none("the cluster has no leader"),
+            tolerance: None,
             findings,
             routers: Vec::new(),
             last_backup: None,
@@ -145,6 +150,7 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
     };
     let matters = |finding: &Finding, peer: &String| is_up(peer) && !(finding.code.starts_with("login.") && never_leads(peer));
     findings.extend(probed.filter(|finding| finding.peer.as_ref().is_none_or(|peer| matters(finding, peer))).cloned());
+    let mut tolerance = None;
     let failover = match &survey.view {
         Ok(view) => {
             let cfg = config_of(view);
@@ -154,6 +160,7 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
             if election.eligible() == 0 && !cfg.synchronous_mode_strict {
                 election = forecast(false);
             }
+            tolerance = tolerance::assess(survey, view, &cfg, &election, &mut findings);
             Cluster { survey, view, cfg, election }.assess(&mut findings)
         }
         Err(error) => {
@@ -177,7 +184,7 @@ pub(crate) fn assess(survey: &Survey, extra: Vec<Finding>, now: jiff::Timestamp)
     let leader = survey.view.as_ref().ok().and_then(ClusterView::leader_name).map(ToString::to_string);
     let last_backup = survey.diagnostics.iter().filter_map(|node| node.last_backup.clone()).max_by_key(|backup| backup.id);
     let time = format!("{now:.3}");
-    Report { scope: survey.scope.clone(), time, status: status_of(&findings), leader, failover, findings, routers, last_backup }
+    Report { scope: survey.scope.clone(), time, status: status_of(&findings), leader, failover, tolerance, findings, routers, last_backup }
 }
 
 /// `ok`, or the highest severity above [`Severity::Info`].
@@ -495,9 +502,8 @@ impl Cluster<'_> {
 
     /// Whether the embedded store keeps its majority without the leader's machine.
     fn quorum(&self, leader: &MemberName) -> Option<Finding> {
-        let nodes = || self.survey.diagnostics.iter().filter_map(|node| Some((&node.name, node.raft.as_ref()?)));
-        let (_, voters) = nodes().min_by_key(|(_, voters)| (!voters.leads, voters.unreachable.len()))?;
-        let lost = nodes().any(|(name, voters)| leader == name.as_str() && voters.votes);
+        let voters = self.survey.voters()?;
+        let lost = self.survey.diagnostics_of(leader).and_then(|node| node.raft.as_ref()).is_some_and(|own| own.votes);
         let severity = if voters.survive(lost) { Warning } else { Critical };
         let (total, unreachable) = (voters.total, voters.unreachable.join(", "));
         let (cause, fix) = match severity {

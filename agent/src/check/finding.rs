@@ -150,6 +150,9 @@ pub(super) struct Voters {
     pub(super) total: usize,
     /// The addresses of the voters that do not respond.
     pub(super) unreachable: Vec<String>,
+    /// The addresses of the others. Quorate 0.1.2 sends none.
+    #[serde(default)]
+    pub(super) responding: Vec<String>,
 }
 
 impl Voters {
@@ -160,7 +163,7 @@ impl Voters {
 }
 
 /// `bytes` in the largest unit that leaves at least 10.
-pub(super) fn size(bytes: u64) -> String {
+pub(crate) fn size(bytes: u64) -> String {
     let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
     let (shift, unit) = units.into_iter().find(|(shift, _)| bytes >> shift >= 10).unwrap_or((0, "bytes"));
     format!("{} {unit}", bytes >> shift)

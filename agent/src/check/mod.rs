@@ -27,12 +27,13 @@ mod service;
 mod survey;
 #[cfg(test)]
 mod tests;
+mod tolerance;
 mod volumes;
 
 pub(crate) use self::backups::utc;
 pub(crate) use self::cluster::assess;
 pub use self::cluster::{Failover, Loss, Report};
-pub(crate) use self::finding::Diagnostics;
+pub(crate) use self::finding::{Diagnostics, size};
 pub use self::finding::{Finding, Severity};
 pub(crate) use self::node::expiry;
 pub(crate) use self::preflight::{promotion_awaits_reload, rejection_text};
@@ -40,3 +41,4 @@ pub(crate) use self::probes::{Depth, LastInspection, diagnose, is_needed_for_maj
 pub use self::routers::Route;
 pub(crate) use self::routers::RouterLog;
 pub(crate) use self::survey::{Reply, Responses, Survey, statuses};
+pub use self::tolerance::Tolerance;

@@ -245,7 +245,9 @@ async fn voters(raft: Option<&RaftNode>, deadline: Deadline) -> (Option<Voters>,
     let responds = |peer: &PeerStatus| peer.connected && (!leads || peer.last_contact_ms.is_some_and(|ago| ago < SILENCE_MS));
     let peers = || status.peers.iter().filter(|peer| peer.voter);
     let unreachable = peers().filter(|peer| !responds(peer)).map(|peer| peer.address.clone()).collect();
-    (Some(Voters { leads, votes, total: peers().count() + usize::from(votes), unreachable }), status.storage_problem.clone())
+    let others = peers().filter(|peer| responds(peer)).map(|peer| peer.address.clone());
+    let responding = others.chain(votes.then(|| status.address.clone())).collect();
+    (Some(Voters { leads, votes, total: peers().count() + usize::from(votes), unreachable, responding }), status.storage_problem.clone())
 }
 
 #[cfg(not(feature = "raft"))]

@@ -9,7 +9,7 @@ use ha_engine::decide::observation::PeerTarget;
 use ha_engine::ports::PeerReport;
 use serde_json::Value;
 
-use super::finding::Diagnostics;
+use super::finding::{Diagnostics, Voters};
 use crate::client::http::endpoint_url;
 use crate::client::peers::read_report;
 use crate::format::bounded;
@@ -95,6 +95,11 @@ pub(crate) struct Survey {
 impl Survey {
     pub(super) fn diagnostics_of(&self, member: &MemberName) -> Option<&Diagnostics> {
         self.diagnostics.iter().find(|node| member == node.name.as_str())
+    }
+
+    /// The voters of the embedded store, as its best informed node sees them.
+    pub(super) fn voters(&self) -> Option<&Voters> {
+        self.diagnostics.iter().filter_map(|node| node.raft.as_ref()).min_by_key(|voters| (!voters.leads, voters.unreachable.len()))
     }
 
     /// Asks the members of `view`, or the `known` ones without a view.

@@ -196,3 +196,58 @@ async fn takeover_time_is_promised_only_without_a_replay_backlog() {
         assert_eq!(failover.summary.contains("backlog"), expected.is_none(), "{}", failover.summary);
     }
 }
+
+/// The tolerance and the fix of its note, for `nodes` members on hosts of their own. `sync` has the listed standbys and the quorum.
+async fn tolerance(nodes: usize, voters: &[usize], config: &str, sync: (&str, u64), down: &str) -> (usize, Option<String>) {
+    let member = |number: usize| {
+        let record = json!({"conn_url": format!("postgres://h{number}:5432/"), "api_url": format!("http://n{number}/patroni")});
+        (format!("members/n{number}"), record.to_string())
+    };
+    let members = Vec::from_iter((0..nodes).map(member));
+    let sync = json!({"leader": "n0", "sync_standby": sync.0, "quorum": sync.1}).to_string();
+    let mut keys = vec![("leader", "n0"), ("config", config), ("sync", &sync)];
+    keys.extend(members.iter().map(|(key, value)| (key.as_str(), value.as_str())));
+    let responding = Vec::from_iter(voters.iter().map(|host| format!("h{host}:2222")));
+    let raft = json!({"leads": true, "votes": true, "total": voters.len(), "unreachable": [], "responding": responding});
+    let get = async |url: String| match url.as_str() {
+        _ if url.starts_with(&format!("http://{down}/")) => Err("down".to_owned()),
+        "http://n0/diagnostics" => {
+            let raft = (!voters.is_empty()).then_some(&raft);
+            Ok((200, json!({"name": "n0", "time": "", "findings": [], "fenced": true, "raft": raft}).to_string()))
+        }
+        "http://n0/patroni" => Ok((200, json!({"state": "running", "role": "primary", "xlog": {"location": 9}}).to_string())),
+        _ => Ok((200, json!({"state": "running", "role": "replica", "xlog": {"received_location": 9}}).to_string())),
+    };
+    let report = assess(&Survey::take("demo", ready(Ok(view(&keys))), pending(), get).await, Vec::new(), jiff::Timestamp::UNIX_EPOCH);
+    let note = report.findings.iter().find(|finding| finding.code == "tolerance.data");
+    (report.tolerance.unwrap().hosts, note.map(|note| note.fix.clone()))
+}
+
+#[tokio::test(start_paused = true)]
+async fn tolerated_losses_follow_the_store_and_the_data() {
+    const ON: &str = r#"{"synchronous_mode": true}"#;
+    const STRICT: &str = r#"{"synchronous_mode": true, "synchronous_mode_strict": true}"#;
+    const ONE: &str = r#"{"synchronous_mode": "quorum"}"#;
+    const TWO: &str = r#"{"synchronous_mode": "quorum", "synchronous_node_count": 2}"#;
+    const RAISE: Option<&str> = Some("quoratectl edit-config demo -s synchronous_mode=quorum -s synchronous_node_count=2");
+    let (three, five, all) = (&[0, 1, 2][..], &[0, 1, 2, 3, 4][..], "n1,n2,n3,n4");
+    for (what, nodes, voters, config, sync, down, expected, fix) in [
+        ("three nodes", 3, three, ONE, ("n1,n2", 1), "", 1, None),
+        ("a voter in /sync is down", 3, three, ONE, ("n1,n2", 1), "n2", 0, None),
+        ("it has left /sync", 3, three, ONE, ("n1", 0), "n2", 1, None),
+        ("five nodes", 5, five, TWO, (all, 2), "", 2, None),
+        ("five nodes at count 1", 5, five, ONE, (all, 3), "", 1, RAISE),
+        ("five nodes in mode on", 5, five, ON, ("n1", 0), "", 1, RAISE),
+        ("asynchronous", 5, five, "{}", ("", 0), "", 2, None),
+        ("three witnesses", 2, five, ONE, ("n1", 0), "", 1, Some("add a standby")),
+        ("a witness on the leader's host", 2, &[0, 1, 0], ONE, ("n1", 0), "", 0, None),
+        ("strict mode without a spare", 2, three, STRICT, ("n1", 0), "", 0, None),
+        ("strict mode", 3, three, STRICT, ("n1", 0), "", 1, None),
+        ("an external store", 3, &[], "{}", ("", 0), "", 2, None),
+        ("maintenance mode", 3, &[], r#"{"pause": true}"#, ("", 0), "", 0, None),
+    ] {
+        let (hosts, note) = tolerance(nodes, voters, config, sync, down).await;
+        assert_eq!((hosts, note.is_some()), (expected, fix.is_some()), "{what}: {note:?}");
+        assert!(note.as_ref().zip(fix).is_none_or(|(note, fix)| note.contains(fix)), "{what}: {note:?}");
+    }
+}

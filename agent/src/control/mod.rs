@@ -46,4 +46,4 @@ pub use self::handover::{Handover, Switchover};
 pub use self::members::{Reinitialize, Reloaded, Restart};
 pub use self::rolling::Step;
 pub use self::topology::{Member, Role, Topology};
-pub use crate::check::{Failover, Finding, Loss, Report, Route, Severity};
+pub use crate::check::{Failover, Finding, Loss, Report, Route, Severity, Tolerance};

@@ -2,6 +2,7 @@
 
 pub(crate) mod bounded;
 pub mod cluster_json;
+pub(crate) mod hosts;
 pub mod python;
 #[cfg(feature = "raft")]
 pub mod raft_json;

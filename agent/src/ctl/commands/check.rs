@@ -102,6 +102,9 @@ async fn with_storage_errors(_: &Context, report: Report) -> Report {
 
 fn text(report: &Report) -> String {
     let mut text = format!("Cluster {}: {}\n{}\n", report.scope, report.status, report.failover.summary);
+    if let Some(tolerance) = report.tolerance {
+        let _ = writeln!(text, "{}", tolerance.summary());
+    }
     if let Some(backup) = &report.last_backup {
         let (began, seconds) = (crate::check::utc(backup.started()), backup.duration().as_secs_f64());
         let _ = writeln!(text, "Last backup: {began} on {}, in {seconds:.1} s", backup.member);

@@ -63,7 +63,7 @@ async fn write_wal(primary: &Node, mebibytes: u32) -> Result<()> {
         .await
 }
 
-/// Must hold: quorate_eligible_successors, quorate_fencing_armed
+/// Must hold: quorate_eligible_successors, quorate_fencing_armed, quorate_commits_alone
 #[scenario(extended(raft))]
 async fn check_predicts_successor_and_reports_store_health(store: StoreKind) -> Result<()> {
     // The primary has no WAL sender to spare for a probe.
@@ -75,7 +75,9 @@ async fn check_predicts_successor_and_reports_store_health(store: StoreKind) -> 
     let successor = cluster.node(report["failover"]["successor"].as_str().context("a successor")?)?;
     let text = cluster.ctl(&["check"]).await?.stdout;
     ensure!(text.contains(&format!("If {} failed now, {} would take over", old.name, successor.name)), "{text}");
+    ensure!(report["tolerance"] == json!({"hosts": 1, "data": 1, "store": 1}) && text.contains("can lose any 1 host"), "{report}");
     let metrics = old.get("/metrics").await?.body;
+    ensure!(metrics.lines().any(|line| line.starts_with("quorate_commits_alone{") && line.ends_with(" 0")), "{metrics}");
     for series in ["quorate_eligible_successors{", "method=\"lease_guard\"}"] {
         ensure!(metrics.lines().any(|line| line.contains(series) && line.ends_with(" 1")), "{metrics}");
     }

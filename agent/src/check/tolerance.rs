@@ -1,0 +1,107 @@
+//! How many hosts the cluster can lose at once, and still take writes without an operator.
+
+use dcs_core::model::{ClusterView, Member};
+use ha_engine::decide::forecast::{Forecast, Prospect};
+use ha_engine::endpoint::ConnUrl;
+use ha_engine::settings::{GlobalConfig, SyncMode};
+use serde::{Deserialize, Serialize};
+
+use super::finding::Severity::Info;
+use super::finding::{Finding, Voters};
+use super::survey::Survey;
+use crate::format::hosts::tolerated_losses;
+use crate::format::status_json::Status;
+
+/// The number of hosts that may fail at the same time, whichever they are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Tolerance {
+    /// For the whole cluster: the smaller of the other two.
+    pub hosts: usize,
+    /// For a standby to take over, and to commit.
+    pub data: usize,
+    /// For embedded Raft to keep its majority. `None` for an external store.
+    pub store: Option<usize>,
+}
+
+impl Tolerance {
+    pub(crate) fn summary(self) -> String {
+        let proviso = if self.store.is_none() && self.hosts > 0 { ", if its store survives that" } else { "" };
+        match self.hosts {
+            0 => "The cluster can lose 0 hosts: the loss of one can stop the writes.".to_owned(),
+            count => format!("The cluster can lose any {} and still take writes by itself{proviso}.", hosts(count)),
+        }
+    }
+}
+
+fn hosts(count: usize) -> String {
+    format!("{count} {}", if count == 1 { "host" } else { "hosts" })
+}
+
+/// `None` without a leader.
+pub(super) fn assess(
+    survey: &Survey,
+    view: &ClusterView,
+    cfg: &GlobalConfig,
+    election: &Forecast,
+    findings: &mut Vec<Finding>,
+) -> Option<Tolerance> {
+    let data = of_data(survey, view, cfg, election, view.leader_member()?);
+    let store = survey.voters().map(of_store);
+    if let Some(store) = store.filter(|store| *store > data) {
+        let cause = format!("the store tolerates the loss of {}, but the data only of {data}", hosts(store));
+        findings.extend(remedy(&survey.scope, view, cfg, store).map(|fix| Info.finding("tolerance.data", cause, fix)));
+    }
+    Some(Tolerance { hosts: store.map_or(data, |store| store.min(data)), data, store })
+}
+
+fn of_store(voters: &Voters) -> usize {
+    let majority = voters.total / 2 + 1;
+    if voters.responding.is_empty() {
+        return voters.total.saturating_sub(voters.unreachable.len() + majority);
+    }
+    let hosts = voters.responding.iter().map(|address| address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host));
+    tolerated_losses(hosts, majority).unwrap_or(0)
+}
+
+/// The worst case loses the leader's host first.
+fn of_data(survey: &Survey, view: &ClusterView, cfg: &GlobalConfig, election: &Forecast, leader: &Member) -> usize {
+    if cfg.pause || election.eligible() == 0 {
+        return 0;
+    }
+    let is_running = |member: &&Member| survey.statuses.of(&member.name).is_some_and(|status| Status(status).is_running());
+    let standbys = Vec::from_iter(view.members.iter().filter(is_running).filter(|member| host(member) != host(leader)));
+    let tolerated = |counts: &dyn Fn(&Member) -> bool, needed: usize| {
+        let hosts = standbys.iter().filter(|member| counts(member)).map(|member| host(member));
+        tolerated_losses(hosts, needed).map_or(0, |further| 1 + further)
+    };
+    let may_win = |member: &Member| {
+        election.standbys.iter().any(|(name, prospect)| *name == member.name && matches!(prospect, Prospect::Wins | Prospect::Defers))
+    };
+    let mut losses = tolerated(&may_win, 1);
+    if election.synchronous {
+        let votes = |member: &Member| view.sync.lists(&member.name);
+        let quorum = usize::try_from(view.sync.record.quorum).unwrap_or(usize::MAX);
+        losses = losses.min(tolerated(&votes, quorum.saturating_add(1)));
+    }
+    if election.synchronous && cfg.synchronous_mode_strict {
+        // The new primary, and a standby for it.
+        losses = losses.min(tolerated(&|member| !member.record.tags.nosync(), 2));
+    }
+    losses
+}
+
+/// A member without an address counts as a host of its own.
+fn host(member: &Member) -> String {
+    member.record.conn_url.as_deref().and_then(ConnUrl::parse).map_or_else(|| member.name.to_string(), |url| url.host)
+}
+
+/// How the data could tolerate the loss of `wanted` hosts. `None` if only a fault is in the way, which has its own finding.
+fn remedy(scope: &str, view: &ClusterView, cfg: &GlobalConfig, wanted: usize) -> Option<String> {
+    let standbys = view.members.len().max(view.status.retain_slots.len()).saturating_sub(1);
+    if standbys < wanted {
+        return Some(format!("add a standby, as with `quorate init {scope} --node NAME=HOST`"));
+    }
+    let waits_for_too_few = cfg.synchronous_mode != SyncMode::Off && (cfg.synchronous_node_count as usize) < wanted;
+    waits_for_too_few.then(|| format!("run `quoratectl edit-config {scope} -s synchronous_mode=quorum -s synchronous_node_count={wanted}`"))
+}
