@@ -253,6 +253,10 @@ impl Session<'_> {
             let problem = format!("{candidate} is not a synchronous standby and may lack commits; choose another, or use `force_failover`");
             return Err(Error::new(ErrorKind::MayLoseCommits, problem));
         }
+        if request.kind == Kind::Failover && latitude < Latitude::DataLoss && self.needs_votes(&view).await {
+            let problem = "without the leader, any quorum standby may lack commits; wait for the election, or use `force_failover`";
+            return Err(Error::new(ErrorKind::MayLoseCommits, problem));
+        }
         match self.request_handover(&view, &request, latitude).await {
             Err(error) if error.kind == ErrorKind::Unreachable && latitude >= Latitude::Store => {
                 tracing::warn!("{error}; writing the {} request into the store", request.kind.word());
@@ -266,6 +270,15 @@ impl Session<'_> {
             _ => {}
         }
         self.await_successor(view.leader_name()).await
+    }
+
+    /// Whether no standby is known to have every commit, and no running leader can send them.
+    async fn needs_votes(self, view: &ClusterView) -> bool {
+        if config_of(view).synchronous_mode == SyncMode::Off || view.sync.record.quorum == 0 {
+            return false;
+        }
+        let Some(leader) = view.leader_member() else { return true };
+        !self.status(leader).await.is_ok_and(|status| Status(&status).is_running())
     }
 
     /// Without a limit of the session, this waits for as long as the old leader prepares its stop.

@@ -18,6 +18,7 @@ pub mod editor;
 pub mod groups;
 mod log;
 pub mod members;
+mod most_wal;
 #[cfg(test)]
 #[path = "../../tests/unit/ctl_parity.rs"]
 mod parity;

@@ -122,7 +122,7 @@ mod tests {
             ("patroni.api", "set_live networks set_tls server_header evict is_off code_of done_title until_done move_to"),
             ("patroni.api", "server_tls"),
             ("patroni.config", "log_warnings_about accepted"),
-            ("patroni.ctl", "parse_object flush_switchover request_pause choose_group find_members load_with main_with"),
+            ("patroni.ctl", "parse_object flush_switchover request_pause choose_group find_cluster load_with main_with"),
             ("patroni.daemon", "follow_reload"),
             ("patroni.ha", "act with_watchdog"),
             ("patroni.postgresql", "peek note_copy rename_directory current_recovery write_service_file retire close_connections"),

@@ -105,6 +105,10 @@ async fn converse(situation: &Situation, recorded: &str) -> String {
     if call.contains("reinit") {
         requests.sort_by_key(|request| request.starts_with("GET"));
     }
+    // `failover` first reads the standbys' positions.
+    if call.contains("failover") {
+        requests.retain(|request| !request.starts_with("GET"));
+    }
     let requests = requests.into_iter();
     lines.extend(requests.map(|request| format!("> {}", sorted(request))));
     lines.extend(changes(&situation.without_the_tool(&outcome.requests), &tool.everything_about_the_cluster()));

@@ -12,6 +12,7 @@ use crate::control::session::Session;
 use crate::control::{Error, ErrorKind};
 use crate::ctl::context::{Cluster, Context};
 use crate::ctl::groups::Part;
+use crate::ctl::most_wal::Comparison;
 use crate::ctl::preparation;
 use crate::ctl::render::summary;
 use crate::ctl::target::Target;
@@ -201,6 +202,14 @@ impl Dialog<'_> {
 
     async fn candidate(&self, context: &mut Context, given: Option<String>) -> Result<Option<String>, Failure> {
         let names = self.checks.candidates()?;
+        let comparison = match self.kind {
+            Kind::Failover => Some(Comparison::of(&*context.agents, self.checks.cluster, self.checks.view).await),
+            Kind::Switchover { .. } => None,
+        };
+        // Scripts read the standard output as that of `patronictl`.
+        if let Some(summary) = comparison.as_ref().and_then(Comparison::summary) {
+            context.console.progress(&summary);
+        }
         let candidate = match given {
             None if self.checks.site.is_some() && matches!(self.kind, Kind::Switchover { .. }) => None,
             None if !self.force => Some(context.console.ask(&format!("Candidate {}", python::name_list(names)), Some("")).await?),
@@ -208,6 +217,9 @@ impl Dialog<'_> {
         };
         let named = candidate.as_deref().filter(|name| !name.is_empty());
         self.checks.candidate(named)?;
+        if let Some(loss) = comparison.zip(named).and_then(|(comparison, named)| comparison.loss(named)) {
+            context.console.progress(&loss);
+        }
         if let Some(named) = named.filter(|named| !self.force && self.checks.may_lose_commits(named))
             && !context.console.confirm(&format!("Are you sure you want to failover to the asynchronous node {named}?")).await?
         {

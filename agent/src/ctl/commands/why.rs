@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dcs_core::model::Member;
+use dcs_core::model::{ClusterView, Member};
 use ha_engine::settings::values;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
@@ -12,6 +12,7 @@ use crate::console::failure::Failure;
 use crate::control::journal;
 use crate::ctl::context::Context;
 use crate::ctl::members;
+use crate::ctl::most_wal::Comparison;
 use crate::ctl::render::output::{EmptyValues, Format, Listing};
 use crate::ctl::render::table::Align;
 use crate::ctl::target::{Role, Target};
@@ -52,7 +53,9 @@ struct Told {
 /// Neither the store nor the local agent names the members, or none of them answers.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
     let since = options.since.as_deref().map(|since| point_in_time(&context.time, since)).transpose()?;
-    let mut asked = find_members(context, &options.target).await?;
+    let scope = context.cluster_name(&options.target)?;
+    let view = find_cluster(context, &options.target, &scope).await?;
+    let mut asked = members::of_role(&view, Role::Any);
     asked.sort_by(|left, right| left.name.cmp(&right.name));
     if let Some(unknown) = options.members.iter().find(|name| asked.iter().all(|member| member.name != name.as_str())) {
         return Err(Failure::error(format!("{unknown} is not a member of cluster")));
@@ -62,7 +65,9 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
         Some(since) => format!("journal?limit={ALL}&since={since}"),
         None => format!("journal?limit={ALL}"),
     };
-    let answers = futures::future::join_all(asked.iter().map(|member| journal::read(&*context.agents, member, &endpoint))).await;
+    let journals = futures::future::join_all(asked.iter().map(|member| journal::read(&*context.agents, member, &endpoint)));
+    let is_for_people = matches!(options.format, Format::Pretty | Format::Topology);
+    let (answers, most_wal) = tokio::join!(journals, async { if is_for_people { most_wal(context, &scope, &view).await } else { None } });
     let mut story = Vec::new();
     let (mut answered, mut verdicts) = (0, String::new());
     for (member, answer) in asked.iter().zip(answers) {
@@ -78,6 +83,7 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     if answered == 0 {
         return Err(Failure::error("no member returned a journal"));
     }
+    verdicts.extend(most_wal.map(|line| line + "\n"));
     // The sort is stable, so a member's entries with equal times keep their order.
     story.sort_by_key(|told| told.time);
     let limit = options.limit.unwrap_or(if since.is_some() { ALL } else { USUAL_LIMIT });
@@ -103,19 +109,27 @@ fn point_in_time(time: &LocalTime, text: &str) -> Result<Timestamp, Failure> {
     }
 }
 
-/// The members as the store lists them or, while it is down, as the agent of the configuration file last saw them.
-async fn find_members(context: &Context, target: &Target) -> Result<Vec<Member>, Failure> {
-    let name = context.cluster_name(target)?;
+/// The cluster as the store shows it or, while that is down, only the members that the agent of the configuration file last saw.
+async fn find_cluster(context: &Context, target: &Target, scope: &str) -> Result<ClusterView, Failure> {
     let failure = match async { context.open_one(target).await?.load().await }.await {
-        Ok(view) => return Ok(members::of_role(&view, Role::Any)),
+        Ok(view) => return Ok(view),
         Err(failure) => failure,
     };
     if target.group.is_some() {
         return Err(failure);
     }
-    let Some((own_name, members)) = journal::members_of_own_agent(&*context.agents, &name).await else { return Err(failure) };
+    let Some((own_name, members)) = journal::members_of_own_agent(&*context.agents, scope).await else { return Err(failure) };
     tracing::warn!("{failure}; asking the members that {own_name} knows");
-    Ok(members)
+    Ok(ClusterView { members, ..ClusterView::default() })
+}
+
+/// The best candidate for a manual failover, if the cluster has no leader.
+async fn most_wal(context: &Context, scope: &str, view: &ClusterView) -> Option<String> {
+    if !view.is_unlocked() {
+        return None;
+    }
+    let comparison = Comparison::of(&*context.agents, scope, view).await;
+    comparison.summary().filter(|_| !comparison.has_leader())
 }
 
 /// A line about a member that is not healthy now.

@@ -5,6 +5,7 @@ mod cluster_role;
 mod configuring;
 mod looking;
 mod members;
+mod most_wal;
 mod query;
 #[cfg(feature = "raft")]
 mod raft;
