@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::repository::{Origin, Repository};
+use crate::format::hosts::tolerated_losses;
 
 /// The version of `cluster.json`. Format 2 has only added fields, whose defaults describe a cluster of format 1.
 pub(super) const FORMAT: u32 = 2;
@@ -52,6 +53,9 @@ pub(super) struct Cluster {
     /// Whether the agent's superuser is another role than the administrator's. Earlier versions gave both the same role.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) has_agent_superuser: bool,
+    /// Whether the cluster began in quorum mode, whose count follows the members. Earlier versions chose mode `on`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_quorum_mode: bool,
 }
 
 /// An application's database, and its owner of the same name.
@@ -289,6 +293,18 @@ impl Cluster {
     /// The members that run a Raft node.
     pub(super) fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| self.store.is_none() && member.kind != Kind::Router)
+    }
+
+    /// How many hosts Raft can lose.
+    pub(super) fn tolerated_losses(&self) -> usize {
+        let majority = self.voters().count() / 2 + 1;
+        tolerated_losses(self.voters().map(|voter| &voter.host), majority).unwrap_or(0)
+    }
+
+    /// The `synchronous_node_count` with which the data survives what Raft survives.
+    pub(super) fn synchronous_count(&self) -> usize {
+        let standbys = self.of_kind(Kind::Node).count().saturating_sub(1);
+        self.tolerated_losses().min(standbys).max(1)
     }
 
     pub(super) fn member(&self, name: &str) -> Option<&Member> {

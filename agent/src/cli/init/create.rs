@@ -68,6 +68,7 @@ async fn describe(options: &Options, registry: &Registry, shared: &mut Files) ->
         bin_dir: bin_dir.map_or_else(installed_bin_dir, Ok)?,
         data_dir: options.data_dir.clone(),
         client_networks: options.client_networks.iter().map(ToString::to_string).collect(),
+        has_quorum_mode: store.is_none(),
         store,
         has_agent_superuser: adopted.is_none(),
         adopted,

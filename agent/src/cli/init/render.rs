@@ -22,6 +22,10 @@ pub(super) const TARGETS: &str = "  - targets: ";
 pub(super) const REPLICATION_LIMITS: [&str; 2] = ["max_wal_senders", "max_replication_slots"];
 pub(super) const DEFAULT_REPLICATION_LIMIT: usize = 10;
 
+/// Patroni's defaults, in seconds.
+const DEFAULT_TTL: u16 = 30;
+const DEFAULT_START_TIMEOUT: u32 = 300;
+
 /// The configuration files of `member`, whose directory is written to `path`. Only a founder may create the database.
 pub(super) fn files(cluster: &Cluster, member: &Member, is_founder: bool, path: &str) -> Files {
     let Member { kind, name, .. } = member;
@@ -236,10 +240,9 @@ fn dynamic(cluster: &Cluster) -> String {
             format!("      parameters:\n{parameters}{rules}    ignore_slots: [{slots}]  # the agent drops other unknown slots\n")
         }
     };
-    let timings = lines(4, timings(cluster).into_iter().chain(own_dynamic_settings(cluster)));
+    let settings = lines(4, [timings(cluster), start_timeout(cluster), own_dynamic_settings(cluster), replication(cluster)].concat());
     format!(
-        "{timings}    synchronous_mode: true  # commits wait for a standby, if one is available
-    postgresql:
+        "{settings}    postgresql:
       use_pg_rewind: true  # a former primary rejoins without a base backup
       remove_data_directory_on_rewind_failure: true  # or with one, if the rewind fails
 {rest}"
@@ -278,11 +281,28 @@ fn timings(cluster: &Cluster) -> Vec<String> {
     settings
 }
 
-fn own_dynamic_settings(cluster: &Cluster) -> Option<String> {
+/// Patroni's default would leave the cluster without writes for five minutes, although a standby has every commit.
+fn start_timeout(cluster: &Cluster) -> Vec<String> {
+    let seconds = (2 * u32::from(cluster.ttl.unwrap_or(DEFAULT_TTL))).min(DEFAULT_START_TIMEOUT);
+    vec![format!("primary_start_timeout: {seconds}  # a crashed primary that recovers for longer is replaced")]
+}
+
+/// An election in quorum mode needs several standbys. With Raft, a majority of the hosts must respond anyway.
+fn replication(cluster: &Cluster) -> Vec<String> {
+    if !cluster.has_quorum_mode {
+        return vec!["synchronous_mode: true  # commits wait for a standby, if one is available".to_owned()];
+    }
+    vec![
+        "synchronous_mode: quorum".to_owned(),
+        format!("synchronous_node_count: {}  # commits wait for this many standbys, if they are available", cluster.synchronous_count()),
+    ]
+}
+
+fn own_dynamic_settings(cluster: &Cluster) -> Vec<String> {
     let low_ttl = cluster.ttl.filter(|ttl| *ttl < USUAL_LOWEST_TTL).map(|_| "low_ttl: true".to_owned());
     let schedule = cluster.backups.as_ref().map(|_| format!("backup_schedule: '{}'", backup::render::SCHEDULE));
-    let settings = Vec::from_iter(low_ttl.into_iter().chain(schedule));
-    (!settings.is_empty()).then(|| format!("quorate: {{{}}}", settings.join(", ")))
+    let settings = Vec::from_iter(low_ttl.into_iter().chain([format!("restart_timeout: {DEFAULT_START_TIMEOUT}")]).chain(schedule));
+    vec![format!("quorate: {{{}}}", settings.join(", "))]
 }
 
 /// With the default margin of 5 s, a watchdog would reset the machine during a store outage that a short `ttl` otherwise tolerates.

@@ -112,13 +112,13 @@ async fn stall_all_disks(cluster: &Generated<'_>) -> Result<()> {
     cluster.hosts.run(&script).await.map(drop)
 }
 
-/// Returns the host that leads the store. On Raft, leadership is first moved to the synchronous standby's host, which is the worst case
+/// Returns the host that leads the store. On Raft, leadership is first moved to a synchronous standby's host, which is the worst case
 /// apart from the primary's.
 async fn non_primary_store_leader(cluster: &Generated<'_>) -> Result<u8> {
     let hosts = cluster.hosts;
     cluster.eventually_healthy().await?;
     if cluster.store_nodes == cluster.nodes {
-        let standby = hosts.until(&cluster.control_tool(r"list | grep -oP '^\| n\K\d+(?= .* Sync Standby )'")).await?;
+        let standby = hosts.until(&cluster.control_tool(r"list | grep -oP '^\| n\K\d+(?= .* Quorum Standby )' | sed -n 1p")).await?;
         hosts.until(&cluster.control_tool(&format!("raft transfer n{standby}"))).await?;
         return Ok(standby.parse()?);
     }

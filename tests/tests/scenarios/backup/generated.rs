@@ -173,7 +173,7 @@ async fn frozen_repository_blocks_no_failover_and_loses_no_wal() -> Result<()> {
     shell.until("whole 2; last_backup reason | grep first").await?;
     shell.run("kill -STOP $(cat s3.pid); sql 'CREATE TABLE t AS SELECT 1 AS n'; sql 'SELECT pg_switch_wal()'").await?;
 
-    let all_stream = "[ $(ctl list | grep -c streaming) = 2 ]; ctl list | grep 'Sync Standby'";
+    let all_stream = "[ $(ctl list | grep -c streaming) = 2 ]; ctl list | grep -E '(Sync|Quorum) Standby'";
     let former = shell.run("leader").await?;
     shell.run(&format!("power_off {former}")).await?;
     shell.until("sql 'INSERT INTO t VALUES (2)'").await?;

@@ -63,7 +63,7 @@ async fn former_data_serves_after_losing_the_only_restored_copy() -> Result<()> 
     let Some(hosts) = start_hosts(&[1, 2, 3]).await? else { return Ok(()) };
     let mut operator = Operator::with_cluster(hosts).await?;
     operator.follow(&Page::open("how-to/back-up.md")?.take("Turn on backups")?).await?;
-    operator.assign_roles([1, 2, 3]).await?;
+    operator.switch_over_to(1).await?;
     // No clone completes at this rate.
     operator.run("quoratectl edit-config --force -s 'postgresql.basebackup=[{max-rate: 32k}]'").await?;
     operator.sql("CREATE TABLE orders AS SELECT 7").await?;
@@ -91,7 +91,7 @@ async fn former_data_serves_after_losing_the_only_restored_copy() -> Result<()> 
         operator.run("quoratectl failover --candidate n2 --force").await?;
     }
     operator.eventually_has_role(2, "Leader").await?;
-    operator.eventually_has_role(3, "Sync Standby").await?;
+    operator.eventually_has_role(3, "Quorum Standby").await?;
     ensure!(operator.sql("SELECT count(*) FROM orders").await? == "2");
     ensure!(operator.run("quoratectl show-config").await? == configuration);
     operator.run("quoratectl backup main").await?;

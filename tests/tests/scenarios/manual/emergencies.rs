@@ -36,7 +36,7 @@ async fn full_disk_and_no_primary() -> Result<()> {
     failing_archive(&operator, &mut page).await?;
     hanging_commits(&operator, &mut page).await?;
     forgotten_pause(&operator, &mut page).await?;
-    lost_synchronous_standby(&operator, &mut page).await?;
+    lost_primary_and_standby(&operator, &mut page).await?;
     page.finish()?;
     operator.hosts.finish().await
 }
@@ -129,12 +129,12 @@ async fn eventually_serves(operator: &Operator) -> Result<()> {
 }
 
 async fn full_disk(operator: &Operator, page: &mut Page) -> Result<()> {
-    operator.assign_roles([1, 2, 3]).await?;
+    operator.switch_over_to(1).await?;
     let former = "/var/lib/postgresql/quorate-main/n1/data.former-20270101";
     operator.hosts.run_on(1, &format!("mkdir {former}; ! cat /dev/zero > {former}/ballast")).await?;
     // The primary first uses up the WAL segments that it has allocated.
     let switch = "psql -Xw \"$DSN\" -c 'SELECT txid_current()' -c 'SELECT pg_switch_wal()' || true";
-    operator.until(&format!("{switch}; quoratectl list | grep '^| n2 .* Leader'")).await?;
+    operator.until(&format!("{switch}; quoratectl list | grep '^| n[23] .* Leader'")).await?;
     ensure!(operator.hosts.log(1).contains("No space left on device"));
 
     let usage = operator.follow(&page.take("Full disk")?).await?;
@@ -176,7 +176,7 @@ async fn failing_archive(operator: &Operator, page: &mut Page) -> Result<()> {
 }
 
 async fn hanging_commits(operator: &Operator, page: &mut Page) -> Result<()> {
-    operator.assign_roles([1, 2, 3]).await?;
+    operator.switch_over_to(1).await?;
     operator.run("quoratectl edit-config --force -s synchronous_mode_strict=true").await?;
     for standby in [2, 3] {
         operator.hosts.run_on(standby, "pkill -STOP -f '^postgres: .*walreceiver'").await?;
@@ -206,13 +206,14 @@ async fn forgotten_pause(operator: &Operator, page: &mut Page) -> Result<()> {
     operator.eventually_sound().await.map(drop)
 }
 
-/// The primary's host and the synchronous standby's data fail together. That standby's agent keeps the store's majority.
-async fn lost_synchronous_standby(operator: &Operator, page: &mut Page) -> Result<()> {
-    operator.assign_roles([1, 2, 3]).await?;
+/// The primary's host and a standby's data fail together. That standby's agent keeps the store's majority.
+async fn lost_primary_and_standby(operator: &Operator, page: &mut Page) -> Result<()> {
+    operator.switch_over_to(1).await?;
     operator.hosts.power_off(1).await?;
     operator.hosts.run_on(2, "cd /var/lib/postgresql/quorate-main/n2/data; rm -r global; kill -QUIT $(head -n 1 postmaster.pid)").await?;
-    operator.until("quoratectl why --since 1min | grep 'n3 .*the /sync key does not list it'").await?;
+    operator.until("quoratectl why --since 1min | grep 'n3 .*it does not have the required quorum votes'").await?;
 
+    ensure!(operator.run("quoratectl why").await?.contains("n3 has the most WAL"));
     let outcome = operator.follow(&page.take("Force a failover")?).await?;
     ensure!(outcome.contains("Successfully"), "{outcome}");
     eventually_serves(operator).await
@@ -245,16 +246,16 @@ async fn expired_certificates(operator: &Operator, page: &mut Page) -> Result<()
     eventually_serves(operator).await
 }
 
-/// The survivor is the asynchronous standby, which needs a forced failover.
+/// The survivor is a standby without votes, which needs a forced failover.
 async fn lost_majority(operator: &Operator, page: &mut Page) -> Result<()> {
-    operator.assign_roles([2, 3, 1]).await?;
+    operator.switch_over_to(2).await?;
     let cluster_id = operator.run("quoratectl raft status | grep -oP 'Raft cluster: \\K\\w+'").await?;
     operator.hosts.power_off(2).await?;
     operator.hosts.power_off(3).await?;
     operator.until("quoratectl list 2>&1 | grep 'the store is not available'").await?;
 
     operator.follow_answering(&page.take("Embedded Raft")?, &cluster_id).await?;
-    operator.until("quoratectl why --since 1min | grep 'n1 .*the /sync key does not list it'").await?;
+    operator.until("quoratectl why --since 1min | grep 'n1 .*it does not have the required quorum votes'").await?;
     let outcome = operator.run("quoratectl failover --candidate n1 --force").await?;
     ensure!(outcome.contains("Successfully"), "{outcome}");
     eventually_serves(operator).await?;

@@ -131,15 +131,13 @@ impl Operator {
         self.until(&format!("quoratectl list | grep '^| n{host} .*| {role} '")).await.map(drop)
     }
 
-    /// Gives the three nodes these roles.
-    pub(super) async fn assign_roles(&self, [leader, synchronous, asynchronous]: [u8; 3]) -> Result<()> {
-        self.hosts.run_on(asynchronous, "systemctl stop quorate").await?;
+    /// Moves the primary to the host `leader`.
+    pub(super) async fn switch_over_to(&self, leader: u8) -> Result<()> {
         self.until(&format!(
             "quoratectl list | grep '^| n{leader} .* Leader' || {{ quoratectl switchover --candidate n{leader} --force; false; }}"
         ))
         .await?;
-        self.eventually_has_role(synchronous, "Sync Standby").await?;
-        self.hosts.run_on(asynchronous, "systemctl start quorate").await?;
+        self.until("[ $(quoratectl list | grep -c 'Quorum Standby') = 2 ]").await?;
         self.eventually_sound().await.map(drop)
     }
 }

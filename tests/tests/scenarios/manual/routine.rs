@@ -15,7 +15,7 @@ async fn operate_and_tune_failover() -> Result<()> {
     let operator = Operator::with_cluster(hosts).await?;
     let mut page = Page::open("how-to/operate.md")?;
     operator.sql("CREATE TABLE orders AS SELECT 7").await?;
-    operator.assign_roles([1, 2, 3]).await?;
+    operator.switch_over_to(1).await?;
     ensure!(operator.follow(&page.take("See the state")?).await?.contains("streaming"));
 
     stop_and_start(&operator, &mut page).await?;
@@ -58,7 +58,7 @@ async fn stop_and_start(operator: &Operator, page: &mut Page) -> Result<()> {
 }
 
 async fn switch_over(operator: &Operator, page: &mut Page) -> Result<()> {
-    operator.assign_roles([1, 2, 3]).await?;
+    operator.switch_over_to(1).await?;
     let (now, later) = (page.take("Switch over")?, page.take("Switch over")?);
     let output = operator.follow_without_prompts(&later).await?;
     ensure!(output.contains("Switchover scheduled") && output.contains("scheduled switchover deleted"), "{output}");

@@ -56,7 +56,7 @@ async fn raft_cluster_survives_the_replacement_of_every_host() -> Result<()> {
         hosts.power_on(host).await?;
     }
     hosts.run_on(7, "grep '# mine' /etc/quorate/router.yml; systemctl start quorate-router pgbouncer").await?;
-    hosts.until(&format!("{CTL} list | grep -c streaming | grep 2; {CTL} list | grep 'Sync Standby'")).await?;
+    hosts.until(&format!("{CTL} list | grep -c streaming | grep 2; {CTL} list | grep 'Quorum Standby'")).await?;
     hosts.run(&format!("grep '# mine' main/quoratectl.yml; {CTL} raft transfer n5; {CTL} switchover --force")).await?;
     ensure!(sql(&hosts, &connection, "SELECT count(DISTINCT n) FROM t").await? == "3");
     let voters = hosts.run(&format!("{CTL} raft status -f tsv | grep -c :2222")).await?;

@@ -13,6 +13,7 @@ mod init;
 mod refusals;
 pub(crate) mod site;
 mod status_page;
+mod tolerance;
 mod volumes;
 mod walkthroughs;
 mod why;

@@ -7,7 +7,10 @@ use super::site::Site;
 async fn three_nodes(site: &Site) -> Result<()> {
     site.run("quorate init main --node n1=$H1 --node n2=$H2 --node n3=$H3 --out out").await?;
     site.run("for n in n1 n2 n3; do start $n out/$n/patroni.yml; done").await?;
-    site.until("whole 2").await.map(drop)
+    site.until("whole 2").await?;
+    // The two standbys then have different roles.
+    site.run("ctl edit-config --force -s synchronous_mode=true").await?;
+    site.until("whole 2; ctl list | grep -c 'Sync Standby' | grep 1").await.map(drop)
 }
 
 /// The name of the member that `quoratectl list` shows with `role`.

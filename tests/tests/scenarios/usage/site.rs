@@ -44,7 +44,7 @@ impl Site {
         }
         let address = |host| if hosts.is_empty() { format!("127.0.1.{host}") } else { sandbox.network().address(host).to_string() };
         let mut shell = Program::new(Path::new("/bin/bash"), sandbox.directory(), sandbox.account());
-        shell.environment = (1..=4).map(|host| (format!("H{host}"), address(host))).collect();
+        shell.environment = (1..=5).map(|host| (format!("H{host}"), address(host))).collect();
         shell.environment.push(("ALL".to_owned(), [1, 2, 3, 4].map(address).join(",")));
         shell
             .environment

@@ -23,10 +23,12 @@ pub(in crate::cli::init) fn after_change(change: &Change, directory: &Directory)
     let (successors, joiners): (Vec<_>, Vec<_>) = change.added.iter().partition(|member| change.predecessor_of(member).is_some());
     steps.announce_hosts(change);
     steps.raise_replication_limits(change);
+    let count = steps.raise_synchronous_count(change, &joiners);
     steps.join(&joiners);
     steps.reload_routers(change);
     steps.remove(change, &joiners);
     steps.join(&successors);
+    steps.set_synchronous_count(count, change.after.synchronous_count());
     steps.begin_backups(change);
 
     steps.create_databases(&change.databases);
@@ -72,6 +74,25 @@ impl Steps<'_> {
         let commands = [format!("edit-config {name} {options} --force"), format!("restart {name} --rolling --force")];
         let commands = commands.map(|arguments| self.control_tool(&arguments));
         self.add(format!("Raise the limits for {nodes} nodes, unless `quoratectl show-config` shows that they suffice"), commands);
+    }
+
+    /// Raises the count before the `joiners` start, because each further standby adds a vote that an election needs. Returns the new count.
+    fn raise_synchronous_count(&mut self, change: &Change, joiners: &[&Member]) -> usize {
+        let mut largest = change.before.clone();
+        largest.members.extend(joiners.iter().copied().cloned());
+        let before = change.before.synchronous_count();
+        let raised = before.max(largest.synchronous_count());
+        self.set_synchronous_count(before, raised);
+        raised
+    }
+
+    fn set_synchronous_count(&mut self, from: usize, to: usize) {
+        if !self.cluster.has_quorum_mode || from == to {
+            return;
+        }
+        let command = self.control_tool(&format!("edit-config {} -s synchronous_node_count={to} --force", self.cluster.name));
+        let standbys = if to == 1 { "one standby".to_owned() } else { format!("{to} standbys") };
+        self.add(format!("Make commits wait for {standbys}, so that the data survives the loss of as many hosts as Raft"), [command]);
     }
 
     /// Starts new members, and waits until they vote and stream.

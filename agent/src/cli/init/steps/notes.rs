@@ -38,7 +38,6 @@ pub(super) fn of_new_cluster(cluster: &Cluster) -> Vec<String> {
 
 /// A warning if Raft has no majority without one of the hosts.
 pub(super) fn of_voters(cluster: &Cluster) -> Option<String> {
-    let hosts = Vec::from_iter(cluster.voters().map(|voter| &voter.host));
-    let is_needed = |host: &&String| hosts.iter().filter(|other| *other == host).count() * 2 >= hosts.len();
-    hosts.iter().any(is_needed).then(|| "The loss of one host can stop this cluster: embedded Raft needs three hosts.".to_owned())
+    let needs_every_host = cluster.store.is_none() && cluster.tolerated_losses() == 0;
+    needs_every_host.then(|| "The loss of one host can stop this cluster: embedded Raft needs three hosts.".to_owned())
 }

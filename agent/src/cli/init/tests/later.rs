@@ -97,6 +97,31 @@ async fn steps_keep_the_data_and_the_majority() {
 }
 
 #[tokio::test]
+async fn steps_raise_the_count_before_a_fifth_voter_joins() {
+    let out = cluster_with_a_router().await;
+    for (change, order) in [
+        ("--node n4=192.0.2.4", &[][..]),
+        ("--remove n4 --node n6=192.0.2.6", &["synchronous_node_count=2", "enable --now", "raft remove", "synchronous_node_count=1"]),
+        ("--node n5=192.0.2.5", &["synchronous_node_count=2", "enable --now"]),
+        ("--replace n5=192.0.2.7", &[]),
+        ("--remove n5", &["raft remove", "synchronous_node_count=1"]),
+    ] {
+        let steps = init(out.path(), &format!("main {change}")).await.unwrap();
+        assert_in_order(&steps, order);
+        let changes = order.iter().filter(|part| part.starts_with("synchronous")).count();
+        assert_eq!(steps.matches("synchronous_node_count").count(), changes, "{steps}");
+    }
+}
+
+#[tokio::test]
+async fn cluster_of_an_earlier_version_keeps_its_count() {
+    let out = cluster_with_a_router().await;
+    edit(out.path().join(RECORD), |text| text.replace(",\n  \"has_quorum_mode\": true", ""));
+    let steps = init(out.path(), "main --node n4=192.0.2.4 --node n5=192.0.2.5").await.unwrap();
+    assert!(!steps.contains("synchronous"), "{steps}");
+}
+
+#[tokio::test]
 async fn edits_survive_a_change_of_members() {
     let out = cluster_with_a_router().await;
     let file = |name: &str| out.path().join(name);

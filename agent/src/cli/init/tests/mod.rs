@@ -205,6 +205,31 @@ async fn timings_follow_the_store_and_ttl() {
         let found = json!([config.ttl.as_secs(), config.loop_wait.as_secs(), config.retry_timeout.as_secs(), config.failsafe_mode]);
         assert_eq!((found, warnings), (expected, Vec::new()), "{options}");
         assert_eq!(dynamic["postgresql"]["remove_data_directory_on_rewind_failure"], true);
+        assert_eq!(config.primary_start_timeout.as_secs(), (2 * config.ttl.as_secs()).min(300), "{options}");
+        assert_eq!(dynamic["quorate"]["restart_timeout"], 300);
+    }
+}
+
+#[tokio::test]
+async fn commits_wait_for_as_many_standbys_as_raft_can_lose_hosts() {
+    let members = |kind: &str, hosts: &[u8]| String::from_iter(hosts.iter().map(|host| format!(" --{kind} {kind}{host}=192.0.2.{host}")));
+    for (nodes, witnesses, options, expected) in [
+        (&[1][..], &[][..], "", json!(["quorum", 1])),
+        (&[1, 2], &[3], "", json!(["quorum", 1])),
+        (&[1, 2, 3], &[], "", json!(["quorum", 1])),
+        (&[1, 2, 3, 4], &[], "", json!(["quorum", 1])),
+        (&[1, 2, 3, 4, 5], &[], "", json!(["quorum", 2])),
+        (&[1, 2, 3], &[4, 5], "", json!(["quorum", 2])),
+        (&[1, 2], &[3, 4, 5], "", json!(["quorum", 1])),
+        (&[1, 2, 3, 4], &[1], "", json!(["quorum", 1])),
+        #[cfg(feature = "etcd")]
+        (&[1, 2, 3, 4, 5], &[], " --store etcd3://h", json!([true, null])),
+    ] {
+        let (out, arguments) =
+            (tempfile::tempdir().unwrap(), format!("main{}{}{options}", members("node", nodes), members("witness", witnesses)));
+        init(out.path(), &arguments).await.unwrap();
+        let dynamic = load(out.path().join("node1/patroni.yml"))["bootstrap"]["dcs"].take();
+        assert_eq!(json!([dynamic["synchronous_mode"], dynamic["synchronous_node_count"]]), expected, "{arguments}");
     }
 }
 
