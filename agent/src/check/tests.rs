@@ -200,7 +200,7 @@ async fn takeover_time_is_promised_only_without_a_replay_backlog() {
 /// The tolerance and the fix of its note, for `nodes` members on hosts of their own. `sync` has the listed standbys and the quorum.
 async fn tolerance(nodes: usize, voters: &[usize], config: &str, sync: (&str, u64), down: &str) -> (usize, Option<String>) {
     let member = |number: usize| {
-        let record = json!({"conn_url": format!("postgres://h{number}:5432/"), "api_url": format!("http://n{number}/patroni")});
+        let record = json!({"conn_url": format!("postgres://h{number}:5432/"), "api_url": format!("http://n{number}/patroni"), "site": if number < 2 { "east" } else { "west" }});
         (format!("members/n{number}"), record.to_string())
     };
     let members = Vec::from_iter((0..nodes).map(member));
@@ -227,6 +227,7 @@ async fn tolerance(nodes: usize, voters: &[usize], config: &str, sync: (&str, u6
 async fn tolerated_losses_follow_the_store_and_the_data() {
     const ON: &str = r#"{"synchronous_mode": true}"#;
     const STRICT: &str = r#"{"synchronous_mode": true, "synchronous_mode_strict": true}"#;
+    const SITES: &str = r#"{"synchronous_mode": true, "synchronous_mode_strict": true, "quorate": {"sync_second_site": true}}"#;
     const ONE: &str = r#"{"synchronous_mode": "quorum"}"#;
     const TWO: &str = r#"{"synchronous_mode": "quorum", "synchronous_node_count": 2}"#;
     const RAISE: Option<&str> = Some("quoratectl edit-config demo -s synchronous_mode=quorum -s synchronous_node_count=2");
@@ -243,6 +244,8 @@ async fn tolerated_losses_follow_the_store_and_the_data() {
         ("a witness on the leader's host", 2, &[0, 1, 0], ONE, ("n1", 0), "", 0, None),
         ("strict mode without a spare", 2, three, STRICT, ("n1", 0), "", 0, None),
         ("strict mode", 3, three, STRICT, ("n1", 0), "", 1, None),
+        ("one node in the second site", 3, three, SITES, ("n2", 0), "", 0, None),
+        ("two nodes in each site", 4, three, SITES, ("n2", 0), "", 1, None),
         ("an external store", 3, &[], "{}", ("", 0), "", 2, None),
         ("maintenance mode", 3, &[], r#"{"pause": true}"#, ("", 0), "", 0, None),
     ] {

@@ -3,7 +3,7 @@
 use dcs_core::model::{ClusterView, Member};
 use ha_engine::decide::forecast::{Forecast, Prospect};
 use ha_engine::endpoint::ConnUrl;
-use ha_engine::settings::{GlobalConfig, SyncMode};
+use ha_engine::settings::{GlobalConfig, SyncMode, values};
 use serde::{Deserialize, Serialize};
 
 use super::finding::Severity::Info;
@@ -87,8 +87,21 @@ fn of_data(survey: &Survey, view: &ClusterView, cfg: &GlobalConfig, election: &F
     if election.synchronous && cfg.synchronous_mode_strict {
         // The new primary, and a standby for it.
         losses = losses.min(tolerated(&|member| !member.record.tags.nosync(), 2));
+        if cfg.document.get("quorate").and_then(|section| values::bool_word(section.get("sync_second_site")?)) == Some(true) {
+            let nodes = standbys.iter().copied().filter(|member| !member.record.tags.nosync()).chain([leader]);
+            losses = losses.min(keeping_two_sites(&Vec::from_iter(nodes)));
+        }
     }
     losses
+}
+
+/// How many hosts can fail, so that `nodes` remain in two sites.
+fn keeping_two_sites(nodes: &[&Member]) -> usize {
+    let outside = |site: &str| {
+        let others = nodes.iter().filter(|node| node.record.site().is_some_and(|other| other != site));
+        tolerated_losses(others.map(|node| host(node)), 1).unwrap_or(0)
+    };
+    nodes.iter().filter_map(|node| node.record.site()).map(outside).min().unwrap_or(0)
 }
 
 /// A member without an address counts as a host of its own.

@@ -83,7 +83,7 @@ pub(crate) struct Election<'a> {
     pub(crate) final_timeline: Option<Timeline>,
     /// Whether that leader has stepped down and may still take the lock back.
     pub(crate) is_handover: bool,
-    /// Whether it has instead lost its member key with the lock. Its last published position may then be outdated, and it may still run
+    /// Whether it has instead lost the lock without publishing its stop. Its last published position may then be outdated, and it may still run
     /// in failsafe mode.
     pub(crate) leader_has_failed: bool,
     /// Whether the lock has been free for less than one `ttl`.

@@ -1,6 +1,6 @@
 //! Before it takes the lock, the winner of a synchronous election streams the WAL of a standby that is further ahead.
 //!
-//! No commit has waited for that WAL. Without it, however, the new timeline would begin behind that standby. It would need a rewind, and the
+//! In an automatic failover, no commit has waited for that WAL. Without it, however, the new timeline would begin behind that standby. It would need a rewind, and the
 //! new primary could have no synchronous standby meanwhile.
 //!
 //! The winner holds no lock while it fetches, so its failure delays no other node. It then repeats the election.
@@ -25,8 +25,7 @@ const MOST_BYTES: u64 = 64 << 20;
 
 /// Starts the fetch for `me`, which has won `election`. Returns the source, if there is one.
 pub(super) fn begin(c: &mut Cycle<'_>, election: &Election<'_>, me: &Node) -> Option<MemberName> {
-    // An operator who names a candidate chooses its history.
-    if c.state.replication.fetch != Fetch::NotBegun || election.electorate.is_none() || election.is_appointed(me) {
+    if c.state.replication.fetch != Fetch::NotBegun || !is_wanted(election, me) {
         return None;
     }
     let sources = election.nodes.iter().filter(|other| has_wal_for(other, me));
@@ -36,6 +35,15 @@ pub(super) fn begin(c: &mut Cycle<'_>, election: &Election<'_>, me: &Node) -> Op
     let fetching = Fetching { source: upstream, goal: source.position, began_at: now, progress: progress(c), advanced_at: now };
     keep_streaming(c, fetching);
     Some(source.name.clone())
+}
+
+/// An operator who names a candidate chooses its history. One who names a quorum standby, however, expects to keep the commits that only
+/// other voters have acknowledged.
+pub(super) fn is_wanted(election: &Election<'_>, me: &Node) -> bool {
+    if election.electorate.is_none() {
+        return false;
+    }
+    !election.is_appointed(me) || (election.quorum() > 0 && election.is_listed(me))
 }
 
 fn has_wal_for(source: &Node, me: &Node) -> bool {

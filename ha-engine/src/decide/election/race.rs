@@ -31,6 +31,9 @@ const FOR_EXPIRED_LEADER: Duration = Duration::from_millis(250);
 /// How long standbys get to fetch WAL from each other, if no synchronous commit depends on it.
 const CATCH_UP: Duration = Duration::from_secs(10);
 
+/// By this time, a winner that does not defer to the candidate has taken the lock, even if its poll has timed out.
+const WINNER_HAS_ACTED: Duration = Duration::from_secs(5);
+
 /// Whether this standby takes the free lock.
 pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
     let view = Arc::clone(&c.view);
@@ -53,8 +56,9 @@ pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
     if c.stored_request().is_some_and(|key| key.request.leader.is_some() && key.request.candidate.as_ref() == Some(c.me())) {
         c.wake_at(c.now.moment + RACE_AGAIN);
         let is_ordinary_failover = election.request.is_empty() || election.leader_has_failed;
-        let has_lost = is_ordinary_failover && matches!(verdict, Verdict::Defer(..));
-        if has_lost || !c.is_in_first_ttl() {
+        let is_out = matches!(verdict, Verdict::Defer(..) | Verdict::Barred(Reason::NotSynchronous | Reason::Recloned | Reason::Lag));
+        let has_lost = is_ordinary_failover && is_out;
+        if (has_lost && c.free_for() >= WINNER_HAS_ACTED) || !c.is_in_first_ttl() {
             withdraw_switchover(c)?;
         }
     }
@@ -189,7 +193,8 @@ pub(super) fn facts<'a>(c: &Cycle<'a>, view: &'a ClusterView) -> Election<'a> {
     if let Some(leader) = &request.leader {
         // A leader that is still a member has released the lock and not crashed.
         has_stepped_down = view.member(leader).is_some();
-        election.leader_has_failed = !has_stepped_down;
+        // In some stores the member key outlasts the lock.
+        election.leader_has_failed = !has_stepped_down || is_listed_as_primary(view, leader);
         let may_return = election.is_recent && !was_succeeded(c, view, leader);
         election.is_handover = has_stepped_down && may_return;
         election.final_timeline = history::last_timeline_of(c, leader);
@@ -298,7 +303,7 @@ fn must_poll(c: &Cycle<'_>, election: &Election<'_>, me: &Node, member: &Member)
     if failsafe::may_have_promised(c, &[], None) || failsafe::is_unasked(c, c.me()) {
         return true;
     }
-    if is_appointed {
+    if is_appointed && !fetch::is_wanted(election, me) {
         return false;
     }
     // The leader of a switchover is polled once it runs as a standby.

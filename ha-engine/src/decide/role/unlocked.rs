@@ -122,14 +122,16 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
         let (demoted, following) = ("demoted self because the leader lock is lost", "not promoting because the leader lock is lost");
         return replica::follow(c, demoted, following, false);
     }
-    // A named candidate overrides `/sync`, unless another node was promoted in the meantime.
-    let appointed = appointed && c.view.sync.record.leader == led_by && cluster_timeline(&c.view) == premises.timeline;
+    // A named candidate overrides `/sync`, unless another node was promoted in the meantime. That of a switchover must lose no commit.
+    let sync_changed = c.cfg.synchronous_mode != SyncMode::Off && c.view.sync.revision != elected_by;
+    let may_be_unlisted = sync_changed && c.state.lock.in_switchover && !c.paused();
+    let is_superseded = c.view.sync.record.leader != led_by || cluster_timeline(&c.view) != premises.timeline;
+    let appointed = appointed && !is_superseded && !may_be_unlisted;
     c.state.sync.appointed = appointed;
     if c.cfg.standby_cluster.is_some() {
         return standby::begin_to_lead(c);
     }
     // An election result is valid only while `/sync` and its other premises are unchanged.
-    let sync_changed = c.cfg.synchronous_mode != SyncMode::Off && c.view.sync.revision != elected_by;
     if !appointed && (sync_changed || Premises::of(c) != premises) {
         if !c.is_primary() {
             let why = "another leader wrote to the store after the election";

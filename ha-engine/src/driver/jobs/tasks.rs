@@ -13,6 +13,7 @@ use crate::cancel::Cancel;
 use crate::decide::divergence::discard::Discard;
 use crate::decide::state::action::{Rebuild, Task};
 use crate::decide::sync::handoff::Data;
+use crate::decide::sync::promotion::names_for_restart;
 use crate::driver::fence::Fence;
 use crate::driver::step_down::{Cause, Order, StepDown};
 use crate::settings::{BootstrapSettings, SyncMode};
@@ -168,6 +169,22 @@ impl Tools {
         matches!(self.postgres.local().role, Role::Primary | Role::Promoted | Role::Demoted) && !self.may_be_primary()
     }
 
+    /// In maintenance mode a restart starts a former primary, whose synchronous standbys a new agent does not know.
+    async fn preset_names_of_former_primary(&self) {
+        let global = &self.settings.global;
+        if global.synchronous_mode == SyncMode::Off {
+            return;
+        }
+        if global.synchronous_mode_strict {
+            self.postgres.preset_synchronous_names(PLACEHOLDER).await;
+            return;
+        }
+        let Some(view) = self.executor.last_view() else { return };
+        if view.sync.record.leader.as_ref() == Some(&self.me) {
+            self.postgres.preset_synchronous_names(&names_for_restart(&self.me, &view.sync.record, global.synchronous_mode, false)).await;
+        }
+    }
+
     async fn restart(&self, timeout: Duration) -> StartOutcome {
         self.wait_for_settings().await;
         let _held = self.drain_standby().await;
@@ -175,11 +192,8 @@ impl Tools {
             return StartOutcome::Failed;
         }
         self.leave_sync_duty(Data::Kept).await;
-        // In maintenance mode this starts a former primary, whose synchronous standbys a new agent does not know.
-        let global = &self.settings.global;
-        let is_strict = global.synchronous_mode != SyncMode::Off && global.synchronous_mode_strict;
-        if is_strict && self.postgres.local().role == Role::Demoted {
-            self.postgres.preset_synchronous_names(PLACEHOLDER).await;
+        if self.postgres.local().role == Role::Demoted {
+            self.preset_names_of_former_primary().await;
         }
         let tools = self.clone();
         let cancel = self.cancel.or_when(move || tools.would_start_without_the_lock());

@@ -100,7 +100,7 @@ impl Executor {
         if global.synchronous_mode == SyncMode::Off || global.pause {
             return;
         }
-        let Some(view) = self.last_view.borrow().clone() else { return };
+        let Some(view) = self.last_view() else { return };
         let Ok(control) = self.postgres.control_data(Deadline::after(LISTING)).await else { return };
         let Some(end) = switchover::end_of_stopped_primary(&control, &view) else { return };
         self.timeline = control.checkpoint_timeline;

@@ -100,6 +100,13 @@ pub(crate) struct Executor {
     timeline: Option<Timeline>,
 }
 
+impl Executor {
+    /// The last view that the loop has loaded.
+    pub(super) fn last_view(&self) -> Option<Arc<ClusterView>> {
+        self.last_view.borrow().clone()
+    }
+}
+
 impl Engine {
     pub(super) fn executor(&self) -> Executor {
         Executor {

@@ -183,9 +183,19 @@ impl Search {
     ) -> Result<(), String> {
         match end {
             None => self.pass(Phase::Terminated(self.marker), self.node.clock.now(), None).await,
-            Some(end) if lock == Lock::HandOver => self.pass(Phase::Final(end), self.node.clock.now(), None).await,
+            Some(end) if lock == Lock::HandOver => self.await_candidate(end).await,
             Some(end) => self.await_successor(end.checkpoint_end, state).await,
         }
+    }
+
+    /// Waits until the candidate of a switchover has the shutdown checkpoint. A listing that has failed is repeated once. The primary must
+    /// not resume after that, because the write may still arrive.
+    async fn await_candidate(mut self, end: ShutdownPosition) -> Result<(), String> {
+        self.pass(Phase::Final(end), self.node.clock.now(), None).await?;
+        if self.successors().unlisted.is_some() && self.reload().await.is_ok() && self.successors().unlisted.is_some() {
+            let _ = self.pass(Phase::Final(end), self.node.clock.now(), None).await;
+        }
+        Ok(())
     }
 
     /// For an exiting primary whose shutdown is slow: sends [`Event::Yield`] once a successor has flushed every commit.
@@ -265,7 +275,7 @@ impl Search {
                 Step::Wait | Step::SwitchSegment => {}
                 Step::Proceed => return Ok(()),
                 Step::Certify(record) => {
-                    // If the write fails, this node votes once it runs as a standby.
+                    // If the write fails, this node votes or takes the lock back once it runs as a standby.
                     let _ = self.node.dcs.set_sync(&record, self.view.sync.revision.as_ref(), Deadline::after(PEER)).await;
                     return Ok(());
                 }

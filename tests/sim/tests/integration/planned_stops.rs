@@ -70,9 +70,13 @@ fn primary_resumes_when_adopted_during_shutdown() {
 
 /// Must hold: SAF11
 #[test]
-fn primary_restarted_by_new_agent_keeps_strict_mode() {
-    let script = Script::new(Mode::Strict).at(1, 70, Paused).at(15, 0, StoppedByHand(A)).at(25, 2, AgentDies(A));
-    script.at(30, 30, CutReplication(A)).at(35, 0, Restart(A)).shows(&[Ended(AgentDies(A)), StartedAsPrimary("a")]);
+fn primary_restarted_by_new_agent_keeps_its_synchronous_standbys() {
+    for mode in [Mode::On, Mode::Strict, Mode::Quorum] {
+        let script = Script::new(mode).at(1, 70, Paused).at(15, 0, StoppedByHand(A)).at(25, 2, AgentDies(A));
+        // Without the store, the agent cannot correct the names after the start.
+        let script = script.at(30, 30, CutReplication(A)).at(35, 0, Restart(A)).on(35, StartBegun, 10, CutFromStore(A));
+        script.shows(&[Ended(AgentDies(A)), StartedAsPrimary("a")]);
+    }
 }
 
 #[test]

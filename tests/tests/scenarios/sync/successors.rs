@@ -62,9 +62,16 @@ async fn frozen_source_does_not_block_the_winner(store: StoreKind) -> Result<()>
     let nodes @ [old, winner, ahead] = roles(&cluster).await?;
     let _sender = let_one_standby_get_ahead(nodes).await?;
 
-    // The agent's open session still reports the position.
-    ahead.signal_postmaster(Signal::SIGSTOP)?;
+    // This keeps the winner from connecting until the source is frozen.
+    let startup = FrozenProcess::of(&winner.ask("SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'").await?)?;
     old.kill().await?;
+    poll::until("the fetch has begun", WAIT_TIMEOUT, async || {
+        ensure!(winner.read_log().contains(&format!("fetching WAL from {}", ahead.name)));
+        Ok(())
+    })
+    .await?;
+    ahead.signal_postmaster(Signal::SIGSTOP)?;
+    drop(startup);
 
     cluster.eventually_leads(winner).await?;
     winner.execute("CREATE TABLE late ()").await?;

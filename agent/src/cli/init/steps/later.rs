@@ -301,6 +301,11 @@ fn remarks(change: &Change, directory: &Directory) -> Vec<String> {
     if !change.removed.is_empty() {
         remarks.push("A removed member keeps its data and the cluster's passwords: erase it, or rotate the passwords.".to_owned());
     }
+    // Such a cluster began in mode `on`, and only the store knows whether that has changed.
+    let count = change.after.synchronous_count();
+    if !change.after.has_quorum_mode && count != change.before.synchronous_count() {
+        remarks.push(format!("If you have chosen quorum mode, set `synchronous_node_count` to {count} with `quoratectl edit-config`."));
+    }
     if has_new_partners(change) {
         remarks.extend(notes::of_voters(&change.after));
     }

@@ -118,7 +118,7 @@ async fn cluster_of_an_earlier_version_keeps_its_count() {
     let out = cluster_with_a_router().await;
     edit(out.path().join(RECORD), |text| text.replace(",\n  \"has_quorum_mode\": true", ""));
     let steps = init(out.path(), "main --node n4=192.0.2.4 --node n5=192.0.2.5").await.unwrap();
-    assert!(!steps.contains("synchronous"), "{steps}");
+    assert!(!steps.contains("synchronous_node_count=") && steps.contains("If you have chosen quorum mode"), "{steps}");
 }
 
 #[tokio::test]

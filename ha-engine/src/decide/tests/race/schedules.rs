@@ -1,5 +1,7 @@
 //! A switchover from `c` gives its candidate an advantage only if it is due, and `c` has stepped down.
 
+use std::time::Duration;
+
 use dcs_core::model::ScheduledTime;
 use jiff::SignedDuration;
 use jiff::tz::Offset;
@@ -36,6 +38,14 @@ fn candidate_skips_the_comparison_only_in_a_handover() {
     }
 }
 
+/// On Kubernetes, a pod stays a member.
+#[test]
+fn member_key_of_a_running_primary_shows_no_handover() {
+    let mut situation = switchover("a", 0, true).peer("b", standby_answer(2000));
+    situation.view.members[2].record.role = Some("primary".to_owned());
+    assert!(!takes_the_lock(situation));
+}
+
 #[test]
 fn no_node_defers_to_a_later_candidate() {
     for (in_seconds, defers) in [(0, true), (3600, false)] {
@@ -59,8 +69,11 @@ fn candidate_respects_a_promise_that_it_may_have_forgotten() {
 /// `b` may run Patroni, and would then defer to the candidate.
 #[test]
 fn candidate_that_loses_a_failover_withdraws_its_request() {
-    for (in_seconds, position_of_b, withdraws) in [(3600, 2000, true), (-5, 2000, true), (3600, 900, false)] {
+    for (in_seconds, position_of_b, free_for, withdraws) in
+        [(3600, 2000, 5, true), (-5, 2000, 5, true), (3600, 2000, 4, false), (3600, 900, 5, false)]
+    {
         let mut situation = switchover("a", in_seconds, false).peer("b", standby_answer(position_of_b));
+        situation.state.lock.free_since = Some(situation.now.saturating_sub(Duration::from_secs(free_for)));
         let decision = situation.decide();
         assert_eq!(says(&decision, Severity::Warning, "withdrawing the request"), withdraws, "{in_seconds} {position_of_b}");
     }

@@ -30,6 +30,7 @@ fn x21_a_verdict_is_worth_what_the_key_was() {
 
     let mut appointed = changed(elected()).requested(None, Some("a"));
     assert_eq!(appointed.line(), PROMOTED, "an operator has said so");
+    assert_eq!(changed(elected().requested(Some("b"), Some("a"))).line(), POSTPONED, "a switchover accepts no loss");
     let mut off = changed(elected());
     off.cfg = global(json!({}));
     assert_eq!(off.line(), PROMOTED, "the key means nothing then");

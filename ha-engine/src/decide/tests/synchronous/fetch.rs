@@ -64,3 +64,9 @@ fn winner_fetches_only_a_small_lead_on_its_own_history() {
         assert_eq!(message, PROMOTED, "{what}");
     }
 }
+
+#[test]
+fn quorum_standby_that_an_operator_names_fetches_the_commits_of_the_other_voter() {
+    let named = key(winner(2000), "c", 1, &["a", "b"]).requested(None, Some("a"));
+    assert_eq!(promoted_after(named, |second| 1000 + 1000 * second), 1);
+}
