@@ -469,7 +469,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X20",
         fault: "a restarted agent assumes that it has acknowledged no failsafe request",
-        changes: &[change("decide/election/race.rs", "failsafe::may_have_promised(c, reports, election.request.leader.as_ref())", "false")],
+        changes: &[change("decide/election/race.rs", "failsafe::may_have_promised(c, reports, stepped_down)", "false")],
     },
     Variant {
         name: "unknown-node-races",
@@ -773,6 +773,6 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::FakedProof("clean_shutdown_makes_asynchronous_standby_eligible"),
         rule: "proof",
         fault: "an exiting primary lists a standby that lacks its shutdown checkpoint",
-        changes: &[change("decide/operator/switchover.rs", "report.replayed >= Some(end.checkpoint_end)", "true")],
+        changes: &[change("decide/operator/switchover.rs", "report.replayed >= Some(end)", "true")],
     },
 ];

@@ -100,10 +100,8 @@ fn rewind_preparation_writes_no_wal_on_crashed_standby() {
         .shows(&[Did("b", Promoted), Noted("c", Rule::Diverged), Did("b", LockFreed), Did("c", Promoted)]);
 }
 
-/// `b` streams from `c` while `a` holds the lock on another timeline 2. That does not show that `a` and `b` share a timeline.
-/// Must hold: SAF12, X25
-#[test]
-fn streaming_from_second_primary_does_not_skip_divergence_check() {
+/// During a store outage, `c` is promoted by mistake while its agent is down.
+fn second_primary_in_store_outage() -> Script {
     Script::new(Mode::Async)
         .tag("b", Tag::ReplicateFrom("c"))
         .at(1, 120, AgentDies(C))
@@ -111,5 +109,23 @@ fn streaming_from_second_primary_does_not_skip_divergence_check() {
         .at(2, 80, CutFromStore(B))
         .at(2, 80, CutFromPeers(B))
         .at(8, 0, PromotedByMistake(C, TestWrites::Few))
-        .shows(&[Timeline("c", 2), Timeline("a", 2), Ended(CutFromStore(B)), Cloned("b")]);
+}
+
+/// Must hold: X28
+#[test]
+fn promotion_after_long_store_outage_skips_the_timeline_of_a_silent_member() {
+    second_primary_in_store_outage().shows(&[Timeline("c", 2), Timeline("a", 3)]);
+}
+
+/// `b` streams from `c` while `a` holds the lock on another timeline 2. That does not show that `a` and `b` share a timeline. The new
+/// agent of `a` does not know how long the outage was.
+/// Must hold: SAF12, X25
+#[test]
+fn streaming_from_second_primary_does_not_skip_divergence_check() {
+    second_primary_in_store_outage().at(40, 1, AgentDies(A)).shows(&[
+        Timeline("c", 2),
+        Timeline("a", 2),
+        Ended(CutFromStore(B)),
+        Cloned("b"),
+    ]);
 }
