@@ -207,8 +207,8 @@ impl Dialog<'_> {
             Kind::Switchover { .. } => None,
         };
         // Scripts read the standard output as that of `patronictl`.
-        if let Some(summary) = comparison.as_ref().and_then(Comparison::summary) {
-            context.console.progress(&summary);
+        if let Some(advice) = comparison.as_ref().and_then(Comparison::advice) {
+            context.console.progress(&advice);
         }
         let candidate = match given {
             None if self.checks.site.is_some() && matches!(self.kind, Kind::Switchover { .. }) => None,

@@ -65,12 +65,14 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
         Some(since) => format!("journal?limit={ALL}&since={since}"),
         None => format!("journal?limit={ALL}"),
     };
-    let journals = futures::future::join_all(asked.iter().map(|member| journal::read(&*context.agents, member, &endpoint)));
-    let is_for_people = matches!(options.format, Format::Pretty | Format::Topology);
-    let (answers, most_wal) = tokio::join!(journals, async { if is_for_people { most_wal(context, &scope, &view).await } else { None } });
+    let answers = futures::future::join_all(asked.iter().map(|member| journal::read(&*context.agents, member, &endpoint))).await;
+    let mut needs_new_leader = view.is_unlocked();
     let mut story = Vec::new();
     let (mut answered, mut verdicts) = (0, String::new());
     for (member, answer) in asked.iter().zip(answers) {
+        if view.leader_name() == Some(&member.name) {
+            needs_new_leader = !answer.as_ref().is_ok_and(|journal| journal["health"]["status"] != "failed");
+        }
         match answer {
             Ok(journal) => {
                 answered += 1;
@@ -83,7 +85,9 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     if answered == 0 {
         return Err(Failure::error("no member returned a journal"));
     }
-    verdicts.extend(most_wal.map(|line| line + "\n"));
+    if needs_new_leader && matches!(options.format, Format::Pretty | Format::Topology) {
+        verdicts.extend(Comparison::of(&*context.agents, &scope, &view).await.advice().map(|line| line + "\n"));
+    }
     // The sort is stable, so a member's entries with equal times keep their order.
     story.sort_by_key(|told| told.time);
     let limit = options.limit.unwrap_or(if since.is_some() { ALL } else { USUAL_LIMIT });
@@ -121,15 +125,6 @@ async fn find_cluster(context: &Context, target: &Target, scope: &str) -> Result
     let Some((own_name, members)) = journal::members_of_own_agent(&*context.agents, scope).await else { return Err(failure) };
     tracing::warn!("{failure}; asking the members that {own_name} knows");
     Ok(ClusterView { members, ..ClusterView::default() })
-}
-
-/// The best candidate for a manual failover, if the cluster has no leader.
-async fn most_wal(context: &Context, scope: &str, view: &ClusterView) -> Option<String> {
-    if !view.is_unlocked() {
-        return None;
-    }
-    let comparison = Comparison::of(&*context.agents, scope, view).await;
-    comparison.summary().filter(|_| !comparison.has_leader())
 }
 
 /// A line about a member that is not healthy now.

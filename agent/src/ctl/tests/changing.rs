@@ -144,8 +144,8 @@ async fn a_failover_needs_a_candidate_and_sends_nothing_else() {
     let mut tool = Tool::with(&DEMO).await.agent("POST http://pg0:8008/failover", 200, "Successfully failed over to \"pg1\"");
     assert_eq!(tool.run(&["failover", "demo", "--force"]).await.error(), "Failover could be performed only to a specific candidate");
     let outcome = tool.run(&["failover", "demo", "--candidate", "pg1", "--force"]).await;
-    let polls = ["GET http://pg1:8008/patroni", "GET http://pg2:8008/patroni"];
-    assert_eq!(outcome.requests, [polls[0], polls[1], r#"POST http://pg0:8008/failover {"candidate":"pg1"}"#]);
+    let changes = Vec::from_iter(outcome.requests.iter().filter(|request| !request.starts_with("GET")));
+    assert_eq!(changes, [r#"POST http://pg0:8008/failover {"candidate":"pg1"}"#]);
 
     let mut tool = Tool::with(&DEMO).await.answering(&[""]);
     let outcome = tool.run(&["failover", "demo"]).await;

@@ -12,7 +12,11 @@ type Position = (u32, u64, u64);
 
 /// The lock is free, and `pg0` does not respond.
 async fn without_leader(pg1: Position, pg2: Position) -> Tool {
-    let mut tool = Tool::with(&DEMO[2..]).await.agent("GET http://pg1:8008/journal?limit=1000000", 200, JOURNAL);
+    with_standbys(&DEMO[2..], pg1, pg2).await
+}
+
+async fn with_standbys(keys: &[(&str, &str)], pg1: Position, pg2: Position) -> Tool {
+    let mut tool = Tool::with(keys).await.agent("GET http://pg1:8008/journal?limit=1000000", 200, JOURNAL);
     for (name, (timeline, received, replayed)) in [("pg1", pg1), ("pg2", pg2)] {
         let xlog = json!({"received_location": received, "replayed_location": replayed});
         let status = json!({"state": "running", "role": "replica", "timeline": timeline, "xlog": xlog});
@@ -45,6 +49,22 @@ async fn failover_says_what_its_candidate_lacks_before_it_asks() {
         let (before_prompt, _) = outcome.after_table().split_once("Are you sure").unwrap();
         assert!(before_prompt.contains(best), "{before_prompt}");
         assert!(loss.map_or(!before_prompt.contains("Warning"), |loss| before_prompt.contains(loss)), "{before_prompt}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_working_leader_makes_only_a_lagging_candidate_worth_a_word() {
+    const PUBLISHED: u64 = 67_171_424;
+    for (health, position, names_the_best, warns) in
+        [("healthy", PUBLISHED, false, false), ("healthy", PUBLISHED - 1, false, true), ("failed", PUBLISHED, true, true)]
+    {
+        let leader = json!({"state": "running", "role": "primary", "quorate": {"health": {"status": health, "evidence": []}}});
+        let tool = with_standbys(&DEMO, (1, position, position), (1, PUBLISHED + 100, PUBLISHED)).await;
+        let mut tool = tool.agent("GET http://pg0:8008/patroni", 200, &leader.to_string());
+        let printed = tool.run(&["failover", "demo", "--candidate", "pg1", "--force"]).await.printed;
+        assert_eq!((printed.contains("pg2 has the most WAL"), printed.contains("that pg2 has")), (names_the_best, warns), "{printed}");
+        // The leader returns no journal.
+        assert_eq!(tool.run(&["why", "demo"]).await.printed.contains("pg2 has the most WAL"), names_the_best);
     }
 }
 

@@ -5,7 +5,7 @@
 //!       └───────────┴──────────┴ refuse                     └ no candidate in time: keep the lock, start as the primary again
 //! ```
 //!
-//! A [candidate that `/sync` does not list](crate::decide::sync::candidate) passes Receive and Replay once more, before it is listed.
+//! A [candidate that `/sync` does not list](crate::decide::sync::candidate) may be listed after Replay, and then passes both phases again.
 
 use std::time::Duration;
 

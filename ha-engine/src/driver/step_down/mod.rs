@@ -2,15 +2,13 @@
 //!
 //! The [`policy`] table says how the server stops for each cause, and the pure [`machine`] orders the stop, the watchdog, the fence and the
 //! lock. The [`executor`] carries out its commands, and passes those for the lease to the loop, which executes them in [`lease`].
-//! Slow work is done beforehand in [`prepare`], and [`stalls`] ends what holds up the shutdown without progress. [`successor`] waits for a
-//! member that can take over, and [`listing`] adds one to `/sync`.
+//! Slow work is done beforehand in [`prepare`], and [`stalls`] ends what holds up the shutdown without progress.
 //!
 //! The fence, the lease guard and the dead man's switch stop a primary by themselves, because they must work without the loop.
 
 mod consumers;
 mod executor;
 mod lease;
-mod listing;
 mod machine;
 mod policy;
 mod prepare;

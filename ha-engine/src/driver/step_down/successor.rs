@@ -1,5 +1,7 @@
 //! Finds a successor: gathers the facts for the [phases of a switchover](crate::decide::operator::switchover), and executes their steps.
 
+mod listing;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +10,7 @@ use dcs_core::{Deadline, Moment};
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
-use super::listing::ExtraStandby;
+use self::listing::ExtraStandby;
 use super::machine::{Event, StepDown};
 use super::policy::Lock;
 use super::prepare::{QUICK, Status, is_worth_repeating};
@@ -31,10 +33,10 @@ const LISTED_FIRST: Duration = Duration::from_millis(500);
 /// Each error is the reason why no member can take over.
 #[derive(Clone)]
 pub(super) struct Search {
-    pub(super) node: Executor,
+    node: Executor,
     request: FailoverRequest,
     cancel: Cancel,
-    pub(super) view: Arc<ClusterView>,
+    view: Arc<ClusterView>,
     /// The position that a candidate had replayed before the stop.
     marker: Lsn,
 }
@@ -96,7 +98,7 @@ impl Search {
         self.view.failover.as_ref().is_some_and(|key| key.request == self.request)
     }
 
-    pub(super) async fn reload(&mut self) -> Result<(), String> {
+    async fn reload(&mut self) -> Result<(), String> {
         self.view = Arc::new(self.node.dcs.load(self.budget()).await.map_err(|_| "the store cannot be reached")?);
         Ok(())
     }
@@ -293,7 +295,7 @@ impl Search {
         (sample, self.node.dcs.load(self.budget()).await.unwrap_or_default())
     }
 
-    pub(super) fn successors(&self) -> Successors<'_> {
+    fn successors(&self) -> Successors<'_> {
         let mut election = Election::new(&self.view, &self.node.settings.global, &self.node.settings.scope);
         election.request = self.request.clone();
         Successors::admitting(election, &self.node.me, self.node.timeline, self.requested_site().as_deref())
@@ -307,7 +309,7 @@ impl Search {
         self.node.dcs.sites().requested
     }
 
-    pub(super) fn budget(&self) -> Deadline {
+    fn budget(&self) -> Deadline {
         Deadline::after(self.node.settings.global.retry_timeout)
     }
 }

@@ -49,7 +49,7 @@ async fn winner_fetches_the_wal_of_a_standby_that_is_ahead(store: StoreKind) -> 
 
     cluster.eventually_leads(winner).await?;
     ensure!(winner.ask("SELECT count(*) FROM late").await? == "1000");
-    ensure!(eventually_synchronous(&cluster, winner, 1).await? == [ahead.name.clone()]);
+    ensure!(eventually_synchronous(&cluster, winner, 1).await? == [ahead.name.as_str()]);
     ensure!(ahead.postmaster() == postmaster, "{} was restarted", ahead.name);
     cluster.finish_unchecked();
     Ok(())

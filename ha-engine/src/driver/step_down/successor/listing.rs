@@ -7,13 +7,13 @@ use dcs_core::model::{Lsn, MemberName};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::prepare::Status;
-use super::successor::Search;
-use super::{Cause, Executor};
+use super::Search;
 use crate::decide::operator::switchover::{self, Progress, Step};
 use crate::decide::sync::may_have_duty;
 use crate::decide::target;
 use crate::driver::polling::{INTERVAL, Polling};
+use crate::driver::step_down::prepare::Status;
+use crate::driver::step_down::{Cause, Executor};
 use crate::settings::SyncMode;
 
 /// How long the release of the lock waits for a listing.
@@ -21,7 +21,7 @@ const LISTING: Duration = Duration::from_millis(1500);
 
 /// Has the loop keep a candidate synchronous, until it is dropped.
 #[derive(Debug)]
-pub(super) struct ExtraStandby(watch::Sender<Option<MemberName>>);
+pub(in crate::driver::step_down) struct ExtraStandby(watch::Sender<Option<MemberName>>);
 
 impl Drop for ExtraStandby {
     fn drop(&mut self) {
@@ -58,7 +58,7 @@ impl Search {
     }
 
     /// Like [`Self::list_complete_standbys`], within a short time. After a failure, the election uses the key as it is.
-    pub(super) async fn list_before_release(self, end: Lsn) {
+    pub(in crate::driver::step_down) async fn list_before_release(self, end: Lsn) {
         let _ = timeout(LISTING, self.list_complete_standbys(end)).await;
     }
 
@@ -95,7 +95,7 @@ impl Executor {
     /// Before the release of the lock by a node whose server had already stopped: lists the standbys that have its shutdown checkpoint.
     ///
     /// In maintenance mode an operator may start the primary again, and its commits would not wait for those standbys.
-    pub(super) async fn list_after_earlier_stop(mut self) {
+    pub(in crate::driver::step_down) async fn list_after_earlier_stop(mut self) {
         let global = &self.settings.global;
         if global.synchronous_mode == SyncMode::Off || global.pause {
             return;
