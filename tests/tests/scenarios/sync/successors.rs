@@ -8,6 +8,7 @@ use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind};
 
 use super::{FrozenProcess, eventually_synchronous, names};
+use crate::store::eventually_has_read_the_store_for;
 
 /// The leader, the synchronous standby and the other one.
 async fn roles(cluster: &Cluster) -> Result<[&Node; 3]> {
@@ -30,8 +31,25 @@ async fn eventually_has_the_table(node: &Node) -> Result<()> {
     poll::until(&format!("{} has the table", node.name), WAIT_TIMEOUT, async || node.ask("SELECT count(*) FROM late").await.map(drop)).await
 }
 
+/// A standby fetches only from a member that it has seen streaming on its own timeline.
+async fn eventually_knows_the_timeline_of_all(node: &Node) -> Result<()> {
+    poll::until("every member has published the same timeline", WAIT_TIMEOUT, async || {
+        let cluster = node.get("/cluster").await?.json()?;
+        let members = cluster["members"].as_array().context("no members")?;
+        let leader = members.iter().find(|member| member["role"] == "leader").context("no leader")?;
+        for member in members {
+            ensure!(member["timeline"].is_u64() && member["timeline"] == leader["timeline"], "{cluster}");
+            ensure!(member == leader || member["state"] == "streaming", "{cluster}");
+        }
+        Ok(())
+    })
+    .await?;
+    eventually_has_read_the_store_for(node, 3).await
+}
+
 /// Gives only `ahead` the table `late`. The WAL sender of `behind` stays frozen until the result is dropped.
 async fn let_one_standby_get_ahead([primary, behind, ahead]: [&Node; 3]) -> Result<FrozenProcess> {
+    eventually_knows_the_timeline_of_all(behind).await?;
     let sender = freeze_sender(primary, behind).await?;
     primary.execute("SET synchronous_commit = local; CREATE TABLE late AS SELECT generate_series(1, 1000)").await?;
     eventually_has_the_table(ahead).await?;
