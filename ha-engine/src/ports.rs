@@ -474,6 +474,19 @@ pub trait LeaseGuard: Send + Sync + fmt::Debug {
     fn is_running(&self) -> bool {
         true
     }
+
+    /// Keeps this node's failsafe promises for its next agent, until the machine restarts. Returns `false` if that agent may find
+    /// an earlier record instead, or if records are not supported. Never blocks.
+    ///
+    /// Without a record, an agent assumes for one `ttl` after its start that its predecessor has made a promise.
+    fn record_promises(&self, _record: &[u8]) -> bool {
+        false
+    }
+
+    /// What an agent of this node has last passed to [`LeaseGuard::record_promises`]. Never blocks.
+    fn recorded_promises(&self) -> Option<Vec<u8>> {
+        None
+    }
 }
 
 /// Disables the lease guard. Nothing stops the server if this process is frozen or killed.

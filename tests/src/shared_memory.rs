@@ -23,13 +23,18 @@ pub fn release(data_dir: &Path) {
     let _ = Command::new("ipcrm").args(["-m", identifier]).stdout(Stdio::null()).stderr(Stdio::null()).status();
 }
 
-/// Removes the lease guard records in `/dev/shm` that belong to data directories below `directory`.
+/// Removes the lease guard and promise records in `/dev/shm` that belong to data directories below `directory`.
 pub fn release_records_below(directory: &Path) {
     let Ok(entries) = fs::read_dir("/dev/shm") else { return };
-    for entry in entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with("quorate-lease-guard.")) {
+    for entry in entries.flatten() {
+        // The path of the data directory follows the record. A promise record begins with its length.
+        let offset = match entry.file_name().to_string_lossy().split('.').next() {
+            Some("quorate-lease-guard") => RECORD_LEN,
+            Some("quorate-promises") => RECORD_LEN + 1,
+            _ => continue,
+        };
         let Ok(content) = fs::read(entry.path()) else { continue };
-        // The path of the data directory follows the record.
-        let data_dir = content.get(RECORD_LEN..).unwrap_or_default();
+        let data_dir = content.get(offset..).unwrap_or_default();
         if Path::new(OsStr::from_bytes(data_dir)).starts_with(directory) {
             let _ = fs::remove_file(entry.path());
             let _ = fs::remove_file(format!("{}.owner", entry.path().display()));

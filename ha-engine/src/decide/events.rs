@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use super::divergence::rewind::{Verdict, verdict};
 use super::journal::{Record, Rule};
 use super::state::action::{Rebuild, Task};
-use super::state::failsafe::Extension;
+use super::state::failsafe::{EarlierPromise, Extension};
 use super::state::memory::{Critical, RefusedRewind, RewindState, State};
 use super::state::retry::Pauses;
 use super::state::rollback::Marker;
@@ -21,6 +21,7 @@ use super::state::walsenders::Waits;
 use crate::health::{Health, Level};
 use crate::settings::{EffectiveSettings, value};
 use crate::types::observation::Postmaster;
+use crate::types::promise_record::Term;
 use crate::types::restart::ScheduledRestart;
 use crate::types::server::{DivergenceFacts, ReplicationConnection, RewindOutcome};
 
@@ -31,8 +32,8 @@ pub(crate) enum Event<'a> {
     MarkerRead(Marker),
     /// With the sites that the store names, and whether its client has seen it lose confirmed writes.
     ViewLoaded(&'a ClusterView, Sites, bool),
-    /// This node has never been a member.
-    JoinedAsNewMember,
+    /// The last failsafe promise of this node's earlier agents, from a complete record.
+    PromisesRead(Option<Term>),
     StoreWasSlow,
     SettingsWithheld(Vec<String>),
     /// This primary has shut down, and has archived its WAL up to here.
@@ -43,6 +44,8 @@ pub(crate) enum Event<'a> {
     /// With whether the previous lease was still valid.
     LockRenewed(LeaderLease, bool),
     LeaseDropped,
+    /// A release that had failed is complete, and the lock cannot have expired before.
+    ReleasedLate,
     ReclaimAttempted,
     /// All members have acknowledged a failsafe request that no decision has asked for.
     FailsafeAcknowledged(Extension),
@@ -65,6 +68,7 @@ pub(crate) enum Event<'a> {
     WalAccountedFor(String),
     TaskEnded(&'a TaskResult),
     DataRemoved,
+    DataReplaced,
     /// A cluster operation has installed other data, and rewritten the store.
     DataExchanged,
     /// A cluster operation no longer keeps the lock holder's server stopped.
@@ -81,8 +85,6 @@ impl State {
             Event::MarkerRead(marker) => {
                 (self.rollback.witness, self.cluster.led_as) = (marker.witness, marker.led_as);
                 (self.archive.progress, self.logical.known) = (marker.archive, marker.logical_slots);
-                let is_same_member = marker.writer == settings.api_url || marker.exited_as.as_ref() == Some(&settings.name);
-                self.cluster.knows_promises |= marker.unpromised && is_same_member;
                 if marker.writer == settings.api_url {
                     (self.cluster.addresses, self.timelines.stray) = (marker.members, marker.stray);
                 } else {
@@ -93,7 +95,7 @@ impl State {
                 self.sites.named = sites;
                 return self.see_view(view, rolled_back, settings, now);
             }
-            Event::JoinedAsNewMember => self.cluster.knows_promises = true,
+            Event::PromisesRead(term) => self.cluster.earlier_promise = EarlierPromise::Recorded(term),
             Event::StoreWasSlow => self.cluster.cut_off_at = Some(now),
             Event::SettingsWithheld(names) => self.server.withheld_settings = names,
             Event::ArchiverStopped(next) => self.archive.note_stop(next),
@@ -106,6 +108,7 @@ impl State {
                 self.lock.extend(lease);
             }
             Event::LeaseDropped => (self.lock.lease, self.lock.is_verified) = (None, false),
+            Event::ReleasedLate => self.lock.released_late_at = Some(now),
             Event::ReclaimAttempted => self.rollback.just_detected = false,
             Event::FailsafeAcknowledged(extension) => {
                 self.lock.extend(extension.lease);
@@ -155,10 +158,13 @@ impl State {
             Event::DataExchanged => {
                 // The consumers of these slots must not get new ones.
                 let known_slots = std::mem::take(&mut self.logical.known);
+                let earlier_promise = self.cluster.earlier_promise;
                 *self = Self { lock: self.lock.clone(), sites: self.sites.clone(), failsafe: self.failsafe.clone(), ..Self::default() };
                 self.logical.known = known_slots;
+                self.cluster.earlier_promise = earlier_promise;
             }
             Event::HoldEnded => self.server.was_held = true,
+            Event::DataReplaced => self.forget_former_data(),
             Event::DataRemoved => self.repair.rewind = RewindState::Initial,
         }
         // A cycle can win the lock and then load a shorter `ttl`.
@@ -215,12 +221,16 @@ impl State {
         }
         if result.has_replaced_data() {
             repair.retry.reset();
-            (self.rollback, self.timelines.stray, self.timelines.fork) = Default::default();
             let missing = &mut self.missing_wal;
             (missing.reached, missing.segment) = (None, None);
             missing.cloned_with = (*result == TaskResult::Clone(true)).then(|| std::mem::take(&mut missing.cloning_with));
-            self.disown_wal();
+            self.forget_former_data();
         }
+    }
+
+    fn forget_former_data(&mut self) {
+        (self.rollback, self.timelines.stray, self.timelines.fork) = Default::default();
+        self.disown_wal();
     }
 
     /// The data are a copy of another node's, so their archive status does not show what this node's archiver has done.

@@ -225,7 +225,6 @@ fn remember_view(c: &mut Cycle<'_>) {
     c.state.cluster.led_as = led_as.filter(|_| c.role() != Role::Replica);
     peers::remember_addresses(c);
     failsafe::note_mode(c);
-    failsafe::note_own_term(c);
     failsafe::note_stops(c);
     history::note_pause(c);
     stray::note_own_timeline(c);
@@ -234,6 +233,7 @@ fn remember_view(c: &mut Cycle<'_>) {
     c.stand_back();
     c.state.lock.free_since = c.view.is_unlocked().then(|| c.state.lock.free_since.unwrap_or(c.now.moment));
     if !c.view.is_unlocked() {
+        c.state.lock.released_late_at = None;
         c.state.timelines.misleads_by_position = false;
         c.state.replication.fetch = Fetch::NotBegun;
     }
@@ -248,6 +248,7 @@ fn remember_view(c: &mut Cycle<'_>) {
     if !c.obs.server.is_primary() {
         (c.state.replication.pending_names, c.state.stalls) = Default::default();
         c.state.replication.checkpoint_delay = None;
+        c.state.replication.has_released_commits = false;
         (c.state.replication.extra_standby, c.state.replication.protection) = Default::default();
         // Proofs are valid only while this server is the primary.
         let SyncMemory { decides_names, appointed, .. } = c.state.sync;

@@ -1,5 +1,8 @@
 //! Which members the rules ask, and which answers count.
 
+use std::collections::BTreeMap;
+
+use dcs_core::keys::slot_name_from_member;
 use dcs_core::model::{ClusterView, Member, MemberName, Role};
 
 use super::cycle::Cycle;
@@ -42,14 +45,22 @@ pub(crate) fn remember_addresses(c: &mut Cycle<'_>) {
         };
         let (view, keeps_all) = (&c.view, c.state.rollback.is_open() || (!has_joined && c.cfg.standby_cluster.is_none()));
         let is_named = |name: MemberName| view.leader_name() == Some(&name) || view.sync.lists_or_leads(&name);
-        c.state.cluster.addresses.retain(|name, _| keeps_all || is_named(name.as_str().into()));
-        c.state.cluster.addresses.extend(current);
+        let cluster = &mut c.state.cluster;
+        let (kept, absent) =
+            std::mem::take(&mut cluster.addresses).into_iter().partition(|(name, _)| keeps_all || is_named(name.as_str().into()));
+        cluster.addresses = kept;
+        cluster.addresses.extend(current);
+        cluster.absent_addresses.extend::<BTreeMap<_, _>>(absent);
+        let may_return = |name: &str| view.status.retain_slots.contains(&slot_name_from_member(name));
+        cluster.absent_addresses.retain(|name, _| may_return(name) && !cluster.addresses.contains_key(name));
     }
 }
 
 /// Adds the members that only the previous agent of this node saw. One that has lost the store has no member key, and may have more WAL.
 pub(crate) fn add_remembered(c: &Cycle<'_>, members: &mut Vec<Member>) {
-    for (name, url) in &c.state.cluster.addresses {
+    let cluster = &c.state.cluster;
+    let may_have_led = cluster.absent_addresses.iter().filter(|_| cluster.has_missed_a_term);
+    for (name, url) in cluster.addresses.iter().chain(may_have_led) {
         if *c.me() != name.as_str() && *url != c.obs.api_url && members.iter().all(|known| known.name != name.as_str()) {
             members.push(failsafe::bare_member(name, url));
         }

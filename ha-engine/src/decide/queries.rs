@@ -37,11 +37,6 @@ impl State {
         &self.failsafe
     }
 
-    /// Whether this agent, which started at `started_at`, knows every failsafe promise that binds its node.
-    pub(crate) fn knows_promises(&self, started_at: Moment, cfg: &GlobalConfig, now: Moment) -> bool {
-        self.cluster.knows_promises || now >= started_at + cfg.ttl
-    }
-
     pub(crate) fn was_recently_cut_off(&self, cfg: &GlobalConfig, now: Moment) -> bool {
         self.cluster.cut_off_at.is_some_and(|at| now < at + cfg.ttl)
     }
@@ -104,7 +99,8 @@ impl State {
 
     /// What the store marker should contain.
     pub(crate) fn marker(&self, api_url: &str) -> Marker {
-        let (members, stray) = (self.cluster.addresses.clone(), self.timelines.stray);
+        let (mut members, stray) = (self.cluster.absent_addresses.clone(), self.timelines.stray);
+        members.extend(self.cluster.addresses.clone());
         let (archive, logical_slots) = (self.archive.progress.clone(), self.logical.known.clone());
         let writer = if members.is_empty() && stray == Stray::default() && archive.is_none() { "" } else { api_url }.to_owned();
         Marker {
@@ -116,7 +112,6 @@ impl State {
             archive,
             logical_slots,
             unpromised: false,
-            exited_as: None,
         }
     }
 

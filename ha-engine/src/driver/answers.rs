@@ -105,6 +105,10 @@ impl Engine {
                 written("write the failover key", outcome.map(|write| write.is_applied()))
             }
             Ask::DeleteSync(expected) => written("clear /sync", self.writing(dcs.delete_sync(expected.as_ref(), self.short_write())).await),
+            Ask::WriteSync(..) if self.has_lease_lapsed() => {
+                tracing::warn!("not writing the synchronous state: the lease of this cycle has expired");
+                Answer::SyncWritten(SyncWrite::Refused)
+            }
             Ask::WriteSync(record, expected) => {
                 let deadline = Deadline::after(self.settings.global.retry_timeout);
                 Answer::SyncWritten(match self.writing(write_sync(&*dcs, record, expected.as_ref(), deadline)).await {
@@ -137,6 +141,12 @@ impl Engine {
             // The remaining requests are read-only.
             _ => Answer::Waited,
         }
+    }
+
+    /// Whether this cycle has outlasted its lease, as after a suspension of the machine. The lease may have been dropped already.
+    fn has_lease_lapsed(&self) -> bool {
+        let latest = self.state.lease().into_iter().chain(self.store.acquired).max_by_key(|lease| lease.valid_until());
+        latest.is_none_or(|lease| !lease.is_valid(self.clock.now()))
     }
 
     /// Sets `synchronous_standby_names`, or restores the configured value.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dcs_core::model::{ClusterView, MemberName, Revision};
+use dcs_core::model::{ClusterView, Lsn, MemberName, Revision};
 use dcs_core::{LeaderLease, Moment};
 use serde_json::{Map, Value};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -19,7 +19,7 @@ use super::prober::Prober;
 use super::step_down::Executor;
 use super::sync_monitor::SyncMonitor;
 use super::watchdog::Keeper;
-use super::{Engine, Fence, Parts, SharedExclusion};
+use super::{Engine, Fence, Parts, Recorder, SharedExclusion};
 use crate::decide::state::failsafe::FailsafeMemory;
 use crate::decide::state::memory::State;
 use crate::decide::state::rollback::Marker;
@@ -86,10 +86,18 @@ pub(super) struct StoreState {
     pub(super) is_lease_extended: bool,
     /// The lease of a lock that was acquired in this cycle. The state gets it only with the decision.
     pub(super) acquired: Option<LeaderLease>,
+    pub(super) pending_release: Option<PendingRelease>,
     /// The store's rollback count at the last load.
     pub(super) rollbacks: u64,
     /// The content of the store marker in the data directory, if known.
     pub(super) saved_marker: Option<Marker>,
+}
+
+/// A release of the lock that the store has not confirmed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PendingRelease {
+    /// The position for `/status`.
+    pub(super) last_lsn: Option<Lsn>,
 }
 
 /// The work that runs beside the loop.
@@ -116,6 +124,7 @@ pub(super) struct Guards {
     /// A watchdog is required and cannot be used.
     pub(super) watchdog_failed: bool,
     pub(super) exclusion: SharedExclusion,
+    pub(super) promises: Recorder,
     pub(super) work: PrimaryWork,
     /// The end of the last lease, after which `work` is not waited for.
     pub(super) work_until: Moment,
@@ -185,6 +194,7 @@ impl Engine {
                 watchdog: Keeper::start(Arc::clone(&clock), watchdog, &settings),
                 watchdog_failed: false,
                 exclusion: SharedExclusion::default(),
+                promises: Recorder::default(),
                 work: PrimaryWork::default(),
                 work_until: now,
             },
@@ -240,6 +250,7 @@ impl Engine {
             health: self.prober.subscribe(),
             last_reload: self.config.last_reload.subscribe(),
             exclusion: self.guards.exclusion.clone(),
+            promises: self.guards.promises.clone(),
             work: self.guards.work.clone(),
             routers: self.routers.clone(),
             gate: self.operation.gate.clone(),

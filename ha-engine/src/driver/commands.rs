@@ -6,6 +6,7 @@ use std::time::Duration;
 use dcs_core::Deadline;
 use dcs_core::model::{ClusterView, DynamicConfig, Role, ServerState};
 use serde_json::{Map, Value};
+use tokio::task::JoinHandle;
 
 use super::handle::reload::ReloadError;
 use super::handle::{Command, RestartAnswer};
@@ -15,7 +16,7 @@ use crate::decide::journal::{Record, Rule};
 use crate::decide::operator::restart::{refusal, unstartable};
 use crate::decide::state::action::{Rebuild, Task};
 use crate::decide::{Follower, reinitialize_source};
-use crate::settings::{EffectiveSettings, GlobalConfig, Membership, SettingsError, by_role};
+use crate::settings::{EffectiveSettings, GlobalConfig, Membership, SettingsError, SettingsSource, by_role};
 use crate::types::observation::Postmaster;
 use crate::types::restart::{RestartRequest, ScheduledRestart};
 
@@ -238,8 +239,7 @@ impl Engine {
             // A read that began before this request may be stale.
             _ if !self.config.reloads.is_empty() => {
                 self.config.reloading.append(&mut self.config.reloads);
-                let source = Arc::clone(&self.source);
-                tokio::task::spawn_blocking(move || source.reload_local())
+                self.spawn_with_source(|source| source.reload_local())
             }
             Some(finished) => finished,
             None => return,
@@ -258,6 +258,15 @@ impl Engine {
         }
         self.config.last_reload.send_replace(failure.map(|error| ReloadError::Rejected(error.message)));
         self.config.forced_reload = true;
+    }
+
+    /// Runs `work` beside the loop.
+    fn spawn_with_source<T: Send + 'static>(&self, work: impl FnOnce(&dyn SettingsSource) -> T + Send + 'static) -> JoinHandle<T> {
+        let source = Arc::clone(&self.source);
+        if source.may_block() {
+            return tokio::task::spawn_blocking(move || work(&*source));
+        }
+        tokio::spawn(async move { work(&*source) })
     }
 
     fn take_local(&mut self, changed: bool) -> Result<(), SettingsError> {
@@ -283,8 +292,8 @@ impl Engine {
             None => {
                 // A newer document sets it again.
                 self.config.unsaved_dynamic = false;
-                let (source, document) = (Arc::clone(&self.source), self.config.dynamic.clone());
-                tokio::task::spawn_blocking(move || source.store_dynamic_cache(&document))
+                let document = self.config.dynamic.clone();
+                self.spawn_with_source(move |source| source.store_dynamic_cache(&document))
             }
         };
         let patience = self.deadline_before_renewal(self.clock.now());

@@ -4,7 +4,6 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use dcs_core::model::ClusterView;
 use dcs_core::{Acquisition, Deadline, Error, LeaderLease, Moment};
 use futures::FutureExt as _;
 use futures::future::maybe_done;
@@ -18,7 +17,6 @@ use crate::decide::events::Event;
 use crate::decide::failsafe;
 use crate::decide::state::action::Answer;
 use crate::decide::state::failsafe::{Appeal, Extension};
-use crate::decide::state::rollback::Marker;
 use crate::types::exclusion::{Exclusion, FailsafeCall, Promise, Request, Settled, Wanted};
 
 /// Time reserved at the end of a lease for the failsafe check if the store fails: two requests of two seconds each.
@@ -55,34 +53,6 @@ impl Engine {
     /// The failsafe acknowledgement that currently binds this node.
     pub(super) fn promise(&self) -> Option<Promise> {
         self.guards.exclusion.lock().promise(self.settings.global.ttl, self.clock.now()).cloned()
-    }
-
-    /// Before the agent exits: records that no promise is in force, so that the next agent need not wait for one to end.
-    pub(super) async fn record_absence_of_promises(&mut self) {
-        let global = &self.settings.global;
-        if !global.failsafe_mode || !self.state.knows_promises(self.schedule.started_at, global, self.clock.now()) {
-            return;
-        }
-        let has_data = self.server.as_ref().is_some_and(|server| self.state.has_complete_data(server));
-        if !has_data || self.is_replacing_data() || self.operation.suspended {
-            return;
-        }
-        // The REST API still runs.
-        self.guards.exclusion.lock().refuse_promises(true);
-        if self.promise().is_none() {
-            let (writer, exited_as) = (self.settings.api_url.clone(), Some(self.me.clone()));
-            self.write_store_marker(Marker { unpromised: true, writer, exited_as, ..self.state.marker(&self.settings.api_url) }).await;
-        }
-    }
-
-    /// At startup: erases that record, because this agent may make promises. It makes none until a write has succeeded.
-    pub(super) async fn take_over_promises(&mut self, view: &ClusterView) {
-        let Some(marker) = &self.store.saved_marker else { return };
-        if marker.unpromised {
-            self.write_store_marker(Marker { unpromised: false, exited_as: None, ..marker.clone() }).await;
-        } else if *marker == Marker::default() && failsafe::is_unknown(view, &self.me) {
-            self.report(Event::JoinedAsNewMember);
-        }
     }
 
     /// Permission to request the lock from the store.

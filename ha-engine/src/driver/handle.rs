@@ -28,6 +28,7 @@ use crate::timings::Timings;
 use crate::types::diagnosis::{Diagnosis, Fencing};
 use crate::types::exclusion::FailsafeCall;
 use crate::types::observation::{Monitor, PROMOTING, PeerAnswer, PeerStatus, PeerTarget, ServerObservation, StandbyMonitor};
+use crate::types::promise_record::Term;
 use crate::types::restart::{RestartRequest, ScheduledRestart};
 use crate::types::server::LocalState;
 use crate::types::wal::WalStatus;
@@ -112,7 +113,7 @@ impl Snapshot {
 /// Why this node rejects a failsafe request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FailsafeRefusal {
-    /// Failsafe mode is off.
+    /// Failsafe mode is off, or the agent cannot record a promise.
     #[error("failsafe mode is off")]
     Off,
     /// This node is a primary, holds the leader lock, or may be about to acquire it.
@@ -192,6 +193,7 @@ pub struct EngineHandle {
     pub(crate) postgres: Arc<dyn Postgres>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) exclusion: SharedExclusion,
+    pub(crate) promises: super::Recorder,
     pub(crate) health: watch::Receiver<Health>,
     pub(crate) last_view: watch::Receiver<Option<Arc<ClusterView>>>,
     pub(crate) fencing: watch::Receiver<Fencing>,
@@ -230,6 +232,7 @@ impl EngineHandle {
             postgres,
             clock,
             exclusion: SharedExclusion::default(),
+            promises: super::Recorder::default(),
             health: watch::Sender::default().subscribe(),
             last_view: watch::Sender::default().subscribe(),
             fencing: watch::Sender::default().subscribe(),
@@ -424,7 +427,12 @@ impl EngineHandle {
         if may_write(&local) || call.name == self.me {
             return Err(FailsafeRefusal::RunningAsLeader);
         }
-        self.exclusion.lock().answer(call, global.ttl, self.clock.now()).map_err(|_| FailsafeRefusal::RunningAsLeader)?;
+        let now = self.clock.now();
+        self.exclusion.lock().answer(call, global.ttl, now).map_err(|_| FailsafeRefusal::RunningAsLeader)?;
+        if !self.promises.add(Term::new(now, global.ttl)) {
+            tracing::error!("rejecting a failsafe request, because the promise cannot be recorded");
+            return Err(FailsafeRefusal::Off);
+        }
         Ok(snapshot.last_wal_lsn)
     }
 

@@ -79,6 +79,8 @@ pub(super) enum TaskEvent {
     Note(Record),
     /// The WAL that a rewind to this node discards has been reported, and saved if configured.
     WalAccountedFor(String),
+    /// The data directory is a new copy, whether or not the server will start.
+    Cloned,
     /// The task is failing for this reason.
     Failing(String),
     /// The task has ended.
@@ -233,6 +235,12 @@ impl Engine {
 
     /// After a cycle: lets a promotion that waited for it continue.
     pub(super) fn confirm_election(&mut self) {
+        // Without the store or the server's position, the cycle has not compared this node with the others.
+        let has_compared = self.store.view.is_some() && self.prober.health().stuck.is_zero();
+        // Once the lease has lapsed, the task ends without a promotion.
+        if !has_compared && self.state.leads(self.clock.now()) {
+            return;
+        }
         if let Some(reply) = self.tasks.job.as_mut().and_then(|job| job.confirmation.take()) {
             // The task may have been cancelled meanwhile.
             let _ = reply.send(());
@@ -267,6 +275,7 @@ impl Engine {
                 self.report(Event::PrePromoteEnded(ok));
             }
             TaskEvent::Note(record) => self.note(record),
+            TaskEvent::Cloned => self.report(Event::DataReplaced),
             TaskEvent::Failing(cause) => job.cause = Some(cause),
             TaskEvent::WalAccountedFor(source) => self.report(Event::WalAccountedFor(source)),
             TaskEvent::AbortSwitchover(request, reason, reply) => _ = reply.send(self.abort_switchover(&request, &reason).await),

@@ -27,6 +27,7 @@ mod observe;
 pub(crate) mod operation;
 mod polling;
 mod prober;
+mod promises;
 mod publish;
 mod reloads;
 mod renewal;
@@ -53,6 +54,7 @@ pub(crate) use self::failsafe::SharedExclusion;
 pub(crate) use self::fence::Fence;
 use self::handle::Command;
 use self::prober::Prober;
+pub(crate) use self::promises::Recorder;
 use self::sync_monitor::SyncMonitor;
 use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
@@ -185,7 +187,7 @@ impl Engine {
         }
         self.tasks.workers.archive.stop();
         let has_stopped = self.shut_down().await;
-        self.record_absence_of_promises().await;
+        self.record_stopped_server().await;
         self.tasks.workers.finish().await;
         (Ended::Shutdown, has_stopped)
     }

@@ -90,6 +90,7 @@ impl Engine {
 
     /// Loads the view and renews the lock if the view names this node. Nothing slow may run between the two.
     async fn load_and_renew(&mut self, started: Moment, answers: &mut Answers) -> Result<Arc<ClusterView>, StoreFailed> {
+        self.complete_release().await?;
         let view = self.load_view(started).await;
         self.time_takeover();
         let view = self.reclaim_lock(view?).await?;

@@ -34,6 +34,7 @@ impl Engine {
             },
         );
         self.mark_if_parked(&mut record);
+        self.publish_promise_record(&mut record);
         let dcs = Arc::clone(&self.dcs);
         if let Err(error) = self.writing(dcs.touch_member(&record, self.short_write())).await {
             tracing::warn!("could not publish the member key: {}", error.chain());

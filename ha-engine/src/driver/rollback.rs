@@ -60,11 +60,6 @@ impl Engine {
             }
         };
         self.report(Event::MarkerRead(marker.clone()));
-        self.note_saved_marker(marker);
-    }
-
-    fn note_saved_marker(&mut self, marker: Marker) {
-        self.guards.exclusion.lock().refuse_promises(marker.unpromised);
         self.store.saved_marker = Some(marker);
     }
 
@@ -85,7 +80,7 @@ impl Engine {
         self.write_store_marker(marker).await;
     }
 
-    pub(super) async fn write_store_marker(&mut self, marker: Marker) {
+    async fn write_store_marker(&mut self, marker: Marker) {
         let postgres = Arc::clone(&self.postgres);
         let write = async {
             // A single node on its first timeline needs no file.
@@ -96,7 +91,7 @@ impl Engine {
         };
         let deadline = self.within_lease(self.short_write());
         match self.renewing(deadline.bound("write the store marker", write)).await {
-            Ok(Ok(())) => self.note_saved_marker(marker),
+            Ok(Ok(())) => self.store.saved_marker = Some(marker),
             Ok(Err(error)) => tracing::warn!("{error}"),
             Err(late) => tracing::warn!("{late}"),
         }

@@ -107,7 +107,8 @@ impl From<anyhow::Error> for Refusal {
 pub struct Operator {
     engine: EngineHandle,
     disk: Arc<dyn Disk>,
-    /// The same, for backups. The simulation has none.
+    backups: Arc<dyn backup::Tool>,
+    /// The same, for a recovery from a backup. The simulation has none.
     node: Option<Arc<Node>>,
     recovery: Mutex<Option<RecoveryState>>,
     host: Arc<dyn Host>,
@@ -145,10 +146,11 @@ impl Operator {
         Ok(Self { node: Some(Arc::clone(&node)), ..Self::on(node, engine, host) })
     }
 
-    fn on(disk: Arc<dyn Disk>, engine: EngineHandle, host: Arc<dyn Host>) -> Self {
+    fn on<D: Disk + backup::Tool + 'static>(disk: Arc<D>, engine: EngineHandle, host: Arc<dyn Host>) -> Self {
+        let backups = Arc::clone(&disk);
         change_gate(&engine.gate, |gate| show_ledger(&*disk, gate));
         let hold = runner::Hold::default();
-        Self { engine, disk, node: None, recovery: Mutex::default(), host, hold, wake: Notify::new(), stop: CancelSource::new() }
+        Self { engine, disk, backups, node: None, recovery: Mutex::default(), host, hold, wake: Notify::new(), stop: CancelSource::new() }
     }
 
     /// Cancels the running step, after which [`Operator::run`] returns. The engine must run until then.

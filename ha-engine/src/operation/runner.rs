@@ -64,9 +64,10 @@ impl Hold {
 impl Operator {
     /// Takes part in operations and takes backups, until [`Operator::stop`]. Without either, it sends no request.
     pub async fn run(&self) {
-        let Some(node) = &self.node else { return self.run_operations().await };
-        self.create_from_backup(node).await;
-        tokio::join!(self.run_operations(), self.run_backups(node));
+        if let Some(node) = &self.node {
+            self.create_from_backup(node).await;
+        }
+        tokio::join!(self.run_operations(), self.run_backups(&*self.backups));
     }
 
     async fn run_operations(&self) {

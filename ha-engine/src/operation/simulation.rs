@@ -9,7 +9,9 @@ use anyhow::{Context as _, Result, ensure};
 use async_trait::async_trait;
 use dcs_core::Deadline;
 use dcs_core::model::Lsn;
+use serde_json::{Map, Value};
 
+use super::backup::Tool;
 use super::disk::{Converted, Data, Disk, Ledger, Outcome, Stage, Work};
 use super::local::digest_of;
 use super::runner::URGENT;
@@ -17,6 +19,7 @@ use super::{Host, Operator};
 use crate::cancel::Cancel;
 use crate::driver::handle::EngineHandle;
 use crate::postgres::datadir::markers::operation::Move;
+use crate::settings::CommandLine;
 use crate::types::operation::request::{Assessment, RecoveryTarget, Request};
 use crate::types::operation::{Cutover, Digest, Identity, Restored};
 use crate::types::page_format::PageFormat;
@@ -62,6 +65,10 @@ pub trait Machine: Send + Sync + fmt::Debug {
     /// Makes the port of a stopped server take its role from the data directory.
     fn forget_data(&self);
     async fn apply(&self, change: Change) -> Result<(), String>;
+    /// Runs the backup command. Dropping the future kills it.
+    async fn back_up(&self) -> Result<(), String> {
+        Err("this machine has no backup command".to_owned())
+    }
 }
 
 /// The real operator, on a simulated machine.
@@ -100,6 +107,36 @@ impl SimulatedDisk {
     fn close_stage(&self, outcome: Outcome) -> Result<()> {
         let closed = self.ledger().stage.map(|stage| Stage { moves: Vec::new(), outcome, ..stage });
         self.change(|ledger| ledger.stage = closed)
+    }
+}
+
+/// The model's command prints nothing, ends with its agent, and needs no archiving.
+#[async_trait]
+impl Tool for SimulatedDisk {
+    async fn back_up(&self, _: &CommandLine, _: bool) -> Result<()> {
+        self.machine.back_up().await.map_err(anyhow::Error::msg)
+    }
+
+    async fn end_backup(&self) -> Result<()> {
+        Ok(())
+    }
+
+    async fn is_archiving_off(&self) -> Result<bool> {
+        Ok(false)
+    }
+
+    async fn bytes_moved_by_backup(&self) -> u64 {
+        0
+    }
+
+    fn backup_progress(&self) -> Option<String> {
+        None
+    }
+
+    fn clear_backup_progress(&self) {}
+
+    async fn save_configuration(&self, _: &Map<String, Value>) -> Result<()> {
+        Ok(())
     }
 }
 

@@ -153,4 +153,9 @@ pub trait SettingsSource: Send + Sync + fmt::Debug {
     ///
     /// The file could not be written; tried again next cycle.
     fn store_dynamic_cache(&self, dynamic: &Map<String, Value>) -> Result<(), SettingsError>;
+
+    /// Whether the methods above can block. If not, the engine calls them in a task, and needs no thread.
+    fn may_block(&self) -> bool {
+        true
+    }
 }

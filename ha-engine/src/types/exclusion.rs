@@ -21,6 +21,8 @@ use std::time::Duration;
 use dcs_core::model::{Lsn, MemberName};
 use dcs_core::{LeaderLease, Moment};
 
+use super::promise_record::Term;
+
 /// The body of a failsafe request from a leader that cannot reach the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailsafeCall {
@@ -39,16 +41,14 @@ pub struct FailsafeCall {
 pub struct Promise {
     /// The request that was acknowledged.
     pub to: Arc<FailsafeCall>,
-    made_at: Moment,
-    /// The end of the promise, by the `ttl` known when it was made.
-    until: Moment,
+    term: Term,
 }
 
 impl Promise {
     /// Whether it binds this node at `now`. A larger `ttl` extends it, because the leader may have known that value already. A
     /// smaller one does not shorten it, because the leader may not know of the change.
     pub fn is_in_force(&self, ttl: Duration, now: Moment) -> bool {
-        now < self.until.max(self.made_at + ttl)
+        self.term.is_in_force(ttl, now)
     }
 }
 
@@ -91,8 +91,6 @@ pub struct Exclusion {
     /// Until then the lock counts as ours, unless a view shows that it is not.
     ours_until: Option<Moment>,
     promise: Option<Promise>,
-    /// The store marker says, or is about to say, that there is no promise.
-    refuses_promises: bool,
 }
 
 impl Exclusion {
@@ -112,11 +110,11 @@ impl Exclusion {
     ///
     /// This node claims the lock itself. No promise was made.
     pub fn answer(&mut self, call: FailsafeCall, ttl: Duration, now: Moment) -> Result<(), Claimed> {
-        if self.claims(now) || self.refuses_promises {
+        if self.claims(now) {
             return Err(Claimed);
         }
-        let earlier = self.promise.take().map_or(now, |earlier| earlier.until);
-        self.promise = Some(Promise { to: Arc::new(call), made_at: now, until: earlier.max(now + ttl) });
+        let earlier = self.promise.take().map(|earlier| earlier.term);
+        self.promise = Some(Promise { to: Arc::new(call), term: Term::new(now, ttl).covering(earlier) });
         Ok(())
     }
 
@@ -150,13 +148,9 @@ impl Exclusion {
         self.ours_until = is_ours.then(|| self.ours_until.filter(|until| now < *until).unwrap_or(now + ttl));
     }
 
-    pub(crate) fn refuse_promises(&mut self, refuses: bool) {
-        self.refuses_promises = refuses;
-    }
-
     /// Ends a promise that was made before `before`, if its leader no longer needs it.
     pub(crate) fn discharge(&mut self, before: Moment, is_unneeded: impl FnOnce(&Promise) -> bool) {
-        self.promise.take_if(|promise| promise.made_at < before && is_unneeded(promise));
+        self.promise.take_if(|promise| promise.term.made_at < before && is_unneeded(promise));
     }
 
     /// Records that the lock was released.

@@ -9,6 +9,7 @@ pub mod observation;
 pub(crate) mod operation;
 pub(crate) mod page_format;
 pub(crate) mod preflight;
+pub(crate) mod promise_record;
 pub(crate) mod restart;
 pub(crate) mod server;
 pub(crate) mod severity;

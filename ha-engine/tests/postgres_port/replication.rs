@@ -544,6 +544,18 @@ async fn a_standby_restarts_as_what_it_was(lab: Lab) {
     assert_eq!(standby.postgres.stop(stop, None).await, StopOutcome::Stopped(None));
 }
 
+/// The restart was decided for a standby. Starting the server now would start a primary that holds no lock.
+async fn a_standby_is_promoted_before_its_restart(lab: Lab) {
+    let primary = lab.primary("pg1").await;
+    let standby = lab.standby("pg2", &primary).await;
+    assert_eq!(standby.must("SELECT pg_promote()").await, "t");
+
+    assert_eq!(standby.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Failed);
+
+    assert!(!standby.data_dir().join("postmaster.pid").exists());
+    assert_eq!(standby.postgres.local().role, Role::Demoted);
+}
+
 /// Must hold: C13-9
 async fn a_standby_keeps_the_larger_value(lab: Lab) {
     let primary = lab.primary("pg1").await;
@@ -563,6 +575,7 @@ async fn a_standby_keeps_the_larger_value(lab: Lab) {
 }
 
 crate::lab_tests! {
+    a_standby_that_was_promoted_meanwhile_is_not_restarted_as_a_primary => a_standby_is_promoted_before_its_restart;
     a_promotion_right_after_the_primarys_death_does_not_sleep => a_promotion_right_after_the_primarys_death;
     a_promotion_that_cannot_happen_is_refused => promotions_that_do_not_happen;
     a_promotion_in_progress_is_adopted => another_agent_learns_of_a_promotion_in_progress;

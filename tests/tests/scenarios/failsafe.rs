@@ -99,7 +99,23 @@ async fn hard_case_93_failsafe_mode_keeps_writes_through_store_outage() -> Resul
     let cluster = Cluster::builder().times(Times::steady()).dynamic(&failsafe()).start().await?;
     eventually_failsafe_lists_all(&cluster).await?;
     survive_store_outage(&cluster).await?;
+
+    // An agent that finds no valid record of its predecessor's promises starts a record with a new ID.
+    let replica = cluster.another(cluster.leader().await?)?;
+    let record = promise_record(&cluster, replica).await?;
+    replica.kill_agent().await?;
+    replica.start()?;
+    cluster.eventually_settled().await?;
+    ensure!(promise_record(&cluster, replica).await? == record, "the record of promises did not survive a crash of the agent");
     cluster.finish(Loss::None).await
+}
+
+async fn promise_record(cluster: &Cluster, node: &Node) -> Result<Value> {
+    poll::until("the member key names a record of promises", WAIT_TIMEOUT, async || {
+        let key = cluster.store.get(&cluster.key(&format!("members/{}", node.name))).await?.context("no member key")?;
+        serde_json::from_str::<Value>(&key)?.get("promise_record").cloned().context("no record")
+    })
+    .await
 }
 
 /// Covered in CI by `a_primary_stops_when_somebody_does_not`.

@@ -1,8 +1,11 @@
 //! Short delays that give a better candidate time to appear.
 
-use dcs_core::keys::slot_name_from_member;
+use std::time::Duration;
 
-use super::rollback;
+use dcs_core::keys::slot_name_from_member;
+use dcs_core::model::{Member, Role, ServerState};
+
+use super::{history, rollback};
 use crate::decide::cycle::Cycle;
 use crate::decide::limits::RACE_AGAIN;
 use crate::decide::peers::known_members;
@@ -10,6 +13,9 @@ use crate::decide::state::member_key::has_stopped;
 use crate::decide::state::reason::Reason;
 use crate::decide::sync::electorate::Electorate;
 use crate::types::observation::Monitor;
+
+/// How long an asynchronous election waits for a last leader that has more WAL.
+const LAST_LEADER: Duration = Duration::from_secs(10);
 
 /// Records when this standby's position last changed.
 pub(crate) fn note_advance(c: &mut Cycle<'_>) {
@@ -41,7 +47,31 @@ pub(super) fn delays(c: &Cycle<'_>, is_requested: bool) -> Vec<Reason> {
     if awaits_members(c) {
         delays.push(Reason::MembersPending);
     }
+    if awaits_last_leader(c) {
+        delays.push(Reason::LeaderPending);
+    }
     delays
+}
+
+/// In asynchronous mode, the last leader may have the only copy of its last commits. If this node provably lacks some, that leader gets a
+/// moment to come up as a standby. A leader whose host has failed has no member key, or one that shows it running.
+fn awaits_last_leader(c: &Cycle<'_>) -> bool {
+    if c.free_for() >= LAST_LEADER.min(c.cfg.ttl) || Electorate::of(&c.view, c.cfg).is_some() || c.cfg.standby_cluster.is_some() {
+        return false;
+    }
+    if c.obs.server.monitor.lsn().is_none_or(|own| own >= c.view.status.last_lsn) {
+        return false;
+    }
+    c.view.members.iter().any(|member| member.name != *c.me() && has_led_last(c, member) && may_be_returning(member))
+}
+
+fn has_led_last(c: &Cycle<'_>, member: &Member) -> bool {
+    matches!(member.record.role(), Some(Role::Primary | Role::Demoted)) || history::last_timeline_of(c, &member.name).is_some()
+}
+
+fn may_be_returning(member: &Member) -> bool {
+    let states = [ServerState::Stopping, ServerState::Stopped, ServerState::Starting, ServerState::Restarting];
+    !member.record.tags.nofailover() && states.iter().any(|state| member.record.state.as_deref() == Some(state.as_str()))
 }
 
 /// `primary_race_backoff`: a primary that has lost only the store gets one `loop_wait`, and longer while it still sends WAL.

@@ -7,12 +7,9 @@ use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::peers::{self, target};
 use crate::decide::state::action::{Answer, Ask, Command};
+use crate::decide::state::history_line::{CONTINUES, successor};
 use crate::settings::SyncMode;
 use crate::types::observation::Monitor;
-
-/// A line of the history names the timeline that ended, and readers take the next number for the new one. After skipped numbers the
-/// reason ends with this text and the real number.
-const CONTINUES: &str = "; continues on timeline ";
 
 /// A reservation is a first line for timeline 0, with a reason such as `timeline 5 is reserved by node1`.
 const RESERVED: &str = " is reserved by ";
@@ -39,12 +36,6 @@ fn last_line(view: &ClusterView) -> Option<&HistoryLine> {
 /// The leader in `/sync`, unless it is this node.
 pub(super) fn other_sync_leader<'a>(c: &'a Cycle<'_>) -> Option<&'a MemberName> {
     c.view.sync.record.leader.as_ref().filter(|leader| !leader.same_as_standby(c.me().as_str()))
-}
-
-/// The timeline that began where `line` ends.
-fn successor(line: &HistoryLine) -> Timeline {
-    let stated = line.reason.rsplit_once(CONTINUES).and_then(|(_, number)| number.parse().ok());
-    stated.map_or(next(Timeline(line.timeline)), Timeline)
 }
 
 /// Builds `/history` from the local history file. Older lines keep their stored time and leader. The newest gets the file's time and `me`.
@@ -103,15 +94,16 @@ pub(crate) fn highest_timeline(c: &Cycle<'_>) -> Option<Timeline> {
 /// server stops, and `/history` can be damaged or rolled back.
 pub(crate) fn highest_seen(c: &Cycle<'_>) -> Option<Timeline> {
     let mut highest = highest_timeline(c).max(c.state.timelines.highest_seen).max(last_line(&c.view).map(successor));
-    if let Some((reserved, node)) = reservation(c.view.history.as_ref())
-        && *c.me() != node
-    {
-        highest = highest.max(Some(reserved));
-    }
+    highest = highest.max(reserved_by_another(c));
     for (_, timeline) in answered_timelines(c) {
         highest = highest.max(Some(timeline));
     }
     highest
+}
+
+/// The timeline that another node has reserved for its promotion. That node may have begun it and accepted writes.
+pub(crate) fn reserved_by_another(c: &Cycle<'_>) -> Option<Timeline> {
+    reservation(c.view.history.as_ref()).filter(|(_, node)| *c.me() != *node).map(|(timeline, _)| timeline)
 }
 
 fn answered_timelines<'a>(c: &'a Cycle<'_>) -> impl Iterator<Item = (&'a MemberName, Timeline)> {
@@ -130,6 +122,9 @@ pub(crate) fn note_pending_promotion(c: &mut Cycle<'_>) {
         return;
     }
     let Some(leader) = c.view.leader_member() else { return };
+    if reservation(c.view.history.as_ref()).is_some_and(|(_, node)| leader.name == node) {
+        return;
+    }
     let (pending_node, pending_timeline) = c.state.timelines.pending_promotion.clone().unzip();
     let is_noted = pending_node.as_ref() == Some(&leader.name);
     match leader.record.role() {
@@ -159,6 +154,8 @@ pub(crate) enum Skip {
 
 /// Other nodes cannot guess a number that was reached by skipping. Their next timeline could be the same or a lower one, and
 /// this node would then look newer than its successor. So it reserves such a number in `/history` before it promotes.
+///
+/// In asynchronous mode it reserves every number, because no `/sync` shows that a leader which fails at once may have taken the next one.
 pub(crate) fn reserve(c: &mut Cycle<'_>) -> Skip {
     let history = c.view.history.as_ref();
     let own = c.view.member(c.me()).and_then(|me| me.record.timeline).max(c.state.timelines.own).unwrap_or(Timeline(1));
@@ -170,13 +167,17 @@ pub(crate) fn reserve(c: &mut Cycle<'_>) -> Skip {
     }
     let taken = taken_timeline(c);
     let expected = published(&c.view).max(own);
+    let skipped = taken.filter(|taken| *taken > expected);
+    let is_damaged = history.is_some_and(|history| history.cluster_timeline().is_none());
+    let reserves_next = c.cfg.synchronous_mode == SyncMode::Off && !is_damaged;
+    let Some(last) = skipped.or(reserves_next.then_some(expected)) else { return Skip::Upto(taken) };
+
     let mut entries = history.and_then(|history| history.raw.as_array()).cloned().unwrap_or_default();
-    let Some(skipped) = taken.filter(|taken| *taken > expected) else { return Skip::Upto(taken) };
     entries.retain(|entry| entry[0] != 0);
-    entries.insert(0, json!([0, 0, format!("timeline {}{RESERVED}{}", next(skipped), c.me())]));
+    entries.insert(0, json!([0, 0, format!("timeline {}{RESERVED}{}", next(last), c.me())]));
     c.push(Command::WriteHistory(Value::Array(entries)));
-    // In maintenance mode a later cycle would not promote.
-    if c.paused() { Skip::Upto(taken) } else { Skip::Unpublished }
+    // The next number is worth no delay. In maintenance mode a later cycle would not promote.
+    if skipped.is_none() || c.paused() { Skip::Upto(taken) } else { Skip::Unpublished }
 }
 
 /// Remembers that an operator may promote this standby in maintenance mode.

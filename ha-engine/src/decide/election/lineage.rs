@@ -67,10 +67,15 @@ impl Lineage {
         file.iter().any(|line| self.switches.get(&line.timeline).is_some_and(|switch| *switch != line.lsn))
     }
 
-    /// Where the timeline with this history `file` leaves the leader's history.
+    /// Where the timeline with this history `file` leaves the leader's history, if that is known.
     pub(crate) fn branch_point(&self, file: &[HistoryLine]) -> Option<Lsn> {
         let mut common = None;
         for line in file {
+            // The timeline in between may be that of a leader which has failed before it could publish it, and has acknowledged commits.
+            let passes_unpublished_timeline = self.current == Some(Timeline(line.timeline)) && file.last() != Some(line);
+            if passes_unpublished_timeline {
+                return None;
+            }
             match self.switches.get(&line.timeline) {
                 Some(switch) if *switch == line.lsn => common = Some(line.lsn),
                 Some(switch) => return Some(line.lsn.min(*switch)),

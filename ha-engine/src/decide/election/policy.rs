@@ -25,6 +25,7 @@ impl Policy {
             LeaderLease | UnpublishedTimeline | PositionPending             => [true,  true,  true,  false],
             Lag | OldTimeline | NoTimeline                                  => [true,  true,  true,  true],
             MembersPending | JustRecovered | ReplayStalled | PrimaryBackoff => [true,  true,  false, true],
+            LeaderPending                                                   => [true,  true,  true,  true],
             NotSynchronous | Recloned | Forked | SyncDamaged                => [false, true,  true,  false],
             LacksFinalWal | NotInFailsafe | ConfigMissing                   => [false, true,  true,  true],
             RollbackSilent | RollbackTimeline | RollbackBehind              => [false, true,  false, true],

@@ -51,8 +51,8 @@ pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
         return Ok(true);
     }
     c.interim_upstream = catch_up::interim_upstream(c, &election, &me, &verdict);
-    // These waits end when the last leader publishes its stop.
-    c.watch_members |= matches!(verdict, Verdict::Wait(Reason::ForgottenPromise | Reason::PrimaryBackoff, _));
+    // These waits end when the last leader publishes its stop or its start.
+    c.watch_members |= matches!(verdict, Verdict::Wait(Reason::ForgottenPromise | Reason::PrimaryBackoff | Reason::LeaderPending, _));
     if c.stored_request().is_some_and(|key| key.request.leader.is_some() && key.request.candidate.as_ref() == Some(c.me())) {
         c.wake_at(c.now.moment + RACE_AGAIN);
         let is_ordinary_failover = election.request.is_empty() || election.leader_has_failed;
@@ -285,8 +285,14 @@ pub(super) fn classified(c: &mut Cycle<'_>, election: &Election<'_>) -> Outcome<
 /// The members to poll. Those that cannot win are included, because one of them may be a primary.
 fn targets(c: &Cycle<'_>, election: &Election<'_>, me: &Node) -> Vec<PeerTarget> {
     let mut members = peers::known_members(c);
-    if election.electorate.is_none() || election.after_rollback {
-        peers::add_remembered(c, &mut members);
+    let mut remembered = members.clone();
+    peers::add_remembered(c, &mut remembered);
+    for member in remembered.split_off(members.len()) {
+        // A voter that has lost the store has no member key, and can still vote.
+        let may_vote = election.quorum() > 0 && c.view.sync.lists(&member.name);
+        if election.electorate.is_none() || election.after_rollback || may_vote {
+            members.push(member);
+        }
     }
     members.iter().filter(|member| must_poll(c, election, me, member)).filter_map(target).collect()
 }
@@ -306,8 +312,12 @@ fn must_poll(c: &Cycle<'_>, election: &Election<'_>, me: &Node, member: &Member)
     if is_appointed && !fetch::is_wanted(election, me) {
         return false;
     }
-    // The leader of a switchover is polled once it runs as a standby.
-    election.request.leader.as_ref() != Some(&member.name) || member.record.role() == Some(Role::Replica)
+    if election.request.leader.as_ref() != Some(&member.name) {
+        return true;
+    }
+    // The leader of a switchover is polled once it runs as a standby. If it has lost the store, no key shows that.
+    // One that is still being promoted has handed nothing over.
+    election.leader_has_failed || matches!(member.record.role(), Some(Role::Replica | Role::Promoted))
 }
 
 /// Adds this node and the members' responses to the election.
@@ -341,7 +351,6 @@ pub(crate) fn member_with_more_wal(c: &mut Cycle<'_>) -> Outcome<Option<MemberNa
     let me = classified(c, &election)?;
     // The lock holder lists every member in `/failsafe`.
     election.failsafe = false;
-    election.lineage.ceiling = me.timeline;
     let others = targets(c, &election, &me).into_iter();
     // A member without a key is usually the failed leader, which must not delay the promotion much.
     let (registered, absent): (Vec<_>, Vec<_>) = others.partition(|target| view.member(&target.name).is_some());

@@ -193,8 +193,7 @@ mod tests {
         let witness = Witness { timeline: Some(Timeline(7)), rolled_back: true };
         let stray = Stray { lacks_commits: true, unelected_timeline: Some(Timeline(8)), is_manual: true };
         let marker = Marker {
-            unpromised: true,
-            exited_as: Some("a".into()),
+            unpromised: false,
             led_as: Some("a".into()),
             witness,
             writer: "http://a/patroni".to_owned(),
@@ -210,6 +209,10 @@ mod tests {
             (
                 "\u{feff}{\"timeline\": 7, \"rolled_back\": true, \"later\": 1, \"archive\": [], \"logical_slots\": 1}\r\n".to_owned(),
                 Some(Marker { witness, ..Marker::default() }),
+            ),
+            (
+                r#"{"timeline": 1, "rolled_back": false, "unpromised": true, "exited_as": "a"}"#.to_owned(),
+                Some(Marker { unpromised: true, ..Marker::default() }),
             ),
             (String::new(), None),
             ("{\"timeline\": 7".to_owned(), None),

@@ -46,7 +46,8 @@ pub(crate) fn classify(c: &mut Cycle<'_>, own: Timeline) -> Outcome<()> {
         return Ok(());
     }
     let file = if let Answer::HistoryFile(Some((lines, _))) = c.need(Ask::HistoryFile(own))? { lines.as_slice() } else { &[] };
-    let lineage = Lineage::of(&c.view, BTreeMap::new());
+    // This node must report every fork that it takes itself for. Otherwise it and a node that knows less would defer to each other.
+    let lineage = Lineage::of(&c.view, c.state.timelines.forked_members.clone());
     let by_id = lineage.classify(c.me(), Some(own), Default::default(), None);
     if let Some(leaders) = leaders_timeline(c) {
         let is_published = c.view.leader_name().and_then(|leader| history::published_by(c, leader)) == Some(leaders);
@@ -93,7 +94,8 @@ pub(crate) fn note_manual_promotion(c: &mut Cycle<'_>) {
         return;
     }
     match c.obs.server.monitor {
-        Monitor::Standby(_) if c.role() == Role::Replica => c.state.timelines.is_follower = true,
+        // A former primary keeps the role `Demoted` until it follows a leader.
+        Monitor::Standby(_) if matches!(c.role(), Role::Replica | Role::Demoted) => c.state.timelines.is_follower = true,
         Monitor::Primary(_) if c.state.timelines.is_follower => c.state.timelines.stray.is_manual = true,
         _ => {}
     }

@@ -12,8 +12,9 @@
 //! 4. A member that is granted a lock by a delayed request releases it while its promise holds.
 //! 5. All responses must arrive before the current lease ends.
 //!
-//! A promise is kept only in memory. For `ttl` after its start, an agent therefore stands in an election only if every other listed member
-//! responds or has published a stop, unless `quorate.store` records that the previous agent exited without a promise.
+//! A member records its promise before it responds, so that its next agent knows it. An agent without a complete record assumes a promise
+//! that begins with its own start. While either is in force, it stands in an election only if every other listed member responds or has
+//! published a stop.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ pub(super) use super::cycle::failsafe_view::may_be_in_use;
 use super::slots;
 use super::state::action::{Answer, Ask};
 pub use super::state::failsafe::{Appeal, Extension, FailsafeMemory};
-use super::state::failsafe::{Usage, usable};
+use super::state::failsafe::{EarlierPromise, Usage, usable};
 use super::state::member_key::{has_stopped, is_listed_as_stopped};
 use super::state::memory::State;
 use super::state::standing::PeerReport;
@@ -64,15 +65,18 @@ pub(super) fn applies(c: &Cycle<'_>, answers: &[PeerReport]) -> bool {
     c.cfg.failsafe_mode || (may_be_in_use(c) && !silent_members(c, answers).is_empty())
 }
 
-/// Notes that no promise of an earlier agent can matter: this node is the primary, and holds the lock.
-pub(super) fn note_own_term(c: &mut Cycle<'_>) {
-    c.state.cluster.knows_promises |= c.lock_is_mine() && c.state.lock.is_verified && c.is_primary();
+/// Whether a promise of an earlier agent may be in force.
+fn inherits_promise(c: &Cycle<'_>) -> bool {
+    match c.state.cluster.earlier_promise {
+        EarlierPromise::Unknown => c.now.moment < c.obs.started_at + c.cfg.ttl,
+        EarlierPromise::Recorded(term) => term.is_some_and(|term| term.is_in_force(c.cfg.ttl, c.now.moment)),
+    }
 }
 
 /// Remembers the stops that the view shows, and returns whether one is new. On Kubernetes a member key disappears soon after its stop.
 pub(super) fn note_stops(c: &mut Cycle<'_>) -> bool {
     // A rollback can restore the key of a member that has started since.
-    if c.state.rollback.is_open() || c.state.knows_promises(c.obs.started_at, c.cfg, c.now.moment) {
+    if c.state.rollback.is_open() || !inherits_promise(c) {
         c.state.cluster.stopped_members.clear();
         return false;
     }
@@ -86,7 +90,7 @@ pub(super) fn note_stops(c: &mut Cycle<'_>) -> bool {
 /// Whether a promise made before this agent restarted may still be in force. A node that relies on one is a primary listed in
 /// `/failsafe`, so there is none if every listed member has answered or has stopped.
 pub(super) fn may_have_promised(c: &Cycle<'_>, answers: &[PeerReport], except: Option<&MemberName>) -> bool {
-    if !may_be_in_use(c) || c.state.knows_promises(c.obs.started_at, c.cfg, c.now.moment) {
+    if !may_be_in_use(c) || !inherits_promise(c) {
         return false;
     }
     let is_harmless = |name: &MemberName| except == Some(name) || c.state.cluster.stopped_members.contains(name);
@@ -103,13 +107,6 @@ pub(crate) fn is_discharged(promise: &Promise, state: &State, view: &ClusterView
     // A server that has only crashed keeps its role, and may run again before the key shows it.
     let may_resume = view.member(&leader.name).is_some_and(|member| member.record.role() == Some(Role::Primary));
     was_seen_leading && has_stopped(view, &leader.name) && !may_resume && !state.rollback.is_open()
-}
-
-/// Whether the store shows no trace of `me`. A leader sends failsafe requests only to members whose keys it has seen.
-pub(crate) fn is_unknown(view: &ClusterView, me: &MemberName) -> bool {
-    // On Kubernetes every pod is a member, with an empty record until its agent publishes one.
-    let has_published = view.member(me).is_some_and(|member| member.record.api_url.is_some());
-    !has_published && usable(view.failsafe.as_ref()).is_none_or(|map| !map.contains_key(me.as_str()))
 }
 
 /// The other members in `/failsafe` that have not answered.

@@ -37,8 +37,8 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
         return Ok(format!("updated leader lock during {name}"));
     }
     if !c.state.server.bootstrapping && !c.paused() {
-        // A rewind runs with the server stopped, and cancelling it would leave the data unusable.
-        let primary = matches!(c.obs.server.role, Role::Primary | Role::Promoted) && task.kind != TaskKind::Rewind;
+        // An operator may promote a standby during a task. A rewind runs with the server stopped, and cancelling it would leave the data unusable.
+        let primary = (c.is_primary() || matches!(c.obs.server.role, Role::Primary | Role::Promoted)) && task.kind != TaskKind::Rewind;
         if !primary && (task.kind == TaskKind::Promote { pre_promote_pending: true }) {
             c.push(Command::CancelTask);
             return Ok(c.noted(Rule::PromoteCancelled, "lost leader before promote"));
@@ -52,6 +52,10 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
         }
         if primary {
             c.info(format!("Demoting primary during {name}"));
+            if c.is_primary() {
+                // A restart tells by the role that it needs the lock.
+                c.set_role(Role::Primary);
+            }
             c.arm_rewind_check();
             // Disconnect clients first: a task may be slow to cancel, and cannot restart the server after this stop.
             c.push(Command::Demote(DemoteKind::ImmediateNoLock));

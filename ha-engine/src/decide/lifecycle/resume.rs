@@ -1,5 +1,7 @@
 //! A primary that stopped cleanly under an unbroken lease starts as a primary. A start in recovery would empty its unlogged tables.
 
+use std::time::Duration;
+
 use dcs_core::model::{Role, ServerState};
 
 use crate::decide::cycle::{Cycle, Outcome};
@@ -8,24 +10,30 @@ use crate::decide::fencing::watchdog;
 use crate::decide::journal::Rule;
 use crate::decide::state::action::{Answer, Ask, Task};
 use crate::decide::state::memory::RewindState;
-use crate::decide::{peers, sync};
+use crate::decide::{failsafe, peers, sync};
 use crate::types::observation::DataDir;
 use crate::types::server::ControlData;
 
 /// An upper bound for the length of a shutdown checkpoint record, with a page header.
 const CHECKPOINT_RECORD: u64 = 200;
 
-/// Returns a status line if the server starts as the primary. In any doubt it starts in recovery, and is promoted after the usual checks.
+/// How long the successor of a switchover has to take a lock that was released late.
+const SUCCESSORS_TURN: Duration = Duration::from_secs(5);
+
+/// Returns a status line if the server starts as the primary, or may do so soon. In any doubt it starts in recovery, and is promoted after the usual checks.
 pub(super) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     // Maintenance mode starts no server that an operator may have stopped.
     let was_held = std::mem::take(&mut c.state.server.was_held);
     if c.paused() && !was_held {
         return Ok(None);
     }
-    if !c.lock_is_mine() || !is_stopped_primary(c) {
+    if !is_stopped_primary(c) {
         return Ok(None);
     }
-    if !c.renew()? {
+    if c.view.is_unlocked() {
+        return retake_lock(c);
+    }
+    if !c.lock_is_mine() || !c.renew()? {
         return Ok(None);
     }
     let Answer::ControlData(Some(control)) = c.need(Ask::ControlData)? else {
@@ -52,6 +60,36 @@ pub(super) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     Ok(Some(c.noted(Rule::StartPrimary, line)))
 }
 
+/// After a release that the store has delayed: wins the lock again, unless a successor takes it first. The next cycle starts the server.
+fn retake_lock(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
+    let Some(released_at) = c.state.lock.released_late_at else {
+        return Ok(None);
+    };
+    let successors_turn_ends = released_at + SUCCESSORS_TURN;
+    let is_outdated = c.obs.cycle_started >= successors_turn_ends + c.cfg.retry_timeout;
+    let is_replaced_on_request = c.failover().is_some_and(|key| key.request.leader.as_ref() != Some(c.me()));
+    if is_outdated || is_replaced_on_request || c.paused() || c.obs.tags.nofailover() || failsafe::is_unasked(c, c.me()) {
+        return Ok(None);
+    }
+    if c.obs.cycle_started < successors_turn_ends {
+        c.wake_at(successors_turn_ends);
+        return Ok(Some("waiting for a successor to take the leader lock".to_owned()));
+    }
+    let Answer::ControlData(Some(control)) = c.need(Ask::ControlData)? else {
+        return Ok(None);
+    };
+    if control.cluster_state != "shut down" || !is_last_primary(c, control)? || !c.acquire(Ask::AcquireLock)? {
+        return Ok(None);
+    }
+    // The request may have been delayed, so the next cycle checks again that no other node has led.
+    c.state.lock.is_verified = false;
+    if c.failover().is_some() {
+        c.clean_failover(true)?;
+    }
+    c.wake_at(c.now.moment);
+    Ok(Some(c.noted(Rule::RaceWon, "this primary took the leader lock back, because no successor has taken it")))
+}
+
 fn is_stopped_primary(c: &Cycle<'_>) -> bool {
     let server = &c.obs.server;
     // A new agent takes a server that is still shutting down for one that is starting.
@@ -73,6 +111,9 @@ fn is_stopped_primary(c: &Cycle<'_>) -> bool {
 fn is_last_primary(c: &Cycle<'_>, control: &ControlData) -> Outcome<bool> {
     let timeline = control.checkpoint_timeline;
     if timeline != Some(history::published(&c.view)) || history::published_by_another(c).is_some() {
+        return Ok(false);
+    }
+    if history::reserved_by_another(c) > timeline {
         return Ok(false);
     }
     if control.checkpoint < c.view.status.last_lsn {

@@ -8,6 +8,7 @@ use dcs_core::{LeaderLease, Moment};
 use serde_json::{Map, Value};
 
 use crate::types::observation::PeerTarget;
+use crate::types::promise_record::Term;
 
 /// Whether leaders use failsafe mode, as far as this agent has seen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -18,6 +19,15 @@ pub(crate) enum Usage {
     On(Duration),
     /// The leader may have missed the change, unless it holds the lock after this time.
     TurnedOff(Moment),
+}
+
+/// The last promise that an earlier agent of this node has made.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum EarlierPromise {
+    /// It may have made one just before this agent started.
+    #[default]
+    Unknown,
+    Recorded(Option<Term>),
 }
 
 /// What failsafe mode remembers.

@@ -8,7 +8,7 @@ use dcs_core::model::{ClusterView, Lsn, MemberName, Timeline};
 use dcs_core::{LeaderLease, Moment};
 
 use super::backoff::Backoff;
-use super::failsafe::{FailsafeMemory, Usage};
+use super::failsafe::{EarlierPromise, FailsafeMemory, Usage};
 use super::fitness::Fitness;
 use super::retry::Retry;
 use super::rollback::Rollback;
@@ -60,6 +60,8 @@ pub(crate) struct Lock {
     pub(crate) in_switchover: bool,
     /// When a failed promotion made this node release the lock.
     pub(crate) released_at: Option<Moment>,
+    /// When a release that had failed was completed, until a node takes the lock.
+    pub(crate) released_late_at: Option<Moment>,
 }
 
 impl Lock {
@@ -75,6 +77,8 @@ pub(crate) struct Cluster {
     pub(crate) last_locked_at: Option<Moment>,
     /// The API URLs of the other members. The store marker keeps them for the next agent.
     pub(crate) addresses: BTreeMap<String, String>,
+    /// The same for absent members whose slots are retained. Only an agent that may have missed their term polls them.
+    pub(crate) absent_addresses: BTreeMap<String, String>,
     /// The name under which this primary last led in `/sync`. The store marker keeps it too.
     pub(crate) led_as: Option<MemberName>,
     /// Since when the store has answered this agent without an outage.
@@ -83,8 +87,7 @@ pub(crate) struct Cluster {
     pub(crate) has_missed_a_term: bool,
     pub(crate) was_paused: bool,
     pub(crate) failsafe_usage: Usage,
-    /// Whether it is proven that no earlier agent of this node has left a failsafe promise.
-    pub(crate) knows_promises: bool,
+    pub(crate) earlier_promise: EarlierPromise,
     /// The members that have published a stop since this agent started. They rely on no promise of an earlier agent.
     pub(crate) stopped_members: BTreeSet<MemberName>,
     /// When a request to the store last failed or was slow, which suggests that this node was cut off.
@@ -177,6 +180,10 @@ pub(crate) struct Replication {
     pub(crate) copy_goal: Option<Goal>,
     /// A value of `synchronous_standby_names` that was written and not seen in force. The server may still load it.
     pub(crate) pending_names: Option<String>,
+    /// Whether the server may yet load the `synchronous_standby_names` of a promotion that was postponed for them.
+    pub(crate) may_load_names: bool,
+    /// Whether this primary has replaced the `synchronous_standby_names` that it was promoted with, or need not.
+    pub(crate) has_released_commits: bool,
     /// The former leader, if this node last took the lock in a switchover.
     pub(crate) switched_over_from: Option<MemberName>,
     /// While the checkpoint after a promotion waits for standbys: the sum of their replay positions, and when that last grew.

@@ -4,6 +4,7 @@ pub(crate) mod action;
 pub(super) mod backoff;
 pub(crate) mod failsafe;
 pub(crate) mod fitness;
+pub(crate) mod history_line;
 pub(crate) mod member_key;
 pub(crate) mod memory;
 pub(crate) mod reason;

@@ -46,6 +46,7 @@ reasons! {
     UnpublishedTimeline = "unpublished_timeline", RaceOldTimeline, "{} is on a newer timeline that /history does not show";
     PositionPending = "position_pending", RaceBackoff, "synchronous mode was turned off, and {} does not report its WAL position yet";
     MembersPending = "members_pending", RaceBackoff, "this agent has just reached the store, and other members have not registered yet";
+    LeaderPending = "leader_pending", RaceBackoff, "it lacks WAL of the last leader, which may be about to return";
     RollbackSilent = "rollback_silent", RaceNoQuorum, "{} does not report its WAL position";
     RollbackTimeline = "rollback_timeline", RaceOldTimeline, "{} is on a newer timeline";
     RollbackBehind = "rollback_behind", RaceBehind, "{} has more WAL";

@@ -6,6 +6,7 @@ use dcs_core::Moment;
 use dcs_core::model::{ClusterView, Member, MemberName, Revision, Timeline};
 use serde_json::{Value, json};
 
+use super::history_line::successor;
 use super::stray::Stray;
 use super::wal;
 use crate::settings::GlobalConfig;
@@ -35,10 +36,9 @@ pub(crate) struct Marker {
     pub(crate) archive: Option<ArchiveProgress>,
     /// The permanent logical slots that have existed.
     pub(crate) logical_slots: BTreeSet<String>,
-    /// The writer has exited without a failsafe promise in force.
+    /// An earlier release has recorded that it left no failsafe promise. The flag is only read, so that the next write removes it: that
+    /// release would trust it after a downgrade.
     pub(crate) unpromised: bool,
-    /// The writer's name at that exit. A replaced pod has another address. Older markers have none.
-    pub(crate) exited_as: Option<MemberName>,
 }
 
 impl Marker {
@@ -46,11 +46,10 @@ impl Marker {
         let Witness { timeline, rolled_back } = self.witness;
         let timeline = timeline.map_or(1, |timeline| timeline.0);
         let mut value = json!({"timeline": timeline, "rolled_back": rolled_back, "writer": self.writer, "members": self.members});
-        let flags = [("stray", self.stray.lacks_commits), ("promoted", self.stray.is_manual), ("unpromised", self.unpromised)];
+        let flags = [("stray", self.stray.lacks_commits), ("promoted", self.stray.is_manual)];
         flags.into_iter().filter(|(_, is_set)| *is_set).for_each(|(name, _)| value[name] = true.into());
         self.stray.unelected_timeline.iter().for_each(|timeline| value["unelected_timeline"] = timeline.0.into());
         self.led_as.iter().for_each(|name| value["led_as"] = name.as_str().into());
-        self.exited_as.iter().for_each(|name| value["exited_as"] = name.as_str().into());
         self.archive.iter().for_each(|progress| value["archive"] = wal::stored(progress));
         if !self.logical_slots.is_empty() {
             value["logical_slots"] = json!(self.logical_slots);
@@ -78,7 +77,6 @@ impl Marker {
             archive,
             logical_slots: slots.collect(),
             unpromised: value["unpromised"] == true,
-            exited_as: value["exited_as"].as_str().map(Into::into),
         })
     }
 }
@@ -182,7 +180,8 @@ impl Rollback {
         let seen = self.witness.timeline?;
         let is_damaged = view.history.is_some() && cluster_timeline(view).is_none();
         // A leader that has skipped timeline numbers writes a history that ends below them.
-        let is_superseded = view.members.iter().any(|member| member.record.timeline > Some(seen));
+        let stated = view.history.as_ref().and_then(|history| history.lines.last()).map(successor);
+        let is_superseded = stated > Some(seen) || view.members.iter().any(|member| member.record.timeline > Some(seen));
         (stored_timeline(view) < Some(seen) && !is_damaged && !is_superseded).then_some(seen)
     }
 

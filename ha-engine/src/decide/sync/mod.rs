@@ -19,6 +19,7 @@
 //!    local WAL. A node takes the lock only after it has flushed all received WAL, because `/sync` then lets it win alone.
 //! 4. **Promotion.** The winner writes both lists before it is promoted (`promotion`). Patroni writes `/sync` afterwards, so in quorum mode
 //!    a leader in `/sync` that is on an older timeline than the cluster needs votes like any other node.
+//!    A promotion cannot be revoked, so commits wait for no real standby until the primary has confirmed its lock (`release_commits`).
 //! 5. **Conditional writes.** Every write of `/sync` is a compare-and-set. After an unknown outcome, an agent start or a promotion, the
 //!    agent first writes back the value that it has read, so that the store rejects a delayed write. A missing key is first created empty.
 //! 6. **Stale elections.** A result is valid only while `/sync` is unchanged. Otherwise the winner releases the lock, unless an operator
@@ -248,6 +249,7 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
         c.state.sync.decides_names = matches!(c.need(Ask::SetSynchronousNames { step: 0, text })?, Answer::NamesSet { done: true, .. });
     }
     let waits = !confirm_key(c, &mut pass)?
+        || !release_commits(c, &mut pass)?
         || waits_for_reconnection(c, &pass, since)
         || absences::awaits_member_keys(c, &pass.record, &pass.sample);
     let awaited = if waits { Names::default() } else { run(c, &mut pass)? };
@@ -293,6 +295,27 @@ fn confirm_key(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<bool> {
     Ok(true)
 }
 
+/// Lets the standbys in `/sync` acknowledge the commits of a new primary. Returns `false` if the server has not loaded their names yet.
+fn release_commits(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<bool> {
+    if c.state.replication.has_released_commits {
+        return Ok(true);
+    }
+    let is_listed_leader = pass.record.leader.as_ref().is_some_and(|leader| leader.same_as_standby(c.me().as_str()));
+    if !is_listed_leader || pass.record.standbys.is_empty() || !promotion::holds_commits(&pass.sample.names) {
+        c.state.replication.has_released_commits = true;
+        return Ok(true);
+    }
+    let names = promotion::names_for_restart(c.me(), &pass.record, c.cfg.synchronous_mode, c.cfg.synchronous_mode_strict);
+    let text = second_site::for_promotion(c, names);
+    let Answer::NamesSet { done: true, sample: Some(sample) } = c.need(Ask::SetSynchronousNames { step: 0, text: text.clone() })? else {
+        c.state.replication.pending_names = Some(text);
+        return Ok(false);
+    };
+    c.state.replication.has_released_commits = true;
+    pass.sample = sample.clone();
+    Ok(true)
+}
+
 /// Writes `/sync`. `None` if the write was refused or its outcome is unknown.
 fn write_key(c: &mut Cycle<'_>, record: &SyncRecord, expected: Option<&Revision>) -> Outcome<Option<Revision>> {
     match c.need(Ask::WriteSync(record.clone(), expected.cloned()))? {
@@ -330,6 +353,7 @@ pub(super) fn turn_off(c: &mut Cycle<'_>) -> Outcome<bool> {
     c.state.receivers.excluded.clear();
     // The previous agent of this primary may have set the names.
     c.state.sync.decides_names |= c.is_primary() && !c.view.sync.is_empty();
+    c.state.sync.decides_names |= std::mem::take(&mut c.state.replication.may_load_names);
     if !clear_key(c)? {
         return Ok(false);
     }
@@ -382,7 +406,7 @@ pub(super) fn prepare_promotion(c: &mut Cycle<'_>, overdue: bool) -> Outcome<Pre
     let starts_alone = overdue || !absences::expects_voter(c);
     let mode = if starts_alone && !c.cfg.synchronous_mode_strict { SyncMode::On } else { mode };
     let promotion::Preparation { record, names } = promotion::prepare(c.me(), &c.view.sync.record, mode, c.cfg.synchronous_mode_strict);
-    let names = second_site::for_promotion(c, names);
+    let names = promotion::until_confirmed(second_site::for_promotion(c, names), mode);
     // Also what is there already is written: so it is known to be what this node was elected by.
     let expected = c.view.sync.revision.clone();
     if write_key(c, &record, expected.as_ref())?.is_none() {
@@ -393,6 +417,7 @@ pub(super) fn prepare_promotion(c: &mut Cycle<'_>, overdue: bool) -> Outcome<Pre
     note_record(c, &before, &record);
     let done = matches!(c.need(Ask::SetSynchronousNames { step: 0, text: names })?, Answer::NamesSet { done: true, .. });
     c.state.sync.decides_names |= done;
+    c.state.replication.may_load_names |= !done;
     Ok(prepared(done))
 }
 
@@ -403,17 +428,21 @@ pub(super) fn prepare_restart(c: &mut Cycle<'_>) -> Outcome<bool> {
     }
     let stored = c.view.sync.clone();
     if c.cfg.synchronous_mode == SyncMode::Off {
-        return Ok(stored.is_empty());
+        return clear_key(c);
     }
-    let names_this_node = stored.record.leader.as_ref().is_some_and(|leader| leader.same_as_standby(c.me().as_str()));
-    if stored.damaged || !names_this_node {
+    if stored.damaged {
+        return Ok(false);
+    }
+    // The mode may have been turned on while the server was stopped.
+    let record = if stored.is_empty() { record_of(c.me(), 0, &Names::default()) } else { stored.record };
+    if !record.leader.as_ref().is_some_and(|leader| leader.same_as_standby(c.me().as_str())) {
         return Ok(false);
     }
     // A delayed write of the previous agent could list another standby. It is refused after this one.
-    if write_key(c, &stored.record, stored.revision.as_ref())?.is_none() {
+    if write_key(c, &record, stored.revision.as_ref())?.is_none() {
         return Err(Interrupt::StoreFailed);
     }
-    let names = promotion::names_for_restart(c.me(), &stored.record, c.cfg.synchronous_mode, c.cfg.synchronous_mode_strict);
+    let names = promotion::names_for_restart(c.me(), &record, c.cfg.synchronous_mode, c.cfg.synchronous_mode_strict);
     let names = second_site::for_promotion(c, names);
     let is_set = matches!(c.need(Ask::PresetSynchronousNames(names))?, Answer::NamesSet { done: true, .. });
     c.state.sync.decides_names |= is_set;

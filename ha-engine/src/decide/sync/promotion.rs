@@ -7,14 +7,14 @@ use dcs_core::model::{MemberName, SyncRecord};
 
 use super::quorum::{quorum_of, voters_with};
 use crate::settings::SyncMode;
-use crate::types::sync_names::{self, Names, PLACEHOLDER};
+use crate::types::sync_names::{self, Names, PLACEHOLDER, StandbyNames};
 
 /// What is written, in this order, before PostgreSQL is asked to promote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Preparation {
     /// `/sync`. It is written even if unchanged, to verify that the election is still valid. A refusal stops the promotion.
     pub(crate) record: SyncRecord,
-    /// `synchronous_standby_names`.
+    /// The `synchronous_standby_names` of the first commit.
     pub(crate) names: String,
 }
 
@@ -60,6 +60,20 @@ pub(crate) fn prepare(me: &MemberName, stored: &SyncRecord, mode: SyncMode, stri
     Preparation { record, names: text }
 }
 
+/// What a server runs with during its promotion, if `names` follows afterwards.
+///
+/// The promotion may complete beside the next leader, while a named standby still streams from this server. No standby has the
+/// placeholder's name, so the server then acknowledges nothing. A node that starts alone does not wait.
+pub(super) fn until_confirmed(names: String, mode: SyncMode) -> String {
+    let starts_alone = names.is_empty();
+    if starts_alone { names } else { names_of_nobody(mode, true) }
+}
+
+/// Whether no standby can acknowledge a commit under the `synchronous_standby_names` in `text`.
+pub(super) fn holds_commits(text: &str) -> bool {
+    StandbyNames::parse(text).is_ok_and(|names| names.names.contains(PLACEHOLDER) && names.named().is_empty())
+}
+
 /// `synchronous_standby_names` under which `stored`, whose leader is `me`, stays true.
 pub(crate) fn names_for_restart(me: &MemberName, stored: &SyncRecord, mode: SyncMode, strict: bool) -> String {
     if stored.standbys.is_empty() {
@@ -76,7 +90,6 @@ mod tests {
     use super::super::quorum::is_safe;
     use super::super::testing::letters;
     use super::*;
-    use crate::types::sync_names::StandbyNames;
 
     fn stored(leader: &str, quorum: u64, standbys: &str) -> SyncRecord {
         SyncRecord { leader: (leader != "-").then(|| MemberName::from(leader)), standbys: letters(standbys).sorted(), quorum }

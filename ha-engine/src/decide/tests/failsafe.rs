@@ -10,11 +10,11 @@ use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 
 use super::{Situation, deeds, global, properties, says, standby_answer};
-use crate::decide::failsafe::is_unknown;
 use crate::decide::state::action::{Ask, Command, DemoteKind, Task};
-use crate::decide::state::failsafe::{Appeal, Extension};
+use crate::decide::state::failsafe::{Appeal, EarlierPromise, Extension};
 use crate::types::exclusion::{Exclusion, FailsafeCall, Promise};
 use crate::types::observation::{PeerAnswer, PeerStatus, PeerTarget, SlotObservation, TaskKind};
+use crate::types::promise_record::Term;
 use crate::types::severity::Severity;
 
 const GOES_ON: &str = "continue to run as a leader because failsafe mode is enabled and all members are accessible";
@@ -253,13 +253,20 @@ fn an_agent_that_was_just_restarted_races_only_if_nobody_can_count_on_a_promise_
     assert!(race(|situation| situation.cfg.failsafe_mode = false));
 }
 
+/// `ttl` is 30 s, and `c` is silent.
 #[test]
-fn member_is_new_only_if_no_leader_can_know_its_address() {
-    for (api_url, listed, is_new) in [(None, ["b", "c"], true), (Some(url("a")), ["b", "c"], false), (None, ["a", "b"], false)] {
-        let mut view = Situation::replica().view;
-        view.failsafe = Some(map(&listed));
-        view.members[0].record.api_url = api_url;
-        assert_eq!(is_unknown(&view, &"a".into()), is_new, "{listed:?}");
+fn new_agent_waits_only_for_the_rest_of_a_recorded_promise() {
+    for (age_and_ttl, races) in
+        [(None, true), (Some((30, 30)), true), (Some((29, 30)), false), (Some((29, 10)), false), (Some((40, 60)), false)]
+    {
+        let mut situation = failsafe(Situation::replica()).peer("b", standby_answer(900));
+        situation.view.failsafe = Some(map(&["a", "b", "c"]));
+        situation.obs.started_at = situation.now;
+        let term =
+            age_and_ttl.map(|(age, ttl)| Term::new(situation.now.saturating_sub(Duration::from_secs(age)), Duration::from_secs(ttl)));
+        situation.state.cluster.earlier_promise = EarlierPromise::Recorded(term);
+        situation.decide();
+        assert_eq!(situation.asked.contains(&Ask::AcquireLock), races, "{age_and_ttl:?}");
     }
 }
 

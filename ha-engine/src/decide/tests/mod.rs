@@ -387,14 +387,22 @@ impl Situation {
         panic!("the decision keeps asking: {:?}", self.asked);
     }
 
-    /// Decides. If that reserves a timeline, stores the reservation and decides again.
+    /// Decides. If that reserves a skipped timeline number, stores the reservation and decides again.
     pub(super) fn decide_after_reservation(&mut self) -> Decision {
         let decision = self.decide();
         let Some(Command::WriteHistory(value)) = decision.commands.iter().find(|command| matches!(command, Command::WriteHistory(_)))
         else {
             return decision;
         };
-        assert_eq!(decision.task, None, "the promotion waits for the reservation");
+        if let Some(task) = &decision.task {
+            let expected = super::election::history::published(&self.view).max(self.own_timeline.unwrap_or(Timeline(1)));
+            assert_eq!(
+                *task,
+                super::state::action::Task::Promote { taken: Some(expected) },
+                "a promotion that skips a number waits for the reservation"
+            );
+            return decision;
+        }
         let (raw, lines) = dcs_core::codec::decode_history(value.to_string().as_bytes()).value;
         self.view.history = Some(History { revision: 2_i64.into(), raw, lines });
         self.decide()

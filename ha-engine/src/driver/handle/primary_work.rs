@@ -107,6 +107,7 @@ impl EngineHandle {
             let Some(until) = self.work_until() else { return };
             let due = self.clock.alarm(until).unwrap_or_else(|| Box::pin(tokio::time::sleep(CHECK)));
             tokio::select! {
+                biased;
                 Ok(()) = snapshots.changed() => {}
                 Ok(()) = states.changed() => {}
                 () = self.mailbox.closed() => {}

@@ -1,14 +1,18 @@
 //! The task of a switchover or a manual failover: a step-down, and then a start as a standby or as the primary.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use dcs_core::Renewal;
 use dcs_core::model::{FailoverRequest, Role};
+use dcs_core::{Deadline, Renewal};
 
 use super::{TaskEvent, TaskResult, Tools};
 use crate::decide::journal::{Record, Rule};
 use crate::driver::Engine;
 use crate::driver::step_down::{Cause, Order, StepDown};
+
+/// The pause after the store has failed.
+const RETRY: Duration = Duration::from_millis(500);
 
 impl Tools {
     pub(super) async fn hand_over(&self, request: &FailoverRequest) -> TaskResult {
@@ -27,6 +31,10 @@ impl Tools {
                 TaskResult::Demote(true)
             }
             StepDown::Released => {
+                // A start in recovery would empty the unlogged tables, and this node may have to lead again.
+                if cause == Cause::Switchover && outcome.is_release_pending && self.store_returns_within_lease().await {
+                    return TaskResult::Demote(true);
+                }
                 if cause == Cause::Switchover {
                     self.yield_to_promotion().await;
                 }
@@ -38,6 +46,18 @@ impl Tools {
                 TaskResult::Demote(false)
             }
         }
+    }
+
+    /// Waits until the store responds, for at most as long as the lock can last. In maintenance mode no later cycle would start the server.
+    async fn store_returns_within_lease(&self) -> bool {
+        let deadline = Deadline::after(self.settings.global.ttl);
+        while !self.settings.global.pause && !deadline.has_passed() && !self.cancel.is_cancelled() {
+            if self.dcs.load(deadline.at_most(self.settings.global.retry_timeout)).await.is_ok() {
+                return true;
+            }
+            tokio::time::sleep(RETRY).await;
+        }
+        false
     }
 
     /// Reports the aborted switchover to the loop. Returns whether this node may run as the primary.

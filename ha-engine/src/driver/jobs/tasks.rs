@@ -238,6 +238,7 @@ impl Tools {
             return false;
         }
         tracing::info!("bootstrapped {from}");
+        self.tell(TaskEvent::Cloned).await;
         self.wait_for_slot(follow).await;
         self.postgres.follow(follow, false, None, &self.cancel).await != StartOutcome::Failed
     }

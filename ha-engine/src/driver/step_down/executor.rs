@@ -88,7 +88,7 @@ impl Executor {
             policy: if order.holds_lock { policy } else { policy.without_lock() },
             search: Search::new(self.clone(), &order),
             order,
-            outcome: Outcome { state: StepDown::Preparing, is_clean: false, obstacle: None, held: None },
+            outcome: Outcome { state: StepDown::Preparing, is_clean: false, is_release_pending: false, obstacle: None, held: None },
             published,
             to_loop,
             from_loop,
@@ -233,7 +233,7 @@ impl Run {
                 let (reply, done) = oneshot::channel();
                 // No reply means that the loop is cancelling this task, and handles the lock itself.
                 let _ = self.to_loop.send(Request::Lease(command, reply)).await;
-                let _ = done.await;
+                self.outcome.is_release_pending = done.await == Ok(false);
             }
         }
         None

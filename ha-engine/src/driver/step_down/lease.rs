@@ -1,7 +1,7 @@
 //! The loop's part of a step-down. No other code releases the lock or disarms the fence.
 
-use dcs_core::Deadline;
 use dcs_core::model::{Lsn, Role};
+use dcs_core::{Deadline, Error};
 
 use super::executor::Progress;
 use super::machine::{self, Command, Event, LeaseCommand, StepDown};
@@ -10,8 +10,9 @@ use super::{Order, Request};
 use crate::decide::events;
 use crate::decide::journal::{Record, Rule};
 use crate::driver::Engine;
+use crate::driver::assembly::PendingRelease;
 use crate::driver::fenced::Fenced;
-use crate::types::observation::{Postmaster, ServerObservation};
+use crate::types::observation::{Postmaster, ServerObservation, StoreFailed};
 
 impl Engine {
     /// Runs a step-down within the cycle. The loop renews nothing meanwhile.
@@ -33,7 +34,7 @@ impl Engine {
             Request::Lease(command, reply) => {
                 self.end_lease(command).await;
                 // The task may have been cancelled.
-                let _ = reply.send(());
+                let _ = reply.send(self.store.pending_release.is_none());
             }
         }
     }
@@ -106,20 +107,33 @@ impl Engine {
                 tracing::error!("work in `while_primary` has not stopped by the end of the lease: it blocks its thread or is not polled");
             }
         }
-        match self.dcs.release_leader(last_lsn, Deadline::after(self.settings.global.retry_timeout)).await {
-            Ok(was_held) => {
-                self.guards.exclusion.lock().let_go();
-                tracing::info!(
-                    "{}",
-                    if was_held { "Leader key released" } else { "not releasing the leader key: this node does not hold it" }
-                );
-            }
-            Err(error) => tracing::error!("could not release the leader key: {}", error.chain()),
+        if let Err(error) = self.send_release(last_lsn).await {
+            tracing::error!("could not release the leader key: {}", error.chain());
         }
         self.guards.fence.disarm(fenced);
         self.store.view = None;
         self.store.view_loaded_at = None;
         self.publish();
+    }
+
+    /// The release stays pending until the store confirms it.
+    async fn send_release(&mut self, last_lsn: Option<Lsn>) -> Result<(), Error> {
+        self.store.pending_release = Some(PendingRelease { last_lsn });
+        let was_held = self.dcs.release_leader(last_lsn, Deadline::after(self.settings.global.retry_timeout)).await?;
+        self.store.pending_release = None;
+        self.guards.exclusion.lock().let_go();
+        tracing::info!("{}", if was_held { "Leader key released" } else { "not releasing the leader key: this node does not hold it" });
+        Ok(())
+    }
+
+    /// Repeats a release whose outcome is unknown. A view that still names this node proves nothing, because the deletion may be in flight.
+    pub(in crate::driver) async fn complete_release(&mut self) -> Result<(), StoreFailed> {
+        let Some(PendingRelease { last_lsn }) = self.store.pending_release else { return Ok(()) };
+        self.send_release(last_lsn).await.map_err(|error| self.store_failed(&error))?;
+        if self.clock.now() < self.guards.work_until {
+            self.report(events::Event::ReleasedLate);
+        }
+        Ok(())
     }
 
     // ---- without a stop ----------------------------------------------------------------------------------------------

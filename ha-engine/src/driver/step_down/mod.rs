@@ -62,6 +62,8 @@ pub(crate) struct Outcome {
     pub(crate) state: StepDown,
     /// Whether a primary has written its shutdown checkpoint.
     pub(crate) is_clean: bool,
+    /// Whether the store may still have the lock. The loop then repeats the release.
+    pub(crate) is_release_pending: bool,
     /// Why no successor could take over.
     pub(crate) obstacle: Option<String>,
     /// The routers hold their clients until this is dropped and a primary accepts writes.
@@ -71,7 +73,8 @@ pub(crate) struct Outcome {
 /// What the executor needs from the loop.
 #[derive(Debug)]
 pub(crate) enum Request {
-    Lease(LeaseCommand, oneshot::Sender<()>),
+    /// The reply is `false` if the outcome of a release is unknown.
+    Lease(LeaseCommand, oneshot::Sender<bool>),
     /// A line for the journal.
     Note(String),
     /// The primary has archived its WAL up to here.

@@ -8,7 +8,7 @@ use dcs_core::model::{FailoverRequest, MemberName};
 use serde_json::json;
 
 use super::{Cluster, Node, is_leader};
-use crate::driver::handle::Command;
+use crate::types::exclusion::FailsafeCall;
 
 /// A cluster of three in failsafe mode; `a` leads.
 async fn of_three(mode: bool) -> (Cluster, [Node; 3]) {
@@ -131,28 +131,50 @@ async fn an_agent_that_is_restarted_after_its_promise_does_not_take_over_from_a_
     assert!(is_active(&a) && is_active(&b));
 }
 
-/// A replaced pod keeps its name and its volume, but not its address. A copy of the data on another member has neither.
+/// Replaces the agent of `b`, which crashes. The new one finds `promise_file`; with `None` it records nothing, like an earlier release.
+async fn replace_agent(cluster: &Cluster, former: &Node, promise_file: Option<Vec<u8>>) -> Node {
+    former.task.abort();
+    let agent = cluster.agent(super::settings("b"), "b");
+    *agent.guard.promise_file.lock().unwrap() = promise_file;
+    let node = cluster.run(agent).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    node
+}
+
+/// The leader dies 20 s before the last start of `b`, so its lock is free long before a promise of that time would end.
 #[tokio::test(start_paused = true)]
-async fn record_of_no_promise_applies_at_a_new_address_but_not_under_another_name() {
-    for (writer_name, takes_over) in [("b", true), ("x", false)] {
+async fn record_of_promises_counts_unless_another_agent_has_run_since() {
+    for (has_another_agent_run, takes_over) in [(false, true), (true, false)] {
         let (cluster, [a, b, c]) = of_three(true).await;
-        tokio::time::sleep(Duration::from_secs(30)).await;
+        let mut b = replace_agent(&cluster, &b, Some(Vec::new())).await;
+        tokio::time::sleep(Duration::from_secs(40)).await;
+        let record = b.guard.promise_file.lock().unwrap().clone();
+        if has_another_agent_run {
+            b = replace_agent(&cluster, &b, None).await;
+        }
         c.task.abort();
         a.task.abort();
         cluster.world.set_reachable("a", false);
         cluster.world.change("a", |server| server.running = false);
-        tokio::time::sleep(Duration::from_secs(15)).await;
-        b.handle.send(Command::Shutdown).await.expect("it runs");
-        b.task.await.expect("it exits");
-        cluster.world.change("b", |server| {
-            let marker = server.store_marker.take().expect("written at the exit");
-            server.store_marker = Some(marker.replace("//b:", "//former:").replace(r#":"b""#, &format!(r#":"{writer_name}""#)));
-        });
+        tokio::time::sleep(Duration::from_secs(18)).await;
 
-        let _b = cluster.node("b").await;
-        tokio::time::sleep(Duration::from_secs(25)).await;
-        assert_eq!(cluster.world.writable() == ["b"], takes_over, "{writer_name}");
+        let _b = replace_agent(&cluster, &b, record).await;
+        tokio::time::sleep(Duration::from_secs(22)).await;
+        assert_eq!(cluster.world.writable() == ["b"], takes_over, "{has_another_agent_run}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn promise_is_refused_only_if_the_next_agent_could_overlook_it() {
+    let (cluster, [_a, b, _c]) = of_three(true).await;
+    let call = FailsafeCall { name: "a".into(), conn_url: String::new(), api_url: String::new(), slots: None };
+    assert!(b.handle.acknowledge_failsafe(call.clone()).is_ok(), "without a record, the next agent assumes a promise");
+
+    let b = replace_agent(&cluster, &b, Some(Vec::new())).await;
+    let before = b.guard.promise_file.lock().unwrap().clone();
+    assert!(b.handle.acknowledge_failsafe(call.clone()).is_ok());
+    assert_ne!(b.guard.promise_file.lock().unwrap().take(), before);
+    assert!(b.handle.acknowledge_failsafe(call).is_err(), "the record cannot be updated");
 }
 
 #[tokio::test(start_paused = true)]
@@ -193,7 +215,7 @@ async fn hard_case_106_a_new_leader_that_is_still_promoting_refuses_the_old_one(
     for name in ["b", "c"] {
         cluster.world.set_reachable(name, true);
     }
-    let call = crate::types::exclusion::FailsafeCall {
+    let call = FailsafeCall {
         name: MemberName::from("a"),
         conn_url: "postgres://a:5432/postgres".to_owned(),
         api_url: "http://a:8008/patroni".to_owned(),
@@ -230,7 +252,7 @@ async fn a_word_is_given_while_the_loop_waits_for_the_store() {
     b.handle.wake();
     // In the middle of a load that gets no response.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let call = crate::types::exclusion::FailsafeCall {
+    let call = FailsafeCall {
         name: MemberName::from("a"),
         conn_url: "postgres://a:5432/postgres".to_owned(),
         api_url: "http://a:8008/patroni".to_owned(),

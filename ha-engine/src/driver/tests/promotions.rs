@@ -148,7 +148,7 @@ async fn a_running_promotion_does_not_continue_with_a_recreated_lock() {
     c.plan.set_connection(Connection::Silent);
     cluster.store_key("leader", Some(b"b")).await;
     cluster.world.change("b", |server| server.hangs = false);
-    let has_released = || b.handle.snapshot().journal.entries().any(|entry| entry.record.what.contains("did not win"));
+    let has_released = || b.handle.snapshot().journal.entries().any(|entry| entry.record.what.starts_with("releasing"));
     cluster.until(SECOND * 60, "b has decided", || has_released() || cluster.world.server("b").primary).await;
     assert!(!cluster.world.server("b").primary, "b was promoted on the timeline that c has left");
 }

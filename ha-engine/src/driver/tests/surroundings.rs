@@ -129,6 +129,8 @@ pub(super) struct FakeGuard {
     held: Mutex<Option<Hold>>,
     /// What a former agent has left.
     pub(super) left: Mutex<Option<dcs_core::Moment>>,
+    /// The record of failsafe promises. Without a file, as by default, the guard supports none.
+    pub(super) promise_file: Mutex<Option<Vec<u8>>>,
 }
 
 impl FakeGuard {
@@ -145,5 +147,13 @@ impl LeaseGuard for FakeGuard {
 
     fn left_by_former_agent(&self) -> Option<dcs_core::Moment> {
         *self.left.lock().expect("no test panics while it holds the guard")
+    }
+
+    fn record_promises(&self, record: &[u8]) -> bool {
+        self.promise_file.lock().unwrap().as_mut().map(|file| record.clone_into(file)).is_some()
+    }
+
+    fn recorded_promises(&self) -> Option<Vec<u8>> {
+        self.promise_file.lock().unwrap().clone()
     }
 }

@@ -82,10 +82,12 @@ impl Facts<'_> {
     /// The end of the backoff after the last failure, or the next due time if that is earlier.
     fn retry_time(&self) -> Option<Timestamp> {
         let failure = self.backups.failure.as_ref()?;
-        if !is_same_data(&failure.subject, self.subject) || self.is_from_a_wrong_clock(failure) {
+        let ended = failure.ended()?;
+        // The clock may have jumped while the backup ran.
+        let is_from_a_wrong_clock = ended > after(self.now, MINUTE);
+        if !is_same_data(&failure.subject, self.subject) || is_from_a_wrong_clock {
             return None;
         }
-        let ended = failure.ended()?;
         // A backup that fails late must not run all the time.
         let backoff_end = after(ended, backoff(self.backups.failures).max(failure.duration()));
         let next_due = self.schedule.and_then(|schedule| schedule.next_after(ended));
@@ -193,6 +195,8 @@ mod tests {
             ([vec![done], vec![failed; 40]].concat(), "04 02:00", Schedule, "04 03:00", false),
             (vec![done, ("04 02:00", "04 07:00", false)], "04 07:00", Schedule, "04 12:00", true),
             (vec![done, ("04 02:00", "04 22:00", false)], "04 22:00", Schedule, "05 02:00", true),
+            // The clock was a week ahead when the backup failed.
+            (vec![done, ("04 02:00", "11 02:00", false)], "04 02:05", Schedule, "04 02:00", false),
             // A failed request is not repeated.
             (vec![done, ("03 12:00", "03 12:00", false)], "03 12:30", Schedule, "04 02:00", false),
         ] {

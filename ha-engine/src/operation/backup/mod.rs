@@ -6,6 +6,7 @@
 mod due;
 mod inherited;
 mod new_cluster;
+mod tool;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use tokio::time::sleep;
 
 use self::due::Facts;
 pub use self::new_cluster::RecoveryState;
-use super::local::Node;
+pub(super) use self::tool::Tool;
 use super::{Loaded, Operator, Refusal, until_cancelled};
 use crate::decide::journal::{self, Rule};
 use crate::settings::value::bool_word;
@@ -116,13 +117,13 @@ impl Operator {
             has_schedule: schedule.is_some(),
             overdue: overdue.map(|due| (due.reason, due.at.as_millisecond())),
             is_running_here: is_own && self.engine.primary_lease().is_some(),
-            progress: self.node.as_ref().and_then(|node| node.backup_progress()),
+            progress: self.backups.backup_progress(),
             backups: record.backups,
         }
     }
 
     /// Takes backups whenever this node is the primary, until [`Operator::stop`].
-    pub(super) async fn run_backups(&self, node: &Node) {
+    pub(super) async fn run_backups(&self, node: &dyn Tool) {
         let work = async {
             // A killed agent may have left its command running.
             if self.host.settings().backup_command.is_some() {
@@ -137,7 +138,7 @@ impl Operator {
         let _ = until_cancelled(&self.stop.token(), work).await;
     }
 
-    async fn follow_schedule(&self, node: &Node) {
+    async fn follow_schedule(&self, node: &dyn Tool) {
         let mut cycles = self.engine.subscribe();
         loop {
             cycles.mark_unchanged();
@@ -146,6 +147,7 @@ impl Operator {
                 continue;
             };
             tokio::select! {
+                biased;
                 Ok(()) = cycles.changed() => {}
                 () = sleep(wait) => {}
             }
@@ -153,7 +155,7 @@ impl Operator {
     }
 
     /// Takes a backup if one is due. Returns how long nothing needs to be done, unless the record changes.
-    async fn take_due_backup(&self, node: &Node) -> Result<Duration> {
+    async fn take_due_backup(&self, node: &dyn Tool) -> Result<Duration> {
         let policy = self.config().backups();
         let now = self.engine.clock.wall();
         // The engine's copy of the record saves a read of the store in each cycle.
@@ -207,7 +209,7 @@ impl Operator {
     }
 
     /// Whether archiving is configured, and needs a restart. After a reload, the backup command appears before the engine knows that.
-    async fn awaits_archiving(&self, node: &Node) -> Result<bool> {
+    async fn awaits_archiving(&self, node: &dyn Tool) -> Result<bool> {
         let applied = Arc::clone(&self.engine.snapshot().settings);
         let latest = self.host.preview(&applied.global.document).unwrap_or(applied);
         let is_configured = latest.postgresql.parameters.get("archive_mode").is_some_and(|mode| bool_word(mode) != Some(false));
@@ -235,7 +237,7 @@ impl Operator {
         Ok(claimed)
     }
 
-    async fn run_command(&self, node: &Node, policy: &BackupPolicy) -> Result<()> {
+    async fn run_command(&self, node: &dyn Tool, policy: &BackupPolicy) -> Result<()> {
         let command = self.host.settings().backup_command.ok_or_else(|| anyhow!(NO_COMMAND))?;
         let is_first = self.engine.gate.borrow().record.backups.last_success.is_none();
         let outcome = tokio::select! {
@@ -250,7 +252,7 @@ impl Operator {
     }
 
     /// Writes each new dynamic configuration to the WAL, so that a recovery also finds the changes since the last backup.
-    async fn save_configurations(&self, node: &Node) {
+    async fn save_configurations(&self, node: &dyn Tool) {
         let mut cycles = self.engine.subscribe();
         let mut saved: Option<Map<String, Value>> = None;
         loop {

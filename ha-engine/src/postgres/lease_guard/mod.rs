@@ -11,6 +11,7 @@
 
 mod location;
 mod process;
+mod promises;
 mod record;
 mod watch;
 
@@ -62,12 +63,13 @@ pub fn run(generation: u64, data_dir: PathBuf) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Removes this user's record for a data directory that is being discarded. Its agent, guard and server must have exited.
+/// Removes this user's records for a data directory that is being discarded. Its agent, guard and server must have exited.
 ///
 /// # Errors
 ///
-/// The record exists and cannot be removed.
+/// A record exists and cannot be removed.
 pub fn remove_record(data_dir: &Path) -> std::io::Result<()> {
+    promises::PromiseFile::of(data_dir).remove()?;
     match record::remove(&record::path_of(data_dir)) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         result => result,

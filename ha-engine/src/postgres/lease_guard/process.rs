@@ -13,6 +13,7 @@ use std::time::Duration;
 use dcs_core::{Clock, Moment};
 
 use super::LOCKED;
+use super::promises::PromiseFile;
 use super::record::{self, Named, Record};
 use crate::ports::{Hold, LeaseGuard};
 use crate::postgres::locked;
@@ -35,6 +36,7 @@ pub struct GuardProcess {
     /// Lock it after `said`.
     record: Arc<Mutex<Arc<File>>>,
     record_path: PathBuf,
+    promises: PromiseFile,
     /// What the record said when this agent found it.
     found: Option<Moment>,
     /// The postmaster as it was observed last, and its name.
@@ -69,7 +71,8 @@ impl GuardProcess {
         let found = Record::read(&record).and_then(|left| left.until);
         let record = Arc::new(Mutex::new(Arc::new(record)));
         let (named, said, running) = (Arc::default(), Arc::default(), Arc::default());
-        Ok(Self { record_path: record::path_of(&data_dir), data_dir, generation, record, found, named, said, running })
+        let promises = PromiseFile::of(&data_dir);
+        Ok(Self { record_path: record::path_of(&data_dir), promises, data_dir, generation, record, found, named, said, running })
     }
 
     /// Starts the process, unless it runs, and waits until it is ready. Blocks.
@@ -248,12 +251,23 @@ impl LeaseGuard for GuardProcess {
             .try_lock()
             .is_ok_and(|mut running| running.as_mut().is_some_and(|running| matches!(running.child.try_wait(), Ok(None))))
     }
+
+    fn record_promises(&self, record: &[u8]) -> bool {
+        self.promises.write(record)
+    }
+
+    fn recorded_promises(&self) -> Option<Vec<u8>> {
+        self.promises.read()
+    }
 }
 
 /// The [`LeaseGuard`] of an agent that runs without a guard. It stops the guard that a previous agent left running, but only after this
 /// agent has taken over: until then, that guard may have to fence PostgreSQL.
 #[derive(Debug)]
-pub struct GuardCleanup(Mutex<Option<GuardProcess>>);
+pub struct GuardCleanup {
+    former: Mutex<Option<GuardProcess>>,
+    promises: PromiseFile,
+}
 
 impl GuardCleanup {
     /// Finds the guard that a previous agent of `data_dir` left running, if any.
@@ -262,26 +276,35 @@ impl GuardCleanup {
     ///
     /// The guard's record cannot be read.
     pub fn new(data_dir: &Path, clock: &dyn Clock) -> io::Result<Self> {
-        let is_there = record::path_of(&std::path::absolute(data_dir)?).exists();
+        let data_dir = &std::path::absolute(data_dir)?;
+        let is_there = record::path_of(data_dir).exists();
         let former = is_there.then(|| GuardProcess::new(data_dir, clock)).transpose()?;
-        Ok(Self(Mutex::new(former)))
+        Ok(Self { former: Mutex::new(former), promises: PromiseFile::of(data_dir) })
     }
 }
 
 impl LeaseGuard for GuardCleanup {
     fn hold(&self, _: Option<Hold>) {
-        let Some(former) = locked(&self.0).take() else { return };
+        let Some(former) = locked(&self.former).take() else { return };
         // It has the file open, and reads there that its time is over.
         former.hold(None);
         former.retire();
     }
 
     fn left_by_former_agent(&self) -> Option<Moment> {
-        locked(&self.0).as_ref().and_then(GuardProcess::left_by_former_agent)
+        locked(&self.former).as_ref().and_then(GuardProcess::left_by_former_agent)
     }
 
     fn is_running(&self) -> bool {
         false
+    }
+
+    fn record_promises(&self, record: &[u8]) -> bool {
+        self.promises.write(record)
+    }
+
+    fn recorded_promises(&self) -> Option<Vec<u8>> {
+        self.promises.read()
     }
 }
 

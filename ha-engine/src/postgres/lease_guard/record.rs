@@ -151,25 +151,31 @@ pub(super) fn open(data_dir: &Path) -> io::Result<File> {
         // Of two agents that start together, one creates the link and the other finds it.
         let _ = std::os::unix::fs::symlink(location, owner_link(&plain));
     }
-    let path = path_of(data_dir);
-    let file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(0o600)
-        .custom_flags(OFlag::O_NOFOLLOW.bits())
-        .open(&path)?;
-    let found = file.metadata()?;
-    // The directory is world-writable, so do not trust another user's file.
-    if !found.is_file() || found.uid() != Uid::effective().as_raw() || found.nlink() != 1 {
-        return Err(io::Error::other(format!("{} must be a regular file with one link, owned by this user", path.display())));
-    }
-    if found.len() < LENGTH as u64 {
+    let file = open_own(&path_of(data_dir), true)?;
+    if file.metadata()?.len() < LENGTH as u64 {
         file.write_all_at(&[0; LENGTH], 0)?;
         file.write_all_at(data_dir.as_os_str().as_encoded_bytes(), LENGTH as u64)?;
     }
     Ok(file)
+}
+
+/// Opens a file of this user. The directory is world-writable, so another user's file is refused.
+pub(super) fn open_own(path: &Path, creates: bool) -> io::Result<File> {
+    let flags = OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
+    let file =
+        OpenOptions::new().read(true).write(true).create(creates).truncate(false).mode(0o600).custom_flags(flags.bits()).open(path)?;
+    let found = file.metadata()?;
+    if !found.is_file() || found.uid() != Uid::effective().as_raw() || found.nlink() != 1 {
+        return Err(io::Error::other(format!("{} must be a regular file with one link, owned by this user", path.display())));
+    }
+    Ok(file)
+}
+
+/// The path of another file that belongs to `data_dir` and this user. `None` if there is no memory file system.
+pub(super) fn path_in_memory(prefix: &str, data_dir: &Path) -> Option<PathBuf> {
+    let location = location::of(data_dir).unwrap_or_else(|| data_dir.to_owned());
+    let memory = Some(Path::new(IN_MEMORY)).filter(|memory| memory.is_dir())?;
+    Some(memory.join(format!("{prefix}{}.{:016x}", Uid::effective(), hash(&location))))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use dcs_core::model::{Role, ServerState};
 use tokio::time::Instant;
 
 use crate::cancel::Cancel;
+use crate::ports::Postgres;
 use crate::postgres::client::walsender::{Readiness, probe};
 use crate::postgres::config::{files, parameters};
 use crate::postgres::datadir::data_dir;
@@ -367,6 +368,11 @@ impl LocalPostgres {
         let stop = StopRequest { part_of_restart: true, ..stop };
         let outcome = match self.stop_server(stop, None).await {
             StopOutcome::Stopped(_) if cancel.is_cancelled() => StartOutcome::Failed,
+            StopOutcome::Stopped(Some(_)) if start.callback == Callback::OnRestart && start.role == Some(Role::Replica) => {
+                tracing::warn!("not starting PostgreSQL: the standby was promoted during its restart, and would start as a primary");
+                Postgres::set_role(self, Role::Demoted);
+                StartOutcome::Failed
+            }
             StopOutcome::Stopped(ended_as_primary) => {
                 if ended_as_primary.is_some() && start.role == Some(Role::Primary) {
                     self.forget_former_recovery().await;

@@ -155,7 +155,7 @@ impl Model {
         if broken == Broken::ForgetsEarly
             && let Some(promise) = &mut me.exclusion.promise
         {
-            promise.until = promise.until.min(promise.made_at + ttl);
+            promise.term.until = promise.term.until.min(promise.term.made_at + ttl);
         }
         let wanted = match owner {
             None => Wanted::New,

@@ -44,7 +44,9 @@ fn wal_is_classified_against_a_history_with_a_skipped_id() {
         (&[(1, 90)][..], Some(90)),
         (&[(1, 110)], Some(100)),
         (&[(1, 100), (2, 150), (3, 300)], Some(100)),
-        (&[(1, 100), (3, 300), (4, 450), (5, 999)], Some(450)),
+        (&[(1, 100), (3, 300), (4, 450)], Some(450)),
+        // Timeline 5 may be a leader's.
+        (&[(1, 100), (3, 300), (4, 450), (5, 999)], None),
         (&[], None),
     ] {
         assert_eq!(lineage.branch_point(&lines(file)), at.map(Lsn), "{file:?}");
@@ -208,4 +210,29 @@ fn a_standing_survives_json_and_has_tags_for_older_members() {
     assert_eq!(Standing::from_tags(&later.to_tags(Tags::default(), false)), later);
     assert_eq!(Standing::default().to_tags(Tags::default(), false), Tags::default());
     assert_eq!([json!(null), json!([]), json!({"history": 1})].map(|value| Standing::from_json(&value)), [None; 3]);
+}
+
+#[test]
+fn manual_promotion_of_a_former_primary_is_noticed() {
+    for (holds_lease, is_manual) in [(false, true), (true, false)] {
+        let mut standby = Situation::replica().led_by("b");
+        standby.obs.server.role = Role::Demoted;
+        let mut promoted = Situation::primary().led_by(if holds_lease { "a" } else { "b" });
+        promoted.state.timelines = standby.decide().state.timelines;
+        promoted.state.lock.lease = promoted.state.lock.lease.filter(|_| holds_lease);
+        assert_eq!(promoted.decide().state.timelines.stray.is_manual, is_manual);
+    }
+}
+
+/// The key of `d` had expired when this agent last saw a leader.
+#[test]
+fn absent_member_is_polled_only_by_an_agent_that_may_have_missed_its_term() {
+    for has_missed_a_term in [false, true] {
+        let mut situation = Situation::replica().peer("d", standby_answer(2000));
+        situation.view.members.retain(|member| member.name != "d");
+        situation.state.cluster.absent_addresses.insert("d".to_owned(), "http://d.example:8008/patroni".to_owned());
+        situation.state.cluster.has_missed_a_term = has_missed_a_term;
+        situation.decide();
+        assert_eq!(situation.asked.contains(&Ask::AcquireLock), !has_missed_a_term);
+    }
 }

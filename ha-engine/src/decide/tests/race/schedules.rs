@@ -61,7 +61,7 @@ fn candidate_respects_a_promise_that_it_may_have_forgotten() {
         situation.cfg = global(json!({"failsafe_mode": true}));
         let url = |name| format!("http://{name}.example:8008/patroni");
         situation.view.failsafe = Some(json!({"a": url("a"), "b": url("b"), "c": url("c")}));
-        (situation.obs.started_at, situation.state.cluster.knows_promises) = (situation.obs.cycle_started, false);
+        situation.obs.started_at = situation.obs.cycle_started;
         assert_eq!(takes_the_lock(situation), takes, "{in_seconds}");
     }
 }

@@ -9,6 +9,9 @@ use crate::decide::tests::{Situation, global, says, standby_answer};
 use crate::types::observation::{Monitor, PeerAnswer, Postmaster, PrimaryMonitor};
 use crate::types::severity::Severity;
 
+/// The names during a promotion in quorum mode. The voters follow once the primary has confirmed its lock.
+const NO_VOTER: &str = "'ANY 1 (__patroni_strict_sync_replica_placeholder__)'";
+
 const NOT_HEALTHIEST: &str = "following a different leader because i am not the healthiest node";
 
 /// Must hold: X21
@@ -158,7 +161,7 @@ fn a_promotion_prepares_both_places_and_waits_if_it_cannot() {
 
     let mut quorum = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]).peer("c", standby_answer(1000));
     assert_eq!(quorum.line(), PROMOTED);
-    assert_eq!(changes(&quorum), ["a/1/bc", "'ANY 1 (b,c)'"]);
+    assert_eq!(changes(&quorum), ["a/1/bc", NO_VOTER]);
 
     let mut refused = key(in_mode(Situation::replica(), json!(true), false), "b", 0, &["a"]);
     refused.written = false;
@@ -168,7 +171,7 @@ fn a_promotion_prepares_both_places_and_waits_if_it_cannot() {
 
     let mut again = key(in_mode(Situation::replica(), json!("quorum"), false), "a", 1, &["b", "c"]).peer("c", standby_answer(1000));
     assert_eq!(again.line(), PROMOTED);
-    assert_eq!(changes(&again), ["a/1/bc", "'ANY 1 (b,c)'"], "the key is written although it says so already");
+    assert_eq!(changes(&again), ["a/1/bc", NO_VOTER], "the key is written although it says so already");
 
     let mut unsettable = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]).peer("c", standby_answer(1000));
     unsettable.names_settable = false;
@@ -307,7 +310,7 @@ fn hard_case_75_a_node_that_is_no_voter_needs_one_vote_more() {
     assert_eq!(outsider(0).line(), NOT_HEALTHIEST);
     let mut elected = outsider(0).peer("c", standby_answer(1000));
     assert_eq!(elected.line(), PROMOTED);
-    assert_eq!(changes(&elected), ["a/0/bc", "'ANY 2 (b,c)'"]);
+    assert_eq!(changes(&elected), ["a/0/bc", NO_VOTER]);
 }
 
 #[test]

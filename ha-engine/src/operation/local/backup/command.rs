@@ -4,8 +4,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
+use async_trait::async_trait;
+use serde_json::{Map, Value};
 
 use crate::cancel::Cancel;
+use crate::operation::backup::Tool;
 use crate::operation::local::login::Login;
 use crate::operation::local::output::on_one_line;
 use crate::operation::local::{Node, scratch};
@@ -23,9 +26,9 @@ const UNMARKED_LINES: usize = 3;
 const ERROR_LENGTH: usize = 1200;
 const PROGRESS_LENGTH: usize = 160;
 
-impl Node {
-    /// Takes a backup of the running primary. Dropping the future kills the command and its descendants.
-    pub(crate) async fn back_up(&self, command: &CommandLine, is_first: bool) -> Result<()> {
+#[async_trait]
+impl Tool for Node {
+    async fn back_up(&self, command: &CommandLine, is_first: bool) -> Result<()> {
         self.end_backup().await?;
         // pgBackRest compares the directory with the server's own spelling of it.
         let data_dir = Login::of(&self.postgres).names("SHOW data_directory").await?.concat();
@@ -48,29 +51,33 @@ impl Node {
         bail!("`quorate.backup_command` exited with code {}: {}", done.code(), self.without_password(&explanation(&lines)))
     }
 
-    pub(crate) async fn is_archiving_off(&self) -> Result<bool> {
+    async fn is_archiving_off(&self) -> Result<bool> {
         Ok(Login::of(&self.postgres).names("SHOW archive_mode").await? == ["off"])
     }
 
-    /// Kills what is left of an earlier backup.
-    pub(crate) async fn end_backup(&self) -> Result<()> {
+    async fn end_backup(&self) -> Result<()> {
         scratch::sweep(&self.backup_tag()?, None).await
     }
 
-    /// What the running backup's processes have read and written on this host.
-    pub(crate) async fn bytes_moved_by_backup(&self) -> u64 {
+    async fn bytes_moved_by_backup(&self) -> u64 {
         let Ok(tag) = self.backup_tag() else { return 0 };
         blocking(move || scratch::tagged_pids(&tag).filter_map(processes::bytes_moved).fold(0, u64::wrapping_add)).await
     }
 
-    pub(crate) fn backup_progress(&self) -> Option<String> {
+    fn backup_progress(&self) -> Option<String> {
         self.backup_output.last().map(|line| self.without_password(&line).chars().take(PROGRESS_LENGTH).collect())
     }
 
-    pub(crate) fn clear_backup_progress(&self) {
+    fn clear_backup_progress(&self) {
         self.backup_output.clear();
     }
 
+    async fn save_configuration(&self, document: &Map<String, Value>) -> Result<()> {
+        self.write_configuration(document).await
+    }
+}
+
+impl Node {
     /// The path that marks this node's backup processes. No such directory exists.
     fn backup_tag(&self) -> Result<PathBuf> {
         Ok(beside(&std::path::absolute(self.postgres.data_dir()).context("the data directory has no path")?, "backup"))

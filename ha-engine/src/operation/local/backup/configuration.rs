@@ -32,7 +32,7 @@ pub(super) struct Saved {
 }
 
 impl Node {
-    pub(crate) async fn save_configuration(&self, document: &Map<String, Value>) -> Result<()> {
+    pub(super) async fn write_configuration(&self, document: &Map<String, Value>) -> Result<()> {
         let control = self.postgres.control_data(dcs_core::Deadline::after(QUERY)).await?;
         let saved = Saved { at_ms: self.postgres.clock.wall().as_millisecond(), document: document.clone() };
         let sql = format!("SET synchronous_commit = local; ALTER DATABASE template0 SET {SETTING} = '{}'", saved.seal(&key(&control)?)?);
