@@ -2,7 +2,7 @@
 
 .PHONY: demo package test test-all test-safety test-stores test-versions test-compat test-package test-image test-watchdog
 .PHONY: test-embedding crates test-default test-scenarios test-backends test-doc interop check check-ui book bench conformance sim mutations chaos drills fmt build
-.PHONY: help test-builds test-pods test-operations test-slow check-chart manifests
+.PHONY: help test-builds test-pods test-operations test-slow test-simulation check-chart manifests
 .DELETE_ON_ERROR:
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
@@ -42,8 +42,9 @@ test:
 	@scripts/install-deps test
 	scripts/run-tests ci doc
 
-PARTS := core scenarios operations slow stores backends versions compat builds packages interop
+PARTS := core simulation scenarios operations slow stores backends versions compat builds packages interop
 PART.core := test
+PART.simulation := test-simulation
 PART.scenarios := test-scenarios
 PART.operations := test-operations
 PART.slow := test-slow
@@ -58,7 +59,7 @@ PART.interop := interop
 SYSTEM_VERSIONS = $(patsubst /usr/lib/postgresql/%/bin/initdb,%,$(wildcard /usr/lib/postgresql/*/bin/initdb))
 
 ## Run every test except test-pods.
-## PART="stores backends" selects among: core scenarios operations slow stores backends versions compat builds packages interop.
+## PART="stores backends" selects among: core simulation scenarios operations slow stores backends versions compat builds packages interop.
 test-all:
 	$(if $(filter-out $(PARTS),$(PART)),$(error PART has `$(filter-out $(PARTS),$(PART))`, but the parts are: $(PARTS)))
 	$(MAKE) --jobs 1 --keep-going $(foreach part,$(or $(PART),$(PARTS)),$(PART.$(part)))
@@ -75,6 +76,11 @@ test-scenarios:
 	-@scripts/install-servers openapi-tools
 	-@scripts/install-servers seaweedfs
 	scripts/run-tests scenarios pgbouncer-newest
+
+# No two seconds give the same range.
+## Simulate 4,000 histories that have never run, and print their seeds.
+test-simulation:
+	first=$$(($$(date +%s) * 1000)); $(MAKE) sim SEEDS=$$first..$$((first + 1000)) MODE=all
 
 ## Test major upgrades and restores, also with a kill at each step.
 test-operations:

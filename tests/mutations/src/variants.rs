@@ -448,7 +448,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X20",
         fault: "a node acknowledges a failsafe request while it acquires the lock",
-        changes: &[change("types/exclusion.rs", "if «self.claims(now)» ||", "false")],
+        changes: &[change("types/exclusion.rs", "if «self.claims(now)» {", "false")],
     },
     Variant {
         name: "word-broken",
@@ -632,7 +632,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "promotion",
         fault: "a node is promoted although `synchronous_standby_names` could not be set",
-        changes: &[change("decide/sync/mod.rs", "c.state.sync.decides_names |= done;\n    «Ok(prepared(done))»", "Ok(prepared(true))")],
+        changes: &[change("decide/sync/mod.rs", "may_load_names |= !done;\n    «Ok(prepared(done))»", "Ok(prepared(true))")],
     },
     // ---- orphans, rollbacks and torn observations ----------------------------------------------------------------------
     Variant {
@@ -698,11 +698,60 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     // ---- proofs that end a wait ------------------------------------------------------------------------------------
     Variant {
-        name: "exit-denies-a-promise",
+        name: "promise-not-recorded",
         harm: Harm::FakedProof("failsafe_promise_survives_partition_and_agent_restart"),
         rule: "proof",
-        fault: "an exiting agent records that it has made no failsafe promise",
-        changes: &[change("driver/failsafe.rs", "self.promise().is_none()", "true")],
+        fault: "the record does not show a failsafe promise",
+        changes: &[change("driver/promises.rs", "Some(term.covering(recording.record.term))", "None")],
+    },
+    Variant {
+        name: "outdated-record-trusted",
+        harm: Harm::CoveredBy("a cluster without Patroni or earlier releases"),
+        rule: "proof",
+        fault: "the record of promises counts although another agent has run since",
+        changes: &[change("driver/promises.rs", "!record.is_complete(key, control.as_ref())", "false")],
+    },
+    Variant {
+        name: "promoted-with-standbys",
+        harm: Harm::FakedProof("promotion_that_completes_beside_the_next_leader_acknowledges_nothing"),
+        rule: "SAF28",
+        fault: "standbys can acknowledge commits as soon as a promotion completes",
+        changes: &[change("decide/sync/promotion.rs", "if «starts_alone» { names }", "true")],
+    },
+    Variant {
+        name: "release-not-completed",
+        harm: Harm::FakedProof("failed_release_is_completed_before_the_server_starts"),
+        rule: "SAF27",
+        fault: "after a failed release, the agent renews the lock and starts in recovery",
+        changes: &[change("driver/step_down/lease.rs", "pending_release = «Some(PendingRelease { last_lsn })»;", "None")],
+    },
+    Variant {
+        name: "last-leader-not-awaited",
+        harm: Harm::FakedProof("lagging_standby_waits_for_the_last_leader"),
+        rule: "SAF23",
+        fault: "a lagging standby does not wait for a last leader that is starting",
+        changes: &[change("decide/election/backoff.rs", "if «awaits_last_leader(c)» {", "false")],
+    },
+    Variant {
+        name: "last-leader-not-polled",
+        harm: Harm::FakedProof("new_agent_polls_a_demoted_primary_that_has_lost_the_store"),
+        rule: "SAF6",
+        fault: "the leader of a switchover is not polled, although it has lost the store",
+        changes: &[change("decide/election/race.rs", "«election.leader_has_failed» || matches!", "false")],
+    },
+    Variant {
+        name: "fork-votes-past-a-timeline",
+        harm: Harm::FakedProof("fork_of_an_unpublished_timeline_does_not_vote"),
+        rule: "proof",
+        fault: "a fork counts only up to an unpublished timeline whose commits it has",
+        changes: &[change("decide/election/lineage.rs", "if «passes_unpublished_timeline» {", "false")],
+    },
+    Variant {
+        name: "backup-repeated",
+        harm: Harm::FakedProof("each_due_time_gets_one_backup_across_changes_of_the_leader"),
+        rule: "SAF29",
+        fault: "a backup does not serve the due time before its start",
+        changes: &[change("operation/backup/due.rs", "next_after(«last.started()»)", "last.started() - MINUTE")],
     },
     Variant {
         name: "silent-member-has-stopped",

@@ -26,6 +26,10 @@ pub enum Event {
     Rewound(Name),
     /// A base backup was completed.
     Cloned(Name),
+    /// An agent started the backup command.
+    BackupBegun(Name),
+    /// That command succeeded.
+    BackedUp(Name),
     /// The last fault has ended.
     Healed,
 }

@@ -4,9 +4,9 @@
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use simulation::{Exemption, MODES, Mode, Scenario, run, shrink};
+use simulation::{Exemption, MODES, Mode, Scenario, run_until, shrink};
 
 struct Options {
     from: u64,
@@ -90,6 +90,8 @@ fn main() -> ExitCode {
     let exempted = Mutex::new(Vec::new());
     let failed = Mutex::new(Vec::new());
     let (seconds, acknowledged, promotions) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
+    let began = Instant::now();
+    println!("Seeds {}..{}", options.from, options.to);
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..cores {
@@ -98,8 +100,8 @@ fn main() -> ExitCode {
                     let index = next.fetch_add(1, Ordering::Relaxed);
                     let Some((seed, mode)) = usize::try_from(index).ok().and_then(|index| jobs.get(index)) else { return };
                     let scenario = options.scenario(*seed, *mode);
-                    let mut outcome = run(&scenario, options.history);
-                    if options.twice && run(&scenario, false).hash != outcome.hash {
+                    let mut outcome = run_until(&scenario, options.history, options.until);
+                    if options.twice && run_until(&scenario, false, options.until).hash != outcome.hash {
                         outcome.violations.push("SAF22: a second run has another history".to_owned());
                     }
                     seconds.fetch_add(outcome.took.as_secs(), Ordering::Relaxed);
@@ -127,17 +129,19 @@ fn main() -> ExitCode {
     let mut failed = failed.into_inner().unwrap_or_default();
     failed.sort_by_key(|(seed, mode)| (*seed, mode.to_string()));
     let exempted = exempted.into_inner().unwrap_or_default();
-    println!("Histories in which each exemption suppressed a finding:");
+    println!("Histories in which each exemption suppressed a finding, and its limit in docs/explanation/guarantees.md:");
     for exemption in Exemption::ALL {
-        println!("{:>7} {exemption:?}", exempted.iter().filter(|used| *used == exemption).count());
+        let count = exempted.iter().filter(|used| *used == exemption).count();
+        println!("{count:>7} {:<22} {}", format!("{exemption:?}"), exemption.limit());
     }
     println!(
-        "{} histories, {:.1} simulated hours, {} rows acknowledged, {} promotions; {} failed",
+        "{} histories, {:.1} simulated hours, {} rows acknowledged, {} promotions; {} failed; took {} s",
         jobs.len(),
         seconds.into_inner() as f64 / 3600.0,
         acknowledged.into_inner(),
         promotions.into_inner(),
-        failed.len()
+        failed.len(),
+        began.elapsed().as_secs()
     );
     let Some((seed, mode)) = failed.first() else { return ExitCode::SUCCESS };
     if options.shrinks {

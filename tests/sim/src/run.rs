@@ -21,7 +21,7 @@ use crate::scenario::trigger::Trigger;
 use crate::scenario::{Mode, Scenario};
 use crate::world::checker::Checker;
 use crate::world::exemption::Exemption;
-use crate::world::{World, provision};
+use crate::world::{World, backups, provision};
 use crate::{Name, REMOTE, STORE};
 
 /// The length of one simulation step, which is also the minimum message latency.
@@ -72,14 +72,22 @@ pub struct Simulation {
     trace: SharedTrace,
     complete_at: Duration,
     recovered_at: Duration,
+    /// The history ends at the first violation that contains this text.
+    ends_at: Option<String>,
 }
 
-/// Runs a scenario. If `keep` is set, the outcome includes the readable history.
+/// Runs a scenario to its end, also after a violation. If `keep` is set, the outcome includes the readable history.
 pub fn run(scenario: &Scenario, keep: bool) -> Outcome {
+    run_until(scenario, keep, None)
+}
+
+/// Like [`run`], but ends the history at the first violation that contains `ends_at`.
+pub fn run_until(scenario: &Scenario, keep: bool, ends_at: Option<&str>) -> Outcome {
     fastrand::seed(scenario.seed);
     let trace = SharedTrace::new(keep);
     let _logs = tracing::subscriber::set_default(trace.clone());
     let mut sim = Simulation::new(scenario, trace.clone());
+    sim.ends_at = ends_at.map(str::to_owned);
     sim.play();
     let now = sim.now();
     let world = sim.world.lock();
@@ -139,7 +147,16 @@ impl Simulation {
         // Clock rates differ by less than one percent.
         let rate = |rng: &mut fastrand::Rng| 1.0 + (rng.f64() - 0.5) / 125.0;
         let hosts = scenario.names().iter().map(|name| Host::new(name, world.clone(), Arc::clone(&shared), rate(&mut rng))).collect();
-        Self { world, scenario: shared, hosts, unfired: Vec::new(), trace, complete_at: Duration::ZERO, recovered_at: Duration::ZERO }
+        Self {
+            world,
+            scenario: shared,
+            hosts,
+            unfired: Vec::new(),
+            trace,
+            complete_at: Duration::ZERO,
+            recovered_at: Duration::ZERO,
+            ends_at: None,
+        }
     }
 
     /// Returns the simulation time.
@@ -184,6 +201,7 @@ impl Simulation {
         self.host(node).kill();
         self.crash_server(node);
         let mut world = self.world.lock();
+        world.fencing.entry(node).or_default().promises = None;
         let Some(server) = world.servers.get_mut(node) else { return };
         server.orphan = None;
         if provision::abort_program(server).is_some_and(|program| !program.rewinds) {
@@ -276,15 +294,15 @@ impl Simulation {
         }
     }
 
-    fn has_violation(&self) -> bool {
-        !self.world.lock().checker.violations.is_empty()
+    fn is_cut_short(&self) -> bool {
+        self.ends_at.as_ref().is_some_and(|text| self.world.lock().checker.violations.iter().any(|violation| violation.contains(text)))
     }
 
-    /// Runs until `done` returns true. Returns `false` if `limit` passes first or an invariant is violated.
+    /// Runs until `done` returns true. Returns `false` if `limit` passes first or the history is cut short.
     pub(crate) fn until(&mut self, limit: Duration, mut done: impl FnMut(&Self) -> bool) -> bool {
         let end = self.now() + limit;
         while !done(self) {
-            if self.now() >= end || self.has_violation() {
+            if self.now() >= end || self.is_cut_short() {
                 return false;
             }
             self.step();
@@ -297,6 +315,9 @@ impl Simulation {
     }
 
     fn fail(&self, message: &str) {
+        if self.is_cut_short() {
+            return;
+        }
         let state = self.state();
         self.world.lock().violation(format!("{message}; {state}"));
     }
@@ -349,48 +370,44 @@ impl Simulation {
             return self.fail("the cluster does not become complete");
         }
         self.until(scenario.loop_wait() * 2, |_| false);
-        if self.has_violation() {
-            return;
-        }
         self.note("the cluster is complete");
         self.complete_at = self.now();
+        self.world.lock().has_faults = true;
         self.run_faults();
-        if self.has_violation() {
-            return;
-        }
+        self.world.lock().has_faults = false;
         self.note("everything is healed");
         self.world.lock().record(Event::Healed);
+        let healed_at = self.now();
         recovery::intervene(self);
         // The bound for LIV6 includes the time to reinitialize every node.
         let bound = scenario.ttl() + scenario.loop_wait() * 6 + Duration::from_secs(90);
-        if !recovery::run_with_repairs(self, bound, Self::is_healthy) && !self.has_violation() {
-            return self.fail("LIV6: the cluster does not become whole again");
+        if !recovery::run_with_repairs(self, bound, Self::is_healthy) {
+            self.fail("LIV6: the cluster does not become whole again");
         }
         self.recovered_at = self.now();
         let before = self.world.lock().checker.acknowledged.len();
-        let bound = scenario.loop_wait() * 3 + Duration::from_secs(10);
-        if !self.until(bound, |sim| sim.world.lock().checker.acknowledged.len() > before) && !self.has_violation() {
-            return self.fail("LIV5: nothing is acknowledged any more");
+        if !self.until(scenario.loop_wait() * 3 + Duration::from_secs(10), |sim| sim.world.lock().checker.acknowledged.len() > before) {
+            self.fail("LIV5: nothing is acknowledged any more");
+        }
+        if scenario.setup.backups && !self.until(backups::CATCH_UP, |sim| sim.world.lock().has_backup_for(healed_at)) {
+            self.fail("LIV13: the backup that was due when the faults ended has not been taken");
         }
         self.world.lock().busy = false;
         // The lock may be just about to expire, so the cluster must stay healthy for a while.
-        let (mut healthy_since, bound) = (self.now(), scenario.ttl() + scenario.loop_wait() * 6 + Duration::from_secs(90));
+        let mut healthy_since = self.now();
         let lasts = recovery::run_with_repairs(self, bound, |sim| {
             if !sim.is_healthy() {
                 healthy_since = sim.now();
             }
             sim.now().saturating_sub(healthy_since) >= STABLE_PERIOD
         });
-        if !lasts && !self.has_violation() {
-            return self.fail("LIV6: the cluster does not stay whole");
+        if !lasts {
+            self.fail("LIV6: the cluster does not stay whole");
         }
         let pending = |sim: &Self| sim.world.lock().pending_work(&scenario);
         self.until(scenario.loop_wait() * 3, |sim| pending(sim).is_none() && sim.is_healthy());
-        if self.has_violation() {
-            return;
-        }
         if let Some(message) = pending(self) {
-            return self.fail(&message);
+            self.fail(&message);
         }
         // Proving a standby writes a WAL record, which needs time to reach every node.
         self.until(Duration::from_secs(1), |_| false);
@@ -450,7 +467,7 @@ impl Simulation {
                 kind.apply(self, true, fault.lasts);
                 active.push((now + fault.lasts, kind));
             }
-            if (waiting.is_empty() && active.is_empty() && triggers.is_empty()) || self.has_violation() {
+            if (waiting.is_empty() && active.is_empty() && triggers.is_empty()) || self.is_cut_short() {
                 return;
             }
             self.step();

@@ -119,6 +119,7 @@ impl Scenario {
             scenario = profile.apply(scenario);
         }
         schedule(&mut rng, &mut scenario);
+        scenario.setup.backups = rng.u8(0..4) == 0;
         scenario
     }
 

@@ -1,12 +1,13 @@
 //! Shrinks a failing scenario to a minimal one.
 
-use crate::run::{Outcome, run};
+use crate::run::{Outcome, run, run_until};
 use crate::scenario::Scenario;
 
 /// Removes faults and settings while the scenario still violates the same invariant. Returns the smallest scenario and its outcome.
 pub fn shrink(scenario: &Scenario) -> (Scenario, Outcome) {
-    let broken = run(scenario, false).violations.first().map(|violation| invariant(violation).to_owned()).unwrap_or_default();
-    let holds = |candidate: &Scenario| run(candidate, false).violations.iter().all(|violation| invariant(violation) != broken);
+    let broken = run_until(scenario, false, Some("")).violations.first().map(|violation| invariant(violation)).unwrap_or_default();
+    let holds =
+        |candidate: &Scenario| !run_until(candidate, false, Some(&broken)).violations.iter().any(|violation| violation.contains(&broken));
     let mut best = scenario.clone();
     let mut size = best.faults.len().div_ceil(2).max(1);
     loop {
@@ -34,9 +35,9 @@ pub fn shrink(scenario: &Scenario) -> (Scenario, Outcome) {
     (best, outcome)
 }
 
-/// Extracts the invariant's name from a line such as `123.450: SAF2: the lock of a is gone`.
-fn invariant(violation: &str) -> &str {
-    violation.split(": ").nth(1).unwrap_or_default()
+/// Extracts the invariant's name, with its delimiters, from a line such as `123.450: SAF2: the lock of a is gone`.
+fn invariant(violation: &str) -> String {
+    format!(" {}:", violation.split(": ").nth(1).unwrap_or_default())
 }
 
 fn simpler(scenario: &Scenario) -> Vec<Scenario> {

@@ -1,11 +1,13 @@
 //! All state outside the agents: the servers, the store, the messages in flight and the acknowledged commits.
 
 pub mod archive;
+pub(super) mod backups;
 pub mod checker;
 pub(super) mod conduct;
 pub mod exemption;
 pub mod fencing;
 pub mod health;
+mod maintenance;
 pub(super) mod operation;
 pub(super) mod promotions;
 pub mod provision;
@@ -158,6 +160,8 @@ pub struct Inner {
     pub dynamic_caches: BTreeMap<Name, Map<String, Value>>,
     pub trace: SharedTrace,
     pub checker: Checker,
+    /// Whether the period of faults is under way.
+    pub has_faults: bool,
     /// Whether clients are writing rows.
     pub busy: bool,
     pub rows: u64,
@@ -198,6 +202,7 @@ impl World {
             dynamic_caches: BTreeMap::new(),
             trace,
             checker,
+            has_faults: false,
             busy: true,
             rows: 0,
             watchers: Vec::new(),
@@ -406,6 +411,7 @@ impl Inner {
         let reset = self.fence();
         self.reset.extend(reset);
         self.follow_operation();
+        self.follow_backups();
         self.check();
     }
 
@@ -429,8 +435,13 @@ impl Inner {
         }
     }
 
-    /// Records an invariant violation.
+    /// Records an invariant violation. One that persists or recurs with other numbers is recorded once.
     pub fn violation(&mut self, message: String) {
+        let (invariant, details) = message.split_once(':').unwrap_or_default();
+        let kind = format!("{invariant}{}", details.replace(|letter: char| letter.is_ascii_digit(), ""));
+        if !self.checker.reported.insert(kind) {
+            return;
+        }
         self.trace.note(self.now, "!!", &message);
         self.checker.violations.push(format!("{:.3}: {message}", self.now.as_secs_f64()));
     }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use ha_engine::settings::{EffectiveSettings, InCode, SettingsError, SettingsSource};
 use serde_json::{Map, Value};
 
-use super::gate::IdleGate;
 use crate::Name;
 use crate::world::World;
 
@@ -15,13 +14,12 @@ pub struct Files {
     me: Name,
     world: World,
     local: InCode,
-    gate: IdleGate,
 }
 
 impl Files {
     /// Creates the settings source for a newly started agent process.
-    pub fn new(me: Name, world: World, local: InCode, gate: IdleGate) -> Self {
-        Self { me, world, local, gate }
+    pub fn new(me: Name, world: World, local: InCode) -> Self {
+        Self { me, world, local }
     }
 }
 
@@ -48,8 +46,11 @@ impl SettingsSource for Files {
     }
 
     fn store_dynamic_cache(&self, dynamic: &Map<String, Value>) -> Result<(), SettingsError> {
-        self.gate.wait();
         self.world.lock().dynamic_caches.insert(self.me, dynamic.clone());
         Ok(())
+    }
+
+    fn may_block(&self) -> bool {
+        false
     }
 }

@@ -21,7 +21,6 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::files::Files;
-use super::gate::IdleGate;
 use super::local::LocalServer;
 use super::peers::{PeerClient, serve_peers};
 use crate::Name;
@@ -38,7 +37,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for the cancelled step of an operation.
 const LAST_STEP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The initial value of the wall clocks, in seconds since the epoch.
-const WALL_EPOCH: i64 = 1_800_000_000;
+pub(crate) const WALL_EPOCH: i64 = 1_800_000_000;
 
 /// The clock of one process: its runtime's time plus the time that the machine was suspended.
 #[derive(Debug)]
@@ -72,7 +71,7 @@ impl Clock for HostClock {
 #[derive(Debug, Default)]
 struct SharedState {
     handle: Option<EngineHandle>,
-    /// Set only in a scenario with a cluster operation.
+    /// Set only in a scenario with a cluster operation or backups.
     operator: Option<(Arc<Operator>, JoinHandle<()>)>,
     ended: Option<String>,
 }
@@ -87,14 +86,6 @@ struct Agent {
     reached: u64,
     /// The number of the first journal entry that has not been recorded as an event.
     unread: u64,
-    gate: IdleGate,
-}
-
-impl Drop for Agent {
-    /// Opens the gate, because dropping a runtime waits for its blocking work.
-    fn drop(&mut self) {
-        self.gate.set(true);
-    }
 }
 
 /// A machine and its agent.
@@ -135,6 +126,7 @@ impl Host {
         self.start_at = None;
         self.stalled = false;
         let mut world = self.world.lock();
+        world.checker.maintenance.restarting.remove(self.name);
         if let Some(program) = world.servers.get_mut(self.name).and_then(|server| server.program.as_mut()) {
             program.orphaned = true;
         }
@@ -194,23 +186,22 @@ impl Host {
     }
 
     fn start(&mut self, now: Duration) {
-        let gate = IdleGate::closed();
-        let (opens, closes) = (gate.clone(), gate.clone());
+        let (name, world) = (self.name, self.world.clone());
         let runtime = Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
-            .on_thread_park(move || opens.set(true))
-            .on_thread_unpark(move || closes.set(false))
+            .on_thread_start(move || world.lock().violation(format!("SAF22: {name} starts a thread, whose timing no seed determines")))
             .build()
             .expect("a runtime without I/O always builds");
         let shared = Arc::new(Mutex::new(SharedState::default()));
         let wall_offset = Arc::clone(&self.wall_offset);
-        let clock = runtime.block_on(async {
-            Arc::new(HostClock { origin: Instant::now(), started_at: now, slept_millis: AtomicU64::new(0), wall_offset })
-        });
-        let main = run_agent(self.name, self.world.clone(), Arc::clone(&self.scenario), clock.clone(), gate.clone(), Arc::clone(&shared));
+        // The clock belongs to the machine, so the next agent can use the times that this one records.
+        let started_at = Duration::from_millis(millis_on_clock(now, self.rate));
+        let clock = runtime
+            .block_on(async { Arc::new(HostClock { origin: Instant::now(), started_at, slept_millis: AtomicU64::new(0), wall_offset }) });
+        let main = run_agent(self.name, self.world.clone(), Arc::clone(&self.scenario), clock.clone(), Arc::clone(&shared));
         drop(runtime.spawn(main));
-        self.agent = Some(Agent { runtime, clock, shared, started_at: now, reached: 0, unread: 0, gate });
+        self.agent = Some(Agent { runtime, clock, shared, started_at: now, reached: 0, unread: 0 });
         let world = self.world.lock();
         world.trace.note(now, self.name, "agent starts");
     }
@@ -244,6 +235,9 @@ impl Host {
             let state = world.checker.agents.entry(self.name).or_default();
             if runs && !state.runs {
                 (state.since, state.responsible) = (now, false);
+            }
+            if decides && !state.decides {
+                state.decides_since = now;
             }
             (state.runs, state.decides) = (runs, decides);
             state.ends = self.agent.is_some() && (state.ends || self.stays_down);
@@ -296,31 +290,17 @@ impl Agent {
 }
 
 /// Runs the part of the agent's `main` that concerns the engine, and records why it exited.
-async fn run_agent(
-    me: Name,
-    world: World,
-    scenario: Arc<Scenario>,
-    clock: Arc<HostClock>,
-    gate: IdleGate,
-    shared: Arc<Mutex<SharedState>>,
-) {
-    let ended = match engine(me, world, &scenario, clock, gate, &shared).await {
+async fn run_agent(me: Name, world: World, scenario: Arc<Scenario>, clock: Arc<HostClock>, shared: Arc<Mutex<SharedState>>) {
+    let ended = match engine(me, world, &scenario, clock, &shared).await {
         Ok(Ended::Shutdown) => "shut down".to_owned(),
         Ok(Ended::Fatal(reason)) | Err(reason) => reason,
     };
     shared.lock().unwrap_or_else(PoisonError::into_inner).ended = Some(ended);
 }
 
-async fn engine(
-    me: Name,
-    world: World,
-    scenario: &Scenario,
-    clock: Arc<HostClock>,
-    gate: IdleGate,
-    shared: &Mutex<SharedState>,
-) -> Result<Ended, String> {
+async fn engine(me: Name, world: World, scenario: &Scenario, clock: Arc<HostClock>, shared: &Mutex<SharedState>) -> Result<Ended, String> {
     let clock: Arc<dyn Clock> = clock;
-    let source = Files::new(me, world.clone(), scenario.settings(me)?, gate);
+    let source = Files::new(me, world.clone(), scenario.settings(me)?);
     let settings = source.effective(&source.initial_dynamic()).map_err(|error| error.message)?;
     let timing = settings.global.timing();
     let store = Arc::new(Client::new(world.clone(), me, Arc::clone(&clock), timing));
@@ -328,7 +308,7 @@ async fn engine(
     let seed = world.lock().rng.u64(..);
     let dcs = KeyValueDcs::new(store, Arc::clone(&clock), path, MemberName::from(me), timing).with_seed(seed);
     let fencing = Arc::new(LocalFencing::new(me, world.clone(), Arc::clone(&clock)));
-    let server = Arc::new(LocalServer::new(me, world.clone(), Arc::clone(&clock)));
+    let server = Arc::new(LocalServer::new(me, world.clone(), Arc::clone(&clock), scenario.setup.backups));
     let (mut engine, handle) = Engine::new(Parts {
         dcs: Arc::new(dcs),
         postgres: Arc::clone(&server) as _,
@@ -339,7 +319,8 @@ async fn engine(
         source: Arc::new(source),
         settings,
     });
-    let operator = scenario.has_operation().then(|| Arc::new(simulation::operator(handle.clone(), Arc::clone(&server) as _, server)));
+    let needs_operator = scenario.has_operation() || scenario.setup.backups;
+    let operator = needs_operator.then(|| Arc::new(simulation::operator(handle.clone(), Arc::clone(&server) as _, server)));
     engine.start().await?;
     // The REST API starts only after the engine has started.
     drop(tokio::spawn(serve_peers(me, world, handle.clone(), operator.clone())));

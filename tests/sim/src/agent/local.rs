@@ -24,6 +24,7 @@ pub struct LocalServer {
     pub(crate) world: World,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) local: Watched<LocalState>,
+    pub(crate) has_backup_command: bool,
     known: Mutex<Known>,
 }
 
@@ -38,7 +39,7 @@ pub(crate) struct Known {
 
 impl LocalServer {
     /// Creates the handle with the initial state of a newly started agent.
-    pub fn new(me: Name, world: World, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(me: Name, world: World, clock: Arc<dyn Clock>, has_backup_command: bool) -> Self {
         let local = LocalState {
             state: ServerState::Stopped,
             role: Role::Uninitialized,
@@ -47,7 +48,7 @@ impl LocalServer {
             conn_url: format!("postgres://{me}:5432/postgres"),
             proxy_url: None,
         };
-        Self { me, world, clock, local: Watched::new(local), known: Mutex::default() }
+        Self { me, world, clock, local: Watched::new(local), has_backup_command, known: Mutex::default() }
     }
 
     pub(crate) fn known(&self) -> MutexGuard<'_, Known> {

@@ -1,7 +1,6 @@
 //! The real engine, and the ports that connect it to the simulated world.
 
 pub mod files;
-pub mod gate;
 pub mod host;
 pub mod local;
 mod operation;

@@ -1,20 +1,22 @@
-//! An agent's side of upgrades and restores: file operations and the `/operation` routes.
+//! An agent's side of upgrades, restores and backups: file operations, the backup command and the `/operation` routes.
 
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use dcs_core::model::{Role, ServerState};
+use ha_engine::Cancel;
 use ha_engine::operation::simulation::{Change, ControlFile, Machine};
 use ha_engine::operation::{Host, Operator};
 use ha_engine::ports::Postgres as _;
-use ha_engine::settings::OperationSettings;
+use ha_engine::settings::{CommandLine, OperationSettings};
 use serde_json::Value;
 
 use super::local::LocalServer;
 use crate::model::data::{CHECKPOINT_LENGTH, ControlState, Data};
 use crate::model::server::Server;
 use crate::model::wal::Kind;
+use crate::world::backups::Run;
 use crate::world::{PeerRequest, PeerResponse, Reply};
 
 #[async_trait]
@@ -51,6 +53,38 @@ impl Machine for LocalServer {
         tokio::time::sleep(span).await;
         self.note(&format!("files: {change:?}"));
         self.change(|server, _, now| apply(server, change, now))
+    }
+
+    async fn back_up(&self) -> Result<(), String> {
+        let run = self.world.lock().begin_backup(self.me);
+        let mut command = BackupCommand { server: self, success: None };
+        // Some backups outlast the next due time, and some fail.
+        let (span, fails) = self.change(|_, rng, _| {
+            let longest = if rng.u8(0..8) == 0 { 80_000 } else { 20_000 };
+            (Duration::from_millis(rng.u64(500..longest)), rng.u8(0..10) == 0)
+        });
+        let process = self.process(|process, _, _| process.id);
+        let has_stopped = |server: &Server, _| (server.process.as_ref().map(|process| process.id) != process).then_some(());
+        if self.until(span, &Cancel::never(), has_stopped).await.is_some() {
+            return Err("the server has stopped".to_owned());
+        }
+        if fails && self.world.lock().has_faults {
+            return Err("the repository does not respond".to_owned());
+        }
+        command.success = run;
+        Ok(())
+    }
+}
+
+/// A running backup command. It ends when this is dropped.
+struct BackupCommand<'a> {
+    server: &'a LocalServer,
+    success: Option<Run>,
+}
+
+impl Drop for BackupCommand<'_> {
+    fn drop(&mut self) {
+        self.server.world.lock().end_backup(self.server.me, self.success);
     }
 }
 
@@ -91,7 +125,9 @@ fn apply(server: &mut Server, change: Change, now: Duration) -> Result<(), Strin
 #[async_trait]
 impl Host for LocalServer {
     fn settings(&self) -> OperationSettings {
-        OperationSettings::default()
+        let mut settings = OperationSettings::default();
+        settings.backup_command = CommandLine::split("backup").ok().filter(|_| self.has_backup_command);
+        settings
     }
 
     async fn post(&self, api_url: &str, route: &str, body: &Value, limit: Duration) -> Result<(u16, Bytes), String> {

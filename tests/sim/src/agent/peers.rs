@@ -101,6 +101,7 @@ impl Peers for PeerClient {
         while let Some(Ok((name, ack))) = pending.join_next().await {
             positions.extend(ack?.map(|position| (name, position)));
         }
+        self.world.lock().checker.agents.entry(self.me).or_default().is_acknowledged = true;
         Some(positions)
     }
 

@@ -340,7 +340,13 @@ impl Postgres for LocalServer {
         let request =
             StopRequest { mode: StopMode::Fast, checkpoint_first: true, hook: StopHook::Run, timeout: None, part_of_restart: true };
         self.enter(ServerState::Restarting);
-        if self.stop(request, None).await == StopOutcome::Failed || cancel.is_cancelled() {
+        let was_standby = self.local().role == Role::Replica;
+        let stopped = self.stop(request, None).await;
+        let was_promoted = was_standby && matches!(stopped, StopOutcome::Stopped(Some(_)));
+        if was_promoted {
+            self.set_role(Role::Demoted);
+        }
+        if stopped == StopOutcome::Failed || was_promoted || cancel.is_cancelled() {
             self.enter(ServerState::RestartFailed);
             return StartOutcome::Failed;
         }

@@ -171,7 +171,15 @@ impl FaultKind {
 
 fn restart(sim: &mut Simulation, node: Name) {
     if let Some(handle) = sim.host(node).handle() {
-        sim.host(node).spawn(async move { drop(handle.restart(RestartRequest::default()).await) });
+        let world = sim.world.clone();
+        sim.host(node).spawn(async move {
+            // A second request is refused at once, while the first goes on.
+            let is_first = world.lock().checker.maintenance.restarting.insert(node);
+            drop(handle.restart(RestartRequest::default()).await);
+            if is_first {
+                world.lock().checker.maintenance.restarting.remove(node);
+            }
+        });
     }
 }
 

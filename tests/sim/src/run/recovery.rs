@@ -16,11 +16,11 @@ const OPERATOR_DELAY: Duration = Duration::from_secs(60);
 /// How often the operator checks for nodes that the settings cannot repair.
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Runs until `done`, reinitializing the nodes that the settings cannot repair. Returns `false` after `limit` or on a violation.
+/// Runs until `done`, reinitializing the nodes that the settings cannot repair. Returns `false` after `limit`.
 pub(crate) fn run_with_repairs(sim: &mut Simulation, limit: Duration, mut done: impl FnMut(&Simulation) -> bool) -> bool {
     let end = sim.now() + limit;
     while !sim.until(REPAIR_POLL_INTERVAL.min(end.saturating_sub(sim.now())), &mut done) {
-        if sim.now() >= end || sim.has_violation() {
+        if sim.now() >= end || sim.is_cut_short() {
             return false;
         }
         for node in sim.names() {
@@ -50,7 +50,12 @@ fn is_beyond_repair(sim: &Simulation, node: Name) -> bool {
     let world = sim.world.lock();
     // `pg_rewind` cannot distinguish two timelines with the same ID.
     let wals = world.wal_of(node).zip(world.wal_of(leader));
+    // The collision may also have been with an earlier leader.
+    let promotions_to = |timeline: u32| world.checker.promotions.iter().filter(|(.., other)| *other == timeline).count();
+    let has_failed_on_collision =
+        world.servers[node].data.as_ref().is_some_and(|data| data.half_rewound && promotions_to(data.wal.timeline) > 1);
     !sim.scenario().use_pg_rewind
+        || has_failed_on_collision
         || wals.is_some_and(|(own, theirs)| own.timeline == theirs.timeline || own.timeline_collision_with(theirs).is_some())
 }
 
@@ -74,7 +79,7 @@ fn may_need_help(sim: &Simulation) -> bool {
 /// Takes the action that a stuck agent's journal calls for: a failover to the most advanced node, or a reinitialization.
 pub(crate) fn intervene(sim: &mut Simulation) {
     for _ in 0..3 {
-        if !may_need_help(sim) || run_with_repairs(sim, OPERATOR_DELAY, Simulation::is_healthy) || sim.has_violation() {
+        if !may_need_help(sim) || run_with_repairs(sim, OPERATOR_DELAY, Simulation::is_healthy) || sim.is_cut_short() {
             return;
         }
         if Target::Leader.resolve(sim).is_some() {
@@ -91,7 +96,11 @@ pub(crate) fn intervene(sim: &mut Simulation) {
             operators::promote(sim, node);
             sim.until(OPERATOR_DELAY, |sim| sim.world.lock().lock_owner().is_some());
             operators::pause(sim, false);
-        } else if let Some(best) = most_advanced(sim).filter(|best| reports_a_rollback(sim) || lags_behind_a_manual_promotion(sim, best)) {
+        } else if let Some(node) = manual_leader_of_stopped_nodes(sim) {
+            sim.note(&format!("an operator fails over to {node}"));
+            sim.world.lock().checker.used.note(Exemption::OperatorDecides);
+            operators::fail_over_to(sim, node);
+        } else if let Some(best) = most_advanced(sim).filter(|best| reports_a_rollback(sim) || is_barred_by_a_manual_promotion(sim, best)) {
             sim.note(&format!("an operator fails over to {best}"));
             sim.world.lock().checker.used.note(Exemption::OperatorDecides);
             operators::fail_over_to(sim, best);
@@ -102,19 +111,27 @@ pub(crate) fn intervene(sim: &mut Simulation) {
 /// Returns the `nofailover` node that an operator made the leader, if no other node has all of its WAL or `/sync` names no other.
 /// Only the operator can promote that node again.
 fn stranded_manual_leader(sim: &Simulation) -> Option<Name> {
-    let best = most_advanced(sim)?;
+    let best = most_advanced(sim);
     let world = sim.world.lock();
     let position = |node: Name| world.wal_of(node).map(|wal| (wal.timeline, wal.end()));
     let leads_alone = |node: Name| world.sync_key().is_some_and(|sync| sync["leader"] == node) && world.synchronous_standbys().is_empty();
     let (node, _) = world.checker.last_leader?;
-    (world.checker.never_lead.contains(node) && (position(node) > position(best) || leads_alone(node))).then_some(node)
+    (world.checker.never_lead.contains(node) && (position(node) > best.and_then(position) || leads_alone(node))).then_some(node)
+}
+
+/// Returns the last leader, if an operator has promoted it and a node stays out because it could not follow.
+fn manual_leader_of_stopped_nodes(sim: &mut Simulation) -> Option<Name> {
+    let stays_out = sim.names().iter().any(|node| journal_contains(sim, node, |record| record.rule == Rule::RewindFailed));
+    let world = sim.world.lock();
+    let (node, _) = world.checker.last_leader?;
+    (stays_out && world.checker.chosen.contains(node)).then_some(node)
 }
 
 /// After a manual promotion, the newest timeline may have branched off long before the last leader's position.
-/// `maximum_lag_on_failover` then forbids every automatic promotion.
-fn lags_behind_a_manual_promotion(sim: &mut Simulation, node: Name) -> bool {
+/// `maximum_lag_on_failover` then forbids every automatic promotion. That node may also have left the only eligible one out of `/failsafe`.
+fn is_barred_by_a_manual_promotion(sim: &mut Simulation, node: Name) -> bool {
     let by_hand = !sim.world.lock().checker.chosen.is_empty();
-    by_hand && journal_contains(sim, node, |record| record.rule == Rule::RaceLag)
+    by_hand && journal_contains(sim, node, |record| matches!(record.rule, Rule::RaceLag | Rule::RaceNotInFailsafe))
 }
 
 /// Whether a member reports a rollback in its journal or, because a restart clears the journal, in its tags.

@@ -6,6 +6,7 @@ use ha_engine::settings::{WatchdogMode, WatchdogSettings};
 use serde_json::{Map, Value, json};
 
 use crate::Name;
+use crate::world::backups;
 
 /// The name of the permanent slot, if the setup has one.
 pub const PERMANENT_SLOT: &str = "keep";
@@ -46,6 +47,8 @@ pub struct Setup {
     pub lease_guard: bool,
     pub watchdog: WatchdogMode,
     pub permanent_slot: bool,
+    /// Whether a backup is due every minute.
+    pub backups: bool,
     /// Whether this is a standby cluster, which follows another cluster's primary.
     pub standby: bool,
     pub tags: Vec<(Name, Tag)>,
@@ -60,6 +63,7 @@ impl Default for Setup {
             lease_guard: false,
             watchdog: WatchdogMode::Off,
             permanent_slot: false,
+            backups: false,
             standby: false,
             tags: Vec::new(),
             sites: &[],
@@ -79,6 +83,7 @@ impl Setup {
                 _ => WatchdogMode::Off,
             },
             permanent_slot: rng.u8(0..4) == 0,
+            backups: false,
             standby: rng.u8(0..10) == 0,
             tags: tags(rng, nodes),
             sites: &[],
@@ -93,6 +98,7 @@ impl Setup {
             Self { lease_guard: usual.lease_guard, ..self.clone() },
             Self { watchdog: usual.watchdog, ..self.clone() },
             Self { permanent_slot: usual.permanent_slot, ..self.clone() },
+            Self { backups: usual.backups, ..self.clone() },
             Self { standby: usual.standby, ..self.clone() },
         ];
         for index in 0..self.tags.len() {
@@ -112,6 +118,9 @@ impl Setup {
         if !self.sites.is_empty() {
             own["sync_second_site"] = json!(true);
             settings.insert("synchronous_mode_strict".to_owned(), json!(true));
+        }
+        if self.backups {
+            own["backup_schedule"] = json!(backups::SCHEDULE);
         }
         settings.insert("quorate".to_owned(), own);
         if self.standby {

@@ -15,6 +15,8 @@ pub enum Transition {
     LockFreed,
     /// The actor polls the other members while the lock is free.
     Polls,
+    /// The actor is about to send a request for a free lock.
+    RequestsLock,
     LockTaken,
     /// The actor has sent a renewal of its lock.
     Renews,

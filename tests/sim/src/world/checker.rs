@@ -10,7 +10,8 @@
 //! - SAF5: In asynchronous mode, the winner lags by at most `maximum_lag_on_failover`.
 //! - SAF6: The winner has every acknowledged row of the last leader's history that a reachable, eligible standby has, whatever their
 //!   timelines.
-//! - SAF7, SAF8: Each promoted node, and the final leader, has every row that was acknowledged in a synchronous mode.
+//! - SAF7, SAF8: Each node that is promoted with the lock or acknowledges a synchronous row, and the final leader, has every row that was
+//!   acknowledged in a synchronous mode.
 //! - SAF9: Each node that `/sync` allows to win has every such row, or needs the vote of a node that does.
 //! - SAF10: An agent writes `/sync` only conditionally, and only while its latest information says that it holds the lock.
 //! - SAF11: In strict mode, a standby has flushed every acknowledged row.
@@ -20,7 +21,8 @@
 //! - SAF15: While a server is writable, its agent's lease corresponds to the lock in the store and does not outlast it.
 //! - SAF16: No agent starts or promotes the data of another cluster.
 //! - SAF17: Only the lock holder, a primary in maintenance mode or the candidate clears a switchover request.
-//! - SAF18: In maintenance mode, no agent starts, stops or promotes its server or drops a slot, except on request.
+//! - SAF18: In maintenance mode, no agent starts, stops or promotes its server or drops a slot, except on request. It does rewind a
+//!   diverged standby, and demote a primary that has taken the lock after it missed a failover.
 //! - SAF19: A standby cluster has no primary.
 //! - SAF20: A watchdog is not disarmed while clients can write. Where one is required, no node leads for long without it.
 //! - SAF21: An eligible node drops no permanent slot and no slot of another member.
@@ -30,6 +32,8 @@
 //! - SAF25: No server starts between the stop and the outcome of a cluster operation.
 //! - SAF26: An upgrade loses no acknowledged row.
 //! - SAF27: A primary that stopped cleanly under an unbroken lease does not start in recovery.
+//! - SAF28: A server whose promotion completes without the lock acknowledges no row, unless it was meant to start without standbys.
+//! - SAF29: Only the lock holder's primary runs a backup, one at a time, and no due time gets a second one after the first has succeeded.
 //! - LIV5, LIV6: Within `ttl + 6 * loop_wait` plus the time of a base backup after the faults end, one primary leads, all other nodes
 //!   follow with the same content, and commits succeed.
 //! - LIV7: `/sync` then converges to the configured number of standbys and quorum.
@@ -38,7 +42,8 @@
 //! - LIV11: While all other nodes are healthy and one is eligible, a lock holder that does not serve makes progress, waits for an external
 //!   command or hands over by its deadline.
 //! - LIV12: While no primary runs and a healthy standby that has the store and has not diverged provably has every acknowledged commit, the
-//!   lock is free for at most 25 s. Failsafe mode or a switchover request adds 60 s.
+//!   lock is free for at most 25 s. Failsafe mode, a switchover request or a node on a later timeline adds 60 s.
+//! - LIV13: After the faults, a backup that began at or after the last due time succeeds.
 //!
 //! LIV1 to LIV5 and LIV9 limit the recovery time after a single fault, and have separate histories in `tests/integration/times.rs`.
 
@@ -48,13 +53,16 @@ use std::time::Duration;
 use ha_engine::operation::Operation;
 
 use super::Inner;
+use super::backups::Backups;
 use super::exemption::{Exemption, Used};
 use super::health::{ConditionTimer, Liveness};
+use super::maintenance::Maintenance;
 use super::rows::Acknowledged;
 use super::switchover::Handover;
 use crate::Name;
 use crate::model::network::Plane;
 use crate::model::server::Phase;
+use crate::model::wal::Record;
 use crate::scenario::changes::StoreKey;
 use crate::scenario::trigger::Transition;
 
@@ -84,6 +92,8 @@ pub struct AgentState {
     pub since: Duration,
     /// The engine is making decisions: it has finished its startup, which waits for the store.
     pub decides: bool,
+    /// Since when it has done so without interruption. It responds to no poll before.
+    pub decides_since: Duration,
     /// The agent was asked to shut down.
     pub ends: bool,
     pub view: AgentView,
@@ -91,12 +101,15 @@ pub struct AgentState {
     pub paused_since: Option<Duration>,
     /// The time until which all other members have promised not to request the lock.
     pub failsafe_until: Duration,
+    /// All other members have acknowledged a failsafe request since the last view.
+    pub is_acknowledged: bool,
 }
 
 impl AgentState {
     pub(crate) fn update_view(&mut self, view: AgentView, now: Duration) {
         self.view = view;
-        if view.failsafe_active {
+        // A decision can end failsafe mode in the step in which it has extended the lease.
+        if std::mem::take(&mut self.is_acknowledged) || view.failsafe_active {
             self.failsafe_until = now + view.lease_left;
         }
         self.responsible &= !view.paused;
@@ -116,6 +129,8 @@ pub struct Checker {
     pub agents: BTreeMap<Name, AgentState>,
     pub acknowledged: Vec<Acknowledged>,
     pub violations: Vec<String>,
+    /// The violations without their numbers.
+    pub(crate) reported: BTreeSet<String>,
     pub(crate) used: Used,
     /// The last node that held the lock and accepted writes, with its timeline.
     pub(crate) last_leader: Option<(Name, u32)>,
@@ -161,6 +176,8 @@ pub struct Checker {
     /// The keys whose loss may still mislead agents.
     pub(crate) tampered: Vec<StoreKey>,
     pub(crate) paused: bool,
+    /// When maintenance mode last began or ended.
+    pub(crate) paused_at: Duration,
     /// Manually promoted servers, for as long as they can be a primary that the lock and `/sync` do not reflect.
     pub(crate) manually_promoted: BTreeSet<Name>,
     /// The protected row with the highest WAL position.
@@ -184,16 +201,24 @@ pub struct Checker {
     pub(crate) upgraded_row: Option<Acknowledged>,
     /// The lock holder, from a planned stop of its primary until it starts, recovers from a crash or gives up the lock.
     pub(crate) stopped_leader: Option<Name>,
+    /// The server processes whose promotion has completed without the lock, and that have not held it since.
+    pub(crate) promoted_late: BTreeMap<Name, u64>,
+    pub(crate) maintenance: Maintenance,
+    /// The first record of each timeline to which a manual promotion gave an ID that was not above all earlier ones.
+    pub(crate) reused_timelines: Vec<Record>,
+    /// The last node whose agent requested a promotion, unless another node has led since.
+    pub(crate) elected: Option<Name>,
+    /// That promotion has completed, so later rows of the last leader do not count.
+    pub(crate) is_superseded: bool,
+    pub(crate) backups: Backups,
 }
 
 /// The time that an agent reserves for disconnecting clients.
-const GUARD: Duration = Duration::from_millis(1_100);
+pub(crate) const GUARD: Duration = Duration::from_millis(1_100);
 /// The `safety_margin` of every watchdog.
 const MARGIN: Duration = Duration::from_secs(5);
 /// How long an agent that has just started or resumed may take to detect that it must stop its server.
 pub(crate) const RESUME_GRACE: Duration = Duration::from_secs(3);
-/// How long an action may continue if it was started or requested before maintenance mode.
-const IN_FLIGHT_LIMIT: Duration = Duration::from_secs(90);
 /// After the cluster has been healthy for this long, every agent has rewritten its keys and read those of the others.
 const RECOVERY_PERIOD: Duration = Duration::from_secs(30);
 
@@ -206,6 +231,7 @@ impl Checker {
     /// Records the start or end of maintenance mode. Agents may take `settling` to notice its end.
     pub(crate) fn pause(&mut self, begins: bool, now: Duration, settling: Duration) {
         self.paused = begins;
+        self.paused_at = now;
         if !begins {
             self.waive(Exemption::Maintenance, now, settling);
         }
@@ -288,6 +314,10 @@ impl Inner {
         }
         let next = next?;
         self.transition(Transition::LockTaken, next);
+        self.checker.promoted_late.remove(next);
+        if self.has_missed_a_failover(next) {
+            self.checker.maintenance.outdated_leaders.insert(next);
+        }
         self.checker.named = self.json("failover").filter(|request| request["member"] == next).map(|_| next);
         if self.is_failover_candidate(next) {
             self.checker.chosen.insert(next);
@@ -337,7 +367,8 @@ impl Inner {
         let becomes_primary = |name: &Name| {
             let process = self.servers.get(name).and_then(|server| server.process.as_ref());
             self.servers[name].orphan.is_some()
-                || process.is_some_and(|process| matches!(process.phase, Phase::Promoting { .. } | Phase::Production))
+                || self.checker.maintenance.restarting.contains(name)
+                || process.is_some_and(|process| !matches!(process.phase, Phase::Recovery { .. }))
         };
         let is_in_sync_key = |name: Name| !self.checker.synchronous || self.sync_key().is_some_and(|sync| sync["leader"] == name);
         // A manual promotion does not wait for the agent to set `synchronous_standby_names`.
@@ -411,9 +442,11 @@ impl Inner {
             self.checker.was_unstoppable.remove(node);
         }
         let is_unprepared = !agent.responsible || self.checker.manually_promoted.contains(node);
+        // An agent that has not reached the store knows only the configuration that its predecessor has cached.
+        let has_cached_pause = || self.dynamic_caches.get(node).is_some_and(|cached| cached.contains_key("pause"));
         let exemption = || {
             self.lock_waiver()
-                .or(Exemption::Maintenance.when(agent.view.paused))
+                .or(Exemption::Maintenance.when(agent.view.paused || (!agent.decides && has_cached_pause())))
                 .or(Exemption::Unfenced.when(!agent.runs || (server.hangs && is_unprepared)))
                 .or(self.unstoppable(node))
                 .or(self.stale_store())
@@ -476,24 +509,6 @@ impl Inner {
         if self.servers[node].can_commit(self.now) {
             let exemption = self.lock_waiver().or(Exemption::Maintenance.when(self.checker.agents[node].view.paused));
             self.report(exemption, format!("SAF2: {node} releases the lock while its server can commit"));
-        }
-    }
-
-    /// Checks that maintenance mode allows an agent to start, stop or promote its server, or to drop slots.
-    pub(crate) fn check_act(&mut self, node: Name, action: &str) {
-        let long_ago = |at: Duration| self.now.saturating_sub(at) > IN_FLIGHT_LIMIT;
-        let Some(since) = self.checker.agents.get(node).and_then(|agent| agent.paused_since).filter(|_| self.checker.paused) else {
-            return;
-        };
-        let is_named = self.json("failover").is_some_and(|request| request["member"] == node) && action == "requests its promotion";
-        // As under Patroni, a diverged standby is rewound in maintenance mode. That begins with a stop and ends with a start.
-        let server = &self.servers[node];
-        let stops_standby = action == "stops (Fast)" && server.data.as_ref().is_some_and(|data| data.standby);
-        let rejoins = server.found_diverged && (stops_standby || server.built && action == "starts as a standby");
-        if !is_named {
-            let is_in_flight = !long_ago(since) || !self.checker.requested_at.is_none_or(long_ago);
-            let exemption = Exemption::RepairInMaintenance.when(rejoins).or(Exemption::ActionUnderWay.when(is_in_flight));
-            self.report(exemption, format!("SAF18: in maintenance mode, and unasked, {node} {action}"));
         }
     }
 }

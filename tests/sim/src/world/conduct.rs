@@ -23,7 +23,8 @@ impl Inner {
             self.transition(Transition::SyncKeyWritten, node);
             // Any node with the new data completes a committed operation whose coordinator is gone.
             if !leads && self.servers[node].operation.replaced.is_none() {
-                self.violation(format!("SAF10: {node} writes /sync without the lock"));
+                let is_deleted = Exemption::LockTampered.when(self.checker.tampered.contains(&StoreKey::Leader));
+                self.report(is_deleted, format!("SAF10: {node} writes /sync without the lock"));
             }
             if matches!(expect, Expect::Any) {
                 self.violation(format!("SAF10: {node} writes /sync whatever is there"));
@@ -58,7 +59,8 @@ impl Inner {
     /// Checks that an agent removes or rewinds its data directory only on request or after divergence.
     pub(crate) fn check_removal(&mut self, node: Name) {
         // The control file of a crashed primary does not show where its WAL ends, so the primary counts as diverged.
-        let has_an_end = |data: &Data| data.control.state == ControlState::ShutDown || data.control.minimum > 0;
+        // An upgraded standby has a copy of the primary's control file until its first start.
+        let has_an_end = |data: &Data| (data.control.state == ControlState::ShutDown && !data.standby) || data.control.minimum > 0;
         let server = &self.servers[node];
         let is_intact = server.data.as_ref().is_some_and(|data| !data.half_rewound && has_an_end(data));
         if server.data.is_some() && !server.found_diverged && !self.checker.reinitialized.contains(node) {

@@ -22,6 +22,8 @@ pub struct Fencing {
     pub device: Device,
     /// The machine was suspended since the guard and the watchdog were last updated, so neither could meet its deadline.
     pub slept: bool,
+    /// The record of failsafe promises, which lasts until the machine is reset.
+    pub promises: Option<Vec<u8>>,
 }
 
 /// A watchdog device.
@@ -126,6 +128,15 @@ impl LeaseGuard for LocalFencing {
         // The engine calls this once, before this agent has set a deadline of its own.
         let left = self.with(|fencing, now| fencing.guard.map(|until| until.saturating_sub(now)));
         left.map(|left| self.clock.now() + left)
+    }
+
+    fn record_promises(&self, record: &[u8]) -> bool {
+        self.with(|fencing, _| fencing.promises = Some(record.to_vec()));
+        true
+    }
+
+    fn recorded_promises(&self) -> Option<Vec<u8>> {
+        self.with(|fencing, _| fencing.promises.clone())
     }
 }
 

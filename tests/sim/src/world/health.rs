@@ -142,7 +142,10 @@ impl Inner {
         let quorum = self.sync_key().and_then(|sync| sync["quorum"].as_u64()).unwrap_or(0);
         let may_win =
             |other: &Server| !self.checker.never_lead.contains(other.name) && (!self.checker.synchronous || listed.contains(&other.name));
-        has_clean_links(node) && others().all(|other| is_healthy(other)) && others().filter(|other| may_win(other)).count() as u64 > quorum
+        self.network.is_reliable(Plane::Store, node, crate::STORE)
+            && has_clean_links(node)
+            && others().all(|other| is_healthy(other))
+            && others().filter(|other| may_win(other)).count() as u64 > quorum
     }
 }
 

@@ -40,7 +40,7 @@ impl Inner {
         if std::mem::replace(&mut self.checker.operation_read_at, revision) == revision {
             return;
         }
-        let Some(mut record) = self.json("operation") else { return };
+        let Some(mut record) = self.json("operation").filter(|record| !record["operation"].is_null()) else { return };
         let operation: Operation = serde_json::from_value(record["operation"].take()).expect("only agents write this key");
         if self.phase() == Some(operation.phase) {
             return;

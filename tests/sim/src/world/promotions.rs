@@ -7,6 +7,7 @@ use super::checker::RESUME_GRACE;
 use super::exemption::Exemption;
 use crate::model::network::Plane;
 use crate::model::server::{Process, Server};
+use crate::model::wal::Record;
 use crate::scenario::changes::StoreKey;
 use crate::{Name, STORE};
 
@@ -41,6 +42,7 @@ impl Inner {
     /// Checks that an agent may request the promotion of its server.
     pub(crate) fn check_promotion_request(&mut self, node: Name) {
         self.check_identity(node);
+        self.checker.elected = Some(node);
         let owner = self.lock_owner();
         if owner.as_deref() != Some(node) {
             // An agent that was frozen between the store's response and this request cannot know that it has lost the lock.
@@ -100,7 +102,7 @@ impl Inner {
         let started = other.process.as_ref().map_or(self.now, |process| process.accepting_since);
         Exemption::Unreachable
             .when(!agent.decides || is_unknown || !self.network.is_reliable(Plane::Peers, node, other.name))
-            .or(Exemption::RecentChange.when(self.is_recent(agent.since.max(started).max(self.network.changed_at))))
+            .or(Exemption::RecentChange.when(self.is_recent(agent.decides_since.max(started).max(self.network.changed_at))))
     }
 
     /// SAF5: in asynchronous mode the winner is within `maximum_lag_on_failover`.
@@ -117,9 +119,31 @@ impl Inner {
         let better = self.rivals_of(node).filter(has_row).filter(|other| self.is_eligible(other)).find(|other| {
             let has_had_it = self.checker.positions.iter().all(|sample| sample.get(other.name).is_some_and(|end| *end >= row.end));
             let unfit = Exemption::RivalUnfit.when(self.is_unfit(other));
-            self.checker.used.unless(self.hidden_from(node, other).or(unfit).or(Exemption::RecentChange.when(!has_had_it)))
+            let exemption = self.hidden_from(node, other).or(unfit).or(Exemption::RecentChange.when(!has_had_it));
+            let exemption = exemption.or(row.exemption.filter(|exemption| *exemption == Exemption::ManualPromotion));
+            let has_returned_on_newer_timeline =
+                self.wal_of(node).zip(self.wal_of(other.name)).is_some_and(|(own, theirs)| own.timeline > theirs.timeline);
+            let exemption = exemption.or(Exemption::BlindRollback.when(self.checker.blind && has_returned_on_newer_timeline));
+            self.checker.used.unless(exemption.or(self.reused_timeline(node, other.name)).or(self.unpublished_leader(node, other.name)))
         })?;
         Some(format!("SAF6: {node} is promoted without row {} of {}, and {} is reachable and has it", row.row, row.node, better.name))
+    }
+
+    /// Applies if only one of two nodes has a manually created timeline with a reused ID, which makes their IDs incomparable.
+    pub(crate) fn reused_timeline(&self, one: Name, other: Name) -> Option<Exemption> {
+        let has = |node: Name, first: &Record| self.wal_of(node).is_some_and(|wal| wal.hash_at(first.end) == Some(first.hash));
+        Exemption::ReusedTimeline.when(self.checker.reused_timelines.iter().any(|first| has(one, first) != has(other, first)))
+    }
+
+    /// Applies if the last leader has continued the history of `rival` instead of the winner's later one, and `/history` does not show that.
+    fn unpublished_leader(&self, winner: Name, rival: Name) -> Option<Exemption> {
+        let (leader, timeline) = self.checker.last_leader?;
+        let (own, theirs) = (self.wal_of(winner)?, self.wal_of(rival)?);
+        let is_published = self
+            .json("history")
+            .is_some_and(|history| history.as_array().and_then(|lines| lines.last()).is_some_and(|line| line[4] == leader));
+        let is_ranked_by_timeline = theirs.timeline < own.timeline.min(timeline) && !own.agrees_with(theirs);
+        Exemption::UnpublishedLeader.when(!is_published && is_ranked_by_timeline)
     }
 
     /// Whether the tags, `/failsafe`, `/sync` and the lag limit let `server` win.
@@ -139,19 +163,35 @@ impl Inner {
         withdrawn || lacks_watchdog || process.replays_own_log || process.hung || self.now < server.disk_stalls_until
     }
 
-    /// Checks that a newly promoted server has every protected row.
+    /// Whether `node` is a primary, and another node was promoted after it.
+    pub(crate) fn has_missed_a_failover(&self, node: Name) -> bool {
+        self.servers[node].is_writable(self.now) && self.checker.promotions.last().is_some_and(|(_, promoted, _)| *promoted != node)
+    }
+
+    /// Checks that a newly promoted leader has every protected row.
+    ///
+    /// A promotion cannot be revoked, so it may complete after the lock has gone. What matters then is whether the server acknowledges rows.
     pub(crate) fn check_promotion(&mut self, node: Name, timeline: u32) {
+        let is_manual = self.checker.manually_promoted.contains(node);
+        let is_reused = self.checker.promotions.iter().any(|(.., earlier)| *earlier >= timeline);
         self.checker.promotions.push((self.now, node, timeline));
+        if let Some(data) = &self.servers[node].data {
+            self.checker.reused_timelines.extend(data.wal.records.last().filter(|_| is_manual && is_reused));
+            // The election has decided which rows survive, even if the winner stops before it accepts a write.
+            if !is_manual && self.checker.elected == Some(node) {
+                self.checker.leaders_rows.retain(|row| row.is_in(&data.wal));
+                self.checker.is_superseded = true;
+            }
+        }
+        if !is_manual && self.lock_owner().as_deref() != Some(node) {
+            let process = self.servers[node].process.as_ref().filter(|process| process.waits || self.checker.strict);
+            self.checker.promoted_late.extend(process.filter(|_| self.checker.synchronous).map(|process| (node, process.id)));
+            return;
+        }
         let lost = self.lost_on(node);
         let Some(first) = lost.first() else { return };
-        // A machine that was suspended during its promotion completes it when it resumes, and nothing stops a requested promotion on
-        // a node without an agent, a guard or a watchdog. SAF1 and SAF2 check whether clients are affected.
-        let agent = self.checker.agents[node];
-        let is_unattended = self.now.saturating_sub(agent.since) <= RESUME_GRACE || (!agent.runs && !self.is_fenced(node));
-        let exemption = Exemption::ManualPromotion
-            .when(self.checker.manually_promoted.contains(node))
-            .or(Exemption::Unfenced.when(is_unattended && self.lock_owner().as_deref() != Some(node)));
         let (count, row, by) = (lost.len(), first.row, first.node);
-        self.report(exemption, format!("SAF7/8: {node} was promoted without {count} synchronous rows, first row {row} by {by}"));
+        let message = format!("SAF7/8: {node} was promoted without {count} synchronous rows, first row {row} by {by}");
+        self.report(Exemption::ManualPromotion.when(is_manual), message);
     }
 }

@@ -53,10 +53,17 @@ impl Inner {
             self.record(Event::Commits(node));
         }
         self.checker.acknowledged.push(acknowledged);
-        if self.checker.last_leader == self.wal_of(node).map(|wal| (node, wal.timeline)) {
+        if !self.checker.is_superseded && self.checker.last_leader == self.wal_of(node).map(|wal| (node, wal.timeline)) {
             self.checker.leaders_rows.push(acknowledged);
         }
+        let process = self.servers[node].process.as_ref().map(|process| process.id);
+        if process.is_some_and(|id| self.checker.promoted_late.get(node) == Some(&id)) {
+            self.violation(format!("SAF28: {node} acknowledges row {row}, and its promotion has completed without the lock"));
+        }
         if acknowledged.is_protected() {
+            if let Some(lost) = self.checker.frontier.filter(|known| self.wal_of(node).is_some_and(|wal| !known.is_in(wal))) {
+                self.violation(format!("SAF7/8: {node} acknowledges row {row} without row {} by {}", lost.row, lost.node));
+            }
             self.check_copies(node, row, end);
             if self.checker.frontier.is_none_or(|known| known.end < end) {
                 self.checker.frontier = Some(acknowledged);
@@ -105,7 +112,9 @@ impl Inner {
     pub(crate) fn note_leader(&mut self, node: Name) {
         let Some(Server { data: Some(data), process: Some(process), .. }) = self.servers.get_mut(node).map(Box::as_mut) else { return };
         let (checker, leader) = (&mut self.checker, (node, data.wal.timeline));
-        if checker.last_leader.replace(leader) != Some(leader) {
+        checker.elected.take_if(|elected| *elected != node);
+        let was_superseded = std::mem::take(&mut checker.is_superseded);
+        if checker.last_leader.replace(leader) != Some(leader) || was_superseded {
             // Clients start writing to a primary that was promoted by mistake once it leads.
             process.next_write = process.next_write.min(self.now + Duration::from_secs(1));
             checker.leaders_rows = checker.acknowledged.iter().copied().filter(|row| row.is_in(&data.wal)).collect();

@@ -53,6 +53,8 @@ struct ClientState {
     handle: Option<Held>,
     /// The latest response about the lock showed that this node holds it.
     leads: bool,
+    /// The last conditional write that began while it did.
+    last_write: Option<(Vec<u8>, Revision)>,
     /// The revision of the lock whose release was sent last.
     released: Option<Revision>,
     /// The store's rollback count in its first response and in its latest.
@@ -69,7 +71,12 @@ struct Held {
 impl Client {
     /// Creates a client on the node `me`, without a handle.
     pub fn new(world: World, me: Name, clock: Arc<dyn Clock>, timing: Timing) -> Self {
-        Self { world, me, clock, local: Mutex::new(ClientState { timing, handle: None, leads: false, released: None, rollbacks: None }) }
+        Self {
+            world,
+            me,
+            clock,
+            local: Mutex::new(ClientState { timing, handle: None, leads: false, last_write: None, released: None, rollbacks: None }),
+        }
     }
 
     fn local(&self) -> MutexGuard<'_, ClientState> {
@@ -117,7 +124,14 @@ impl Client {
     }
 
     fn check_write(&self, key: &str, value: &[u8], expect: Expect<'_>) {
-        let leads = self.local().leads;
+        let write = if let Expect::Revision(revision) = expect { Some((value.to_owned(), revision.clone())) } else { None };
+        let mut local = self.local();
+        // The client's retry of a write is the same as a delayed request.
+        let leads = local.leads || (write.is_some() && write == local.last_write);
+        if local.leads && write.is_some() {
+            local.last_write = write;
+        }
+        drop(local);
         self.world.lock().check_write(self.me, leads, key, value, expect);
     }
 
@@ -322,6 +336,7 @@ impl KeyValueStore for Client {
     }
 
     async fn acquire_lock(&self, key: &str, owner: &str, deadline: Deadline) -> Result<LockAttempt, Error> {
+        self.world.lock().transition(Transition::RequestsLock, self.me);
         let create = |entry: Option<&Entry>, _| if entry.is_some() { LockAction::Leave } else { LockAction::Write };
         Ok(match self.lock(key, owner, false, deadline, create).await? {
             LockOutcome::Ours(held_lock) => LockAttempt::Won(held_lock),

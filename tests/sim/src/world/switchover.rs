@@ -6,8 +6,14 @@ use super::exemption::Exemption;
 use super::{Inner, StoreMode};
 use crate::model::data::ControlState;
 use crate::model::network::Plane;
+use crate::model::server::Process;
 use crate::scenario::changes::StoreKey;
 use crate::{Name, STORE};
+
+/// How long an asynchronous election waits for the last leader.
+const WAIT_FOR_LAST_LEADER: Duration = Duration::from_secs(10);
+/// Allows for clock drift.
+const SLACK: Duration = Duration::from_millis(200);
 
 /// A switchover, from the release of the lock until a lock holder accepts writes.
 #[derive(Clone, Copy, Debug)]
@@ -16,6 +22,10 @@ pub(crate) struct Handover {
     /// The time until which the other members wait even for a failed former primary, provided that it is still a member.
     awaited_until: Duration,
     has_failed: bool,
+    /// Whether a node has taken the lock since.
+    has_had_successor: bool,
+    /// When the lock last became free.
+    freed_at: Duration,
     /// The reason why the latest lock holder may lack rows.
     exemption: Option<Exemption>,
 }
@@ -50,7 +60,14 @@ impl Inner {
         } else {
             Duration::ZERO
         };
-        self.checker.handover = Some(Handover { former, awaited_until: self.now + wait, has_failed: !is_clean, exemption: None });
+        self.checker.handover = Some(Handover {
+            former,
+            awaited_until: self.now + wait,
+            has_failed: !is_clean,
+            has_had_successor: false,
+            freed_at: self.now,
+            exemption: None,
+        });
     }
 
     /// Tracks a switchover through one step, in which `winner` acquired the lock and `leader` held it and accepted writes.
@@ -61,10 +78,17 @@ impl Inner {
         if let Some(winner) = winner {
             let is_awaited = self.now < handover.awaited_until && self.is_member(former) && self.is_asked_to_switch_over(former);
             let is_tampered = [StoreKey::Status, StoreKey::Members].iter().any(|key| self.checker.tampered.contains(key));
+            let is_up = self.servers[former].process.as_ref().is_some_and(Process::accepts_queries);
+            let has_waited = self.now + SLACK >= handover.freed_at + WAIT_FOR_LAST_LEADER.min(self.checker.shortest_ttl);
             handover.exemption = Exemption::PrimaryFailed
                 .when(handover.has_failed && (!is_awaited || self.checker.paused))
+                .or(Exemption::SuccessorFailed.when(handover.has_had_successor && !is_up && has_waited))
                 .or(Exemption::NamedCandidate.when(self.is_failover_candidate(winner)))
                 .or(Exemption::KeyTampered.when(is_tampered));
+        }
+        handover.has_had_successor |= winner.is_some();
+        if self.lock_owner().is_some() {
+            handover.freed_at = self.now;
         }
         let Some(leader) = leader else {
             self.checker.handover = Some(handover);

@@ -29,7 +29,10 @@ impl Inner {
             return None;
         }
         let former_leader_may_return = self.json("failsafe").is_some() || self.json("failover").is_some_and(|it| !it["leader"].is_null());
-        if former_leader_may_return && waited <= LIMIT + LONGEST_TTL {
+        // Such a node may be about to report a store rollback.
+        let timeline = |name: Name| self.wal_of(name).map(|wal| wal.timeline);
+        let is_on_older_timeline = self.servers.keys().any(|other| timeline(other) > timeline(node));
+        if (former_leader_may_return || is_on_older_timeline) && waited <= LIMIT + LONGEST_TTL {
             return None;
         }
         let message =
@@ -37,7 +40,7 @@ impl Inner {
         self.checker.used.unless(exemption).then_some(message)
     }
 
-    /// Whether `server` is a standby whose agent responds to polls with its position.
+    /// Whether `server` is a standby whose agent responds to polls with its position, and that no operator is restarting.
     fn is_healthy_standby(&self, server: &Server) -> bool {
         let agent = self.checker.agents[server.name];
         let runs = server
@@ -46,7 +49,7 @@ impl Inner {
             .is_some_and(|it| it.accepts_queries() && !it.postmaster_hung && matches!(it.phase, Phase::Recovery { .. }));
         let has_own_data = server.data.as_ref().is_some_and(|data| !data.copied);
         let works = agent.decides && !agent.ends && !server.hangs && !server.frozen && !server.faults.overloaded;
-        runs && has_own_data && works && !self.is_unfit(server)
+        runs && has_own_data && works && !self.checker.maintenance.restarting.contains(server.name) && !self.is_unfit(server)
     }
 
     fn can_serve(&self, node: Name) -> bool {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ha_engine::decide::journal::Rule;
-use simulation::{Event, Fault, FaultKind, Mode, Name, Outcome, Scenario, Target};
+use simulation::{Event, Fault, FaultKind, Mode, Name, Outcome, Scenario, StoreKey, Target};
 
 use crate::script::{self, A, happened};
 
@@ -119,19 +119,26 @@ fn hard_case_23_newest_timeline_beats_longer_abandoned_timeline() {
 }
 
 /// The successor of `a` fails as soon as it is promoted, before it publishes its timeline. The next leader skips that timeline ID if
-/// its agent has seen the successor's lock, and otherwise reuses it.
+/// its agent has seen the successor's lock or `/history` has its reservation, and otherwise reuses it.
 /// Must hold: X28
 #[test]
 fn hard_case_58_node_with_colliding_timeline_id_is_reinitialized() {
     let first = fault(5, 200, FaultKind::MachineDies(A));
     let (successor, at) = promotions(&play(Mode::Async, vec![first]))[0];
     let dies = Fault { at: at + Duration::from_millis(20), lasts: seconds(100), kind: FaultKind::MachineDies(Target::Node(successor)) };
-    let forgets =
-        Fault { at: dies.at, lasts: seconds(40), kind: FaultKind::AgentDies(Target::Node(if successor == "b" { "c" } else { "b" })) };
-    for (faults, expected) in [(vec![first, dies], [2, 3]), (vec![first, dies, forgets], [2, 2])] {
-        let outcome = play(Mode::Async, faults);
+    let other = Target::Node(if successor == "b" { "c" } else { "b" });
+    let forgets = Fault { at: dies.at, lasts: seconds(40), kind: FaultKind::AgentDies(other) };
+    let is_cut_off = Fault { at: at - seconds(1), lasts: seconds(2), kind: FaultKind::CutReplication(other) };
+    let loses_reservation = Fault { at: dies.at, lasts: seconds(1), kind: FaultKind::KeyDeleted(StoreKey::History) };
+    for (faults, expected) in [
+        (vec![first, dies], [2, 3]),
+        (vec![first, dies, forgets], [2, 3]),
+        (vec![first, dies, loses_reservation], [2, 3]),
+        (vec![first, dies, forgets, loses_reservation], [2, 2]),
+    ] {
+        let outcome = play(Mode::Async, [faults, vec![is_cut_off]].concat());
         let timelines: Vec<u32> = outcome.promotions.iter().map(|(_, _, timeline)| *timeline).collect();
-        assert_eq!(timelines, expected, "{:?}", outcome.promotions);
+        assert_eq!(timelines, expected, "{}", outcome.history.join("\n"));
         assert_eq!(happened(&outcome, Event::Cloned(successor)), expected == [2, 2]);
     }
 }

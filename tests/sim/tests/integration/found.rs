@@ -1,6 +1,7 @@
 //! Regression tests for bugs that the simulation has found, each as the shortest script that reproduces the bug.
 
 mod elections;
+mod interruptions;
 mod leases;
 mod operators;
 mod switchovers;
@@ -112,14 +113,16 @@ fn candidate_with_expired_lock_does_not_write_sync_key() {
     play_race(Mode::Strict, &[fault(5, 70, FaultKind::SwitchoverTo(B))], &[frozen]);
 }
 
-/// `b` fails before it can publish its timeline. The agent of `c` is down meanwhile, so `c` uses the same ID. `b` then cannot reach `c`.
+/// `b` fails before it can publish its timeline, and its reservation is lost. The agent of `c` is down meanwhile, so `c` uses the same ID.
+/// `b` then cannot reach `c`.
 /// Must hold: SAF12, X25
 #[test]
 fn former_primary_compares_histories_before_following() {
     let faults =
         vec![fault(4, 75, FaultKind::AgentDies(C)), fault(5, 200, FaultKind::MachineDies(A)), fault(100, 60, FaultKind::CutReplication(C))];
     for (on, kind) in [(Transition::PromotionRequested, FaultKind::Isolated(B)), (Transition::Promoted, FaultKind::MachineDies(B))] {
-        let outcome = play(&Scenario { triggers: vec![trigger(4, on, 0, 80, kind)], ..Scenario::with(Mode::Async, faults.clone()) });
+        let triggers = vec![trigger(4, on, 0, 80, kind), trigger(4, on, 0, 1, FaultKind::KeyDeleted(StoreKey::History))];
+        let outcome = play(&Scenario { triggers, ..Scenario::with(Mode::Async, faults.clone()) });
         assert_eq!(outcome.promotions.iter().map(|(_, node, timeline)| (*node, *timeline)).collect::<Vec<_>>(), [("b", 2), ("c", 2)]);
         assert!(happened(&outcome, Event::Noted("b", Rule::FollowWaits)));
     }

@@ -1,6 +1,7 @@
 //! Simulated clusters under scripted and random faults.
 
 mod availability;
+mod backups;
 mod cases;
 mod found;
 mod planned_stops;

@@ -7,7 +7,7 @@ use ha_engine::operation::Phase::*;
 use simulation::Event::*;
 use simulation::FaultKind::*;
 use simulation::Transition::*;
-use simulation::{MODES, Mode, Outcome};
+use simulation::{Change, MODES, Mode, Outcome};
 
 use crate::script::{A, B, C, Script};
 
@@ -44,6 +44,16 @@ fn standby_takes_over_upgrade_without_data_loss() {
         let script = Script::new(Mode::Async).at(1, 0, Upgrade).on(1, Operation(phase), 90, MachineDies(A));
         let outcome = script.shows(&[Did("a", Operation(end)), Ended(MachineDies(A))]);
         assert!(outcome.lost.is_empty() && outcome.promotions.len() == 1, "{}", outcome.history.join("\n"));
+    }
+}
+
+/// Must hold: SAF27
+#[test]
+fn primary_resumes_after_a_change_of_the_mode_during_upgrade() {
+    for (before, after) in [(Mode::Async, Mode::Strict), (Mode::Quorum, Mode::Async)] {
+        let change = Configured(Change::Mode(after));
+        let script = Script::new(before).at(1, 0, Upgrade).on(1, Operation(Converting), 60, change);
+        assert_no_promotion(&script.shows(&[Began(change), StartedAsPrimary("a"), Ended(change)]));
     }
 }
 

@@ -61,9 +61,16 @@ fn planned_stop_ends_the_failsafe_promise() {
 fn failsafe_promise_survives_partition_and_agent_restart() {
     let script = with_failsafe(Mode::Async).at(1, 100, CutFromStore(A)).after(45, FailsafeRequest, 200, 40, CutFromPeers(A));
     assert_no_loss(&script.shows(&[Did("a", StopBegun), Did("b", LockTaken)]));
-    for restart in [AgentEnds(B), AgentDies(B)] {
+    for restart in [AgentEnds(B), AgentDies(B), MachineDies(B)] {
         script.clone().after(45, FailsafeRequest, 200, 3, restart).shows(&[Ended(restart), Did("a", StopBegun), Did("b", LockTaken)]);
     }
+}
+
+/// Must hold: LIV12
+#[test]
+fn crash_of_an_agent_without_a_promise_delays_no_failover() {
+    let script = with_failsafe(Mode::Async).with(|it| it.timing = [40, 5, 3]).at(1, 90, MachineDies(A));
+    assert_prompt(&script.at(28, 1, AgentDies(B)), Did("a", LockFreed), Did("b", LockTaken), 8);
 }
 
 /// Replication resumes later than the store connection, as with TCP's backoff.

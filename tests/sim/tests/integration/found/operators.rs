@@ -100,7 +100,7 @@ fn manually_promoted_former_leader_distrusts_old_sync_key() {
     Script::new(Mode::Quorum)
         .at(5, 0, Switchover)
         .on(5, StopBegun, 60, Paused)
-        .on(5, LockFreed, 45, CutFromStore(A))
+        .after(5, LockFreed, 100, 45, CutFromStore(A))
         .at(45, 30, CutReplication(A))
         .at(48, 0, PromotedByHand(A))
         .shows(&[

@@ -1,0 +1,220 @@
+//! Promotions, releases and elections that a second fault interrupts.
+
+use ha_engine::decide::journal::Rule;
+use simulation::Event::*;
+use simulation::FaultKind::*;
+use simulation::Transition::*;
+use simulation::{Change, Exemption, Load, MODES, Mode, Profile, TestWrites};
+
+use crate::script::{A, B, C, Script, assert_not_between, happened};
+
+/// `c` still streams from `b` when that promotion completes, because its HA loop hangs.
+/// Must hold: SAF7, SAF28
+#[test]
+fn promotion_that_completes_beside_the_next_leader_acknowledges_nothing() {
+    let script = Script::new(Mode::Quorum)
+        .with(|it| *it = Profile::Defaults.apply(it.clone()))
+        .at(1, 45, MachineDies(A))
+        .on(1, PromotionRequested, 70, MachineSleeps(B))
+        .on(1, PromotionRequested, 110, Unstoppable(B))
+        .after(1, PromotionRequested, 1_000, 110, LoopHangs(C));
+    for script in [script.clone(), script.at(90, 45, Paused)] {
+        let outcome = script.shows(&[Did("b", PromotionRequested), Commits("a"), Did("b", Promoted), Ended(Unstoppable(B))]);
+        assert!(!happened(&outcome, Commits("b")) && outcome.lost.is_empty());
+    }
+}
+
+/// Must hold: SAF7, SAF28
+#[test]
+fn promotion_that_outlasts_a_disk_stall_acknowledges_nothing() {
+    let outcome = Script::new(Mode::Strict)
+        .at(1, 45, MachineDies(A))
+        .on(1, PromotionRequested, 80, DiskStalls(B))
+        .on(1, PromotionRequested, 100, Unstoppable(B))
+        .on(1, PromotionRequested, 100, Isolated(B))
+        .shows(&[Did("b", PromotionRequested), Did("b", LockFreed), Commits("a"), Did("b", Promoted), Ended(Unstoppable(B))]);
+    assert!(!happened(&outcome, Commits("b")) && outcome.lost.is_empty());
+}
+
+/// The store fails between the stop of a switchover and its release, for less than the lease.
+fn failed_release(mode: Mode) -> Script {
+    Script::new(mode).with(|it| it.timing = [40, 5, 3]).at(1, 0, SwitchoverTo(B)).on(1, StopBegun, 16, CutFromStore(A))
+}
+
+/// Must hold: SAF23, SAF27
+#[test]
+fn failed_release_is_completed_before_the_server_starts() {
+    for mode in MODES {
+        let outcome = failed_release(mode).shows(&[Ended(CutFromStore(A)), Did("a", LockFreed), Commits("b")]);
+        assert_not_between(&outcome, Did("a", StartBegun), Did("a", StopBegun), Did("a", LockFreed));
+        assert!(outcome.lost.is_empty());
+    }
+}
+
+/// Must hold: SAF27
+#[test]
+fn primary_wins_the_lock_again_after_a_failed_release_without_a_successor() {
+    for mode in MODES {
+        let script =
+            [B, C].into_iter().fold(failed_release(mode), |script, node| script.after(1, StopBegun, 9_000, 40, CutFromStore(node)));
+        let outcome = script.shows(&[Ended(CutFromStore(A)), Did("a", LockFreed), Did("a", LockTaken), StartedAsPrimary("a")]);
+        assert!(outcome.promotions.is_empty(), "{}", outcome.history.join("\n"));
+    }
+}
+
+/// The successor fails in its promotion. `c` lacks rows, and the former primary needs a few seconds to exit.
+/// Must hold: SAF23
+#[test]
+fn lagging_standby_waits_for_the_last_leader() {
+    let outcome = Script::new(Mode::Async)
+        .at(1, 14, CutReplication(C))
+        .at(10, 0, SwitchoverTo(B))
+        .on(10, PromotionRequested, 40, NoStart(B))
+        .shows(&[Did("b", LockFreed), Noted("c", Rule::RaceBackoff), Did("a", Promoted)]);
+    assert!(outcome.lost.is_empty());
+}
+
+/// Must hold: SAF6
+#[test]
+fn new_agent_polls_a_demoted_primary_that_has_lost_the_store() {
+    let script = Script::new(Mode::Async).at(1, 100, CutReplication(A)).at(10, 90, CutFromStore(A)).at(10, 110, MachineDies(B)).at(
+        10,
+        45,
+        AgentDies(C),
+    );
+    for script in [script.clone(), script.at(5, 0, SwitchoverScheduled(B, 20))] {
+        let outcome =
+            script.shows(&[Did("a", LockFreed), Ended(AgentDies(C)), Did("c", Polls), Ended(CutFromStore(A)), Did("a", Promoted)]);
+        assert!(outcome.lost.is_empty());
+    }
+
+    // `b` was absent when `c` went down, and has led since.
+    let outcome = Script::new(Mode::Async)
+        .at(1, 50, AgentEnds(B))
+        .at(45, 100, AgentEnds(C))
+        .at(65, 0, SwitchoverTo(B))
+        .at(100, 90, MachineDies(A))
+        .at(100, 75, CutFromStore(B))
+        .shows(&[
+            Did("b", Promoted),
+            Did("b", LockFreed),
+            Ended(AgentEnds(C)),
+            Did("c", Polls),
+            Ended(CutFromStore(B)),
+            Did("b", Promoted),
+        ]);
+    assert!(outcome.lost.is_empty());
+}
+
+/// The primary's machine is suspended during the election, and returns while the winner restarts.
+/// Must hold: SAF6
+#[test]
+fn restarted_winner_yields_to_the_returned_primary_unless_it_was_promoted() {
+    let script = Script::new(Mode::Async).at(1, 140, CutReplication(A)).at(1, 140, MachineDies(C)).at(10, 36, MachineSleeps(A));
+    let restarts_at = |on| script.clone().on(10, on, 5, SlowStart(B)).on(10, on, 0, PostgresDies(B));
+    restarts_at(PromotionRequested).shows(&[Began(PostgresDies(B)), Ended(MachineSleeps(A)), Did("b", LockFreed), Did("a", Promoted)]);
+    // Its timeline may have commits of its own.
+    let outcome = restarts_at(Promoted).shows(&[Did("b", Promoted), Ended(MachineSleeps(A)), Commits("b")]);
+    assert!(!happened(&outcome, Did("a", Promoted)));
+}
+
+/// An operator fails over by hand while the lock request of `a` is delayed.
+/// Must hold: SAF18
+#[test]
+fn outdated_primary_that_takes_the_lock_in_maintenance_mode_is_demoted() {
+    Script::new(Mode::Strict)
+        .with(|it| it.timing = [40, 2, 18])
+        .at(1, 190, Paused)
+        .at(100, 50, CutFromStore(A))
+        .on(100, RequestsLock, 14, AgentStalls(A))
+        .on(100, RequestsLock, 0, PromotedByHand(B))
+        .after(100, RequestsLock, 7_000, 0, StoppedByHand(B))
+        .shows(&[Did("b", LockTaken), Did("b", LockFreed), Did("a", LockTaken), Did("a", StopBegun), Ended(Paused)]);
+}
+
+/// `c` has missed two timelines. Its agent loses the store before it can publish the one that it begins.
+#[test]
+fn manual_promotion_to_a_reused_timeline_id_is_a_documented_limit() {
+    let outcome = Script::new(Mode::Async)
+        .with(|it| it.reinitializes = false)
+        .at(1, 68, AgentEnds(C))
+        .at(35, 0, SwitchoverTo(B))
+        .at(50, 0, SwitchoverTo(A))
+        .at(60, 200, CutReplication(C))
+        .at(80, 35, Paused)
+        .at(85, 0, StoppedByHand(A))
+        .at(95, 0, PromotedByHand(C))
+        .after(95, LockTaken, 60, 45, StoreRefuses)
+        .on(95, LockTaken, 65, SlowPrePromote(A))
+        .on(95, LockTaken, 65, SlowPrePromote(B))
+        .after(95, LockTaken, 25_000, 0, PostgresDies(C))
+        .shows(&[Timeline("a", 3), Timeline("c", 2), Did("c", LockTaken)]);
+    assert!(outcome.exemptions.contains(&Exemption::ReusedTimeline), "{}", outcome.history.join("\n"));
+}
+
+/// The restart waits for a checkpoint, and would then start a primary beside the leader.
+/// Must hold: SAF1
+#[test]
+fn standby_that_is_promoted_during_its_restart_is_demoted() {
+    let outcome = Script::new(Mode::On)
+        .at(1, 130, SlowCheckpoints(C, Load::Heavy))
+        .at(2, 0, Restart(C))
+        .at(5, 0, PromotedByMistake(C, TestWrites::Few))
+        .shows(&[Did("c", Promoted), Noted("c", Rule::DemoteLockLost)]);
+    assert!(!happened(&outcome, StartedAsPrimary("c")), "{}", outcome.history.join("\n"));
+}
+
+/// The agent of `a` returns to a free lock. Its successor is down, and has not published its timeline.
+/// Must hold: SAF6
+#[test]
+fn primary_does_not_take_the_lock_past_a_reserved_timeline() {
+    Script::new(Mode::Async).at(1, 90, AgentDies(A)).at(1, 150, MachineDies(C)).on(1, Promoted, 100, MachineDies(B)).shows(&[
+        Timeline("b", 2),
+        Ended(AgentDies(A)),
+        Did("a", StopBegun),
+        Timeline("a", 3),
+        Ended(MachineDies(B)),
+    ]);
+}
+
+/// The member key of the only voter has expired long before the leader fails.
+/// Must hold: LIV12
+#[test]
+fn voter_without_the_store_is_polled() {
+    Script::new(Mode::Quorum)
+        .at(1, 130, CutFromStore(C))
+        .at(1, 0, SwitchoverTo(B))
+        .on(1, Promoted, 120, LateSyncWrites(B))
+        .at(50, 70, MachineDies(B))
+        .shows(&[Did("b", Promoted), Did("b", LockFreed), Did("a", Promoted), Ended(MachineDies(B))]);
+}
+
+/// `b` acknowledges commits on a timeline that `/history` never shows, and an operator promotes it. `a` lacks those commits.
+/// Must hold: SAF9
+#[test]
+fn fork_of_an_unpublished_timeline_does_not_vote() {
+    let outcome = Script::new(Mode::Quorum)
+        .with(|it| (it.use_pg_rewind, it.reinitializes) = (false, false))
+        .at(1, 0, SwitchoverTo(C))
+        .after(1, Promoted, 120, 40, CutFromStore(C))
+        .after(1, Promoted, 120, 110, CutReplication(A))
+        .after(1, Promoted, 9_000, 120, MachineDies(C))
+        .at(20, 26, Paused)
+        .at(45, 0, PromotedByHand(B))
+        .shows(&[Timeline("c", 2), Commits("c"), Timeline("b", 3), Did("b", StopBegun), Did("a", Polls), Ended(MachineDies(C))]);
+    assert!(!happened(&outcome, Did("a", Promoted)));
+}
+
+/// The names of a postponed promotion take effect after synchronous mode was turned off.
+/// Must hold: LIV5
+#[test]
+fn late_reload_does_not_block_commits_in_asynchronous_mode() {
+    let strict = Configured(Change::Mode(Mode::Strict));
+    Script::new(Mode::Async).at(1, 45, strict).at(15, 70, MachineDies(A)).at(25, 70, MachineDies(C)).at(30, 30, SlowReload(B)).shows(&[
+        Did("b", LockTaken),
+        Did("b", NamesSet),
+        Ended(strict),
+        Did("b", Promoted),
+        Ended(SlowReload(B)),
+    ]);
+}
