@@ -159,9 +159,12 @@ impl State {
                 // The consumers of these slots must not get new ones.
                 let known_slots = std::mem::take(&mut self.logical.known);
                 let earlier_promise = self.cluster.earlier_promise;
+                // The new primary may lose the store before this node has seen it lead.
+                let addresses = std::mem::take(&mut self.cluster.addresses);
                 *self = Self { lock: self.lock.clone(), sites: self.sites.clone(), failsafe: self.failsafe.clone(), ..Self::default() };
                 self.logical.known = known_slots;
                 self.cluster.earlier_promise = earlier_promise;
+                self.cluster.addresses = addresses;
             }
             Event::HoldEnded => self.server.was_held = true,
             Event::DataReplaced => self.forget_former_data(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use dcs_core::keys::slot_name_from_member;
-use dcs_core::model::{ClusterView, Member, MemberName, Role};
+use dcs_core::model::{ClusterView, Member, MemberName, Role, ServerState};
 
 use super::cycle::Cycle;
 use super::failsafe;
@@ -75,5 +75,6 @@ pub(crate) fn status<'r>(c: &Cycle<'_>, report: &'r PeerReport) -> Option<&'r Pe
 /// Whether the member key of `name` shows a running primary. The leader of a switchover has published its stop by the time the lock is
 /// free, but a request can outlast maintenance mode, in which an operator may promote any node.
 pub(crate) fn is_listed_as_primary(view: &ClusterView, name: &MemberName) -> bool {
-    view.member(name).is_some_and(|member| member.record.role() == Some(Role::Primary) && member.record.is_running())
+    let Some(Member { record, .. }) = view.member(name) else { return false };
+    record.role() == Some(Role::Primary) && (record.is_running() || record.state.as_deref() == Some(ServerState::StopFailed.as_str()))
 }

@@ -35,7 +35,9 @@ pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
     if obeys && let Some(key) = c.failover() {
         let request = key.request.clone();
         match &request.candidate {
-            Some(candidate) if candidate == c.me() => return Ok(true),
+            Some(candidate) if candidate == c.me() && request.leader.is_none() => return Ok(true),
+            // A switchover must lose no commit.
+            Some(candidate) if candidate == c.me() => {}
             Some(candidate) if c.view.member(candidate).is_none() => {
                 let line = format!("{}: removing failover key because failover candidate is not running", report::action(&request).0);
                 c.warn(line.clone());

@@ -29,6 +29,7 @@ impl Policy {
             NotSynchronous | Recloned | Forked | SyncDamaged                => [false, true,  true,  false],
             LacksFinalWal | NotInFailsafe | ConfigMissing                   => [false, true,  true,  true],
             RollbackSilent | RollbackTimeline | RollbackBehind              => [false, true,  false, true],
+            RollbackDiverged                                                => [false, true,  false, true],
             ForgottenPromise                                                => [true,  false, true,  true],
             FormerLease | Starting | ServerFailed | Watchdog                => [false, false, false, true],
             _                                                               => [false, false, false, false],

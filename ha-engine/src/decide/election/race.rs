@@ -261,6 +261,10 @@ fn own_node(c: &Cycle<'_>, election: &Election<'_>, timeline: Option<Timeline>) 
     if may_have_missed_synchronous_mode(c) {
         me.objections.push(Reason::ConfigMissing);
     }
+    // Its timeline may be the newest, but the last leader has acknowledged commits on another one.
+    if c.state.rollback.keeps_wal && c.cfg.synchronous_mode != SyncMode::Off && election.after_rollback {
+        me.objections.push(Reason::RollbackDiverged);
+    }
     me
 }
 

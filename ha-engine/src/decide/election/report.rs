@@ -81,7 +81,7 @@ fn log(c: &mut Cycle<'_>, election: &Election<'_>, me: &Node, why: Reason, other
         Reason::NotInFailsafe if c.cfg.failsafe_mode => c.info(format!("{OUT}: {name} is not listed in the /failsafe key")),
         Reason::NotInFailsafe | Reason::SyncDamaged => c.warn(format!("{OUT}: {text}; if the leader is down, run a manual failover")),
         Reason::ConfigMissing => c.warn(format!("{OUT}: {text}; restore it with PUT /config, or name a leader with a failover")),
-        Reason::RollbackSilent | Reason::RollbackTimeline | Reason::RollbackBehind => {
+        Reason::RollbackSilent | Reason::RollbackTimeline | Reason::RollbackBehind | Reason::RollbackDiverged => {
             c.warn(format!("not taking the leader lock after a store rollback: {text}. A manual failover overrides this"));
         }
         _ => c.info(format!("{OUT}: {text}")),

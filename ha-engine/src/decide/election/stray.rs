@@ -12,6 +12,7 @@ use crate::decide::state::memory::RewindState;
 use crate::decide::state::standing::Fork;
 use crate::decide::sync::electorate::Electorate;
 use crate::types::observation::{DataDir, Monitor, STREAMING};
+use crate::types::server::ControlData;
 
 /// The timeline of another member that holds the lock as a primary.
 fn leaders_timeline(c: &Cycle<'_>) -> Option<Timeline> {
@@ -71,7 +72,7 @@ pub(crate) fn classify(c: &mut Cycle<'_>, own: Timeline) -> Outcome<()> {
 }
 
 fn may_be_forked(c: &Cycle<'_>) -> bool {
-    if follows_leader(c) || c.lock_is_mine() {
+    if follows_leader(c) {
         return false;
     }
     // Otherwise the store does not show the leader's history.
@@ -101,14 +102,24 @@ pub(crate) fn note_manual_promotion(c: &mut Cycle<'_>) {
     }
 }
 
-/// The same for a server that crashed before a cycle saw it as a primary. `cluster_state` is from its control file.
-pub(crate) fn note_crashed_manual_promotion(c: &mut Cycle<'_>, cluster_state: &str) {
+/// The same for a server that crashed or was stopped before a cycle saw it as a primary.
+pub(crate) fn note_unseen_manual_promotion(c: &mut Cycle<'_>, control: &ControlData) {
     // A copy has the control file of its source.
-    let is_own_control_file = matches!(c.obs.server.data_dir, DataDir::Present { recovery_file: false, backup_label: false, .. });
+    let is_own_control_file =
+        matches!(c.obs.server.data_dir, DataDir::Present { recovery_file: false, backup_label: false, half_rewound: false });
     if !is_own_control_file || c.obs.server.copied {
         return;
     }
-    if c.state.timelines.is_follower && cluster_state == "in production" {
+    let has_run_as_primary = match control.cluster_state.as_str() {
+        "in production" => true,
+        // Single-user recovery and `pg_upgrade` leave these states too, but begin no later timeline.
+        "shutting down" | "shut down" => {
+            c.state.server.crash_recovery_started.is_none()
+                && c.state.timelines.own.is_some_and(|own| control.checkpoint_timeline > Some(own))
+        }
+        _ => false,
+    };
+    if c.state.timelines.is_follower && has_run_as_primary {
         c.state.timelines.stray.is_manual = true;
     }
 }

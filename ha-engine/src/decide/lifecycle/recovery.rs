@@ -91,13 +91,13 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
     if let Some(control) = control {
         let lines: String = control.lines.iter().map(|(label, value)| format!("\n  {label}: {value}")).collect();
         c.info(format!("pg_controldata:{lines}"));
+        stray::note_unseen_manual_promotion(c, control);
     }
     if c.obs.server.is_half_rewound() {
         watchdog::disarm(c);
         return rewind::finish_interrupted(c);
     }
     let state = control.as_ref().map(|control| control.cluster_state.as_str()).unwrap_or_default();
-    stray::note_crashed_manual_promotion(c, state);
     let (recovery_file, backup_label) = match c.obs.server.data_dir {
         DataDir::Present { recovery_file, backup_label, .. } => (recovery_file, backup_label),
         _ => (false, false),

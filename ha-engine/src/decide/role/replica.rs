@@ -27,6 +27,10 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
         }
     }
     let primary = c.is_primary();
+    // An operator has promoted a standby that was waiting for its rewind, so that comparison describes other WAL.
+    if primary && c.state.repair.rewind == RewindState::Need {
+        c.state.repair.rewind = RewindState::Initial;
+    }
     let rewind_pending = c.state.repair.rewind == RewindState::Need && c.obs.rewind_policy.can_act();
     if c.paused() {
         // PostgreSQL cannot cancel a promotion. The role must outlast maintenance mode, so that the server is then stopped or elected.

@@ -50,6 +50,7 @@ reasons! {
     RollbackSilent = "rollback_silent", RaceNoQuorum, "{} does not report its WAL position";
     RollbackTimeline = "rollback_timeline", RaceOldTimeline, "{} is on a newer timeline";
     RollbackBehind = "rollback_behind", RaceBehind, "{} has more WAL";
+    RollbackDiverged = "rollback_diverged", RaceOldTimeline, "it has diverged from the last leader, and each may have commits that the other lacks";
 
     // Can it serve?
     Unreachable = "unreachable", RaceNoPosition, "its agent or its PostgreSQL does not respond";
@@ -95,7 +96,7 @@ impl Reason {
 
     /// The record of a refusal to take the lock.
     pub(crate) fn record(self, other: Option<&MemberName>) -> Record {
-        let after_rollback = matches!(self, Self::RollbackSilent | Self::RollbackTimeline | Self::RollbackBehind);
+        let after_rollback = matches!(self, Self::RollbackSilent | Self::RollbackTimeline | Self::RollbackBehind | Self::RollbackDiverged);
         let context = if after_rollback { "the store was rolled back, and " } else { "" };
         let remedy = self.remedy().map(|remedy| format!(". {remedy}")).unwrap_or_default();
         Record::new(self.rule(), format!("this node does not take the free leader lock: {context}{}{remedy}", self.text(other)))
@@ -113,6 +114,7 @@ impl Reason {
             }
             Self::NotInFailsafe => "Start a member that the key lists. If all of them are down, run `quoratectl failover`",
             Self::RollbackSilent => "Start that member, or accept a loss with `quoratectl failover`",
+            Self::RollbackDiverged => "Choose a history with `quoratectl failover`",
             Self::CutOffAhead => "If this node cannot stream from it, restore its access, or accept a loss with `quoratectl failover`",
             Self::ConfigMissing => "Restore it with PUT /config",
             Self::HalfRewound => "Start another member as the leader",

@@ -63,6 +63,7 @@ fn an_asynchronous_primary_that_has_missed_a_failover_takes_the_lock_only_on_req
     };
     assert!(!takes_the_lock(|situation| situation));
     assert!(takes_the_lock(|situation| situation.requested(None, Some("a"))));
+    assert!(!takes_the_lock(|situation| situation.requested(Some("b"), Some("a"))), "a switchover discards no commit");
     let after_pg_upgrade = |mut situation: Situation| {
         situation.view.history.iter_mut().flat_map(|history| &mut history.lines).for_each(|line| line.new_leader = Some("a".to_owned()));
         situation

@@ -17,7 +17,7 @@ use crate::decide::sync::promotion::names_for_restart;
 use crate::driver::fence::Fence;
 use crate::driver::step_down::{Cause, Order, StepDown};
 use crate::settings::{BootstrapSettings, SyncMode};
-use crate::types::observation::Monitor;
+use crate::types::observation::{DataDir, Monitor};
 use crate::types::server::{
     CloneSource, FollowPlan, OperationFailed, PromoteOutcome, RewindOutcome, StartOutcome, StopOutcome, StopRequest,
 };
@@ -191,6 +191,10 @@ impl Tools {
         if self.cancel.is_cancelled() {
             return StartOutcome::Failed;
         }
+        if self.has_interrupted_promotion().await {
+            tracing::warn!("not restarting: a promotion was interrupted, so PostgreSQL would start as a primary without a new timeline");
+            return StartOutcome::Failed;
+        }
         self.leave_sync_duty(Data::Kept).await;
         if self.postgres.local().role == Role::Demoted {
             self.preset_names_of_former_primary().await;
@@ -202,6 +206,20 @@ impl Tools {
             StepDown::Restarted(outcome) => outcome,
             _ => StartOutcome::Failed,
         }
+    }
+
+    /// Whether a promotion has removed `standby.signal`, and has not ended recovery.
+    async fn has_interrupted_promotion(&self) -> bool {
+        if !matches!(self.postgres.local().role, Role::Promoted | Role::Demoted) {
+            return false;
+        }
+        let deadline = Deadline::after(self.settings.global.retry_timeout);
+        let data_dir = self.postgres.observe(false, deadline).await.data_dir;
+        if !matches!(data_dir, DataDir::Present { recovery_file: false, backup_label: false, .. }) {
+            return false;
+        }
+        let control = self.postgres.control_data(deadline).await;
+        control.is_ok_and(|control| matches!(control.cluster_state.as_str(), "in archive recovery" | "shut down in recovery"))
     }
 
     /// Waits for settings that were changed before a restart, which is usually requested for their sake.

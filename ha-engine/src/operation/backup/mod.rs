@@ -68,6 +68,13 @@ impl BackupStatus {
     }
 }
 
+/// A backup whose command has ended.
+struct Ended {
+    claim: Backup,
+    at: Timestamp,
+    error: Option<String>,
+}
+
 impl Operator {
     /// The backups as the engine last loaded them.
     #[doc(hidden)]
@@ -129,8 +136,10 @@ impl Operator {
             if self.host.settings().backup_command.is_some() {
                 log(node.end_backup().await);
             }
+            // It outlasts a demotion, because this node may lead again before another one has repeated the backup.
+            let mut unrecorded = None;
             while self.engine.until_primary().await.is_ok() {
-                let as_primary = async { tokio::join!(self.follow_schedule(node), self.save_configurations(node)) };
+                let as_primary = async { tokio::join!(self.follow_schedule(node, &mut unrecorded), self.save_configurations(node)) };
                 let _ = self.engine.while_primary(as_primary).await;
                 node.clear_backup_progress();
             }
@@ -138,11 +147,11 @@ impl Operator {
         let _ = until_cancelled(&self.stop.token(), work).await;
     }
 
-    async fn follow_schedule(&self, node: &dyn Tool) {
+    async fn follow_schedule(&self, node: &dyn Tool, unrecorded: &mut Option<Ended>) {
         let mut cycles = self.engine.subscribe();
         loop {
             cycles.mark_unchanged();
-            let Some(wait) = log(self.take_due_backup(node).await) else {
+            let Some(wait) = log(self.take_due_backup(node, unrecorded).await) else {
                 sleep(RETRY).await;
                 continue;
             };
@@ -155,7 +164,8 @@ impl Operator {
     }
 
     /// Takes a backup if one is due. Returns how long nothing needs to be done, unless the record changes.
-    async fn take_due_backup(&self, node: &dyn Tool) -> Result<Duration> {
+    async fn take_due_backup(&self, node: &dyn Tool, unrecorded: &mut Option<Ended>) -> Result<Duration> {
+        self.record_end(unrecorded).await?;
         let policy = self.config().backups();
         let now = self.engine.clock.wall();
         // The engine's copy of the record saves a read of the store in each cycle.
@@ -175,17 +185,27 @@ impl Operator {
 
         self.report_backup(format!("starting {}", backup.reason), false);
         let error = self.run_command(node, &policy).await.err().map(|error| format!("{error:#}"));
-        let ended = self.engine.clock.wall();
         match &error {
             None => self.report_backup(format!("{} has succeeded", backup.reason), false),
             Some(error) => self.report_backup(format!("{} has failed: {error}", backup.reason), true),
         }
+        *unrecorded = Some(Ended { claim: backup, at: self.engine.clock.wall(), error });
+        self.record_end(unrecorded).await?;
+        Ok(Duration::ZERO)
+    }
+
+    /// Writes the end of a backup to the store, and only then forgets it.
+    async fn record_end(&self, unrecorded: &mut Option<Ended>) -> Result<()> {
+        let Some(Ended { claim, at, error }) = unrecorded.as_ref() else { return Ok(()) };
         let finish = |loaded: &mut Loaded| {
-            loaded.record.backups.finish(backup.id, ended, error.clone());
+            if loaded.record.backups.running.as_ref() == Some(claim) {
+                loaded.record.backups.finish(claim.id, *at, error.clone());
+            }
             Ok(())
         };
         self.publish_backups(self.write(&self.stop.token(), finish).await?.record.backups);
-        Ok(Duration::ZERO)
+        *unrecorded = None;
+        Ok(())
     }
 
     fn next_backup(&self, record: &Record, view: &ClusterView, policy: &BackupPolicy, now: Timestamp) -> Option<due::Due> {
