@@ -28,8 +28,6 @@ pub enum Event {
     Cloned(Name),
     /// An agent started the backup command.
     BackupBegun(Name),
-    /// That command succeeded.
-    BackedUp(Name),
     /// The last fault has ended.
     Healed,
 }

@@ -8,6 +8,7 @@ use ha_engine::Cancel;
 use ha_engine::decide::observation::Upstream;
 use ha_engine::ports::{
     CloneSource, DivergenceFacts, Inconclusive, OperationFailed, Postgres as _, RewindOutcome, StopHook, StopMode, StopRequest,
+    TimelineCollision,
 };
 
 use super::local::{FOREVER, LocalServer, QUERY};
@@ -15,6 +16,7 @@ use crate::model::data::{ControlState, Data};
 use crate::model::network::Plane;
 use crate::model::server::{Phase, Process, Program};
 use crate::model::status;
+use crate::model::wal::Wal;
 use crate::scenario::trigger::Transition;
 use crate::world::provision::{abort_program, is_checkpointed, try_query};
 
@@ -88,8 +90,11 @@ pub(super) async fn rewind(me: &LocalServer, source: &Upstream, checkpointed: bo
         return RewindOutcome::NotYet(format!("Can not use {} for rewind: leader has not run a checkpoint yet", source.name));
     }
     // The real port refuses this too: `pg_rewind` does nothing between two timelines with the same ID.
-    let interrupted = me.inspect(|server, _| server.data.as_ref().filter(|data| data.half_rewound).map(|data| data.wal.timeline));
-    if interrupted.is_some() && interrupted == try_query(&me.world.lock(), me.me, &source.name, |_, data| data.wal.timeline) {
+    let interrupted = me.inspect(|server, _| server.data.as_ref().filter(|data| data.half_rewound).map(|data| data.wal.clone()));
+    let collides = |own: &Wal, theirs: &Wal| {
+        own.timeline == theirs.timeline || own.timeline_collision_with(theirs) == Some(TimelineCollision::BeganOtherwise)
+    };
+    if interrupted.is_some_and(|own| try_query(&me.world.lock(), me.me, &source.name, |_, data| collides(&own, &data.wal)) == Some(true)) {
         return RewindOutcome::Failed;
     }
     me.world.lock().check_removal(me.me);
@@ -138,7 +143,10 @@ pub(super) async fn compare(me: &LocalServer, leader: &Upstream, deadline: Deadl
     });
     let (leader_timeline, history, namesake, contains) =
         theirs.await.flatten().ok_or_else(|| inconclusive("the leader cannot be used for a comparison now"))?;
-    me.change(|server, _, _| server.found_diverged |= !contains);
+    me.change(|server, _, _| {
+        server.found_diverged |= !contains;
+        server.had_torn_read |= in_recovery && timeline < own.timeline;
+    });
     Ok(DivergenceFacts {
         local_timeline: Timeline(timeline),
         local_lsn: Lsn(lsn),

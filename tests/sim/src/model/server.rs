@@ -225,6 +225,8 @@ pub struct Server {
     pub reloads_at: Duration,
     /// Whether the agent has, since the last start, compared histories with a leader that really lacks some of this WAL.
     pub found_diverged: bool,
+    /// Since the last start, a comparison has read a timeline and a position that do not belong together.
+    pub had_torn_read: bool,
     pub faults: PersistentFaults,
     processes: u64,
 }
@@ -259,6 +261,7 @@ impl Server {
             replays_slowly: false,
             reloads_at: Duration::ZERO,
             found_diverged: false,
+            had_torn_read: false,
             faults: PersistentFaults::default(),
             processes: 0,
         }
@@ -306,7 +309,7 @@ impl Server {
             return true;
         }
         self.processes += 1;
-        self.found_diverged = false;
+        (self.found_diverged, self.had_torn_read) = (false, false);
         (data.standby, data.label) = (standby, false);
         let clean = matches!(data.control.state, ControlState::ShutDown | ControlState::ShutDownInRecovery);
         let redo = now

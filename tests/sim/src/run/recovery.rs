@@ -52,8 +52,9 @@ fn is_beyond_repair(sim: &Simulation, node: Name) -> bool {
     let wals = world.wal_of(node).zip(world.wal_of(leader));
     // The collision may also have been with an earlier leader.
     let promotions_to = |timeline: u32| world.checker.promotions.iter().filter(|(.., other)| *other == timeline).count();
+    let server = &world.servers[node];
     let has_failed_on_collision =
-        world.servers[node].data.as_ref().is_some_and(|data| data.half_rewound && promotions_to(data.wal.timeline) > 1);
+        server.data.as_ref().is_some_and(|data| (data.half_rewound || server.process.is_none()) && promotions_to(data.wal.timeline) > 1);
     !sim.scenario().use_pg_rewind
         || has_failed_on_collision
         || wals.is_some_and(|(own, theirs)| own.timeline == theirs.timeline || own.timeline_collision_with(theirs).is_some())

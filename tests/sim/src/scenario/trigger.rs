@@ -29,6 +29,8 @@ pub enum Transition {
     /// The actor asks the other members whether it may keep leading without the store.
     FailsafeRequest,
     RewindBegun,
+    /// The actor's backup command has succeeded.
+    BackedUp,
     /// A cluster operation enters this phase. The actor is its coordinator.
     Operation(Phase),
 }

@@ -11,6 +11,7 @@ use super::exemption::Exemption;
 use crate::Name;
 use crate::agent::host::WALL_EPOCH;
 use crate::event::Event;
+use crate::scenario::trigger::Transition;
 
 pub(crate) const SCHEDULE: &str = "* * * * *";
 
@@ -89,7 +90,7 @@ impl Inner {
         self.checker.backups.running.remove(node);
         self.trace.note(self.now, node, if success.is_some() { "the backup is complete" } else { "the backup is incomplete" });
         if let Some(run) = success {
-            self.record(Event::BackedUp(node));
+            self.transition(Transition::BackedUp, node);
             self.checker.backups.last_success = Some(Success { run, is_recorded: false, is_interrupted: false });
         }
     }

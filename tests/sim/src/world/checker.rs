@@ -31,7 +31,8 @@
 //! - SAF24: No standby acquires the lock while a primary responds to it, and no primary acquires it on an abandoned timeline.
 //! - SAF25: No server starts between the stop and the outcome of a cluster operation.
 //! - SAF26: An upgrade loses no acknowledged row.
-//! - SAF27: A primary that stopped cleanly under an unbroken lease does not start in recovery.
+//! - SAF27: A primary that stopped cleanly under an unbroken lease, on the newest timeline and after publishing it, does not start in
+//!   recovery.
 //! - SAF28: A server whose promotion completes without the lock acknowledges no row, unless it was meant to start without standbys.
 //! - SAF29: Only the lock holder's primary runs a backup, one at a time, and no due time gets a second one after the first has succeeded.
 //! - LIV5, LIV6: Within `ttl + 6 * loop_wait` plus the time of a base backup after the faults end, one primary leads, all other nodes
@@ -40,7 +41,7 @@
 //! - LIV8: No request is then left pending.
 //! - LIV10: No agent reaches a state that it reports as a bug.
 //! - LIV11: While all other nodes are healthy and one is eligible, a lock holder that does not serve makes progress, waits for an external
-//!   command or hands over by its deadline.
+//!   command or hands over by its deadline. A cutover is rolled back first, which adds 45 s.
 //! - LIV12: While no primary runs and a healthy standby that has the store and has not diverged provably has every acknowledged commit, the
 //!   lock is free for at most 25 s. Failsafe mode, a switchover request or a node on a later timeline adds 60 s.
 //! - LIV13: After the faults, a backup that began at or after the last due time succeeds.
@@ -296,7 +297,10 @@ impl Inner {
             agent.decides && !agent.view.paused && has_store && !self.servers[name].hangs && self.is_member(name)
         };
         let is_led = owner.is_some_and(|owner| writable == [if self.is_standby_cluster() { crate::REMOTE } else { owner }]);
-        if !is_led || self.checker.tampering > 0 || !self.checker.agents.iter().all(works) {
+        let leaders = owner.and_then(|owner| self.wal_of(owner));
+        let has_diverged = |name: &Name| self.wal_of(name).zip(leaders).is_some_and(|(own, leaders)| !own.agrees_with(leaders));
+        let has_two_histories = self.checker.blind && self.checker.agents.keys().any(has_diverged);
+        if !is_led || has_two_histories || self.checker.tampering > 0 || !self.checker.agents.iter().all(works) {
             self.checker.disturbed_at = self.now;
         } else if self.now >= self.checker.disturbed_at + RECOVERY_PERIOD {
             (self.checker.waived, self.checker.blind) = (None, false);
@@ -330,15 +334,14 @@ impl Inner {
     pub fn check(&mut self) {
         let now = self.now;
         let writable: Vec<Name> = self.servers.values().filter(|server| server.can_commit(now)).map(|server| server.name).collect();
-        // A machine that was suspended during a promotion can complete it before its agent runs again.
-        let resumes_promotion = |name: &Name| {
+        // A promotion from before the agent started or resumed can complete at any moment.
+        let is_promoting = |name: &Name| {
             let process = self.servers.get(name).and_then(|server| server.process.as_ref());
-            self.fencing.get(name).is_some_and(|fencing| fencing.slept)
-                && process.is_some_and(|process| matches!(process.phase, Phase::Promoting { .. }))
+            process.is_some_and(|process| matches!(process.phase, Phase::Promoting { .. }))
         };
         for (name, agent) in &mut self.checker.agents {
             // With less than `GUARD` left, an agent that has only just resumed cannot stop its server in time.
-            let may_write = writable.contains(name) || resumes_promotion(name);
+            let may_write = writable.contains(name) || is_promoting(name);
             if agent.runs && !agent.view.paused && (agent.view.lease_left > GUARD || !may_write) {
                 agent.responsible = true;
             }

@@ -85,7 +85,10 @@ impl Inner {
         let restores = self.servers.get(slot).is_some_and(|server| server.restores);
         let is_needed = slot != node && !restores && !self.checker.parked.contains(slot);
         // `/status` is where the cluster records absent members.
-        let exemption = Exemption::KeyTampered.when(self.checker.tampered.contains(&StoreKey::Status));
+        let is_recorded =
+            self.json("status").is_some_and(|status| status["retain_slots"].as_array().is_some_and(|names| names.contains(&slot.into())));
+        let has_lost_record = self.checker.ever_tampered.contains(&StoreKey::Status) && !is_recorded;
+        let exemption = Exemption::KeyTampered.when(self.checker.tampered.contains(&StoreKey::Status) || has_lost_record);
         if !self.checker.never_lead.contains(node) && is_needed {
             self.report(exemption, format!("SAF21: {node} drops the slot {slot}"));
         }

@@ -42,21 +42,21 @@ exemptions! {
     /// Maintenance mode is on, or an agent has not learned of its end. After it, agents get up to 65 s to restore order
     Maintenance: "lock, SAF7 to SAF9, SAF24" => "suspends the split-brain guarantee",
     /// An operator deleted or damaged the leader key, and order is not restored yet. At most 65 s
-    LockTampered: "lock, SAF10" => "If you delete or edit the leader key",
+    LockTampered: "lock, SAF10, SAF24" => "If you delete or edit the leader key",
     /// An operator deleted `/sync`. Applies to the rows that were acknowledged before
     SyncKeyDeleted: "SAF7 to SAF9" => "You deleted `/sync`",
-    /// A key that the decision needs was deleted, damaged or rolled back. Ends when all members have been registered for 30 s
+    /// A key that the decision needs was deleted, damaged or rolled back. Ends when all members have been registered for 30 s, and the leader has rewritten it
     KeyTampered: "SAF21, SAF23, SAF24, SAF27, LIV11, LIV12" => "Agents cannot use what a deleted or damaged key contained",
     /// Synchronous mode was turned off, or `/sync` names no leader yet
     NotSynchronous: "SAF7 to SAF9" => "The mode has just been turned on, or was turned off",
     /// The store was rolled back within the last 150 s, so its keys say nothing about the cluster
     StaleStore: "SAF2, SAF5, SAF6, SAF9, SAF15, SAF20, SAF27, LIV11" => "Until the repair, the store describes the past",
-    /// Other faults may have hidden a rollback from every agent. Rows count again once the cluster has recovered
+    /// Other faults may have hidden a rollback from every agent. Rows count again once the cluster has recovered on one history
     BlindRollback: "lock, SAF6 to SAF9, SAF11, SAF24" => "If no reachable node saw the store before the rollback",
     /// An operator promoted this server. Covers its own writes, and the rows that it lacks if it leads in maintenance mode
     ManualPromotion: "SAF1, SAF2, SAF4, SAF6 to SAF9, SAF11, SAF15, SAF19, SAF23" => "It accepts writes before `/sync` names it",
     /// An operator promoted a standby to a timeline ID that had been used or passed, and only one of the two nodes has that timeline
-    ReusedTimeline: "SAF6" => "Two nodes can get the same timeline ID if one is promoted manually",
+    ReusedTimeline: "SAF6 to SAF9" => "Two nodes can get the same timeline ID if one is promoted manually",
     /// The last leader came from an abandoned timeline, and failed before it could publish its own
     UnpublishedLeader: "SAF6" => "fails before it has published its timeline",
     /// The stored request names the winner. Only a failover request waives synchronous rows, and only those that the winner lacks

@@ -27,6 +27,9 @@ pub(crate) struct Liveness {
     stuck: ConditionTimer,
     unserved: ConditionTimer,
     pub(super) leaderless: ConditionTimer,
+    /// When a switchover request was last seen while the lock had been free for long.
+    pub(super) switchover_seen_at: Option<Duration>,
+    cutover_seen_at: Option<Duration>,
     /// When each node last lost the lock, and how many times it has lost it.
     releases: BTreeMap<Name, (Duration, u32)>,
 }
@@ -35,6 +38,11 @@ impl Liveness {
     pub(crate) fn note_release(&mut self, node: Name, now: Duration) {
         let (at, count) = self.releases.entry(node).or_default();
         (*at, *count) = (now, *count + 1);
+    }
+
+    /// A cutover suspends the elections, and rolls back when its checkpoint has stalled for this long. The handover follows.
+    fn cutover_allowance(&self, now: Duration) -> Duration {
+        if self.cutover_seen_at.is_some_and(|at| now <= at + REACTION) { Duration::from_secs(45) } else { Duration::ZERO }
     }
 
     /// Whether `node` has lost the lock so recently that it may still stay out of elections.
@@ -105,6 +113,9 @@ impl Inner {
             self.checker.used.unless(exemption);
         }
         let has_successor = has_successor && exemption.is_none();
+        if self.is_cutting_over() {
+            self.checker.liveness.cutover_seen_at = Some(now);
+        }
         let liveness = &mut self.checker.liveness;
         let (stuck, unserved) = (liveness.stuck.note(node, stuck && has_successor, now), liveness.unserved.note(node, has_successor, now));
         if !has_successor {
@@ -113,7 +124,7 @@ impl Inner {
         // Each earlier handover by the node doubles its wait.
         let factor = 1 << liveness.releases.get(node).map_or(0, |(_, count)| (*count).min(4));
         let (_, ttl) = self.expiries.of(&self.store.get(&crate::key("leader"))?.handle?)?;
-        let limit = (ttl / 2).max(SHORTEST_HANG) * factor + REACTION;
+        let limit = (ttl / 2).max(SHORTEST_HANG) * factor + REACTION + self.checker.liveness.cutover_allowance(self.now);
         (stuck > limit || unserved > START_TIMEOUT + limit).then(|| {
             format!("LIV11: {node} has held the lock for {} s without serving, and another node could take over", unserved.as_secs())
         })

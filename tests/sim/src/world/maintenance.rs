@@ -55,7 +55,8 @@ impl Inner {
         }
         let Some(data) = server.data.as_ref().filter(|data| data.standby && action == FAST_STOP) else { return false };
         let leaders = self.lock_owner().and_then(|owner| self.wal_of(crate::name_of(&owner)?));
-        let has_diverged = server.found_diverged || leaders.is_some_and(|leaders| !data.wal.agrees_with(leaders));
+        // A torn read looks like a divergence until the agent has stopped the server and compared again.
+        let has_diverged = server.found_diverged || server.had_torn_read || leaders.is_some_and(|leaders| !data.wal.agrees_with(leaders));
         if has_diverged {
             self.checker.maintenance.repairing.insert(node);
         }

@@ -90,11 +90,20 @@ impl Inner {
         }
     }
 
+    /// Otherwise a new agent cannot tell that its node was the last primary.
+    fn is_on_last_published_timeline(&self, node: Name) -> bool {
+        let timeline = |name: Name| self.wal_of(name).map(|wal| wal.timeline);
+        let last_line = self.json("history").and_then(|history| history.as_array()?.last().cloned());
+        let parent = self.wal_of(node).and_then(|wal| wal.history.last()).map(|(parent, _)| u64::from(*parent));
+        let is_published = last_line.and_then(|line| line[0].as_u64()).filter(|parent| *parent > 0) == parent;
+        is_published && self.checker.agents.keys().all(|other| timeline(other) <= timeline(node))
+    }
+
     /// Checks SAF27 before an agent starts its server in recovery, which empties the unlogged tables of a primary.
     pub(crate) fn check_start_in_recovery(&mut self, node: Name) {
         let is_clean = self.servers[node].data.as_ref().is_some_and(|data| data.control.state == ControlState::ShutDown);
         let has_lease = !self.checker.agents[node].view.lease_left.is_zero();
-        if self.checker.stopped_leader != Some(node) || !is_clean || !has_lease {
+        if self.checker.stopped_leader != Some(node) || !is_clean || !has_lease || !self.is_on_last_published_timeline(node) {
             return;
         }
         let exemption = self.lock_waiver().or(self.stale_store()).or(Exemption::KeyTampered.when(!self.checker.tampered.is_empty()));

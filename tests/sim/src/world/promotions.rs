@@ -74,6 +74,9 @@ impl Inner {
             let (unseen, primary) = primaries.map(|other| (self.hidden_from(node, other), other.name)).min()?;
             let tampered = Exemption::KeyTampered.when(self.checker.tampered.contains(&StoreKey::Members));
             let unseen = unseen.or(Exemption::Unreachable.when(!self.is_member(primary))).or(tampered);
+            // The candidate of a switchover takes a free lock for the leader's release.
+            let steps_down = self.json("failover").is_some_and(|request| request["leader"] == primary);
+            let unseen = unseen.or(Exemption::LockTampered.when(steps_down && self.checker.tampered.contains(&StoreKey::Leader)));
             (format!("SAF24: {node} takes the lock although {primary} answers as a primary"), unseen)
         };
         // An agent that was frozen, or whose request was delayed, acts on what it saw earlier.

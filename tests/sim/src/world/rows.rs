@@ -77,11 +77,20 @@ impl Inner {
             return Some(Exemption::NotSynchronous);
         };
         // A voter that has elected another node keeps acknowledging the WAL that a primary without the lock sends.
-        let may_be_outvoted = self.lock_owner().as_deref() != Some(node) && (self.is_quorum_mode() || sync["leader"] != node);
+        // In maintenance mode another primary may have had the lock, and have a write of `/sync` in flight.
+        let may_be_replaced = self.is_quorum_mode() || sync["leader"] != node || self.checker.paused;
+        let may_be_outvoted = self.lock_owner().as_deref() != Some(node) && may_be_replaced;
         Exemption::BlindRollback
             .when(self.checker.blind)
             .or(Exemption::ManualPromotion.when(self.checker.manually_promoted.contains(node)))
             .or(self.fencing_exemption(node).filter(|_| may_be_outvoted))
+            .or_else(|| self.colliding_timeline(node))
+    }
+
+    /// Applies while another node is on the timeline ID that a manual promotion has given to `node`, with other WAL.
+    fn colliding_timeline(&self, node: Name) -> Option<Exemption> {
+        let timeline = |node: Name| self.wal_of(node).map(|wal| wal.timeline);
+        self.servers.keys().filter(|other| timeline(other) == timeline(node)).find_map(|other| self.reused_timeline(node, other))
     }
 
     /// Exempts the rows that `node` lacks from the durability checks.

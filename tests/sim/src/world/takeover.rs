@@ -28,7 +28,12 @@ impl Inner {
         if waited <= LIMIT {
             return None;
         }
-        let former_leader_may_return = self.json("failsafe").is_some() || self.json("failover").is_some_and(|it| !it["leader"].is_null());
+        if self.json("failover").is_some_and(|it| !it["leader"].is_null()) {
+            self.checker.liveness.switchover_seen_at = Some(self.now);
+        }
+        // A candidate that cannot take over withdraws the request, and an election follows.
+        let has_awaited_switchover = self.checker.liveness.switchover_seen_at.is_some_and(|at| self.now <= at + LIMIT);
+        let former_leader_may_return = self.json("failsafe").is_some() || has_awaited_switchover;
         // Such a node may be about to report a store rollback.
         let timeline = |name: Name| self.wal_of(name).map(|wal| wal.timeline);
         let is_on_older_timeline = self.servers.keys().any(|other| timeline(other) > timeline(node));

@@ -122,3 +122,12 @@ fn promotion_stalled_across_maintenance_causes_no_split_brain() {
         script.shows(&[Did("b", LockFreed), Ended(Paused), Did("b", StopBegun), Ended(DiskStalls(B))]);
     }
 }
+
+/// The standbys have not seen the upgraded primary lead when it loses the store.
+/// Must hold: SAF6
+#[test]
+fn election_after_an_upgrade_polls_the_primary_that_has_lost_the_store() {
+    let script = Script::new(Mode::Async).at(1, 0, Upgrade).after(1, StartBegun, 20, 70, CutFromStore(A));
+    let outcome = script.shows(&[StartedAsPrimary("a"), Commits("a"), Did("a", LockFreed), Did("b", Polls), Ended(CutFromStore(A))]);
+    assert!(outcome.lost.is_empty(), "{}", outcome.history.join("\n"));
+}

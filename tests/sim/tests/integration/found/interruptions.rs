@@ -4,9 +4,9 @@ use ha_engine::decide::journal::Rule;
 use simulation::Event::*;
 use simulation::FaultKind::*;
 use simulation::Transition::*;
-use simulation::{Change, Exemption, Load, MODES, Mode, Profile, TestWrites};
+use simulation::{Change, Exemption, Load, MODES, Mode, Profile, Rollback, Scenario, Tag, TestWrites};
 
-use crate::script::{A, B, C, Script, assert_not_between, happened};
+use crate::script::{A, B, C, Script, assert_not_between, happened, play};
 
 /// `c` still streams from `b` when that promotion completes, because its HA loop hangs.
 /// Must hold: SAF7, SAF28
@@ -217,4 +217,78 @@ fn late_reload_does_not_block_commits_in_asynchronous_mode() {
         Did("b", Promoted),
         Ended(SlowReload(B)),
     ]);
+}
+
+/// `c` has diverged, and waits for the first checkpoint of `b` when an operator promotes it.
+/// Must hold: SAF12, SAF18
+#[test]
+fn standby_that_is_promoted_before_its_rewind_is_compared_again() {
+    let script = Script::new(Mode::Async)
+        .tag("c", Tag::NoFailover)
+        .at(1, 120, SlowCheckpoints(B, Load::Heavy))
+        .at(1, 43, CutReplication(B))
+        .at(10, 200, MachineDies(A))
+        .at(10, 34, CutFromPeers(C))
+        .at(62, 0, PromotedByMistake(C, TestWrites::Few));
+    script.shows(&[Did("b", Promoted), Noted("c", Rule::RewindWaits), Did("c", Promoted), Did("c", StopBegun)]);
+
+    let outcome = script.at(55, 140, Paused).shows(&[Noted("c", Rule::RewindWaits), Did("c", Promoted), Checkpointed("b"), Ended(Paused)]);
+    assert_not_between(&outcome, Did("c", StopBegun), Did("c", Promoted), Ended(Paused));
+}
+
+/// The agent of `c` sees no primary, because its server is stopped within a cycle.
+/// Must hold: SAF6
+#[test]
+fn standby_that_was_promoted_and_stopped_between_two_cycles_is_a_fork() {
+    let outcome = Script::new(Mode::Async)
+        .with(|it| (it.use_pg_rewind, it.reinitializes) = (false, false))
+        .at(1, 40, Paused)
+        .at(12, 12, AgentStalls(C))
+        .at(13, 0, PromotedByHand(C))
+        .at(17, 0, StoppedByHand(C))
+        .at(30, 60, CutFromStore(C))
+        .at(50, 100, MachineDies(A))
+        .at(50, 45, CutFromStore(B))
+        .shows(&[Did("c", Promoted), Ended(Paused), Did("a", LockFreed), Did("b", Promoted)]);
+    assert!(!happened(&outcome, Did("c", LockTaken)), "{}", outcome.history.join("\n"));
+}
+
+/// The crash removes `standby.signal` in some histories. The restart must not bring up a primary on the old timeline.
+/// Must hold: SAF12
+#[test]
+fn restart_does_not_complete_an_interrupted_promotion() {
+    let script = Script::new(Mode::On)
+        .tag("c", Tag::NoSync)
+        .at(1, 110, MachineDies(A))
+        .on(1, PromotionRequested, 50, AgentStalls(B))
+        .on(1, PromotionRequested, 1, PostgresDies(B))
+        .at(50, 90, Paused)
+        .at(100, 0, Restart(B));
+    for seed in 1..=4 {
+        let outcome = play(&Scenario { seed, ..script.0.clone() });
+        assert!(
+            happened(&outcome, Did("b", PromotionRequested)) && !happened(&outcome, StartedAsPrimary("b")),
+            "{}",
+            outcome.history.join("\n")
+        );
+    }
+}
+
+/// `a` returns to a wiped store while the others are isolated, leads, and fails. `b` has a newer timeline, and none of those commits.
+/// Must hold: SAF7
+#[test]
+fn node_that_keeps_its_wal_from_a_stale_leader_does_not_replace_it() {
+    let outcome = Script::new(Mode::On)
+        .at(1, 90, MachineDies(A))
+        .at(50, 0, SwitchoverTo(C))
+        .at(65, 0, SwitchoverTo(B))
+        .at(80, 60, Isolated(B))
+        .at(80, 60, Isolated(C))
+        .at(85, 0, StoreWiped(Rollback::Blind))
+        .at(180, 45, MachineDies(A))
+        .at(290, 1, SlowStop(A))
+        .shows(&[Did("a", Promoted), Commits("a"), Noted("b", Rule::RewindForbidden), Did("a", LockFreed), Healed]);
+    for node in ["b", "c"] {
+        assert_not_between(&outcome, Did(node, LockTaken), Did("a", Promoted), Healed);
+    }
 }
