@@ -20,8 +20,8 @@ use super::state::task_result::TaskResult;
 use super::state::walsenders::Waits;
 use crate::health::{Health, Level};
 use crate::settings::{EffectiveSettings, value};
+use crate::types::exclusion::Term;
 use crate::types::observation::Postmaster;
-use crate::types::promise_record::Term;
 use crate::types::restart::ScheduledRestart;
 use crate::types::server::{DivergenceFacts, ReplicationConnection, RewindOutcome};
 

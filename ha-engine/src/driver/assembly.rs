@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dcs_core::model::{ClusterView, Lsn, MemberName, Revision};
+use dcs_core::model::{ClusterView, MemberName, Revision};
 use dcs_core::{LeaderLease, Moment};
 use serde_json::{Map, Value};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -16,7 +16,7 @@ use super::handle::{Command, EngineHandle, Snapshot};
 use super::jobs::{RunningJob, TaskEvent};
 use super::operation::Gate;
 use super::prober::Prober;
-use super::step_down::Executor;
+use super::step_down::{Executor, PendingRelease};
 use super::sync_monitor::SyncMonitor;
 use super::watchdog::Keeper;
 use super::{Engine, Fence, Parts, Recorder, SharedExclusion};
@@ -91,13 +91,6 @@ pub(super) struct StoreState {
     pub(super) rollbacks: u64,
     /// The content of the store marker in the data directory, if known.
     pub(super) saved_marker: Option<Marker>,
-}
-
-/// A release of the lock that the store has not confirmed.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct PendingRelease {
-    /// The position for `/status`.
-    pub(super) last_lsn: Option<Lsn>,
 }
 
 /// The work that runs beside the loop.

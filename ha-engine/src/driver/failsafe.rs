@@ -1,5 +1,7 @@
 //! The effects of failsafe mode: sending and acknowledging failsafe requests.
 
+pub(super) mod promises;
+
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

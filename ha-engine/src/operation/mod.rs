@@ -13,6 +13,7 @@
 
 mod attempts;
 mod backup;
+mod backup_tool;
 mod catch_up;
 mod checkpoint;
 mod disk;
@@ -107,7 +108,7 @@ impl From<anyhow::Error> for Refusal {
 pub struct Operator {
     engine: EngineHandle,
     disk: Arc<dyn Disk>,
-    backups: Arc<dyn backup::Tool>,
+    backups: Arc<dyn backup_tool::Tool>,
     /// The same, for a recovery from a backup. The simulation has none.
     node: Option<Arc<Node>>,
     recovery: Mutex<Option<RecoveryState>>,
@@ -146,7 +147,7 @@ impl Operator {
         Ok(Self { node: Some(Arc::clone(&node)), ..Self::on(node, engine, host) })
     }
 
-    fn on<D: Disk + backup::Tool + 'static>(disk: Arc<D>, engine: EngineHandle, host: Arc<dyn Host>) -> Self {
+    fn on<D: Disk + backup_tool::Tool + 'static>(disk: Arc<D>, engine: EngineHandle, host: Arc<dyn Host>) -> Self {
         let backups = Arc::clone(&disk);
         change_gate(&engine.gate, |gate| show_ledger(&*disk, gate));
         let hold = runner::Hold::default();

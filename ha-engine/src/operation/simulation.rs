@@ -11,7 +11,7 @@ use dcs_core::Deadline;
 use dcs_core::model::Lsn;
 use serde_json::{Map, Value};
 
-use super::backup::Tool;
+use super::backup_tool::Tool;
 use super::disk::{Converted, Data, Disk, Ledger, Outcome, Stage, Work};
 use super::local::digest_of;
 use super::runner::URGENT;

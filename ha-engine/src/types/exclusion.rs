@@ -21,7 +21,30 @@ use std::time::Duration;
 use dcs_core::model::{Lsn, MemberName};
 use dcs_core::{LeaderLease, Moment};
 
-use super::promise_record::Term;
+/// The period of the last promise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Term {
+    pub(crate) made_at: Moment,
+    /// The end, by the `ttl` that was known then.
+    pub(crate) until: Moment,
+}
+
+impl Term {
+    pub(crate) fn new(made_at: Moment, ttl: Duration) -> Self {
+        Self { made_at, until: made_at + ttl }
+    }
+
+    /// A larger `ttl` extends a promise, because the leader may have known that value already. A smaller one does not shorten it, because
+    /// the leader may not know of the change.
+    pub(crate) fn is_in_force(self, ttl: Duration, now: Moment) -> bool {
+        now < self.until.max(self.made_at + ttl)
+    }
+
+    /// A term that lasts as long as both. `self` begins last.
+    pub(crate) fn covering(self, earlier: Option<Self>) -> Self {
+        Self { until: earlier.map_or(self.until, |earlier| earlier.until.max(self.until)), ..self }
+    }
+}
 
 /// The body of a failsafe request from a leader that cannot reach the store.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,6 +8,7 @@ use std::time::Duration;
 use dcs_core::Moment;
 use dcs_core::model::Member;
 
+use super::exclusion::Term;
 use super::server::ControlData;
 
 /// The field of the member key that has the ID of the record.
@@ -15,31 +16,6 @@ pub(crate) const PROMISE_RECORD: &str = "promise_record";
 
 const MAGIC: [u8; 8] = *b"QPROMIS1";
 const LENGTH: usize = 48;
-
-/// The period of the last promise.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Term {
-    pub(crate) made_at: Moment,
-    /// The end, by the `ttl` that was known then.
-    pub(crate) until: Moment,
-}
-
-impl Term {
-    pub(crate) fn new(made_at: Moment, ttl: Duration) -> Self {
-        Self { made_at, until: made_at + ttl }
-    }
-
-    /// A larger `ttl` extends a promise, because the leader may have known that value already. A smaller one does not shorten it, because
-    /// the leader may not know of the change.
-    pub(crate) fn is_in_force(self, ttl: Duration, now: Moment) -> bool {
-        now < self.until.max(self.made_at + ttl)
-    }
-
-    /// A term that lasts as long as both. `self` begins last.
-    pub(crate) fn covering(self, earlier: Option<Self>) -> Self {
-        Self { until: earlier.map_or(self.until, |earlier| earlier.until.max(self.until)), ..self }
-    }
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PromiseRecord {

@@ -702,14 +702,14 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::FakedProof("failsafe_promise_survives_partition_and_agent_restart"),
         rule: "proof",
         fault: "the record does not show a failsafe promise",
-        changes: &[change("driver/promises.rs", "Some(term.covering(recording.record.term))", "None")],
+        changes: &[change("driver/failsafe/promises.rs", "Some(term.covering(recording.record.term))", "None")],
     },
     Variant {
         name: "outdated-record-trusted",
         harm: Harm::CoveredBy("a cluster without Patroni or earlier releases"),
         rule: "proof",
         fault: "the record of promises counts although another agent has run since",
-        changes: &[change("driver/promises.rs", "!record.is_complete(key, control.as_ref())", "false")],
+        changes: &[change("driver/failsafe/promises.rs", "!record.is_complete(key, control.as_ref())", "false")],
     },
     Variant {
         name: "promoted-with-standbys",

@@ -44,6 +44,9 @@ pub const REMOTE: Name = "remote";
 /// The network name of the store.
 pub const STORE: Name = "store";
 
+/// The initial value of the wall clocks, in seconds since the epoch.
+pub(crate) const WALL_EPOCH: i64 = 1_800_000_000;
+
 /// The cluster's name.
 pub(crate) const SCOPE: &str = "demo";
 

@@ -4,9 +4,10 @@
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use simulation::{Exemption, MODES, Mode, Scenario, run_until, shrink};
+use tokio::time::Instant;
 
 struct Options {
     from: u64,

@@ -45,6 +45,11 @@ use crate::model::trace::SharedTrace;
 use crate::scenario::trigger::Transition;
 use crate::{Name, STORE};
 
+/// The time that an agent reserves for disconnecting clients.
+const GUARD: Duration = Duration::from_millis(1_100);
+/// How long an agent that has just started or resumed may take to detect that it must stop its server.
+const RESUME_GRACE: Duration = Duration::from_secs(3);
+
 /// The availability of the store as a whole.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StoreMode {

@@ -7,8 +7,8 @@ use dcs_core::model::{Lsn, MemberName};
 use dcs_core::{LeaderLease, Moment};
 use serde_json::{Map, Value};
 
+use crate::types::exclusion::Term;
 use crate::types::observation::PeerTarget;
-use crate::types::promise_record::Term;
 
 /// Whether leaders use failsafe mode, as far as this agent has seen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

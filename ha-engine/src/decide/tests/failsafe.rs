@@ -12,9 +12,8 @@ use serde_json::{Map, Value, json};
 use super::{Situation, deeds, global, properties, says, standby_answer};
 use crate::decide::state::action::{Ask, Command, DemoteKind, Task};
 use crate::decide::state::failsafe::{Appeal, EarlierPromise, Extension};
-use crate::types::exclusion::{Exclusion, FailsafeCall, Promise};
+use crate::types::exclusion::{Exclusion, FailsafeCall, Promise, Term};
 use crate::types::observation::{PeerAnswer, PeerStatus, PeerTarget, SlotObservation, TaskKind};
-use crate::types::promise_record::Term;
 use crate::types::severity::Severity;
 
 const GOES_ON: &str = "continue to run as a leader because failsafe mode is enabled and all members are accessible";

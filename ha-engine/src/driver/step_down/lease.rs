@@ -10,9 +10,15 @@ use super::{Order, Request};
 use crate::decide::events;
 use crate::decide::journal::{Record, Rule};
 use crate::driver::Engine;
-use crate::driver::assembly::PendingRelease;
 use crate::driver::fenced::Fenced;
 use crate::types::observation::{Postmaster, ServerObservation, StoreFailed};
+
+/// A release of the lock that the store has not confirmed.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::driver) struct PendingRelease {
+    /// The position for `/status`.
+    last_lsn: Option<Lsn>,
+}
 
 impl Engine {
     /// Runs a step-down within the cycle. The loop renews nothing meanwhile.

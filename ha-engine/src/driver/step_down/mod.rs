@@ -26,6 +26,7 @@ use tokio::sync::{oneshot, watch};
 
 pub(crate) use self::consumers::{Consumers, Destination};
 pub(crate) use self::executor::Progress;
+pub(super) use self::lease::PendingRelease;
 use self::machine::LeaseCommand;
 pub(crate) use self::machine::{Event, StepDown};
 pub(crate) use self::policy::Cause;

@@ -6,7 +6,6 @@
 mod due;
 mod inherited;
 mod new_cluster;
-mod tool;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +19,7 @@ use tokio::time::sleep;
 
 use self::due::Facts;
 pub use self::new_cluster::RecoveryState;
-pub(super) use self::tool::Tool;
+use super::backup_tool::Tool;
 use super::{Loaded, Operator, Refusal, until_cancelled};
 use crate::decide::journal::{self, Rule};
 use crate::settings::value::bool_word;

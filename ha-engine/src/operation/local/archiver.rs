@@ -6,7 +6,7 @@ use anyhow::Result;
 use tokio::time::sleep;
 
 use super::Node;
-use crate::operation::backup::Tool as _;
+use crate::operation::backup_tool::Tool as _;
 use crate::postgres::blocking;
 use crate::postgres::datadir::wal::{self, Status};
 use crate::stall::Stall;

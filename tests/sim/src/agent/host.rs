@@ -36,8 +36,6 @@ use crate::world::store::Client;
 const RESTART_DELAY: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for the cancelled step of an operation.
 const LAST_STEP_TIMEOUT: Duration = Duration::from_secs(20);
-/// The initial value of the wall clocks, in seconds since the epoch.
-pub(crate) const WALL_EPOCH: i64 = 1_800_000_000;
 
 /// The clock of one process: its runtime's time plus the time that the machine was suspended.
 #[derive(Debug)]
@@ -61,7 +59,7 @@ impl Clock for HostClock {
     }
 
     fn wall(&self) -> jiff::Timestamp {
-        let begin = jiff::Timestamp::from_second(WALL_EPOCH).unwrap_or(jiff::Timestamp::UNIX_EPOCH);
+        let begin = jiff::Timestamp::from_second(crate::WALL_EPOCH).unwrap_or(jiff::Timestamp::UNIX_EPOCH);
         let wall_offset = jiff::SignedDuration::from_secs(self.wall_offset.load(Ordering::Relaxed));
         begin.checked_add(self.elapsed()).and_then(|wall| wall.checked_add(wall_offset)).unwrap_or(jiff::Timestamp::MAX)
     }

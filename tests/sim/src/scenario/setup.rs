@@ -6,7 +6,6 @@ use ha_engine::settings::{WatchdogMode, WatchdogSettings};
 use serde_json::{Map, Value, json};
 
 use crate::Name;
-use crate::world::backups;
 
 /// The name of the permanent slot, if the setup has one.
 pub const PERMANENT_SLOT: &str = "keep";
@@ -120,7 +119,7 @@ impl Setup {
             settings.insert("synchronous_mode_strict".to_owned(), json!(true));
         }
         if self.backups {
-            own["backup_schedule"] = json!(backups::SCHEDULE);
+            own["backup_schedule"] = json!("* * * * *");
         }
         settings.insert("quorate".to_owned(), own);
         if self.standby {

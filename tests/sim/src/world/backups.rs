@@ -5,15 +5,11 @@ use std::time::Duration;
 
 use ha_engine::operation::{Backups as Stored, Operation};
 
-use super::Inner;
-use super::checker::{GUARD, RESUME_GRACE};
 use super::exemption::Exemption;
-use crate::Name;
-use crate::agent::host::WALL_EPOCH;
+use super::{GUARD, Inner, RESUME_GRACE};
 use crate::event::Event;
 use crate::scenario::trigger::Transition;
-
-pub(crate) const SCHEDULE: &str = "* * * * *";
+use crate::{Name, WALL_EPOCH};
 
 /// How long a due backup may take in a healthy cluster: a first checkpoint, the backoff after a failure, and the command.
 pub(crate) const CATCH_UP: Duration = Duration::from_secs(240);

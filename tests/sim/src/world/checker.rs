@@ -53,13 +53,13 @@ use std::time::Duration;
 
 use ha_engine::operation::Operation;
 
-use super::Inner;
 use super::backups::Backups;
 use super::exemption::{Exemption, Used};
 use super::health::{ConditionTimer, Liveness};
 use super::maintenance::Maintenance;
 use super::rows::Acknowledged;
 use super::switchover::Handover;
+use super::{GUARD, Inner, RESUME_GRACE};
 use crate::Name;
 use crate::model::network::Plane;
 use crate::model::server::Phase;
@@ -214,12 +214,8 @@ pub struct Checker {
     pub(crate) backups: Backups,
 }
 
-/// The time that an agent reserves for disconnecting clients.
-pub(crate) const GUARD: Duration = Duration::from_millis(1_100);
 /// The `safety_margin` of every watchdog.
 const MARGIN: Duration = Duration::from_secs(5);
-/// How long an agent that has just started or resumed may take to detect that it must stop its server.
-pub(crate) const RESUME_GRACE: Duration = Duration::from_secs(3);
 /// After the cluster has been healthy for this long, every agent has rewritten its keys and read those of the others.
 const RECOVERY_PERIOD: Duration = Duration::from_secs(30);
 

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use super::Inner;
-use super::checker::RESUME_GRACE;
 use super::exemption::Exemption;
+use super::{Inner, RESUME_GRACE};
 use crate::model::network::Plane;
 use crate::model::server::{Process, Server};
 use crate::model::wal::Record;

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use serde_json::{Map, Value};
 
 use crate::cancel::Cancel;
-use crate::operation::backup::Tool;
+use crate::operation::backup_tool::Tool;
 use crate::operation::local::login::Login;
 use crate::operation::local::output::on_one_line;
 use crate::operation::local::{Node, scratch};

@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use crate::settings::CommandLine;
 
 #[async_trait]
-pub(in crate::operation) trait Tool: Send + Sync + fmt::Debug {
+pub(super) trait Tool: Send + Sync + fmt::Debug {
     /// Takes a backup of the running primary. Dropping the future kills the command and its descendants.
     async fn back_up(&self, command: &CommandLine, is_first: bool) -> Result<()>;
 

@@ -6,10 +6,11 @@ use std::time::Duration;
 use dcs_core::Deadline;
 use dcs_core::model::{ClusterView, MemberRecord};
 
-use super::Engine;
 use crate::decide::events::Event;
+use crate::driver::Engine;
 use crate::ports::LeaseGuard;
-use crate::types::promise_record::{self, PROMISE_RECORD, PromiseRecord, Term};
+use crate::types::exclusion::Term;
+use crate::types::promise_record::{self, PROMISE_RECORD, PromiseRecord};
 use crate::types::server::ControlData;
 
 /// How long reading the control file may take.
@@ -42,7 +43,7 @@ impl Recorder {
     }
 
     /// Records a promise before it is sent. Returns `false` if the next agent could overlook it, so that it must not be sent.
-    pub(super) fn add(&self, term: Term) -> bool {
+    pub(in crate::driver) fn add(&self, term: Term) -> bool {
         let mut recording = self.lock();
         let Some(recording) = recording.as_mut() else { return true };
         recording.record.term = Some(term.covering(recording.record.term));
@@ -52,7 +53,7 @@ impl Recorder {
 
 impl Engine {
     /// At startup: continues the record of the previous agent. Without a complete one, that agent may have made a promise just now.
-    pub(super) async fn take_over_promises(&mut self, view: &ClusterView) {
+    pub(in crate::driver) async fn take_over_promises(&mut self, view: &ClusterView) {
         let (guard, key) = (self.guards.fence.lease_guard(), view.member(&self.me));
         let mut found = guard.recorded_promises().and_then(|bytes| PromiseRecord::parse(&bytes, self.schedule.started_at));
         let control = if found.is_some_and(|record| record.stopped_server.is_some()) { self.control_file().await } else { None };
@@ -67,7 +68,7 @@ impl Engine {
     }
 
     /// Adds the record's ID to the member key. Any other agent removes it again, because it rewrites the key.
-    pub(super) fn publish_promise_record(&self, key: &mut MemberRecord) {
+    pub(in crate::driver) fn publish_promise_record(&self, key: &mut MemberRecord) {
         let mut recording = self.guards.promises.lock();
         let Some(recording) = recording.as_mut().filter(|_| self.settings.global.failsafe_mode) else { return };
         if recording.is_stored || recording.store() {
@@ -76,7 +77,7 @@ impl Engine {
     }
 
     /// Before the agent exits: lets the record outlast the member key.
-    pub(super) async fn record_stopped_server(&self) {
+    pub(in crate::driver) async fn record_stopped_server(&self) {
         if !self.guards.promises.lock().as_ref().is_some_and(|recording| recording.is_stored) {
             return;
         }
