@@ -105,6 +105,9 @@ impl State {
                 // The renewal may have recreated an expired lock, which other nodes have held since the election or the operator's choice.
                 self.sync.appointed &= is_unbroken;
                 self.lock.is_verified &= is_unbroken;
+                if !is_unbroken && self.lock.lease.is_some() {
+                    self.lock.revived_at = Some(now);
+                }
                 self.lock.extend(lease);
             }
             Event::LeaseDropped => (self.lock.lease, self.lock.is_verified) = (None, false),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use dcs_core::model::Timeline;
 
-use super::{history, race, rollback};
+use super::{history, incumbent, race, rollback};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::Rule;
 use crate::decide::limits::PREPARE_AGAIN;
@@ -17,7 +17,17 @@ use crate::types::observation::Monitor;
 
 /// Returns a status line if the lock is released or the check has to wait.
 pub(crate) fn check(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    if c.state.lock.is_verified || c.paused() {
+    let revived_at = c.state.lock.revived_at;
+    c.state.lock.revived_at.take_if(|at| *at < c.obs.cycle_started);
+    if c.state.lock.is_verified {
+        return Ok(None);
+    }
+    if c.paused() {
+        // Nothing has fenced this primary while it had no lease, and another node may have led meanwhile.
+        if revived_at.is_some() && c.is_primary() && !incumbent::is_current(c)? {
+            c.demote(DemoteKind::Immediate);
+            return Ok(Some(c.noted(Rule::DemoteNoLock, "demoting self because i am not the healthiest node")));
+        }
         return Ok(None);
     }
     let refusal = match &c.obs.server.monitor {

@@ -351,7 +351,11 @@ fn count(c: &Cycle<'_>, election: &mut Election<'_>, me: &Node, reports: &[PeerR
 /// Before a delayed promotion: a member that the election would now prefer for its WAL.
 pub(crate) fn member_with_more_wal(c: &mut Cycle<'_>) -> Outcome<Option<MemberName>> {
     let view = Arc::clone(&c.view);
+    // Maintenance mode may have begun since the election, and would bar every rival.
+    let mut cfg = c.cfg.clone();
+    cfg.pause = false;
     let mut election = facts(c, &view);
+    election.cfg = &cfg;
     let me = classified(c, &election)?;
     // The lock holder lists every member in `/failsafe`.
     election.failsafe = false;

@@ -10,7 +10,7 @@ use crate::decide::limits::PREPARE_AGAIN;
 use crate::decide::role::{leader, replica};
 use crate::decide::state::action::{Command, DemoteKind};
 use crate::decide::{slots, sync};
-use crate::types::observation::{RunningTask, TaskKind};
+use crate::types::observation::{DataDir, RunningTask, TaskKind};
 
 pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
     let name = &task.name;
@@ -38,7 +38,8 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
     }
     if !c.state.server.bootstrapping && !c.paused() {
         // An operator may promote a standby during a task. A rewind runs with the server stopped, and cancelling it would leave the data unusable.
-        let primary = (c.is_primary() || matches!(c.obs.server.role, Role::Primary | Role::Promoted)) && task.kind != TaskKind::Rewind;
+        let is_or_becomes_primary = c.is_primary() || matches!(c.obs.server.role, Role::Primary | Role::Promoted);
+        let primary = (is_or_becomes_primary && task.kind != TaskKind::Rewind) || restarts_former_primary(c, task);
         if !primary && (task.kind == TaskKind::Promote { pre_promote_pending: true }) {
             c.push(Command::CancelTask);
             return Ok(c.noted(Rule::PromoteCancelled, "lost leader before promote"));
@@ -73,6 +74,12 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
         c.info("not healthy enough for leader race");
     }
     Ok(format!("{name} in progress"))
+}
+
+/// Only maintenance mode allows that without the lock, and the start can outlast it.
+fn restarts_former_primary(c: &Cycle<'_>, task: &RunningTask) -> bool {
+    let has_primary_data = matches!(c.obs.server.data_dir, DataDir::Present { recovery_file: false, .. });
+    task.kind == TaskKind::Restart && c.obs.server.role == Role::Demoted && has_primary_data
 }
 
 /// The preparation of a planned stop can take minutes. Meanwhile a failed synchronous standby must be replaced, and the standbys need the

@@ -42,7 +42,7 @@ fn is_elected_by_another_key(c: &Cycle<'_>) -> bool {
 /// Before a delayed promotion in asynchronous mode: releases the lock if a member with more WAL has become eligible since the
 /// election. Returns a status line if so.
 pub(crate) fn yield_to_more_wal(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    if !handover::is_standby(c) || c.cfg.synchronous_mode != SyncMode::Off || c.state.sync.appointed || c.paused() {
+    if !handover::is_standby(c) || c.cfg.synchronous_mode != SyncMode::Off || c.state.sync.appointed {
         return Ok(None);
     }
     let Some(member) = race::member_with_more_wal(c)? else { return Ok(None) };

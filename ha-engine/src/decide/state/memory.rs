@@ -54,6 +54,8 @@ pub(crate) struct Lock {
     pub(crate) lease: Option<LeaderLease>,
     /// Whether this process won the lock that names this node, or has polled the members since it found that lock.
     pub(crate) is_verified: bool,
+    /// When a renewal succeeded although the lease had lapsed, until a later view has been checked.
+    pub(crate) revived_at: Option<Moment>,
     /// The end of maintenance mode restarts this time.
     pub(crate) free_since: Option<Moment>,
     /// Whether this node has taken the lock in a switchover, until it is the primary.

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use dcs_core::Deadline;
+use dcs_core::model::ServerState;
 
 use super::{TaskResult, Tools};
 use crate::decide::divergence::discard::{Discard, removal_setting};
@@ -24,6 +25,7 @@ impl Tools {
             tracing::info!("{reason}");
             Err(TaskResult::Rewind(RewindOutcome::NotYet(reason)))
         };
+        let may_be_stopped_on_purpose = self.settings.global.pause && self.postgres.local().state == ServerState::Stopped;
         if !self.stop_cleanly().await {
             return not_yet("Can not run pg_rewind because postgres is still running".to_owned());
         }
@@ -41,7 +43,7 @@ impl Tools {
         }
         tracing::warn!("keeping the data: a second comparison with {}, with the server stopped, does not allow discarding it", leader.name);
         // The control file can lag behind the WAL. The server replays its own WAL before the next comparison.
-        if !self.cancel.is_cancelled() {
+        if !self.cancel.is_cancelled() && !may_be_stopped_on_purpose {
             self.postgres.follow(&plan_nobody(), false, None, &self.cancel).await;
         }
         Err(TaskResult::Unconfirmed)

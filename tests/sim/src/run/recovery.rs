@@ -44,20 +44,20 @@ fn has_diverged(sim: &Simulation, node: Name) -> bool {
 }
 
 fn is_beyond_repair(sim: &Simulation, node: Name) -> bool {
-    let Some(leader) = Target::Leader.resolve(sim).filter(|_| !sim.scenario().reinitializes && has_diverged(sim, node)) else {
+    let Some(leader) = Target::Leader.resolve(sim).filter(|leader| *leader != node && !sim.scenario().reinitializes) else {
         return false;
     };
+    let differs = has_diverged(sim, node);
     let world = sim.world.lock();
-    // `pg_rewind` cannot distinguish two timelines with the same ID.
-    let wals = world.wal_of(node).zip(world.wal_of(leader));
-    // The collision may also have been with an earlier leader.
-    let promotions_to = |timeline: u32| world.checker.promotions.iter().filter(|(.., other)| *other == timeline).count();
     let server = &world.servers[node];
-    let has_failed_on_collision =
-        server.data.as_ref().is_some_and(|data| (data.half_rewound || server.process.is_none()) && promotions_to(data.wal.timeline) > 1);
-    !sim.scenario().use_pg_rewind
-        || has_failed_on_collision
-        || wals.is_some_and(|(own, theirs)| own.timeline == theirs.timeline || own.timeline_collision_with(theirs).is_some())
+    let (Some(own), Some(theirs)) = (&server.data, world.wal_of(leader)) else { return false };
+    // `pg_rewind` cannot distinguish two timelines with the same ID. The collision may also have been with an earlier leader.
+    let is_ambiguous = world.checker.promotions.iter().filter(|(.., timeline)| *timeline == own.wal.timeline).count() > 1;
+    if is_ambiguous && server.process.is_none() && server.program.is_none() {
+        return true;
+    }
+    let collides = own.wal.timeline == theirs.timeline || own.wal.timeline_collision_with(theirs).is_some();
+    differs && (!sim.scenario().use_pg_rewind || collides)
 }
 
 fn reinitialize(sim: &mut Simulation, node: Name, exemption: Exemption) {

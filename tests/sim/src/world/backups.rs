@@ -38,6 +38,8 @@ struct Success {
 pub(crate) struct Backups {
     running: BTreeSet<Name>,
     last_success: Option<Success>,
+    /// The latest due time that a successful backup has served. After a jump of a clock, that is not the last backup's.
+    latest_minute: i64,
 }
 
 impl Inner {
@@ -87,6 +89,7 @@ impl Inner {
         self.trace.note(self.now, node, if success.is_some() { "the backup is complete" } else { "the backup is incomplete" });
         if let Some(run) = success {
             self.transition(Transition::BackedUp, node);
+            self.checker.backups.latest_minute = self.checker.backups.latest_minute.max(run.minute);
             self.checker.backups.last_success = Some(Success { run, is_recorded: false, is_interrupted: false });
         }
     }
@@ -103,6 +106,6 @@ impl Inner {
     pub(crate) fn has_backup_for(&self, at: Duration) -> bool {
         // The clocks of the machines drift by less than one percent.
         let due = (WALL_EPOCH + i64::try_from(at.mul_f64(0.99).as_secs()).unwrap_or(0)) / 60;
-        self.is_standby_cluster() || self.checker.backups.last_success.as_ref().is_some_and(|last| last.run.minute >= due)
+        self.is_standby_cluster() || self.checker.backups.latest_minute >= due
     }
 }

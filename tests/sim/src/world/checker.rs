@@ -186,6 +186,7 @@ pub struct Checker {
     /// The store's revision and the frontier's position at the last check of `/sync`.
     pub(crate) sync_checked_at: (u64, u64),
     pub(crate) owner: Option<String>,
+    pub(crate) lock_taken_at: Duration,
     /// Agents whose server is writable while another node holds the lock.
     pub(crate) without_lock: ConditionTimer,
     /// Leaders whose watchdog is not armed.
@@ -314,6 +315,7 @@ impl Inner {
         }
         let next = next?;
         self.transition(Transition::LockTaken, next);
+        self.checker.lock_taken_at = self.now;
         self.checker.promoted_late.remove(next);
         if self.has_missed_a_failover(next) {
             self.checker.maintenance.outdated_leaders.insert(next);

@@ -1,5 +1,7 @@
 //! Invariants on an agent's changes to store keys, data and slots, and on the work that must be finished at the end of a run.
 
+use std::time::Duration;
+
 use dcs_core::Expect;
 use serde_json::Value;
 
@@ -31,9 +33,9 @@ impl Inner {
             }
         }
         let request = self.store.get(key).and_then(|entry| serde_json::from_slice::<Value>(&entry.value).ok());
-        let withdraws = self.lock_owner().is_none()
-            && request.is_some_and(|request| request["member"] == node)
-            && matches!(expect, Expect::Revision(_));
+        // Another node can take the lock while the candidate's write is in flight.
+        let was_unlocked = self.lock_owner().is_none() || self.now <= self.checker.lock_taken_at + Duration::from_secs(1);
+        let withdraws = was_unlocked && request.is_some_and(|request| request["member"] == node) && matches!(expect, Expect::Revision(_));
         if key == crate::key("failover") && !is_a_request(value) && !leads && !withdraws {
             let exemption = self.lock_waiver().filter(|_| self.servers[node].is_writable(self.now));
             self.report(exemption, format!("SAF17: {node} clears a request without the lock"));

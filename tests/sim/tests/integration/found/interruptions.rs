@@ -292,3 +292,46 @@ fn node_that_keeps_its_wal_from_a_stale_leader_does_not_replace_it() {
         assert_not_between(&outcome, Did(node, LockTaken), Did("a", Promoted), Healed);
     }
 }
+
+/// The start of the former primary stalls, and outlasts maintenance mode.
+/// Must hold: SAF7
+#[test]
+fn restart_of_a_former_primary_ends_with_maintenance_mode() {
+    let outcome = Script::new(Mode::On)
+        .at(1, 40, Paused)
+        .at(15, 0, StoppedByHand(A))
+        .at(34, 45, DiskStalls(A))
+        .at(35, 0, Restart(A))
+        .shows(&[Did("a", LockFreed), Ended(Paused), Noted("a", Rule::DemoteLockLost), Ended(DiskStalls(A))]);
+    assert!(outcome.lost.is_empty(), "{}", outcome.history.join("\n"));
+}
+
+/// Maintenance mode begins while `pre_promote` runs, and the former primary returns with more WAL.
+/// Must hold: SAF6
+#[test]
+fn delayed_promotion_yields_to_more_wal_in_maintenance_mode() {
+    let outcome = Script::new(Mode::Async)
+        .at(1, 20, CutReplication(A))
+        .at(1, 90, SlowPrePromote(B))
+        .at(1, 150, MachineDies(C))
+        .at(10, 45, MachineDies(A))
+        .at(10, 120, CutReplication(B))
+        .at(75, 50, Paused)
+        .shows(&[Did("b", LockTaken), Ended(MachineDies(A)), Began(Paused), Did("b", LockFreed), Ended(Paused)]);
+    assert!(outcome.lost.is_empty(), "{}", outcome.history.join("\n"));
+}
+
+/// A renewal from before the suspension recreates the lock. The successor has failed before it could publish its timeline.
+/// Must hold: SAF9
+#[test]
+fn suspended_primary_that_revives_its_lock_in_maintenance_mode_is_demoted() {
+    let outcome = Script::new(Mode::On)
+        .with(|it| it.timing = [5, 1, 2])
+        .at(1, 12, Paused)
+        .on(10, Renews, 50, MachineSleeps(A))
+        .at(40, 40, Paused)
+        .tag("c", Tag::NoSync)
+        .after(12, Promoted, 1_500, 90, MachineDies(B))
+        .shows(&[Commits("b"), Ended(MachineSleeps(A)), Did("a", LockTaken), Did("a", StopBegun)]);
+    assert!(!outcome.lost.contains(&"b"), "{}", outcome.history.join("\n"));
+}
