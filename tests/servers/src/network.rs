@@ -8,7 +8,9 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
+use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net as unix;
 
 use anyhow::{Context, Result, bail};
 
@@ -98,12 +100,18 @@ pub fn lasting(address: IpAddr, count: usize) -> Result<Vec<SocketAddr>> {
     let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").context("which ports does the kernel hand out?")?;
     let mut ports = non_ephemeral_ports(&range)?;
     fastrand::shuffle(&mut ports);
-    // Keeps each listener open until all ports are found, so that no port is returned twice.
-    let found: Vec<_> = ports.into_iter().filter_map(|port| TcpListener::bind((address, port)).ok()).take(count).collect();
+    let unreserved = ports.into_iter().filter(|port| reserve(*port));
+    let found: Vec<_> = unreserved.filter_map(|port| TcpListener::bind((address, port)).ok()).take(count).collect();
     if found.len() < count {
         bail!("{address} has no {count} free ports but those that the kernel hands out");
     }
     found.iter().map(|listener| Ok(listener.local_addr()?)).collect()
+}
+
+/// Reserves `port` until this process exits, so that no other test picks it while its server is down. Returns `false` if one has.
+fn reserve(port: u16) -> bool {
+    let name = unix::SocketAddr::from_abstract_name(format!("quorate-test-port-{port}"));
+    name.and_then(|name| unix::UnixDatagram::bind_addr(&name)).map(std::mem::forget).is_ok()
 }
 
 /// Returns the ports outside `range`, which has the format of `ip_local_port_range`.
@@ -128,5 +136,6 @@ mod tests {
         found.sort();
         found.dedup();
         assert_eq!(found.len(), 50);
+        assert!(found.iter().all(|address| !reserve(address.port())));
     }
 }

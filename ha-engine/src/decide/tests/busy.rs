@@ -7,7 +7,7 @@ use dcs_core::model::Role;
 
 use super::{Situation, deeds, standby_answer};
 use crate::decide::state::action::{Command, DemoteKind};
-use crate::types::observation::TaskKind;
+use crate::types::observation::{DataDir, TaskKind};
 
 /// Must hold: case 31
 #[test]
@@ -41,6 +41,17 @@ fn losing_the_lock_during_a_restart_stops_the_primary() {
     let decision = situation.decide();
     assert_eq!(decision.message, "lost leader lock during a task");
     assert_eq!(deeds(&decision), [&Command::Demote(DemoteKind::ImmediateNoLock), &Command::CancelTask], "clients go first");
+}
+
+/// Must hold: SAF7
+#[test]
+fn restart_of_a_former_primary_ends_with_maintenance_mode() {
+    for (is_paused, is_standby, is_cancelled) in [(false, false, true), (true, false, false), (false, true, false)] {
+        let situation = Situation::stopped(Role::Demoted).led_by("b").busy(TaskKind::Restart);
+        let mut situation = if is_paused { situation.paused() } else { situation };
+        situation.obs.server.data_dir = DataDir::Present { recovery_file: is_standby, backup_label: false, half_rewound: false };
+        assert_eq!(deeds(&situation.decide()).contains(&&Command::CancelTask), is_cancelled, "{is_paused} {is_standby}");
+    }
 }
 
 /// Must hold: X10

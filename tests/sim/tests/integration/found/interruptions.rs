@@ -293,19 +293,6 @@ fn node_that_keeps_its_wal_from_a_stale_leader_does_not_replace_it() {
     }
 }
 
-/// The start of the former primary stalls, and outlasts maintenance mode.
-/// Must hold: SAF7
-#[test]
-fn restart_of_a_former_primary_ends_with_maintenance_mode() {
-    let outcome = Script::new(Mode::On)
-        .at(1, 40, Paused)
-        .at(15, 0, StoppedByHand(A))
-        .at(34, 45, DiskStalls(A))
-        .at(35, 0, Restart(A))
-        .shows(&[Did("a", LockFreed), Ended(Paused), Noted("a", Rule::DemoteLockLost), Ended(DiskStalls(A))]);
-    assert!(outcome.lost.is_empty(), "{}", outcome.history.join("\n"));
-}
-
 /// Maintenance mode begins while `pre_promote` runs, and the former primary returns with more WAL.
 /// Must hold: SAF6
 #[test]
