@@ -84,13 +84,19 @@ fn main() -> Result<ExitCode> {
             println!("| {rule} | {fault} | safety | {} | `{script}` |", found.as_deref().unwrap_or("missed"));
             continue;
         }
+        if let Harm::WithinLimit(script) = harm {
+            let is_detected = !detectors.run_script(script, name)?.status.success();
+            missed += usize::from(!is_detected);
+            println!("| {rule} | {fault} | avoidable loss | {} | `{script}` |", if is_detected { "script" } else { "missed" });
+            continue;
+        }
         let failed = detectors.failing_tests(name)?;
         // The simulation runs all its seeds when it finds nothing, so it runs only for the variants that break safety.
         let found = if *harm == Harm::Safety { detectors.broken_invariant(name)? } else { None };
         unsafe_variants += usize::from(*harm == Harm::Safety);
         simulated += usize::from(found.as_ref().is_some_and(|invariant| invariant.starts_with("SAF")));
         let (harm, otherwise) = match harm {
-            Harm::Safety | Harm::FakedProof(_) => ("safety".to_owned(), "missed"),
+            Harm::Safety | Harm::FakedProof(_) | Harm::WithinLimit(_) => ("safety".to_owned(), "missed"),
             Harm::CoveredBy(other) => (format!("covered by {other}"), "–"),
             Harm::Availability => ("availability".to_owned(), "–"),
         };
@@ -169,10 +175,14 @@ impl Detectors {
         Ok(failed)
     }
 
+    fn run_script(&self, script: &str, variant: &str) -> Result<Output> {
+        ensure!(run(&self.scripts, &[script], "")?.status.success(), "`{script}` fails although no rule is broken");
+        run(&self.scripts, &[script], variant)
+    }
+
     /// Returns the safety invariant that `script` violates under `variant`.
     fn invariant_broken_in(&self, script: &str, variant: &str) -> Result<Option<String>> {
-        ensure!(run(&self.scripts, &[script], "")?.status.success(), "`{script}` fails although no rule is broken");
-        let output = run(&self.scripts, &[script], variant)?;
+        let output = self.run_script(script, variant)?;
         let stdout = String::from_utf8_lossy(&output.stdout);
         Ok(stdout.split([' ', ':', '\n']).find(|word| word.starts_with("SAF")).map(str::to_owned))
     }

@@ -23,6 +23,8 @@ pub(crate) enum Harm {
     Safety,
     /// A safety invariant is violated, and the named simulation script must detect it.
     FakedProof(&'static str),
+    /// Asynchronous commits or unlogged tables are lost, and no invariant forbids that. The named simulation script must fail.
+    WithinLimit(&'static str),
     /// The named mechanism still upholds the invariants.
     CoveredBy(&'static str),
     /// Downtime, a delay or needless work.
@@ -720,21 +722,21 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     Variant {
         name: "release-not-completed",
-        harm: Harm::FakedProof("failed_release_is_completed_before_the_server_starts"),
+        harm: Harm::WithinLimit("failed_release_is_completed_before_the_server_starts"),
         rule: "SAF27",
         fault: "after a failed release, the agent renews the lock and starts in recovery",
         changes: &[change("driver/step_down/lease.rs", "pending_release = «Some(PendingRelease { last_lsn })»;", "None")],
     },
     Variant {
         name: "last-leader-not-awaited",
-        harm: Harm::FakedProof("lagging_standby_waits_for_the_last_leader"),
+        harm: Harm::WithinLimit("lagging_standby_waits_for_the_last_leader"),
         rule: "SAF23",
         fault: "a lagging standby does not wait for a last leader that is starting",
         changes: &[change("decide/election/backoff.rs", "if «awaits_last_leader(c)» {", "false")],
     },
     Variant {
         name: "last-leader-not-polled",
-        harm: Harm::FakedProof("new_agent_polls_a_demoted_primary_that_has_lost_the_store"),
+        harm: Harm::WithinLimit("candidate_polls_a_leader_that_has_lost_the_store"),
         rule: "SAF6",
         fault: "the leader of a switchover is not polled, although it has lost the store",
         changes: &[change("decide/election/race.rs", "«election.leader_has_failed» || matches!", "false")],

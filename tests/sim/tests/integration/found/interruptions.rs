@@ -106,6 +106,18 @@ fn new_agent_polls_a_demoted_primary_that_has_lost_the_store() {
     assert!(outcome.lost.is_empty());
 }
 
+/// The leader loses the store before its switchover is due, and is demoted with commits that no standby has.
+/// Must hold: SAF6
+#[test]
+fn candidate_polls_a_leader_that_has_lost_the_store() {
+    let outcome = Script::new(Mode::Async)
+        .at(1, 100, CutReplication(A))
+        .at(10, 80, CutFromStore(A))
+        .at(5, 0, SwitchoverScheduled(B, 20))
+        .shows(&[Did("a", LockFreed), Did("b", Polls), Ended(CutFromStore(A))]);
+    assert!(outcome.lost.is_empty(), "{}", outcome.history.join("\n"));
+}
+
 /// The primary's machine is suspended during the election, and returns while the winner restarts.
 /// Must hold: SAF6
 #[test]
