@@ -87,6 +87,7 @@ impl State {
                 (self.archive.progress, self.logical.known) = (marker.archive, marker.logical_slots);
                 if marker.writer == settings.api_url {
                     (self.cluster.addresses, self.timelines.stray) = (marker.members, marker.stray);
+                    self.rollback.keeps_wal = marker.keeps_wal;
                 } else {
                     self.disown_wal();
                 }

@@ -72,7 +72,7 @@ pub(crate) fn status<'r>(c: &Cycle<'_>, report: &'r PeerReport) -> Option<&'r Pe
     report.status.as_ref().filter(|status| status.is_of(&c.obs.scope, c.obs.server.system_id.as_ref()))
 }
 
-/// Whether the member key of `name` shows a running primary. The leader of a switchover has published its stop by the time the lock is
+/// Whether the member key of `name` shows a primary that runs or could not be stopped. The leader of a switchover has published its stop by the time the lock is
 /// free, but a request can outlast maintenance mode, in which an operator may promote any node.
 pub(crate) fn is_listed_as_primary(view: &ClusterView, name: &MemberName) -> bool {
     let Some(Member { record, .. }) = view.member(name) else { return false };

@@ -129,7 +129,8 @@ fn add_positions(record: &mut MemberRecord, server: &ServerObservation, state: &
 
 /// What this node tells the others about its eligibility. Of several bars, it names the one that the fewest requests may waive.
 pub(crate) fn standing(state: &State, server: Option<&ServerObservation>, tags: &Tags, cfg: &GlobalConfig, now: Moment) -> Standing {
-    let (fitness, is_stray) = (&state.fitness, state.timelines.stray.lacks_commits);
+    let (fitness, timelines) = (&state.fitness, &state.timelines);
+    let is_stray = timelines.stray.lacks_commits && !timelines.is_unsucceeded;
     let barred = match state.lock.released_at.filter(|at| now < *at + cfg.ttl) {
         _ if server.is_some_and(ServerObservation::is_half_rewound) => Some(Reason::HalfRewound),
         Some(_) if fitness.crashed_promotions >= PROMOTION_ATTEMPTS => Some(Reason::PromotionCrashed),
@@ -140,7 +141,7 @@ pub(crate) fn standing(state: &State, server: Option<&ServerObservation>, tags: 
         None => (is_stray && cfg.synchronous_mode != SyncMode::Off).then_some(Reason::Forked),
     };
     Standing {
-        fork: state.timelines.fork.or(state.timelines.stray.fork()),
+        fork: timelines.fork.or(timelines.stray.fork()),
         barred,
         store_rollback: state.rollback.is_open(),
         store_lost: state.cluster.store_reached_at.is_none(),

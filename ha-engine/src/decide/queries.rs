@@ -102,12 +102,15 @@ impl State {
         let (mut members, stray) = (self.cluster.absent_addresses.clone(), self.timelines.stray);
         members.extend(self.cluster.addresses.clone());
         let (archive, logical_slots) = (self.archive.progress.clone(), self.logical.known.clone());
-        let writer = if members.is_empty() && stray == Stray::default() && archive.is_none() { "" } else { api_url }.to_owned();
+        let keeps_wal = self.rollback.keeps_wal;
+        let describes_this_node = !members.is_empty() || stray != Stray::default() || archive.is_some() || keeps_wal;
+        let writer = if describes_this_node { api_url } else { "" }.to_owned();
         Marker {
             witness: self.rollback.witness,
             writer,
             members,
             stray,
+            keeps_wal,
             led_as: self.cluster.led_as.clone(),
             archive,
             logical_slots,

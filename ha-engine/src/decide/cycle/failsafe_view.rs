@@ -22,6 +22,10 @@ pub(crate) fn publish(c: &mut Cycle<'_>) {
     if !may_be_in_use(c) || c.commands.iter().any(|command| matches!(command, Command::WriteFailsafe(_))) {
         return;
     }
+    // In maintenance mode this primary may be about to learn that it has missed a failover. Its successor must stay listed.
+    if c.paused() && c.is_primary() && c.state.lock.revived_at.is_some() {
+        return;
+    }
     let published = c.view.members.iter().filter_map(|member| Some((member.name.to_string(), member.record.api_url.clone()?)));
     let mut map: Map<String, Value> = published.filter(|(_, url)| !url.is_empty()).map(|(name, url)| (name, Value::String(url))).collect();
     map.entry(c.me().to_string()).or_insert_with(|| c.obs.api_url.clone().into());

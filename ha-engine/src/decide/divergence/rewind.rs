@@ -288,6 +288,10 @@ fn recover_standby(c: &mut Cycle<'_>) -> Option<String> {
 /// Keeps diverged data if the leader may be the product of a store rollback. The server then runs as a standby without an upstream,
 /// so that the operator can inspect it or fail over to it. Returns the status line in that case.
 fn protect_from_stale_leader(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
+    // Only a comparison ends the conflict, also for a new agent.
+    if c.state.rollback.keeps_wal {
+        c.arm_rewind_check();
+    }
     let compares = c.state.repair.rewind == RewindState::Check && c.obs.rewind_policy.can_act();
     let facts = match comparable_leader(c).filter(|_| compares).map(|leader| c.need(Ask::Divergence(leader))).transpose()? {
         Some(Answer::Divergence(Some(facts))) if verdict(facts) != Verdict::Inconclusive => Some(facts),

@@ -134,6 +134,7 @@ impl<'a> Election<'a> {
             &[
                 (Reason::UnpublishedTimeline, Self::may_have_unpublished_commits),
                 (Reason::PositionPending, Self::withholds_position),
+                (Reason::PositionPending, Self::has_yet_to_find_branch_point),
                 (Reason::MoreWal, Self::is_ahead_of_returning_leader),
             ],
         )
@@ -177,6 +178,15 @@ impl<'a> Election<'a> {
 
     fn withholds_position(&self, _: &Node, other: &Node) -> bool {
         self.awaits_positions && self.bar(other) == Some(Reason::NoPosition)
+    }
+
+    /// A fork that has just started reports its branch point after its next cycle. It may be ahead of a node that lacks the leader's timeline.
+    fn has_yet_to_find_branch_point(&self, node: &Node, other: &Node) -> bool {
+        if self.electorate.is_some() || !self.awaits_catch_up || other.counted().is_some() {
+            return false;
+        }
+        let lacks_last_timeline = node.timeline.is_some_and(|own| own < published(self.view));
+        lacks_last_timeline && node.counted().is_some_and(|own| own < other.position) && self.is_rival(other)
     }
 
     /// Any member that is a primary or has WAL which `node` lacks, whether or not it may lead.
@@ -319,9 +329,9 @@ impl<'a> Election<'a> {
         if !self.steps_down(node) {
             return true;
         }
-        // The leader of a switchover has one `ttl` to take the lock back, which a Patroni agent never does.
+        // The leader of a switchover has one `ttl` to take the lock back, which a Patroni agent never does. It cannot while it lacks the store.
         let may_have_only_copy = self.electorate.is_none() && self.cfg.standby_cluster.is_none();
-        may_have_only_copy && self.is_recent
+        may_have_only_copy && (self.is_recent || node.lacks_store)
     }
 
     /// Whether a better candidate would defer to `node` if it compared only LSNs, like Patroni, or timeline IDs, like Quorate 0.1.0.

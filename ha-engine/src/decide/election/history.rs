@@ -7,12 +7,9 @@ use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::peers::{self, target};
 use crate::decide::state::action::{Answer, Ask, Command};
-use crate::decide::state::history_line::{CONTINUES, successor};
+use crate::decide::state::history_line::{CONTINUES, RESERVED, reservation, successor};
 use crate::settings::SyncMode;
 use crate::types::observation::Monitor;
-
-/// A reservation is a first line for timeline 0, with a reason such as `timeline 5 is reserved by node1`.
-const RESERVED: &str = " is reserved by ";
 
 /// Whether the stored history is complete for a primary on `timeline`.
 fn is_complete(stored: Option<&History>, timeline: Timeline) -> bool {
@@ -137,13 +134,6 @@ pub(crate) fn note_pending_promotion(c: &mut Cycle<'_>) {
     }
 }
 
-/// The timeline that `/history` says a node is about to begin, and that node.
-fn reservation(history: Option<&History>) -> Option<(Timeline, &str)> {
-    let first = history?.raw.get(0).filter(|entry| entry[0] == 0)?;
-    let (timeline, node) = first[2].as_str()?.strip_prefix("timeline ")?.split_once(RESERVED)?;
-    Some((Timeline(timeline.parse().ok()?), node))
-}
-
 /// What a promotion must skip.
 pub(crate) enum Skip {
     /// All numbers up to this one.
@@ -156,6 +146,7 @@ pub(crate) enum Skip {
 /// this node would then look newer than its successor. So it reserves such a number in `/history` before it promotes.
 ///
 /// In asynchronous mode it reserves every number, because no `/sync` shows that a leader which fails at once may have taken the next one.
+/// In the synchronous modes it reserves those that the others cannot infer from `/sync`.
 pub(crate) fn reserve(c: &mut Cycle<'_>) -> Skip {
     let history = c.view.history.as_ref();
     let own = c.view.member(c.me()).and_then(|me| me.record.timeline).max(c.state.timelines.own).unwrap_or(Timeline(1));
@@ -169,15 +160,35 @@ pub(crate) fn reserve(c: &mut Cycle<'_>) -> Skip {
     let expected = published(&c.view).max(own);
     let skipped = taken.filter(|taken| *taken > expected);
     let is_damaged = history.is_some_and(|history| history.cluster_timeline().is_none());
-    let reserves_next = c.cfg.synchronous_mode == SyncMode::Off && !is_damaged;
+    let is_synchronous = c.cfg.synchronous_mode != SyncMode::Off;
+    let is_hidden = is_synchronous && !is_inferred_from_sync_key(c, own);
+    // Without a history, an agent that has just started infers nothing.
+    let is_first = last_line(&c.view).is_none();
+    let reserves_next = is_hidden || ((!is_synchronous || is_first) && !is_damaged);
     let Some(last) = skipped.or(reserves_next.then_some(expected)) else { return Skip::Upto(taken) };
 
     let mut entries = history.and_then(|history| history.raw.as_array()).cloned().unwrap_or_default();
     entries.retain(|entry| entry[0] != 0);
     entries.insert(0, json!([0, 0, format!("timeline {}{RESERVED}{}", next(last), c.me())]));
     c.push(Command::WriteHistory(Value::Array(entries)));
-    // The next number is worth no delay. In maintenance mode a later cycle would not promote.
-    if skipped.is_none() || c.paused() { Skip::Upto(taken) } else { Skip::Unpublished }
+    // The other reservations are worth no delay.
+    let must_be_published = skipped.is_some() || is_hidden;
+    // In maintenance mode a later cycle would not promote.
+    if must_be_published && !c.paused() { Skip::Unpublished } else { Skip::Upto(taken) }
+}
+
+/// Whether [`timeline_of_silent_sync_leader`] gives the other nodes the timeline that follows `own`, once `/sync` names this node. It does
+/// not if this node has begun the last published timeline, or is beyond it.
+fn is_inferred_from_sync_key(c: &Cycle<'_>, own: Timeline) -> bool {
+    if own > published(&c.view) {
+        return false;
+    }
+    let last_promoted = match (last_line(&c.view), &c.state.timelines.last_primary) {
+        (Some(line), _) => line.new_leader.as_deref(),
+        (None, Some((name, _))) => Some(name.as_str()),
+        (None, None) => return c.view.sync.record.leader.as_ref() != Some(c.me()),
+    };
+    last_promoted.is_some_and(|name| !c.me().same_as_standby(name))
 }
 
 /// Remembers that an operator may promote this standby in maintenance mode.

@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use dcs_core::model::Timeline;
-
 use super::{history, incumbent, race, rollback};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::Rule;
@@ -17,22 +15,26 @@ use crate::types::observation::Monitor;
 
 /// Returns a status line if the lock is released or the check has to wait.
 pub(crate) fn check(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    let revived_at = c.state.lock.revived_at;
-    c.state.lock.revived_at.take_if(|at| *at < c.obs.cycle_started);
+    let was_revived = c.state.lock.revived_at.is_some();
+    // The view of the cycle that revived the lock may be older than the lapse, so the next cycle checks again.
+    let has_later_view = c.state.lock.revived_at.is_some_and(|at| at < c.obs.cycle_started);
+    if has_later_view {
+        c.state.lock.revived_at = None;
+    }
     if c.state.lock.is_verified {
         return Ok(None);
     }
     if c.paused() {
         // Nothing has fenced this primary while it had no lease, and another node may have led meanwhile.
-        if revived_at.is_some() && c.is_primary() && !incumbent::is_current(c)? {
+        if was_revived && c.is_primary() && !incumbent::is_current(c)? {
             c.demote(DemoteKind::Immediate);
             return Ok(Some(c.noted(Rule::DemoteNoLock, "demoting self because i am not the healthiest node")));
         }
         return Ok(None);
     }
     let refusal = match &c.obs.server.monitor {
-        Monitor::Primary(own) => {
-            if let Some(newer) = successor_before_rollback(c, own.timeline)? {
+        Monitor::Primary(_) => {
+            if let Some(newer) = successor_before_rollback(c)? {
                 c.demote(DemoteKind::Immediate);
                 let line = format!("demoting self: the store was rolled back, and {} is on a newer timeline", newer.name);
                 return Ok(Some(c.noted(Rule::DemoteNoLock, line)));
@@ -78,11 +80,11 @@ fn may_have_missed_a_leader(c: &Cycle<'_>) -> bool {
     history::published_by(c, c.me()).is_none()
 }
 
-/// After a store rollback: a member on a later timeline than `own`.
-fn successor_before_rollback<'a>(c: &Cycle<'a>, own: Timeline) -> Outcome<Option<&'a PeerReport>> {
-    if !rollback::is_suspected(c) {
+/// After a store rollback: a member on a later timeline than this primary.
+pub(crate) fn successor_before_rollback<'a>(c: &Cycle<'a>) -> Outcome<Option<&'a PeerReport>> {
+    let Some(own) = rollback::primary_timeline(&c.obs.server.monitor).filter(|_| rollback::is_suspected(c)) else {
         return Ok(None);
-    }
+    };
     for report in poll_members(c)? {
         if let Some(status) = peers::status(c, report)
             && status.timeline > Some(own)

@@ -41,12 +41,12 @@ impl Lineage {
         let Some(current) = self.current else {
             // Any other evidence of a fork comes from the store.
             return match fork {
-                Some(fork) if fork.is_manual => History::Forked(fork),
+                Some(fork) if fork.is_manual => History::Forked(self.placed(fork)),
                 _ => History::Unknown,
             };
         };
         match (fork, timeline) {
-            (Some(fork), _) => History::Forked(fork),
+            (Some(fork), _) => History::Forked(self.placed(fork)),
             (None, None) => History::Unknown,
             (None, Some(timeline)) if timeline == current => History::Shared { upto: position },
             (None, Some(timeline)) if timeline > current && !self.is_bypassed(name, timeline) => History::Unknown,
@@ -54,6 +54,14 @@ impl Lineage {
                 Some(switch) => History::Shared { upto: position.min(*switch) },
                 None => History::Forked(Fork::default()),
             },
+        }
+    }
+
+    /// A fork that has left a timeline which the store does not show counts up to its origin. Any other fork has its origin removed.
+    fn placed(&self, fork: Fork) -> Fork {
+        match fork.origin {
+            Some((timeline, position)) if Some(timeline) > self.current => Fork { at: Some(position), ..fork },
+            _ => Fork { origin: None, ..fork },
         }
     }
 

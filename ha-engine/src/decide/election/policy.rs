@@ -28,8 +28,8 @@ impl Policy {
             LeaderPending                                                   => [true,  true,  true,  true],
             NotSynchronous | Recloned | Forked | SyncDamaged                => [false, true,  true,  false],
             LacksFinalWal | NotInFailsafe | ConfigMissing                   => [false, true,  true,  true],
-            RollbackSilent | RollbackTimeline | RollbackBehind              => [false, true,  false, true],
-            RollbackDiverged                                                => [false, true,  false, true],
+            RollbackSilent | RollbackTimeline
+            | RollbackBehind | RollbackDiverged                             => [false, true,  false, true],
             ForgottenPromise                                                => [true,  false, true,  true],
             FormerLease | Starting | ServerFailed | Watchdog                => [false, false, false, true],
             _                                                               => [false, false, false, false],

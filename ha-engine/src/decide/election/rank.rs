@@ -60,11 +60,10 @@ fn lacks_timeline(node: &Node) -> bool {
 }
 
 fn reported_rank(node: &Node) -> Rank {
-    Rank {
-        unpublished_timeline: if node.history == History::Unknown { node.timeline } else { None },
-        counted: node.counted(),
-        is_shared: !node.is_forked(),
-        timeline: node.timeline,
-        position: node.position,
-    }
+    let unpublished_timeline = match node.history {
+        History::Unknown => node.timeline,
+        History::Forked(fork) => fork.origin.map(|(timeline, _)| timeline),
+        History::Shared { .. } => None,
+    };
+    Rank { unpublished_timeline, counted: node.counted(), is_shared: !node.is_forked(), timeline: node.timeline, position: node.position }
 }

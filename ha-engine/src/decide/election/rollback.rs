@@ -199,6 +199,7 @@ mod tests {
             writer: "http://a/patroni".to_owned(),
             members: [("b".to_owned(), "http://b/patroni".to_owned())].into(),
             stray,
+            keeps_wal: true,
             archive: wal::read_progress(&serde_json::json!({"next": 9, "gap": [3, 5], "own_since": 7, "handed_over": true})),
             logical_slots: ["orders".to_owned()].into(),
         };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use dcs_core::model::{ClusterView, MemberName, Role, Timeline};
+use dcs_core::model::{ClusterView, HistoryLine, Lsn, MemberName, Role, Timeline};
 
 use super::lineage::{History, Lineage};
 use super::{history, rollback};
@@ -43,10 +43,18 @@ fn follows_leader(c: &Cycle<'_>) -> bool {
 /// Classifies this standby, which is on timeline `own`, and finds the branch point of a fork.
 pub(crate) fn classify(c: &mut Cycle<'_>, own: Timeline) -> Outcome<()> {
     c.state.timelines.fork = None;
-    if own == Timeline(1) || !may_be_forked(c) {
+    c.state.timelines.is_unsucceeded = false;
+    if own == Timeline(1) || follows_leader(c) || c.cfg.standby_cluster.is_some() {
         return Ok(());
     }
-    let file = if let Answer::HistoryFile(Some((lines, _))) = c.need(Ask::HistoryFile(own))? { lines.as_slice() } else { &[] };
+    // The store does not show the leader's history then.
+    if rollback::is_suspected(c) {
+        if let Some(fork) = c.state.timelines.stray.fork().filter(|fork| fork.is_manual) {
+            c.state.timelines.fork = Some(Fork { origin: origin(c, history_file(c, own)?), ..fork });
+        }
+        return Ok(());
+    }
+    let file = history_file(c, own)?;
     // This node must report every fork that it takes itself for. Otherwise it and a node that knows less would defer to each other.
     let lineage = Lineage::of(&c.view, c.state.timelines.forked_members.clone());
     let by_id = lineage.classify(c.me(), Some(own), Default::default(), None);
@@ -67,16 +75,32 @@ pub(crate) fn classify(c: &mut Cycle<'_>, own: Timeline) -> Outcome<()> {
         (None, History::Forked(_)) => Fork::default(),
         (None, _) => return Ok(()),
     };
-    c.state.timelines.fork = Some(Fork { at: lineage.branch_point(file), ..fork });
+    let at = lineage.branch_point(file);
+    c.state.timelines.fork = Some(Fork { at, origin: origin(c, file), ..fork });
+    c.state.timelines.is_unsucceeded = at.is_some() && is_unsucceeded(c, own, file);
     Ok(())
 }
 
-fn may_be_forked(c: &Cycle<'_>) -> bool {
-    if follows_leader(c) {
+fn history_file<'a>(c: &Cycle<'a>, timeline: Timeline) -> Outcome<&'a [HistoryLine]> {
+    Ok(if let Answer::HistoryFile(Some((lines, _))) = c.need(Ask::HistoryFile(timeline))? { lines } else { &[] })
+}
+
+/// See [`Fork::origin`].
+fn origin(c: &Cycle<'_>, file: &[HistoryLine]) -> Option<(Timeline, Lsn)> {
+    let parent = c.state.timelines.promoted_from.filter(|_| c.state.timelines.stray.is_manual)?;
+    Some((parent, file.iter().find(|line| line.timeline == parent.0)?.lsn))
+}
+
+/// Whether `/sync` lists this node, and its timeline `own` continues the last one that any leader has published. That is the state of
+/// a winner that failed just after its promotion, if the next winner failed before its own.
+fn is_unsucceeded(c: &Cycle<'_>, own: Timeline, file: &[HistoryLine]) -> bool {
+    let stray = c.state.timelines.stray;
+    if stray.is_manual || stray.unelected_timeline != Some(own) || !c.view.is_unlocked() {
         return false;
     }
-    // Otherwise the store does not show the leader's history.
-    c.cfg.standby_cluster.is_none() && !rollback::is_suspected(c)
+    let published = history::published(&c.view);
+    let continues_history = file.last().is_some_and(|line| line.timeline == published.0);
+    continues_history && c.view.sync.lists(c.me())
 }
 
 /// A standby that never streams can follow a manual promotion through the archive before the promoted node becomes the leader.
@@ -97,9 +121,18 @@ pub(crate) fn note_manual_promotion(c: &mut Cycle<'_>) {
     match c.obs.server.monitor {
         // A former primary keeps the role `Demoted` until it follows a leader.
         Monitor::Standby(_) if matches!(c.role(), Role::Replica | Role::Demoted) => c.state.timelines.is_follower = true,
-        Monitor::Primary(_) if c.state.timelines.is_follower => c.state.timelines.stray.is_manual = true,
+        Monitor::Primary(_) if c.state.timelines.is_follower => mark_as_manual(c),
         _ => {}
     }
+}
+
+fn mark_as_manual(c: &mut Cycle<'_>) {
+    let timelines = &mut c.state.timelines;
+    if timelines.stray.is_manual {
+        return;
+    }
+    timelines.promoted_from = if timelines.fork.is_some() { None } else { timelines.cached_own };
+    timelines.stray.is_manual = true;
 }
 
 /// The same for a server that crashed or was stopped before a cycle saw it as a primary.
@@ -120,7 +153,7 @@ pub(crate) fn note_unseen_manual_promotion(c: &mut Cycle<'_>, control: &ControlD
         _ => false,
     };
     if c.state.timelines.is_follower && has_run_as_primary {
-        c.state.timelines.stray.is_manual = true;
+        mark_as_manual(c);
     }
 }
 
@@ -130,6 +163,7 @@ pub(crate) fn note_own_timeline(c: &mut Cycle<'_>) {
     if let Some(forked) = forked_members(&c.view) {
         c.state.timelines.forked_members = forked;
     }
+    c.state.timelines.is_unsucceeded &= c.view.is_unlocked();
     if c.state.repair.rewind == RewindState::Success || follows_leader(c) {
         forget_own_timeline(c);
         // A WAL receiver reports `streaming` for a moment before the leader rejects its timeline.

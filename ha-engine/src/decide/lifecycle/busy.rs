@@ -3,8 +3,8 @@
 use dcs_core::model::{Role, ServerState};
 
 use crate::decide::cycle::{Cycle, Outcome};
-use crate::decide::election::rollback;
 use crate::decide::election::successors::failover_is_possible;
+use crate::decide::election::{history, inherited, rollback};
 use crate::decide::journal::Rule;
 use crate::decide::limits::PREPARE_AGAIN;
 use crate::decide::role::{leader, replica};
@@ -82,8 +82,8 @@ fn restarts_former_primary(c: &Cycle<'_>, task: &RunningTask) -> bool {
     task.kind == TaskKind::Restart && c.obs.server.role == Role::Demoted && has_primary_data
 }
 
-/// The preparation of a planned stop can take minutes. Meanwhile a failed synchronous standby must be replaced, and the standbys need the
-/// positions of the slots.
+/// The preparation of a planned stop can take minutes. Meanwhile a failed synchronous standby must be replaced, the standbys need the
+/// positions of the slots, and a store rollback must be repaired before the election.
 fn keep_serving(c: &mut Cycle<'_>) -> Outcome<()> {
     if !c.is_primary() || c.obs.server.state != ServerState::Running || c.cfg.standby_cluster.is_some() {
         return Ok(());
@@ -91,7 +91,12 @@ fn keep_serving(c: &mut Cycle<'_>) -> Outcome<()> {
     if !sync::is_unannounced(c) {
         slots::publish_status(c);
     }
-    sync::maintain(c)
+    sync::maintain(c)?;
+    if rollback::is_suspected(c) && !sync::is_unannounced(c) && inherited::successor_before_rollback(c)?.is_none() {
+        history::maintain(c)?;
+        rollback::witness_as_leader(c);
+    }
+    Ok(())
 }
 
 /// Whether another member than the source of the rewind is the primary now. A free lock is no reason: the source may take it back.

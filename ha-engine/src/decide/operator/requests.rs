@@ -20,6 +20,11 @@ pub(crate) fn process(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     if c.paused() && !c.is_primary() {
         return Ok(None);
     }
+    // A suspended machine resumes in the middle of a cycle. The request is then for the next leader.
+    let has_lease = c.state.lock.lease.is_some_and(|lease| lease.is_valid(c.now.moment));
+    if !has_lease {
+        return Ok(None);
+    }
     let (action, title) = report::action(&request);
     let kind = if request.leader.is_some() { "switchover" } else { "failover" };
     if let Some(at) = request.scheduled_at {

@@ -7,7 +7,7 @@ use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::Task;
 use crate::decide::state::memory::{RewindState, State};
-use crate::types::observation::{Postmaster, ServerObservation};
+use crate::types::observation::{DataDir, Postmaster, ServerObservation};
 use crate::types::restart::RestartRequest;
 pub use crate::types::restart::{ScheduledRestart, version_number};
 
@@ -40,6 +40,22 @@ pub(crate) fn unstartable(state: &State, server: &ServerObservation) -> Option<&
         _ if server.is_half_rewound() => "a rewind was interrupted: this node stays out until it is rewound to a leader or reinitialized",
         _ => return None,
     })
+}
+
+/// Why the data of a former leader must not start as a primary. A promotion removes `standby.signal` before it ends recovery.
+/// `cluster_state` is from the control file, if that could be read.
+pub(crate) fn unfinished_promotion(data_dir: &DataDir, cluster_state: Option<&str>) -> Option<&'static str> {
+    let starts_as_standby = matches!(data_dir, DataDir::Present { recovery_file: true, .. } | DataDir::Present { backup_label: true, .. });
+    if starts_as_standby {
+        return None;
+    }
+    match cluster_state {
+        None => Some("the control file could not be read; check the disk, and repeat the restart"),
+        Some("in archive recovery" | "shut down in recovery") => {
+            Some("a promotion was interrupted; outside maintenance mode the agent restarts PostgreSQL as a standby")
+        }
+        Some(_) => None,
+    }
 }
 
 /// Starts a scheduled restart that is due. Returns a status line in that case.

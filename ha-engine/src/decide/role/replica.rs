@@ -11,7 +11,7 @@ use crate::decide::state::action::{Answer, Ask, Command, DemoteKind, Reload, Tas
 use crate::decide::state::memory::RewindState;
 use crate::decide::upstream::{Follower, Node, awaits_promotion, plan, plan_nobody, plan_of_remote, recovery_diff};
 use crate::settings::StandbyCluster;
-use crate::types::observation::{Monitor, RunningTask, TaskKind};
+use crate::types::observation::{DataDir, Monitor, RunningTask, TaskKind};
 use crate::types::server::{CallbackEvent, FollowPlan, RecoveryDiff};
 
 /// A standby that is still starting is compared with the leader once in this many cycles.
@@ -41,6 +41,11 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
             if primary {
                 c.set_role(Role::Primary);
                 return Ok(c.noted(Rule::DemotePaused, "continue to run as primary without lock"));
+            }
+            // An operator has promoted this server, and may be stopping it.
+            let has_primary_data = matches!(c.obs.server.data_dir, DataDir::Present { recovery_file: false, .. });
+            if has_primary_data && !matches!(c.obs.server.monitor, Monitor::Standby(_)) {
+                return Ok(format!("no action. I am ({})", c.me()));
             }
             if c.role() != Role::StandbyLeader {
                 c.set_role(Role::Replica);

@@ -146,6 +146,11 @@ pub(crate) struct Timelines {
     /// Whether this server has been a standby since the node last held the lock. If it is a primary now, an operator has promoted it.
     pub(crate) is_follower: bool,
     pub(crate) stray: Stray,
+    /// The timeline that this standby was on when an operator promoted it, unless that was a fork already.
+    pub(crate) promoted_from: Option<Timeline>,
+    /// Whether the branch point of this fork is known, and no leader has published a timeline since it began. It then needs no bar:
+    /// `/sync` and the votes show whether a later lock holder has acknowledged commits.
+    pub(crate) is_unsucceeded: bool,
     /// Where this standby's timeline has left the leader's history.
     pub(crate) fork: Option<Fork>,
     /// The members that were on a higher timeline than the last primary, with that timeline.

@@ -6,7 +6,7 @@ use dcs_core::Moment;
 use dcs_core::model::{ClusterView, Member, MemberName, Revision, Timeline};
 use serde_json::{Value, json};
 
-use super::history_line::successor;
+use super::history_line::{reservation, successor};
 use super::stray::Stray;
 use super::wal;
 use crate::settings::GlobalConfig;
@@ -32,6 +32,8 @@ pub(crate) struct Marker {
     pub(crate) members: BTreeMap<String, String>,
     /// Like `members`, it applies only to the writer.
     pub(crate) stray: Stray,
+    /// See [`Rollback::keeps_wal`]. It applies only to the writer too.
+    pub(crate) keeps_wal: bool,
     pub(crate) led_as: Option<MemberName>,
     pub(crate) archive: Option<ArchiveProgress>,
     /// The permanent logical slots that have existed.
@@ -46,7 +48,7 @@ impl Marker {
         let Witness { timeline, rolled_back } = self.witness;
         let timeline = timeline.map_or(1, |timeline| timeline.0);
         let mut value = json!({"timeline": timeline, "rolled_back": rolled_back, "writer": self.writer, "members": self.members});
-        let flags = [("stray", self.stray.lacks_commits), ("promoted", self.stray.is_manual)];
+        let flags = [("stray", self.stray.lacks_commits), ("promoted", self.stray.is_manual), ("keeps_wal", self.keeps_wal)];
         flags.into_iter().filter(|(_, is_set)| *is_set).for_each(|(name, _)| value[name] = true.into());
         self.stray.unelected_timeline.iter().for_each(|timeline| value["unelected_timeline"] = timeline.0.into());
         self.led_as.iter().for_each(|name| value["led_as"] = name.as_str().into());
@@ -74,6 +76,7 @@ impl Marker {
             writer,
             members: members.collect(),
             stray,
+            keeps_wal: value["keeps_wal"] == true,
             archive,
             logical_slots: slots.collect(),
             unpromised: value["unpromised"] == true,
@@ -181,7 +184,9 @@ impl Rollback {
         let is_damaged = view.history.is_some() && cluster_timeline(view).is_none();
         // A leader that has skipped timeline numbers writes a history that ends below them.
         let stated = view.history.as_ref().and_then(|history| history.lines.last()).map(successor);
-        let is_superseded = stated > Some(seen) || view.members.iter().any(|member| member.record.timeline > Some(seen));
+        // A reservation replaces a damaged history.
+        let is_reserved = stated.is_none() && reservation(view.history.as_ref()).is_some_and(|(reserved, _)| reserved > seen);
+        let is_superseded = is_reserved || stated > Some(seen) || view.members.iter().any(|member| member.record.timeline > Some(seen));
         (stored_timeline(view) < Some(seen) && !is_damaged && !is_superseded).then_some(seen)
     }
 

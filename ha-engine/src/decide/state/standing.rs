@@ -1,6 +1,6 @@
 //! What a member tells the others about its eligibility, and the tags that say the same to Patroni and to Quorate 0.1.0.
 
-use dcs_core::model::{Lsn, MemberName, Tags};
+use dcs_core::model::{Lsn, MemberName, Tags, Timeline};
 use serde_json::{Value, json};
 
 use super::reason::{REASONS, Reason};
@@ -17,6 +17,8 @@ pub(crate) struct Fork {
     pub(crate) at: Option<Lsn>,
     /// Whether the node has seen the manual promotion itself. Other evidence comes from the store, which may have been rolled back.
     pub(crate) is_manual: bool,
+    /// Where this standby was when an operator promoted it. It ranks the node if `/history` does not give a branch point.
+    pub(crate) origin: Option<(Timeline, Lsn)>,
 }
 
 /// A member's own account of its eligibility. The agent serves it as `quorate.standing` in `GET /patroni`.
@@ -38,6 +40,9 @@ impl Standing {
         let (history, at) = self.fork.map_or(("shared", None), |fork| (if fork.is_manual { "promoted" } else { "forked" }, fork.at));
         let mut json =
             json!({"history": history, "branch_point": at, "barred": self.barred.map(Reason::code), "store_rollback": self.store_rollback});
+        if let Some((timeline, position)) = self.fork.and_then(|fork| fork.origin) {
+            json["promoted_at"] = json!({"timeline": timeline.0, "position": position});
+        }
         for (flag, is_set) in [("store_lost", self.store_lost), ("lag_exempt", self.lag_exempt)] {
             if is_set {
                 json[flag] = true.into();
@@ -49,7 +54,8 @@ impl Standing {
     /// Reads the JSON form. A code from a later release still bars the member.
     pub fn from_json(value: &Value) -> Option<Self> {
         let (history, at) = (value["history"].as_str()?, value["branch_point"].as_u64().map(Lsn));
-        let fork = matches!(history, "forked" | "promoted").then_some(Fork { at, is_manual: history == "promoted" });
+        let origin = read_origin(&value["promoted_at"]);
+        let fork = matches!(history, "forked" | "promoted").then_some(Fork { at, is_manual: history == "promoted", origin });
         let barred = value["barred"].as_str().map(|code| REASONS.iter().find(|row| row.1 == code).map_or(Reason::Withdrawn, |row| row.0));
         Some(Self {
             fork,
@@ -73,6 +79,11 @@ impl Standing {
         let barred = if has(PROMOTING) { Some(Reason::Primary) } else { tags.nofailover().then_some(Reason::Withdrawn) };
         Self { fork: has(STRAY_TAG).then(Fork::default), barred, store_rollback: has(ROLLBACK_TAG), ..Self::default() }
     }
+}
+
+fn read_origin(value: &Value) -> Option<(Timeline, Lsn)> {
+    let timeline = u32::try_from(value["timeline"].as_u64()?).ok()?;
+    Some((Timeline(timeline), Lsn(value["position"].as_u64()?)))
 }
 
 /// A member's response to a poll.

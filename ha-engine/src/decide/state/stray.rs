@@ -17,6 +17,6 @@ pub(crate) struct Stray {
 
 impl Stray {
     pub(crate) fn fork(self) -> Option<Fork> {
-        (self.lacks_commits || self.is_manual).then_some(Fork { at: None, is_manual: self.is_manual })
+        (self.lacks_commits || self.is_manual).then_some(Fork { is_manual: self.is_manual, ..Fork::default() })
     }
 }

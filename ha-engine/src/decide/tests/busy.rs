@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use dcs_core::Renewal;
-use dcs_core::model::Role;
+use dcs_core::model::{HistoryLine, Lsn, Role, Timeline};
 
 use super::{Situation, deeds, standby_answer};
-use crate::decide::state::action::{Command, DemoteKind};
-use crate::types::observation::{DataDir, TaskKind};
+use crate::decide::state::action::{Answer, Ask, Command, DemoteKind};
+use crate::types::observation::{DataDir, Monitor, PeerAnswer, PrimaryMonitor, TaskKind};
 
 /// Must hold: case 31
 #[test]
@@ -90,5 +90,23 @@ fn a_rewind_is_cancelled_only_when_another_member_has_replaced_its_source() {
     {
         situation.state.repair.rewind_source = Some("b".into());
         assert_eq!(situation.decide().commands.contains(&Command::CancelTask), is_cancelled);
+    }
+}
+
+/// Must hold: LIV12
+#[test]
+fn leader_repairs_a_rolled_back_history_while_it_prepares_a_stop() {
+    for (timeline_of_b, repairs) in [(2, true), (3, false)] {
+        let mut answer = standby_answer(1000);
+        if let PeerAnswer::Status(status) = &mut answer {
+            status.timeline = Some(Timeline(timeline_of_b));
+        }
+        let mut situation = Situation::primary().led_by("a").busy(TaskKind::Demote).peer("b", answer);
+        situation.input.stop_is_being_prepared = true;
+        situation.state.rollback.detected_at = Some(situation.now);
+        situation.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
+        let line = HistoryLine { timeline: 1, lsn: Lsn(800), reason: String::new(), timestamp: None, new_leader: None };
+        situation.files.push((Ask::HistoryFile(Timeline(2)), Answer::HistoryFile(Some((vec![line], String::new())))));
+        assert_eq!(situation.decide().commands.iter().any(|command| matches!(command, Command::WriteHistory(_))), repairs);
     }
 }

@@ -290,3 +290,14 @@ fn an_inherited_lock_promotes_no_lagging_standby_on_the_first_timeline() {
         assert_eq!(matches!(situation.decide().task, Some(Task::Promote { .. })), promotes, "{last_lsn}");
     }
 }
+
+/// Must hold: SAF17
+#[test]
+fn leader_that_resumes_after_its_lease_leaves_the_request_alone() {
+    for (seconds_suspended, clears) in [(0, true), (30, false)] {
+        let mut situation = Situation::primary().led_by("a").requested(Some("a"), Some("b"));
+        situation.now = situation.now + std::time::Duration::from_secs(seconds_suspended);
+        situation.decide();
+        assert_eq!(situation.asked.iter().any(|ask| matches!(ask, Ask::WriteFailover(..))), clears);
+    }
+}

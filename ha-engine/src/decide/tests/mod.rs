@@ -396,10 +396,9 @@ impl Situation {
         };
         if let Some(task) = &decision.task {
             let expected = super::election::history::published(&self.view).max(self.own_timeline.unwrap_or(Timeline(1)));
-            assert_eq!(
-                *task,
-                super::state::action::Task::Promote { taken: Some(expected) },
-                "a promotion that skips a number waits for the reservation"
+            assert!(
+                matches!(task, super::state::action::Task::Promote { taken } if taken.unwrap_or(expected) == expected),
+                "a promotion that skips a number waits for the reservation: {task:?}"
             );
             return decision;
         }

@@ -4,9 +4,11 @@ use dcs_core::Renewal;
 use dcs_core::model::{HistoryLine, Lsn, Role, ServerState, SystemId, Timeline};
 
 use super::{Situation, deeds, standby_answer};
+use crate::decide::operator::restart::unfinished_promotion;
 use crate::decide::state::action::{Ask, Command, Task};
 use crate::decide::state::memory::RewindState;
-use crate::types::server::DivergenceFacts;
+use crate::types::observation::{DataDir, Monitor};
+use crate::types::server::{DivergenceFacts, RecoveryDiff};
 
 /// Must hold: SAF18
 #[test]
@@ -150,7 +152,7 @@ fn leaving_pause_forgets_what_was_known_about_divergence() {
 #[test]
 fn an_empty_data_directory_is_left_empty() {
     let mut situation = Situation::stopped(Role::Uninitialized).led_by("b").paused();
-    situation.obs.server.data_dir = crate::types::observation::DataDir::Empty;
+    situation.obs.server.data_dir = DataDir::Empty;
     assert_eq!(situation.line(), "running with empty data directory");
 }
 
@@ -208,5 +210,60 @@ fn pause_forgets_a_promotion_only_with_its_postmaster() {
         situation.state = decision.state;
         situation.obs.server.postmaster = super::Postmaster::Running { pid: 43, started_at: 2 };
         assert!(situation.decide().commands.contains(&Command::SetRole(Role::Replica)));
+    }
+}
+
+/// A store outage also lets the lease lapse.
+/// Must hold: SAF18
+#[test]
+fn revived_lock_demotes_only_a_primary_that_has_missed_a_failover() {
+    for has_missed_a_failover in [false, true] {
+        let situation = Situation::primary().led_by("a").paused();
+        let mut situation = if has_missed_a_failover { situation.history(&[(1, 900)]) } else { situation };
+        situation.state.lock.is_verified = false;
+        situation.state.lock.revived_at = Some(situation.now);
+        let decision = situation.decide();
+        assert_eq!(deeds(&decision).iter().any(|command| matches!(command, Command::Demote(_))), has_missed_a_failover);
+    }
+}
+
+#[test]
+fn former_leader_restarts_as_a_primary_only_if_its_control_file_shows_one() {
+    for (recovery_file, cluster_state, is_refused) in [
+        (false, Some("shut down"), false),
+        (false, Some("in production"), false),
+        (true, Some("in archive recovery"), false),
+        (true, None, false),
+        (false, Some("in archive recovery"), true),
+        (false, Some("shut down in recovery"), true),
+        (false, None, true),
+    ] {
+        let data_dir = DataDir::Present { recovery_file, backup_label: false, half_rewound: false };
+        assert_eq!(unfinished_promotion(&data_dir, cluster_state).is_some(), is_refused, "{recovery_file} {cluster_state:?}");
+    }
+}
+
+/// Must hold: LIV6
+#[test]
+fn revived_lock_does_not_rewrite_the_failsafe_key_until_it_is_checked() {
+    for is_revived in [false, true] {
+        let mut situation = Situation::primary().led_by("a").paused();
+        situation.cfg.failsafe_mode = true;
+        situation.state.lock.revived_at = is_revived.then_some(situation.now);
+        assert_eq!(situation.decide().commands.iter().any(|command| matches!(command, Command::WriteFailsafe(_))), !is_revived);
+    }
+}
+
+/// An operator has promoted the standby between two cycles, and is stopping it.
+/// Must hold: SAF18
+#[test]
+fn silent_server_is_reconfigured_only_if_it_has_standby_data() {
+    for recovery_file in [false, true] {
+        let mut situation = Situation::replica().led_by("b").paused();
+        situation.obs.server.monitor = Monitor::Failed;
+        situation.obs.server.data_dir = DataDir::Present { recovery_file, backup_label: false, half_rewound: false };
+        situation.obs.rewind_policy = Default::default();
+        situation.recovery_diff = RecoveryDiff::Restart;
+        assert_eq!(situation.decide().task.is_some(), recovery_file);
     }
 }

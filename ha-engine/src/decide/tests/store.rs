@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use dcs_core::model::Role;
+use dcs_core::model::{History, Role, Timeline};
+use serde_json::json;
 
 use super::{Situation, deeds};
 use crate::decide::state::action::{Ask, Command, DemoteKind};
@@ -88,5 +89,17 @@ fn a_running_agent_restores_the_initialize_key_once_the_former_lease_has_ended()
         let mut situation = Situation::replica();
         situation.state.rollback.lease_until = Some(situation.now + Duration::from_secs(left));
         assert_eq!(after_a_wipe(situation), expected, "{left} s");
+    }
+}
+
+/// Must hold: SAF9
+#[test]
+fn reservation_that_replaces_a_damaged_history_is_no_rollback() {
+    for (reserved, is_rollback) in [(2, true), (3, true), (4, false)] {
+        let mut situation = Situation::replica();
+        let raw = json!([[0, 0, format!("timeline {reserved} is reserved by b")]]);
+        situation.view.history = Some(History { revision: 1_i64.into(), raw, lines: Vec::new() });
+        situation.state.rollback.witness.timeline = Some(Timeline(3));
+        assert_eq!(situation.state.rollback.lost_timeline(&situation.view).is_some(), is_rollback, "{reserved}");
     }
 }

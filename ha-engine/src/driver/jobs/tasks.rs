@@ -11,13 +11,14 @@ use tokio::sync::oneshot;
 use super::{TaskEvent, TaskResult, Tools};
 use crate::cancel::Cancel;
 use crate::decide::divergence::discard::Discard;
+use crate::decide::operator::restart::unfinished_promotion;
 use crate::decide::state::action::{Rebuild, Task};
 use crate::decide::sync::handoff::Data;
 use crate::decide::sync::promotion::names_for_restart;
 use crate::driver::fence::Fence;
 use crate::driver::step_down::{Cause, Order, StepDown};
 use crate::settings::{BootstrapSettings, SyncMode};
-use crate::types::observation::{DataDir, Monitor};
+use crate::types::observation::Monitor;
 use crate::types::server::{
     CloneSource, FollowPlan, OperationFailed, PromoteOutcome, RewindOutcome, StartOutcome, StopOutcome, StopRequest,
 };
@@ -191,8 +192,8 @@ impl Tools {
         if self.cancel.is_cancelled() {
             return StartOutcome::Failed;
         }
-        if self.has_interrupted_promotion().await {
-            tracing::warn!("not restarting: a promotion was interrupted, so PostgreSQL would start as a primary without a new timeline");
+        if let Some(reason) = self.obstacle_to_restart().await {
+            tracing::warn!("not restarting: {reason}");
             return StartOutcome::Failed;
         }
         self.leave_sync_duty(Data::Kept).await;
@@ -208,18 +209,15 @@ impl Tools {
         }
     }
 
-    /// Whether a promotion has removed `standby.signal`, and has not ended recovery.
-    async fn has_interrupted_promotion(&self) -> bool {
+    /// Reads the data directory of a former leader, which a restart would start as a primary.
+    async fn obstacle_to_restart(&self) -> Option<&'static str> {
         if !matches!(self.postgres.local().role, Role::Promoted | Role::Demoted) {
-            return false;
+            return None;
         }
         let deadline = Deadline::after(self.settings.global.retry_timeout);
         let data_dir = self.postgres.observe(false, deadline).await.data_dir;
-        if !matches!(data_dir, DataDir::Present { recovery_file: false, backup_label: false, .. }) {
-            return false;
-        }
-        let control = self.postgres.control_data(deadline).await;
-        control.is_ok_and(|control| matches!(control.cluster_state.as_str(), "in archive recovery" | "shut down in recovery"))
+        let control = self.postgres.control_data(deadline).await.ok();
+        unfinished_promotion(&data_dir, control.as_ref().map(|control| control.cluster_state.as_str()))
     }
 
     /// Waits for settings that were changed before a restart, which is usually requested for their sake.

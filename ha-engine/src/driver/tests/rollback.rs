@@ -152,34 +152,44 @@ async fn a_restored_request_elects_nobody_until_the_operator_repeats_it() {
     }
 }
 
-/// The nodes with the newer timeline are down during the restore, so only their store markers know of it.
-///
-/// Must hold: X30
-#[tokio::test(start_paused = true)]
-async fn a_node_is_not_rewound_to_a_leader_that_a_restored_store_has_elected() {
-    let cluster = Cluster::new();
-    let nodes = cluster.of_three().await;
-    let backup = back_up_and_replace_the_leader(&cluster, &nodes).await;
-    nodes[1..].iter().for_each(|node| power_off(&cluster, node));
+/// The nodes with the newer timeline are down during the restore, so only their store markers know of it. `a` is elected on timeline 2. `c` is
+/// still down, on the diverged `timeline`. Returns `a`.
+async fn elect_a_stale_leader(cluster: &Cluster, nodes: &[Node; 3], timeline: u32) -> Node {
+    let backup = back_up_and_replace_the_leader(cluster, nodes).await;
+    let switch = |timeline| HistoryLine { timeline, lsn: Lsn(1000), reason: String::new(), timestamp: None, new_leader: None };
+    cluster.world.change("b", |server| server.history.extend((2..timeline).map(switch)));
+    for name in ["b", "c"] {
+        cluster.world.change(name, |server| server.timeline = timeline);
+    }
+    tokio::time::sleep(SECOND * 35).await;
+    nodes[1..].iter().for_each(|node| power_off(cluster, node));
     cluster.store.restore(&backup);
     cluster.world.change("a", |server| server.keeps_history = true);
     let a = cluster.node("a").await;
     cluster.until(SECOND * 60, "a leads", || is_leader(&a) && cluster.world.writable() == ["a"]).await;
     tokio::time::sleep(SECOND * 11).await;
 
-    let switch = HistoryLine { timeline: 1, lsn: Lsn(1000), reason: String::new(), timestamp: None, new_leader: None };
-    let rebuilt = cluster.world.change("c", |server| {
+    cluster.world.change("c", |server| {
         server.divergence = Some(DivergenceFacts {
-            local_timeline: Timeline(2),
+            local_timeline: Timeline(timeline),
             local_lsn: Lsn(2000),
             local_in_recovery: true,
             checkpoint_end: None,
             leader_timeline: Timeline(2),
-            leader_history: Some(vec![switch]),
-            namesake: Some(crate::types::server::TimelineCollision::BeganOtherwise),
+            leader_history: Some(vec![switch(1)]),
+            namesake: (timeline == 2).then_some(crate::types::server::TimelineCollision::BeganOtherwise),
         });
-        server.rebuilt
     });
+    a
+}
+
+/// Must hold: X30
+#[tokio::test(start_paused = true)]
+async fn a_node_is_not_rewound_to_a_leader_that_a_restored_store_has_elected() {
+    let cluster = Cluster::new();
+    let nodes = cluster.of_three().await;
+    let _a = elect_a_stale_leader(&cluster, &nodes, 2).await;
+    let rebuilt = cluster.world.server("c").rebuilt;
     let c = cluster.node("c").await;
     tokio::time::sleep(SECOND * 120).await;
     let server = cluster.world.server("c");
@@ -190,6 +200,34 @@ async fn a_node_is_not_rewound_to_a_leader_that_a_restored_store_has_elected() {
     cluster
         .until(SECOND * 30, "the operator's decision is carried out", || cluster.world.server("c").following.as_deref() == Some("a"))
         .await;
+    tokio::time::sleep(SECOND * 11).await;
+    let marker = cluster.world.server("c").store_marker.expect("saved");
+    assert!(!marker.contains("keeps_wal"), "the new data have no conflict: {marker}");
+}
+
+/// `c` has the most WAL, but lacks the commits of `a`. Only the operator may choose between them.
+///
+/// Must hold: X30
+#[tokio::test(start_paused = true)]
+async fn conflict_after_a_rollback_survives_a_restart_without_a_leader() {
+    let (cluster, nodes) = cluster_in(json!(true)).await;
+    let a = elect_a_stale_leader(&cluster, &nodes, 4).await;
+    cluster.world.change("c", |server| server.lsn = 3000);
+    let c = cluster.node("c").await;
+    cluster.until(SECOND * 60, "c keeps its WAL", || has_noted(&c, Rule::RewindForbidden, "rolled back")).await;
+    tokio::time::sleep(SECOND).await;
+    [&a, &c].into_iter().for_each(|node| power_off(&cluster, node));
+    tokio::time::sleep(SECOND * 31).await;
+
+    let c = cluster.node("c").await;
+    cluster.until(SECOND * 30, "c runs", || cluster.world.server("c").running).await;
+    let _others = [cluster.node("a").await, cluster.node("b").await];
+    tokio::time::sleep(SECOND * 120).await;
+    assert!(!is_leader(&c));
+
+    let request = FailoverRequest { candidate: Some("c".into()), ..FailoverRequest::default() };
+    c.handle.dcs().set_failover(&request, None, Deadline::after(SECOND)).await.expect("written");
+    cluster.until(SECOND * 60, "a manual failover promotes c", || is_leader(&c)).await;
 }
 
 /// Must hold: SAF9

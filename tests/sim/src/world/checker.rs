@@ -43,7 +43,8 @@
 //! - LIV11: While all other nodes are healthy and one is eligible, a lock holder that does not serve makes progress, waits for an external
 //!   command or hands over by its deadline. A cutover is rolled back first, which adds 45 s.
 //! - LIV12: While no primary runs and a healthy standby that has the store and has not diverged provably has every acknowledged commit, the
-//!   lock is free for at most 25 s. Failsafe mode, a switchover request or a node on a later timeline adds 60 s.
+//!   lock is free for at most 25 s. Failsafe mode, a switchover request, the lease of a silent quorum leader or a node on a later timeline
+//!   adds 60 s.
 //! - LIV13: After the faults, a backup that began at or after the last due time succeeds.
 //!
 //! LIV1 to LIV5 and LIV9 limit the recovery time after a single fault, and have separate histories in `tests/integration/times.rs`.
@@ -437,9 +438,10 @@ impl Inner {
         let now = self.now;
         let agent = self.checker.agents[node];
         let server = &self.servers[node];
+        let is_promoting = server.process.as_ref().is_some_and(|process| matches!(process.phase, Phase::Promoting { .. }));
         if server.unstoppable {
             self.checker.was_unstoppable.insert(node);
-        } else if !writable || (owner == Some(node) && agent.view.lease_left > GUARD) {
+        } else if !(writable || is_promoting) || (owner == Some(node) && agent.view.lease_left > GUARD) {
             self.checker.was_unstoppable.remove(node);
         }
         let is_unprepared = !agent.responsible || self.checker.manually_promoted.contains(node);

@@ -27,8 +27,8 @@ pub(crate) struct Liveness {
     stuck: ConditionTimer,
     unserved: ConditionTimer,
     pub(super) leaderless: ConditionTimer,
-    /// When a switchover request was last seen while the lock had been free for long.
-    pub(super) switchover_seen_at: Option<Duration>,
+    /// When a switchover request or the lease of a silent leader was last seen while the lock had been free for long.
+    pub(super) leader_awaited_at: Option<Duration>,
     cutover_seen_at: Option<Duration>,
     /// When each node last lost the lock, and how many times it has lost it.
     releases: BTreeMap<Name, (Duration, u32)>,

@@ -28,12 +28,12 @@ impl Inner {
         if waited <= LIMIT {
             return None;
         }
-        if self.json("failover").is_some_and(|it| !it["leader"].is_null()) {
-            self.checker.liveness.switchover_seen_at = Some(self.now);
+        if self.json("failover").is_some_and(|it| !it["leader"].is_null()) || self.has_silent_leader_with_lease(node) {
+            self.checker.liveness.leader_awaited_at = Some(self.now);
         }
-        // A candidate that cannot take over withdraws the request, and an election follows.
-        let has_awaited_switchover = self.checker.liveness.switchover_seen_at.is_some_and(|at| self.now <= at + LIMIT);
-        let former_leader_may_return = self.json("failsafe").is_some() || has_awaited_switchover;
+        // An election follows once the candidate has withdrawn the request, or the lease has ended.
+        let has_awaited_leader = self.checker.liveness.leader_awaited_at.is_some_and(|at| self.now <= at + LIMIT);
+        let former_leader_may_return = self.json("failsafe").is_some() || has_awaited_leader;
         // Such a node may be about to report a store rollback.
         let timeline = |name: Name| self.wal_of(name).map(|wal| wal.timeline);
         let is_on_older_timeline = self.servers.keys().any(|other| timeline(other) > timeline(node));
@@ -43,6 +43,22 @@ impl Inner {
         let message =
             format!("LIV12: the lock has been free for {} s, and {node} provably has every acknowledged commit", waited.as_secs());
         self.checker.used.unless(exemption).then_some(message)
+    }
+
+    /// In quorum mode, a free lock does not show that the last leader has stopped while its member key remains.
+    fn has_silent_leader_with_lease(&self, node: Name) -> bool {
+        let Some(leader) = self.sync_key().and_then(|sync| crate::name_of(sync["leader"].as_str()?)) else { return false };
+        let is_silent = !self.checker.agents[leader].decides || !self.network.is_reliable(Plane::Peers, node, leader);
+        self.is_quorum_mode() && is_silent && self.is_member(leader)
+    }
+
+    /// Whether the position of `voter` proves that `node` has its commits. That of a diverged voter does so only if it is on an older
+    /// timeline than a published leader's.
+    fn is_comparable(&self, voter: Name, node: Name) -> bool {
+        let Some((theirs, own)) = self.wal_of(voter).zip(self.wal_of(node)) else { return false };
+        let last_ended = self.json("history").and_then(|history| history.as_array()?.last()?[0].as_u64());
+        let is_superseded = theirs.timeline < own.timeline && last_ended >= Some(theirs.timeline.into());
+        theirs.agrees_with(own) || is_superseded
     }
 
     /// Whether `server` is a standby whose agent responds to polls with its position, and that no operator is restarting.
@@ -89,7 +105,8 @@ impl Inner {
         }
         let votes = |other: &Server| {
             let is_reachable = PLANES.iter().all(|plane| *plane == Plane::Store || self.network.is_reliable(*plane, node, other.name));
-            listed.contains(&other.name) && is_reachable && self.is_healthy_standby(other) && position(other.name) <= position(node)
+            let is_behind = position(other.name) <= position(node) && self.is_comparable(other.name, node);
+            listed.contains(&other.name) && is_reachable && self.is_healthy_standby(other) && is_behind
         };
         others().filter(|other| votes(other)).count() as u64 >= sync["quorum"].as_u64().unwrap_or(0)
     }

@@ -1,5 +1,7 @@
 //! Standbys on a timeline that the cluster has not adopted. Rewinding is off.
 
+use std::time::Duration;
+
 use dcs_core::model::{HistoryLine, Tags};
 
 use super::*;
@@ -8,13 +10,14 @@ use crate::decide::forecast::{Prospect, forecast_from};
 use crate::decide::state::action::Answer;
 use crate::decide::state::reason::{REASONS, Reason};
 use crate::decide::state::standing::{Fork, PeerReport, Standing};
+use crate::decide::state::stray::Stray;
 
 fn lines(switches: &[(u32, u64)]) -> Vec<HistoryLine> {
     Situation::replica().history(switches).view.history.expect("a history").lines
 }
 
 fn forked_at(at: Option<u64>) -> Standing {
-    Standing { fork: Some(Fork { at: at.map(Lsn), is_manual: false }), ..Standing::default() }
+    Standing { fork: Some(Fork { at: at.map(Lsn), ..Fork::default() }), ..Standing::default() }
 }
 
 /// This node at 1000 on timeline 2, which left timeline 1 at 800.
@@ -74,7 +77,7 @@ fn a_standby_finds_its_own_fork_and_a_follower_finds_none() {
         ("an outdated member key", on_second_timeline(true).led_by("b"), false),
         ("a leader that died before it published", on_second_timeline(false).paused(), false),
     ] {
-        assert_eq!(situation.decide().state.timelines.fork, is_forked.then_some(Fork { at: Some(Lsn(800)), is_manual: false }), "{what}");
+        assert_eq!(situation.decide().state.timelines.fork, is_forked.then_some(Fork { at: Some(Lsn(800)), ..Fork::default() }), "{what}");
     }
 }
 
@@ -234,5 +237,75 @@ fn absent_member_is_polled_only_by_an_agent_that_may_have_missed_its_term() {
         situation.state.cluster.has_missed_a_term = has_missed_a_term;
         situation.decide();
         assert_eq!(situation.asked.contains(&Ask::AcquireLock), !has_missed_a_term);
+    }
+}
+
+/// A standby on timeline 2 was promoted manually to timeline 3, at 900. `/history` shows only the first timeline.
+/// Must hold: SAF6
+#[test]
+fn manual_promotion_counts_up_to_its_origin_if_the_store_has_no_branch_point() {
+    for store_rollback in [false, true] {
+        let origin = Some((Timeline(2), Lsn(900)));
+        let standing = Standing { fork: Some(Fork { at: None, is_manual: true, origin }), store_rollback, ..Standing::default() };
+        assert_eq!(Standing::from_json(&standing.to_json()), Some(standing));
+        for (position, wins) in [(899, false), (900, true)] {
+            let mut situation = on_second_timeline(true).peer("c", on_timeline(standby_answer(5000), 3));
+            situation.standings.insert("c", standing);
+            if let Monitor::Standby(standby) = &mut situation.obs.server.monitor {
+                (standby.received, standby.replayed) = (Lsn(position), Lsn(position));
+            }
+            assert_eq!(takes_lock(situation), wins, "at {position}, rollback: {store_rollback}");
+        }
+    }
+}
+
+#[test]
+fn manually_promoted_standby_reports_its_origin_unless_that_was_a_fork() {
+    for was_forked in [false, true] {
+        let mut promoted = Situation::primary().paused().led_by("b");
+        promoted.state.timelines = Situation::replica().led_by("b").decide().state.timelines;
+        promoted.state.timelines.fork = was_forked.then(Fork::default);
+        promoted.obs.server.monitor = Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(1000) });
+        let mut demoted = on_second_timeline(false).led_by("b");
+        demoted.state.timelines = promoted.decide().state.timelines;
+        let fork = demoted.decide().state.timelines.fork.expect("a fork");
+        assert_eq!(fork.origin, (!was_forked).then_some((Timeline(1), Lsn(800))));
+    }
+}
+
+/// The leader's timeline 4 has left timeline 1 at 900. `c` is on the abandoned timeline 3.
+/// Must hold: SAF6
+#[test]
+fn standby_without_the_last_timeline_waits_briefly_for_a_branch_point() {
+    for (own_timeline, seconds_free, branch_point, wins) in
+        [(1, 0, None, false), (1, 0, Some(800), true), (1, 10, None, true), (4, 0, None, true)]
+    {
+        let mut situation = Situation::replica().history(&[(1, 900)]).peer("c", on_timeline(standby_answer(5000), 3));
+        situation.view.history.as_mut().expect("a history").lines[0].reason = "; continues on timeline 4".to_owned();
+        situation.own_timeline = Some(Timeline(own_timeline));
+        situation.state.lock.free_since = Some(situation.now);
+        situation.now = situation.now + Duration::from_secs(seconds_free);
+        situation.standings.insert("c", forked_at(branch_point));
+        assert_eq!(takes_lock(situation), wins, "timeline {own_timeline}, {seconds_free} s, {branch_point:?}");
+    }
+}
+
+/// This node failed just after its promotion to timeline 2. `b` then took the lock and wrote `/sync`.
+/// Must hold: LIV12
+#[test]
+fn listed_winner_stays_eligible_until_a_successor_publishes_a_timeline() {
+    for (what, listed, published, is_manual, wins) in [
+        ("no successor", "a", None, false, true),
+        ("not listed", "c", None, false, false),
+        ("a published successor", "a", Some(700), false, false),
+        ("a manual promotion", "a", None, true, false),
+    ] {
+        let mut situation = on_second_timeline(false);
+        situation = if let Some(switch) = published { situation.history(&[(1, switch)]) } else { situation };
+        situation.cfg.synchronous_mode = crate::settings::SyncMode::On;
+        situation.state.timelines.stray = Stray { lacks_commits: true, unelected_timeline: Some(Timeline(2)), is_manual };
+        (situation.view.sync.record.leader, situation.view.sync.record.standbys) = (Some("b".into()), vec![listed.into()]);
+        situation.state = situation.decide().state;
+        assert_eq!(takes_lock(situation), wins, "{what}");
     }
 }

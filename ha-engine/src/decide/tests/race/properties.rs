@@ -17,7 +17,8 @@ fn random_report(rng: &mut fastrand::Rng, name: &str) -> PeerReport {
     let PeerAnswer::Status(mut status) = on_timeline(standby_answer(rng.u64(0..5) * 100), rng.u32(1..4)) else { unreachable!() };
     status.tags.0.insert("failover_priority".to_owned(), json!(rng.u8(1..3)));
     status.timeline.take_if(|_| rng.u8(..5) == 0);
-    let fork = (rng.u8(..4) == 0).then(|| Fork { at: rng.bool().then(|| Lsn(rng.u64(1..4) * 100)), is_manual: rng.bool() });
+    let origin = rng.bool().then(|| (Timeline(rng.u32(1..4)), Lsn(rng.u64(1..4) * 100)));
+    let fork = (rng.u8(..4) == 0).then(|| Fork { at: rng.bool().then(|| Lsn(rng.u64(1..4) * 100)), is_manual: rng.bool(), origin });
     let barred = [Reason::NoFailover, Reason::ServerFailed, Reason::PromotionFailed].get(rng.usize(..16)).copied();
     let answer = if rng.u8(..8) == 0 { PeerAnswer::Unreachable } else { PeerAnswer::Status(status) };
     PeerReport::new(name.into(), answer, Some(Standing { fork, barred, ..Standing::default() }))
@@ -118,7 +119,13 @@ fn three_standbys_elect_one_although_a_timeline_is_missing() {
 fn however_long_it_waits_a_fork_does_not_beat_a_standby_with_as_much_shared_history() {
     let forks = for_each_node(|election, node| {
         let is_standby = |other: &Node| other.name != "a" && election.electorate.as_ref().is_none_or(|it| it.includes(&other.name));
-        let has_as_much = |other: &Node| matches!(other.history, History::Shared { upto } if Some(upto) >= node.counted());
+        let has_as_much = |other: &Node| match node.history {
+            // That fork has left a timeline which the store does not show.
+            History::Forked(Fork { origin: Some((timeline, at)), .. }) => {
+                other.history == History::Unknown && other.timeline == Some(timeline) && other.position >= at
+            }
+            _ => matches!(other.history, History::Shared { upto } if Some(upto) >= node.counted()),
+        };
         let is_matched = election.nodes.iter().any(|other| is_standby(other) && has_as_much(other) && election.bar(other).is_none());
         let applies = node.is_forked() && is_matched && !election.is_appointed(node);
         assert!(!applies || election.elect(node) != Verdict::Take, "{:#?}", election.nodes);

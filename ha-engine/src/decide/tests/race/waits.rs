@@ -126,3 +126,16 @@ fn election_waits_only_briefly_for_an_expired_synchronous_leader_at_a_low_ttl() 
         assert!(situation.asked.contains(&Ask::AcquireLock));
     }
 }
+
+/// `b` has stopped for a switchover, and has WAL that never reached this node.
+/// Must hold: SAF6
+#[test]
+fn asynchronous_standby_waits_for_a_former_leader_that_lacks_the_store() {
+    for store_lost in [false, true] {
+        let mut situation = Situation::replica().requested(Some("b"), None).peer("b", standby_answer(2000));
+        situation.standings.insert("b", Standing { store_lost, ..Default::default() });
+        situation.state.lock.free_since = Some(Moment::ZERO);
+        situation.decide();
+        assert_eq!(situation.asked.contains(&Ask::AcquireLock), !store_lost);
+    }
+}

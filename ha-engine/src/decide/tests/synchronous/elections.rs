@@ -12,6 +12,7 @@ use crate::types::severity::Severity;
 /// The names during a promotion in quorum mode. The voters follow once the primary has confirmed its lock.
 const NO_VOTER: &str = "'ANY 1 (__patroni_strict_sync_replica_placeholder__)'";
 
+const RESERVING: &str = "postponing promotion until the store shows the timeline number that it reserves";
 const NOT_HEALTHIEST: &str = "following a different leader because i am not the healthiest node";
 
 /// Must hold: X21
@@ -63,7 +64,7 @@ fn x21_a_lock_that_was_found_is_worth_nothing_under_the_key_of_another() {
     let decision = holder("b").decide();
     assert_eq!((decision.message.as_str(), decision.task), (POSTPONED, None));
     assert!(decision.commands.contains(&Command::ReleaseLock(None)));
-    assert_eq!(holder("A").line(), "promoted self to leader because I had the session lock");
+    assert_eq!(holder("A").decide_after_reservation().message, "promoted self to leader because I had the session lock");
     let mut primary = key(in_mode(Situation::primary(), json!(true), false), "b", 0, &["a"]).led_by("a");
     assert!(!primary.decide().commands.contains(&Command::ReleaseLock(None)), "it takes the key over");
 }
@@ -170,7 +171,7 @@ fn a_promotion_prepares_both_places_and_waits_if_it_cannot() {
     assert_eq!(changes(&refused), ["a/0/"]);
 
     let mut again = key(in_mode(Situation::replica(), json!("quorum"), false), "a", 1, &["b", "c"]).peer("c", standby_answer(1000));
-    assert_eq!(again.line(), PROMOTED);
+    assert_eq!(again.line(), RESERVING);
     assert_eq!(changes(&again), ["a/1/bc", NO_VOTER], "the key is written although it says so already");
 
     let mut unsettable = key(in_mode(Situation::replica(), json!("quorum"), false), "b", 1, &["a", "c"]).peer("c", standby_answer(1000));
@@ -207,7 +208,7 @@ fn x27_a_node_does_not_lead_by_a_listing_that_is_about_data_which_it_has_lost() 
         assert!(says(&decision, Severity::Info, "this node was re-cloned after the /sync key listed it"));
         assert_eq!(copy(json!(true), leader, 0).requested(Some("b"), Some("a")).line(), NOT_HEALTHIEST);
         let mut appointed = copy(json!(true), leader, 0).requested(None, Some("a"));
-        assert_eq!(appointed.line(), PROMOTED, "an operator accepts a loss");
+        assert_eq!(appointed.decide_after_reservation().message, PROMOTED, "an operator accepts a loss");
         let claimed = appointed.asked.iter().position(|ask| *ask == Ask::ClaimData);
         let written = appointed.asked.iter().position(|ask| matches!(ask, Ask::WriteSync(..)));
         assert!(claimed.is_some() && claimed < written, "from then on the key is about these data: {:?}", appointed.asked);
@@ -298,7 +299,7 @@ fn a_quorum_needs_its_votes() {
     assert_eq!(voter(1).peer("b", standby_answer(2000)).line(), NOT_HEALTHIEST, "a leader ahead of me gives no vote");
     assert_eq!(voter(0).line(), PROMOTED, "everybody has everything");
     let again = || key(in_mode(Situation::replica(), json!("quorum"), false), "a", 1, &["b", "c"]);
-    assert_eq!(again().line(), PROMOTED, "the leader itself has everything");
+    assert_eq!(again().decide_after_reservation().message, PROMOTED, "the leader itself has everything");
     let succeeded = || again().history(&[(1, 900)]);
     assert_eq!(succeeded().line(), NOT_HEALTHIEST, "an agent of Patroni was promoted since, and died before the key said so");
     assert_eq!(succeeded().peer("c", standby_answer(900)).line(), PROMOTED, "nobody has acknowledged more");
@@ -333,7 +334,7 @@ fn x8_a_damaged_key_keeps_everybody_from_racing_but_whom_an_operator_names() {
     assert!(says(&decision, Severity::Warning, "/sync key is damaged"));
     assert_eq!(damaged().requested(None, Some("a")).line(), PROMOTED);
     let mut holder = damaged().led_by("a");
-    assert_eq!(holder.line(), "promoted self to leader because I had the session lock");
+    assert_eq!(holder.decide_after_reservation().message, "promoted self to leader because I had the session lock");
     let mut off = damaged();
     off.cfg = global(json!({}));
     assert_eq!(off.line(), PROMOTED, "the key means nothing then");
@@ -554,4 +555,17 @@ fn an_answer_from_outside_a_restored_sync_key_stops_the_election() {
     };
     assert_eq!([wins(1, true, 30), wins(2, true, 30), wins(2, false, 29)], [false; 3]);
     assert_eq!([wins(1, false, 0), wins(2, false, 30)], [true; 2]);
+}
+
+/// The others infer a new timeline only from a leader in `/sync` that is not the last one in `/history`.
+/// Must hold: SAF9
+#[test]
+fn winner_waits_for_the_reservation_of_a_timeline_that_the_others_cannot_infer() {
+    for (last_promoted, own_timeline, waits) in [("b", 2, false), ("a", 2, true), ("b", 3, true)] {
+        let mut situation = key(in_mode(Situation::replica(), json!(true), true), "a", 0, &["b"]).history(&[(1, 900)]);
+        situation.view.history.as_mut().expect("a history").lines[0].new_leader = Some(last_promoted.to_owned());
+        situation.own_timeline = Some(Timeline(own_timeline));
+        situation.state.timelines.own = situation.own_timeline;
+        assert_eq!(situation.line(), if waits { RESERVING } else { PROMOTED }, "{last_promoted}, {own_timeline}");
+    }
 }

@@ -129,3 +129,16 @@ fn streaming_from_second_primary_does_not_skip_divergence_check() {
         Cloned("b"),
     ]);
 }
+
+/// `/sync` and `/history` both name `b` already, so neither shows that it has begun another timeline.
+/// Must hold: SAF9
+#[test]
+fn leader_that_is_promoted_again_reserves_its_timeline_id() {
+    Script::new(Mode::Strict)
+        .tag("c", Tag::NoFailover)
+        .at(1, 0, SwitchoverTo(B))
+        .at(19, 50, AgentDies(A))
+        .at(20, 3, MachineDies(B))
+        .on(20, PromotionRequested, 90, Isolated(B))
+        .shows(&[Timeline("b", 2), Ended(MachineDies(B)), Timeline("b", 3), Ended(AgentDies(A)), Timeline("a", 4)]);
+}
