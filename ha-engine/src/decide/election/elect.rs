@@ -63,6 +63,11 @@ impl<'a> Election<'a> {
         if self.fork_awaits_former_leader(node) && !self.waives(node, Reason::Forked) {
             return Verdict::Wait(Reason::Forked, None);
         }
+        if let Some(other) = self.find(node, Self::may_recover_ahead_of_fork)
+            && !self.waives(node, Reason::Forked)
+        {
+            return Verdict::Wait(Reason::Forked, Some(other.name.clone()));
+        }
         if !self.has_quorum(node) && !self.waives(node, Reason::NoQuorum) {
             return Verdict::Wait(Reason::NoQuorum, None);
         }
@@ -214,6 +219,14 @@ impl<'a> Election<'a> {
             return false;
         };
         *leader != node.name && self.view.member(leader).is_some()
+    }
+
+    /// A fork cannot fetch the WAL that it lacks, so it gives a failed member that has this WAL one `ttl` to recover.
+    fn may_recover_ahead_of_fork(&self, node: &Node, other: &Node) -> bool {
+        if !node.is_forked() || !self.is_recent {
+            return false;
+        }
+        self.bar(other) == Some(Reason::ServerFailed) && self.rank(other) > self.rank(node)
     }
 
     // ---- is another node preferred? ----------------------------------------------------------------------------------

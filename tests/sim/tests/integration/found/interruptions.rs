@@ -248,6 +248,21 @@ fn standby_that_is_promoted_before_its_rewind_is_compared_again() {
     assert_not_between(&outcome, Did("c", StopBegun), Did("c", Promoted), Ended(Paused));
 }
 
+/// The storage of `b` recovers a few seconds after the lock has expired.
+/// Must hold: SAF6
+#[test]
+fn fork_waits_for_a_failed_standby_that_has_the_leaders_commits() {
+    let script = Script::new(Mode::Async)
+        .with(|it| (it.use_pg_rewind, it.reinitializes) = (false, false))
+        .at(1, 25, Paused)
+        .at(15, 0, PromotedByMistake(C, TestWrites::Bulk))
+        .at(80, 200, MachineDies(A));
+    let outcome = script.clone().at(50, 65, DiskStalls(B)).shows(&[Did("a", LockFreed), Ended(DiskStalls(B)), Did("b", Promoted)]);
+    assert!(!happened(&outcome, Did("c", LockTaken)), "{}", outcome.history.join("\n"));
+
+    script.at(50, 200, DiskStalls(B)).shows(&[Did("a", LockFreed), Did("c", LockTaken), Ended(DiskStalls(B))]);
+}
+
 /// The agent of `c` sees no primary, because its server is stopped within a cycle.
 /// Must hold: SAF6
 #[test]
