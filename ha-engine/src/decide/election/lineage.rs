@@ -75,6 +75,11 @@ impl Lineage {
         file.iter().any(|line| self.switches.get(&line.timeline).is_some_and(|switch| *switch != line.lsn))
     }
 
+    /// Where the timeline with this history `file` has left the last published one.
+    pub(crate) fn end_of_published_timeline(&self, file: &[HistoryLine]) -> Option<Lsn> {
+        file.iter().find(|line| self.current == Some(Timeline(line.timeline))).map(|line| line.lsn)
+    }
+
     /// Where the timeline with this history `file` leaves the leader's history, if that is known.
     pub(crate) fn branch_point(&self, file: &[HistoryLine]) -> Option<Lsn> {
         let mut common = None;

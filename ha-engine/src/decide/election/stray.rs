@@ -11,6 +11,7 @@ use crate::decide::state::action::{Answer, Ask};
 use crate::decide::state::memory::RewindState;
 use crate::decide::state::standing::Fork;
 use crate::decide::sync::electorate::Electorate;
+use crate::settings::SyncMode;
 use crate::types::observation::{DataDir, Monitor, STREAMING};
 use crate::types::server::ControlData;
 
@@ -75,7 +76,11 @@ pub(crate) fn classify(c: &mut Cycle<'_>, own: Timeline) -> Outcome<()> {
         (None, History::Forked(_)) => Fork::default(),
         (None, _) => return Ok(()),
     };
-    let at = lineage.branch_point(file);
+    let mut at = lineage.branch_point(file);
+    // No vote depends on the position in asynchronous mode, so a lower bound is better than none.
+    if c.cfg.synchronous_mode == SyncMode::Off {
+        at = at.or(lineage.end_of_published_timeline(file));
+    }
     c.state.timelines.fork = Some(Fork { at, origin: origin(c, file), ..fork });
     c.state.timelines.is_unsucceeded = at.is_some() && is_unsucceeded(c, own, file);
     Ok(())
@@ -115,15 +120,32 @@ fn follows_through_archive(c: &Cycle<'_>) -> bool {
 pub(crate) fn note_manual_promotion(c: &mut Cycle<'_>) {
     if c.state.lock.lease.is_some() {
         c.state.timelines.is_follower = false;
-        c.state.timelines.stray.is_manual = false;
+        if lock_adopts_timeline(c) {
+            c.state.timelines.stray.is_manual = false;
+        }
         return;
     }
-    match c.obs.server.monitor {
+    match &c.obs.server.monitor {
         // A former primary keeps the role `Demoted` until it follows a leader.
         Monitor::Standby(_) if matches!(c.role(), Role::Replica | Role::Demoted) => c.state.timelines.is_follower = true,
-        Monitor::Primary(_) if c.state.timelines.is_follower => mark_as_manual(c),
+        Monitor::Primary(own) if c.state.timelines.is_follower => {
+            // A standby can keep this timeline after this node has been rewound.
+            c.state.timelines.highest_seen = c.state.timelines.highest_seen.max(Some(own.timeline));
+            mark_as_manual(c);
+        }
         _ => {}
     }
+}
+
+/// Whether holding the lock makes this node's timeline the cluster's. In a synchronous mode `/sync` is about to name the node, which must
+/// then remain eligible. In asynchronous mode a fork that gives up the lock before its promotion remains a fork.
+pub(crate) fn lock_adopts_timeline(c: &Cycle<'_>) -> bool {
+    c.cfg.synchronous_mode != SyncMode::Off || c.cfg.standby_cluster.is_some() || c.obs.server.is_or_becomes_primary()
+}
+
+/// Makes this node's timeline the cluster's.
+pub(crate) fn adopt_timeline(c: &mut Cycle<'_>) {
+    (c.state.timelines.stray, c.state.timelines.fork, c.state.timelines.is_follower) = Default::default();
 }
 
 fn mark_as_manual(c: &mut Cycle<'_>) {
@@ -206,7 +228,7 @@ fn receives_other_timeline(c: &Cycle<'_>) -> bool {
 /// A later lock holder that never wrote `/sync` has no synchronous commit.
 fn is_last_leader(c: &Cycle<'_>) -> bool {
     if !c.view.is_unlocked() {
-        return c.lock_is_mine();
+        return c.lock_is_mine() && lock_adopts_timeline(c);
     }
     Electorate::of(&c.view, c.cfg).is_some_and(|electorate| electorate.is_led_by(c.me()))
 }

@@ -7,7 +7,7 @@ use dcs_core::model::Role;
 use super::logins;
 use super::{handover, replica, standby};
 use crate::decide::cycle::{Cycle, Outcome};
-use crate::decide::election::{history, inherited, race, rollback};
+use crate::decide::election::{history, inherited, race, rollback, stray};
 use crate::decide::fencing::watchdog;
 use crate::decide::journal::Rule;
 use crate::decide::limits::PREPARE_AGAIN;
@@ -174,6 +174,7 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
         c.wake_at(c.now.moment + RESERVE_AGAIN);
         return Ok(c.noted(Rule::PromotePostponed, "postponing promotion until the store shows the timeline number that it reserves"));
     };
+    stray::adopt_timeline(c);
     c.state.failsafe.extension = None;
     slots::prepare_promotion(c);
     c.state.archive.after_failover = !c.state.lock.in_switchover;

@@ -7,7 +7,7 @@ use dcs_core::model::{FailoverRequest, Status, Timeline};
 use super::{leader, replay, replica, standby};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::election::facts::exceeds_lag;
-use crate::decide::election::{fetch, incumbent, race, rollback};
+use crate::decide::election::{fetch, incumbent, race, rollback, stray};
 use crate::decide::failsafe;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::limits::RACE_AGAIN;
@@ -143,8 +143,9 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
             return Ok("demoting self because i am not the healthiest node".to_owned());
         }
     }
-    // `/sync` is about to name this node, which must then remain eligible.
-    (c.state.timelines.stray, c.state.timelines.fork, c.state.timelines.is_follower) = Default::default();
+    if stray::lock_adopts_timeline(c) {
+        stray::adopt_timeline(c);
+    }
     let line = leader::enforce_primary(c, "acquired session lock as a leader", "promoted self to leader by acquiring session lock")?;
     if c.is_primary() && c.cfg.synchronous_mode != SyncMode::Off {
         // `/sync` may describe another primary until this leader has sampled its standbys.

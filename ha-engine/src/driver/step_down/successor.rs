@@ -278,7 +278,7 @@ impl Search {
                 Step::Proceed => return Ok(()),
                 Step::Certify(record) => {
                     // If the write fails, this node votes or takes the lock back once it runs as a standby.
-                    let _ = self.node.dcs.set_sync(&record, self.view.sync.revision.as_ref(), Deadline::after(PEER)).await;
+                    self.write_listing(&record, Deadline::after(PEER)).await;
                     return Ok(());
                 }
                 Step::Abort(reason) => return Err(reason),

@@ -209,6 +209,10 @@ pub struct Checker {
     pub(crate) maintenance: Maintenance,
     /// The first record of each timeline to which a manual promotion gave an ID that was not above all earlier ones.
     pub(crate) reused_timelines: Vec<Record>,
+    /// The first record of each manually created timeline, by the promoted node and the timeline ID.
+    pub(crate) manual_timelines: BTreeMap<(Name, u32), Record>,
+    /// The timeline that each node was on when its agent last read the lock of a running primary.
+    pub(crate) timelines_under_leader: BTreeMap<Name, u32>,
     /// The last node whose agent requested a promotion, unless another node has led since.
     pub(crate) elected: Option<Name>,
     /// That promotion has completed, so later rows of the last leader do not count.

@@ -35,8 +35,11 @@ impl Inner {
         let request = self.store.get(key).and_then(|entry| serde_json::from_slice::<Value>(&entry.value).ok());
         // Another node can take the lock while the candidate's write is in flight.
         let was_unlocked = self.lock_owner().is_none() || self.now <= self.checker.lock_taken_at + Duration::from_secs(1);
-        let withdraws = was_unlocked && request.is_some_and(|request| request["member"] == node) && matches!(expect, Expect::Revision(_));
-        if key == crate::key("failover") && !is_a_request(value) && !leads && !withdraws {
+        let is_conditional = matches!(expect, Expect::Revision(_));
+        let withdraws = was_unlocked && request.is_some_and(|request| request["member"] == node) && is_conditional;
+        // The client repeats a write whose response was lost. A later request would have another revision.
+        let is_already_cleared = is_conditional && self.store.get(key).is_some_and(|entry| !is_a_request(&entry.value));
+        if key == crate::key("failover") && !is_a_request(value) && !leads && !withdraws && !is_already_cleared {
             let exemption = self.lock_waiver().filter(|_| self.servers[node].is_writable(self.now));
             self.report(exemption, format!("SAF17: {node} clears a request without the lock"));
         }

@@ -57,6 +57,8 @@ exemptions! {
     ManualPromotion: "SAF1, SAF2, SAF4, SAF6 to SAF9, SAF11, SAF15, SAF19, SAF23" => "It accepts writes before `/sync` names it",
     /// An operator promoted a standby to a timeline ID that had been used or passed, and only one of the two nodes has that timeline
     ReusedTimeline: "SAF6 to SAF9" => "Two nodes can get the same timeline ID if one is promoted manually",
+    /// The winner has followed a manually promoted standby, and its agent has not seen a leader since
+    UnseenFork: "SAF6" => "a standby that follows it while its own agent cannot reach the store",
     /// The last leader came from an abandoned timeline, and failed before it could publish its own
     UnpublishedLeader: "SAF6" => "fails before it has published its timeline",
     /// The stored request names the winner. Only a failover request waives synchronous rows, and only those that the winner lacks

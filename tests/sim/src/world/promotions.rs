@@ -121,7 +121,8 @@ impl Inner {
         let better = self.rivals_of(node).filter(has_row).filter(|other| self.is_eligible(other)).find(|other| {
             let has_had_it = self.checker.positions.iter().all(|sample| sample.get(other.name).is_some_and(|end| *end >= row.end));
             let unfit = Exemption::RivalUnfit.when(self.is_unfit(other));
-            let exemption = self.hidden_from(node, other).or(unfit).or(Exemption::RecentChange.when(!has_had_it));
+            let exemption =
+                self.unseen_fork(node).or(self.hidden_from(node, other)).or(unfit).or(Exemption::RecentChange.when(!has_had_it));
             let exemption = exemption.or(row.exemption.filter(|exemption| *exemption == Exemption::ManualPromotion));
             let has_returned_on_newer_timeline =
                 self.wal_of(node).zip(self.wal_of(other.name)).is_some_and(|(own, theirs)| own.timeline > theirs.timeline);
@@ -135,6 +136,25 @@ impl Inner {
     pub(crate) fn reused_timeline(&self, one: Name, other: Name) -> Option<Exemption> {
         let has = |node: Name, first: &Record| self.wal_of(node).is_some_and(|wal| wal.hash_at(first.end) == Some(first.hash));
         Exemption::ReusedTimeline.when(self.checker.reused_timelines.iter().any(|first| has(one, first) != has(other, first)))
+    }
+
+    /// Records that the agent of `node` has read the store.
+    pub(crate) fn note_read(&mut self, node: Name) {
+        let leader = self.lock_owner().and_then(|owner| crate::name_of(&owner));
+        if leader.is_some_and(|leader| self.servers[leader].is_writable(self.now))
+            && let Some(timeline) = self.wal_of(node).map(|wal| wal.timeline)
+        {
+            self.checker.timelines_under_leader.insert(node, timeline);
+        }
+    }
+
+    /// Applies if `winner` has followed another node's manual promotion, and its agent has seen no leader since.
+    fn unseen_fork(&self, winner: Name) -> Option<Exemption> {
+        let wal = self.wal_of(winner)?;
+        let has_followed = self.checker.manual_timelines.iter().any(|((promoted, timeline), first)| {
+            *promoted != winner && *timeline == wal.timeline && wal.hash_at(first.end) == Some(first.hash)
+        });
+        Exemption::UnseenFork.when(has_followed && self.checker.timelines_under_leader.get(winner) != Some(&wal.timeline))
     }
 
     /// Applies if the last leader has continued the history of `rival` instead of the winner's later one, and `/history` does not show that.
@@ -179,6 +199,7 @@ impl Inner {
         self.checker.promotions.push((self.now, node, timeline));
         if let Some(data) = &self.servers[node].data {
             self.checker.reused_timelines.extend(data.wal.records.last().filter(|_| is_manual && is_reused));
+            self.checker.manual_timelines.extend(data.wal.records.last().filter(|_| is_manual).map(|first| ((node, timeline), *first)));
             // The election has decided which rows survive, even if the winner stops before it accepts a write.
             if !is_manual && self.checker.elected == Some(node) {
                 self.checker.leaders_rows.retain(|row| row.is_in(&data.wal));

@@ -277,6 +277,7 @@ impl KeyValueStore for Client {
         let read = move |state: &mut State, _| Snapshot { entries: state.entries(&prefix), cursor: Cursor(state.revision()) };
         let snapshot = self.call("read the cluster", Access::Read, deadline, read).await?;
         self.local().leads = snapshot.entries.iter().any(|entry| self.is_my_lock(entry));
+        self.world.lock().note_read(self.me);
         Ok(snapshot)
     }
 

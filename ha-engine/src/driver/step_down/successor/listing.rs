@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dcs_core::Deadline;
-use dcs_core::model::{Lsn, MemberName};
+use dcs_core::model::{Lsn, MemberName, SyncRecord};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -82,12 +82,21 @@ impl Search {
                 Step::Wait => {}
                 Step::Certify(record) => {
                     tracing::info!("listing the standbys that have every commit in /sync: {}", record.standbys.join(", "));
-                    let _ = self.node.dcs.set_sync(&record, self.view.sync.revision.as_ref(), self.budget()).await;
+                    self.write_listing(&record, self.budget()).await;
                     return true;
                 }
                 _ => return false,
             }
         }
+    }
+
+    /// Writes `/sync`, unless the loop has seen that the lock is gone. Another node may be about to be promoted then.
+    pub(super) async fn write_listing(&self, record: &SyncRecord, deadline: Deadline) {
+        if self.node.last_view().is_some_and(|view| view.leader_name() != Some(&self.node.me)) {
+            tracing::warn!("not listing a successor in /sync: this node has lost the leader lock");
+            return;
+        }
+        let _ = self.node.dcs.set_sync(record, self.view.sync.revision.as_ref(), deadline).await;
     }
 }
 

@@ -248,6 +248,73 @@ fn standby_that_is_promoted_before_its_rewind_is_compared_again() {
     assert_not_between(&outcome, Did("c", StopBegun), Did("c", Promoted), Ended(Paused));
 }
 
+/// `c` needs the vote of `b`, so the leader would list it alone.
+/// Must hold: SAF10
+#[test]
+fn switchover_lists_no_successor_after_the_lock_has_expired() {
+    Script::new(Mode::Quorum)
+        .at(10, 0, SwitchoverTo(C))
+        .on(10, StopBegun, 150, Isolated(B))
+        .on(10, StopBegun, 60, AgentStalls(A))
+        .shows(&[Did("a", StopBegun), Did("a", LockFreed), Ended(AgentStalls(A))]);
+}
+
+/// `c` wins while no other node can be reached, but loses the lock before its promotion.
+/// Must hold: SAF6
+#[test]
+fn fork_that_has_held_the_lock_without_a_promotion_remains_a_fork() {
+    let outcome = Script::new(Mode::Async)
+        .with(|it| (it.use_pg_rewind, it.reinitializes) = (false, false))
+        .at(1, 25, Paused)
+        .at(15, 0, PromotedByMistake(C, TestWrites::Bulk))
+        .at(50, 300, MachineDies(A))
+        .at(50, 100, Isolated(B))
+        .on(50, LockTaken, 3, AgentDies(C))
+        .on(50, LockTaken, 120, Paused)
+        .shows(&[Did("c", LockTaken), Did("c", LockFreed), Ended(Isolated(B)), Ended(Paused), Did("b", Promoted)]);
+    assert_eq!(outcome.promotions.iter().filter(|(_, node, _)| *node == "c").count(), 1, "{}", outcome.history.join("\n"));
+}
+
+/// Both standbys are forks, and `c` has branched off later.
+/// Must hold: SAF6
+#[test]
+fn fork_that_was_promoted_twice_counts_up_to_its_first_branch_point() {
+    Script::new(Mode::Async)
+        .with(|it| (it.use_pg_rewind, it.reinitializes) = (false, false))
+        .at(10, 0, PromotedByMistake(B, TestWrites::None))
+        .at(40, 0, PromotedByMistake(C, TestWrites::None))
+        .at(70, 0, PromotedByMistake(C, TestWrites::None))
+        .at(100, 200, MachineDies(A))
+        .shows(&[Did("b", Promoted), Did("c", Promoted), Did("c", Promoted), Did("a", LockFreed), Did("c", LockTaken)]);
+}
+
+/// `c` has lost the store and still follows `a`, which is promoted by mistake and rewound. Then the leader `b` fails.
+fn manual_promotion_with_a_follower(store_outage: u64) -> Script {
+    Script::new(Mode::Async)
+        .with(|it| it.reinitializes = false)
+        .at(5, store_outage, CutFromStore(C))
+        .at(10, 0, SwitchoverTo(B))
+        .at(40, 0, PromotedByMistake(A, TestWrites::Few))
+        .at(70, 200, MachineDies(B))
+}
+
+/// The timeline of `c` looks like that of a leader which has failed at once.
+/// Must hold: SAF6
+#[test]
+fn standby_that_follows_a_manual_promotion_wins_only_if_it_has_seen_no_leader_since() {
+    let outcome = manual_promotion_with_a_follower(105).at(70, 40, CutFromStore(A)).shows(&[Did("b", LockFreed), Did("c", Promoted)]);
+    assert!(outcome.exemptions.contains(&Exemption::UnseenFork), "{}", outcome.history.join("\n"));
+
+    let outcome = manual_promotion_with_a_follower(50).shows(&[Ended(CutFromStore(C)), Did("b", LockFreed), Did("a", Promoted)]);
+    assert!(!outcome.exemptions.contains(&Exemption::UnseenFork), "{}", outcome.history.join("\n"));
+}
+
+/// Must hold: SAF12
+#[test]
+fn rewound_node_skips_the_timeline_id_of_its_manual_promotion() {
+    manual_promotion_with_a_follower(120).shows(&[Timeline("a", 3), Did("b", LockFreed), Timeline("a", 4)]);
+}
+
 /// The storage of `b` recovers a few seconds after the lock has expired.
 /// Must hold: SAF6
 #[test]
