@@ -278,8 +278,10 @@ impl<'a> Election<'a> {
     }
 
     fn is_rival_with_more_wal(&self, node: &Node, other: &Node) -> bool {
-        // Commits have waited for each listed standby, so WAL that only the other one has on their timeline was never acknowledged.
-        let has_every_commit = self.electorate.is_some() && self.quorum() == 0 && self.is_listed(node) && node.shares_timeline_with(other);
+        // The leader in `/sync` has every commit, and without a quorum so has each listed standby. WAL that only the other node has on their
+        // timeline was never acknowledged.
+        let needs_no_vote = self.electorate.is_some() && (self.quorum() == 0 || self.wrote_sync(node));
+        let has_every_commit = needs_no_vote && self.is_listed(node) && node.shares_timeline_with(other);
         if has_every_commit && self.is_cut_off(other) && !self.awaits_catch_up {
             return false;
         }

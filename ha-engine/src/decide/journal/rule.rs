@@ -259,7 +259,7 @@ rules! {
     RestartAsked = "restart.asked", "11.1", Changed;
     /// A restart is refused: its conditions are not met, another task is running, or a rewind has left unusable data.
     RestartRefused = "restart.refused", "11.1 11.3", Refused;
-    /// A scheduled restart is dropped because PostgreSQL has restarted since, or it is long overdue.
+    /// A restart is dropped because PostgreSQL has restarted since it was scheduled, it is long overdue, or it delays an election.
     RestartDropped = "restart.dropped", "11.3", Refused;
     /// A restart was scheduled.
     RestartScheduled = "restart.scheduled", "11.3", Changed;

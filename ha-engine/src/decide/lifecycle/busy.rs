@@ -1,5 +1,7 @@
 //! Rules for a cycle in which a long task is running.
 
+use std::time::Duration;
+
 use dcs_core::model::{Role, ServerState};
 
 use crate::decide::cycle::{Cycle, Outcome};
@@ -11,6 +13,9 @@ use crate::decide::role::{leader, replica};
 use crate::decide::state::action::{Command, DemoteKind};
 use crate::decide::{slots, sync};
 use crate::types::observation::{DataDir, RunningTask, TaskKind};
+
+/// Longer than an election that waits for no node.
+const ELECTION: Duration = Duration::from_secs(5);
 
 pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
     let name = &task.name;
@@ -69,11 +74,31 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
         c.wake_at(c.now.moment + PREPARE_AGAIN);
         return Ok(c.warned(Rule::RewindInterrupted, format!("cancelling the task `{name}`: its source no longer leads")));
     }
+    if is_restart_preparing_during_election(c, task) {
+        if c.free_for() >= ELECTION {
+            c.push(Command::CancelTask);
+            c.wake_at(c.now.moment + PREPARE_AGAIN);
+            return Ok(c.warned(Rule::RestartDropped, "cancelling the restart before the stop: the election may be waiting for this node"));
+        }
+        c.wake_at(c.now.moment + ELECTION.saturating_sub(c.free_for()));
+    }
     replica::while_task_waits_for_start(c, task)?;
     if c.view.is_unlocked() {
         c.info("not healthy enough for leader race");
     }
     Ok(format!("{name} in progress"))
+}
+
+/// A standby's restartpoint can take minutes, in which it does not take the lock although the others defer to its WAL. A restart that an
+/// operator requests for a cluster that is already without a leader is left alone.
+fn is_restart_preparing_during_election(c: &Cycle<'_>, task: &RunningTask) -> bool {
+    if task.kind != TaskKind::Restart || !c.input.stop_is_being_prepared {
+        return false;
+    }
+    if !c.view.is_unlocked() || c.paused() || c.obs.tags.nofailover() {
+        return false;
+    }
+    c.free_for() <= c.now.moment.saturating_since(task.since) + ELECTION
 }
 
 /// Only maintenance mode allows that without the lock, and the start can outlast it.

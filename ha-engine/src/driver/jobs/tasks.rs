@@ -188,6 +188,10 @@ impl Tools {
 
     async fn restart(&self, timeout: Duration) -> StartOutcome {
         self.wait_for_settings().await;
+        let local = self.postgres.local();
+        if local.role == Role::Replica && local.state == ServerState::Running {
+            self.executor.flush_standby(&self.cancel).await;
+        }
         let _held = self.drain_standby().await;
         if self.cancel.is_cancelled() {
             return StartOutcome::Failed;

@@ -105,6 +105,23 @@ impl Executor {
         Running { work: run.complete().boxed(), outcome: None, requests, signals, state }
     }
 
+    /// Runs a standby's restartpoint before its restart. Unlike the restart itself, that can be cancelled with the server still running.
+    pub(crate) async fn flush_standby(&self, cancel: &Cancel) {
+        let consumers = Consumers {
+            postgres: Arc::clone(&self.postgres),
+            settings: Arc::clone(&self.settings),
+            view: None,
+            destination: Destination::Here,
+        };
+        let mut preparer = Preparer::new(consumers, Demands { awaits_archiver: false, may_refuse: false }, STALLED_CHECKPOINT);
+        let mut status = Status::new(self.preparation.clone());
+        tokio::select! {
+            biased;
+            () = cancel.cancelled() => {}
+            _ = preparer.flush(&mut status) => {}
+        }
+    }
+
     /// Has the routers hold or move this server's clients. Returns `None` if there is nothing to drain, or on cancellation.
     pub(crate) async fn drain(&self, cancel: &Cancel) -> Option<Drained> {
         let config = &self.settings.global;

@@ -207,7 +207,7 @@ pub struct Checker {
     /// The server processes whose promotion has completed without the lock, and that have not held it since.
     pub(crate) promoted_late: BTreeMap<Name, u64>,
     pub(crate) maintenance: Maintenance,
-    /// The first record of each timeline to which a manual promotion gave an ID that was not above all earlier ones.
+    /// The first record of each timeline to which a manual promotion gave an ID that was not above all earlier ones, or was used again.
     pub(crate) reused_timelines: Vec<Record>,
     /// The first record of each manually created timeline, by the promoted node and the timeline ID.
     pub(crate) manual_timelines: BTreeMap<(Name, u32), Record>,

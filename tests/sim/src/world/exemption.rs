@@ -55,7 +55,7 @@ exemptions! {
     BlindRollback: "lock, SAF6 to SAF9, SAF11, SAF24" => "If no reachable node saw the store before the rollback",
     /// An operator promoted this server. Covers its own writes, and the rows that it lacks if it leads in maintenance mode
     ManualPromotion: "SAF1, SAF2, SAF4, SAF6 to SAF9, SAF11, SAF15, SAF19, SAF23" => "It accepts writes before `/sync` names it",
-    /// An operator promoted a standby to a timeline ID that had been used or passed, and only one of the two nodes has that timeline
+    /// An operator promoted a standby to a timeline ID that is used twice or had been passed, and only one of the two nodes has that timeline
     ReusedTimeline: "SAF6 to SAF9" => "Two nodes can get the same timeline ID if one is promoted manually",
     /// The winner has followed a manually promoted standby, and its agent has not seen a leader since
     UnseenFork: "SAF6" => "a standby that follows it while its own agent cannot reach the store",

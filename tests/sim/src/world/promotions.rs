@@ -199,6 +199,9 @@ impl Inner {
         self.checker.promotions.push((self.now, node, timeline));
         if let Some(data) = &self.servers[node].data {
             self.checker.reused_timelines.extend(data.wal.records.last().filter(|_| is_manual && is_reused));
+            // The promoted node could not see an earlier manual promotion to the same ID.
+            let unseen = self.checker.manual_timelines.iter().filter(|((promoted, id), _)| *promoted != node && *id == timeline);
+            self.checker.reused_timelines.extend(unseen.map(|(_, first)| *first));
             self.checker.manual_timelines.extend(data.wal.records.last().filter(|_| is_manual).map(|first| ((node, timeline), *first)));
             // The election has decided which rows survive, even if the winner stops before it accepts a write.
             if !is_manual && self.checker.elected == Some(node) {

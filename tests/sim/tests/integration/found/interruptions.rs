@@ -315,6 +315,31 @@ fn rewound_node_skips_the_timeline_id_of_its_manual_promotion() {
     manual_promotion_with_a_follower(120).shows(&[Timeline("a", 3), Did("b", LockFreed), Timeline("a", 4)]);
 }
 
+/// Only `b` has the leader's last commits, and its restart waits for a slow restartpoint.
+/// Must hold: LIV12
+#[test]
+fn standby_abandons_the_preparation_of_its_restart_only_if_the_election_waits() {
+    let restart = || Script::new(Mode::Async).at(1, 200, SlowCheckpoints(B, Load::Heavy)).at(50, 200, MachineDies(A)).at(65, 0, Restart(B));
+    let outcome =
+        restart().at(45, 60, CutReplication(C)).shows(&[Did("a", LockFreed), Noted("b", Rule::RestartDropped), Did("b", Promoted)]);
+    assert!(!happened(&outcome, Did("c", LockTaken)), "{}", outcome.history.join("\n"));
+
+    let outcome = restart().tag("c", Tag::FailoverPriority(3)).shows(&[Did("a", LockFreed), Did("c", Promoted), Did("b", StopBegun)]);
+    assert!(!happened(&outcome, Noted("b", Rule::RestartDropped)), "{}", outcome.history.join("\n"));
+}
+
+/// `b` fails after it has written `/sync`. The former leader `a` has WAL that nobody acknowledged, and `b` cannot stream from it.
+/// Must hold: LIV12
+#[test]
+fn leader_in_the_sync_key_does_not_wait_for_unacknowledged_wal() {
+    Script::new(Mode::Quorum)
+        .at(10, 200, CutFromStore(A))
+        .at(12, 200, CutReplication(A))
+        .at(20, 200, LoopHangs(C))
+        .on(20, SyncKeyWritten, 2, MachineDies(B))
+        .shows(&[Did("b", LockTaken), Ended(MachineDies(B)), Did("b", LockFreed), Did("b", Promoted), Ended(CutFromStore(A))]);
+}
+
 /// The storage of `b` recovers a few seconds after the lock has expired.
 /// Must hold: SAF6
 #[test]
