@@ -38,7 +38,12 @@ impl Engine {
         let (first, last): (Vec<Command>, Vec<Command>) =
             commands.into_iter().partition(|command| !matches!(command, Command::TouchMember));
         let demotes = first.iter().any(|command| matches!(command, Command::Demote(_) | Command::Kill));
-        let cancels_promotion = self.is_promoting() && first.contains(&Command::CancelTask);
+        let cancels_task = first.contains(&Command::CancelTask);
+        let cancels_promotion = self.is_promoting() && cancels_task;
+        if demotes && cancels_task {
+            // The demotion may precede the wait for the task, which must not start the server again in between.
+            self.interrupt_task();
+        }
         for command in first {
             // After a stall, these unconditional writes would overwrite those of a successor.
             let needs_lease =

@@ -26,10 +26,16 @@ pub(crate) fn observe(c: &mut Cycle<'_>) {
         return;
     }
     let shared = &mut c.state.timelines.shared;
-    shared.diverged_from = None;
     if std::mem::replace(&mut shared.timeline, timeline) != timeline {
+        shared.primary = Some(leader.name.clone());
         shared.members.clear();
     }
+    // Two primaries have used this ID, and the WAL receiver may still be connected to the first.
+    if shared.primary.as_ref() != Some(&leader.name) {
+        shared.members.clear();
+        return;
+    }
+    shared.diverged_from = None;
     let streams = |member: &&Member| member.record.timeline == timeline && member.record.replication_state.as_deref() == Some("streaming");
     shared.members.extend(c.view.members.iter().filter(streams).chain([leader]).map(|member| member.name.clone()));
 }

@@ -152,6 +152,10 @@ fn existing_cluster(c: &Cycle<'_>) -> Option<String> {
     if c.input.store_hosts > others().count() + 1 && is_within(c.state.cluster.store_reached_at, REGISTRATION) {
         return Some("a Raft partner has not registered yet, and may have data".to_owned());
     }
+    let has_seen_leader = c.state.cluster.last_locked_view.as_ref().is_some_and(|view| !view.is_unlocked());
+    if has_seen_leader && is_within(c.state.cluster.store_reached_at, c.cfg.ttl) {
+        return Some("this node has seen a leader, and the members may not have registered again yet".to_owned());
+    }
     is_within(c.state.rollback.detected_at, c.cfg.ttl).then(|| "the store was rolled back, and its members may return".to_owned())
 }
 

@@ -63,7 +63,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
                 c.set_role(Role::Primary);
             }
             c.arm_rewind_check();
-            // Disconnect clients first: a task may be slow to cancel, and cannot restart the server after this stop.
+            // Disconnect clients first: a task may be slow to end.
             c.push(Command::Demote(DemoteKind::ImmediateNoLock));
             c.push(Command::CancelTask);
             return Ok(c.noted(Rule::DemoteLockLost, format!("lost leader lock during {name}")));

@@ -9,6 +9,8 @@ use dcs_core::model::{MemberName, Timeline};
 pub(crate) struct SharedTimeline {
     /// The timeline that this node last streamed from a primary.
     pub(crate) timeline: Option<Timeline>,
+    /// The first leader that this node saw on that timeline.
+    pub(crate) primary: Option<MemberName>,
     /// That primary and its other streaming standbys.
     pub(crate) members: BTreeSet<MemberName>,
     /// Every timeline number is taken to be unique.

@@ -29,6 +29,20 @@ fn a_bootstrap_waits_for_members_with_data_and_for_unregistered_raft_partners() 
 }
 
 #[test]
+fn a_node_that_has_seen_a_leader_waits_for_members_after_a_store_outage() {
+    for (has_seen_leader, seconds, bootstraps) in [(true, 29, false), (true, 30, true), (false, 0, true)] {
+        let mut situation = Situation::stopped(Role::Uninitialized);
+        (situation.obs.server.data_dir, situation.view.initialize) = (DataDir::Empty, None);
+        situation.view.members.clear();
+        situation.state.cluster.last_locked_view = has_seen_leader.then(|| Situation::replica().led_by("b").view.into());
+        situation.state.cluster.store_reached_at = Some(situation.now);
+        situation.now = situation.now + Duration::from_secs(seconds);
+        situation.decide();
+        assert_eq!(situation.asked.contains(&Ask::ClaimBootstrap), bootstraps, "{has_seen_leader} after {seconds} s");
+    }
+}
+
+#[test]
 fn an_election_after_a_store_rollback_needs_no_position_from_an_empty_node() {
     for (is_empty, seconds, wins) in [(true, 30, true), (true, 29, false), (false, 600, false)] {
         let mut situation = Situation::replica().peer("c", standby_answer(1000));

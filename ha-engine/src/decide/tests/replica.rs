@@ -333,6 +333,27 @@ fn a_refused_comparison_does_not_cancel_an_earlier_divergence() {
     assert_eq!([Some("b"), Some("c"), None].map(waits), [true, false, false]);
 }
 
+/// The WAL receiver is still connected to `b`, which has fallen silent. The comparison with the leader fails.
+/// Must hold: X25
+#[test]
+fn streaming_from_a_former_leader_proves_nothing_about_another_primary_with_its_timeline_id() {
+    let streaming_under = |leader: &str| {
+        let mut situation = Situation::replica().led_by(leader);
+        situation.view.members.iter_mut().for_each(|member| member.record.timeline = Some(Timeline(2)));
+        let Monitor::Standby(standby) = &mut situation.obs.server.monitor else { unreachable!() };
+        standby.received_timeline = Some(Timeline(2));
+        (situation.state.timelines.own, situation.state.timelines.shared) = (Some(Timeline(2)), SharedTimeline::default());
+        situation
+    };
+    let waits = |leader: &str| {
+        let mut situation = streaming_under(leader);
+        situation.state.timelines.shared = streaming_under("b").decide().state.timelines.shared;
+        situation.recovery_diff = RecoveryDiff::Reload;
+        situation.line().starts_with("not following")
+    };
+    assert_eq!(["b", "c"].map(waits), [false, true]);
+}
+
 /// Must hold: X25
 #[test]
 fn a_cascading_standby_is_compared_with_every_new_leader() {

@@ -441,3 +441,14 @@ fn suspended_primary_that_revives_its_lock_in_maintenance_mode_is_demoted() {
         .shows(&[Commits("b"), Ended(MachineSleeps(A)), Did("a", LockTaken), Did("a", StopBegun)]);
     assert!(!outcome.lost.contains(&"b"), "{}", outcome.history.join("\n"));
 }
+
+/// The restart is accepted with the configuration from before the suspension. The demotion ends its checkpoint, so its stop comes second.
+/// Must hold: SAF1
+#[test]
+fn restart_from_maintenance_mode_does_not_undo_a_demotion() {
+    let script = Script::new(Mode::Async).at(1, 40, Paused).at(20, 70, MachineSleeps(A)).at(30, 70, Restart(A));
+    for seed in 1..=8 {
+        let outcome = play(&Scenario { seed, ..script.0.clone() });
+        assert!(happened(&outcome, Did("a", StopBegun)) && !happened(&outcome, StartedAsPrimary("a")), "{}", outcome.history.join("\n"));
+    }
+}
