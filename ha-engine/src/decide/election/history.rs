@@ -8,6 +8,7 @@ use crate::decide::journal::{Record, Rule};
 use crate::decide::peers::{self, target};
 use crate::decide::state::action::{Answer, Ask, Command};
 use crate::decide::state::history_line::{CONTINUES, RESERVED, reservation, successor};
+use crate::decide::state::rollback::stated_timeline;
 use crate::settings::SyncMode;
 use crate::types::observation::Monitor;
 
@@ -84,13 +85,13 @@ fn stored_line<'a>(stored: Option<&'a History>, line: &HistoryLine) -> Option<&'
 pub(crate) fn highest_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     let views = c.state.cluster.last_locked_view.iter().chain([&c.view]);
     let of_members = views.flat_map(|view| &view.members).filter_map(|member| member.record.timeline);
-    of_members.chain(c.view.history.as_ref().and_then(History::cluster_timeline)).chain(c.state.rollback.witness.timeline).max()
+    of_members.chain(stated_timeline(&c.view)).chain(c.state.rollback.witness.timeline).max()
 }
 
 /// The highest timeline that this agent has ever seen in the store or in an answer. A member stops reporting its timeline when its
 /// server stops, and `/history` can be damaged or rolled back.
 pub(crate) fn highest_seen(c: &Cycle<'_>) -> Option<Timeline> {
-    let mut highest = highest_timeline(c).max(c.state.timelines.highest_seen).max(last_line(&c.view).map(successor));
+    let mut highest = highest_timeline(c).max(c.state.timelines.highest_seen);
     highest = highest.max(reserved_by_another(c));
     for (_, timeline) in answered_timelines(c) {
         highest = highest.max(Some(timeline));

@@ -8,7 +8,7 @@ use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::peers::{self, target};
 use crate::decide::state::reason::Reason;
-use crate::decide::state::rollback::cluster_timeline;
+use crate::decide::state::rollback::stated_timeline;
 use crate::decide::sync::electorate::Electorate;
 use crate::decide::upstream;
 use crate::types::server::RecoveryDiff;
@@ -59,7 +59,7 @@ pub(crate) fn is_current(c: &mut Cycle<'_>) -> Outcome<bool> {
     let successor = successor(c)?;
     // In maintenance mode `/sync` may name the predecessor of a manually promoted primary, so only the timelines tell.
     let newest = match &successor {
-        _ if !c.paused() => cluster_timeline(&c.view).max(history::reserved_by_another(c)),
+        _ if !c.paused() => stated_timeline(&c.view).max(history::reserved_by_another(c)),
         Some(successor) => history::highest_timeline(c).max(history::unpublished_timeline(c, successor)?),
         // Without `/sync`, an operator may promote a standby that has never received the last timeline.
         None if c.state.replication.was_paused_standby || c.cfg.standby_cluster.is_some() => None,

@@ -18,7 +18,7 @@ use crate::decide::peers::{self, target};
 use crate::decide::publication::EMPTY_DATA;
 use crate::decide::state::action::Command;
 use crate::decide::state::memory::State;
-use crate::decide::state::rollback::{Rollback, cluster_timeline, stored_timeline};
+use crate::decide::state::rollback::{Rollback, stated_timeline, stored_timeline};
 use crate::decide::state::standing::{PeerReport, ROLLBACK_TAG, Standing};
 use crate::settings::SyncMode;
 use crate::types::observation::Monitor;
@@ -39,7 +39,7 @@ pub(crate) fn has_lost_lock(state: &State, role: Role, view: &ClusterView, me: &
 /// answer of the member that the lock names. The primary yields if there is any sign of a later promotion.
 pub(crate) fn may_reclaim(own: Option<Timeline>, view: &ClusterView, holder: &[PeerReport]) -> bool {
     let Some(own) = own else { return false };
-    if cluster_timeline(view) > Some(own) {
+    if stated_timeline(view) > Some(own) {
         return false;
     }
     for report in holder {

@@ -14,7 +14,7 @@ use crate::decide::limits::RACE_AGAIN;
 use crate::decide::state::action::{Ask, Command, DemoteKind, Reload};
 use crate::decide::state::memory::Fetch;
 use crate::decide::state::reason::Reason;
-use crate::decide::state::rollback::cluster_timeline;
+use crate::decide::state::rollback::stated_timeline;
 use crate::settings::SyncMode;
 use crate::types::observation::Monitor;
 
@@ -86,7 +86,7 @@ struct Premises {
 impl Premises {
     fn of(c: &Cycle<'_>) -> Self {
         Self {
-            timeline: cluster_timeline(&c.view),
+            timeline: stated_timeline(&c.view),
             lags: c.obs.server.monitor.lsn().is_some_and(|own| exceeds_lag(c.cfg, c.view.status.last_lsn.saturating_sub(own))),
             outside_failsafe: failsafe::is_unasked(c, c.me()),
         }
@@ -125,7 +125,7 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
     // A named candidate overrides `/sync`, unless another node was promoted in the meantime. That of a switchover must lose no commit.
     let sync_changed = c.cfg.synchronous_mode != SyncMode::Off && c.view.sync.revision != elected_by;
     let may_be_unlisted = sync_changed && c.state.lock.in_switchover && !c.paused();
-    let is_superseded = c.view.sync.record.leader != led_by || cluster_timeline(&c.view) != premises.timeline;
+    let is_superseded = c.view.sync.record.leader != led_by || stated_timeline(&c.view) != premises.timeline;
     let appointed = appointed && !is_superseded && !may_be_unlisted;
     c.state.sync.appointed = appointed;
     if c.cfg.standby_cluster.is_some() {

@@ -200,6 +200,12 @@ pub(crate) fn cluster_timeline(view: &ClusterView) -> Option<Timeline> {
     view.history.as_ref().and_then(|history| history.cluster_timeline())
 }
 
+/// The timeline of the last leader in `/history`. It exceeds [`cluster_timeline`] if that leader has skipped IDs.
+pub(crate) fn stated_timeline(view: &ClusterView) -> Option<Timeline> {
+    let stated = view.history.as_ref().and_then(|history| history.lines.last()).map(successor);
+    cluster_timeline(view).max(stated)
+}
+
 /// The timeline that `/history` shows; nothing for the first.
 pub(crate) fn stored_timeline(view: &ClusterView) -> Option<Timeline> {
     cluster_timeline(view).and_then(after_first)

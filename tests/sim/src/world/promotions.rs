@@ -65,8 +65,7 @@ impl Inner {
     /// SAF24: `node`, which has acquired the lock, is not a primary of an abandoned timeline and could see no other primary.
     pub(crate) fn check_acquisition(&self, node: Name) -> Option<String> {
         let (message, unseen) = if self.servers[node].is_writable(self.now) {
-            let ended = self.json("history")?.as_array()?.last()?[0].as_u64()?;
-            let abandoned = u64::from(self.wal_of(node)?.timeline) <= ended;
+            let abandoned = u64::from(self.wal_of(node)?.timeline) < self.published_timeline()?;
             (abandoned.then(|| format!("SAF24: {node} takes the lock as the primary of an abandoned timeline"))?, None)
         } else {
             let primaries = self.rivals_of(node).filter(|other| other.is_writable(self.now));
@@ -88,6 +87,14 @@ impl Inner {
             .or(Exemption::RecentChange.when(is_late || !self.network.is_reliable(Plane::Store, node, STORE)))
             .or(Exemption::BlindRollback.when(self.checker.blind));
         self.checker.used.unless(exemption).then_some(message)
+    }
+
+    /// The timeline that follows the last line of `/history`. After skipped IDs, the line states it.
+    fn published_timeline(&self) -> Option<u64> {
+        let history = self.json("history")?;
+        let line = history.as_array()?.last()?;
+        let stated = line[2].as_str().and_then(|reason| reason.rsplit_once("continues on timeline ")?.1.parse().ok());
+        stated.or(line[0].as_u64()?.checked_add(1))
     }
 
     /// Returns the other servers of the cluster that respond to queries.

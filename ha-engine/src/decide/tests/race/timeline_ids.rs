@@ -70,3 +70,17 @@ fn a_promotion_after_a_long_store_outage_skips_the_timeline_of_a_silent_member()
         assert_eq!(situation.decide_after_reservation().task, Some(Task::Promote { taken: Some(Timeline(taken)) }));
     }
 }
+
+/// `b` has gone from timeline 1 to timeline 3, so `/history` has no line for timeline 2.
+/// Must hold: X28
+#[test]
+fn a_primary_on_a_skipped_timeline_has_missed_a_failover() {
+    for (own, takes_lock) in [(2, false), (3, true)] {
+        let mut situation = Situation::primary().history(&[(1, 900)]);
+        situation.view.history.as_mut().expect("a history").lines[0].reason = "; continues on timeline 3".to_owned();
+        let Monitor::Primary(primary) = &mut situation.obs.server.monitor else { unreachable!() };
+        primary.timeline = Timeline(own);
+        situation.decide();
+        assert_eq!(situation.asked.contains(&Ask::AcquireLock), takes_lock, "timeline {own}");
+    }
+}
