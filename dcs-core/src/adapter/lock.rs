@@ -248,11 +248,18 @@ impl KeyValueDcs {
     async fn write_final_position(&self, last_lsn: Lsn, deadline: Deadline) {
         let deadline = deadline.at_most(deadline.remaining() / 2);
         let key = self.key(Key::Status);
-        if let Ok(Ok(Some(entry))) = deadline.bound("read the status", self.store.get(&key, deadline)).await {
+        let read = deadline.bound("read the status", self.store.get(&key, deadline)).await;
+        let is_absent = matches!(read, Ok(Ok(None)));
+        if let Ok(Ok(Some(entry))) = read {
             self.cache().record_read(entry);
         }
-        let stored = self.cache().entry(&key).map(|entry| codec::decode_status(&entry.value).value).unwrap_or_default();
-        let status = Status { last_lsn, ..stored };
+        let stored = self.cache().entry(&key).map(|entry| codec::decode_status(&entry.value).value);
+        // A status without the slots would make the standbys drop those of absent members.
+        if stored.is_none() && !is_absent {
+            tracing::info!("the final position is not written, because the status could not be read");
+            return;
+        }
+        let status = Status { last_lsn, ..stored.unwrap_or_default() };
         if let Err(error) = self.write_changed_status(&status, false, deadline).await {
             tracing::info!(error = error.chain(), "the final position could not be written");
         }

@@ -231,6 +231,20 @@ async fn release_writes_final_position_and_keeps_slots() {
     assert_eq!(fixture.text(Key::Leader), None);
 }
 
+/// The cache has no status, as after a write of unknown outcome.
+#[tokio::test(start_paused = true)]
+async fn release_leaves_an_unreadable_status_alone() {
+    let fixture = Fixture::new();
+    assert!(won(fixture.a.attempt_to_acquire_leader(soon()).await));
+    let text = r#"{"optime":7,"slots":{"b":5},"retain_slots":["c"]}"#;
+    fixture.outside().put("/service/demo/status", text.as_bytes(), Expect::Any, soon()).await.unwrap();
+    // The first read is that of the lock.
+    fixture.plan.next(Some(Call::Get), Fault::Delay(Duration::ZERO));
+    fixture.plan.next(Some(Call::Get), Fault::Refuse);
+    assert!(fixture.a.release_leader(Some(Lsn(42)), soon()).await.unwrap());
+    assert_eq!((fixture.text(Key::Status).as_deref(), fixture.text(Key::Leader)), (Some(text), None));
+}
+
 #[tokio::test(start_paused = true)]
 async fn release_by_non_holder_changes_nothing() {
     let fixture = Fixture::new();
