@@ -63,10 +63,11 @@ impl<'a> Election<'a> {
         if self.fork_awaits_former_leader(node) && !self.waives(node, Reason::Forked) {
             return Verdict::Wait(Reason::Forked, None);
         }
-        if let Some(other) = self.find(node, Self::may_recover_ahead_of_fork)
-            && !self.waives(node, Reason::Forked)
+        if let Some(why) = self.reason_to_await_recovery(node)
+            && let Some(other) = self.find(node, Self::has_failed_with_more_wal)
+            && !self.waives(node, why)
         {
-            return Verdict::Wait(Reason::Forked, Some(other.name.clone()));
+            return Verdict::Wait(why, Some(other.name.clone()));
         }
         if !self.has_quorum(node) && !self.waives(node, Reason::NoQuorum) {
             return Verdict::Wait(Reason::NoQuorum, None);
@@ -221,11 +222,18 @@ impl<'a> Election<'a> {
         *leader != node.name && self.view.member(leader).is_some()
     }
 
-    /// A fork cannot fetch the WAL that it lacks, so it gives a failed member that has this WAL one `ttl` to recover.
-    fn may_recover_ahead_of_fork(&self, node: &Node, other: &Node) -> bool {
-        if !node.is_forked() || !self.is_recent {
-            return false;
+    /// Why `node` gives a failed member with more WAL time to recover, if it still does.
+    fn reason_to_await_recovery(&self, node: &Node) -> Option<Reason> {
+        // A fork would discard every commit since its branch point, so it waits one `ttl`.
+        if node.is_forked() {
+            return self.is_recent.then_some(Reason::Forked);
         }
+        // The winner of a synchronous election fetches that WAL instead.
+        let is_asynchronous = self.electorate.is_none();
+        (is_asynchronous && self.is_first_round).then_some(Reason::MoreWal)
+    }
+
+    fn has_failed_with_more_wal(&self, node: &Node, other: &Node) -> bool {
         self.bar(other) == Some(Reason::ServerFailed) && self.rank(other) > self.rank(node)
     }
 

@@ -88,6 +88,8 @@ pub(crate) struct Election<'a> {
     pub(crate) leader_has_failed: bool,
     /// Whether the lock has been free for less than one `ttl`.
     pub(crate) is_recent: bool,
+    /// Whether the lock has only just become free. A member may still report a failure that has ended since its last cycle.
+    pub(crate) is_first_round: bool,
     /// Whether a leader may be running in failsafe mode.
     pub(crate) failsafe: bool,
     /// Whether the store was rolled back, so that a winner must be level with every member.
@@ -125,6 +127,7 @@ impl<'a> Election<'a> {
             is_handover: false,
             leader_has_failed: false,
             is_recent: true,
+            is_first_round: false,
             failsafe: cfg.failsafe_mode,
             after_rollback: false,
             awaits_positions: false,

@@ -175,6 +175,8 @@ pub(super) fn facts<'a>(c: &Cycle<'a>, view: &'a ClusterView) -> Election<'a> {
     election.system_id.clone_from(&c.obs.server.system_id);
     election.lineage = Lineage::of(view, c.state.timelines.forked_members.clone());
     election.is_recent = c.is_in_first_ttl();
+    // The cycle's start counts, because a poll can take longer than the round.
+    election.is_first_round = c.state.lock.free_since.is_some_and(|since| c.obs.cycle_started < since + RACE_AGAIN);
     election.positions_can_change = true;
     election.awaits_catch_up = c.free_for() < CATCH_UP + c.cfg.primary_race_backoff();
     election.awaits_reconnections =

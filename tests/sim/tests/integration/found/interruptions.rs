@@ -328,7 +328,7 @@ fn standby_abandons_the_preparation_of_its_restart_only_if_the_election_waits() 
     assert!(!happened(&outcome, Noted("b", Rule::RestartDropped)), "{}", outcome.history.join("\n"));
 }
 
-/// `b` fails after it has written `/sync`. The former leader `a` has WAL that nobody acknowledged, and `b` cannot stream from it.
+/// `b` fails after it has written `/sync`. The former leader `a` has unacknowledged WAL, and `b` cannot stream from it.
 /// Must hold: LIV12
 #[test]
 fn leader_in_the_sync_key_does_not_wait_for_unacknowledged_wal() {
@@ -353,6 +353,18 @@ fn fork_waits_for_a_failed_standby_that_has_the_leaders_commits() {
     assert!(!happened(&outcome, Did("c", LockTaken)), "{}", outcome.history.join("\n"));
 
     script.at(50, 200, DiskStalls(B)).shows(&[Did("a", LockFreed), Did("c", LockTaken), Ended(DiskStalls(B))]);
+}
+
+/// The storage of `b` recovers shortly before the lock expires, and `b` reports its failure until its next cycle.
+/// Must hold: SAF6
+#[test]
+fn winner_polls_a_failed_standby_with_more_wal_again() {
+    let script = Script::new(Mode::Async).at(45, 60, CutReplication(C)).at(50, 200, MachineDies(A));
+    for stall in 16..=19 {
+        script.clone().at(50, stall, DiskStalls(B)).always_shows(&[Ended(DiskStalls(B)), Did("a", LockFreed), Did("b", Promoted)]);
+    }
+
+    script.at(50, 100, DiskStalls(B)).always_shows(&[Did("a", LockFreed), Did("c", Promoted), Ended(DiskStalls(B))]);
 }
 
 /// The agent of `c` sees no primary, because its server is stopped within a cycle.
