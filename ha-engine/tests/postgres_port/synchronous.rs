@@ -143,7 +143,16 @@ impl HeldCheckpoint {
                     kill(held.0, Signal::SIGCONT).expect("it is ours");
                     tokio::time::sleep(Duration::from_millis(1)).await;
                     kill(held.0, Signal::SIGSTOP).expect("it is ours");
-                    if !node.must(CHECKPOINTER).await.contains("Checkpoint") {
+                    // A checkpointer that was stopped with an internal lock blocks new sessions or commits. It takes another step.
+                    let probe = async {
+                        let state = node.must(CHECKPOINTER).await;
+                        if node.port == primary.port {
+                            node.must("SET synchronous_commit = local; SELECT pg_logical_emit_message(true, 'probe', 'commit')").await;
+                        }
+                        state
+                    };
+                    let state = tokio::time::timeout(Duration::from_secs(2), probe).await;
+                    if state.is_ok_and(|state| !state.contains("Checkpoint")) {
                         return true;
                     }
                 }
