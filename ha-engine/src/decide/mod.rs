@@ -93,6 +93,7 @@ pub(crate) fn step(input: &Input, cfg: &GlobalConfig, state: &State, now: Now, a
     c.state.cluster.store_reached_at = None;
     history::note_pause(&mut c);
     stray::note_manual_promotion(&mut c);
+    stray::note_unconfirmed_lock_request(&mut c);
     missing_wal::observe(&mut c);
     let message = store_lost::decide(&mut c)?;
     replay::for_promotion(&mut c);
@@ -217,6 +218,7 @@ fn remember_view(c: &mut Cycle<'_>) {
     note_change_of_leader(c);
     history::note_pending_promotion(c);
     replica::note_promoting_postmaster(c);
+    peers::remember_departures(c);
     if !c.view.is_unlocked() || c.state.cluster.last_locked_view.is_none() {
         c.state.cluster.last_locked_view = Some(c.view.clone());
         c.state.cluster.last_locked_at = Some(c.now.moment);

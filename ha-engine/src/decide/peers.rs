@@ -51,9 +51,24 @@ pub(crate) fn remember_addresses(c: &mut Cycle<'_>) {
         cluster.addresses = kept;
         cluster.addresses.extend(current);
         cluster.absent_addresses.extend::<BTreeMap<_, _>>(absent);
-        let may_return = |name: &str| view.status.retain_slots.contains(&slot_name_from_member(name));
-        cluster.absent_addresses.retain(|name, _| may_return(name) && !cluster.addresses.contains_key(name));
+        cluster.absent_addresses.retain(|name, _| may_return(view, name) && !cluster.addresses.contains_key(name));
     }
+}
+
+/// Keeps the last key of each member that has left while the cluster had a leader, for as long as its slot is retained. Call it before the
+/// view replaces the last one.
+pub(crate) fn remember_departures(c: &mut Cycle<'_>) {
+    if c.view.is_unlocked() {
+        return;
+    }
+    let (view, cluster) = (&c.view, &mut c.state.cluster);
+    let former_members = cluster.last_locked_view.iter().flat_map(|last| &last.members);
+    cluster.departed.extend(former_members.filter(|member| view.member(&member.name).is_none()).cloned());
+    cluster.departed.retain(|member| view.member(&member.name).is_none() && may_return(view, member.name.as_str()));
+}
+
+fn may_return(view: &ClusterView, name: &str) -> bool {
+    view.status.retain_slots.contains(&slot_name_from_member(name))
 }
 
 /// Adds the members that only the previous agent of this node saw. One that has lost the store has no member key, and may have more WAL.

@@ -34,7 +34,8 @@ pub(super) fn upstream_of(c: &Cycle<'_>, source: &Node, me: &Node) -> Option<Ups
         return None;
     }
     let last_known = c.state.last_locked_view().and_then(|view| view.member(&source.name));
-    c.view.member(&source.name).or(last_known).and_then(upstream::of_member)
+    let departed = c.state.cluster.departed.iter().find(|member| member.name == source.name);
+    c.view.member(&source.name).or(last_known).or(departed).and_then(upstream::of_member)
 }
 
 /// Whether the last leader responds as a primary, or still sends WAL while the election is delayed.

@@ -1,12 +1,13 @@
 //! A node that already leads its PostgreSQL cluster takes a free lock without a comparison, unless it has missed a failover.
 
-use dcs_core::model::{DynamicConfig, MemberName, Role};
+use dcs_core::model::{DynamicConfig, MemberName, Role, Timeline};
 
 use super::rollback::primary_timeline;
 use super::{history, report};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::journal::{Record, Rule};
 use crate::decide::peers::{self, target};
+use crate::decide::state::action::{Answer, Ask};
 use crate::decide::state::reason::Reason;
 use crate::decide::state::rollback::stated_timeline;
 use crate::decide::sync::electorate::Electorate;
@@ -65,7 +66,7 @@ pub(crate) fn is_current(c: &mut Cycle<'_>) -> Outcome<bool> {
         None if c.state.replication.was_paused_standby || c.cfg.standby_cluster.is_some() => None,
         None => history::published_by_another(c),
     };
-    match (primary_timeline(&c.obs.server.monitor), newest) {
+    match (own_timeline(c)?, newest) {
         (Some(own), Some(newest)) if own < newest => {
             c.warn(format!("My timeline {own} is behind last known cluster timeline {newest}"));
             if c.paused() {
@@ -73,7 +74,7 @@ pub(crate) fn is_current(c: &mut Cycle<'_>) -> Outcome<bool> {
             }
             refuse(c, Reason::OldTimeline.record(None).fact("cluster_timeline", newest))
         }
-        (None, Some(_)) if c.paused() => refuse(c, Reason::NoTimeline.record(None)),
+        (None, Some(_)) => refuse(c, Reason::NoTimeline.record(None)),
         // `/sync` is written before a promotion, and `/history` after it.
         _ if successor.is_some() && !c.paused() => {
             c.warn(format!("this primary does not take the leader lock: {}", Reason::LaterLeader.text(successor.as_ref())));
@@ -81,6 +82,20 @@ pub(crate) fn is_current(c: &mut Cycle<'_>) -> Outcome<bool> {
         }
         _ => Ok(true),
     }
+}
+
+/// The timeline of this primary. If it fails queries, as in a shutdown or under overload, the result is a lower bound.
+fn own_timeline(c: &Cycle<'_>) -> Outcome<Option<Timeline>> {
+    let reported = primary_timeline(&c.obs.server.monitor);
+    // In maintenance mode a refusal stops no server, so the node can wait for the real value.
+    if reported.is_some() || c.paused() {
+        return Ok(reported);
+    }
+    let checkpointed = match c.need(Ask::ControlData)? {
+        Answer::ControlData(Some(control)) => control.checkpoint_timeline,
+        _ => None,
+    };
+    Ok(checkpointed.max(c.state.timeline_as_primary(c.me(), &c.obs.server)))
 }
 
 /// The leader in `/sync`, unless it is this node under its current or a former name.

@@ -125,14 +125,36 @@ fn hold(c: &mut Cycle<'_>, election: &mut Election<'_>) -> Outcome<(Node, Verdic
 }
 
 fn poll_and_elect(c: &mut Cycle<'_>, election: &mut Election<'_>, members: &[PeerTarget], poll: Ask) -> Outcome<(Node, Verdict)> {
-    if !members.is_empty() {
-        c.need_all(&[Ask::OwnTimeline, poll.clone()])?;
-    }
+    let departed = departed_targets(c, election, members);
+    let brief_poll = Ask::PollWithin(departed.clone(), BRIEFLY);
+    let mut asks = vec![Ask::OwnTimeline];
+    asks.extend((!members.is_empty()).then(|| poll.clone()));
+    asks.extend((!departed.is_empty()).then(|| brief_poll.clone()));
+    c.need_all(&asks)?;
     let reports = c.reports(poll)?;
     let me = classified(c, election)?;
     count(c, election, &me, reports);
+    election.add(c.reports(brief_poll)?);
     let verdict = election.elect(&me);
     Ok((me, verdict))
+}
+
+/// The standbys whose keys expired under the last leader. One that has only lost the store may have more WAL than `members`, and an
+/// asynchronous failover fetches it. They count for one `ttl`, so that a node whose WAL cannot be fetched does not block the failover.
+fn departed_targets(c: &Cycle<'_>, election: &Election<'_>, members: &[PeerTarget]) -> Vec<PeerTarget> {
+    let is_automatic_failover = election.request.is_empty() || election.leader_has_failed;
+    if c.cfg.synchronous_mode != SyncMode::Off || !is_automatic_failover || !election.is_recent {
+        return Vec::new();
+    }
+    let mut targets = Vec::new();
+    for departed in c.state.cluster.departed.iter().filter_map(target) {
+        let is_this_node = departed.name == *c.me() || departed.api_url == c.obs.api_url;
+        let is_known = members.iter().any(|member| member.name == departed.name || member.api_url == departed.api_url);
+        if !is_this_node && !is_known && election.view.member(&departed.name).is_none() {
+            targets.push(departed);
+        }
+    }
+    targets
 }
 
 /// The last leader, if the election need not wait for its silent host. Its member key is gone, so its lease has ended and it is fenced,

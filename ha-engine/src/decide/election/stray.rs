@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use dcs_core::Acquisition;
 use dcs_core::model::{ClusterView, HistoryLine, Lsn, MemberName, Role, Timeline};
 
 use super::lineage::{History, Lineage};
@@ -134,6 +135,16 @@ pub(crate) fn note_manual_promotion(c: &mut Cycle<'_>) {
             mark_as_manual(c);
         }
         _ => {}
+    }
+}
+
+/// The store has failed after this primary requested the free lock, so it may have become the leader. In asynchronous mode its commits
+/// must then count in the next election.
+pub(crate) fn note_unconfirmed_lock_request(c: &mut Cycle<'_>) {
+    let may_have_won = matches!(c.answer(&Ask::AcquireLock), Some(Answer::Acquisition(Ok(Acquisition::Won(_)) | Err(_))));
+    if may_have_won && c.is_primary() && c.cfg.synchronous_mode == SyncMode::Off {
+        c.state.timelines.is_follower = false;
+        c.state.timelines.stray.is_manual = false;
     }
 }
 

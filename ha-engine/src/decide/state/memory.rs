@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::model::{ClusterView, Lsn, MemberName, Timeline};
+use dcs_core::model::{ClusterView, Lsn, Member, MemberName, Timeline};
 use dcs_core::{LeaderLease, Moment};
 
 use super::backoff::Backoff;
@@ -81,6 +81,8 @@ pub(crate) struct Cluster {
     pub(crate) addresses: BTreeMap<String, String>,
     /// The same for absent members whose slots are retained. Only an agent that may have missed their term polls them.
     pub(crate) absent_addresses: BTreeMap<String, String>,
+    /// The last member keys of those absent members, as far as this agent has seen them. Such a member may stream without the store.
+    pub(crate) departed: Vec<Member>,
     /// The name under which this primary last led in `/sync`. The store marker keeps it too.
     pub(crate) led_as: Option<MemberName>,
     /// Since when the store has answered this agent without an outage.

@@ -11,7 +11,7 @@ pub(crate) struct Stray {
     pub(crate) lacks_commits: bool,
     /// A timeline beyond `/history` on which this node was a primary while `/sync` named another leader.
     pub(crate) unelected_timeline: Option<Timeline>,
-    /// Whether an operator has promoted this node, and it has not held the lock since.
+    /// Whether an operator has promoted this node, and it has not held the lock since. A request of unknown outcome counts as well.
     pub(crate) is_manual: bool,
 }
 

@@ -55,8 +55,8 @@ exemptions! {
     BlindRollback: "lock, SAF6 to SAF9, SAF11, SAF24" => "If no reachable node saw the store before the rollback",
     /// An operator promoted this server. Covers its own writes, and the rows that it lacks if it leads in maintenance mode
     ManualPromotion: "SAF1, SAF2, SAF4, SAF6 to SAF9, SAF11, SAF15, SAF19, SAF23" => "It accepts writes before `/sync` names it",
-    /// An operator promoted a standby to a timeline ID that is used twice or had been passed, and only one of the two nodes has that timeline
-    ReusedTimeline: "SAF6 to SAF9" => "Two nodes can get the same timeline ID if one is promoted manually",
+    /// An operator promoted a standby to a timeline ID that is used twice or had been passed, and only one of the two nodes has that timeline. For SAF24, within the last 5 s
+    ReusedTimeline: "SAF6 to SAF9, SAF24" => "Two nodes can get the same timeline ID if one is promoted manually",
     /// The winner has followed a manually promoted standby, and its agent has not seen a leader since
     UnseenFork: "SAF6" => "a standby that follows it while its own agent cannot reach the store",
     /// The last leader came from an abandoned timeline, and failed before it could publish its own
@@ -67,7 +67,7 @@ exemptions! {
     PrimaryFailed: "SAF23" => "If the primary fails during a switchover",
     /// The successor of a switchover failed too, and the former primary did not come up while the election waited for it
     SuccessorFailed: "SAF23" => "or its successor does",
-    /// The winner cannot reach the other node's agent, or that node has no member key
+    /// The winner cannot reach the other node's agent, or that node has no member key. A standby without a key counts if the winner can stream from it
     Unreachable: "SAF6, SAF24" => "An election cannot count a node that it cannot reach",
     /// The network changed, or an agent or server started, within the last 5 s
     RecentChange: "SAF6, SAF24" => "one that returns after its last poll",

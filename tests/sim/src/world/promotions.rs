@@ -66,7 +66,8 @@ impl Inner {
     pub(crate) fn check_acquisition(&self, node: Name) -> Option<String> {
         let (message, unseen) = if self.servers[node].is_writable(self.now) {
             let abandoned = u64::from(self.wal_of(node)?.timeline) < self.published_timeline()?;
-            (abandoned.then(|| format!("SAF24: {node} takes the lock as the primary of an abandoned timeline"))?, None)
+            let unseen = Exemption::ReusedTimeline.when(self.was_promoted_manually_during_election(node));
+            (abandoned.then(|| format!("SAF24: {node} takes the lock as the primary of an abandoned timeline"))?, unseen)
         } else {
             let primaries = self.rivals_of(node).filter(|other| other.is_writable(self.now));
             let (unseen, primary) = primaries.map(|other| (self.hidden_from(node, other), other.name)).min()?;
@@ -87,6 +88,12 @@ impl Inner {
             .or(Exemption::RecentChange.when(is_late || !self.network.is_reliable(Plane::Store, node, STORE)))
             .or(Exemption::BlindRollback.when(self.checker.blind));
         self.checker.used.unless(exemption).then_some(message)
+    }
+
+    /// Whether an operator has promoted `node` so recently that it may have stood in the election as a standby.
+    fn was_promoted_manually_during_election(&self, node: Name) -> bool {
+        let last_promotion = self.checker.promotions.iter().rfind(|(_, promoted, _)| *promoted == node);
+        self.checker.manually_promoted.contains(node) && last_promotion.is_some_and(|(at, ..)| self.is_recent(*at))
     }
 
     /// The timeline that follows the last line of `/history`. After skipped IDs, the line states it.
@@ -130,6 +137,7 @@ impl Inner {
             let unfit = Exemption::RivalUnfit.when(self.is_unfit(other));
             let exemption =
                 self.unseen_fork(node).or(self.hidden_from(node, other)).or(unfit).or(Exemption::RecentChange.when(!has_had_it));
+            let exemption = exemption.or(Exemption::Unreachable.when(self.cannot_fetch_from_unregistered(node, other.name)));
             let exemption = exemption.or(row.exemption.filter(|exemption| *exemption == Exemption::ManualPromotion));
             let has_returned_on_newer_timeline =
                 self.wal_of(node).zip(self.wal_of(other.name)).is_some_and(|(own, theirs)| own.timeline > theirs.timeline);
@@ -137,6 +145,12 @@ impl Inner {
             self.checker.used.unless(exemption.or(self.reused_timeline(node, other.name)).or(self.unpublished_leader(node, other.name)))
         })?;
         Some(format!("SAF6: {node} is promoted without row {} of {}, and {} is reachable and has it", row.row, row.node, better.name))
+    }
+
+    /// Whether `source` is a standby of the last leader that has no member key, and `winner` cannot stream from it.
+    fn cannot_fetch_from_unregistered(&self, winner: Name, source: Name) -> bool {
+        let has_led = self.checker.last_leader.is_some_and(|(leader, _)| leader == source);
+        !has_led && !self.is_member(source) && !self.network.is_reliable(Plane::Postgres, winner, source)
     }
 
     /// Applies if only one of two nodes has a manually created timeline with a reused ID, which makes their IDs incomparable.

@@ -6,7 +6,7 @@ use simulation::FaultKind::*;
 use simulation::Transition::*;
 use simulation::{Change, Mode, Rollback, StoreKey, Tag};
 
-use crate::script::{A, B, C, Script, happened};
+use crate::script::{A, B, C, Script, assert_not_between, happened};
 
 /// The member key of a standby with more WAL expires in a store outage, during which the candidate's agent restarts.
 /// Must hold: SAF6
@@ -176,11 +176,34 @@ fn former_leader_is_not_elected_after_store_restore() {
 /// Must hold: SAF6
 #[test]
 fn slow_election_winner_also_polls_unregistered_members() {
-    Script::new(Mode::Async)
+    let outcome = Script::new(Mode::Async)
         .at(1, 80, CutReplication(A))
         .at(1, 90, MachineDies(C))
         .at(10, 70, CutFromStore(A))
         .at(10, 35, CutFromPeers(A))
         .on(10, Polls, 25, AgentStalls(B))
-        .shows(&[Did("b", Polls), Ended(CutFromPeers(A)), Ended(AgentStalls(B)), Did("a", Promoted)]);
+        .shows(&[Did("b", Polls), Ended(CutFromPeers(A)), Ended(AgentStalls(B)), Did("b", LockTaken), Did("b", LockFreed)]);
+    assert_not_between(&outcome, Did("b", Promoted), Did("b", Polls), Ended(CutFromStore(A)));
+}
+
+/// A standby keeps streaming without the store, so its member key has expired when the leader fails. The candidate lacks some of its WAL.
+/// Must hold: SAF6
+#[test]
+fn winner_fetches_wal_from_standby_whose_key_has_expired() {
+    Script::new(Mode::Async).at(1, 170, CutFromStore(C)).at(50, 12, CutReplication(B)).at(60, 120, MachineDies(A)).always_shows(&[
+        Did("a", LockFreed),
+        Did("b", Promoted),
+        Ended(CutFromStore(C)),
+    ]);
+}
+
+/// The same member is down instead, or its WAL cannot be fetched. The failover takes place without it.
+#[test]
+fn absent_standby_delays_failover_for_a_limited_time() {
+    let down = Script::new(Mode::Async).at(1, 170, MachineDies(C)).at(60, 120, MachineDies(A));
+    for outcome in down.always_shows(&[Did("a", LockFreed), Did("b", Promoted), Ended(MachineDies(C))]) {
+        assert!(!happened(&outcome, Noted("b", Rule::RaceBehind)));
+    }
+    let cut_off = Script::new(Mode::Async).at(1, 170, CutFromStore(C)).at(50, 120, CutReplication(B)).at(60, 120, MachineDies(A));
+    cut_off.always_shows(&[Did("a", LockFreed), Did("b", Promoted), Ended(CutReplication(B))]);
 }

@@ -4,7 +4,7 @@ use ha_engine::decide::journal::Rule;
 use simulation::Event::*;
 use simulation::FaultKind::*;
 use simulation::Transition::*;
-use simulation::{Exemption, Mode, StoreKey, Tag};
+use simulation::{Exemption, Mode, StoreKey, Tag, TestWrites};
 
 use crate::script::{A, B, C, Script, assert_not_between, happened};
 
@@ -176,4 +176,51 @@ fn hung_stale_primary_declines_lock_in_maintenance_mode() {
             Ended(PostgresHangs(A)),
         ]);
     assert!(!happened(&outcome, Did("a", LockTaken)));
+}
+
+/// A primary that has missed a failover is shutting down when maintenance mode ends, so it cannot report its timeline.
+/// Must hold: SAF24
+#[test]
+fn stopping_stale_primary_declines_lock_after_maintenance_mode() {
+    let outcome = Script::new(Mode::Async)
+        .at(5, 20, Paused)
+        .at(20, 80, Isolated(A))
+        .at(80, 42, Paused)
+        .at(90, 0, PostgresDies(B))
+        .at(118, 30, CutFromStore(B))
+        .at(118, 30, CutFromStore(C))
+        .at(105, 60, SlowStop(A))
+        .at(110, 0, StoppedByHand(A))
+        .shows(&[Did("b", Promoted), Commits("b"), Did("b", LockFreed), Ended(Isolated(A)), Began(StoppedByHand(A)), Ended(Paused)]);
+    assert!(!happened(&outcome, Did("a", LockTaken)));
+}
+
+/// A manually promoted node takes the lock and loses the store before the response arrives. It has the only copy of its commits.
+/// Must hold: SAF6
+#[test]
+fn manual_promotion_counts_after_lock_request_of_unknown_outcome() {
+    let outcome = Script::new(Mode::Async)
+        .at(1, 110, Paused)
+        .at(15, 200, MachineDies(A))
+        .at(55, 0, PromotedByHand(C))
+        .at(50, 100, CutReplication(C))
+        .on(55, LockTaken, 70, CutFromStore(C))
+        .at(100, 5, StoppedByHand(C))
+        .at(105, 45, CutFromStore(B))
+        .shows(&[Did("c", Promoted), Did("c", LockTaken), Did("c", LockFreed), Ended(Paused), Ended(CutFromStore(C))]);
+    assert!(!happened(&outcome, Did("b", Promoted)));
+}
+
+/// An operator promotes a standby while its agent polls the others. The election's result holds, because the node has the same WAL.
+#[test]
+fn manual_promotion_during_poll_reuses_timeline_id() {
+    let outcome = Script::new(Mode::Async)
+        .at(1, 140, CutReplication(C))
+        .at(5, 0, SwitchoverTo(B))
+        .at(30, 110, MachineDies(A))
+        .at(35, 3, MachineDies(B))
+        .after(60, Renews, 500, 80, MachineDies(B))
+        .after(60, Renews, 29_900, 0, PromotedByMistake(C, TestWrites::Few))
+        .shows(&[Did("b", Promoted), Did("b", Promoted), Did("b", LockFreed), Did("c", Promoted), Did("c", LockTaken)]);
+    assert!(outcome.exemptions.contains(&Exemption::ReusedTimeline));
 }
