@@ -8,6 +8,7 @@ use dcs_core::{LeaderLease, Moment};
 use serde_json::{Map, Value};
 
 use super::divergence::rewind::{Verdict, verdict};
+use super::election::stray;
 use super::journal::{Record, Rule};
 use super::state::action::{Rebuild, Task};
 use super::state::failsafe::{EarlierPromise, Extension};
@@ -21,9 +22,9 @@ use super::state::walsenders::Waits;
 use crate::health::{Health, Level};
 use crate::settings::{EffectiveSettings, value};
 use crate::types::exclusion::Term;
-use crate::types::observation::Postmaster;
+use crate::types::observation::{Postmaster, ServerObservation};
 use crate::types::restart::ScheduledRestart;
-use crate::types::server::{DivergenceFacts, ReplicationConnection, RewindOutcome};
+use crate::types::server::{ControlData, DivergenceFacts, ReplicationConnection, RewindOutcome};
 
 #[derive(Debug)]
 pub(crate) enum Event<'a> {
@@ -61,6 +62,8 @@ pub(crate) enum Event<'a> {
     FeedbackUnchanged,
     RestartScheduled(Option<ScheduledRestart>),
     AbandonedPrimaryStopped,
+    /// The cycle that began at this moment could not kill the server, and has kept the lock.
+    KillFailed(Moment),
     RestartingAsStandby,
     CheckpointedAfterPromotion,
     TaskStarted(&'a Task),
@@ -73,6 +76,8 @@ pub(crate) enum Event<'a> {
     DataExchanged,
     /// A cluster operation no longer keeps the lock holder's server stopped.
     HoldEnded,
+    /// The agent exits without the lock, and leaves the server in this state.
+    Exiting(&'a ServerObservation, &'a ControlData),
 }
 
 impl State {
@@ -97,6 +102,9 @@ impl State {
                 return self.see_view(view, rolled_back, settings, now);
             }
             Event::PromisesRead(term) => self.cluster.earlier_promise = EarlierPromise::Recorded(term),
+            Event::Exiting(server, control) => stray::note_unseen_manual_promotion(self, server, control),
+            // Only a hand-over that has happened delays the next one.
+            Event::KillFailed(cycle_started) => self.fitness.handovers.retain(|at| *at < cycle_started),
             Event::StoreWasSlow => self.cluster.cut_off_at = Some(now),
             Event::SettingsWithheld(names) => self.server.withheld_settings = names,
             Event::ArchiverStopped(next) => self.archive.note_stop(next),

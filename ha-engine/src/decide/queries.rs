@@ -122,6 +122,11 @@ impl State {
         matches!(server.data_dir, DataDir::Present { half_rewound: false, .. }) && !self.server.bootstrapping
     }
 
+    /// Whether this server has been a standby since the node last held the lock.
+    pub(crate) fn is_follower(&self) -> bool {
+        self.timelines.is_follower
+    }
+
     pub(crate) fn is_peer_healthy(&self, name: &MemberName) -> bool {
         self.fitness.peers.is_healthy(name)
     }

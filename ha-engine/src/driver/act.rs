@@ -98,6 +98,9 @@ impl Engine {
             }
             Command::Kill => {
                 let released = self.kill_and_release().await;
+                if !released {
+                    self.report(Event::KillFailed(obs.cycle_started));
+                }
                 self.demote(if released { DemoteKind::ImmediateNoLock } else { DemoteKind::Immediate }, obs).await;
             }
             Command::Demote(kind) => self.demote(kind, obs).await,

@@ -273,9 +273,14 @@ impl Engine {
         if let Some(waits) = self.sync_monitor.take_waits() {
             self.report(Event::CommitsWaited(waits));
         }
-        let synchronous = match (self.settings.global.synchronous_mode, &server.monitor) {
-            (SyncMode::Off, _) => None,
-            (_, Monitor::Primary(_)) if self.lock_is_mine() => self.renewing(postgres.synchronous_replication(deadline)).await,
+        let needs_sample = match self.settings.global.synchronous_mode {
+            SyncMode::Off => false,
+            // The sample shows a new agent whether an election has promoted its server.
+            SyncMode::Quorum if self.state.lease().is_none() && !self.state.is_follower() => true,
+            _ => self.lock_is_mine(),
+        };
+        let synchronous = match &server.monitor {
+            Monitor::Primary(_) if needs_sample => self.renewing(postgres.synchronous_replication(deadline)).await,
             _ => None,
         };
         if synchronous.is_some()

@@ -10,6 +10,7 @@ use super::Engine;
 use super::handle::Command;
 use super::polling::{INTERVAL, PEER};
 use super::step_down::{Cause, Event, Order, Progress, Request, StepDown};
+use crate::decide;
 use crate::decide::election::facts::Election;
 use crate::decide::election::successors::Successors;
 use crate::decide::role::handover::{self, SlowExit};
@@ -34,16 +35,19 @@ impl Engine {
     /// Shuts down in this order: background work, PostgreSQL, the lock, the member key. Returns `false` if the stop has failed.
     pub(super) async fn shut_down(&mut self) -> bool {
         self.cancel_task().await;
+        // After a failed load there is no view, but this node may still hold the lock.
+        let holds_lock = self.lock_is_mine() || self.state.lease().is_some();
         if self.is_paused() {
             tracing::info!("Leader key is not deleted and Postgresql is not stopped due paused state");
+            if !holds_lock {
+                self.record_manual_promotion().await;
+            }
             self.disarm_for_exit().await;
             return true;
         }
         if self.state.is_bootstrapping() {
             return self.abandon_bootstrap().await;
         }
-        // After a failed load there is no view, but this node may still hold the lock.
-        let holds_lock = self.lock_is_mine() || self.state.lease().is_some();
         if !holds_lock {
             self.leave_sync_duty().await;
         }
@@ -52,8 +56,23 @@ impl Engine {
             tracing::error!("PostgreSQL shutdown failed, leader key not removed.{watchdog}");
             return false;
         }
+        if !holds_lock {
+            self.record_manual_promotion().await;
+        }
         self.touch_stopped_member().await;
         true
+    }
+
+    /// An operator may have promoted this standby since the last cycle. The next agent could not tell that from an election.
+    async fn record_manual_promotion(&mut self) {
+        if !self.state.is_follower() {
+            return;
+        }
+        let deadline = Deadline::after(PEER);
+        let Ok(control) = self.postgres.control_data(deadline).await else { return };
+        let server = self.postgres.observe(false, deadline).await;
+        self.report(decide::events::Event::Exiting(&server, &control));
+        self.save_marker_before_task(&server).await;
     }
 
     /// No cycle runs any more, so this renews the lock and watches the server's health during the step-down.

@@ -58,13 +58,14 @@ pub(crate) fn is_current(c: &mut Cycle<'_>) -> Outcome<bool> {
         return refuse(c, Reason::ForeignData.record(None));
     }
     let successor = successor(c)?;
+    let reserved = history::reserved_by_another(c);
     // In maintenance mode `/sync` may name the predecessor of a manually promoted primary, so only the timelines tell.
     let newest = match &successor {
-        _ if !c.paused() => stated_timeline(&c.view).max(history::reserved_by_another(c)),
-        Some(successor) => history::highest_timeline(c).max(history::unpublished_timeline(c, successor)?),
+        _ if !c.paused() => stated_timeline(&c.view).max(reserved),
+        Some(successor) => history::highest_timeline(c).max(reserved).max(history::unpublished_timeline(c, successor)?),
         // Without `/sync`, an operator may promote a standby that has never received the last timeline.
         None if c.state.replication.was_paused_standby || c.cfg.standby_cluster.is_some() => None,
-        None => history::published_by_another(c),
+        None => history::published_by_another(c).max(reserved),
     };
     match (own_timeline(c)?, newest) {
         (Some(own), Some(newest)) if own < newest => {

@@ -337,7 +337,9 @@ fn must_poll(c: &Cycle<'_>, election: &Election<'_>, me: &Node, member: &Member)
     if failsafe::may_have_promised(c, &[], None) || failsafe::is_unasked(c, c.me()) {
         return true;
     }
-    if is_appointed && !fetch::is_wanted(election, me) {
+    // While the lock was free, an operator may have promoted a member whose key does not show that.
+    let has_just_had_leader = election.is_recent && c.state.last_locked_view().is_some_and(|view| !view.is_unlocked());
+    if is_appointed && has_just_had_leader && !fetch::is_wanted(election, me) {
         return false;
     }
     if election.request.leader.as_ref() != Some(&member.name) {

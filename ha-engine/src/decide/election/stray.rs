@@ -9,11 +9,11 @@ use super::lineage::{History, Lineage};
 use super::{history, rollback};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::state::action::{Answer, Ask};
-use crate::decide::state::memory::RewindState;
+use crate::decide::state::memory::{RewindState, State};
 use crate::decide::state::standing::Fork;
 use crate::decide::sync::electorate::Electorate;
 use crate::settings::SyncMode;
-use crate::types::observation::{DataDir, Monitor, STREAMING};
+use crate::types::observation::{DataDir, Monitor, STREAMING, ServerObservation};
 use crate::types::server::ControlData;
 
 /// The timeline of another member that holds the lock as a primary.
@@ -132,7 +132,7 @@ pub(crate) fn note_manual_promotion(c: &mut Cycle<'_>) {
         Monitor::Primary(own) if c.state.timelines.is_follower => {
             // A standby can keep this timeline after this node has been rewound.
             c.state.timelines.highest_seen = c.state.timelines.highest_seen.max(Some(own.timeline));
-            mark_as_manual(c);
+            mark_as_manual(&mut c.state);
         }
         _ => {}
     }
@@ -159,8 +159,8 @@ pub(crate) fn adopt_timeline(c: &mut Cycle<'_>) {
     (c.state.timelines.stray, c.state.timelines.fork, c.state.timelines.is_follower) = Default::default();
 }
 
-fn mark_as_manual(c: &mut Cycle<'_>) {
-    let timelines = &mut c.state.timelines;
+fn mark_as_manual(state: &mut State) {
+    let timelines = &mut state.timelines;
     if timelines.stray.is_manual {
         return;
     }
@@ -168,25 +168,24 @@ fn mark_as_manual(c: &mut Cycle<'_>) {
     timelines.stray.is_manual = true;
 }
 
-/// The same for a server that crashed or was stopped before a cycle saw it as a primary.
-pub(crate) fn note_unseen_manual_promotion(c: &mut Cycle<'_>, control: &ControlData) {
+/// The same for a server that no cycle saw as a primary, because it crashed or was stopped, or because the agent is exiting.
+pub(crate) fn note_unseen_manual_promotion(state: &mut State, server: &ServerObservation, control: &ControlData) {
     // A copy has the control file of its source.
     let is_own_control_file =
-        matches!(c.obs.server.data_dir, DataDir::Present { recovery_file: false, backup_label: false, half_rewound: false });
-    if !is_own_control_file || c.obs.server.copied {
+        matches!(server.data_dir, DataDir::Present { recovery_file: false, backup_label: false, half_rewound: false });
+    if !is_own_control_file || server.copied {
         return;
     }
     let has_run_as_primary = match control.cluster_state.as_str() {
         "in production" => true,
         // Single-user recovery and `pg_upgrade` leave these states too, but begin no later timeline.
         "shutting down" | "shut down" => {
-            c.state.server.crash_recovery_started.is_none()
-                && c.state.timelines.own.is_some_and(|own| control.checkpoint_timeline > Some(own))
+            state.server.crash_recovery_started.is_none() && state.timelines.own.is_some_and(|own| control.checkpoint_timeline > Some(own))
         }
         _ => false,
     };
-    if c.state.timelines.is_follower && has_run_as_primary {
-        mark_as_manual(c);
+    if state.timelines.is_follower && has_run_as_primary {
+        mark_as_manual(state);
     }
 }
 
@@ -211,6 +210,9 @@ pub(crate) fn note_own_timeline(c: &mut Cycle<'_>) {
     if let Monitor::Primary(own) = &c.obs.server.monitor {
         if history::other_sync_leader(c).is_some() && own.timeline > history::published(&c.view) {
             c.state.timelines.stray.unelected_timeline = Some(own.timeline);
+            if commits_outside_quorum(c) {
+                mark_as_manual(&mut c.state);
+            }
         }
         if let Some(leaders) = leaders_timeline(c) {
             c.state.timelines.stray.lacks_commits = leaders < own.timeline;
@@ -221,6 +223,13 @@ pub(crate) fn note_own_timeline(c: &mut Cycle<'_>) {
     {
         c.state.timelines.stray.lacks_commits = true;
     }
+}
+
+/// Whether this primary waits for no standby although `/sync` lists it as a voter. No election leaves a server in that state, so it
+/// reveals a manual promotion that no agent has seen.
+fn commits_outside_quorum(c: &Cycle<'_>) -> bool {
+    let waits_for_nobody = c.obs.synchronous.as_ref().is_some_and(|sample| sample.names.is_empty());
+    c.cfg.synchronous_mode == SyncMode::Quorum && c.view.sync.lists(c.me()) && waits_for_nobody
 }
 
 fn forget_own_timeline(c: &mut Cycle<'_>) {

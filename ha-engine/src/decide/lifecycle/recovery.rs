@@ -91,7 +91,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
     if let Some(control) = control {
         let lines: String = control.lines.iter().map(|(label, value)| format!("\n  {label}: {value}")).collect();
         c.info(format!("pg_controldata:{lines}"));
-        stray::note_unseen_manual_promotion(c, control);
+        stray::note_unseen_manual_promotion(&mut c.state, &c.obs.server, control);
     }
     if c.obs.server.is_half_rewound() {
         watchdog::disarm(c);

@@ -165,6 +165,8 @@ pub struct Checker {
     pub never_lead: BTreeSet<Name>,
     /// Nodes that an operator has promoted or failed over to. That choice overrides `nofailover`.
     pub(crate) chosen: BTreeSet<Name>,
+    /// Nodes whose last lock request was that of a manually promoted primary. The server may crash before the store grants the request.
+    pub(crate) requested_lock_as_choice: BTreeSet<Name>,
     /// No node may lead without a watchdog.
     pub watchdog_required: bool,
     /// When an operator last requested an action that agents do not take on their own.
@@ -254,7 +256,7 @@ impl Checker {
 
     /// Exempts from the durability checks the rows acknowledged so far that `matches` selects.
     pub(crate) fn exempt_rows(&mut self, exemption: Exemption, matches: impl Fn(&Acknowledged) -> bool) {
-        for row in self.acknowledged.iter_mut().filter(|row| row.is_protected() && matches(row)) {
+        for row in self.acknowledged.iter_mut().chain(&mut self.leaders_rows).filter(|row| row.is_protected() && matches(row)) {
             row.exemption = Some(exemption);
         }
         self.frontier = self.acknowledged.iter().copied().filter(Acknowledged::is_protected).max_by_key(|row| row.end);
@@ -329,6 +331,9 @@ impl Inner {
         if self.is_failover_candidate(next) {
             self.checker.chosen.insert(next);
             self.exempt_rows_missing_on(next, Exemption::NamedCandidate);
+        }
+        if self.checker.requested_lock_as_choice.remove(next) {
+            self.exempt_rows_missing_on(next, Exemption::ManualPromotion);
         }
         self.check_acquisition(next)
     }

@@ -36,9 +36,9 @@ macro_rules! exemptions {
 
 exemptions! {
     /// The agent is dead, frozen or has just resumed, and no lease guard or watchdog covers its server. A suspend disables both
-    Unfenced: "SAF1 to SAF3, SAF7 to SAF9, SAF15, SAF20" => "a primary can accept writes after its lock has expired",
+    Unfenced: "SAF1 to SAF3, SAF6 to SAF9, SAF15, SAF20" => "a primary can accept writes after its lock has expired",
     /// The server ignores signals, and no watchdog is armed
-    Unstoppable: "SAF1, SAF2, SAF7 to SAF9, SAF15, SAF20, LIV11" => "A security policy denies the agent's signals",
+    Unstoppable: "SAF1, SAF2, SAF6 to SAF9, SAF15, SAF20, LIV11" => "A security policy denies the agent's signals",
     /// Maintenance mode is on, or an agent has not learned of its end. After it, agents get up to 65 s to restore order
     Maintenance: "lock, SAF7 to SAF9, SAF24" => "suspends the split-brain guarantee",
     /// An operator deleted or damaged the leader key, and order is not restored yet. At most 65 s

@@ -8,7 +8,7 @@ use crate::model::network::Plane;
 use crate::model::server::{Process, Server};
 use crate::model::wal::Record;
 use crate::scenario::changes::StoreKey;
-use crate::{Name, STORE};
+use crate::{Name, STORE, Transition};
 
 /// The time after a change by which every agent must have observed it.
 const SETTLED: Duration = Duration::from_secs(5);
@@ -26,6 +26,17 @@ impl Inner {
     /// Whether an operator promoted `node` manually, at a time when that is a valid way to choose the leader.
     pub(crate) fn is_operators_choice(&self, node: Name) -> bool {
         self.checker.manually_promoted.contains(node) && (self.lock_waiver().is_some() || self.checker.agents[node].view.paused)
+    }
+
+    /// Records that the agent of `node` sends a request for the free lock.
+    pub(crate) fn note_lock_request(&mut self, node: Name) {
+        self.transition(Transition::RequestsLock, node);
+        if self.is_operators_choice(node) {
+            self.checker.requested_lock_as_choice.insert(node);
+        } else if self.servers[node].process.is_some() {
+            // A request without a server can only be the retry of an earlier one.
+            self.checker.requested_lock_as_choice.remove(node);
+        }
     }
 
     /// Samples every node's position, once a second. An election must have seen at least the oldest sample.
@@ -138,7 +149,9 @@ impl Inner {
             let exemption =
                 self.unseen_fork(node).or(self.hidden_from(node, other)).or(unfit).or(Exemption::RecentChange.when(!has_had_it));
             let exemption = exemption.or(Exemption::Unreachable.when(self.cannot_fetch_from_unregistered(node, other.name)));
-            let exemption = exemption.or(row.exemption.filter(|exemption| *exemption == Exemption::ManualPromotion));
+            // An election need not keep a synchronous row that was acknowledged without the lock, or that an operator has given up.
+            let is_forfeit = matches!(row.exemption, Some(Exemption::ManualPromotion | Exemption::Unfenced | Exemption::Unstoppable));
+            let exemption = exemption.or(row.exemption.filter(|_| is_forfeit));
             let has_returned_on_newer_timeline =
                 self.wal_of(node).zip(self.wal_of(other.name)).is_some_and(|(own, theirs)| own.timeline > theirs.timeline);
             let exemption = exemption.or(Exemption::BlindRollback.when(self.checker.blind && has_returned_on_newer_timeline));

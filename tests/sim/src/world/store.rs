@@ -337,7 +337,7 @@ impl KeyValueStore for Client {
     }
 
     async fn acquire_lock(&self, key: &str, owner: &str, deadline: Deadline) -> Result<LockAttempt, Error> {
-        self.world.lock().transition(Transition::RequestsLock, self.me);
+        self.world.lock().note_lock_request(self.me);
         let create = |entry: Option<&Entry>, _| if entry.is_some() { LockAction::Leave } else { LockAction::Write };
         Ok(match self.lock(key, owner, false, deadline, create).await? {
             LockOutcome::Ours(held_lock) => LockAttempt::Won(held_lock),

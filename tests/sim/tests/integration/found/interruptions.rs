@@ -464,3 +464,14 @@ fn restart_from_maintenance_mode_does_not_undo_a_demotion() {
         assert!(happened(&outcome, Did("a", StopBegun)) && !happened(&outcome, StartedAsPrimary("a")), "{}", outcome.history.join("\n"));
     }
 }
+
+/// A hung primary ignores signals for a while. The failed attempts to kill it must not count as flapping.
+/// Must hold: LIV11
+#[test]
+fn failed_kill_does_not_delay_the_next_handover() {
+    Script::new(Mode::On).at(5, 200, PostgresHangs(A)).at(5, 70, Unstoppable(A)).always_shows(&[
+        Ended(Unstoppable(A)),
+        Did("a", LockFreed),
+        Ended(PostgresHangs(A)),
+    ]);
+}

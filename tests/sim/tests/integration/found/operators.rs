@@ -224,3 +224,70 @@ fn manual_promotion_during_poll_reuses_timeline_id() {
         .shows(&[Did("b", Promoted), Did("b", Promoted), Did("b", LockFreed), Did("c", Promoted), Did("c", LockTaken)]);
     assert!(outcome.exemptions.contains(&Exemption::ReusedTimeline));
 }
+
+/// An operator promotes a voter and stops its agent before the next cycle. The new agent must know that no election began its timeline.
+/// Must hold: SAF9
+#[test]
+fn stopping_agent_records_manual_promotion() {
+    let outcome = Script::new(Mode::Quorum)
+        .after(5, Renews, 0, 100, AgentStalls(A))
+        .after(5, Renews, 3_000, 0, PromotedByMistake(B, TestWrites::None))
+        .after(5, Renews, 4_500, 35, AgentEnds(B))
+        .shows(&[Did("b", Promoted), Began(AgentEnds(B)), Did("a", LockFreed), Ended(AgentEnds(B))]);
+    assert!(outcome.lost.is_empty() && !happened(&outcome, Did("b", LockTaken)));
+}
+
+/// The successor of a switchover in maintenance mode loses its agent during its promotion, so `/history` has only its reservation. A standby that
+/// was promoted by mistake is on a lower timeline.
+/// Must hold: SAF9
+#[test]
+fn manual_primary_declines_lock_below_reserved_timeline() {
+    let outcome = Script::new(Mode::On)
+        .at(1, 190, Paused)
+        .at(15, 0, PromotedByMistake(B, TestWrites::Few))
+        .at(60, 0, SwitchoverTo(C))
+        .after(60, PromotionRequested, 10, 80, AgentDies(C))
+        .after(60, PromotionRequested, 10, 80, Isolated(A))
+        .shows(&[Did("b", Promoted), Did("c", PromotionRequested), Did("c", LockFreed), Ended(AgentDies(C))]);
+    assert!(!happened(&outcome, Did("b", LockTaken)));
+}
+
+/// A manual failover waits for its candidate, which is down. Meanwhile an operator promotes another node, which then loses the store.
+/// Must hold: SAF24
+#[test]
+fn late_candidate_polls_for_primary() {
+    let outcome = Script::new(Mode::Async)
+        .at(1, 130, Paused)
+        .at(14, 0, Failover(C))
+        .after(14, LockFreed, 0, 30, MachineDies(C))
+        .at(14, 5, CutFromStore(C))
+        .at(110, 0, PromotedByHand(B))
+        .at(109, 60, CutFromStore(B))
+        .shows(&[Did("a", LockFreed), Did("b", Promoted), Ended(Paused), Ended(CutFromStore(B))]);
+    assert_not_between(&outcome, Did("c", LockTaken), Ended(Paused), Ended(CutFromStore(B)));
+}
+
+/// A standby that was promoted by mistake requests the free lock in maintenance mode, and crashes before the store grants it.
+#[test]
+fn manual_primary_remains_operators_choice_after_crash_during_lock_request() {
+    let outcome = Script::new(Mode::Quorum)
+        .at(1, 90, Paused)
+        .at(15, 0, PromotedByMistake(B, TestWrites::None))
+        .at(30, 40, StoreSlow(1))
+        .at(35, 0, StoppedByHand(A))
+        .on(35, RequestsLock, 0, PostgresDies(B))
+        .shows(&[Did("b", Promoted), Did("a", LockFreed), Began(PostgresDies(B)), Did("b", LockTaken), Ended(Paused)]);
+    assert!(outcome.exemptions.contains(&Exemption::ManualPromotion));
+}
+
+/// An operator promotes a voter while its agent is down, and the leader fails. The new agent finds a primary that waits for no standby.
+/// Must hold: SAF9
+#[test]
+fn new_agent_recognizes_manually_promoted_voter() {
+    let outcome = Script::new(Mode::Quorum)
+        .after(5, Renews, 0, 100, AgentStalls(A))
+        .after(5, Renews, 2_000, 45, AgentDies(B))
+        .after(5, Renews, 3_000, 0, PromotedByMistake(B, TestWrites::None))
+        .shows(&[Began(AgentDies(B)), Did("b", Promoted), Did("a", LockFreed), Ended(AgentDies(B))]);
+    assert!(outcome.lost.is_empty() && !happened(&outcome, Did("b", LockTaken)));
+}
