@@ -21,15 +21,12 @@ pub(crate) fn check(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     if has_later_view {
         c.state.lock.revived_at = None;
     }
-    if c.state.lock.is_verified {
-        return Ok(None);
+    // Nothing fences a primary whose lease lapses in maintenance mode, which may have ended since. Another node may have led meanwhile.
+    if was_revived && c.is_primary() && !incumbent::is_current(c)? {
+        c.demote(DemoteKind::Immediate);
+        return Ok(Some(c.noted(Rule::DemoteNoLock, "demoting self because i am not the healthiest node")));
     }
-    if c.paused() {
-        // Nothing has fenced this primary while it had no lease, and another node may have led meanwhile.
-        if was_revived && c.is_primary() && !incumbent::is_current(c)? {
-            c.demote(DemoteKind::Immediate);
-            return Ok(Some(c.noted(Rule::DemoteNoLock, "demoting self because i am not the healthiest node")));
-        }
+    if c.state.lock.is_verified || c.paused() {
         return Ok(None);
     }
     let refusal = match &c.obs.server.monitor {

@@ -454,6 +454,20 @@ fn suspended_primary_that_revives_its_lock_in_maintenance_mode_is_demoted() {
     assert!(!outcome.lost.contains(&"b"), "{}", outcome.history.join("\n"));
 }
 
+/// The same if maintenance mode has ended when the primary resumes.
+/// Must hold: SAF9
+#[test]
+fn suspended_primary_that_revives_its_lock_after_maintenance_mode_is_demoted() {
+    let outcome = Script::new(Mode::On)
+        .with(|it| it.timing = [5, 1, 2])
+        .at(1, 12, Paused)
+        .on(10, Renews, 50, MachineSleeps(A))
+        .tag("c", Tag::NoSync)
+        .after(12, Promoted, 1_500, 90, MachineDies(B))
+        .shows(&[Commits("b"), Ended(MachineSleeps(A)), Did("a", LockTaken), Did("a", StopBegun)]);
+    assert!(!outcome.lost.contains(&"b"), "{}", outcome.history.join("\n"));
+}
+
 /// The restart is accepted with the configuration from before the suspension. The demotion ends its checkpoint, so its stop comes second.
 /// Must hold: SAF1
 #[test]
