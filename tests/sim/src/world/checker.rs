@@ -83,6 +83,15 @@ pub struct AgentView {
     pub watchdog_failed: bool,
 }
 
+/// A manually promoted primary has taken the lock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ManualAcquisition {
+    pub(crate) node: Name,
+    pub(crate) at: Duration,
+    /// Whether its agent died before it could record that. The next agent takes the timeline for a fork.
+    pub(crate) has_crashed: bool,
+}
+
 /// The checker's record of one agent, which determines the invariants that the agent must uphold.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AgentState {
@@ -167,6 +176,8 @@ pub struct Checker {
     pub(crate) chosen: BTreeSet<Name>,
     /// Nodes whose last lock request was that of a manually promoted primary. The server may crash before the store grants the request.
     pub(crate) requested_lock_as_choice: BTreeSet<Name>,
+    /// The manually promoted primary that has last taken the lock, until its agent has had the time to record that.
+    pub(crate) manual_acquisition: Option<ManualAcquisition>,
     /// No node may lead without a watchdog.
     pub watchdog_required: bool,
     /// When an operator last requested an action that agents do not take on their own.
@@ -334,6 +345,7 @@ impl Inner {
         }
         if self.checker.requested_lock_as_choice.remove(next) {
             self.exempt_rows_missing_on(next, Exemption::ManualPromotion);
+            self.checker.manual_acquisition = Some(ManualAcquisition { node: next, at: self.now, has_crashed: false });
         }
         self.check_acquisition(next)
     }
@@ -371,6 +383,7 @@ impl Inner {
         if let Some(leader) = leader {
             self.note_leader(leader);
         }
+        self.track_manual_acquisition();
         if now.subsec_nanos() == 0 {
             self.sample_positions();
             self.end_exemptions(&writable, holder);

@@ -12,6 +12,8 @@ use crate::{Name, STORE, Transition};
 
 /// The time after a change by which every agent must have observed it.
 const SETTLED: Duration = Duration::from_secs(5);
+/// The time in which an agent finishes the cycle that has won the lock.
+const RECORDED: Duration = Duration::from_secs(1);
 
 impl Inner {
     fn is_recent(&self, at: Duration) -> bool {
@@ -37,6 +39,25 @@ impl Inner {
             // A request without a server can only be the retry of an earlier one.
             self.checker.requested_lock_as_choice.remove(node);
         }
+    }
+
+    /// Notes whether the agent of a manually promoted primary survives its acquisition of the lock.
+    pub(crate) fn track_manual_acquisition(&mut self) {
+        let Some(acquisition) = &mut self.checker.manual_acquisition else { return };
+        let agent = self.checker.agents[acquisition.node];
+        if self.now <= acquisition.at + RECORDED {
+            acquisition.has_crashed |= !agent.decides;
+            return;
+        }
+        let has_lease = agent.decides && !agent.view.lease_left.is_zero();
+        if !acquisition.has_crashed || has_lease {
+            self.checker.manual_acquisition = None;
+        }
+    }
+
+    /// Applies to the rows of a manually promoted primary whose agent crashed as it took the lock.
+    fn unrecorded_acquisition(&self, writer: Name) -> Option<Exemption> {
+        Exemption::ManualPromotion.when(self.checker.manual_acquisition.is_some_and(|it| it.node == writer && it.has_crashed))
     }
 
     /// Samples every node's position, once a second. An election must have seen at least the oldest sample.
@@ -151,7 +172,7 @@ impl Inner {
             let exemption = exemption.or(Exemption::Unreachable.when(self.cannot_fetch_from_unregistered(node, other.name)));
             // An election need not keep a synchronous row that was acknowledged without the lock, or that an operator has given up.
             let is_forfeit = matches!(row.exemption, Some(Exemption::ManualPromotion | Exemption::Unfenced | Exemption::Unstoppable));
-            let exemption = exemption.or(row.exemption.filter(|_| is_forfeit));
+            let exemption = exemption.or(row.exemption.filter(|_| is_forfeit)).or(self.unrecorded_acquisition(row.node));
             let has_returned_on_newer_timeline =
                 self.wal_of(node).zip(self.wal_of(other.name)).is_some_and(|(own, theirs)| own.timeline > theirs.timeline);
             let exemption = exemption.or(Exemption::BlindRollback.when(self.checker.blind && has_returned_on_newer_timeline));

@@ -291,3 +291,16 @@ fn new_agent_recognizes_manually_promoted_voter() {
         .shows(&[Began(AgentDies(B)), Did("b", Promoted), Did("a", LockFreed), Ended(AgentDies(B))]);
     assert!(outcome.lost.is_empty() && !happened(&outcome, Did("b", LockTaken)));
 }
+
+/// The machine of a manually promoted node dies as the store grants its lock. Its next agent cannot know that the node has led.
+#[test]
+fn manual_primary_that_crashes_as_it_takes_the_lock_remains_a_fork() {
+    let outcome = Script::new(Mode::Async)
+        .at(1, 45, Paused)
+        .at(10, 0, PromotedByHand(C))
+        .at(35, 0, StoppedByHand(A))
+        .on(35, LockTaken, 35, MachineDies(C))
+        .on(46, PromotionRequested, 60, MachineDies(B))
+        .shows(&[Did("c", Promoted), Did("c", LockTaken), Began(MachineDies(C)), Ended(MachineDies(C)), Did("a", Promoted)]);
+    assert!(outcome.exemptions.contains(&Exemption::ManualPromotion) && outcome.lost.contains(&"c"));
+}
