@@ -7,6 +7,7 @@ use dcs_core::model::{Role, ServerState};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::election::successors::failover_is_possible;
 use crate::decide::election::{history, inherited, rollback};
+use crate::decide::fencing::watchdog;
 use crate::decide::journal::Rule;
 use crate::decide::limits::PREPARE_AGAIN;
 use crate::decide::role::{leader, replica};
@@ -35,6 +36,12 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
             && let Some(line) = leader::yield_to_more_wal(c)?
         {
             return Ok(line);
+        }
+        // Maintenance mode disarms the watchdog, and can end while the task runs.
+        if is_serving(c) && !c.paused() && !c.state.server.bootstrapping && !watchdog::is_armed(c)? {
+            c.demote(DemoteKind::Immediate);
+            c.push(Command::CancelTask);
+            return Ok("Demoting self because watchdog could not be activated".to_owned());
         }
         if c.input.stop_is_being_prepared || c.input.switchover_candidate.is_some() {
             keep_serving(c)?;
@@ -107,10 +114,14 @@ fn restarts_former_primary(c: &Cycle<'_>, task: &RunningTask) -> bool {
     task.kind == TaskKind::Restart && c.obs.server.role == Role::Demoted && has_primary_data
 }
 
+fn is_serving(c: &Cycle<'_>) -> bool {
+    c.is_primary() && c.obs.server.state == ServerState::Running && c.cfg.standby_cluster.is_none()
+}
+
 /// The preparation of a planned stop can take minutes. Meanwhile a failed synchronous standby must be replaced, the standbys need the
 /// positions of the slots, and a store rollback must be repaired before the election.
 fn keep_serving(c: &mut Cycle<'_>) -> Outcome<()> {
-    if !c.is_primary() || c.obs.server.state != ServerState::Running || c.cfg.standby_cluster.is_some() {
+    if !is_serving(c) {
         return Ok(());
     }
     if !sync::is_unannounced(c) {

@@ -5,7 +5,7 @@ use ha_engine::settings::WatchdogMode;
 use simulation::Event::*;
 use simulation::FaultKind::*;
 use simulation::Transition::*;
-use simulation::{Change, Mode, StoreKey, Tag};
+use simulation::{Change, Load, Mode, StoreKey, Tag};
 
 use crate::script::{A, B, C, Script, assert_not_between, happened};
 
@@ -144,4 +144,18 @@ fn reelected_primary_hands_over_when_promotion_fails() {
             Did("b", Promoted),
             Ended(PromotionRejected(A)),
         ]);
+}
+
+/// The checkpoint before a restart outlasts maintenance mode. A leader that cannot arm its watchdog then hands over.
+/// Must hold: SAF20
+#[test]
+fn watchdog_is_armed_when_maintenance_mode_ends_during_a_restart() {
+    let script = Script::new(Mode::On)
+        .with(|it| it.setup.watchdog = WatchdogMode::Required)
+        .at(1, 40, Paused)
+        .at(1, 200, SlowCheckpoints(A, Load::Heavy))
+        .at(35, 0, Restart(A));
+    let outcome = script.shows(&[Ended(Paused), Did("a", StopBegun), StartedAsPrimary("a")]);
+    assert!(outcome.promotions.is_empty());
+    script.at(20, 150, NoWatchdog(A)).shows(&[Ended(Paused), Did("a", LockFreed), Commits("b"), Ended(NoWatchdog(A))]);
 }
