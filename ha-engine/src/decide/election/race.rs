@@ -286,7 +286,8 @@ fn own_node(c: &Cycle<'_>, election: &Election<'_>, timeline: Option<Timeline>) 
         me.objections.push(Reason::ConfigMissing);
     }
     // Its timeline may be the newest, but the last leader has acknowledged commits on another one.
-    if c.state.rollback.keeps_wal && c.cfg.synchronous_mode != SyncMode::Off && election.after_rollback {
+    let after_rollback = if c.cfg.synchronous_mode == SyncMode::Off { c.state.rollback.is_open() } else { election.after_rollback };
+    if c.state.rollback.keeps_wal && after_rollback {
         me.objections.push(Reason::RollbackDiverged);
     }
     me

@@ -409,18 +409,20 @@ fn restart_does_not_complete_an_interrupted_promotion() {
 /// Must hold: SAF7
 #[test]
 fn node_that_keeps_its_wal_from_a_stale_leader_does_not_replace_it() {
-    let outcome = Script::new(Mode::On)
-        .at(1, 90, MachineDies(A))
-        .at(50, 0, SwitchoverTo(C))
-        .at(65, 0, SwitchoverTo(B))
-        .at(80, 60, Isolated(B))
-        .at(80, 60, Isolated(C))
-        .at(85, 0, StoreWiped(Rollback::Blind))
-        .at(180, 45, MachineDies(A))
-        .at(290, 1, SlowStop(A))
-        .shows(&[Did("a", Promoted), Commits("a"), Noted("b", Rule::RewindForbidden), Did("a", LockFreed), Healed]);
-    for node in ["b", "c"] {
-        assert_not_between(&outcome, Did(node, LockTaken), Did("a", Promoted), Healed);
+    for mode in [Mode::On, Mode::Async] {
+        let outcome = Script::new(mode)
+            .at(1, 90, MachineDies(A))
+            .at(50, 0, SwitchoverTo(C))
+            .at(65, 0, SwitchoverTo(B))
+            .at(80, 60, Isolated(B))
+            .at(80, 60, Isolated(C))
+            .at(85, 0, StoreWiped(Rollback::Blind))
+            .at(180, 45, MachineDies(A))
+            .at(290, 1, SlowStop(A))
+            .shows(&[Did("a", Promoted), Commits("a"), Noted("b", Rule::RewindForbidden), Did("a", LockFreed), Healed]);
+        for node in ["b", "c"] {
+            assert_not_between(&outcome, Did(node, LockTaken), Did("a", Promoted), Healed);
+        }
     }
 }
 
