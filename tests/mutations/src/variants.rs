@@ -653,7 +653,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
         harm: Harm::Safety,
         rule: "X30",
         fault: "a standby is promoted by a lock that it did not win",
-        changes: &[change("decide/election/inherited.rs", "if «c.state.lock.is_verified» {", "true")],
+        changes: &[change("decide/election/inherited.rs", "if «c.state.lock.is_verified» || c.paused() {", "true")],
     },
     Variant {
         name: "election-during-a-forgotten-lease",
