@@ -283,7 +283,9 @@ impl Engine {
             Monitor::Primary(_) if needs_sample => self.renewing(postgres.synchronous_replication(deadline)).await,
             _ => None,
         };
+        // Another query would delay the demotion of a primary without the lock.
         if synchronous.is_some()
+            && self.lock_is_mine()
             && let Some(connections) = self.renewing(postgres.replication_connections(deadline)).await
         {
             self.report(Event::ConnectionsRead(connections));

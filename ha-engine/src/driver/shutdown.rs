@@ -69,7 +69,10 @@ impl Engine {
             return;
         }
         let deadline = Deadline::after(PEER);
-        let Ok(control) = self.postgres.control_data(deadline).await else { return };
+        let control = match self.postgres.control_data(deadline).await {
+            Ok(control) => control,
+            Err(error) => return tracing::info!("cannot check for a manual promotion before the exit: {error}"),
+        };
         let server = self.postgres.observe(false, deadline).await;
         self.report(decide::events::Event::Exiting(&server, &control));
         self.save_marker_before_task(&server).await;

@@ -441,33 +441,45 @@ fn delayed_promotion_yields_to_more_wal_in_maintenance_mode() {
     assert!(outcome.lost.is_empty(), "{}", outcome.history.join("\n"));
 }
 
-/// A renewal from before the suspension recreates the lock. The successor has failed before it could publish its timeline.
-/// Must hold: SAF9
-#[test]
-fn suspended_primary_that_revives_its_lock_in_maintenance_mode_is_demoted() {
-    let outcome = Script::new(Mode::On)
-        .with(|it| it.timing = [5, 1, 2])
-        .at(1, 12, Paused)
-        .on(10, Renews, 50, MachineSleeps(A))
-        .at(40, 40, Paused)
-        .tag("c", Tag::NoSync)
-        .after(12, Promoted, 1_500, 90, MachineDies(B))
-        .shows(&[Commits("b"), Ended(MachineSleeps(A)), Did("a", LockTaken), Did("a", StopBegun)]);
+/// The primary is suspended in maintenance mode, which then ends. A renewal from before the suspension later recreates its lock.
+fn suspension_that_outlasts_maintenance_mode() -> Script {
+    Script::new(Mode::On).with(|it| it.timing = [5, 1, 2]).at(1, 12, Paused).on(10, Renews, 50, MachineSleeps(A))
+}
+
+/// The successor fails before it can publish its timeline.
+#[track_caller]
+fn assert_revived_primary_is_demoted(script: Script) {
+    let outcome = script.tag("c", Tag::NoSync).after(12, Promoted, 1_500, 90, MachineDies(B)).shows(&[
+        Commits("b"),
+        Ended(MachineSleeps(A)),
+        Did("a", LockTaken),
+        Did("a", StopBegun),
+    ]);
     assert!(!outcome.lost.contains(&"b"), "{}", outcome.history.join("\n"));
 }
 
-/// The same if maintenance mode has ended when the primary resumes.
+/// Must hold: SAF9
+#[test]
+fn suspended_primary_that_revives_its_lock_in_maintenance_mode_is_demoted() {
+    assert_revived_primary_is_demoted(suspension_that_outlasts_maintenance_mode().at(40, 40, Paused));
+}
+
 /// Must hold: SAF9
 #[test]
 fn suspended_primary_that_revives_its_lock_after_maintenance_mode_is_demoted() {
-    let outcome = Script::new(Mode::On)
-        .with(|it| it.timing = [5, 1, 2])
-        .at(1, 12, Paused)
-        .on(10, Renews, 50, MachineSleeps(A))
-        .tag("c", Tag::NoSync)
-        .after(12, Promoted, 1_500, 90, MachineDies(B))
-        .shows(&[Commits("b"), Ended(MachineSleeps(A)), Did("a", LockTaken), Did("a", StopBegun)]);
-    assert!(!outcome.lost.contains(&"b"), "{}", outcome.history.join("\n"));
+    assert_revived_primary_is_demoted(suspension_that_outlasts_maintenance_mode());
+}
+
+/// No other node has led, because both were down.
+#[test]
+fn suspended_primary_without_a_successor_keeps_its_revived_lock() {
+    let outcome = suspension_that_outlasts_maintenance_mode().at(12, 70, MachineDies(B)).at(12, 70, MachineDies(C)).shows(&[
+        Did("a", LockFreed),
+        Ended(MachineSleeps(A)),
+        Did("a", LockTaken),
+        Commits("a"),
+    ]);
+    assert!(!happened(&outcome, Did("a", StopBegun)), "{}", outcome.history.join("\n"));
 }
 
 /// The restart is accepted with the configuration from before the suspension. The demotion ends its checkpoint, so its stop comes second.
