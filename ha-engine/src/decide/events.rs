@@ -8,7 +8,6 @@ use dcs_core::{LeaderLease, Moment};
 use serde_json::{Map, Value};
 
 use super::divergence::rewind::{Verdict, verdict};
-use super::election::stray;
 use super::journal::{Record, Rule};
 use super::state::action::{Rebuild, Task};
 use super::state::failsafe::{EarlierPromise, Extension};
@@ -22,9 +21,9 @@ use super::state::walsenders::Waits;
 use crate::health::{Health, Level};
 use crate::settings::{EffectiveSettings, value};
 use crate::types::exclusion::Term;
-use crate::types::observation::{Postmaster, ServerObservation};
+use crate::types::observation::Postmaster;
 use crate::types::restart::ScheduledRestart;
-use crate::types::server::{ControlData, DivergenceFacts, ReplicationConnection, RewindOutcome};
+use crate::types::server::{DivergenceFacts, ReplicationConnection, RewindOutcome};
 
 #[derive(Debug)]
 pub(crate) enum Event<'a> {
@@ -76,8 +75,6 @@ pub(crate) enum Event<'a> {
     DataExchanged,
     /// A cluster operation no longer keeps the lock holder's server stopped.
     HoldEnded,
-    /// The agent exits without the lock, and leaves the server in this state.
-    Exiting(&'a ServerObservation, &'a ControlData),
 }
 
 impl State {
@@ -93,6 +90,9 @@ impl State {
                 if marker.writer == settings.api_url {
                     (self.cluster.addresses, self.timelines.stray) = (marker.members, marker.stray);
                     self.rollback.keeps_wal = marker.keeps_wal;
+                    self.timelines.is_follower = marker.follower.is_some();
+                    // The former agent has seen that promotion itself.
+                    self.timelines.inherited_follower = marker.follower.filter(|_| !marker.stray.is_manual);
                 } else {
                     self.disown_wal();
                 }
@@ -102,7 +102,6 @@ impl State {
                 return self.see_view(view, rolled_back, settings, now);
             }
             Event::PromisesRead(term) => self.cluster.earlier_promise = EarlierPromise::Recorded(term),
-            Event::Exiting(server, control) => stray::note_unseen_manual_promotion(self, server, control),
             // Only a hand-over that has happened delays the next one.
             Event::KillFailed(cycle_started) => self.fitness.handovers.retain(|at| *at < cycle_started),
             Event::StoreWasSlow => self.cluster.cut_off_at = Some(now),

@@ -229,6 +229,7 @@ fn remember_view(c: &mut Cycle<'_>) {
     failsafe::note_mode(c);
     failsafe::note_stops(c);
     history::note_pause(c);
+    stray::check_follower_record(c);
     stray::note_own_timeline(c);
     c.state.sites.see(&c.view);
     election::backoff::note_advance(c);

@@ -9,7 +9,7 @@ use super::state::memory::{Protection, RewindState, State};
 use super::state::rollback::Marker;
 use super::state::shared_timeline::Compared;
 use super::state::sites::SiteState;
-use super::state::stray::Stray;
+use super::state::stray::{FollowerRecord, Stray};
 use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::observation::{DataDir, Monitor, RewindPolicy, ServerObservation};
 use crate::types::restart::ScheduledRestart;
@@ -103,13 +103,15 @@ impl State {
         members.extend(self.cluster.addresses.clone());
         let (archive, logical_slots) = (self.archive.progress.clone(), self.logical.known.clone());
         let keeps_wal = self.rollback.keeps_wal;
-        let describes_this_node = !members.is_empty() || stray != Stray::default() || archive.is_some() || keeps_wal;
+        let follower = self.timelines.is_follower.then(|| FollowerRecord { timeline: self.last_standby_timeline() });
+        let describes_this_node = !members.is_empty() || stray != Stray::default() || follower.is_some() || archive.is_some() || keeps_wal;
         let writer = if describes_this_node { api_url } else { "" }.to_owned();
         Marker {
             witness: self.rollback.witness,
             writer,
             members,
             stray,
+            follower,
             keeps_wal,
             led_as: self.cluster.led_as.clone(),
             archive,
@@ -122,9 +124,9 @@ impl State {
         matches!(server.data_dir, DataDir::Present { half_rewound: false, .. }) && !self.server.bootstrapping
     }
 
-    /// Whether this server has been a standby since the node last held the lock.
-    pub(crate) fn is_follower(&self) -> bool {
-        self.timelines.is_follower
+    /// The last timeline on which this agent or its predecessor has seen the server as a standby.
+    pub(crate) fn last_standby_timeline(&self) -> Option<Timeline> {
+        self.timelines.own.or(self.timelines.inherited_follower.and_then(|record| record.timeline))
     }
 
     pub(crate) fn is_peer_healthy(&self, name: &MemberName) -> bool {

@@ -273,19 +273,12 @@ impl Engine {
         if let Some(waits) = self.sync_monitor.take_waits() {
             self.report(Event::CommitsWaited(waits));
         }
-        let needs_sample = match self.settings.global.synchronous_mode {
-            SyncMode::Off => false,
-            // The sample shows a new agent whether an election has promoted its server.
-            SyncMode::Quorum if self.state.lease().is_none() && !self.state.is_follower() => true,
-            _ => self.lock_is_mine(),
-        };
+        let needs_sample = self.settings.global.synchronous_mode != SyncMode::Off && self.lock_is_mine();
         let synchronous = match &server.monitor {
             Monitor::Primary(_) if needs_sample => self.renewing(postgres.synchronous_replication(deadline)).await,
             _ => None,
         };
-        // Another query would delay the demotion of a primary without the lock.
         if synchronous.is_some()
-            && self.lock_is_mine()
             && let Some(connections) = self.renewing(postgres.replication_connections(deadline)).await
         {
             self.report(Event::ConnectionsRead(connections));

@@ -66,7 +66,11 @@ impl Engine {
     /// Saves a change of this node's eligibility before a task can start the server. New addresses do not delay the task.
     pub(super) async fn save_marker_before_task(&mut self, server: &ServerObservation) {
         let (saved, due) = (self.store.saved_marker.clone().unwrap_or_default(), self.state.marker(&self.settings.api_url));
-        if saved.stray != due.stray || saved.witness.rolled_back != due.witness.rolled_back || saved.keeps_wal != due.keeps_wal {
+        let is_changed =
+            saved.stray != due.stray || saved.witness.rolled_back != due.witness.rolled_back || saved.keeps_wal != due.keeps_wal;
+        // The next agent would take this node's promotion for an operator's.
+        let has_stale_follower = saved.follower.is_some() && due.follower.is_none();
+        if is_changed || has_stale_follower {
             self.save_store_marker(server).await;
         }
     }

@@ -10,7 +10,6 @@ use super::Engine;
 use super::handle::Command;
 use super::polling::{INTERVAL, PEER};
 use super::step_down::{Cause, Event, Order, Progress, Request, StepDown};
-use crate::decide;
 use crate::decide::election::facts::Election;
 use crate::decide::election::successors::Successors;
 use crate::decide::role::handover::{self, SlowExit};
@@ -39,9 +38,6 @@ impl Engine {
         let holds_lock = self.lock_is_mine() || self.state.lease().is_some();
         if self.is_paused() {
             tracing::info!("Leader key is not deleted and Postgresql is not stopped due paused state");
-            if !holds_lock {
-                self.record_manual_promotion().await;
-            }
             self.disarm_for_exit().await;
             return true;
         }
@@ -56,26 +52,8 @@ impl Engine {
             tracing::error!("PostgreSQL shutdown failed, leader key not removed.{watchdog}");
             return false;
         }
-        if !holds_lock {
-            self.record_manual_promotion().await;
-        }
         self.touch_stopped_member().await;
         true
-    }
-
-    /// An operator may have promoted this standby since the last cycle. The next agent could not tell that from an election.
-    async fn record_manual_promotion(&mut self) {
-        if !self.state.is_follower() {
-            return;
-        }
-        let deadline = Deadline::after(PEER);
-        let control = match self.postgres.control_data(deadline).await {
-            Ok(control) => control,
-            Err(error) => return tracing::info!("cannot check for a manual promotion before the exit: {error}"),
-        };
-        let server = self.postgres.observe(false, deadline).await;
-        self.report(decide::events::Event::Exiting(&server, &control));
-        self.save_marker_before_task(&server).await;
     }
 
     /// No cycle runs any more, so this renews the lock and watches the server's health during the step-down.

@@ -721,6 +721,13 @@ pub(crate) const VARIANTS: &[Variant] = &[
         changes: &[change("decide/sync/promotion.rs", "if «starts_alone» { names }", "true")],
     },
     Variant {
+        name: "follower-not-recorded",
+        harm: Harm::FakedProof("new_agent_recognizes_manual_promotion"),
+        rule: "SAF9",
+        fault: "a new agent does not know that its server was a standby",
+        changes: &[change("decide/events.rs", "is_follower = «marker.follower.is_some()»;", "false")],
+    },
+    Variant {
         name: "release-not-completed",
         harm: Harm::WithinLimit("failed_release_is_completed_before_the_server_starts"),
         rule: "SAF27",

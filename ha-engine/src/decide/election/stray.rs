@@ -9,6 +9,7 @@ use super::lineage::{History, Lineage};
 use super::{history, rollback};
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::state::action::{Answer, Ask};
+use crate::decide::state::history_line::reservation;
 use crate::decide::state::memory::{RewindState, State};
 use crate::decide::state::standing::Fork;
 use crate::decide::sync::electorate::Electorate;
@@ -117,6 +118,34 @@ fn follows_through_archive(c: &Cycle<'_>) -> bool {
     c.obs.tags.nostream()
 }
 
+/// Discards the former agent's record of a standby if the store shows that this node was elected last. The record is stale if Patroni has
+/// run the node since, or if the agent could not remove it before a promotion.
+pub(crate) fn check_follower_record(c: &mut Cycle<'_>) {
+    if c.state.timelines.inherited_follower.is_none() {
+        return;
+    }
+    if is_last_elected(c) {
+        c.state.timelines.is_follower = false;
+        c.state.timelines.stray.is_manual = false;
+    }
+    if !c.state.timelines.is_follower || matches!(c.obs.server.monitor, Monitor::Standby(_)) {
+        c.state.timelines.inherited_follower = None;
+    }
+}
+
+fn is_last_elected(c: &Cycle<'_>) -> bool {
+    if !c.view.is_unlocked() {
+        return c.lock_is_mine();
+    }
+    if let Some(electorate) = Electorate::of(&c.view, c.cfg) {
+        return electorate.is_led_by(c.me());
+    }
+    match reservation(c.view.history.as_ref()) {
+        Some((_, node)) => *c.me() == node,
+        None => history::published_by(c, c.me()).is_some(),
+    }
+}
+
 /// Notices that an operator has promoted this standby. That needs no store, so it also holds during an outage and after a rollback.
 pub(crate) fn note_manual_promotion(c: &mut Cycle<'_>) {
     if c.state.lock.lease.is_some() {
@@ -168,7 +197,7 @@ fn mark_as_manual(state: &mut State) {
     timelines.stray.is_manual = true;
 }
 
-/// The same for a server that no cycle saw as a primary, because it crashed or was stopped, or because the agent is exiting.
+/// The same for a server that no cycle saw as a primary, because it crashed or was stopped.
 pub(crate) fn note_unseen_manual_promotion(state: &mut State, server: &ServerObservation, control: &ControlData) {
     // A copy has the control file of its source.
     let is_own_control_file =
@@ -180,7 +209,8 @@ pub(crate) fn note_unseen_manual_promotion(state: &mut State, server: &ServerObs
         "in production" => true,
         // Single-user recovery and `pg_upgrade` leave these states too, but begin no later timeline.
         "shutting down" | "shut down" => {
-            state.server.crash_recovery_started.is_none() && state.timelines.own.is_some_and(|own| control.checkpoint_timeline > Some(own))
+            let has_later_timeline = state.last_standby_timeline().is_some_and(|own| control.checkpoint_timeline > Some(own));
+            state.server.crash_recovery_started.is_none() && has_later_timeline
         }
         _ => false,
     };
@@ -210,9 +240,6 @@ pub(crate) fn note_own_timeline(c: &mut Cycle<'_>) {
     if let Monitor::Primary(own) = &c.obs.server.monitor {
         if history::other_sync_leader(c).is_some() && own.timeline > history::published(&c.view) {
             c.state.timelines.stray.unelected_timeline = Some(own.timeline);
-            if commits_outside_quorum(c) {
-                mark_as_manual(&mut c.state);
-            }
         }
         if let Some(leaders) = leaders_timeline(c) {
             c.state.timelines.stray.lacks_commits = leaders < own.timeline;
@@ -223,13 +250,6 @@ pub(crate) fn note_own_timeline(c: &mut Cycle<'_>) {
     {
         c.state.timelines.stray.lacks_commits = true;
     }
-}
-
-/// Whether this primary waits for no standby although `/sync` lists it as a voter. No election leaves a server in that state, so it
-/// reveals a manual promotion that no agent has seen.
-fn commits_outside_quorum(c: &Cycle<'_>) -> bool {
-    let waits_for_nobody = c.obs.synchronous.as_ref().is_some_and(|sample| sample.names.is_empty());
-    c.cfg.synchronous_mode == SyncMode::Quorum && c.view.sync.lists(c.me()) && waits_for_nobody
 }
 
 fn forget_own_timeline(c: &mut Cycle<'_>) {

@@ -16,7 +16,7 @@ use super::shared_timeline::SharedTimeline;
 use super::sites::SiteState;
 use super::slot_inventory::SlotInventory;
 use super::standing::Fork;
-use super::stray::Stray;
+use super::stray::{FollowerRecord, Stray};
 use super::sync::{Goal, SyncMemory};
 use super::wal::{Archive, LogicalSlots, MissingWal};
 use super::walsenders::{Receivers, Stalls};
@@ -147,6 +147,8 @@ pub(crate) struct Timelines {
     pub(crate) misleads_by_position: bool,
     /// Whether this server has been a standby since the node last held the lock. If it is a primary now, an operator has promoted it.
     pub(crate) is_follower: bool,
+    /// The former agent's record, while `is_follower` relies on it alone.
+    pub(crate) inherited_follower: Option<FollowerRecord>,
     pub(crate) stray: Stray,
     /// The timeline that this standby was on when an operator promoted it, unless that was a fork already.
     pub(crate) promoted_from: Option<Timeline>,

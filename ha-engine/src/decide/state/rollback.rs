@@ -7,7 +7,7 @@ use dcs_core::model::{ClusterView, Member, MemberName, Revision, Timeline};
 use serde_json::{Value, json};
 
 use super::history_line::{reservation, successor};
-use super::stray::Stray;
+use super::stray::{FollowerRecord, Stray};
 use super::wal;
 use crate::settings::GlobalConfig;
 use crate::types::server::DivergenceFacts;
@@ -32,6 +32,8 @@ pub(crate) struct Marker {
     pub(crate) members: BTreeMap<String, String>,
     /// Like `members`, it applies only to the writer.
     pub(crate) stray: Stray,
+    /// It applies only to the writer, and is removed before a promotion.
+    pub(crate) follower: Option<FollowerRecord>,
     /// See [`Rollback::keeps_wal`]. It applies only to the writer too.
     pub(crate) keeps_wal: bool,
     pub(crate) led_as: Option<MemberName>,
@@ -51,6 +53,9 @@ impl Marker {
         let flags = [("stray", self.stray.lacks_commits), ("promoted", self.stray.is_manual), ("keeps_wal", self.keeps_wal)];
         flags.into_iter().filter(|(_, is_set)| *is_set).for_each(|(name, _)| value[name] = true.into());
         self.stray.unelected_timeline.iter().for_each(|timeline| value["unelected_timeline"] = timeline.0.into());
+        if let Some(follower) = self.follower {
+            value["follower"] = json!({"timeline": follower.timeline.map(|timeline| timeline.0)});
+        }
         self.led_as.iter().for_each(|name| value["led_as"] = name.as_str().into());
         self.archive.iter().for_each(|progress| value["archive"] = wal::stored(progress));
         if !self.logical_slots.is_empty() {
@@ -65,7 +70,9 @@ impl Marker {
         let witness = Witness { timeline: after_first(Timeline(timeline)), rolled_back: value.get("rolled_back")?.as_bool()? };
         let members =
             value["members"].as_object().into_iter().flatten().filter_map(|(name, url)| Some((name.clone(), url.as_str()?.to_owned())));
-        let unelected_timeline = value["unelected_timeline"].as_u64().and_then(|id| u32::try_from(id).ok()).map(Timeline);
+        let timeline_in = |field: &Value| field.as_u64().and_then(|id| u32::try_from(id).ok()).map(Timeline);
+        let unelected_timeline = timeline_in(&value["unelected_timeline"]);
+        let follower = value["follower"].is_object().then(|| FollowerRecord { timeline: timeline_in(&value["follower"]["timeline"]) });
         let stray = Stray { lacks_commits: value["stray"] == true, unelected_timeline, is_manual: value["promoted"] == true };
         let led_as = value["led_as"].as_str().map(Into::into);
         let (writer, archive) = (value["writer"].as_str().unwrap_or_default().to_owned(), wal::read_progress(&value["archive"]));
@@ -76,6 +83,7 @@ impl Marker {
             writer,
             members: members.collect(),
             stray,
+            follower,
             keeps_wal: value["keeps_wal"] == true,
             archive,
             logical_slots: slots.collect(),

@@ -20,3 +20,10 @@ impl Stray {
         (self.lacks_commits || self.is_manual).then_some(Fork { is_manual: self.is_manual, ..Fork::default() })
     }
 }
+
+/// Records that the server was a standby without the lock, so that the next agent recognizes a manual promotion that no agent has seen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FollowerRecord {
+    /// The standby's timeline, if the agent knew it.
+    pub(crate) timeline: Option<Timeline>,
+}

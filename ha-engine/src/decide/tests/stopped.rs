@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
-use dcs_core::model::{Lsn, Role, ServerState, SystemId};
+use dcs_core::model::{Lsn, Role, ServerState, SystemId, Timeline};
 
 use super::{SYSTEM_ID, Situation, deeds, member, standby_answer};
 use crate::decide::state::action::{Ask, AtExit, Command, DemoteKind, Task};
+use crate::decide::state::history_line::RESERVED;
 use crate::decide::state::memory::{Critical, RefusedRewind, RewindState};
+use crate::decide::state::stray::FollowerRecord;
+use crate::settings::SyncMode;
 use crate::types::observation::{DataDir, Postmaster, RewindPolicy};
 use crate::types::server::CallbackEvent;
 
@@ -128,7 +131,7 @@ fn the_first_copies_of_a_new_cluster_do_not_wait_for_a_spread_checkpoint() {
     in_use.view.members[2].record.replication_state = Some("streaming".to_owned());
     assert!(!fast(in_use), "somebody streams already");
     let mut old = empty().led_by("b");
-    old.view.members[1].record.timeline = Some(dcs_core::model::Timeline(2));
+    old.view.members[1].record.timeline = Some(Timeline(2));
     assert!(!fast(old));
 
     let unpublished = || {
@@ -628,5 +631,40 @@ fn a_manual_promotion_is_noticed_after_a_crash() {
         situation.obs.server.data_dir = DataDir::Present { recovery_file: false, backup_label, half_rewound: false };
         situation.state.timelines.is_follower = is_follower;
         assert_eq!(situation.decide().state.timelines.stray.is_manual, is_manual, "{state}, {backup_label}, {is_follower}");
+    }
+}
+
+/// Patroni leaves the record as it is when it promotes the node.
+#[test]
+fn a_record_of_a_standby_is_stale_if_the_store_shows_its_election() {
+    let crashed = || Situation::stopped(Role::Primary).control_state("in production");
+    let led_in_sync_key = |leader: &str| {
+        let mut situation = crashed();
+        (situation.cfg.synchronous_mode, situation.view.sync.record.leader) = (SyncMode::Quorum, Some(leader.into()));
+        situation
+    };
+    let promoted_in_history = |leader: &str| {
+        let mut situation = crashed().history(&[(1, 500)]);
+        situation.view.history.as_mut().unwrap().lines[0].new_leader = Some(leader.to_owned());
+        situation
+    };
+    let reserved_by = |node: &str| {
+        let mut situation = crashed().history(&[]);
+        situation.view.history.as_mut().unwrap().raw = serde_json::json!([[0, 0, format!("timeline 2{RESERVED}{node}")]]);
+        situation
+    };
+    for (leader, is_manual) in [("a", false), ("b", true)] {
+        for (evidence, mut situation) in [
+            ("the lock", Situation::primary().led_by(leader)),
+            ("/sync", led_in_sync_key(leader)),
+            ("/history", promoted_in_history(leader)),
+            ("a reservation", reserved_by(leader)),
+        ] {
+            situation.state.lock.lease = None;
+            situation.state.timelines.is_follower = true;
+            situation.state.timelines.inherited_follower = Some(FollowerRecord { timeline: Some(Timeline(1)) });
+            situation.obs.server.data_dir = DataDir::Present { recovery_file: false, backup_label: false, half_rewound: false };
+            assert_eq!(situation.decide().state.timelines.stray.is_manual, is_manual, "{evidence} names {leader}");
+        }
     }
 }

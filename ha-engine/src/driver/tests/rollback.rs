@@ -254,4 +254,5 @@ async fn a_manually_promoted_voter_stays_out_after_a_restart_of_its_agent() {
     cluster.until(SECOND * 30, "a manual failover promotes b", || b.handle.snapshot().task.as_deref() == Some("promote")).await;
     let marker = cluster.world.server("b").store_marker.expect("saved");
     assert!(!marker.contains("stray"), "a crash in the promotion would exclude the leader in /sync: {marker}");
+    assert!(!marker.contains("follower"), "the next agent would take the promotion for an operator's: {marker}");
 }

@@ -228,7 +228,7 @@ fn manual_promotion_during_poll_reuses_timeline_id() {
 /// An operator promotes a voter and stops its agent before the next cycle. The new agent must know that no election began its timeline.
 /// Must hold: SAF9
 #[test]
-fn stopping_agent_records_manual_promotion() {
+fn manual_promotion_is_recognized_after_a_clean_stop() {
     let outcome = Script::new(Mode::Quorum)
         .after(5, Renews, 0, 100, AgentStalls(A))
         .after(5, Renews, 3_000, 0, PromotedByMistake(B, TestWrites::None))
@@ -280,16 +280,56 @@ fn manual_primary_remains_operators_choice_after_crash_during_lock_request() {
     assert!(outcome.exemptions.contains(&Exemption::ManualPromotion));
 }
 
-/// An operator promotes a voter while its agent is down, and the leader fails. The new agent finds a primary that waits for no standby.
-/// Must hold: SAF9
+/// An operator promotes `b` while its agent is down. The leader commits without it, and fails before that agent is back.
+fn unseen_manual_promotion(mode: Mode) -> Script {
+    Script::new(mode).after(5, Renews, 2_000, 45, AgentDies(B)).after(5, Renews, 3_000, 0, PromotedByMistake(B, TestWrites::None)).after(
+        5,
+        Renews,
+        8_000,
+        150,
+        MachineDies(A),
+    )
+}
+
+/// Must hold: SAF6, SAF9
 #[test]
-fn new_agent_recognizes_manually_promoted_voter() {
-    let outcome = Script::new(Mode::Quorum)
-        .after(5, Renews, 0, 100, AgentStalls(A))
-        .after(5, Renews, 2_000, 45, AgentDies(B))
-        .after(5, Renews, 3_000, 0, PromotedByMistake(B, TestWrites::None))
-        .shows(&[Began(AgentDies(B)), Did("b", Promoted), Did("a", LockFreed), Ended(AgentDies(B))]);
-    assert!(outcome.lost.is_empty() && !happened(&outcome, Did("b", LockTaken)));
+fn new_agent_recognizes_manual_promotion() {
+    // The election takes place after the agent of `b` has returned.
+    let running = |mode| unseen_manual_promotion(mode).at(20, 60, CutFromStore(C));
+    let crashed = |mode| running(mode).after(5, Renews, 6_000, 0, PostgresDies(B));
+    // In asynchronous mode a running primary takes a free lock, as in Patroni.
+    for script in [running(Mode::Quorum), crashed(Mode::Quorum), crashed(Mode::Async)] {
+        let outcome = script.shows(&[Did("b", Promoted), Did("a", LockFreed), Ended(AgentDies(B)), Did("c", Promoted)]);
+        assert!(!happened(&outcome, Did("b", LockTaken)), "{}", outcome.history.join("\n"));
+    }
+}
+
+/// The manual promotion was the operator's way to save the last node.
+#[test]
+fn manually_promoted_last_node_leads_with_a_new_agent() {
+    for mode in [Mode::Async, Mode::On] {
+        let running = Script::new(mode).at(1, 250, MachineDies(C)).at(60, 200, MachineDies(A)).at(60, 45, AgentDies(B)).at(
+            62,
+            0,
+            PromotedByMistake(B, TestWrites::Few),
+        );
+        for script in [running.clone(), running.at(70, 0, PostgresDies(B))] {
+            script.shows(&[Did("b", Promoted), Ended(AgentDies(B)), Did("b", LockTaken), Ended(MachineDies(C))]);
+        }
+    }
+}
+
+/// The winner fails as soon as it is promoted. Its next agent must not take that promotion for an operator's.
+#[test]
+fn new_agent_of_an_elected_primary_finds_no_manual_promotion() {
+    let outcome = Script::new(Mode::Async)
+        .at(5, 200, MachineDies(A))
+        .after(5, Promoted, 1_000, 45, MachineDies(B))
+        .on(5, LockTaken, 80, CutFromStore(C))
+        .on(5, LockTaken, 80, CutReplication(C))
+        .on(5, PromotionRequested, 40, CutFromStore(B))
+        .shows(&[Did("b", Promoted), Commits("b"), Ended(MachineDies(B)), Did("b", LockTaken)]);
+    assert!(!happened(&outcome, Did("c", Promoted)), "{}", outcome.history.join("\n"));
 }
 
 /// The machine of a manually promoted node dies as the store grants its lock. Its next agent cannot know that the node has led.
