@@ -228,7 +228,12 @@ impl Task {
                 self.disable().await;
             }
         }
-        if !keep && !matches!(attempt, Attempt::TooTight | Attempt::NoDevice) {
+        if keep || matches!(attempt, Attempt::TooTight | Attempt::NoDevice) {
+            return may_lead;
+        }
+        // A missing device bars the node by itself. A backoff would exclude its WAL from an election after the device is back.
+        let is_missing = plan.settings.mode == WatchdogMode::Required && !self.device.is_usable(&plan.settings).await;
+        if !is_missing {
             self.given_up = Some((plan, self.clock.now()));
         }
         may_lead

@@ -159,3 +159,17 @@ fn watchdog_is_armed_when_maintenance_mode_ends_during_a_restart() {
     assert!(outcome.promotions.is_empty());
     script.at(20, 150, NoWatchdog(A)).shows(&[Ended(Paused), Did("a", LockFreed), Commits("b"), Ended(NoWatchdog(A))]);
 }
+
+/// The watchdog device of the winner is missing for a moment. The other standby has less WAL, and polls only after the device is back.
+/// Must hold: SAF6
+#[test]
+fn winner_is_eligible_again_as_soon_as_its_watchdog_device_is_back() {
+    let outcome = Script::new(Mode::Async)
+        .with(|it| it.setup.watchdog = WatchdogMode::Required)
+        .at(5, 100, CutReplication(C))
+        .at(15, 150, MachineDies(A))
+        .on(15, LockTaken, 3, NoWatchdog(B))
+        .on(15, LockTaken, 15, AgentStalls(C))
+        .shows(&[Did("b", LockTaken), Did("b", LockFreed), Ended(NoWatchdog(B)), Did("b", Promoted)]);
+    assert!(!happened(&outcome, Did("c", Promoted)), "{}", outcome.history.join("\n"));
+}
