@@ -90,6 +90,7 @@ impl State {
                 if marker.writer == settings.api_url {
                     (self.cluster.addresses, self.timelines.stray) = (marker.members, marker.stray);
                     self.rollback.keeps_wal = marker.keeps_wal;
+                    self.timelines.manual = marker.manual;
                     self.timelines.is_follower = marker.follower.is_some();
                     // The former agent has seen that promotion itself.
                     self.timelines.inherited_follower = marker.follower.filter(|_| !marker.stray.is_manual);

@@ -9,7 +9,7 @@ use super::state::memory::{Protection, RewindState, State};
 use super::state::rollback::Marker;
 use super::state::shared_timeline::Compared;
 use super::state::sites::SiteState;
-use super::state::stray::{FollowerRecord, Stray};
+use super::state::stray::{FollowerRecord, ManualPromotion, Stray};
 use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::observation::{DataDir, Monitor, RewindPolicy, ServerObservation};
 use crate::types::restart::ScheduledRestart;
@@ -103,7 +103,7 @@ impl State {
         members.extend(self.cluster.addresses.clone());
         let (archive, logical_slots) = (self.archive.progress.clone(), self.logical.known.clone());
         let keeps_wal = self.rollback.keeps_wal;
-        let follower = self.timelines.is_follower.then(|| FollowerRecord { timeline: self.last_standby_timeline() });
+        let follower = self.timelines.is_follower.then(|| self.last_seen_as_standby());
         let describes_this_node = !members.is_empty() || stray != Stray::default() || follower.is_some() || archive.is_some() || keeps_wal;
         let writer = if describes_this_node { api_url } else { "" }.to_owned();
         Marker {
@@ -111,6 +111,7 @@ impl State {
             writer,
             members,
             stray,
+            manual: if stray.is_manual { self.timelines.manual } else { ManualPromotion::default() },
             follower,
             keeps_wal,
             led_as: self.cluster.led_as.clone(),
@@ -124,9 +125,12 @@ impl State {
         matches!(server.data_dir, DataDir::Present { half_rewound: false, .. }) && !self.server.bootstrapping
     }
 
-    /// The last timeline on which this agent or its predecessor has seen the server as a standby.
-    pub(crate) fn last_standby_timeline(&self) -> Option<Timeline> {
-        self.timelines.own.or(self.timelines.inherited_follower.and_then(|record| record.timeline))
+    /// What this agent, or else its predecessor, last saw of the server as a standby.
+    pub(crate) fn last_seen_as_standby(&self) -> FollowerRecord {
+        match self.timelines.inherited_follower {
+            Some(record) => record,
+            None => FollowerRecord { timeline: self.timelines.own, is_fork: self.timelines.fork.is_some() },
+        }
     }
 
     pub(crate) fn is_peer_healthy(&self, name: &MemberName) -> bool {

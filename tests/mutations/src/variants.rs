@@ -728,6 +728,20 @@ pub(crate) const VARIANTS: &[Variant] = &[
         changes: &[change("decide/events.rs", "is_follower = «marker.follower.is_some()»;", "false")],
     },
     Variant {
+        name: "manual-origin-unknown",
+        harm: Harm::FakedProof("manual_promotion_counts_up_to_where_it_left_an_unpublished_timeline"),
+        rule: "SAF6",
+        fault: "a manually promoted node does not count the commits of an unpublished leader",
+        changes: &[change("decide/election/stray.rs", "|| «manual.has_left_fork» {", "true")],
+    },
+    Variant {
+        name: "missing-watchdog-bars-for-ttl",
+        harm: Harm::FakedProof("winner_is_eligible_again_as_soon_as_its_watchdog_device_is_back"),
+        rule: "SAF6",
+        fault: "a node stays ineligible after its watchdog device is back",
+        changes: &[change("driver/watchdog.rs", "if «!is_missing» {", "true")],
+    },
+    Variant {
         name: "release-not-completed",
         harm: Harm::WithinLimit("failed_release_is_completed_before_the_server_starts"),
         rule: "SAF27",

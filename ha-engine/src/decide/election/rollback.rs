@@ -185,7 +185,7 @@ fn has_repaired_store(c: &Cycle<'_>, leader: &Member, detected_at: Moment) -> bo
 mod tests {
     use super::*;
     use crate::decide::state::rollback::{Marker, Witness};
-    use crate::decide::state::stray::{FollowerRecord, Stray};
+    use crate::decide::state::stray::{FollowerRecord, ManualPromotion, Stray};
     use crate::decide::state::wal;
 
     #[test]
@@ -199,7 +199,8 @@ mod tests {
             writer: "http://a/patroni".to_owned(),
             members: [("b".to_owned(), "http://b/patroni".to_owned())].into(),
             stray,
-            follower: Some(FollowerRecord { timeline: Some(Timeline(6)) }),
+            manual: ManualPromotion { timeline: Some(Timeline(5)), has_left_fork: true },
+            follower: Some(FollowerRecord { timeline: Some(Timeline(6)), is_fork: true }),
             keeps_wal: true,
             archive: wal::read_progress(&serde_json::json!({"next": 9, "gap": [3, 5], "own_since": 7, "handed_over": true})),
             logical_slots: ["orders".to_owned()].into(),

@@ -12,6 +12,7 @@ use crate::decide::state::action::{Answer, Ask};
 use crate::decide::state::history_line::reservation;
 use crate::decide::state::memory::{RewindState, State};
 use crate::decide::state::standing::Fork;
+use crate::decide::state::stray::ManualPromotion;
 use crate::decide::sync::electorate::Electorate;
 use crate::settings::SyncMode;
 use crate::types::observation::{DataDir, Monitor, STREAMING, ServerObservation};
@@ -49,6 +50,9 @@ pub(crate) fn classify(c: &mut Cycle<'_>, own: Timeline) -> Outcome<()> {
     c.state.timelines.is_unsucceeded = false;
     if own == Timeline(1) || follows_leader(c) || c.cfg.standby_cluster.is_some() {
         return Ok(());
+    }
+    if c.state.timelines.stray.is_manual {
+        c.state.timelines.manual.timeline.get_or_insert(own);
     }
     // The store does not show the leader's history then.
     if rollback::is_suspected(c) {
@@ -92,10 +96,15 @@ fn history_file<'a>(c: &Cycle<'a>, timeline: Timeline) -> Outcome<&'a [HistoryLi
     Ok(if let Answer::HistoryFile(Some((lines, _))) = c.need(Ask::HistoryFile(timeline))? { lines } else { &[] })
 }
 
-/// See [`Fork::origin`].
+/// See [`Fork::origin`]. Only the history file shows it: the standby may have switched timelines since an agent last saw it.
 fn origin(c: &Cycle<'_>, file: &[HistoryLine]) -> Option<(Timeline, Lsn)> {
-    let parent = c.state.timelines.promoted_from.filter(|_| c.state.timelines.stray.is_manual)?;
-    Some((parent, file.iter().find(|line| line.timeline == parent.0)?.lsn))
+    let manual = c.state.timelines.manual;
+    if !c.state.timelines.stray.is_manual || manual.has_left_fork {
+        return None;
+    }
+    let first_manual = manual.timeline?;
+    let parent = file.iter().rfind(|line| line.timeline < first_manual.0)?;
+    Some((Timeline(parent.timeline), parent.lsn))
 }
 
 /// Whether `/sync` lists this node, and its timeline `own` continues the last one that any leader has published. That is the state of
@@ -161,7 +170,7 @@ pub(crate) fn note_manual_promotion(c: &mut Cycle<'_>) {
         Monitor::Primary(own) if c.state.timelines.is_follower => {
             // A standby can keep this timeline after this node has been rewound.
             c.state.timelines.highest_seen = c.state.timelines.highest_seen.max(Some(own.timeline));
-            mark_as_manual(&mut c.state);
+            mark_as_manual(&mut c.state, Some(own.timeline));
         }
         _ => {}
     }
@@ -188,13 +197,13 @@ pub(crate) fn adopt_timeline(c: &mut Cycle<'_>) {
     (c.state.timelines.stray, c.state.timelines.fork, c.state.timelines.is_follower) = Default::default();
 }
 
-fn mark_as_manual(state: &mut State) {
-    let timelines = &mut state.timelines;
-    if timelines.stray.is_manual {
+/// `timeline` is the one that the promotion began, if the server has reported it.
+fn mark_as_manual(state: &mut State, timeline: Option<Timeline>) {
+    if state.timelines.stray.is_manual {
         return;
     }
-    timelines.promoted_from = if timelines.fork.is_some() { None } else { timelines.cached_own };
-    timelines.stray.is_manual = true;
+    state.timelines.manual = ManualPromotion { timeline, has_left_fork: state.last_seen_as_standby().is_fork };
+    state.timelines.stray.is_manual = true;
 }
 
 /// The same for a server that no cycle saw as a primary, because it crashed or was stopped.
@@ -209,13 +218,13 @@ pub(crate) fn note_unseen_manual_promotion(state: &mut State, server: &ServerObs
         "in production" => true,
         // Single-user recovery and `pg_upgrade` leave these states too, but begin no later timeline.
         "shutting down" | "shut down" => {
-            let has_later_timeline = state.last_standby_timeline().is_some_and(|own| control.checkpoint_timeline > Some(own));
+            let has_later_timeline = state.last_seen_as_standby().timeline.is_some_and(|own| control.checkpoint_timeline > Some(own));
             state.server.crash_recovery_started.is_none() && has_later_timeline
         }
         _ => false,
     };
     if state.timelines.is_follower && has_run_as_primary {
-        mark_as_manual(state);
+        mark_as_manual(state, None);
     }
 }
 

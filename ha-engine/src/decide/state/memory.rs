@@ -16,7 +16,7 @@ use super::shared_timeline::SharedTimeline;
 use super::sites::SiteState;
 use super::slot_inventory::SlotInventory;
 use super::standing::Fork;
-use super::stray::{FollowerRecord, Stray};
+use super::stray::{FollowerRecord, ManualPromotion, Stray};
 use super::sync::{Goal, SyncMemory};
 use super::wal::{Archive, LogicalSlots, MissingWal};
 use super::walsenders::{Receivers, Stalls};
@@ -150,8 +150,8 @@ pub(crate) struct Timelines {
     /// The former agent's record, while `is_follower` relies on it alone.
     pub(crate) inherited_follower: Option<FollowerRecord>,
     pub(crate) stray: Stray,
-    /// The timeline that this standby was on when an operator promoted it, unless that was a fork already.
-    pub(crate) promoted_from: Option<Timeline>,
+    /// Valid while `stray.is_manual` is set.
+    pub(crate) manual: ManualPromotion,
     /// Whether the branch point of this fork is known, and no leader has published a timeline since it began. It then needs no bar:
     /// `/sync` and the votes show whether a later lock holder has acknowledged commits.
     pub(crate) is_unsucceeded: bool,

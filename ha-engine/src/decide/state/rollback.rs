@@ -7,7 +7,7 @@ use dcs_core::model::{ClusterView, Member, MemberName, Revision, Timeline};
 use serde_json::{Value, json};
 
 use super::history_line::{reservation, successor};
-use super::stray::{FollowerRecord, Stray};
+use super::stray::{FollowerRecord, ManualPromotion, Stray};
 use super::wal;
 use crate::settings::GlobalConfig;
 use crate::types::server::DivergenceFacts;
@@ -32,6 +32,8 @@ pub(crate) struct Marker {
     pub(crate) members: BTreeMap<String, String>,
     /// Like `members`, it applies only to the writer.
     pub(crate) stray: Stray,
+    /// The details of the manual promotion in `stray`.
+    pub(crate) manual: ManualPromotion,
     /// It applies only to the writer, and is removed before a promotion.
     pub(crate) follower: Option<FollowerRecord>,
     /// See [`Rollback::keeps_wal`]. It applies only to the writer too.
@@ -53,8 +55,12 @@ impl Marker {
         let flags = [("stray", self.stray.lacks_commits), ("promoted", self.stray.is_manual), ("keeps_wal", self.keeps_wal)];
         flags.into_iter().filter(|(_, is_set)| *is_set).for_each(|(name, _)| value[name] = true.into());
         self.stray.unelected_timeline.iter().for_each(|timeline| value["unelected_timeline"] = timeline.0.into());
+        if self.manual != ManualPromotion::default() {
+            value["promoted_to"] =
+                json!({"timeline": self.manual.timeline.map(|timeline| timeline.0), "from_fork": self.manual.has_left_fork});
+        }
         if let Some(follower) = self.follower {
-            value["follower"] = json!({"timeline": follower.timeline.map(|timeline| timeline.0)});
+            value["follower"] = json!({"timeline": follower.timeline.map(|timeline| timeline.0), "fork": follower.is_fork});
         }
         self.led_as.iter().for_each(|name| value["led_as"] = name.as_str().into());
         self.archive.iter().for_each(|progress| value["archive"] = wal::stored(progress));
@@ -72,7 +78,11 @@ impl Marker {
             value["members"].as_object().into_iter().flatten().filter_map(|(name, url)| Some((name.clone(), url.as_str()?.to_owned())));
         let timeline_in = |field: &Value| field.as_u64().and_then(|id| u32::try_from(id).ok()).map(Timeline);
         let unelected_timeline = timeline_in(&value["unelected_timeline"]);
-        let follower = value["follower"].is_object().then(|| FollowerRecord { timeline: timeline_in(&value["follower"]["timeline"]) });
+        let promoted_to = &value["promoted_to"];
+        let manual = ManualPromotion { timeline: timeline_in(&promoted_to["timeline"]), has_left_fork: promoted_to["from_fork"] == true };
+        let record = &value["follower"];
+        let follower =
+            record.is_object().then(|| FollowerRecord { timeline: timeline_in(&record["timeline"]), is_fork: record["fork"] == true });
         let stray = Stray { lacks_commits: value["stray"] == true, unelected_timeline, is_manual: value["promoted"] == true };
         let led_as = value["led_as"].as_str().map(Into::into);
         let (writer, archive) = (value["writer"].as_str().unwrap_or_default().to_owned(), wal::read_progress(&value["archive"]));
@@ -83,6 +93,7 @@ impl Marker {
             writer,
             members: members.collect(),
             stray,
+            manual,
             follower,
             keeps_wal: value["keeps_wal"] == true,
             archive,

@@ -21,9 +21,20 @@ impl Stray {
     }
 }
 
+/// The first manual promotion since the node last led or followed a leader. The WAL before it can contain a leader's commits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ManualPromotion {
+    /// The timeline that it began. After a crash that is unknown until the server runs again.
+    pub(crate) timeline: Option<Timeline>,
+    /// Whether the standby was on a fork already.
+    pub(crate) has_left_fork: bool,
+}
+
 /// Records that the server was a standby without the lock, so that the next agent recognizes a manual promotion that no agent has seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FollowerRecord {
     /// The standby's timeline, if the agent knew it.
     pub(crate) timeline: Option<Timeline>,
+    /// Whether that timeline was a fork.
+    pub(crate) is_fork: bool,
 }

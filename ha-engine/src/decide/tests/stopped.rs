@@ -662,7 +662,7 @@ fn a_record_of_a_standby_is_stale_if_the_store_shows_its_election() {
         ] {
             situation.state.lock.lease = None;
             situation.state.timelines.is_follower = true;
-            situation.state.timelines.inherited_follower = Some(FollowerRecord { timeline: Some(Timeline(1)) });
+            situation.state.timelines.inherited_follower = Some(FollowerRecord { timeline: Some(Timeline(1)), is_fork: false });
             situation.obs.server.data_dir = DataDir::Present { recovery_file: false, backup_label: false, half_rewound: false };
             assert_eq!(situation.decide().state.timelines.stray.is_manual, is_manual, "{evidence} names {leader}");
         }

@@ -304,6 +304,25 @@ fn new_agent_recognizes_manual_promotion() {
     }
 }
 
+/// `b` leads on a timeline that the store never shows, and `c` follows it during the outage. An operator then promotes `c`, whose agent may
+/// crash before it notices. `c` has the commits of `b`, and `a` lacks them.
+/// Must hold: SAF6
+#[test]
+fn manual_promotion_counts_up_to_where_it_left_an_unpublished_timeline() {
+    for crash_delay in [100, 15_000] {
+        let outcome = Script::new(Mode::Async)
+            .at(5, 0, SwitchoverTo(B))
+            .on(5, LockFreed, 200, CutReplication(A))
+            .after(5, PromotionRequested, 200, 80, StoreRefuses)
+            .at(43, 4, Paused)
+            .at(40, 200, MachineDies(B))
+            .at(45, 0, PromotedByHand(C))
+            .after(45, Promoted, crash_delay, 10, MachineDies(C))
+            .shows(&[Did("b", Promoted), Commits("b"), Did("c", Promoted), Ended(MachineDies(C)), Did("c", Promoted)]);
+        assert!(!happened(&outcome, Did("a", Promoted)), "{}", outcome.history.join("\n"));
+    }
+}
+
 /// The manual promotion was the operator's way to save the last node.
 #[test]
 fn manually_promoted_last_node_leads_with_a_new_agent() {
