@@ -49,15 +49,15 @@ pub(crate) fn is_in_doubt(c: &Cycle<'_>, leader: &MemberName, own: Option<Timeli
 
 /// Whether the standby waits after an inconclusive comparison instead of following `plan`. It does not wait if a result may never
 /// come: the leader is a running primary that refuses the comparison, or this node streams from another standby. A divergence that
-/// it found earlier outweighs a refusal.
+/// it found earlier outweighs both.
 pub(crate) fn awaits_comparison(c: &Cycle<'_>, leader: &Member, plan: &FollowPlan) -> Outcome<bool> {
     if leader.record.role() != Some(Role::Primary) {
         return Ok(true);
     }
-    if !streams_from(plan, &leader.name) {
-        return Ok(false);
-    }
     let shared = &c.state.timelines.shared;
+    if !streams_from(plan, &leader.name) {
+        return Ok(shared.diverged_from.is_some());
+    }
     if shared.last_comparison == Compared::Unreachable || shared.diverged_from.as_deref() == Some(leader.name.as_str()) {
         return Ok(true);
     }
@@ -67,7 +67,11 @@ pub(crate) fn awaits_comparison(c: &Cycle<'_>, leader: &Member, plan: &FollowPla
 
 /// Whether stopped data that could not be compared must start without the upstream of `plan`.
 pub(crate) fn starts_without_upstream(c: &Cycle<'_>, plan: &FollowPlan) -> bool {
-    let needs_comparison = c.view.leader_name().map_or(c.obs.rewind_policy.can_act(), |leader| streams_from(plan, leader));
+    let needs_comparison = match c.view.leader_member() {
+        // A cascading standby may never reach the leader.
+        Some(leader) => streams_from(plan, &leader.name) || c.state.timelines.shared.diverged_from.is_some(),
+        None => c.obs.rewind_policy.can_act(),
+    };
     c.state.repair.uncompared && needs_comparison && c.cfg.standby_cluster.is_none() && !c.state.timelines.shared.assumed
 }
 

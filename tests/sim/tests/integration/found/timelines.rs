@@ -4,7 +4,7 @@ use ha_engine::decide::journal::Rule;
 use simulation::Event::*;
 use simulation::FaultKind::*;
 use simulation::Transition::*;
-use simulation::{Mode, Tag, Target, TestWrites};
+use simulation::{Mode, StoreKey, Tag, Target, TestWrites};
 
 use crate::script::{A, B, C, Script, happened};
 
@@ -141,4 +141,19 @@ fn leader_that_is_promoted_again_reserves_its_timeline_id() {
         .at(20, 3, MachineDies(B))
         .on(20, PromotionRequested, 90, Isolated(B))
         .shows(&[Timeline("b", 2), Ended(MachineDies(B)), Timeline("b", 3), Ended(AgentDies(A)), Timeline("a", 4)]);
+}
+
+/// `c` has found a timeline ID collision and stays out. A change of the lock holder makes it compare again, but the damaged key names no member.
+/// Must hold: SAF12
+#[test]
+fn cascading_standby_with_a_collision_does_not_stream_under_an_unknown_leader() {
+    let outcome = Script::new(Mode::Async)
+        .with(|it| it.reinitializes = false)
+        .tag("c", Tag::ReplicateFrom("a"))
+        .at(1, 50, AgentDies(C))
+        .at(2, 0, PromotedByMistake(C, TestWrites::Few))
+        .at(10, 0, SwitchoverTo(B))
+        .at(90, 20, KeyDamaged(StoreKey::Leader))
+        .shows(&[Timeline("c", 2), Timeline("b", 2), Noted("c", Rule::RewindFailed), Began(KeyDamaged(StoreKey::Leader))]);
+    assert!(!happened(&outcome, Did("c", LockTaken)));
 }
