@@ -742,6 +742,20 @@ pub(crate) const VARIANTS: &[Variant] = &[
         changes: &[change("driver/watchdog.rs", "if «!is_missing» {", "true")],
     },
     Variant {
+        name: "failsafe-members-not-polled",
+        harm: Harm::FakedProof("new_agent_polls_the_failsafe_members_after_the_mode_was_turned_off"),
+        rule: "SAF1",
+        fault: "a new agent ignores `/failsafe` once the mode is off",
+        changes: &[change("decide/election/race.rs", "if «!election.after_rollback» {\n        for listed", "false")],
+    },
+    Variant {
+        name: "cascade-starts-uncompared",
+        harm: Harm::FakedProof("cascading_standby_with_a_collision_does_not_stream_under_an_unknown_leader"),
+        rule: "SAF12",
+        fault: "a cascading standby starts with its upstream although no comparison was possible",
+        changes: &[change("decide/divergence/shared_timeline.rs", "None => «c.obs.rewind_policy.can_act()»,", "false")],
+    },
+    Variant {
         name: "release-not-completed",
         harm: Harm::WithinLimit("failed_release_is_completed_before_the_server_starts"),
         rule: "SAF27",

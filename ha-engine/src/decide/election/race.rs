@@ -323,6 +323,14 @@ fn targets(c: &Cycle<'_>, election: &Election<'_>, me: &Node) -> Vec<PeerTarget>
             members.push(member);
         }
     }
+    // An election after a rollback needs every member's response, and these addresses may be long out of use.
+    if !election.after_rollback {
+        for listed in failsafe::members_before_start(c) {
+            if members.iter().all(|known| known.name != listed.name) {
+                members.push(listed);
+            }
+        }
+    }
     members.iter().filter(|member| must_poll(c, election, me, member)).filter_map(target).collect()
 }
 

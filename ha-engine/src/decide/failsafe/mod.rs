@@ -121,6 +121,16 @@ pub(super) fn bare_members(view: &ClusterView) -> impl Iterator<Item = Member> {
     usable(view.failsafe.as_ref()).into_iter().flatten().filter_map(|(name, url)| Some(bare_member(name, url.as_str()?)))
 }
 
+/// The other members in `/failsafe`, if this agent has seen no leader. The mode may have been turned off while the agent was down, and
+/// a leader without the store then still uses it.
+pub(super) fn members_before_start(c: &Cycle<'_>) -> Vec<Member> {
+    if c.state.last_locked_view().is_some_and(|view| !view.is_unlocked()) {
+        return Vec::new();
+    }
+    let is_this_node = |member: &Member| member.name == *c.me() || member.record.api_url.as_ref() == Some(&c.obs.api_url);
+    bare_members(&c.view).filter(|member| !is_this_node(member)).collect()
+}
+
 pub(super) fn bare_member(name: &str, api_url: &str) -> Member {
     let record = MemberRecord { api_url: Some(api_url.to_owned()), ..MemberRecord::default() };
     Member { name: name.into(), revision: Revision::from(0_i64), handle: None, record }
