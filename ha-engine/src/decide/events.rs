@@ -8,6 +8,7 @@ use dcs_core::{LeaderLease, Moment};
 use serde_json::{Map, Value};
 
 use super::divergence::rewind::{Verdict, verdict};
+use super::election::stray;
 use super::journal::{Record, Rule};
 use super::state::action::{Rebuild, Task};
 use super::state::failsafe::{EarlierPromise, Extension};
@@ -139,7 +140,10 @@ impl State {
             }
             Event::FeedbackUnchanged => self.slots.enforces_feedback = !self.slots.enforces_feedback,
             Event::RestartScheduled(restart) => self.server.scheduled_restart = restart,
-            Event::AbandonedPrimaryStopped => (self.server.managed, self.repair.rewind) = (true, RewindState::Check),
+            Event::AbandonedPrimaryStopped => {
+                (self.server.managed, self.repair.rewind) = (true, RewindState::Check);
+                stray::note_abandoned_primary(self);
+            }
             Event::RestartingAsStandby => self.server.recovering = true,
             Event::CheckpointedAfterPromotion => self.repair.rewind = RewindState::Checkpoint,
             Event::TaskStarted(Task::Restart { timeout }) => (self.server.recovering, self.server.start_timeout) = (true, Some(*timeout)),

@@ -136,6 +136,7 @@ impl Engine {
             return false;
         }
         self.report(Event::AbandonedPrimaryStopped);
+        self.save_marker_before_task(&server).await;
         if !self.is_suspended() {
             self.postgres.follow(&plan_nobody(), false, None, &Cancel::never()).await;
         }

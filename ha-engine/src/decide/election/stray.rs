@@ -206,6 +206,13 @@ fn mark_as_manual(state: &mut State, timeline: Option<Timeline>) {
     state.timelines.stray.is_manual = true;
 }
 
+/// Notices the manual promotion of a server that a new agent has stopped before its first cycle.
+pub(crate) fn note_abandoned_primary(state: &mut State) {
+    if state.timelines.is_follower {
+        mark_as_manual(state, None);
+    }
+}
+
 /// The same for a server that no cycle saw as a primary, because it crashed or was stopped.
 pub(crate) fn note_unseen_manual_promotion(state: &mut State, server: &ServerObservation, control: &ControlData) {
     // A copy has the control file of its source.
