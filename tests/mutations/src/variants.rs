@@ -728,6 +728,13 @@ pub(crate) const VARIANTS: &[Variant] = &[
         changes: &[change("decide/events.rs", "is_follower = «marker.follower.is_some()»;", "false")],
     },
     Variant {
+        name: "abandoned-primary-not-manual",
+        harm: Harm::FakedProof("new_agent_without_the_store_recognizes_manual_promotion"),
+        rule: "SAF9",
+        fault: "a new agent forgets a manual promotion if it stops the server before its first cycle",
+        changes: &[change("decide/election/stray.rs", "    if «state.timelines.is_follower» {\n        mark_as", "false")],
+    },
+    Variant {
         name: "manual-origin-unknown",
         harm: Harm::FakedProof("manual_promotion_counts_up_to_where_it_left_an_unpublished_timeline"),
         rule: "SAF6",
@@ -780,8 +787,11 @@ pub(crate) const VARIANTS: &[Variant] = &[
         name: "fork-votes-past-a-timeline",
         harm: Harm::FakedProof("fork_of_an_unpublished_timeline_does_not_vote"),
         rule: "proof",
-        fault: "a fork counts only up to an unpublished timeline whose commits it has",
-        changes: &[change("decide/election/lineage.rs", "if «passes_unpublished_timeline» {", "false")],
+        fault: "a fork counts only up to an unpublished timeline whose commits it has, and reports no origin",
+        changes: &[
+            change("decide/election/lineage.rs", "if «passes_unpublished_timeline» {", "false"),
+            change("decide/election/stray.rs", "|| «manual.has_left_fork» {", "true"),
+        ],
     },
     Variant {
         name: "backup-repeated",
@@ -820,7 +830,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     Variant {
         name: "cut-off-rival-ignored",
-        harm: Harm::FakedProof("standby_fetches_wal_from_member_without_store_access"),
+        harm: Harm::WithinLimit("standby_fetches_wal_from_member_without_store_access"),
         rule: "proof",
         fault: "any standby ignores the WAL of a member without the store",
         changes: &[change("decide/election/elect.rs", "if «has_every_commit» &&", "true")],

@@ -126,6 +126,9 @@ fn ineligible_standby_still_votes_with_its_position() {
         Script::new(Mode::Quorum).with(|it| it.setup.watchdog = ha_engine::settings::WatchdogMode::Required).at(0, 110, NoWatchdog(C));
     let script = script.after(1, Renews, 100, 5, CutReplication(B)).after(1, Renews, 1900, 100, MachineDies(A));
     assert_prompt(&script, Did("a", LockFreed), Did("b", Promoted), 15);
+    // Only the missing vote stops `b` while it cannot fetch the commits of `c`.
+    let script = script.after(1, Renews, 6000, 60, CutReplication(C));
+    assert_no_loss(&script.shows(&[Did("a", LockFreed), Ended(CutReplication(C)), Did("b", Promoted)]));
 }
 
 /// Must hold: SAF11

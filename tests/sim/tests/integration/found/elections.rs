@@ -144,22 +144,18 @@ fn disabling_failsafe_mode_elects_no_second_leader() {
     assert!(!happened(&outcome, Did("c", Promoted)));
 }
 
-/// The agent of `c` starts only after the change, and has never seen the leader's current key.
+/// The agent of `b` starts only after the change. `/sync` still lists it, `/failsafe` does not, and the leader has no member key.
 /// Must hold: SAF1
 #[test]
 fn new_agent_polls_the_failsafe_members_after_the_mode_was_turned_off() {
     let off = Configured(Change::Failsafe(false));
-    for mode in [Mode::Async, Mode::Quorum] {
-        let outcome = Script::new(mode)
-            .with(|it| it.setup.failsafe = true)
-            .at(1, 120, MachineDies(C))
-            .at(2, 45, MachineDies(B))
-            .at(60, 120, CutFromStore(A))
-            .at(60, 120, CutFromStore(B))
-            .at(100, 80, off)
-            .shows(&[Did("a", FailsafeRequest), Began(off), Ended(MachineDies(C)), Did("c", Polls), Did("a", FailsafeRequest)]);
-        assert!(!happened(&outcome, Did("c", Promoted)));
-    }
+    let outcome = Script::new(Mode::Strict)
+        .with(|it| (it.nodes, it.setup.failsafe) = (2, true))
+        .at(1, 120, MachineDies(B))
+        .at(60, 120, CutFromStore(A))
+        .at(100, 80, off)
+        .shows(&[Began(off), Ended(MachineDies(B)), Did("b", Polls), Ended(CutFromStore(A))]);
+    assert!(!happened(&outcome, Did("b", Promoted)));
 }
 
 /// The former leader returns with more WAL before the winner has read the store's response.

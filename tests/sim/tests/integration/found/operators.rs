@@ -309,18 +309,32 @@ fn new_agent_recognizes_manual_promotion() {
 /// Must hold: SAF6
 #[test]
 fn manual_promotion_counts_up_to_where_it_left_an_unpublished_timeline() {
-    for crash_delay in [100, 15_000] {
-        let outcome = Script::new(Mode::Async)
+    for (delay, crash) in [(100, MachineDies(C)), (100, AgentDies(C)), (15_000, AgentDies(C))] {
+        Script::new(Mode::Async)
             .at(5, 0, SwitchoverTo(B))
             .on(5, LockFreed, 200, CutReplication(A))
             .after(5, PromotionRequested, 200, 80, StoreRefuses)
+            .after(5, PromotionRequested, 200, 95, CutFromStore(A))
             .at(43, 4, Paused)
             .at(40, 200, MachineDies(B))
             .at(45, 0, PromotedByHand(C))
-            .after(45, Promoted, crash_delay, 10, MachineDies(C))
-            .shows(&[Did("b", Promoted), Commits("b"), Did("c", Promoted), Ended(MachineDies(C)), Did("c", Promoted)]);
-        assert!(!happened(&outcome, Did("a", Promoted)), "{}", outcome.history.join("\n"));
+            .after(45, Promoted, delay, 10, crash)
+            .always_shows(&[Did("b", Promoted), Commits("b"), Did("c", Promoted), Ended(crash), Did("c", Promoted), Ended(MachineDies(B))]);
     }
+}
+
+/// The new agent of `b` cannot reach the store, and restarts the manually promoted server as a standby before its first cycle.
+/// Must hold: SAF9
+#[test]
+fn new_agent_without_the_store_recognizes_manual_promotion() {
+    let outcome = unseen_manual_promotion(Mode::Quorum).at(20, 100, StoreRefuses).at(20, 115, CutFromStore(C)).shows(&[
+        Did("b", Promoted),
+        Ended(AgentDies(B)),
+        Did("b", StopBegun),
+        Ended(StoreRefuses),
+        Did("c", Promoted),
+    ]);
+    assert!(!happened(&outcome, Did("b", LockTaken)), "{}", outcome.history.join("\n"));
 }
 
 /// The manual promotion was the operator's way to save the last node.
