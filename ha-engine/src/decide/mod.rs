@@ -73,7 +73,7 @@ use self::state::action::{Answers, Ask, Command, Decision, Task};
 use self::state::memory::{Critical, Fetch, RewindState, State};
 use self::state::sync::SyncMemory;
 pub(crate) use self::upstream::{Follower, plan_nobody, reinitialize_source};
-use crate::settings::GlobalConfig;
+use crate::settings::{GlobalConfig, SyncMode};
 pub use crate::types::observation;
 use crate::types::observation::{DataDir, Monitor, Postmaster, TaskKind};
 use crate::types::server::CallbackEvent;
@@ -94,6 +94,7 @@ pub(crate) fn step(input: &Input, cfg: &GlobalConfig, state: &State, now: Now, a
     history::note_pause(&mut c);
     stray::note_manual_promotion(&mut c);
     stray::note_unconfirmed_lock_request(&mut c);
+    sync::copies::settle_without_store(&mut c);
     missing_wal::observe(&mut c);
     let message = store_lost::decide(&mut c)?;
     replay::for_promotion(&mut c);
@@ -226,6 +227,9 @@ fn remember_view(c: &mut Cycle<'_>) {
     let led_as = c.view.sync.record.leader.clone().filter(|leader| leader == c.me()).or(c.state.cluster.led_as.take());
     c.state.cluster.led_as = led_as.filter(|_| c.role() != Role::Replica);
     peers::remember_addresses(c);
+    if c.cfg.synchronous_mode != SyncMode::Off {
+        c.state.replication.last_synchronous_at = Some(c.now.moment);
+    }
     failsafe::note_mode(c);
     failsafe::note_stops(c);
     history::note_pause(c);

@@ -763,6 +763,13 @@ pub(crate) const VARIANTS: &[Variant] = &[
         changes: &[change("decide/divergence/shared_timeline.rs", "None => «c.obs.rewind_policy.can_act()»,", "false")],
     },
     Variant {
+        name: "position-withheld-without-store",
+        harm: Harm::WithinLimit("election_after_synchronous_mode_counts_a_new_agent_without_the_store"),
+        rule: "SAF6",
+        fault: "a new agent that has lost the store withholds its position",
+        changes: &[change("decide/sync/copies.rs", "if «is_running_standby» &&", "false")],
+    },
+    Variant {
         name: "release-not-completed",
         harm: Harm::WithinLimit("failed_release_is_completed_before_the_server_starts"),
         rule: "SAF27",

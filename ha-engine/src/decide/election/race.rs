@@ -209,8 +209,7 @@ pub(super) fn facts<'a>(c: &Cycle<'a>, view: &'a ClusterView) -> Election<'a> {
     if !c.state.replication.sync_applies {
         election.electorate = election.electorate.map(|electorate| electorate.without(c.me()));
     }
-    let was_synchronous = c.cfg.synchronous_mode == SyncMode::Off && !view.sync.is_empty();
-    election.awaits_positions = was_synchronous && c.free_for() < c.cfg.loop_wait + c.cfg.retry_timeout;
+    election.awaits_positions = may_be_synchronous_elsewhere(c);
 
     let request = applicable_request(c, view);
     let mut has_stepped_down = false;
@@ -237,6 +236,16 @@ pub(super) fn facts<'a>(c: &Cycle<'a>, view: &'a ClusterView) -> Election<'a> {
         election.distrust_store();
     }
     election
+}
+
+/// Whether synchronous mode is off, and the other members may not have read that yet. An operator may turn it off long after the leader
+/// has failed.
+fn may_be_synchronous_elsewhere(c: &Cycle<'_>) -> bool {
+    if c.cfg.synchronous_mode != SyncMode::Off || c.view.sync.is_empty() {
+        return false;
+    }
+    let one_cycle = c.cfg.loop_wait + c.cfg.retry_timeout;
+    c.free_for() < one_cycle || c.state.replication.last_synchronous_at.is_some_and(|at| c.now.moment < at + one_cycle)
 }
 
 /// The stored request, or an empty one if the election ignores it.

@@ -187,6 +187,8 @@ pub(crate) struct Replication {
     pub(crate) helped_members: BTreeMap<MemberName, Backoff>,
     /// Whether this node's listing in `/sync` applies to its current data.
     pub(crate) sync_applies: bool,
+    /// The last cycle with the store in which synchronous mode was on.
+    pub(crate) last_synchronous_at: Option<Moment>,
     /// The position that re-cloned data must reach before the listing applies.
     pub(crate) copy_goal: Option<Goal>,
     /// A value of `synchronous_standby_names` that was written and not seen in force. The server may still load it.

@@ -31,6 +31,14 @@ pub(in crate::decide) fn settle(c: &mut Cycle<'_>) -> Outcome<()> {
     Ok(())
 }
 
+/// Data that is no clone needs no store for that. A new agent that has lost the store would otherwise withhold its position.
+pub(in crate::decide) fn settle_without_store(c: &mut Cycle<'_>) {
+    let is_running_standby = c.obs.task.is_none() && matches!(c.obs.server.monitor, Monitor::Standby(_));
+    if is_running_standby && !c.obs.server.copied {
+        c.state.replication.sync_applies = true;
+    }
+}
+
 /// Whether the clone has every acknowledged commit.
 fn has_everything(c: &mut Cycle<'_>) -> Outcome<bool> {
     // No node is listed, and any later listing is proven with the current data.

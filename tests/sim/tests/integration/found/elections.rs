@@ -158,6 +158,22 @@ fn new_agent_polls_the_failsafe_members_after_the_mode_was_turned_off() {
     assert!(!happened(&outcome, Did("b", Promoted)));
 }
 
+/// Only `b` has the last commits. It loses the store while its server starts, so it never reads that synchronous mode is off.
+/// Must hold: SAF6
+#[test]
+fn election_after_synchronous_mode_counts_a_new_agent_without_the_store() {
+    for turned_off_at in [62, 90] {
+        let off = Configured(Change::Mode(Mode::Async));
+        Script::new(Mode::Strict)
+            .at(1, 200, CutReplication(C))
+            .at(20, 200, MachineDies(A))
+            .at(20, 40, MachineDies(B))
+            .on(55, StartBegun, 70, CutFromStore(B))
+            .at(turned_off_at, 150, off)
+            .always_shows(&[Ended(MachineDies(B)), Began(off), Ended(CutFromStore(B)), Did("b", Promoted), Ended(CutReplication(C))]);
+    }
+}
+
 /// The former leader returns with more WAL before the winner has read the store's response.
 /// Must hold: SAF6
 #[test]
