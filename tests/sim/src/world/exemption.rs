@@ -73,6 +73,8 @@ exemptions! {
     RecentChange: "SAF6, SAF24" => "one that returns after its last poll",
     /// The node with more rows has a stalled disk, a hung postmaster or a broken watchdog, replays its own WAL or just handed over
     RivalUnfit: "SAF6" => "WAL that only a failed or ineligible standby has",
+    /// The stuck leader is also overloaded, or its checkpointer works during a stalled promotion. The limit of a start still applies
+    Busy: "LIV11" => "A hung leader looks like a slow one while its storage or its checkpointer makes progress",
     /// A diverged standby connects to its upstream while divergence checks are off. The model refuses the connection
     DivergenceUnchecked: "SAF12" => "enable `use_pg_rewind`, so that a standby compares",
     /// The control file of a crashed primary, an interrupted rewind or a standby that was just upgraded does not show where the WAL ends

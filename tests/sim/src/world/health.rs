@@ -93,6 +93,13 @@ fn is_stuck(server: &Server, now: Duration) -> bool {
     stalls || process.hung || is_unreachable || now < server.disk_stalls_until
 }
 
+/// Whether the probes of a stuck server show the same progress as those of a slow one.
+fn shows_progress(server: &Server, now: Duration) -> bool {
+    let Some(process) = server.process.as_ref().filter(|_| now >= server.disk_stalls_until) else { return false };
+    let is_promoting = matches!(process.phase, Phase::Promoting { .. }) && !process.hung;
+    server.faults.overloaded || (is_promoting && process.checkpointer.is_writing(now))
+}
+
 impl Inner {
     /// LIV11: a lock holder that does not serve must make progress or release the lock in time, if another node could take over.
     pub(crate) fn check_service(&mut self, node: Name, owner: Option<&str>) -> Option<String> {
@@ -113,11 +120,13 @@ impl Inner {
             self.checker.used.unless(exemption);
         }
         let has_successor = has_successor && exemption.is_none();
+        // The longer limit for a server that does not serve still applies.
+        let stuck = stuck && has_successor && self.checker.used.unless(Exemption::Busy.when(shows_progress(server, now)));
         if self.is_cutting_over() {
             self.checker.liveness.cutover_seen_at = Some(now);
         }
         let liveness = &mut self.checker.liveness;
-        let (stuck, unserved) = (liveness.stuck.note(node, stuck && has_successor, now), liveness.unserved.note(node, has_successor, now));
+        let (stuck, unserved) = (liveness.stuck.note(node, stuck, now), liveness.unserved.note(node, has_successor, now));
         if !has_successor {
             return None;
         }
