@@ -770,6 +770,13 @@ pub(crate) const VARIANTS: &[Variant] = &[
         changes: &[change("decide/sync/copies.rs", "if «is_running_standby» &&", "false")],
     },
     Variant {
+        name: "failsafe-written-by-outsider",
+        harm: Harm::Availability,
+        rule: "failsafe",
+        fault: "a lock holder that `/sync` does not name removes absent members from `/failsafe`",
+        changes: &[change("decide/cycle/failsafe_view.rs", "if «is_outside_sync_key» &&", "false")],
+    },
+    Variant {
         name: "release-not-completed",
         harm: Harm::WithinLimit("failed_release_is_completed_before_the_server_starts"),
         rule: "SAF27",

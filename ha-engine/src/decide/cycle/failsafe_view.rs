@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use super::Cycle;
 use crate::decide::state::action::Command;
 use crate::decide::state::failsafe::Usage;
+use crate::settings::SyncMode;
 use crate::types::exclusion::Promise;
 use crate::types::observation::Observation;
 
@@ -24,6 +25,12 @@ pub(crate) fn publish(c: &mut Cycle<'_>) {
     }
     // In maintenance mode this primary may be about to learn that it has missed a failover. Its successor must stay listed.
     if c.paused() && c.is_primary() && c.state.lock.revived_at.is_some() {
+        return;
+    }
+    // This standby may release the lock again. If it dropped the absent members in `/sync`, no node would be in both keys.
+    let sync = &c.view.sync;
+    let is_outside_sync_key = c.cfg.synchronous_mode != SyncMode::Off && !sync.is_empty() && !sync.lists_or_leads(c.me());
+    if is_outside_sync_key && !c.obs.server.is_or_becomes_primary() {
         return;
     }
     let published = c.view.members.iter().filter_map(|member| Some((member.name.to_string(), member.record.api_url.clone()?)));

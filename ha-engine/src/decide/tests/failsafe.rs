@@ -547,3 +547,15 @@ fn the_key_still_excludes_a_node_while_the_leader_may_have_missed_that_the_mode_
     assert!(races(1, standby_answer(900)), "b is no primary");
     assert!(races(2, PeerAnswer::Unreachable), "b has read the change");
 }
+
+#[test]
+fn a_standby_with_the_lock_writes_the_key_only_if_the_sync_key_names_it() {
+    for (standby, writes) in [("a", true), ("c", false)] {
+        let mut situation = Situation::replica().led_by("a");
+        (situation.cfg.failsafe_mode, situation.cfg.synchronous_mode) = (true, crate::settings::SyncMode::On);
+        (situation.view.sync.record.leader, situation.view.sync.record.standbys) = (Some("b".into()), vec![standby.into()]);
+        (situation.state.lock.is_verified, situation.state.sync.appointed) = (true, true);
+        let commands = situation.decide().commands;
+        assert_eq!(commands.iter().any(|command| matches!(command, Command::WriteFailsafe(_))), writes, "{standby}");
+    }
+}

@@ -174,6 +174,19 @@ fn election_after_synchronous_mode_counts_a_new_agent_without_the_store() {
     }
 }
 
+/// `c` wins while synchronous mode is briefly off, and releases the lock. `/sync` names only the absent nodes, which must stay in `/failsafe`.
+/// Must hold: LIV6
+#[test]
+fn lock_holder_outside_the_sync_key_leaves_the_failsafe_key_alone() {
+    let off = Configured(Change::Mode(Mode::Async));
+    Script::new(Mode::Strict)
+        .with(|it| it.setup.failsafe = true)
+        .at(20, 120, MachineDies(A))
+        .at(20, 120, MachineDies(B))
+        .at(90, 1, off)
+        .shows(&[Began(off), Did("c", LockTaken), Did("c", LockFreed), Ended(MachineDies(B)), Did("a", Promoted)]);
+}
+
 /// The former leader returns with more WAL before the winner has read the store's response.
 /// Must hold: SAF6
 #[test]
