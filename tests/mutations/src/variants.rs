@@ -777,6 +777,13 @@ pub(crate) const VARIANTS: &[Variant] = &[
         changes: &[change("decide/cycle/failsafe_view.rs", "if «is_outside_sync_key» &&", "false")],
     },
     Variant {
+        name: "candidate-beyond-the-primary",
+        harm: Harm::CoveredBy("the divergence check, unless it is off"),
+        rule: "SAF23",
+        fault: "a switchover accepts a candidate that is ahead of the primary",
+        changes: &[change("decide/operator/switchover.rs", "if «is_beyond» &&", "false")],
+    },
+    Variant {
         name: "release-not-completed",
         harm: Harm::WithinLimit("failed_release_is_completed_before_the_server_starts"),
         rule: "SAF27",

@@ -96,6 +96,11 @@ pub(crate) fn next(phase: Phase, successors: &Successors<'_>, progress: &Progres
     let replays = |name: &MemberName| replay.as_ref().is_some_and(|(sample, view)| has_replayed(name, goal, sample, view, cfg));
     let (ready, limit, mut unaided) = (successors.ready(reports, goal), time_limit(cfg), successors.clone());
     unaided.election.leader_votes = false;
+    if let Some((sample, _)) = replay
+        && let Some(name) = candidate_beyond_primary(&ready, reports, sample)
+    {
+        return Step::Abort(format!("{name} has WAL that this primary never wrote, so its timeline only has the same ID; reinitialize it"));
+    }
     let on_disk = reports.iter().filter(|report| ready.contains(&report.name) && report.replayed >= Some(goal));
     let (leader, standbys) = (request.leader.clone(), on_disk.map(|report| report.name.clone()).collect::<Vec<_>>());
     let who = request.candidate.as_ref().map_or_else(|| "no candidate has".to_owned(), |name| format!("{name} has not"));
@@ -202,6 +207,21 @@ fn await_promises(successors: &Successors<'_>, progress: &Progress<'_>) -> Step 
     Step::Abort(format!("failsafe mode is still active on {name} after a store outage; try again in {left} s"))
 }
 
+/// A candidate whose position proves a timeline ID collision. `sample` must be newer than `reports`.
+fn candidate_beyond_primary<'a>(ready: &[MemberName], reports: &'a [PeerReport], sample: &SyncSample) -> Option<&'a MemberName> {
+    // The query has failed.
+    if sample.flushed.is_zero() {
+        return None;
+    }
+    for report in reports.iter().filter(|report| ready.contains(&report.name)) {
+        let is_beyond = report.status.as_ref().is_some_and(|status| status.position > sample.flushed);
+        if is_beyond && sample.walsender(report.name.as_str()).is_none() {
+            return Some(&report.name);
+        }
+    }
+    None
+}
+
 fn has_replayed(name: &MemberName, marker: Lsn, sample: &SyncSample, view: &ClusterView, cfg: &GlobalConfig) -> bool {
     match (sample.walsender(name.as_str()), view.member(name).map(|member| &member.record)) {
         (Some(sender), _) => sender.replayed >= Some(marker),
@@ -247,6 +267,23 @@ mod tests {
             let waited = Duration::from_millis(millis);
             let progress = Progress { reports: &reports, waited, stalled: waited, replay: Some((senders, view.clone())) };
             assert_eq!(next(phase, &successors, &progress), expected, "{phase:?} after {millis} ms");
+        }
+    }
+
+    /// Neither candidate streams from the primary. One that cascades or restores from the archive is never ahead of it.
+    #[test]
+    fn a_candidate_beyond_the_primarys_wal_aborts_the_switchover() {
+        let (view, cfg) = (Situation::primary().led_by("a").view, global(json!({})));
+        let mut election = Election::new(&view, &cfg, "batman");
+        (election.request.leader, election.request.candidate) = (Some("a".into()), Some("b".into()));
+        let successors = Successors::of(election, &"a".into(), None, None);
+        for (position, flushed, aborts) in [(1001, 1000, true), (1000, 1000, false), (1001, 0, false)] {
+            let reports = [PeerReport::new("b".into(), standby_answer(position), None)];
+            let senders = SyncSample { flushed: Lsn(flushed), ..sample("", &[]) };
+            let progress = Progress { reports: &reports, replay: Some((senders, view.clone())), ..Progress::default() };
+            let step = next(Phase::Replay(Lsn(900)), &successors, &progress);
+            assert_eq!(matches!(&step, Step::Abort(reason) if reason.contains("never wrote")), aborts, "{position}, {flushed}");
+            assert_eq!(step == Step::Proceed, !aborts, "{position}, {flushed}");
         }
     }
 
