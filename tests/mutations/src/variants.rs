@@ -736,7 +736,7 @@ pub(crate) const VARIANTS: &[Variant] = &[
     },
     Variant {
         name: "manual-origin-unknown",
-        harm: Harm::FakedProof("manual_promotion_counts_up_to_where_it_left_an_unpublished_timeline"),
+        harm: Harm::WithinLimit("manual_promotion_counts_up_to_where_it_left_an_unpublished_timeline"),
         rule: "SAF6",
         fault: "a manually promoted node does not count the commits of an unpublished leader",
         changes: &[change("decide/election/stray.rs", "|| «manual.has_left_fork» {", "true")],
