@@ -99,7 +99,8 @@ pub(crate) fn next(phase: Phase, successors: &Successors<'_>, progress: &Progres
     if let Some((sample, _)) = replay
         && let Some(name) = candidate_beyond_primary(&ready, reports, sample)
     {
-        return Step::Abort(format!("{name} has WAL that this primary never wrote, so its timeline only has the same ID; reinitialize it"));
+        let remedy = "it may have the only copy of some commits, so choose a history before you reinitialize either node";
+        return Step::Abort(format!("{name} has WAL that this primary never wrote (timeline ID collision); {remedy}"));
     }
     let on_disk = reports.iter().filter(|report| ready.contains(&report.name) && report.replayed >= Some(goal));
     let (leader, standbys) = (request.leader.clone(), on_disk.map(|report| report.name.clone()).collect::<Vec<_>>());
@@ -270,7 +271,7 @@ mod tests {
         }
     }
 
-    /// Neither candidate streams from the primary. One that cascades or restores from the archive is never ahead of it.
+    /// The candidate does not stream from the primary. One that cascades or restores from the archive is never ahead of it.
     #[test]
     fn a_candidate_beyond_the_primarys_wal_aborts_the_switchover() {
         let (view, cfg) = (Situation::primary().led_by("a").view, global(json!({})));
