@@ -133,7 +133,8 @@ pub(crate) fn check_follower_record(c: &mut Cycle<'_>) {
     if c.state.timelines.inherited_follower.is_none() {
         return;
     }
-    if is_last_elected(c) {
+    // A restored store can show an election from before the record.
+    if is_last_elected(c) && !rollback::is_suspected(c) {
         c.state.timelines.is_follower = false;
         c.state.timelines.stray.is_manual = false;
     }

@@ -653,7 +653,7 @@ fn a_record_of_a_standby_is_stale_if_the_store_shows_its_election() {
         situation.view.history.as_mut().unwrap().raw = serde_json::json!([[0, 0, format!("timeline 2{RESERVED}{node}")]]);
         situation
     };
-    for (leader, is_manual) in [("a", false), ("b", true)] {
+    for (leader, rolled_back, is_manual) in [("a", false, false), ("b", false, true), ("a", true, true)] {
         for (evidence, mut situation) in [
             ("the lock", Situation::primary().led_by(leader)),
             ("/sync", led_in_sync_key(leader)),
@@ -661,10 +661,15 @@ fn a_record_of_a_standby_is_stale_if_the_store_shows_its_election() {
             ("a reservation", reserved_by(leader)),
         ] {
             situation.state.lock.lease = None;
+            situation.state.rollback.detected_at = rolled_back.then_some(situation.now);
             situation.state.timelines.is_follower = true;
             situation.state.timelines.inherited_follower = Some(FollowerRecord { timeline: Some(Timeline(1)), is_fork: false });
             situation.obs.server.data_dir = DataDir::Present { recovery_file: false, backup_label: false, half_rewound: false };
-            assert_eq!(situation.decide().state.timelines.stray.is_manual, is_manual, "{evidence} names {leader}");
+            assert_eq!(
+                situation.decide().state.timelines.stray.is_manual,
+                is_manual,
+                "{evidence} names {leader}, rolled back: {rolled_back}"
+            );
         }
     }
 }
