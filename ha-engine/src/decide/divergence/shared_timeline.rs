@@ -8,6 +8,7 @@ use dcs_core::model::{Member, MemberName, Role, Timeline};
 
 use crate::decide::cycle::{Cycle, Outcome};
 use crate::decide::peers::target;
+use crate::decide::state::action::{Answer, Ask};
 use crate::decide::state::shared_timeline::Compared;
 use crate::types::observation::Monitor;
 use crate::types::server::FollowPlan;
@@ -51,7 +52,7 @@ pub(crate) fn is_in_doubt(c: &Cycle<'_>, leader: &MemberName, own: Option<Timeli
 /// come: the leader is a running primary that refuses the comparison, or this node streams from another standby. A divergence that
 /// it found earlier outweighs both.
 pub(crate) fn awaits_comparison(c: &Cycle<'_>, leader: &Member, plan: &FollowPlan) -> Outcome<bool> {
-    if leader.record.role() != Some(Role::Primary) {
+    if leader.record.role() != Some(Role::Primary) || lacks_own_position(c)? {
         return Ok(true);
     }
     let shared = &c.state.timelines.shared;
@@ -63,6 +64,19 @@ pub(crate) fn awaits_comparison(c: &Cycle<'_>, leader: &Member, plan: &FollowPla
     }
     // Its member key may be out of date.
     Ok(c.poll(target(leader).as_slice())?.iter().flat_map(|report| &report.status).any(|status| status.in_recovery))
+}
+
+/// Whether this server is the reason why no comparison is possible yet. The control file has the position of a starting server, except
+/// in crash recovery, which needs no upstream.
+fn lacks_own_position(c: &Cycle<'_>) -> Outcome<bool> {
+    if matches!(c.obs.server.monitor, Monitor::Standby(_)) {
+        return Ok(false);
+    }
+    if !c.obs.server.state.is_starting() {
+        return Ok(true);
+    }
+    let Answer::ControlData(Some(control)) = c.need(Ask::ControlData)? else { return Ok(false) };
+    Ok(matches!(control.cluster_state.as_str(), "in production" | "in crash recovery"))
 }
 
 /// Whether stopped data that could not be compared must start without the upstream of `plan`.

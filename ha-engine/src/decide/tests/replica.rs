@@ -333,6 +333,23 @@ fn a_refused_comparison_does_not_cancel_an_earlier_divergence() {
     assert_eq!([Some("b"), Some("c"), None].map(waits), [true, false, false]);
 }
 
+/// A standby that is only waiting for WAL has a position. It may need the leader to finish starting.
+/// Must hold: X25
+#[test]
+fn a_comparison_that_fails_during_crash_recovery_is_no_refusal() {
+    let waits = |control_state: &str| {
+        let mut situation = Situation::replica().led_by("b").control_state(control_state);
+        (situation.obs.server.state, situation.obs.server.monitor) = (ServerState::Starting, Monitor::NotAsked);
+        (situation.recovery_diff, situation.state.timelines.own) = (RecoveryDiff::Reload, Some(Timeline(2)));
+        for member in &mut situation.view.members {
+            (member.record.timeline, member.record.role) = (Some(Timeline(2)), Some("primary".to_owned()));
+        }
+        situation.state.timelines.shared = SharedTimeline { last_comparison: Compared::Refused, ..Default::default() };
+        situation.line().starts_with("not following b yet")
+    };
+    assert_eq!(["in production", "in crash recovery", "in archive recovery"].map(waits), [true, true, false]);
+}
+
 /// The WAL receiver is still connected to `b`, which has fallen silent. The comparison with the leader fails.
 /// Must hold: X25
 #[test]
