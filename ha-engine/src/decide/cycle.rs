@@ -21,7 +21,7 @@ use super::state::standing::PeerReport;
 use super::state::sync_watch::SyncWatch;
 use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::exclusion::Promise;
-use crate::types::observation::{Observation, PeerTarget, StandbyMonitor, Upstream};
+use crate::types::observation::{Monitor, Observation, PeerTarget, StandbyMonitor, Upstream};
 use crate::types::severity::Severity;
 use crate::types::wal::{ArchiveReport, MissingSegment};
 
@@ -334,6 +334,15 @@ impl<'a> Cycle<'a> {
         match self.need(Ask::OwnTimeline)? {
             Answer::OwnTimeline(timeline) => Ok(*timeline),
             _ => Ok(None),
+        }
+    }
+
+    /// The timeline of this standby, which may have changed since the last cycle that reached the store.
+    pub(super) fn own_timeline(&self) -> Outcome<Option<Timeline>> {
+        match &self.obs.server.monitor {
+            Monitor::Standby(standby) => Ok(self.timeline_of(standby)?.max(self.state.timelines.own)),
+            // A server that is starting cannot be asked.
+            _ => Ok(self.state.timelines.own),
         }
     }
 

@@ -169,6 +169,7 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
             return Ok(c.noted(Rule::PromotePostponed, POSTPONED));
         }
     }
+    c.state.timelines.own = c.own_timeline()?;
     let history::Skip::Upto(taken) = history::reserve(c) else {
         replica::leave_former_upstream(c)?;
         c.wake_at(c.now.moment + RESERVE_AGAIN);

@@ -202,7 +202,7 @@ fn compare_before_following(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Opt
     if awaits_promotion(c) {
         return wait_for_comparison(c, &leader.name, "the timelines cannot be compared until it is a primary");
     }
-    let own = own_timeline(c)?;
+    let own = c.own_timeline()?;
     let timelines = leader.record.timeline.zip(own);
     let older = timelines.is_some_and(|(theirs, own)| theirs < own);
     let same = leader.record.role() == Some(Role::Primary) && timelines.is_some_and(|(theirs, own)| theirs == own);
@@ -228,7 +228,7 @@ fn compare_before_following(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Opt
 fn wait_for_leader(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Option<String>> {
     let Some(upstream) = plan.upstream.as_ref().filter(|_| !c.paused()) else { return Ok(None) };
     let upstream = MemberName::from(upstream.name.as_str());
-    if !shared_timeline::is_in_doubt(c, &upstream, own_timeline(c)?) {
+    if !shared_timeline::is_in_doubt(c, &upstream, c.own_timeline()?) {
         return Ok(None);
     }
     wait_for_comparison(c, &upstream, "the timelines cannot be compared until the cluster has a leader")
@@ -237,15 +237,6 @@ fn wait_for_leader(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Option<Strin
 fn wait_for_comparison(c: &mut Cycle<'_>, leader: &MemberName, reason: &str) -> Outcome<Option<String>> {
     leave_former_upstream(c)?;
     Ok(Some(c.noted(Rule::FollowWaits, format!("not following {leader} yet: {reason}"))))
-}
-
-/// The timeline of this standby, which may have changed since the last cycle.
-fn own_timeline(c: &Cycle<'_>) -> Outcome<Option<Timeline>> {
-    match &c.obs.server.monitor {
-        Monitor::Standby(standby) => Ok(c.timeline_of(standby)?.max(c.state.timelines.own)),
-        // A server that is starting cannot be asked.
-        _ => Ok(c.state.timelines.own),
-    }
 }
 
 /// Runs while another node holds the lock.

@@ -143,6 +143,21 @@ fn leader_that_is_promoted_again_reserves_its_timeline_id() {
         .shows(&[Timeline("b", 2), Ended(MachineDies(B)), Timeline("b", 3), Ended(AgentDies(A)), Timeline("a", 4)]);
 }
 
+/// The store fails during a promotion, so the winner cannot publish its timeline. It wins again in its first cycle after the outage.
+/// Must hold: SAF12
+#[test]
+fn winner_reserves_its_timeline_id_after_an_unpublished_promotion() {
+    Script::new(Mode::Strict)
+        .tag("c", Tag::NoFailover)
+        .at(1, 0, SwitchoverTo(B))
+        .at(30, 0, SwitchoverTo(A))
+        .on(30, PromotionRequested, 45, StoreRefuses)
+        .on(30, PromotionRequested, 90, MachineDies(B))
+        .on(30, PromotionRequested, 90, CutReplication(C))
+        .on(60, PromotionRequested, 150, Isolated(A))
+        .shows(&[Timeline("a", 3), Ended(StoreRefuses), Timeline("a", 4), Ended(MachineDies(B)), Timeline("b", 5)]);
+}
+
 /// `c` has found a timeline ID collision and stays out. A change of the lock holder makes it compare again, but the damaged key names no member.
 /// Must hold: SAF12
 #[test]
