@@ -36,6 +36,8 @@ use crate::world::store::Client;
 const RESTART_DELAY: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for the cancelled step of an operation.
 const LAST_STEP_TIMEOUT: Duration = Duration::from_secs(20);
+/// An agent that reads its clock this often within one step is in a busy loop.
+const MOST_CLOCK_READS: u64 = 20_000;
 
 /// The clock of one process: its runtime's time plus the time that the machine was suspended.
 #[derive(Debug)]
@@ -45,6 +47,8 @@ struct HostClock {
     slept_millis: AtomicU64,
     /// The error of the machine's wall clock, in seconds.
     wall_offset: Arc<AtomicI64>,
+    /// The reads in the current step.
+    reads: AtomicU64,
 }
 
 impl HostClock {
@@ -55,6 +59,10 @@ impl HostClock {
 
 impl Clock for HostClock {
     fn now(&self) -> Moment {
+        // Virtual time passes only while every task waits, so the history would never end.
+        if self.reads.fetch_add(1, Ordering::Relaxed) >= MOST_CLOCK_READS && !std::thread::panicking() {
+            std::panic::resume_unwind(Box::new("a busy loop"));
+        }
         Moment::from_origin(self.elapsed())
     }
 
@@ -195,8 +203,8 @@ impl Host {
         let wall_offset = Arc::clone(&self.wall_offset);
         // The clock belongs to the machine, so the next agent can use the times that this one records.
         let started_at = Duration::from_millis(millis_on_clock(now, self.rate));
-        let clock = runtime
-            .block_on(async { Arc::new(HostClock { origin: Instant::now(), started_at, slept_millis: AtomicU64::new(0), wall_offset }) });
+        let origin = runtime.block_on(async { Instant::now() });
+        let clock = Arc::new(HostClock { origin, started_at, slept_millis: AtomicU64::new(0), wall_offset, reads: AtomicU64::new(0) });
         let main = run_agent(self.name, self.world.clone(), Arc::clone(&self.scenario), clock.clone(), Arc::clone(&shared));
         drop(runtime.spawn(main));
         self.agent = Some(Agent { runtime, clock, shared, started_at: now, reached: 0, unread: 0 });
@@ -224,6 +232,10 @@ impl Host {
                 let span = millis_on_clock(until.saturating_sub(now), self.rate) + 1;
                 let missed = (target - agent.reached).saturating_sub(span);
                 view = agent.run(target, missed, |rule| self.world.lock().record(Event::Noted(self.name, rule)));
+                if agent.clock.reads.swap(0, Ordering::Relaxed) > MOST_CLOCK_READS {
+                    self.world.lock().violation(format!("LIV10: the agent of {} is in a busy loop", self.name));
+                    agent.shared.lock().unwrap_or_else(PoisonError::into_inner).ended = Some("killed in a busy loop".to_owned());
+                }
             }
         }
         let has_begun = |agent: &Agent| agent.shared.lock().unwrap_or_else(PoisonError::into_inner).handle.is_some();
@@ -275,7 +287,7 @@ impl Agent {
                 snapshot.journal.entries().filter(|entry| entry.number >= *unread).for_each(|entry| on_journal_entry(entry.record.rule));
                 *unread = last.number + 1;
             }
-            let (now, ttl) = (clock.now(), snapshot.settings.global.ttl);
+            let (now, ttl) = (Moment::from_origin(clock.elapsed()), snapshot.settings.global.ttl);
             AgentView {
                 lease_left: snapshot.lease.map_or(Duration::ZERO, |lease| lease.remaining(now)),
                 failsafe_active: snapshot.failsafe.is_active(ttl, now),
