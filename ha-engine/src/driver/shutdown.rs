@@ -65,6 +65,7 @@ impl Engine {
         let mut renews = holds_lock;
         let mut health = self.prober.subscribe();
         let began = self.clock.now();
+        let mut retry_at = began;
         loop {
             tokio::select! {
                 biased;
@@ -95,17 +96,25 @@ impl Engine {
                     }
                 }
                 Ok(()) = health.changed() => {
-                    let waited = self.clock.now().saturating_since(began);
-                    if let Some(event) = self.escalate(running.state(), holds_lock, waited).await {
-                        renews = false;
-                        running.signal(event).await;
+                    if self.clock.now() < retry_at {
+                        continue;
                     }
+                    let waited = self.clock.now().saturating_since(began);
+                    let Some(event) = self.escalate(running.state(), holds_lock, waited).await else { continue };
+                    let needs_kill = holds_lock && matches!(event, Event::LockLost);
+                    if needs_kill && !self.kill_and_release().await {
+                        // The attempt itself causes the next verdict.
+                        retry_at = self.clock.now() + self.settings.global.loop_wait;
+                        continue;
+                    }
+                    renews = false;
+                    running.signal(event).await;
                 }
             }
         }
     }
 
-    /// Acts on a shutdown that makes no progress. Returns the resulting event for its step-down.
+    /// The event that ends a shutdown which makes no progress. Before [`Event::LockLost`], a lock holder must kill its server.
     async fn escalate(&mut self, state: StepDown, holds_lock: bool, waited: Duration) -> Option<Event> {
         let (StepDown::Stopping { end, .. } | StepDown::AwaitingSuccessor { end, .. }) = state else { return None };
         let has_sessions = matches!(state, StepDown::Stopping { proof: None, .. });
@@ -122,13 +131,7 @@ impl Engine {
             return None;
         }
         tracing::warn!("PostgreSQL does not shut down: {}", health.summary());
-        if step == SlowExit::Release {
-            return Some(Event::Yield(None));
-        }
-        if holds_lock && !self.kill_and_release().await {
-            return None;
-        }
-        Some(Event::LockLost)
+        Some(if step == SlowExit::Release { Event::Yield(None) } else { Event::LockLost })
     }
 
     async fn has_healthy_successor(&self) -> bool {

@@ -503,3 +503,16 @@ fn failed_kill_does_not_delay_the_next_handover() {
         Ended(PostgresHangs(A)),
     ]);
 }
+
+/// Each failed kill changes the server's state, which causes a new health verdict.
+/// Must hold: LIV10
+#[test]
+fn exiting_agent_waits_before_it_repeats_a_failed_kill() {
+    let outcome = Script::new(Mode::Async)
+        .at(5, 150, AgentEnds(A))
+        .on(5, StopBegun, 120, PostgresHangs(A))
+        .on(5, StopBegun, 90, Unstoppable(A))
+        .shows(&[Did("a", StopBegun), Did("a", StopBegun), Ended(Unstoppable(A)), Did("a", LockFreed), Ended(PostgresHangs(A))]);
+    let stops = outcome.events.iter().filter(|(_, event)| *event == Did("a", StopBegun)).count();
+    assert!(stops <= 90, "{stops} stops within 90 s");
+}
