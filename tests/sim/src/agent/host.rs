@@ -294,6 +294,7 @@ impl Agent {
                 paused: snapshot.is_paused(),
                 withdrawn: snapshot.tags.nofailover(),
                 watchdog_failed: snapshot.watchdog_failed,
+                announces_rollback: snapshot.tags.0.contains_key("store_rollback"),
             }
         })
     }

@@ -81,6 +81,8 @@ pub struct AgentView {
     pub withdrawn: bool,
     /// The agent reports that its required watchdog is unusable.
     pub watchdog_failed: bool,
+    /// The agent announces a store rollback that is not resolved for its node.
+    pub announces_rollback: bool,
 }
 
 /// A manually promoted primary has taken the lock.

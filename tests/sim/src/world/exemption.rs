@@ -51,6 +51,8 @@ exemptions! {
     NotSynchronous: "SAF7 to SAF9" => "The mode has just been turned on, or was turned off",
     /// The store was rolled back within the last 150 s, so its keys say nothing about the cluster
     StaleStore: "SAF2, SAF5, SAF6, SAF9, SAF15, SAF20, SAF27, LIV11" => "Until the repair, the store describes the past",
+    /// A member announces a rollback. A new agent cannot tell whether that rollback has restored its lock
+    OpenRollback: "SAF27" => "while a member reports an unresolved store rollback",
     /// Other faults may have hidden a rollback from every agent. Rows count again once the cluster has recovered on one history
     BlindRollback: "lock, SAF6 to SAF9, SAF11, SAF24" => "If no reachable node saw the store before the rollback",
     /// An operator promoted this server. Covers its own writes, and the rows that it lacks if it leads in maintenance mode

@@ -99,6 +99,11 @@ impl Inner {
         is_published && self.checker.agents.keys().all(|other| timeline(other) <= timeline(node))
     }
 
+    fn is_rollback_announced(&self) -> bool {
+        let is_in_key = |node: Name| self.json(&format!("members/{node}")).is_some_and(|key| key["tags"]["store_rollback"] == true);
+        self.checker.agents.iter().any(|(node, agent)| agent.view.announces_rollback || is_in_key(node))
+    }
+
     /// Checks SAF27 before an agent starts its server in recovery, which empties the unlogged tables of a primary.
     pub(crate) fn check_start_in_recovery(&mut self, node: Name) {
         let is_clean = self.servers[node].data.as_ref().is_some_and(|data| data.control.state == ControlState::ShutDown);
@@ -106,7 +111,11 @@ impl Inner {
         if self.checker.stopped_leader != Some(node) || !is_clean || !has_lease || !self.is_on_last_published_timeline(node) {
             return;
         }
-        let exemption = self.lock_waiver().or(self.stale_store()).or(Exemption::KeyTampered.when(!self.checker.tampered.is_empty()));
+        let exemption = self
+            .lock_waiver()
+            .or(self.stale_store())
+            .or(Exemption::OpenRollback.when(self.is_rollback_announced()))
+            .or(Exemption::KeyTampered.when(!self.checker.tampered.is_empty()));
         self.report(exemption, format!("SAF27: {node} starts in recovery, although it stopped cleanly and has kept its lease"));
     }
 }
