@@ -13,6 +13,7 @@ use serde_json::{Map, Value};
 use tokio::time::timeout;
 
 use super::fence::Fence;
+use super::polling::PEER;
 use super::renewal::Attempt;
 use super::{Engine, STORE_ELECTION};
 use crate::decide::events::Event;
@@ -103,7 +104,8 @@ impl Engine {
     async fn appeal(&mut self, appeal: &Appeal, store_until: Moment) -> Answer {
         let known = self.state.lease();
         let started = self.clock.now();
-        let budget = known.map_or(self.settings.global.retry_timeout, |lease| {
+        // A primary without a lease, such as a manually promoted one, may be a second primary while it waits.
+        let budget = known.map_or(PEER.min(self.settings.global.retry_timeout), |lease| {
             let left = Fence::stop_at(lease).saturating_since(started);
             // After a rejection, leave time for a clean shutdown that ships all WAL to the standbys.
             left.saturating_sub(FOR_THE_STOP.min(left / 4))

@@ -377,3 +377,19 @@ fn manual_primary_that_crashes_as_it_takes_the_lock_remains_a_fork() {
         .shows(&[Did("c", Promoted), Did("c", LockTaken), Began(MachineDies(C)), Ended(MachineDies(C)), Did("a", Promoted)]);
     assert!(outcome.exemptions.contains(&Exemption::ManualPromotion) && outcome.lost.contains(&"c"));
 }
+
+/// `b` has no lease, so its failsafe request must not wait long for the silent `c`.
+/// Must hold: SAF2
+#[test]
+fn manual_primary_without_the_store_does_not_wait_for_a_silent_member() {
+    let outcome = Script::new(Mode::On)
+        .with(|it| it.setup.failsafe = true)
+        .at(25, 45, StoreRefuses)
+        .at(25, 0, PromotedByMistake(B, TestWrites::None))
+        .at(25, 60, CutFromPeers(C))
+        .at(25, 60, MachineDies(A))
+        .shows(&[Did("b", Promoted), Did("b", FailsafeRequest), Did("b", StopBegun), Ended(StoreRefuses)]);
+    let time_of = |wanted| outcome.events.iter().find(|(_, event)| *event == wanted).map(|(at, _)| *at).unwrap();
+    let waited = time_of(Did("b", StopBegun)) - time_of(Did("b", FailsafeRequest));
+    assert!(waited.as_secs() < 3, "{waited:?}");
+}
