@@ -107,7 +107,9 @@ impl Engine {
         match (refusal(request, &server, version.or(server.major_version)), &self.tasks.job) {
             (Some(unmet), _) => Some((RestartAnswer::ConditionsNotMet, unmet.to_owned())),
             (None, Some(job)) => Some((RestartAnswer::Busy(job.name().to_owned()), format!("{} is in progress", job.name()))),
-            (None, None) => unstartable(&self.state, &server).map(|reason| (RestartAnswer::StaysOut(reason), reason.to_owned())),
+            (None, None) => {
+                unstartable(&self.state, &server, self.is_paused()).map(|reason| (RestartAnswer::StaysOut(reason), reason.to_owned()))
+            }
         }
     }
 

@@ -105,6 +105,13 @@ pub(crate) const VARIANTS: &[Variant] = &[
         fault: "a restart starts a primary whose lease has expired",
         changes: &[change("driver/jobs/tasks.rs", "Task::Restart { .. } if «self.would_start_without_the_lock()»", "false")],
     },
+    Variant {
+        name: "restart-of-a-demoted-primary",
+        harm: Harm::Safety,
+        rule: "X1",
+        fault: "a restart starts a former primary that the fence does not cover",
+        changes: &[change("decide/operator/restart.rs", "server.role == Role::Demoted && «!is_paused»", "false")],
+    },
     // ---- the lock --------------------------------------------------------------------------------------------------
     Variant {
         name: "primary-ignores-the-lock-of-another",

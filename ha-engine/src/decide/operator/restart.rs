@@ -28,7 +28,7 @@ pub(crate) fn refusal(request: &RestartRequest, server: &ServerObservation, serv
 }
 
 /// Why a restart must not start this data directory, which a cycle would not start either.
-pub(crate) fn unstartable(state: &State, server: &ServerObservation) -> Option<&'static str> {
+pub(crate) fn unstartable(state: &State, server: &ServerObservation, is_paused: bool) -> Option<&'static str> {
     Some(match state.repair.rewind {
         RewindState::Failed => "a rewind has failed: this node stays out until it is reinitialized",
         // Without `standby.signal` PostgreSQL would start as a primary on the old timeline.
@@ -38,15 +38,22 @@ pub(crate) fn unstartable(state: &State, server: &ServerObservation) -> Option<&
         // The server has not been observed since.
         RewindState::Success => return None,
         _ if server.is_half_rewound() => "a rewind was interrupted: this node stays out until it is rewound to a leader or reinitialized",
+        // The fence covers only a server that the rules have started as the primary.
+        _ if server.role == Role::Demoted && !is_paused && !starts_as_standby(&server.data_dir) => {
+            "this former primary must not start unchecked: outside maintenance mode the agent starts PostgreSQL itself"
+        }
         _ => return None,
     })
+}
+
+fn starts_as_standby(data_dir: &DataDir) -> bool {
+    matches!(data_dir, DataDir::Present { recovery_file: true, .. } | DataDir::Present { backup_label: true, .. })
 }
 
 /// Why the data of a former leader must not start as a primary. A promotion removes `standby.signal` before it ends recovery.
 /// `cluster_state` is from the control file, if that could be read.
 pub(crate) fn unfinished_promotion(data_dir: &DataDir, cluster_state: Option<&str>) -> Option<&'static str> {
-    let starts_as_standby = matches!(data_dir, DataDir::Present { recovery_file: true, .. } | DataDir::Present { backup_label: true, .. });
-    if starts_as_standby {
+    if starts_as_standby(data_dir) {
         return None;
     }
     match cluster_state {

@@ -375,7 +375,7 @@ async fn a_restart_does_not_bring_up_a_primary_that_has_lost_its_lease() {
     cluster.world.change("a", |server| server.running = false);
     cluster.until(Duration::from_secs(40), "its lease is over", || !is_leader(&a)).await;
     let answer = a.handle.restart(crate::types::restart::RestartRequest::default()).await.expect("it runs");
-    assert_eq!(answer, super::handle::RestartAnswer::Failed);
+    assert!(matches!(answer, super::handle::RestartAnswer::StaysOut(reason) if reason.contains("former primary")), "{answer:?}");
     assert!(!cluster.world.writable().contains(&"a".to_owned()));
 }
 

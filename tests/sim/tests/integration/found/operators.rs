@@ -393,3 +393,15 @@ fn manual_primary_without_the_store_does_not_wait_for_a_silent_member() {
     let waited = time_of(Did("b", StopBegun)) - time_of(Did("b", FailsafeRequest));
     assert!(waited.as_secs() < 3, "{waited:?}");
 }
+
+/// The new agent renews its lock, and loses the store before it starts the crashed server. Nothing would fence that server.
+/// Must hold: SAF2
+#[test]
+fn restart_does_not_start_a_demoted_primary() {
+    let outcome = Script::new(Mode::Async)
+        .at(5, 5, MachineDies(A))
+        .after(10, Renews, 30, 60, CutFromStore(A))
+        .after(10, Renews, 5_000, 0, Restart(A))
+        .shows(&[Ended(MachineDies(A)), Began(Restart(A)), Noted("a", Rule::StoreLost), Did("a", LockFreed), Ended(CutFromStore(A))]);
+    assert!(happened(&outcome, Noted("a", Rule::RestartRefused)), "{}", outcome.history.join("\n"));
+}
