@@ -186,9 +186,11 @@ impl<'a> Election<'a> {
         self.awaits_positions && self.bar(other) == Some(Reason::NoPosition)
     }
 
-    /// A fork that has just started reports its branch point after its next cycle. It may be ahead of a node that lacks the leader's timeline.
+    /// A fork that has just started reports its branch point after its next cycle with the store. It may be ahead of a node that lacks the leader's
+    /// timeline.
     fn has_yet_to_find_branch_point(&self, node: &Node, other: &Node) -> bool {
-        if self.electorate.is_some() || !self.awaits_catch_up || other.counted().is_some() {
+        let may_still_find_it = self.awaits_catch_up || other.lacks_store;
+        if self.electorate.is_some() || !may_still_find_it || other.counted().is_some() {
             return false;
         }
         let lacks_last_timeline = node.timeline.is_some_and(|own| own < published(self.view));

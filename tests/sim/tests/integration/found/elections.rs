@@ -4,7 +4,7 @@ use ha_engine::decide::journal::Rule;
 use simulation::Event::*;
 use simulation::FaultKind::*;
 use simulation::Transition::*;
-use simulation::{Change, Mode, Rollback, StoreKey, Tag};
+use simulation::{Change, Mode, Rollback, StoreKey, Tag, TestWrites};
 
 use crate::script::{A, B, C, Script, assert_not_between, happened};
 
@@ -249,4 +249,19 @@ fn absent_standby_delays_failover_for_a_limited_time() {
     }
     let cut_off = Script::new(Mode::Async).at(1, 170, CutFromStore(C)).at(50, 120, CutReplication(B)).at(60, 120, MachineDies(A));
     cut_off.always_shows(&[Did("a", LockFreed), Did("b", Promoted), Ended(CutReplication(B))]);
+}
+
+/// `b` and `c` are both forks, and `c` has more of the leader's WAL. Without the store, its new agent cannot find its branch point.
+/// Must hold: SAF6
+#[test]
+fn fork_waits_for_a_cut_off_fork_that_may_be_ahead() {
+    let outcome = Script::new(Mode::Async)
+        .with(|it| (it.use_pg_rewind, it.reinitializes) = (false, false))
+        .at(5, 0, PromotedByMistake(B, TestWrites::Few))
+        .at(25, 45, MachineDies(A))
+        .at(65, 40, AgentEnds(C))
+        .on(104, StartBegun, 90, AgentEnds(A))
+        .on(104, StartBegun, 70, CutFromStore(C))
+        .shows(&[Did("c", Promoted), Did("a", Promoted), Did("a", LockFreed), Ended(CutFromStore(C)), Did("c", LockTaken)]);
+    assert!(!happened(&outcome, Did("b", LockTaken)));
 }
