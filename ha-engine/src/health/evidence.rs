@@ -13,6 +13,17 @@ pub(crate) const PERIOD: Duration = Duration::from_secs(2);
 /// How long a crash counts towards `quorate.max_crashes`.
 const CRASH_WINDOW: Duration = Duration::from_secs(600);
 
+/// What one round shows about the storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Storage {
+    /// Its probe completed.
+    Responsive,
+    /// Its probe did not complete, but other writes did.
+    Slow,
+    /// No write completed.
+    Stalled,
+}
+
 /// How long a probe has failed to complete.
 #[derive(Clone, Copy, Debug, Default)]
 struct Stall {
@@ -30,6 +41,16 @@ impl Stall {
             (true, Some(so_far)) => {
                 Self { waiting: Some(so_far + elapsed), stuck: if progress { Duration::ZERO } else { self.stuck + elapsed } }
             }
+        }
+    }
+
+    /// As [`Self::after`], for a probe that slow storage delays. While the storage is slow, its own probe decides.
+    fn after_on(self, storage: Storage, waits: bool, progress: bool, elapsed: Duration) -> Self {
+        let next = self.after(waits, progress || storage == Storage::Slow, elapsed);
+        match storage {
+            // This round neither adds to the evidence nor refutes it: otherwise repeated brief stalls would hide a hang.
+            Storage::Stalled => Self { stuck: next.stuck.min(self.stuck), ..next },
+            Storage::Responsive | Storage::Slow => next,
         }
     }
 
@@ -139,18 +160,21 @@ impl Server {
         let silent = |probe: &Probe| *probe == Probe::Silent && probes.stage != Stage::Starting;
         let advanced = probes.position.is_some() && probes.position != self.position;
         let hung_for = self.query.stuck.max(self.connection.stuck);
-        // While storage is slow, its own probe decides.
-        let slow_storage = silent(&probes.storage);
         let writes_wal = advanced || probes.wal_writes.zip(last.wal_writes).is_some_and(|(now, before)| now != before);
         // Silence may then affect only the agent's own connections.
         let may_serve = probes.unblocked || (writes_wal && role == Role::Primary);
-        self.storage = self.storage.after(slow_storage, writes_wal || probes.device != last.device, elapsed);
-        let accepts = may_serve || slow_storage || probes.children != last.children;
-        self.connection = self.connection.after(silent(&probes.connection), accepts, elapsed);
-        self.query = self.query.after(silent(&probes.query), may_serve || probes.busy || slow_storage || !self.had_session, elapsed);
+        let storage = match (silent(&probes.storage), writes_wal || probes.device != last.device) {
+            (false, _) => Storage::Responsive,
+            (true, true) => Storage::Slow,
+            (true, false) => Storage::Stalled,
+        };
+        self.storage = self.storage.after(storage != Storage::Responsive, storage == Storage::Slow, elapsed);
+        let accepts = may_serve || probes.children != last.children;
+        self.connection = self.connection.after_on(storage, silent(&probes.connection), accepts, elapsed);
+        self.query = self.query.after_on(storage, silent(&probes.query), may_serve || probes.busy || !self.had_session, elapsed);
         if probes.query != Probe::Silent {
             self.had_session = probes.query == Probe::Passed;
-            self.wal = self.wal.after(probes.backlog && !advanced, slow_storage, elapsed);
+            self.wal = self.wal.after_on(storage, probes.backlog && !advanced, false, elapsed);
         }
         self.login = self.login.after(probes.login_error.is_some() && probes.stage == Stage::Ready, false, elapsed);
         self.rejected = match probes.query {
@@ -162,7 +186,7 @@ impl Server {
         let begins = probes.stage != last.stage || self.role != Some(role);
         let works = replays || probes.work != last.work;
         self.work = self.work.after(!begins, works, elapsed);
-        self.blocked_work = self.blocked_work.after(!begins, works || probes.unblocked || slow_storage, elapsed);
+        self.blocked_work = self.blocked_work.after_on(storage, !begins, works || probes.unblocked, elapsed);
         // A shutdown that follows a hang gets a new `hang_timeout` only by making progress.
         if (last.stage, probes.stage) == (Stage::Ready, Stage::Stopping) && probes.work == last.work && !hung_for.is_zero() {
             self.work = Stall { waiting: Some(hung_for), stuck: hung_for };

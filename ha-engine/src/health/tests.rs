@@ -125,6 +125,31 @@ fn stalled_storage_is_no_reason_for_an_immediate_shutdown() {
 }
 
 #[test]
+fn brief_storage_stalls_do_not_hide_a_hang() {
+    fn stall_at_times(probes: &mut Probes, round: u64) {
+        probes.storage = if round.is_multiple_of(4) { Probe::Silent } else { Probe::Passed };
+    }
+    let cases: [(&str, Symptom, _); 5] = [
+        ("queries hang", |p, _| silent_query(p), Failed),
+        ("the postmaster hangs", |p, _| p.connection = Probe::Silent, Failed),
+        ("WAL is stuck", |p, _| p.backlog = true, Failed),
+        ("the shutdown is stuck", |p, _| p.stage = Stage::Stopping, Failed),
+        ("the storage makes progress", |p, n| (p.query, p.device) = (Probe::Silent, n), Degraded),
+    ];
+    for (what, symptom, level) in cases {
+        let mut evidence = Evidence::default();
+        evidence.add(Some(answered()), Role::Primary, at(0));
+        for round in 1..=30 {
+            let mut probes = answered();
+            symptom(&mut probes, round.into());
+            stall_at_times(&mut probes, round.into());
+            evidence.add(Some(probes), Role::Primary, at(round));
+        }
+        assert_eq!(evidence.verdict(&policy(&json!({}))).level(), level, "{what}");
+    }
+}
+
+#[test]
 fn only_errors_count_as_rejected_queries() {
     fn error_if(fails: bool, otherwise: Probe) -> Probe {
         if fails { Probe::Error("could not write init file".to_owned()) } else { otherwise }
