@@ -392,7 +392,10 @@ impl Inner {
         }
         let becomes_primary = |name: &Name| {
             let process = self.servers.get(name).and_then(|server| server.process.as_ref());
+            // In maintenance mode no agent demotes a stopped primary, and an operator's restart starts it as it is.
+            let is_left_as_primary = self.checker.paused && self.servers[name].data.as_ref().is_some_and(|data| !data.standby);
             self.servers[name].orphan.is_some()
+                || is_left_as_primary
                 || self.checker.maintenance.restarting.contains(name)
                 || process.is_some_and(|process| !matches!(process.phase, Phase::Recovery { .. }))
         };

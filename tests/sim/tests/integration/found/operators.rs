@@ -405,3 +405,17 @@ fn restart_does_not_start_a_demoted_primary() {
         .shows(&[Ended(MachineDies(A)), Began(Restart(A)), Noted("a", Rule::StoreLost), Did("a", LockFreed), Ended(CutFromStore(A))]);
     assert!(happened(&outcome, Noted("a", Rule::RestartRefused)), "{}", outcome.history.join("\n"));
 }
+
+/// A standby that was promoted by mistake takes the lock in maintenance mode, loses the store and crashes. An operator restarts it.
+#[test]
+fn restarted_manual_primary_is_still_outside_the_sync_key() {
+    let outcome = Script::new(Mode::On)
+        .at(1, 120, Paused)
+        .at(15, 0, PromotedByMistake(B, TestWrites::Bulk))
+        .at(35, 0, StoppedByHand(A))
+        .on(35, LockTaken, 40, CutFromStore(B))
+        .after(35, LockTaken, 100, 0, PostgresDies(B))
+        .after(35, LockTaken, 5_000, 0, Restart(B))
+        .shows(&[Did("b", LockTaken), Began(PostgresDies(B)), Began(Restart(B)), Commits("b"), Ended(CutFromStore(B))]);
+    assert!(outcome.exemptions.contains(&Exemption::ManualPromotion));
+}
