@@ -49,7 +49,20 @@ pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
             None => return refuse(c, Reason::NoCandidate.record(None)),
         }
     }
-    if c.obs.server.state.is_starting() { refuse(c, Reason::Starting.record(None)) } else { is_current(c) }
+    if c.obs.server.state.is_starting() {
+        return refuse(c, Reason::Starting.record(None));
+    }
+    if may_be_a_revoked_promotion(c) {
+        return refuse(c, Reason::NoTimeline.record(None));
+    }
+    is_current(c)
+}
+
+/// Whether a manually promoted primary fails queries in maintenance mode. The operator may be shutting it down to undo a mistake, and
+/// the lock would discard the former leader's later commits.
+fn may_be_a_revoked_promotion(c: &Cycle<'_>) -> bool {
+    let is_manual = c.is_primary() && c.state.replication.was_paused_standby;
+    c.paused() && is_manual && primary_timeline(&c.obs.server.monitor).is_none()
 }
 
 /// Whether no node is known to have led since this primary. The others would be rewound to it, and lose that node's commits.

@@ -419,3 +419,17 @@ fn restarted_manual_primary_is_still_outside_the_sync_key() {
         .shows(&[Did("b", LockTaken), Began(PostgresDies(B)), Began(Restart(B)), Commits("b"), Ended(CutFromStore(B))]);
     assert!(outcome.exemptions.contains(&Exemption::ManualPromotion));
 }
+
+/// An operator stops a standby that was promoted by mistake, and then the leader. The first shutdown is still in progress.
+/// Must hold: SAF6
+#[test]
+fn stopping_manual_primary_leaves_the_free_lock_alone() {
+    let outcome = Script::new(Mode::Async)
+        .at(1, 100, Paused)
+        .at(2, 90, SlowStop(B))
+        .at(15, 0, PromotedByMistake(B, TestWrites::Few))
+        .at(30, 0, StoppedByHand(B))
+        .at(35, 0, StoppedByHand(A))
+        .shows(&[Did("b", Promoted), Began(StoppedByHand(B)), Did("a", LockFreed), Noted("b", Rule::RaceNoTimeline), Ended(Paused)]);
+    assert_not_between(&outcome, Did("b", LockTaken), Did("a", LockFreed), Ended(Paused));
+}
