@@ -30,6 +30,8 @@ pub(crate) struct Liveness {
     /// When a switchover request or the lease of a silent leader was last seen while the lock had been free for long.
     pub(super) leader_awaited_at: Option<Duration>,
     cutover_seen_at: Option<Duration>,
+    /// The last result of [`Self::recent_ttl`], and when the lock last had that `ttl`.
+    longest_ttl: (Duration, Duration),
     /// When each node last lost the lock, and how many times it has lost it.
     releases: BTreeMap<Name, (Duration, u32)>,
 }
@@ -43,6 +45,15 @@ impl Liveness {
     /// A cutover suspends the elections, and rolls back when its checkpoint has stalled for this long. The handover follows.
     fn cutover_allowance(&self, now: Duration) -> Duration {
         if self.cutover_seen_at.is_some_and(|at| now <= at + REACTION) { Duration::from_secs(45) } else { Duration::ZERO }
+    }
+
+    /// The `ttl` that the holder may still go by. It needs time to react to a lower one.
+    fn recent_ttl(&mut self, ttl: Duration, now: Duration) -> Duration {
+        let (longest, seen_at) = self.longest_ttl;
+        if ttl >= longest || now > seen_at + REACTION {
+            self.longest_ttl = (ttl, now);
+        }
+        self.longest_ttl.0
     }
 
     /// Whether `node` has lost the lock so recently that it may still stay out of elections.
@@ -133,6 +144,7 @@ impl Inner {
         // Each earlier handover by the node doubles its wait.
         let factor = 1 << liveness.releases.get(node).map_or(0, |(_, count)| (*count).min(4));
         let (_, ttl) = self.expiries.of(&self.store.get(&crate::key("leader"))?.handle?)?;
+        let ttl = self.checker.liveness.recent_ttl(ttl, now);
         let limit = (ttl / 2).max(SHORTEST_HANG) * factor + REACTION + self.checker.liveness.cutover_allowance(self.now);
         (stuck > limit || unserved > START_TIMEOUT + limit).then(|| {
             format!("LIV11: {node} has held the lock for {} s without serving, and another node could take over", unserved.as_secs())

@@ -173,3 +173,13 @@ fn winner_is_eligible_again_as_soon_as_its_watchdog_device_is_back() {
         .shows(&[Did("b", LockTaken), Did("b", LockFreed), Ended(NoWatchdog(B)), Did("b", Promoted)]);
     assert!(!happened(&outcome, Did("c", Promoted)), "{}", outcome.history.join("\n"));
 }
+
+/// `hang_timeout` is half of `ttl`, which an operator lowers while the leader hangs. The agent needs a round of probes to react.
+#[test]
+fn lowered_ttl_shortens_the_wait_for_a_hung_leader() {
+    Script::new(Mode::Async)
+        .with(|it| it.timing = [20, 5, 5])
+        .at(20, 90, PostgresHangs(A))
+        .at(22, 28, Configured(Change::Ttl(60)))
+        .shows(&[Began(PostgresHangs(A)), Ended(Configured(Change::Ttl(60))), Did("a", LockFreed), Ended(PostgresHangs(A))]);
+}
