@@ -195,7 +195,8 @@ pub(crate) fn stop(sim: &Simulation, node: Name) {
 
 /// Simulates `quoratectl reinit`. `force` adds `--force --from-leader`.
 pub(crate) fn reinitialize(sim: &mut Simulation, node: Name, force: bool) {
-    sim.world.lock().checker.reinitialized.insert(node);
+    let now = sim.world.lock().now;
+    sim.world.lock().checker.reinitialized.insert(node, now);
     if let Some(handle) = sim.host(node).handle() {
         sim.host(node).spawn(async move { drop(handle.reinitialize(force, force).await) });
     }

@@ -184,8 +184,8 @@ pub struct Checker {
     pub watchdog_required: bool,
     /// When an operator last requested an action that agents do not take on their own.
     pub requested_at: Option<Duration>,
-    /// Nodes whose reinitialization an operator has requested.
-    pub(crate) reinitialized: BTreeSet<Name>,
+    /// Nodes whose reinitialization an operator has requested, and when.
+    pub(crate) reinitialized: BTreeMap<Name, Duration>,
     /// Keys that an operator has deleted or damaged at any time.
     pub(crate) ever_tampered: Vec<StoreKey>,
     /// How many faults are tampering with keys now.

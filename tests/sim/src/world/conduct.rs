@@ -68,7 +68,7 @@ impl Inner {
         let has_an_end = |data: &Data| (data.control.state == ControlState::ShutDown && !data.standby) || data.control.minimum > 0;
         let server = &self.servers[node];
         let is_intact = server.data.as_ref().is_some_and(|data| !data.half_rewound && has_an_end(data));
-        if server.data.is_some() && !server.found_diverged && !self.checker.reinitialized.contains(node) {
+        if server.data.is_some() && !server.found_diverged && !self.checker.reinitialized.contains_key(node) {
             self.report(
                 Exemption::UnknownWalEnd.when(!is_intact),
                 format!("SAF14: {node} discards its data unasked, and they have not diverged"),

@@ -20,6 +20,8 @@ const SHORTEST_HANG: Duration = Duration::from_secs(10);
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// The longest `ttl` of any history. A node that could not be promoted stays out of elections for one `ttl`.
 const BACKOFF: Duration = Duration::from_secs(60);
+/// How long a standby may wait for the leader's consent to its reinitialization. It stays out of elections meanwhile.
+const CONSENT: Duration = Duration::from_secs(30);
 
 /// The state of the liveness checks.
 #[derive(Debug, Default)]
@@ -167,7 +169,8 @@ impl Inner {
             let is_known = self.store.get(&crate::key(&format!("members/{}", other.name))).is_some();
             let is_reachable = self.network.is_open_both_ways(Plane::Peers, node, other.name) && has_clean_links(other.name);
             let decides = self.checker.agents[other.name].decides && !other.hangs && self.now >= other.disk_stalls_until;
-            runs && has_data && !has_led && has_watchdog && is_known && is_reachable && decides
+            let is_withdrawn = self.checker.reinitialized.get(other.name).is_some_and(|requested_at| self.now < *requested_at + CONSENT);
+            runs && has_data && !has_led && !is_withdrawn && has_watchdog && is_known && is_reachable && decides
         };
         let others = || self.servers.values().filter(|other| other.name != node && other.name != crate::REMOTE);
         let listed = self.synchronous_standbys();

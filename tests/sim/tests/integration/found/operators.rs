@@ -433,3 +433,15 @@ fn stopping_manual_primary_leaves_the_free_lock_alone() {
         .shows(&[Did("b", Promoted), Began(StoppedByHand(B)), Did("a", LockFreed), Noted("b", Rule::RaceNoTimeline), Ended(Paused)]);
     assert_not_between(&outcome, Did("b", LockTaken), Did("a", LockFreed), Ended(Paused));
 }
+
+/// The leader hangs, and an operator reinitializes its only synchronous standby. That node is no successor until it has refused.
+#[test]
+fn hung_leader_hands_over_after_a_refused_reinitialization() {
+    let outcome = Script::new(Mode::Strict).tag("c", Tag::NoSync).at(20, 120, PostgresHangs(A)).at(35, 0, Reinitialize(B)).shows(&[
+        Began(Reinitialize(B)),
+        Did("a", LockFreed),
+        Did("b", Promoted),
+        Ended(PostgresHangs(A)),
+    ]);
+    assert!(outcome.lost.is_empty());
+}
