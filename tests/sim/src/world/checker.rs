@@ -32,7 +32,7 @@
 //! - SAF25: No server starts between the stop and the outcome of a cluster operation.
 //! - SAF26: An upgrade loses no acknowledged row.
 //! - SAF27: A primary that stopped cleanly under an unbroken lease, on the newest timeline and after publishing it, does not start in
-//!   recovery.
+//!   recovery, unless it lacks a required watchdog.
 //! - SAF28: A server whose promotion completes without the lock acknowledges no row, unless it was meant to start without standbys.
 //! - SAF29: Only the lock holder's primary runs a backup, one at a time, and no due time gets a second one after the first has succeeded.
 //! - LIV5, LIV6: Within `ttl + 6 * loop_wait` plus the time of a base backup after the faults end, one primary leads, all other nodes

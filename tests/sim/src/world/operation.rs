@@ -111,6 +111,10 @@ impl Inner {
         if self.checker.stopped_leader != Some(node) || !is_clean || !has_lease || !self.is_on_last_published_timeline(node) {
             return;
         }
+        // SAF20 forbids a start as the primary.
+        if self.checker.watchdog_required && self.fencing.get(node).is_some_and(|fencing| fencing.device.broken) {
+            return;
+        }
         let exemption = self
             .lock_waiver()
             .or(self.stale_store())

@@ -131,3 +131,16 @@ fn election_after_an_upgrade_polls_the_primary_that_has_lost_the_store() {
     let outcome = script.shows(&[StartedAsPrimary("a"), Commits("a"), Did("a", LockFreed), Did("b", Polls), Ended(CutFromStore(A))]);
     assert!(outcome.lost.is_empty(), "{}", outcome.history.join("\n"));
 }
+
+/// A store outage disarms the required watchdog of the stopped primary, and its device disappears. Another node must lead.
+#[test]
+fn upgraded_primary_without_its_watchdog_hands_over() {
+    let outcome = Script::new(Mode::On)
+        .with(|it| it.setup.watchdog = ha_engine::settings::WatchdogMode::Required)
+        .with(|it| it.timing = [40, 5, 3])
+        .at(1, 0, Upgrade)
+        .on(1, Operation(Converting), 12, CutFromStore(A))
+        .on(1, Operation(Converting), 90, NoWatchdog(A))
+        .shows(&[Began(NoWatchdog(A)), Did("a", LockFreed), Did("b", Promoted), Ended(NoWatchdog(A))]);
+    assert!(outcome.lost.is_empty());
+}
