@@ -216,9 +216,11 @@ impl Inner {
     fn unpublished_leader(&self, winner: Name, rival: Name) -> Option<Exemption> {
         let (leader, timeline) = self.checker.last_leader?;
         let (own, theirs) = (self.wal_of(winner)?, self.wal_of(rival)?);
-        let is_published = self
+        let names_leader = self
             .json("history")
             .is_some_and(|history| history.as_array().and_then(|lines| lines.last()).is_some_and(|line| line[4] == leader));
+        // The line may be from an earlier term of the same leader.
+        let is_published = names_leader && self.published_timeline() >= Some(timeline.into());
         let is_ranked_by_timeline = theirs.timeline < own.timeline.min(timeline) && !own.agrees_with(theirs);
         Exemption::UnpublishedLeader.when(!is_published && is_ranked_by_timeline)
     }
