@@ -130,9 +130,17 @@ fn manual_leader_of_stopped_nodes(sim: &mut Simulation) -> Option<Name> {
 
 /// After a manual promotion, the newest timeline may have branched off long before the last leader's position.
 /// `maximum_lag_on_failover` then forbids every automatic promotion. That node may also have left the only eligible one out of `/failsafe`.
-fn is_barred_by_a_manual_promotion(sim: &mut Simulation, node: Name) -> bool {
+fn is_barred_by_a_manual_promotion(sim: &mut Simulation, best: Name) -> bool {
     let by_hand = !sim.world.lock().checker.chosen.is_empty();
-    by_hand && journal_contains(sim, node, |record| matches!(record.rule, Rule::RaceLag | Rule::RaceNotInFailsafe))
+    // If `/sync` names one node alone, no other can win.
+    let mut favourites = [best].into_iter().chain(sole_node_in_sync_key(sim));
+    by_hand && favourites.any(|node| journal_contains(sim, node, |record| matches!(record.rule, Rule::RaceLag | Rule::RaceNotInFailsafe)))
+}
+
+fn sole_node_in_sync_key(sim: &Simulation) -> Option<Name> {
+    let world = sim.world.lock();
+    let leader = crate::name_of(world.sync_key()?["leader"].as_str()?)?;
+    world.synchronous_standbys().is_empty().then_some(leader)
 }
 
 /// Whether a member reports a rollback in its journal or, because a restart clears the journal, in its tags.
