@@ -68,7 +68,8 @@ impl State {
 
     /// Whether this node's position counts as a vote in the synchronous modes.
     pub(crate) fn may_vote(&self) -> bool {
-        self.replication.sync_applies && !self.timelines.stray.lacks_commits
+        let looks_advanced = self.timelines.stray.lacks_commits && !self.timelines.is_superseded;
+        self.replication.sync_applies && !looks_advanced
     }
 
     pub(crate) fn commits_alone(&self) -> bool {

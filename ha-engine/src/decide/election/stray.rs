@@ -48,6 +48,7 @@ fn follows_leader(c: &Cycle<'_>) -> bool {
 pub(crate) fn classify(c: &mut Cycle<'_>, own: Timeline) -> Outcome<()> {
     c.state.timelines.fork = None;
     c.state.timelines.is_unsucceeded = false;
+    c.state.timelines.is_superseded = false;
     if own == Timeline(1) || follows_leader(c) || c.cfg.standby_cluster.is_some() {
         return Ok(());
     }
@@ -61,6 +62,7 @@ pub(crate) fn classify(c: &mut Cycle<'_>, own: Timeline) -> Outcome<()> {
         }
         return Ok(());
     }
+    c.state.timelines.is_superseded = own < history::published(&c.view);
     let file = history_file(c, own)?;
     // This node must report every fork that it takes itself for. Otherwise it and a node that knows less would defer to each other.
     let lineage = Lineage::of(&c.view, c.state.timelines.forked_members.clone());
@@ -255,6 +257,7 @@ pub(crate) fn note_own_timeline(c: &mut Cycle<'_>) {
         return forget_own_timeline(c);
     }
     if let Monitor::Primary(own) = &c.obs.server.monitor {
+        c.state.timelines.is_superseded = false;
         if history::other_sync_leader(c).is_some() && own.timeline > history::published(&c.view) {
             c.state.timelines.stray.unelected_timeline = Some(own.timeline);
         }

@@ -155,6 +155,8 @@ pub(crate) struct Timelines {
     /// Whether the branch point of this fork is known, and no leader has published a timeline since it began. It then needs no bar:
     /// `/sync` and the votes show whether a later lock holder has acknowledged commits.
     pub(crate) is_unsucceeded: bool,
+    /// Whether a leader has published a higher timeline than this standby's, so that no node can take a stray one for the newest.
+    pub(crate) is_superseded: bool,
     /// Where this standby's timeline has left the leader's history.
     pub(crate) fork: Option<Fork>,
     /// The members that were on a higher timeline than the last primary, with that timeline.

@@ -309,3 +309,18 @@ fn listed_winner_stays_eligible_until_a_successor_publishes_a_timeline() {
         assert_eq!(takes_lock(situation), wins, "{what}");
     }
 }
+
+#[test]
+fn stray_votes_again_once_a_leader_has_published_a_higher_timeline() {
+    for (what, switches, votes) in
+        [("a lower timeline", &[][..], false), ("the same ID", &[(1, 700)], false), ("a higher timeline", &[(1, 700), (2, 900)], true)]
+    {
+        let mut situation = on_second_timeline(false).history(switches);
+        situation.cfg.synchronous_mode = crate::settings::SyncMode::Quorum;
+        situation.state.timelines.stray = Stray { lacks_commits: true, unelected_timeline: Some(Timeline(2)), is_manual: false };
+        (situation.view.sync.record.leader, situation.view.sync.record.standbys) = (Some("b".into()), vec!["a".into(), "c".into()]);
+        situation.state = situation.decide().state;
+        assert_eq!(situation.state.may_vote(), votes, "{what}");
+        assert!(!takes_lock(situation), "{what}");
+    }
+}
