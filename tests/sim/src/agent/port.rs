@@ -346,7 +346,9 @@ impl Postgres for LocalServer {
         if was_promoted {
             self.set_role(Role::Demoted);
         }
-        if stopped == StopOutcome::Failed || was_promoted || cancel.is_cancelled() {
+        // The real port refuses every start of such data. Here the other starts do not, so that SAF12 checks the rules that order them.
+        let is_half_rewound = self.inspect(|server, _| server.data.as_ref().is_some_and(|data| data.half_rewound));
+        if stopped == StopOutcome::Failed || was_promoted || is_half_rewound || cancel.is_cancelled() {
             self.enter(ServerState::RestartFailed);
             return StartOutcome::Failed;
         }

@@ -6,7 +6,7 @@ use simulation::FaultKind::*;
 use simulation::Transition::*;
 use simulation::{Mode, StoreKey, Tag, Target, TestWrites};
 
-use crate::script::{A, B, C, Script, happened};
+use crate::script::{A, B, C, Script, assert_not_between, happened};
 
 /// The leader dies during a rewind, and returns on a timeline with the ID that the rewound node had taken.
 /// Must hold: SAF12
@@ -171,4 +171,17 @@ fn cascading_standby_with_a_collision_does_not_stream_under_an_unknown_leader() 
         .at(90, 20, KeyDamaged(StoreKey::Leader))
         .shows(&[Timeline("c", 2), Timeline("b", 2), Noted("c", Rule::RewindFailed), Began(KeyDamaged(StoreKey::Leader))]);
     assert!(!happened(&outcome, Did("c", LockTaken)));
+}
+
+/// The source of a rewind dies, and an operator restarts the node before its agent has observed the data directory again.
+/// Must hold: SAF12
+#[test]
+fn restart_does_not_start_a_half_rewound_node() {
+    let outcome = Script::new(Mode::Async)
+        .at(4, 30, CutReplication(C))
+        .at(5, 0, PromotedByMistake(C, TestWrites::Few))
+        .after(5, RewindBegun, 250, 60, MachineDies(A))
+        .after(5, RewindBegun, 1_000, 0, Restart(C))
+        .shows(&[Did("c", StartBegun), Did("c", RewindBegun), Began(MachineDies(A)), Began(Restart(C)), Did("a", LockFreed)]);
+    assert_not_between(&outcome, Did("c", StartBegun), Began(Restart(C)), Did("a", LockFreed));
 }
