@@ -186,15 +186,16 @@ impl<'a> Election<'a> {
         self.awaits_positions && self.bar(other) == Some(Reason::NoPosition)
     }
 
-    /// A fork that has just started reports its branch point after its next cycle with the store. It may be ahead of a node that lacks the leader's
-    /// timeline.
+    /// A fork that has just started reports its branch point after its next cycle with the store. It may then turn out to be ahead.
     fn has_yet_to_find_branch_point(&self, node: &Node, other: &Node) -> bool {
-        let may_still_find_it = self.awaits_catch_up || other.lacks_store;
-        if self.electorate.is_some() || !may_still_find_it || other.counted().is_some() {
+        if self.electorate.is_some() || other.counted().is_some() {
             return false;
         }
+        // A node on the leader's timeline waits only briefly, and only for an agent that has reported its fork itself.
         let lacks_last_timeline = node.timeline.is_some_and(|own| own < published(self.view));
-        lacks_last_timeline && node.counted().is_some_and(|own| own < other.position) && self.is_rival(other)
+        let is_manual = matches!(other.history, History::Forked(fork) if fork.is_manual);
+        let waits = if lacks_last_timeline { self.awaits_catch_up || other.lacks_store } else { self.awaits_catch_up && is_manual };
+        waits && node.counted().is_some_and(|own| own < other.position) && self.is_rival(other)
     }
 
     /// Any member that is a primary or has WAL which `node` lacks, whether or not it may lead.

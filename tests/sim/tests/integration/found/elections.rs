@@ -265,3 +265,15 @@ fn fork_waits_for_a_cut_off_fork_that_may_be_ahead() {
         .shows(&[Did("c", Promoted), Did("a", Promoted), Did("a", LockFreed), Ended(CutFromStore(C)), Did("c", LockTaken)]);
     assert!(!happened(&outcome, Did("b", LockTaken)));
 }
+
+/// `c` has more of the dead leader's WAL than `b`, and is promoted by mistake. The lock expires while its first cycle as a standby
+/// still waits for a comparison with that leader.
+#[test]
+fn standby_waits_for_the_branch_point_of_a_manual_fork() {
+    let outcome = Script::new(Mode::Async)
+        .at(5, 30, CutReplication(B))
+        .after(10, Renews, 2_400, 90, MachineDies(A))
+        .after(10, Renews, 19_000, 0, PromotedByMistake(C, TestWrites::Few))
+        .shows(&[Did("c", Promoted), Did("c", StartBegun), Did("a", LockFreed), Ended(MachineDies(A))]);
+    assert!(!happened(&outcome, Did("b", LockTaken)), "{}", outcome.history.join("\n"));
+}
