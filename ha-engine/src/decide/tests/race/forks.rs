@@ -95,10 +95,12 @@ fn a_manual_promotion_is_a_fork_even_without_the_store_and_an_elected_one_is_not
 
 #[test]
 fn after_a_store_rollback_only_a_manual_promotion_counts_as_a_fork() {
-    for history in ["promoted", "forked"] {
+    // The fork first gets some time to report its branch point.
+    for (history, free_for, wins) in [("promoted", 0, false), ("promoted", 11, true), ("forked", 0, false), ("forked", 11, false)] {
         let mut situation = Situation::replica().peer("c", on_timeline(standby_answer(5000), 2));
+        situation.state.lock.free_since = Some(situation.now.saturating_sub(Duration::from_secs(free_for)));
         situation.standings.extend(Standing::from_json(&json!({"history": history, "store_rollback": true})).map(|it| ("c", it)));
-        assert_eq!(takes_lock(situation), history == "promoted");
+        assert_eq!(takes_lock(situation), wins, "{history}, {free_for} s");
     }
 }
 
@@ -317,7 +319,7 @@ fn stray_votes_again_once_a_leader_has_published_a_higher_timeline() {
     {
         let mut situation = on_second_timeline(false).history(switches);
         situation.cfg.synchronous_mode = crate::settings::SyncMode::Quorum;
-        situation.state.timelines.stray = Stray { lacks_commits: true, unelected_timeline: Some(Timeline(2)), is_manual: false };
+        situation.state.timelines.stray = Stray { lacks_commits: true, ..Stray::default() };
         (situation.view.sync.record.leader, situation.view.sync.record.standbys) = (Some("b".into()), vec!["a".into(), "c".into()]);
         situation.state = situation.decide().state;
         assert_eq!(situation.state.may_vote(), votes, "{what}");
