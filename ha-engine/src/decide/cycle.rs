@@ -9,7 +9,7 @@ pub(crate) mod record;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dcs_core::model::{ClusterView, FailoverKey, FailoverRequest, Lsn, MemberName, Role, Timeline};
+use dcs_core::model::{ClusterView, FailoverKey, FailoverRequest, Lsn, Member, MemberName, Role, Timeline};
 use dcs_core::{Acquisition, Moment, Renewal};
 use jiff::SignedDuration;
 
@@ -152,6 +152,11 @@ impl<'a> Cycle<'a> {
 
     pub(super) fn me(&self) -> &'a MemberName {
         &self.obs.me
+    }
+
+    /// A member with this node's address is this node under a former name.
+    pub(super) fn is_this_node(&self, member: &Member) -> bool {
+        member.name == *self.me() || member.record.api_url.as_ref() == Some(&self.obs.api_url)
     }
 
     pub(super) fn paused(&self) -> bool {

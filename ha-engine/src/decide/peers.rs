@@ -27,13 +27,8 @@ pub(crate) fn known_members(c: &Cycle<'_>) -> Vec<Member> {
             members.push(member.clone());
         }
     }
-    members.retain(|member| !is_this_node(c, member));
+    members.retain(|member| !c.is_this_node(member));
     members
-}
-
-/// A member with this node's address is this node under a former name.
-pub(super) fn is_this_node(c: &Cycle<'_>, member: &Member) -> bool {
-    member.name == *c.me() || member.record.api_url.as_ref() == Some(&c.obs.api_url)
 }
 
 /// Notes the members' addresses while the cluster has a leader. A member without a key is forgotten, unless it may have the only copy

@@ -26,13 +26,13 @@ use serde_json::Map;
 use super::cycle::Cycle;
 use super::cycle::failsafe_view::led_by;
 pub(super) use super::cycle::failsafe_view::may_be_in_use;
+use super::slots;
 use super::state::action::{Answer, Ask};
 pub use super::state::failsafe::{Appeal, Extension, FailsafeMemory};
 use super::state::failsafe::{EarlierPromise, Usage, usable};
 use super::state::member_key::{has_stopped, is_listed_as_stopped};
 use super::state::memory::State;
 use super::state::standing::PeerReport;
-use super::{peers, slots};
 use crate::settings::GlobalConfig;
 pub use crate::types::exclusion;
 use crate::types::exclusion::Promise;
@@ -127,7 +127,7 @@ pub(super) fn members_before_start(c: &Cycle<'_>) -> Vec<Member> {
     if c.state.last_locked_view().is_some_and(|view| !view.is_unlocked()) {
         return Vec::new();
     }
-    bare_members(&c.view).filter(|member| !peers::is_this_node(c, member)).collect()
+    bare_members(&c.view).filter(|member| !c.is_this_node(member)).collect()
 }
 
 pub(super) fn bare_member(name: &str, api_url: &str) -> Member {
