@@ -70,14 +70,16 @@ impl Agent {
     }
 }
 
-/// Locates a workspace binary in the directory of the current executable or, for test binaries, in its parent.
+/// Locates a workspace binary in the directory of the profile that built the current executable, such as `target/debug`.
 ///
 /// # Errors
 ///
 /// If the binary has not been built.
 pub fn workspace_binary(name: &str) -> Result<PathBuf> {
     let this = std::env::current_exe().context("cannot tell where this program is")?;
-    this.ancestors().skip(1).take(2).map(|directory| directory.join(name)).find(|path| path.is_file()).with_context(|| {
+    // Cargo puts a program into that directory, and a test into `build/PACKAGE/HASH/out` below it.
+    let above_test = this.ancestors().nth(4).filter(|directory| directory.ends_with("build")).and_then(Path::parent);
+    [this.parent(), above_test].into_iter().flatten().map(|directory| directory.join(name)).find(|path| path.is_file()).with_context(|| {
         format!(
             "`{name}` is not built beside {}\n\nhint: `cargo build --workspace --bins --examples`, with the same profile",
             this.display()
