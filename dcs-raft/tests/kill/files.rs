@@ -18,7 +18,7 @@ pub(crate) async fn node_resumes_after_disk_space_is_freed() {
     // Fill the leader's disk, because its failure affects the cluster most.
     let full = nodes.leader().await;
     // The limit leaves a little room. It also applies to the node's log file, which must always stay below it.
-    let size = std::fs::metadata(nodes.data(full).join("raft.db")).expect("its file").len();
+    let size = std::fs::metadata(nodes.data(full).join("raft.db")).expect("its file").len().max(1 << 20);
     nodes.limit_files(full, Some(size));
     let others: Vec<usize> = (0..nodes.len()).filter(|node| *node != full).collect();
     for number in 0..size >> 17 {
