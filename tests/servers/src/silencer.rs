@@ -80,7 +80,7 @@ impl Silencer {
 
 async fn serve(listener: TcpListener, server: SocketAddr, watch: Watch, watches: Arc<Watches>) {
     let mut connections = JoinSet::new();
-    for connection in 0.. {
+    for connection in 0..u64::MAX {
         let Ok((client, _)) = listener.accept().await else { continue };
         let watches = Arc::clone(&watches);
         connections.spawn(async move {

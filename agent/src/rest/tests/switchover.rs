@@ -157,7 +157,7 @@ async fn what_the_engine_sees_is_the_answer_without_another_look_at_the_store() 
         // From here on the request could not see by itself who leads.
         node.plan.set_connection(Connection::Cut);
         hand_over(&node, &a, &b).await;
-        for _ in 0_u64.. {
+        loop {
             node.clock.advance(Duration::from_millis(1));
             node.cycle().await;
             tokio::time::sleep(Duration::from_millis(5)).await;

@@ -327,7 +327,7 @@ impl Node {
     pub(crate) async fn sweep(&self) -> Result<()> {
         let (Some(stage), places) = (self.ledger().stage, self.places().await) else { return Ok(()) };
         // `pg_upgrade` starts a server on the old data.
-        scratch::sweep(&places.work, Some(&*places.data).filter(|_| !stage.moves.is_empty())).await
+        scratch::sweep(&places.work, (!stage.moves.is_empty()).then_some(&*places.data)).await
     }
 
     pub(crate) async fn undo(&self, system_id: Option<&str>, work: Work<'_>) -> Result<()> {

@@ -56,8 +56,8 @@ impl Record {
         let (pid, ticks) = self.postmaster.map_or((0, 0), |named| (i64::from(named.pid), named.start_ticks));
         let mut bytes = [0; LENGTH];
         let fields = [MAGIC, self.generation.to_le_bytes(), nanoseconds.to_le_bytes(), pid.to_le_bytes(), ticks.to_le_bytes()];
-        for (place, field) in bytes.chunks_exact_mut(8).zip(fields) {
-            place.copy_from_slice(&field);
+        for (place, field) in bytes.as_chunks_mut().0.iter_mut().zip(fields) {
+            *place = field;
         }
         let sum = u64::from(crc32fast::hash(&bytes[..LENGTH - 8]));
         bytes[LENGTH - 8..].copy_from_slice(&sum.to_le_bytes());
@@ -66,7 +66,7 @@ impl Record {
 
     /// Returns `None` for an incomplete record, which is being written or was never written.
     pub(super) fn from_bytes(bytes: &[u8; LENGTH]) -> Option<Self> {
-        let mut fields = bytes.chunks_exact(8).map(|field| field.try_into().map(u64::from_le_bytes).unwrap_or_default());
+        let mut fields = bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes);
         let mut next = || fields.next().unwrap_or_default();
         let [magic, generation, nanoseconds, pid, start_ticks, sum] = std::array::from_fn(|_| next());
         if magic != u64::from_le_bytes(MAGIC) || sum != u64::from(crc32fast::hash(&bytes[..LENGTH - 8])) {

@@ -257,7 +257,7 @@ impl Host {
         if let Some(ended) = ended {
             self.world.lock().trace.note(now, self.name, &format!("agent ended: {ended}"));
             self.kill();
-            self.start_at = Some(until + RESTART_DELAY).filter(|_| !self.stays_down);
+            self.start_at = (!self.stays_down).then_some(until + RESTART_DELAY);
         }
     }
 }

@@ -80,7 +80,7 @@ pub fn history_lines(wal: &Wal) -> Vec<HistoryLine> {
 pub fn walsenders(process: &Process) -> Vec<Walsender> {
     let streaming = process.walsenders.iter().filter(|(_, sender)| sender.caught_up);
     let show = |(name, sender): (&crate::Name, &super::server::Walsender)| {
-        let position = |lsn| Some(Lsn(lsn)).filter(|_| sender.reported);
+        let position = |lsn| sender.reported.then_some(Lsn(lsn));
         Walsender {
             application_name: (*name).to_owned(),
             sync: process.sync_state(name),

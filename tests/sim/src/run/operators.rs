@@ -223,7 +223,7 @@ pub(crate) fn schedule_switchover(sim: &mut Simulation, candidate: Name, seconds
 fn request_handover(sim: &mut Simulation, candidate: Option<Name>, planned: bool, delay: Option<Duration>) {
     let Some(leader) = Target::Leader.resolve(sim) else { return };
     let Some(handle) = sim.host(leader).handle() else { return };
-    let from = Some(MemberName::from(leader)).filter(|_| planned);
+    let from = planned.then(|| MemberName::from(leader));
     let scheduled_at = delay.and_then(|delay| parse_schedule(&(handle.clock().wall() + delay).to_string()).ok());
     let request = FailoverRequest { leader: from, candidate: candidate.map(MemberName::from), scheduled_at };
     sim.host(leader).spawn(async move {
