@@ -1,4 +1,4 @@
-//! Settings that name files: `quorate.secret_files` and `quorate.relative_paths`.
+//! Settings that name files: `quorate.include`, `quorate.secret_files` and `quorate.relative_paths`.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -12,6 +12,7 @@ use super::schema;
 use super::tree::{Content, Entry, Mapping, Place, Source};
 
 pub(super) const SECRET_FILES: &str = "quorate.secret_files";
+const INCLUDE: &str = "quorate.include";
 const RELATIVE_PATHS: &str = "quorate.relative_paths";
 
 /// The largest secret file, in bytes.
@@ -65,6 +66,15 @@ pub(super) fn tls_settings() -> impl Iterator<Item = String> {
 /// The path that the setting `key` holds, if any. `sslrootcert: system` means the operating system's CAs.
 pub(super) fn path_in<'a>(key: &str, value: &'a Value) -> Option<&'a Path> {
     value.as_str().filter(|text| !(text.is_empty() || (*text == "system" && key.ends_with("sslrootcert")))).map(Path::new)
+}
+
+/// The files of `quorate.include`. A relative path starts at the file that sets it.
+pub(super) fn included(tree: &Mapping) -> Result<Vec<PathBuf>, KeyError> {
+    let Some(entry) = tree.find(INCLUDE) else { return Ok(Vec::new()) };
+    let invalid = || error(INCLUDE, entry, "it is not a list of file names", "write it as in `[patroni.local.yml]`");
+    let value = entry.node.to_value();
+    let names = value.as_array().ok_or_else(invalid)?;
+    names.iter().map(|name| Ok(beside(&entry.place, path_in(INCLUDE, name).ok_or_else(invalid)?))).collect()
 }
 
 /// Applies `quorate.relative_paths`: makes each path absolute, starting at the file that sets it.

@@ -78,7 +78,7 @@ impl Findings {
     }
 }
 
-/// Loads a file, or every `*.yml` and `*.yaml` of a directory in the order of their names.
+/// Loads a file, or every `*.yml` and `*.yaml` of a directory in the order of their names, and then the files that they include.
 fn load_path(path: &Path, findings: &mut Findings) -> Result<Mapping, ConfigError> {
     let unreadable = |path: &Path| {
         let path = path.to_owned();
@@ -103,24 +103,33 @@ fn load_path(path: &Path, findings: &mut Findings) -> Result<Mapping, ConfigErro
     };
     let mut tree = Mapping::default();
     for file in files {
-        let bytes = read(&file).map_err(unreadable(&file))?;
-        let text = String::from_utf8(bytes).map_err(|_| ConfigError::Unreadable {
-            path: file.clone(),
-            error: io::Error::new(io::ErrorKind::InvalidData, "the file is not UTF-8"),
-        })?;
+        let text = read(&file).map_err(unreadable(&file))?;
         let source = Arc::new(Source::File(file));
         if !add(&mut tree, &text, &source, findings)? {
             return Err(ConfigError::NotAMapping(source.to_string()));
         }
     }
+    // An included file may be empty or absent. A broken link is an error.
+    for file in files::included(&tree)? {
+        if file.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+            continue;
+        }
+        let text = read(&file).map_err(unreadable(&file))?;
+        add(&mut tree, &text, &Arc::new(Source::File(file)), findings)?;
+    }
     Ok(tree)
 }
 
-fn read(file: &Path) -> io::Result<Vec<u8>> {
-    if fs::metadata(file)?.len() > yaml::MAX_BYTES as u64 {
+fn read(file: &Path) -> io::Result<String> {
+    let metadata = fs::metadata(file)?;
+    // Opening a FIFO would block.
+    if !metadata.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    if metadata.len() > yaml::MAX_BYTES as u64 {
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, "the file is larger than the limit of 16 MiB"));
     }
-    fs::read(file)
+    String::from_utf8(fs::read(file)?).map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "the file is not UTF-8"))
 }
 
 /// Patches the document in `text` over `tree`. `false` if it is empty; anything else but a mapping is an error.

@@ -76,3 +76,26 @@ fn relative_paths_start_at_the_file_only_on_request() {
         assert_eq!(local.value("postgresql.authentication.rewind.sslrootcert"), Some(&json!("system")));
     }
 }
+
+#[test]
+fn included_files_override_in_order_and_may_be_absent_or_empty() {
+    let directory = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: &str| fs::write(directory.path().join(name), text).unwrap();
+    let main = "tags: {a: 1, b: 1, c: 1}\nquorate: {include: [first.yml, absent.yml, empty.yml, last.yml]}";
+    write("first.yml", "tags: {a: 2, b: 2, c: null}");
+    write("empty.yml", "# nothing yet\n");
+    write("last.yml", "\u{feff}tags: {a: 3}\r\n");
+    let local = load(directory.path(), main, b"", Environment::empty()).unwrap();
+    assert_eq!((&local.tree()["tags"], local.warnings()), (&json!({"a": 3, "b": 2}), &[][..]));
+
+    write("absent.yml", "tags: {b: 4}");
+    assert_eq!(local.read_again().unwrap().unwrap().tree()["tags"]["b"], 4);
+    write("last.yml", "tags: [");
+    assert!(local.read_again().unwrap_err().to_string().contains("last.yml"));
+
+    std::os::unix::fs::symlink("gone", directory.path().join("link.yml")).unwrap();
+    for (include, expected) in [("[link.yml]", "link.yml"), ("[.]", "not a regular file"), ("first.yml", "not a list"), ("[1]", "not a list")] {
+        let error = load(directory.path(), &format!("quorate: {{include: {include}}}"), b"", Environment::empty()).unwrap_err();
+        assert!(error.contains(expected), "{include}: {error}");
+    }
+}
