@@ -1,6 +1,9 @@
 //! Entry points of `quorate` and `quoratectl`, also for programs that add their own stores.
 
+mod apply;
+mod bundle;
 mod demo;
+mod deploy;
 mod init;
 mod programs;
 mod serve;
@@ -71,8 +74,12 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Write the configuration, passwords and certificates of a new cluster, change its members, or renew its certificates.
+    /// Describe a new cluster in a directory, or change that description: members, databases, backups, certificates and passwords.
     Init(Box<init::Options>),
+    /// Bring the hosts and the cluster to the state that a directory from `quorate init` describes, through ssh and sudo.
+    Deploy(deploy::Options),
+    /// Install one member's files on this host. `quorate deploy` does this on every host.
+    Apply(apply::Options),
     /// Start a temporary three-node cluster on this machine, kill its primary, and show the failover.
     Demo(demo::Options),
     /// Clean up after the demo that started this process.
@@ -163,11 +170,15 @@ fn parse(typed: impl IntoIterator<Item = OsString>) -> Result<Arguments, clap::E
     Ok(arguments)
 }
 
-/// Whether a first argument `demo`, `init` or `router` is a configuration in `cwd` rather than the subcommand: it is followed by options of the
+/// Whether a first argument that names a subcommand is a configuration in `cwd` instead: it is followed by options of the
 /// agent, or stands alone and names a file or a directory of YAML files.
 fn command_names_a_configuration(arguments: &[OsString], cwd: &Path) -> bool {
     let [program, first, options @ ..] = arguments else { return false };
-    if first != "demo" && first != "init" && first != "router" {
+    if !["apply", "demo", "deploy", "init", "router"].iter().any(|command| first == command) {
+        return false;
+    }
+    // The agent has a `--print` too.
+    if first == "deploy" && !cwd.join(first).exists() {
         return false;
     }
     if !options.is_empty() {
@@ -209,7 +220,9 @@ pub fn main(registry: Registry) -> ExitCode {
     match arguments.command {
         None => serve(Service::Agent, arguments.config.as_deref(), environment, registry),
         Some(Command::Demo(options)) => act_as_init().unwrap_or_else(|| demo::run(&options)),
-        Some(Command::Init(options)) => init::run(&options, &registry),
+        Some(Command::Init(options)) => run_tool(init::run(&options, &registry)),
+        Some(Command::Deploy(options)) => run_tool(deploy::run(&options, &registry)),
+        Some(Command::Apply(options)) => run_tool(apply::run(&options)),
         Some(Command::Router { config }) => serve(Service::Router, Some(&config), environment, registry),
         Some(Command::DemoJanitor) => demo::janitor(),
         Some(Command::LeaseGuard { generation, data_dir }) => match lease_guard::run(generation, data_dir) {
@@ -235,6 +248,20 @@ pub fn main(registry: Registry) -> ExitCode {
         Some(Command::RaftRecover { config, force }) => recover(config.as_deref(), environment, force),
         Some(Command::ForTheShell(wanted)) => tell_the_shell(wanted),
     }
+}
+
+/// Runs a command that administers a cluster, and reports its error.
+fn run_tool(command: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
+    let attempt = || {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+        let outcome = runtime.block_on(command);
+        // A thread may still be blocked on the standard input.
+        runtime.shutdown_background();
+        outcome
+    };
+    let Err(error) = attempt() else { return ExitCode::SUCCESS };
+    let _ = writeln!(std::io::stderr(), "error: {error:#}");
+    ExitCode::FAILURE
 }
 
 /// Writes a completion script or manual pages for the invoked program name.

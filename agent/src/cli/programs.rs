@@ -7,9 +7,9 @@ use std::process::Command;
 use anyhow::{Context, Result, bail, ensure};
 use nix::unistd::{AccessFlags, access};
 
-const OLDEST_POSTGRESQL: u32 = 13;
+pub(super) const OLDEST_POSTGRESQL: u32 = 13;
 
-const SERVER_PROGRAMS: [&str; 5] = ["postgres", "initdb", "pg_basebackup", "pg_controldata", "pg_rewind"];
+pub(super) const SERVER_PROGRAMS: [&str; 5] = ["postgres", "initdb", "pg_basebackup", "pg_controldata", "pg_rewind"];
 
 /// Where packagers install PostgreSQL: `PARENT/PREFIX*/bin`.
 const INSTALLATIONS: [(&str, &str); 4] =
@@ -44,7 +44,7 @@ pub(super) fn inspect(directory: &Path) -> Result<(u32, PathBuf)> {
     Ok((major, directory))
 }
 
-fn major_version(version: &str) -> Option<u32> {
+pub(super) fn major_version(version: &str) -> Option<u32> {
     version.split_whitespace().nth(2)?.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
 }
 

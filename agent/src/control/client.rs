@@ -193,7 +193,7 @@ impl Client {
         Self { cluster: Cluster { timeout, ..self.cluster }, agents: WithTimeout { timeout, ..self.agents } }
     }
 
-    pub(super) fn session(&self) -> Session<'_> {
+    pub(crate) fn session(&self) -> Session<'_> {
         Session { cluster: &self.cluster, agents: &self.agents, limit: Some(self.agents.timeout) }
     }
 

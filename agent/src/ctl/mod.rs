@@ -40,6 +40,6 @@ pub mod time;
 mod tool;
 
 pub use self::render::{diff, member_table, output, summary, table, topology};
-pub(crate) use self::tool::main_with;
 pub use self::tool::{execute, main};
+pub(crate) use self::tool::{main_with, run_line};
 pub use crate::console::{failure, prompt};

@@ -136,6 +136,13 @@ async fn run(registry: &Registry, global: Global, is_strict: bool, mut job: Job)
     }
 }
 
+/// Runs a command line for another command of this program, with strict exit statuses.
+pub(crate) async fn run_line(config: &LocalConfig, words: &[String]) -> Result<u8, Failure> {
+    let line = ["quoratectl"].into_iter().chain(words.iter().map(String::as_str)).map(std::ffi::OsString::from);
+    let Request::Run { global, job, .. } = Request::parse(line)? else { return Err(Failure::error("it is not a command")) };
+    run_with(config, &global, true, *job).await
+}
+
 /// Adds the remedy to the `message` of a failure that an expired certificate may have caused.
 async fn with_expiry_hint(message: String, config: &LocalConfig) -> String {
     let now = jiff::Timestamp::now().as_second();

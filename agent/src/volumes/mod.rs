@@ -1,7 +1,7 @@
 //! Protects a node against volumes that are missing or full.
 
 pub(crate) mod member_file;
-mod mounts;
+pub(crate) mod mounts;
 pub(crate) mod reserve;
 
 use std::path::{Path, PathBuf};

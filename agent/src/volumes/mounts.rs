@@ -3,21 +3,21 @@
 use std::path::{Path, PathBuf};
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Mounts(Vec<PathBuf>);
+pub(crate) struct Mounts(Vec<PathBuf>);
 
 impl Mounts {
     /// Empty without `/proc`. Blocks.
-    pub(super) fn read() -> Self {
+    pub(crate) fn read() -> Self {
         Self::parse(&String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo").unwrap_or_default()))
     }
 
-    pub(super) fn parse(mountinfo: &str) -> Self {
+    pub(crate) fn parse(mountinfo: &str) -> Self {
         let unescaped = |path: &str| path.replace(r"\040", " ").replace(r"\011", "\t").replace(r"\012", "\n").replace(r"\134", r"\");
         Self(mountinfo.lines().filter_map(|line| line.split(' ').nth(4)).map(|path| unescaped(path).into()).collect())
     }
 
     /// Whether nothing is known to be mounted at `mount_point`.
-    pub(super) fn lacks(&self, mount_point: &Path) -> bool {
+    pub(crate) fn lacks(&self, mount_point: &Path) -> bool {
         !self.0.is_empty() && !self.0.iter().any(|mounted| mounted == mount_point)
     }
 

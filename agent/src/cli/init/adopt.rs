@@ -92,6 +92,9 @@ fn has_secret(rule: &str) -> bool {
     ["ldapbindpasswd", "radiussecret"].iter().any(|option| rule.contains(option))
 }
 
+/// The file of [`roles_script`].
+pub(in crate::cli) const SCRIPT: &str = "adopt.sql";
+
 /// The statements that create the agent's users. They hold SCRAM verifiers, so the server's log gets no password.
 pub(super) fn roles_script(roles: &Roles, shared: &Files) -> String {
     let Roles { superuser, replication, rewind, .. } = roles;

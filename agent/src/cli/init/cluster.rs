@@ -10,120 +10,157 @@ use rustls::pki_types::DnsName;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::pending::Pending;
 use super::repository::{Origin, Repository};
+use crate::cli::bundle::parse_versioned;
 use crate::format::hosts::tolerated_losses;
 
-/// The version of `cluster.json`. Format 2 has only added fields, whose defaults describe a cluster of format 1.
-pub(super) const FORMAT: u32 = 2;
-pub(super) const CA_CERT: &str = "ca.crt";
+/// The version of `cluster.json`. Each format has only added fields, whose defaults describe a cluster of the one before.
+pub(in crate::cli) const FORMAT: u32 = 3;
+pub(in crate::cli) const CA_CERT: &str = "ca.crt";
+/// The directory of the user's own settings.
+pub(in crate::cli) const SETTINGS: &str = "settings";
 /// The name of the administrator's certificate, and the REST API's user.
-pub(super) const ADMIN: &str = "admin";
-pub(super) const PGBOUNCER_PORT: u16 = 6432;
+pub(in crate::cli) const ADMIN: &str = "admin";
+pub(in crate::cli) const PGBOUNCER_PORT: u16 = 6432;
 /// The limit for members, for databases and for certificate names.
 const MOST_ITEMS: usize = 100;
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Cluster {
-    pub(super) format: u32,
-    pub(super) name: String,
+pub(in crate::cli) struct Cluster {
+    pub(in crate::cli) format: u32,
+    pub(in crate::cli) name: String,
     /// Whether all members are on loopback addresses, and so run where their files are.
-    pub(super) is_local: bool,
-    pub(super) ports: Ports,
-    pub(super) bin_dir: String,
-    pub(super) data_dir: Option<String>,
-    pub(super) client_networks: Vec<String>,
+    pub(in crate::cli) is_local: bool,
+    pub(in crate::cli) ports: Ports,
+    pub(in crate::cli) bin_dir: String,
+    pub(in crate::cli) data_dir: Option<String>,
+    pub(in crate::cli) client_networks: Vec<String>,
     /// Absent with embedded Raft.
-    pub(super) store: Option<Store>,
-    pub(super) adopted: Option<Adopted>,
-    pub(super) members: Vec<Member>,
+    pub(in crate::cli) store: Option<Store>,
+    pub(in crate::cli) adopted: Option<Adopted>,
+    pub(in crate::cli) members: Vec<Member>,
     /// The initial `ttl` in seconds. Absent with Patroni's default.
     #[serde(default)]
-    pub(super) ttl: Option<u16>,
+    pub(in crate::cli) ttl: Option<u16>,
     /// Further names and addresses in the certificates of nodes and routers.
     #[serde(default)]
-    pub(super) cert_names: Vec<String>,
+    pub(in crate::cli) cert_names: Vec<String>,
     #[serde(default)]
-    pub(super) databases: Vec<Database>,
+    pub(in crate::cli) databases: Vec<Database>,
     /// Where the cluster's backups go.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) backups: Option<Repository>,
+    pub(in crate::cli) backups: Option<Repository>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) origin: Option<Origin>,
+    pub(in crate::cli) origin: Option<Origin>,
     /// Whether the agent's superuser is another role than the administrator's. Earlier versions gave both the same role.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) has_agent_superuser: bool,
+    pub(in crate::cli) has_agent_superuser: bool,
     /// Whether the cluster began in quorum mode, whose count follows the members. Earlier versions chose mode `on`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) has_quorum_mode: bool,
+    pub(in crate::cli) has_quorum_mode: bool,
+    /// Whether `quoratectl` has strict exit statuses. Scripts may rely on those of an older cluster.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(in crate::cli) is_strict: bool,
+    /// A random ID for each version of the members' files, oldest first. A copy of the directory that lacks a host's revision is outdated.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(in crate::cli) revisions: Vec<String>,
+    /// The members that have been removed or replaced.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(in crate::cli) former_members: Vec<Identity>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(in crate::cli) pending: Pending,
 }
 
 /// An application's database, and its owner of the same name.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) struct Database {
-    pub(super) name: String,
+pub(in crate::cli) struct Database {
+    pub(in crate::cli) name: String,
     /// The SCRAM verifier of the owner's password. PgBouncer needs the same one as the server.
-    pub(super) verifier: String,
+    pub(in crate::cli) verifier: String,
 }
 
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub(super) struct Ports {
-    pub(super) postgresql: u16,
-    pub(super) rest: u16,
-    pub(super) raft: u16,
+pub(in crate::cli) struct Ports {
+    pub(in crate::cli) postgresql: u16,
+    pub(in crate::cli) rest: u16,
+    pub(in crate::cli) raft: u16,
 }
 
 /// An external store.
-#[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) struct Store {
-    pub(super) section: String,
-    pub(super) namespace: Option<String>,
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(in crate::cli) struct Store {
+    pub(in crate::cli) section: String,
+    pub(in crate::cli) namespace: Option<String>,
     /// Without the secrets.
-    pub(super) options: Map<String, Value>,
+    pub(in crate::cli) options: Map<String, Value>,
     /// The file of each secret option.
-    pub(super) secrets: BTreeMap<String, String>,
+    pub(in crate::cli) secrets: BTreeMap<String, String>,
     /// The certificates and keys that the options name.
-    pub(super) files: Vec<String>,
+    pub(in crate::cli) files: Vec<String>,
 }
 
 /// The server that existed before the cluster.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) struct Adopted {
+pub(in crate::cli) struct Adopted {
     /// Empty once that node has left the cluster.
-    pub(super) node: String,
-    pub(super) port: u16,
-    pub(super) listen_addresses: String,
-    pub(super) bin_dir: String,
-    pub(super) data_dir: String,
-    pub(super) config_dir: String,
-    pub(super) socket_dirs: Option<String>,
+    pub(in crate::cli) node: String,
+    pub(in crate::cli) port: u16,
+    pub(in crate::cli) listen_addresses: String,
+    pub(in crate::cli) bin_dir: String,
+    pub(in crate::cli) data_dir: String,
+    pub(in crate::cli) config_dir: String,
+    pub(in crate::cli) socket_dirs: Option<String>,
     /// The parameters for the dynamic configuration.
-    pub(super) shared: BTreeMap<String, String>,
+    pub(in crate::cli) shared: BTreeMap<String, String>,
     /// The parameters for each node's file.
-    pub(super) local: BTreeMap<String, String>,
-    pub(super) pg_hba: Vec<String>,
-    pub(super) pg_ident: Vec<String>,
+    pub(in crate::cli) local: BTreeMap<String, String>,
+    pub(in crate::cli) pg_hba: Vec<String>,
+    pub(in crate::cli) pg_ident: Vec<String>,
     /// Whether `pg_hba` and `pg_ident` are in the dynamic configuration, and not in each node's file.
     #[serde(default)]
-    pub(super) has_dynamic_rules: bool,
-    pub(super) slots: Vec<String>,
+    pub(in crate::cli) has_dynamic_rules: bool,
+    pub(in crate::cli) slots: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub(super) struct Member {
-    pub(super) kind: Kind,
-    pub(super) name: String,
-    pub(super) host: String,
+pub(in crate::cli) struct Member {
+    pub(in crate::cli) kind: Kind,
+    pub(in crate::cli) name: String,
+    pub(in crate::cli) host: String,
     /// Added to each port, so that members can share a host.
     offset: u16,
-    /// Whether a member with a DNS name listens on IPv6 too. Earlier versions wrote `0.0.0.0`, which later edits must still match.
+    /// Whether a member with a DNS name listens on IPv6 too. Earlier versions wrote `0.0.0.0`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) is_dual_stack: bool,
+    pub(in crate::cli) is_dual_stack: bool,
+    /// Tells it from another member of the same name. Empty for a member from before format 3.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(in crate::cli) id: String,
+    /// Counts the runs that have added members. The first members have 0.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(in crate::cli) batch: u32,
+    /// Whether it may create the cluster.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(in crate::cli) is_founder: bool,
+    /// These replace the cluster's directories.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(in crate::cli) bin_dir: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(in crate::cli) data_dir: Option<String>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+/// What tells a member from all others that the cluster has ever had.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(in crate::cli) struct Identity {
+    pub(in crate::cli) kind: Kind,
+    pub(in crate::cli) name: String,
+    pub(in crate::cli) id: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Kind {
+pub(in crate::cli) enum Kind {
     Node,
     Witness,
     Router,
@@ -131,36 +168,29 @@ pub(super) enum Kind {
 
 /// A member on the command line.
 #[derive(Clone, Debug)]
-pub(super) struct NamedHost {
-    pub(super) name: String,
-    pub(super) host: String,
+pub(in crate::cli) struct NamedHost {
+    pub(in crate::cli) name: String,
+    pub(in crate::cli) host: String,
 }
 
 /// The names of the cluster's PostgreSQL users.
-pub(super) struct Roles {
+pub(in crate::cli) struct Roles {
     /// The superuser for people. The others are the agent's.
-    pub(super) administrator: &'static str,
-    pub(super) superuser: &'static str,
-    pub(super) replication: &'static str,
-    pub(super) rewind: &'static str,
+    pub(in crate::cli) administrator: &'static str,
+    pub(in crate::cli) superuser: &'static str,
+    pub(in crate::cli) replication: &'static str,
+    pub(in crate::cli) rewind: &'static str,
 }
 
 impl Cluster {
-    pub(super) fn parse(text: &str) -> Result<Self> {
-        let text = text.trim_start_matches('\u{feff}');
-        let format = serde_json::from_str::<Value>(text)?["format"].as_u64();
-        ensure!(format.is_none_or(|format| (1..=FORMAT.into()).contains(&format)), "a later version of Quorate wrote it; use that version");
-        let cluster: Self = serde_json::from_str(text)?;
+    pub(in crate::cli) fn parse(text: &str) -> Result<Self> {
+        let cluster: Self = parse_versioned(text, FORMAT)?;
         cluster.check()?;
         Ok(cluster)
     }
 
-    pub(super) fn to_json(&self) -> Result<String> {
-        Ok(serde_json::to_string_pretty(self)? + "\n")
-    }
-
     /// Adds the members that the cluster does not have yet, and returns them.
-    pub(super) fn add<'a>(&mut self, wanted: impl Iterator<Item = (Kind, &'a NamedHost)>) -> Result<Vec<Member>> {
+    pub(in crate::cli) fn add<'a>(&mut self, wanted: impl Iterator<Item = (Kind, &'a NamedHost)>) -> Result<&mut [Member]> {
         let known = self.members.len();
         for (kind, NamedHost { name, host }) in wanted {
             if let Some(member) = self.members[..known].iter().find(|member| member.name == *name) {
@@ -172,18 +202,19 @@ impl Cluster {
                 );
                 continue;
             }
-            let mut new = Member { kind, name: name.clone(), host: host.clone(), offset: 0, is_dual_stack: !is_address(host) };
+            ensure!(name != SETTINGS, "`{name}` is the directory of your own settings\n\nhint: choose another name");
+            let mut new = Member::new(kind, name, host);
             while self.members.iter().any(|member| member.has_ports_of(&new)) {
                 new.offset += 1;
             }
             self.members.push(new);
             self.check()?;
         }
-        Ok(self.members[known..].to_vec())
+        Ok(&mut self.members[known..])
     }
 
     /// Removes a member, and returns it.
-    pub(super) fn remove(&mut self, name: &str) -> Result<Member> {
+    pub(in crate::cli) fn remove(&mut self, name: &str) -> Result<Member> {
         let Some(position) = self.members.iter().position(|member| member.name == name) else {
             let names = Vec::from_iter(self.members.iter().map(|member| member.name.as_str())).join(", ");
             bail!("the cluster has no member `{name}`\n\nhint: its members are {names}");
@@ -195,7 +226,7 @@ impl Cluster {
     }
 
     /// Adds the certificate names that the cluster does not have yet.
-    pub(super) fn add_cert_names(&mut self, names: &[String]) -> Result<()> {
+    pub(in crate::cli) fn add_cert_names(&mut self, names: &[String]) -> Result<()> {
         for name in names {
             if !self.cert_names.contains(name) {
                 self.cert_names.push(name.clone());
@@ -205,19 +236,20 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) fn add_database(&mut self, database: Database) -> Result<()> {
+    pub(in crate::cli) fn add_database(&mut self, database: Database) -> Result<()> {
         self.databases.push(database);
         self.check()
     }
 
     /// Records the present hosts of existing members.
-    pub(super) fn relocate<'a>(&mut self, wanted: impl Iterator<Item = (Kind, &'a NamedHost)>) -> Result<()> {
+    pub(in crate::cli) fn relocate<'a>(&mut self, wanted: impl Iterator<Item = (Kind, &'a NamedHost)>) -> Result<()> {
         for (kind, NamedHost { name, host }) in wanted {
             let member = self.members.iter_mut().find(|member| (member.kind, &member.name) == (kind, name));
             let member = member.with_context(|| format!("the cluster has no {kind} `{name}`\n\nhint: omit --renew to add it"))?;
             if member.host != *host {
                 member.host.clone_from(host);
                 member.is_dual_stack = !is_address(host);
+                self.pending.moved.insert(name.clone());
             }
         }
         self.check()
@@ -234,6 +266,9 @@ impl Cluster {
         self.databases.iter().try_for_each(|database| self.check_database(database))?;
         self.backups.iter().try_for_each(Repository::check)?;
         self.shared_files(Kind::Node).iter().try_for_each(|name| checked_name(name).map(drop))?;
+        for Member { kind, name, host, .. } in &self.pending.leaving {
+            checked_name(name).and(checked_host(host)).with_context(|| format!("the leaving {kind} {name:?} is invalid"))?;
+        }
         let (mut slots, mut sockets) = (BTreeMap::new(), BTreeSet::new());
         for member @ Member { kind, name, host, .. } in &self.members {
             checked_name(name).and(checked_host(host)).with_context(|| format!("the {kind} {name:?} is invalid"))?;
@@ -276,7 +311,7 @@ impl Cluster {
     }
 
     /// The ports on which the first such member of a host listens.
-    pub(super) fn ports_of(&self, kind: Kind) -> Vec<u16> {
+    pub(in crate::cli) fn ports_of(&self, kind: Kind) -> Vec<u16> {
         match kind {
             Kind::Node => {
                 [self.ports.postgresql, self.ports.rest].into_iter().chain(self.store.is_none().then_some(self.ports.raft)).collect()
@@ -286,38 +321,73 @@ impl Cluster {
         }
     }
 
-    pub(super) fn of_kind(&self, kind: Kind) -> impl Iterator<Item = &Member> {
+    pub(in crate::cli) fn of_kind(&self, kind: Kind) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(move |member| member.kind == kind)
     }
 
     /// The members that run a Raft node.
-    pub(super) fn voters(&self) -> impl Iterator<Item = &Member> {
-        self.members.iter().filter(|member| self.store.is_none() && member.kind != Kind::Router)
+    pub(in crate::cli) fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| self.is_voter(member))
+    }
+
+    pub(in crate::cli) fn is_voter(&self, member: &Member) -> bool {
+        self.store.is_none() && member.kind != Kind::Router
+    }
+
+    pub(in crate::cli) fn raft_address(&self, member: &Member) -> String {
+        member.address(self.ports.raft)
+    }
+
+    /// The leaving member that must stop before `new` can start, because it has the same name or ports.
+    pub(in crate::cli) fn predecessor_of(&self, new: &Member) -> Option<&Member> {
+        self.pending.leaving.iter().find(|old| old.name == new.name || old.has_ports_of(new))
+    }
+
+    /// The Raft addresses in the file of `member`. The newest voters do not list each other: together they could found a second cluster.
+    pub(in crate::cli) fn partners_of(&self, member: &Member) -> Vec<String> {
+        let newest = self.members.iter().map(|member| member.batch).max().filter(|batch| *batch > 0);
+        let is_newest = |voter: &Member| Some(voter.batch) == newest;
+        let is_every_voter_new = self.voters().all(is_newest);
+        // A successor starts after the former voters have left, so it joins through the other new ones.
+        let lists_all = !self.is_voter(member) || !is_newest(member) || (is_every_voter_new && self.predecessor_of(member).is_some());
+        let listed = self.voters().filter(|voter| lists_all || !is_newest(voter) || *voter == member);
+        self.raft_addresses(listed.chain(self.pending.leaving.iter().filter(|_| is_every_voter_new)))
+    }
+
+    /// The Raft addresses of the members, and of those that have not left yet.
+    pub(in crate::cli) fn all_partners(&self) -> Vec<String> {
+        self.raft_addresses(self.members.iter().chain(&self.pending.leaving))
+    }
+
+    fn raft_addresses<'a>(&self, members: impl Iterator<Item = &'a Member>) -> Vec<String> {
+        let mut seen = BTreeSet::new();
+        let addresses = members.filter(|member| self.is_voter(member)).map(|voter| self.raft_address(voter));
+        addresses.filter(|address| seen.insert(address.clone())).collect()
     }
 
     /// How many hosts Raft can lose.
-    pub(super) fn tolerated_losses(&self) -> usize {
+    pub(in crate::cli) fn tolerated_losses(&self) -> usize {
         let majority = self.voters().count() / 2 + 1;
         tolerated_losses(self.voters().map(|voter| &voter.host), majority).unwrap_or(0)
     }
 
     /// The `synchronous_node_count` with which the data survives what Raft survives.
-    pub(super) fn synchronous_count(&self) -> usize {
+    pub(in crate::cli) fn synchronous_count(&self) -> usize {
         let standbys = self.of_kind(Kind::Node).count().saturating_sub(1);
         self.tolerated_losses().min(standbys).max(1)
     }
 
-    pub(super) fn member(&self, name: &str) -> Option<&Member> {
+    pub(in crate::cli) fn member(&self, name: &str) -> Option<&Member> {
         self.members.iter().find(|member| member.name == name)
     }
 
     /// Whether the store renews and expires locks promptly enough for a `ttl` below Patroni's minimum.
-    pub(super) fn has_fast_store(&self) -> bool {
+    pub(in crate::cli) fn has_fast_store(&self) -> bool {
         self.store.as_ref().is_none_or(|store| ["etcd", "etcd3"].contains(&store.section.as_str()))
     }
 
     /// An adopted server's users keep their passwords, so the agent gets users of its own there.
-    pub(super) fn roles(&self) -> Roles {
+    pub(in crate::cli) fn roles(&self) -> Roles {
         const OWN: &str = "quorate_superuser";
         if self.adopted.is_some() {
             return Roles { administrator: OWN, superuser: OWN, replication: "quorate_replication", rewind: "quorate_rewind" };
@@ -327,7 +397,7 @@ impl Cluster {
     }
 
     /// The secret settings that such a member needs, each with its file.
-    pub(super) fn secrets(&self, kind: Kind) -> Vec<(String, String)> {
+    pub(in crate::cli) fn secrets(&self, kind: Kind) -> Vec<(String, String)> {
         let password = |section: &str, file: &str| (format!("{section}.password"), format!("{file}.password"));
         let mut secrets = match &self.store {
             None => vec![password("raft", "raft")],
@@ -348,15 +418,15 @@ impl Cluster {
     }
 
     /// The files of which such a member gets a copy.
-    pub(super) fn shared_files(&self, kind: Kind) -> Vec<String> {
+    pub(in crate::cli) fn shared_files(&self, kind: Kind) -> Vec<String> {
         let of_store = self.store.iter().flat_map(|store| store.files.clone());
         self.secrets(kind).into_iter().map(|(_, file)| file).chain(of_store).chain([CA_CERT.to_owned()]).collect()
     }
 
     /// The directory below which `member` writes, unless that is the directory of its configuration.
-    pub(super) fn home_of(&self, member: &Member) -> Option<String> {
-        let postgres = if self.bin_dir.starts_with("/usr/pgsql-") { "/var/lib/pgsql" } else { "/var/lib/postgresql" };
-        match (&self.data_dir, member.kind) {
+    pub(in crate::cli) fn home_of(&self, member: &Member) -> Option<String> {
+        let postgres = if self.bin_dir_of(member).starts_with("/usr/pgsql-") { "/var/lib/pgsql" } else { "/var/lib/postgresql" };
+        match (member.data_dir.as_ref().or(self.data_dir.as_ref()), member.kind) {
             (Some(parent), Kind::Node | Kind::Witness) => Some(format!("{parent}/{}", member.name)),
             _ if self.is_local => None,
             (_, Kind::Node) => Some(format!("{postgres}/quorate-{}/{}", self.name, member.name)),
@@ -365,54 +435,76 @@ impl Cluster {
     }
 
     /// The data directory of `node`, whose files are written to `path`.
-    pub(super) fn data_dir_of(&self, node: &Member, path: &str) -> String {
+    pub(in crate::cli) fn data_dir_of(&self, node: &Member, path: &str) -> String {
         match self.adopted_by(node) {
             Some(server) => server.data_dir.clone(),
             None => format!("{}/data", self.home_of(node).as_deref().unwrap_or(path)),
         }
     }
 
-    /// Whether `member` may create the cluster. No other node may create an empty one beside an adopted server or a recovery.
-    pub(super) fn is_founder(&self, member: &Member) -> bool {
-        if self.origin.is_some() {
-            return self.of_kind(Kind::Node).next() == Some(member);
-        }
-        self.adopted.as_ref().is_none_or(|server| server.node == member.name)
+    pub(in crate::cli) fn bin_dir_of<'a>(&'a self, node: &'a Member) -> &'a str {
+        node.bin_dir.as_ref().unwrap_or(&self.bin_dir)
     }
 
-    pub(super) fn adopted_by(&self, member: &Member) -> Option<&Adopted> {
+    pub(in crate::cli) fn adopted_by(&self, member: &Member) -> Option<&Adopted> {
         self.adopted.as_ref().filter(|server| server.node == member.name)
     }
 }
 
+impl Adopted {
+    /// The directory of its first socket.
+    pub(in crate::cli) fn socket_dir(&self) -> Option<&str> {
+        self.socket_dirs.as_ref()?.split(',').next().map(str::trim).filter(|first| first.starts_with('/'))
+    }
+}
+
 impl Member {
+    fn new(kind: Kind, name: &str, host: &str) -> Self {
+        Self {
+            kind,
+            name: name.to_owned(),
+            host: host.to_owned(),
+            offset: 0,
+            is_dual_stack: !is_address(host),
+            id: random_id(),
+            batch: 0,
+            is_founder: false,
+            bin_dir: None,
+            data_dir: None,
+        }
+    }
+
+    pub(in crate::cli) fn identity(&self) -> Identity {
+        Identity { kind: self.kind, name: self.name.clone(), id: self.id.clone() }
+    }
+
     /// Whether the two cannot run at the same time, because they listen on the same port.
-    pub(super) fn has_ports_of(&self, other: &Self) -> bool {
+    pub(in crate::cli) fn has_ports_of(&self, other: &Self) -> bool {
         self.host == other.host && self.offset == other.offset && (self.kind == Kind::Router) == (other.kind == Kind::Router)
     }
 
-    pub(super) fn port(&self, first: u16) -> u32 {
+    pub(in crate::cli) fn port(&self, first: u16) -> u32 {
         u32::from(first) + u32::from(self.offset)
     }
 
-    pub(super) fn address(&self, first_port: u16) -> String {
+    pub(in crate::cli) fn address(&self, first_port: u16) -> String {
         format!("{}:{}", Bracketed(&self.host), self.port(first_port))
     }
 }
 
 impl Kind {
     /// The file that its systemd unit reads.
-    pub(super) fn configuration(self) -> String {
+    pub(in crate::cli) fn configuration(self) -> String {
         if self == Self::Node { "patroni.yml".to_owned() } else { format!("{self}.yml") }
     }
 
     /// The file in which its agent records that it has been a member. A router keeps no state.
-    pub(super) fn member_file(self) -> Option<String> {
+    pub(in crate::cli) fn member_file(self) -> Option<String> {
         (self != Self::Router).then(|| format!("{self}.member"))
     }
 
     /// The name of its copy of a shared file. A witness runs as another user than a router in the same `/etc/quorate`.
-    pub(super) fn copy_of(self, file: &str) -> String {
+    pub(in crate::cli) fn copy_of(self, file: &str) -> String {
         if self == Self::Witness { format!("witness-{file}") } else { file.to_owned() }
     }
 }
@@ -428,13 +520,21 @@ impl fmt::Display for Kind {
 }
 
 impl NamedHost {
-    pub(super) fn parse(text: &str) -> Result<Self> {
+    pub(in crate::cli) fn parse(text: &str) -> Result<Self> {
         let (name, host) = text.split_once('=').context("write NAME=HOST, as in n1=10.0.0.1")?;
         Ok(Self { name: checked_name(name)?, host: checked_host(host)? })
     }
 }
 
-pub(super) fn checked_name(name: &str) -> Result<String> {
+pub(in crate::cli) fn random_id() -> String {
+    format!("{:016x}", fastrand::u64(..))
+}
+
+pub(in crate::cli) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+pub(in crate::cli) fn checked_name(name: &str) -> Result<String> {
     let is_allowed = |(at, letter): (usize, char)| letter.is_ascii_alphanumeric() || (at > 0 && "-_.".contains(letter));
     ensure!(
         (1..=63).contains(&name.len()) && name.char_indices().all(is_allowed),
@@ -443,7 +543,7 @@ pub(super) fn checked_name(name: &str) -> Result<String> {
     Ok(name.to_owned())
 }
 
-pub(super) fn checked_host(host: &str) -> Result<String> {
+pub(in crate::cli) fn checked_host(host: &str) -> Result<String> {
     if let Ok(address) = host.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')).unwrap_or(host).parse::<IpAddr>() {
         ensure!(!address.is_unspecified() && !address.is_multicast(), "other members cannot connect to {address}; name the host itself");
         return Ok(address.to_canonical().to_string());
@@ -456,6 +556,6 @@ pub(super) fn checked_host(host: &str) -> Result<String> {
     Ok(if name == "localhost" { "127.0.0.1".to_owned() } else { name })
 }
 
-pub(super) fn is_address(host: &str) -> bool {
+pub(in crate::cli) fn is_address(host: &str) -> bool {
     host.parse::<IpAddr>().is_ok()
 }

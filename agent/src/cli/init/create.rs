@@ -1,4 +1,4 @@
-//! The first run: describes a new cluster, and collects all of its files.
+//! The first run: describes a new cluster, and creates its CA and passwords.
 
 use anyhow::{Context as _, Result, ensure};
 use dcs_core::registry::Registry;
@@ -7,8 +7,8 @@ use nix::unistd::{Uid, User};
 use super::cluster::{CA_CERT, Cluster, FORMAT, Kind, Ports};
 use super::credentials::{self, Authority};
 use super::directory::Directory;
-use super::members::{self, Issuer};
-use super::{CA_KEY, CONTROL_TOOL, Files, Options, PROMETHEUS, RECORD, adopt, backup, database, hosts, render, store};
+use super::pending::Pending;
+use super::{CA_KEY, Files, Options, PGPASS, adopt, backup, database, hosts, publish, render, store};
 use crate::cli::programs::find_postgresql;
 use crate::config::USUAL_LOWEST_TTL;
 
@@ -27,20 +27,13 @@ pub(super) async fn make(options: &Options, registry: &Registry, directory: &mut
     }
     directory.create(CA_KEY, authority.key());
     shared.iter().for_each(|(name, content)| directory.create(name, content.clone()));
-    directory.create(CONTROL_TOOL, render::control_tool(&cluster) + render::STRICT);
-    directory.create(PROMETHEUS, render::prometheus(&cluster));
-    directory.create("pgpass", format!("*:*:*:{}:{}", cluster.roles().administrator, shared["superuser.password"]));
-
-    let issuer = Issuer { authority: &authority, cert_names: &cluster.cert_names, days: options.days };
-    issuer.issue(None, directory)?;
-    for member in &cluster.members {
-        members::add_files(&cluster, member, cluster.is_founder(member), &shared, directory)?;
-        issuer.issue(Some(member), directory)?;
-    }
+    directory.create(PGPASS, render::pgpass(&cluster, &shared["superuser.password"]));
     if cluster.adopted.is_some() {
-        directory.create("adopt.sql", adopt::roles_script(&cluster.roles(), &shared));
+        directory.create(adopt::SCRIPT, adopt::roles_script(&cluster.roles(), &shared));
     }
-    directory.create(RECORD, cluster.to_json()?);
+    for member in &cluster.members {
+        publish::ensure_free(member, directory)?;
+    }
     Ok(cluster)
 }
 
@@ -78,6 +71,10 @@ async fn describe(options: &Options, registry: &Registry, shared: &mut Files) ->
         databases: Vec::new(),
         backups: backup::destination(options, shared)?,
         origin: None,
+        is_strict: true,
+        revisions: Vec::new(),
+        former_members: Vec::new(),
+        pending: Pending { is_creation: true, has_new_repository: options.backup_repo.is_some(), ..Pending::default() },
     };
     cluster.origin = backup::origin(options, cluster.is_local, shared)?;
     if let Some(repository) = &cluster.backups {
@@ -97,7 +94,11 @@ async fn describe(options: &Options, registry: &Registry, shared: &mut Files) ->
         "only embedded Raft and etcd support a --ttl below {USUAL_LOWEST_TTL}\n\nhint: raise --ttl, or omit it"
     );
     cluster.add_cert_names(&options.cert_names)?;
-    cluster.add(options.members())?;
+    // No other node may create an empty cluster beside an adopted server or a recovery.
+    let founders = if cluster.adopted.is_some() || cluster.origin.is_some() { 1 } else { options.nodes.len() };
+    for node in cluster.add(options.members())?.iter_mut().take(founders) {
+        node.is_founder = true;
+    }
     ensure!(
         cluster.voters().count() != 2,
         "embedded Raft on two hosts stops when either fails\n\nhint: add a third --node, or `--witness NAME=HOST`, or use --store"

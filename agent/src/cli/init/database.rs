@@ -6,11 +6,10 @@ use postgres_protocol::password::scram_sha_256;
 use super::cluster::{Cluster, Database};
 use super::credentials;
 use super::directory::Directory;
-use super::shell::quoted;
+use crate::config::quoted;
 
-/// Adds the databases that the cluster does not have yet, with their files, and returns them.
-pub(super) fn add(cluster: &mut Cluster, names: &[String], directory: &mut Directory) -> Result<Vec<Database>> {
-    let known = cluster.databases.len();
+/// Adds the databases that the cluster does not have yet, with their files.
+pub(in crate::cli) fn add(cluster: &mut Cluster, names: &[String], directory: &mut Directory) -> Result<()> {
     for name in names {
         if cluster.databases.iter().any(|database| database.name == *name) {
             continue;
@@ -20,13 +19,14 @@ pub(super) fn add(cluster: &mut Cluster, names: &[String], directory: &mut Direc
         directory.create(&database.passfile(), format!("*:*:*:{name}:{password}"));
         directory.create(&database.script_file(), database.script());
         cluster.add_database(database)?;
+        cluster.pending.databases.insert(name.clone());
     }
-    Ok(cluster.databases[known..].to_vec())
+    Ok(())
 }
 
 /// The `post_bootstrap` command that creates the databases. `psql` continues after an error and exits with the status of its last
 /// statement, so a cluster that is bootstrapped from a backup may have them already.
-pub(super) fn bootstrap_command(cluster: &Cluster) -> Option<String> {
+pub(in crate::cli) fn bootstrap_command(cluster: &Cluster) -> Option<String> {
     if cluster.databases.is_empty() {
         return None;
     }
@@ -38,20 +38,21 @@ pub(super) fn bootstrap_command(cluster: &Cluster) -> Option<String> {
 }
 
 /// PgBouncer's `auth_file`.
-pub(super) fn user_list(cluster: &Cluster) -> String {
+pub(in crate::cli) fn user_list(cluster: &Cluster) -> String {
     cluster.databases.iter().map(|Database { name, verifier }| format!("\"{name}\" \"{verifier}\"\n")).collect()
 }
 
 impl Database {
-    pub(super) fn passfile(&self) -> String {
+    pub(in crate::cli) fn passfile(&self) -> String {
         format!("{}.pgpass", self.name)
     }
 
-    pub(super) fn script_file(&self) -> String {
+    pub(in crate::cli) fn script_file(&self) -> String {
         format!("create-{}.sql", self.name)
     }
 
-    fn statements(&self) -> [String; 2] {
+    /// The statements that create the owner and the database.
+    pub(in crate::cli) fn statements(&self) -> [String; 2] {
         let Self { name, verifier } = self;
         [format!("CREATE ROLE \"{name}\" LOGIN PASSWORD '{verifier}'"), format!("CREATE DATABASE \"{name}\" OWNER \"{name}\"")]
     }

@@ -1,135 +1,224 @@
-//! The output directory. Files are collected first, so that a refusal changes nothing. Only their owner can read them.
+//! A directory of private files. Changes are collected first, and then made all together or not at all.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use nix::unistd::Uid;
+use nix::unistd::{Uid, User};
 use tempfile::NamedTempFile;
 
 /// The largest file that is read, in bytes.
 const MAX_FILE: u64 = 4 << 20;
 
-pub(super) struct Directory {
+pub(in crate::cli) struct Directory {
     root: PathBuf,
     /// Keeps a concurrent run from losing a member of the record.
     _lock: Option<File>,
-    new: Vec<(PathBuf, String)>,
-    replaced: Vec<(PathBuf, String)>,
+    /// The owner of new files, if it is not that of their directory.
+    owner: Option<User>,
+    /// The new content of each file, or `None` to remove it.
+    changes: BTreeMap<PathBuf, Option<String>>,
+    /// The files that must not exist yet.
+    new: Vec<PathBuf>,
+    first: Option<PathBuf>,
     moved: Vec<(PathBuf, PathBuf)>,
 }
 
+/// What a failed commit must undo.
+#[derive(Default)]
+struct Undo {
+    directories: Vec<PathBuf>,
+    /// Each changed file, and a copy of its former content.
+    files: Vec<(PathBuf, Option<NamedTempFile>)>,
+}
+
 impl Directory {
-    pub(super) fn open(path: &str) -> Result<Self> {
+    pub(in crate::cli) fn open(path: &str) -> Result<Self> {
         let root = std::path::absolute(path)?;
         ensure!(root.is_dir() || !root.exists(), "{path} is not a directory\n\nhint: choose another --out");
         let lock = root.exists().then(|| File::open(&root)).transpose().with_context(|| format!("cannot open {path}"))?;
         // Some network file systems cannot lock a directory.
         let is_busy = matches!(lock.as_ref().map(File::try_lock), Some(Err(fs::TryLockError::WouldBlock)));
-        ensure!(!is_busy, "another `quorate init` is writing {path}");
-        Ok(Self { root, _lock: lock, new: Vec::new(), replaced: Vec::new(), moved: Vec::new() })
+        ensure!(!is_busy, "another `quorate` command is working in {path}\n\nhint: wait until it has ended");
+        Ok(Self { _lock: lock, ..Self::unlocked(root) })
     }
 
-    pub(super) fn path_of(&self, name: &str) -> String {
+    /// For a caller that has a lock of its own.
+    pub(in crate::cli) fn unlocked(root: PathBuf) -> Self {
+        Self { root, _lock: None, owner: None, changes: BTreeMap::new(), new: Vec::new(), first: None, moved: Vec::new() }
+    }
+
+    pub(in crate::cli) fn owned_by(self, owner: User) -> Self {
+        Self { owner: Some(owner), ..self }
+    }
+
+    pub(in crate::cli) fn path(&self) -> String {
+        self.root.to_string_lossy().into_owned()
+    }
+
+    pub(in crate::cli) fn path_of(&self, name: &str) -> String {
         self.root.join(name).to_string_lossy().into_owned()
     }
 
-    pub(super) fn has(&self, name: &str) -> bool {
-        self.will_exist(&self.root.join(name))
+    /// Whether `name` exists after the collected changes.
+    pub(in crate::cli) fn has(&self, name: &str) -> bool {
+        let path = self.root.join(name);
+        self.changes.get(&path).map_or_else(|| self.stays(&path), Option::is_some)
     }
 
-    pub(super) fn read(&self, name: &str) -> Result<String> {
-        read(&self.path_of(name))
+    /// The content of `name` after the collected changes.
+    pub(in crate::cli) fn read(&self, name: &str) -> Result<String> {
+        self.read_if_present(name)?.with_context(|| format!("cannot read {}: it does not exist", self.path_of(name)))
+    }
+
+    pub(in crate::cli) fn read_if_present(&self, name: &str) -> Result<Option<String>> {
+        let path = self.root.join(name);
+        match self.changes.get(&path) {
+            Some(content) => Ok(content.clone()),
+            None => self.stays(&path).then(|| read(&self.path_of(name))).transpose(),
+        }
     }
 
     /// Adds a file that must not exist yet.
-    pub(super) fn create(&mut self, name: &str, content: String) {
-        self.new.push((self.root.join(name), content));
+    pub(in crate::cli) fn create(&mut self, name: &str, content: String) {
+        self.new.push(self.root.join(name));
+        self.changes.insert(self.root.join(name), Some(content));
     }
 
-    pub(super) fn replace(&mut self, name: &str, content: String) {
-        self.replaced.push((self.root.join(name), content));
-    }
-
-    /// Moves `name` out of the way before anything is written. Returns its new path.
-    pub(super) fn set_aside(&mut self, name: &str) -> String {
-        let mut aside = format!("{name}.removed");
-        let mut number = 1;
-        while self.has(&aside) {
-            number += 1;
-            aside = format!("{name}.removed-{number}");
+    /// Creates or replaces a file. Returns false if it has that content already.
+    pub(in crate::cli) fn write(&mut self, name: &str, content: String) -> bool {
+        if self.read(name).is_ok_and(|present| present == content) {
+            return false;
         }
-        self.moved.push((self.root.join(name), self.root.join(&aside)));
-        self.path_of(&aside)
+        self.changes.insert(self.root.join(name), Some(content));
+        true
     }
 
-    /// Writes the files. Existing ones are replaced last, and only after everything has been written.
-    pub(super) fn commit(self) -> Result<()> {
-        if let Some((path, _)) = self.new.iter().find(|(path, _)| self.will_exist(path)) {
+    /// Like [`Directory::write`], for a record from which the next run can finish the changes after a crash. It belongs to the
+    /// owner of the directory.
+    pub(in crate::cli) fn write_first(&mut self, name: &str, content: String) {
+        self.write(name, content);
+        self.first = Some(self.root.join(name));
+    }
+
+    pub(in crate::cli) fn remove(&mut self, name: &str) {
+        if self.has(name) {
+            self.changes.insert(self.root.join(name), None);
+        }
+    }
+
+    /// Moves `name` out of the way before anything is written.
+    pub(in crate::cli) fn set_aside(&mut self, name: &str) {
+        let path = self.root.join(name);
+        self.moved.push((path.clone(), aside(&path)));
+    }
+
+    /// Makes the collected changes. Returns whether there were any.
+    pub(in crate::cli) fn commit(&mut self) -> Result<bool> {
+        if let Some(path) = self.new.iter().find(|path| self.stays(path)) {
             bail!("{} already exists, and nothing was changed\n\nhint: move it away, or choose another --out", path.display());
         }
-        let mut created = Vec::new();
-        let staged = self.prepare(&mut created).inspect_err(|_| self.undo(&created))?;
-        for (file, path) in staged {
-            file.persist(&path).with_context(|| cannot_write(&path))?;
+        let mut undo = Undo::default();
+        if let Err(error) = self.change(&mut undo) {
+            self.undo(undo);
+            return Err(error);
+        }
+        let has_changed = !self.changes.is_empty() || !self.moved.is_empty();
+        (self.changes, self.new, self.moved) = Default::default();
+        Ok(has_changed)
+    }
+
+    /// Whether `path` exists now, and is not set aside. An error other than its absence shows when it is read.
+    fn stays(&self, path: &Path) -> bool {
+        let is_absent = |error: io::Error| [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory].contains(&error.kind());
+        !path.symlink_metadata().is_err_and(is_absent) && !self.moved.iter().any(|(from, _)| path.starts_with(from))
+    }
+
+    /// Stages every file before it replaces the first one, so that a full disk changes nothing.
+    fn change(&self, undo: &mut Undo) -> Result<()> {
+        for (from, to) in &self.moved {
+            fs::rename(from, to).with_context(|| format!("cannot move {}", from.display()))?;
+        }
+        let mut changes = Vec::from_iter(&self.changes);
+        changes.sort_by_key(|(path, _)| self.first.as_ref() != Some(path));
+        let mut staged = Vec::new();
+        for (path, content) in changes {
+            // The user may have made the file a link.
+            let path = path.canonicalize().ok().filter(|_| content.is_some()).unwrap_or_else(|| path.clone());
+            let mut stage = |content: &[u8]| self.stage(&path, content, &mut undo.directories).with_context(|| cannot_write(&path));
+            let former = fs::read(&path).ok().map(|content| stage(&content)).transpose()?;
+            let file = content.as_ref().map(|content| stage(content.as_bytes())).transpose()?;
+            staged.push((path, file, former));
+        }
+        for (path, file, former) in staged {
+            let changed = match file {
+                Some(file) => file.persist(&path).map(drop).map_err(|error| error.error),
+                None => fs::remove_file(&path),
+            };
+            changed.with_context(|| cannot_write(&path))?;
+            undo.files.push((path.clone(), former));
+            File::open(path.parent().unwrap_or(&self.root))?.sync_all().with_context(|| cannot_write(&path))?;
         }
         Ok(())
     }
 
-    fn will_exist(&self, path: &Path) -> bool {
-        path.symlink_metadata().is_ok() && !self.moved.iter().any(|(from, _)| path.starts_with(from))
-    }
-
-    /// Does what can be undone. Returns the replacements, each with its destination.
-    fn prepare(&self, created: &mut Vec<PathBuf>) -> Result<Vec<(NamedTempFile, PathBuf)>> {
-        for (from, to) in &self.moved {
-            fs::rename(from, to).with_context(|| format!("cannot move {}", from.display()))?;
-        }
-        for (path, content) in &self.new {
-            self.stage(path, content, created).and_then(|file| Ok(file.persist_noclobber(path)?)).with_context(|| cannot_write(path))?;
-            created.push(path.clone());
-        }
-        let mut staged = Vec::new();
-        for (path, content) in &self.replaced {
-            // The user may have made the file a link, or readable for others.
-            let path = path.canonicalize().unwrap_or_else(|_| path.clone());
-            let file = self.stage(&path, content, created).with_context(|| cannot_write(&path))?;
-            if let Ok(former) = path.metadata() {
-                file.as_file().set_permissions(former.permissions()).with_context(|| cannot_write(&path))?;
+    fn undo(&self, Undo { directories, files }: Undo) {
+        for (path, former) in files.into_iter().rev() {
+            match former {
+                Some(file) => drop(file.persist(path)),
+                None => drop(fs::remove_file(path)),
             }
-            staged.push((file, path));
         }
-        Ok(staged)
-    }
-
-    fn undo(&self, created: &[PathBuf]) {
-        for path in created.iter().rev() {
-            let _ = fs::remove_file(path).or_else(|_| fs::remove_dir(path));
+        for path in directories.iter().rev() {
+            let _ = fs::remove_dir(path);
         }
         for (from, to) in &self.moved {
             let _ = fs::rename(to, from);
         }
     }
 
-    /// A temporary file beside `path`. Adds the directories that it makes to `created`.
-    fn stage(&self, path: &Path, content: &str, created: &mut Vec<PathBuf>) -> io::Result<NamedTempFile> {
+    /// A temporary file beside `path`, with the owner and mode of any file there. Adds the directories that it makes to `created`.
+    fn stage(&self, path: &Path, content: &[u8], created: &mut Vec<PathBuf>) -> io::Result<NamedTempFile> {
         let parent = path.parent().unwrap_or(&self.root);
-        // Another user may run a member where it is, and has to pass through the root.
-        for (directory, mode) in [(self.root.as_path(), 0o755), (parent, 0o700)] {
-            if !directory.exists() {
-                DirBuilder::new().recursive(true).mode(mode).create(directory)?;
-                created.push(directory.to_owned());
-                inherit_owner(directory, &self.root)?;
+        let missing = Vec::from_iter(parent.ancestors().take_while(|directory| !directory.exists()));
+        for directory in missing.into_iter().rev() {
+            // Another user may run a member where it is, and has to pass through the root.
+            let is_within = directory != self.root && directory.starts_with(&self.root);
+            DirBuilder::new().mode(0o700).create(directory)?;
+            created.push(directory.to_owned());
+            if is_within {
+                give_to_owner_of(directory, &self.root)?;
+            } else {
+                fs::set_permissions(directory, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
             }
         }
         let mut file = NamedTempFile::new_in(parent)?;
-        file.write_all(content.as_bytes())?;
+        file.write_all(content)?;
+        match (path.metadata(), self.owner.as_ref().filter(|_| self.first.as_deref() != Some(path))) {
+            (Ok(former), _) => {
+                give_to_owner_of(file.path(), path)?;
+                file.as_file().set_permissions(former.permissions())?;
+            }
+            (Err(_), Some(owner)) => lchown(file.path(), Some(owner.uid.as_raw()), Some(owner.gid.as_raw()))?,
+            (Err(_), None) => give_to_owner_of(file.path(), parent)?,
+        }
         file.as_file().sync_all()?;
-        inherit_owner(file.path(), parent)?;
         Ok(file)
     }
+}
+
+/// A free name for what was at `path`.
+pub(in crate::cli) fn aside(path: &Path) -> PathBuf {
+    let mut aside = path.with_added_extension("removed");
+    let mut number = 1;
+    while aside.symlink_metadata().is_ok() {
+        number += 1;
+        aside = path.with_added_extension(format!("removed-{number}"));
+    }
+    aside
 }
 
 fn cannot_write(path: &Path) -> String {
@@ -137,12 +226,12 @@ fn cannot_write(path: &Path) -> String {
 }
 
 /// A member that runs in its directory must be able to read a certificate that root has renewed.
-fn inherit_owner(path: &Path, directory: &Path) -> io::Result<()> {
-    let owner = directory.metadata()?;
+fn give_to_owner_of(path: &Path, other: &Path) -> io::Result<()> {
+    let owner = other.metadata()?;
     if Uid::effective().is_root() { lchown(path, Some(owner.uid()), Some(owner.gid())) } else { Ok(()) }
 }
 
-pub(super) fn read(path: &str) -> Result<String> {
+pub(in crate::cli) fn read(path: &str) -> Result<String> {
     let attempt = || {
         let metadata = fs::metadata(path)?;
         ensure!(metadata.is_file() && metadata.len() <= MAX_FILE, "it is not a regular file of at most 4 MiB");
@@ -151,7 +240,7 @@ pub(super) fn read(path: &str) -> Result<String> {
     attempt().with_context(|| format!("cannot read {path}"))
 }
 
-pub(super) fn absolute(text: &str) -> Result<String> {
+pub(in crate::cli) fn absolute(text: &str) -> Result<String> {
     ensure!(!text.contains(char::is_control), "a path must not contain control characters");
     let path: PathBuf = std::path::absolute(text)?.components().collect();
     Ok(path.to_str().context("the path is not UTF-8")?.to_owned())

@@ -1,79 +1,95 @@
-//! `quorate init`: writes the configuration, secrets and certificates of a cluster, and keeps them up to date when it changes.
+//! `quorate init`: writes and edits the directory that describes a cluster. It touches no host; `quorate deploy` does that.
 //!
 //! ```text
-//!   options, cluster.json ─► Cluster ─► files in memory ─► Directory ─► the remaining steps
+//!   options, cluster.json ─► Cluster ─► publish, with settings/ ─► a directory for each member
 //! ```
 
-mod adopt;
-mod backup;
-mod change;
-mod cluster;
+pub(super) mod adopt;
+pub(super) mod backup;
+pub(super) mod change;
+pub(super) mod cluster;
 mod create;
 mod credentials;
 mod database;
-mod directory;
-mod edits;
+pub(super) mod directory;
 mod hosts;
-mod members;
+pub(super) mod notes;
 mod options;
-mod render;
-mod repository;
-mod shell;
-mod steps;
+pub(super) mod pending;
+pub(super) mod publish;
+mod rebuild;
+mod released;
+pub(super) mod render;
+pub(super) mod repository;
 mod store;
 #[cfg(all(feature = "raft", feature = "etcd"))]
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
-use std::collections::BTreeMap;
 use std::io::Write as _;
-use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, ensure};
 use dcs_core::registry::Registry;
 
-use self::cluster::{CA_CERT, Cluster};
-use self::credentials::Authority;
+use self::cluster::Cluster;
 use self::directory::Directory;
-pub(super) use self::options::Options;
+pub(super) use self::options::{DEFAULT_DAYS, Options};
+use self::publish::Certificates;
+use super::bundle::Files;
+use crate::config::quoted;
 
-const RECORD: &str = "cluster.json";
+pub(super) const RECORD: &str = "cluster.json";
+pub(super) const CONTROL_TOOL: &str = "quoratectl.yml";
 const CA_KEY: &str = "ca.key";
-const CONTROL_TOOL: &str = "quoratectl.yml";
+const PGPASS: &str = "pgpass";
 const PROMETHEUS: &str = "prometheus.yml";
 
-/// The contents of files, by name.
-type Files = BTreeMap<String, String>;
-
-pub(super) fn run(options: &Options, registry: &Registry) -> ExitCode {
-    let attempt = || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let steps = runtime.block_on(execute(options, registry));
-        runtime.shutdown_background();
-        anyhow::Ok(std::io::stdout().write_all(steps?.as_bytes())?)
-    };
-    let Err(error) = attempt() else { return ExitCode::SUCCESS };
-    eprintln!("error: {error:#}");
-    ExitCode::FAILURE
+pub(super) async fn run(options: &Options, registry: &Registry) -> Result<()> {
+    Ok(std::io::stdout().write_all(execute(options, registry).await?.as_bytes())?)
 }
 
-/// Writes the files, and returns the remaining steps.
+/// Reads the description in `directory`, in the current format.
+pub(super) fn read(directory: &mut Directory) -> Result<Cluster> {
+    let mut cluster = Cluster::parse(&directory.read(RECORD)?).with_context(|| format!("cannot use {}", directory.path_of(RECORD)))?;
+    released::migrate(&mut cluster, directory)?;
+    Ok(cluster)
+}
+
+/// Writes the files, and returns the text for the user.
 async fn execute(options: &Options, registry: &Registry) -> Result<String> {
     let mut directory = Directory::open(options.out.as_deref().unwrap_or(&options.name))?;
     let path = directory.path_of(RECORD);
-    let steps = if directory.has(RECORD) {
-        let cluster = Cluster::parse(&directory.read(RECORD)?).with_context(|| format!("cannot use {path}"))?;
-        ensure!(cluster.name == options.name, "{path} is the record of the cluster `{}`\n\nhint: choose another --out", cluster.name);
-        options.ensure_no_cluster_settings()?;
-        let authority = Authority::load(&cluster.name, directory.read(CA_CERT)?, &directory.read(CA_KEY)?)
-            .with_context(|| format!("cannot use {}; restore the CA's two files from your backup", directory.path_of(CA_KEY)))?;
-        let change = change::make(options, cluster, &authority, &mut directory)?;
-        steps::after_change(&change, &directory)
+    let is_new = !directory.has(RECORD) && !options.rebuild;
+    let mut certificates = Certificates { must_renew: false, days: options.days };
+    let mut cluster;
+    if is_new {
+        ensure!(
+            !options.needs_a_cluster(),
+            "{path} does not exist, and these options change an existing cluster\n\n\
+             hint: pass that cluster's directory as --out; if it is lost, see \"Lost directory\" in the manual"
+        );
+        cluster = create::make(options, registry, &mut directory).await?;
     } else {
-        ensure!(!options.needs_a_cluster(), "{path} does not exist\n\nhint: pass the directory that `quorate init` wrote as --out");
-        let cluster = create::make(options, registry, &mut directory).await?;
-        steps::after_creation(&cluster, &directory)
+        cluster = if directory.has(RECORD) { read(&mut directory)? } else { rebuild::make(&mut directory)? };
+        ensure!(cluster.name == options.name, "{path} is the record of the cluster `{}`\n\nhint: choose another --out", cluster.name);
+        certificates.must_renew = change::make(options, registry, &mut cluster, &mut directory)?;
+    }
+    let mut remarks = publish::publish(&mut cluster, &mut directory, certificates)?;
+    let has_changed = directory.commit()?;
+
+    let summary = match (is_new, has_changed) {
+        (true, _) => format!("Wrote the description of the new cluster {} to {}", cluster.name, directory.path()),
+        (false, true) => format!("Changed the description in {}", directory.path()),
+        (false, false) => format!("The description in {} is unchanged", directory.path()),
     };
-    directory.commit()?;
-    Ok(steps)
+    if is_new {
+        remarks.extend(notes::of_new_cluster(&cluster));
+    }
+    remarks.extend(notes::of_voters(&cluster));
+    let mut paragraphs = vec![summary, notes::connections(&cluster, &directory).join("\n"), remarks.join("\n")];
+    if !cluster.pending.is_empty() {
+        paragraphs.push(format!("To bring it into effect, run:\n     quorate deploy {}", quoted(&directory.path())));
+    }
+    paragraphs.retain(|paragraph| !paragraph.is_empty());
+    Ok(paragraphs.join("\n\n") + "\n")
 }

@@ -2,12 +2,14 @@
 
 use std::net::IpAddr;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result};
 use clap::{ValueHint, value_parser};
 use ipnet::IpNet;
 
 use super::cluster::{Kind, NamedHost, checked_host, checked_name};
 use super::directory::absolute;
+
+pub(in crate::cli) const DEFAULT_DAYS: u16 = 730;
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Options {
@@ -107,8 +109,16 @@ pub(in crate::cli) struct Options {
     #[arg(long, conflicts_with_all = ["data_dir", "bin_dir"])]
     pub(super) renew: bool,
 
+    /// Replace the passwords of the superuser, the agents, the REST API and Raft.
+    #[arg(long)]
+    pub(super) rotate_passwords: bool,
+
+    /// Rebuild a lost directory, with an additional CA. --out must hold each member's /etc/quorate under the member's name.
+    #[arg(long)]
+    pub(super) rebuild: bool,
+
     /// How many days new certificates are valid.
-    #[arg(long, default_value_t = 730, value_parser = value_parser!(u16).range(1..=3650))]
+    #[arg(long, default_value_t = DEFAULT_DAYS, value_parser = value_parser!(u16).range(1..=3650))]
     pub(super) days: u16,
 }
 
@@ -118,33 +128,14 @@ impl Options {
         lists.into_iter().flat_map(|(kind, list)| list.iter().map(move |member| (kind, member)))
     }
 
-    /// Whether an option applies only to an existing cluster.
+    /// Whether the options describe a change, and not a new cluster.
     pub(super) fn needs_a_cluster(&self) -> bool {
-        self.renew || self.replace.is_some() || !self.remove.is_empty()
-    }
-
-    /// Refuses the options that apply only to a new cluster.
-    pub(super) fn ensure_no_cluster_settings(&self) -> Result<()> {
-        ensure!(
-            self.ttl.is_none(),
-            "the cluster already exists, and --ttl applies only to a new one\n\n\
-             hint: change `ttl`, `loop_wait` and `retry_timeout` with `quoratectl edit-config`"
-        );
-        ensure!(
-            self.from_backup.is_none(),
-            "the directory already describes a cluster, and --from-backup creates a new one\n\n\
-             hint: choose another --out, or use `quoratectl restore` if the cluster still runs"
-        );
-        let given = [
-            ("--client-network", !self.client_networks.is_empty()),
-            ("--store", self.store.is_some()),
-            ("--adopt", self.adopt.is_some()),
-            ("--pg-port", self.pg_port.is_some()),
-            ("--rest-port", self.rest_port.is_some()),
-            ("--raft-port", self.raft_port.is_some()),
-        ];
-        let Some((option, _)) = given.into_iter().find(|(_, is_given)| *is_given) else { return Ok(()) };
-        bail!("the cluster already exists, and {option} applies only to a new one\n\nhint: omit it to use the recorded value")
+        if self.renew || self.rotate_passwords || self.replace.is_some() || !self.remove.is_empty() {
+            return true;
+        }
+        let adds_something =
+            self.backup_repo.is_some() || !self.databases.is_empty() || !self.cert_names.is_empty() || self.members().next().is_some();
+        adds_something && self.nodes.is_empty() && self.from_backup.is_none()
     }
 }
 

@@ -7,44 +7,43 @@ use serde_json::json;
 
 use super::cluster::{ADMIN, Adopted, CA_CERT, Cluster, Kind, Member, PGBOUNCER_PORT, Roles, is_address};
 use super::repository::Origin;
-use super::{Files, backup, database};
+use super::{CONTROL_TOOL, Files, backup, database};
+use crate::cli::bundle::{Layer, RECOVERY};
 use crate::config::{USUAL_LOWEST_TTL, yaml};
 
 /// Where the systemd units read their files.
-pub(super) const INSTALLED: &str = "/etc/quorate";
-
-/// The starts of the lines that list members. Each list is on one line, so that later runs can update it.
-pub(super) const PARTNERS: &str = "  partner_addrs: ";
-pub(super) const RAFT_NAMES: &str = "  raft_names: ";
-pub(super) const TARGETS: &str = "  - targets: ";
+pub(in crate::cli) const INSTALLED: &str = "/etc/quorate";
 
 /// The parameters that limit the number of nodes, and their default.
-pub(super) const REPLICATION_LIMITS: [&str; 2] = ["max_wal_senders", "max_replication_slots"];
-pub(super) const DEFAULT_REPLICATION_LIMIT: usize = 10;
+pub(in crate::cli) const REPLICATION_LIMITS: [&str; 2] = ["max_wal_senders", "max_replication_slots"];
+pub(in crate::cli) const DEFAULT_REPLICATION_LIMIT: usize = 10;
 
 /// Patroni's defaults, in seconds.
 const DEFAULT_TTL: u16 = 30;
 const DEFAULT_START_TIMEOUT: u32 = 300;
 
-/// The configuration files of `member`, whose directory is written to `path`. Only a founder may create the database.
-pub(super) fn files(cluster: &Cluster, member: &Member, is_founder: bool, path: &str) -> Files {
+/// The configuration files of `member`, whose directory is written to `path`.
+pub(super) fn files(cluster: &Cluster, member: &Member, path: &str) -> Files {
     let Member { kind, name, .. } = member;
-    let head = format!("# The {kind} {name} of the cluster {}. Relative paths start at this file.\n", cluster.name);
+    let head = format!(
+        "# The {kind} {name} of the cluster {}. Relative paths start at this file.\n\
+         # This file is generated. Put your own settings into {}, or into settings/ of the cluster's directory.\n",
+        cluster.name,
+        Layer::Local.of(&kind.configuration())
+    );
     let (store, quorate) = (store(cluster, Some(member)), quorate(cluster, member));
     let mut files = Files::new();
     let sections = match kind {
         Kind::Node => {
             let identity = format!("{head}{}name: {}\n", scope(cluster), text(name));
-            let (bootstrap, recovery) = match (is_founder, &cluster.origin) {
-                (true, None) => (bootstrap(cluster), String::new()),
-                (true, Some(origin)) => {
-                    ("# Without `bootstrap`, this node never creates an empty cluster.\n".to_owned(), recovery(cluster, origin))
-                }
-                (false, _) => ("# Without `bootstrap`, this node never creates a cluster.\n".to_owned(), String::new()),
+            let bootstrap = if member.is_founder && cluster.origin.is_none() {
+                bootstrap(cluster)
+            } else {
+                "# Without `bootstrap`, this node never creates an empty cluster.\n".to_owned()
             };
             let mut sections = vec![identity, rest_api(cluster, member), store, bootstrap, postgresql(cluster, member)];
             sections.extend(watchdog(cluster));
-            sections.push(quorate + &recovery);
+            sections.push(quorate);
             sections
         }
         Kind::Witness => vec![head + &store, quorate],
@@ -58,23 +57,28 @@ pub(super) fn files(cluster: &Cluster, member: &Member, is_founder: bool, path: 
     files
 }
 
-/// Ends the administrator's file of a new cluster. Scripts may rely on the exit statuses in an older one.
-pub(super) const STRICT: &str = "  strict: true  # a refused request exits with 1\n";
-
 /// The administrator's file, as the record's format had it.
 pub(super) fn control_tool(cluster: &Cluster) -> String {
     let head = format!("# For `quoratectl -c`. Relative paths start at this file.\n{}", scope(cluster));
     let mut logins = client(ADMIN);
     let mut secrets = cluster.secrets(Kind::Router);
-    let mut names = String::new();
+    let mut settings = format!("  include: [{}]  # your own settings\n", Layer::Local.of(CONTROL_TOOL));
+    if cluster.is_strict {
+        settings += "  strict: true  # a refused request exits with 1\n";
+    }
     if cluster.format > 1 {
         let tls = "sslmode: verify-full, sslrootcert: ca.crt, sslcert: admin.crt, sslkey: admin.key";
         let superuser = cluster.roles().administrator;
         logins += &format!("postgresql:  # for `quoratectl query`\n  authentication:\n    superuser: {{username: {superuser}, {tls}}}\n");
         secrets.push(("postgresql.authentication.superuser.password".to_owned(), "superuser.password".to_owned()));
-        names = raft_names(cluster);
+        settings += &raft_names(cluster);
     }
-    [head, store(cluster, None), logins, quorate_with(&names, &secrets)].join("\n")
+    [head, store(cluster, None), logins, quorate_with(&settings, &secrets)].join("\n")
+}
+
+/// The administrator's password file for libpq.
+pub(super) fn pgpass(cluster: &Cluster, password: &str) -> String {
+    format!("*:*:*:{}:{password}", cluster.roles().administrator)
 }
 
 fn raft_names(cluster: &Cluster) -> String {
@@ -82,13 +86,13 @@ fn raft_names(cluster: &Cluster) -> String {
         return String::new();
     }
     let names = cluster.voters().map(|voter| format!("{}: {}", json!(voter.name), json!(voter.address(cluster.ports.raft))));
-    format!("{RAFT_NAMES}{{{}}}\n", Vec::from_iter(names).join(", "))
+    format!("  raft_names: {{{}}}\n", Vec::from_iter(names).join(", "))
 }
 
 /// A Prometheus configuration that scrapes the nodes. Job names must differ between clusters, and the alert rules need one label.
 pub(super) fn prometheus(cluster: &Cluster) -> String {
     let job = text(&format!("quorate-{}", cluster.name));
-    let targets = addresses(cluster.of_kind(Kind::Node), cluster.ports.rest);
+    let targets = flow_list(cluster.of_kind(Kind::Node).map(|node| node.address(cluster.ports.rest)));
     format!(
         "# For Prometheus. `ca_file` starts at the directory of Prometheus's own configuration.
 scrape_configs:
@@ -97,19 +101,14 @@ scrape_configs:
   scheme: https
   tls_config: {{ca_file: ca.crt}}
   static_configs:
-{TARGETS}{targets}
+  - targets: {targets}
     labels: {{job: quorate}}
 "
     )
 }
 
-/// The Raft addresses of all voters, as a YAML list on one line.
-pub(super) fn partners(cluster: &Cluster) -> String {
-    addresses(cluster.voters(), cluster.ports.raft)
-}
-
-fn addresses<'a>(members: impl Iterator<Item = &'a Member>, port: u16) -> String {
-    format!("[{}]", Vec::from_iter(members.map(|member| json!(member.address(port)).to_string())).join(", "))
+fn flow_list(items: impl IntoIterator<Item = String>) -> String {
+    format!("[{}]", Vec::from_iter(items.into_iter().map(|item| json!(item).to_string())).join(", "))
 }
 
 /// `value` as a YAML string on one line.
@@ -197,7 +196,8 @@ fn store(cluster: &Cluster, member: Option<&Member>) -> String {
     }
     let (stem, ca) =
         member.map_or((ADMIN.to_owned(), CA_CERT.to_owned()), |member| (member.kind.to_string(), member.kind.copy_of(CA_CERT)));
-    keys.push(format!("partner_addrs: {}", partners(cluster)));
+    let partners = member.map_or_else(|| cluster.all_partners(), |member| cluster.partners_of(member));
+    keys.push(format!("partner_addrs: {}", flow_list(partners)));
     keys.push(format!("tls: {{cert: {stem}.crt, key: {stem}.key, ca: {ca}}}"));
     format!("raft:  # the store of the leader lock\n{}", lines(2, keys))
 }
@@ -212,13 +212,15 @@ fn bootstrap(cluster: &Cluster) -> String {
     section
 }
 
-/// The last entry of the section `quorate`.
-fn recovery(cluster: &Cluster, origin: &Origin) -> String {
+/// The content of [`RECOVERY`].
+pub(super) fn recovery(cluster: &Cluster, origin: &Origin) -> String {
     let source = lines(4, backup::render::recovery(cluster, origin));
     let rules = list(4, "pg_hba", &[member_rules(cluster), client_rules(cluster).collect()].concat());
     let defaults = lines(2, dynamic(cluster).lines().map(str::to_owned));
     format!(
-        "  recovery:  # applies while the cluster does not exist; remove it afterwards
+        "# It applies while the cluster does not exist. `quorate apply` removes this file afterwards.
+quorate:
+  recovery:
 {source}    # Added to the access rules of the backup's dynamic configuration.
 {rules}    dcs:  # used if the backup has no dynamic configuration
 {defaults}"
@@ -250,7 +252,7 @@ fn dynamic(cluster: &Cluster) -> String {
 }
 
 /// All standbys are cloned at once, and each clone takes two WAL senders and up to two slots. Two more stay for other consumers.
-pub(super) fn replication_limit(cluster: &Cluster) -> usize {
+pub(in crate::cli) fn replication_limit(cluster: &Cluster) -> usize {
     2 * cluster.of_kind(Kind::Node).count()
 }
 
@@ -347,8 +349,8 @@ fn postgresql(cluster: &Cluster, member: &Member) -> String {
     let Roles { superuser, replication, rewind, .. } = cluster.roles();
     let mut listen = listen(client_host(cluster, member), member, port);
     let mut directories = format!("data_dir: {}", in_home(cluster, member, "data"));
-    let has_own_socket = cluster.is_local || cluster.data_dir.is_some();
-    let mut socket = has_own_socket.then(|| "'..'  # beside the data directory; remove this line for the system's default".to_owned());
+    let has_own_socket = cluster.is_local || cluster.data_dir.is_some() || member.data_dir.is_some();
+    let mut socket = has_own_socket.then(|| "'..'  # beside the data directory".to_owned());
     if let Some(server) = cluster.adopted_by(member) {
         listen = format!("{}:{port}", widened(&server.listen_addresses, client_host(cluster, member)));
         directories = format!("data_dir: {}\n  config_dir: {}", text(&server.data_dir), text(&server.config_dir));
@@ -363,7 +365,7 @@ fn postgresql(cluster: &Cluster, member: &Member) -> String {
             rest += &adopted_rules(2, cluster, server);
         }
     }
-    let [listen, address, bin_dir] = [&listen, &member.address(port), &cluster.bin_dir].map(|value| text(value));
+    let [listen, address, bin_dir] = [listen.as_str(), &member.address(port), cluster.bin_dir_of(member)].map(text);
     let pgpass = in_home(cluster, member, "pgpass");
     let recovery_conf = lines(2, backup::render::recovery_conf(cluster));
     let tls = "sslmode: verify-full, sslrootcert: ca.crt, sslcert: node.crt, sslkey: node.key";
@@ -399,7 +401,13 @@ fn widened(addresses: &str, host: &str) -> String {
 
 fn quorate(cluster: &Cluster, member: &Member) -> String {
     let kind = member.kind;
-    let mut settings = if kind == Kind::Node { backup::render::commands(cluster) } else { Vec::new() };
+    let recovery = (member.is_founder && cluster.origin.is_some()).then(|| RECOVERY.to_owned());
+    let layers = [Layer::All, Layer::Member, Layer::Local].map(|layer| layer.of(&kind.configuration()));
+    let included = Vec::from_iter(recovery.into_iter().chain(layers)).join(", ");
+    let mut settings = vec![format!("include: [{included}]  # those that exist override this file")];
+    if kind == Kind::Node {
+        settings.extend(backup::render::commands(cluster));
+    }
     settings
         .extend(kind.member_file().map(|file| format!("member_file: {file}  # the agent writes it, and then waits for missing volumes")));
     // The nodes of a trial share the volume of this directory, and get no reserve.
@@ -455,11 +463,12 @@ server_tls_key_file = {etc}/router.key
         .into_iter()
         .chain(own)
         .map(|network| format!("hostssl all all {network} scram-sha-256"));
-    let files = [("pgbouncer.ini", ini), ("pgbouncer_hba.conf", lines(0, own.chain(client_rules(cluster))))];
+    let rules = lines(0, own.chain(client_rules(cluster)));
+    let files = [("pgbouncer.ini", ini), ("pgbouncer_hba.conf", rules), ("userlist.txt", database::user_list(cluster))];
     (section, files.map(|(name, content)| (name.to_owned(), content)).into())
 }
 
 /// `value` in a libpq connection string.
-pub(super) fn conninfo_value(value: &str) -> String {
+pub(in crate::cli) fn conninfo_value(value: &str) -> String {
     if value.contains([' ', '\'', '\\']) { format!("'{}'", value.replace('\\', "\\\\").replace('\'', "\\'")) } else { value.to_owned() }
 }

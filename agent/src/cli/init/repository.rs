@@ -16,13 +16,13 @@ const KEY_NAMES: [&str; 2] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
 /// It holds no secret.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Repository {
+pub(in crate::cli) enum Repository {
     Directory(String),
     S3(Bucket),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub(super) struct Bucket {
+pub(in crate::cli) struct Bucket {
     name: String,
     /// It begins with a slash.
     path: String,
@@ -33,28 +33,28 @@ pub(super) struct Bucket {
 }
 
 /// The backup from which a cluster was created.
-#[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) struct Origin {
-    pub(super) repository: Repository,
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(in crate::cli) struct Origin {
+    pub(in crate::cli) repository: Repository,
     /// The name of the former cluster, and so of its stanza.
-    pub(super) cluster: String,
+    pub(in crate::cli) cluster: String,
     /// In UTC.
-    pub(super) time: Option<String>,
+    pub(in crate::cli) time: Option<String>,
     /// Whether the new cluster may archive into a stanza that exists.
-    pub(super) may_reuse_stanza: bool,
+    pub(in crate::cli) may_reuse_stanza: bool,
 }
 
 /// The files with which a client reaches a repository.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Access {
+pub(in crate::cli) struct Access {
     /// Lines of `pgbackrest.conf`.
-    pub(super) keys: String,
-    pub(super) ca: Option<String>,
+    pub(in crate::cli) keys: String,
+    pub(in crate::cli) ca: Option<String>,
 }
 
 impl Repository {
     /// Reads a directory's path or an S3 URL, and the files that it names.
-    pub(super) fn read(text: &str) -> Result<(Self, Access)> {
+    pub(in crate::cli) fn read(text: &str) -> Result<(Self, Access)> {
         let Some((scheme, rest)) = text.split_once("://") else {
             let path = absolute(text)?;
             ensure!(!Path::new(&path).is_file(), "{path} is not a directory");
@@ -82,7 +82,7 @@ impl Repository {
     }
 
     /// Its values become lines of a configuration file.
-    pub(super) fn check(&self) -> Result<()> {
+    pub(in crate::cli) fn check(&self) -> Result<()> {
         let bucket = match self {
             Self::Directory(path) => {
                 ensure!(path.starts_with('/') && !path.contains(char::is_control), "the repository needs an absolute path");
@@ -104,7 +104,7 @@ impl Repository {
     }
 
     /// The lines of `pgbackrest.conf` that locate it.
-    pub(super) fn settings(&self) -> String {
+    pub(in crate::cli) fn settings(&self) -> String {
         let Bucket { name, path, region, endpoint, .. } = match self {
             Self::Directory(path) => return format!("repo1-path={path}\n"),
             Self::S3(bucket) => bucket,
@@ -116,16 +116,16 @@ impl Repository {
         format!("repo1-type=s3\nrepo1-s3-bucket={name}\nrepo1-path={path}\nrepo1-s3-region={region}\n{server}")
     }
 
-    pub(super) fn directory(&self) -> Option<&str> {
+    pub(in crate::cli) fn directory(&self) -> Option<&str> {
         if let Self::Directory(path) = self { Some(path) } else { None }
     }
 
-    pub(super) fn has_own_ca(&self) -> bool {
+    pub(in crate::cli) fn has_own_ca(&self) -> bool {
         matches!(self, Self::S3(bucket) if bucket.has_own_ca)
     }
 
     /// A server can have several names, so the endpoint does not tell two repositories apart.
-    pub(super) fn may_be(&self, other: &Self) -> bool {
+    pub(in crate::cli) fn may_be(&self, other: &Self) -> bool {
         let resolved = |path: &str| std::fs::canonicalize(path).unwrap_or_else(|_| PathBuf::from(path));
         match (self, other) {
             (Self::Directory(one), Self::Directory(other)) => resolved(one) == resolved(other),
@@ -135,7 +135,7 @@ impl Repository {
     }
 
     /// The clusters that have a stanza here, if this machine can list them.
-    pub(super) fn visible_clusters(&self) -> Option<Vec<String>> {
+    pub(in crate::cli) fn visible_clusters(&self) -> Option<Vec<String>> {
         let entries = std::fs::read_dir(Path::new(self.directory()?).join("backup")).ok()?;
         let mut names = Vec::from_iter(entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()));
         names.sort();

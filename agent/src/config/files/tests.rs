@@ -94,7 +94,9 @@ fn included_files_override_in_order_and_may_be_absent_or_empty() {
     assert!(local.read_again().unwrap_err().to_string().contains("last.yml"));
 
     std::os::unix::fs::symlink("gone", directory.path().join("link.yml")).unwrap();
-    for (include, expected) in [("[link.yml]", "link.yml"), ("[.]", "not a regular file"), ("first.yml", "not a list"), ("[1]", "not a list")] {
+    for (include, expected) in
+        [("[link.yml]", "link.yml"), ("[.]", "not a regular file"), ("first.yml", "not a list"), ("[1]", "not a list")]
+    {
         let error = load(directory.path(), &format!("quorate: {{include: {include}}}"), b"", Environment::empty()).unwrap_err();
         assert!(error.contains(expected), "{include}: {error}");
     }

@@ -1,6 +1,6 @@
 //! `--backup-repo` and `--from-backup`: the repositories of a cluster, and pgBackRest's files on its nodes.
 
-pub(super) mod render;
+pub(in crate::cli) mod render;
 
 use std::path::Path;
 
@@ -20,21 +20,21 @@ pub(super) enum Use {
 
 impl Use {
     /// The administrator's copy of the S3 keys, for later nodes.
-    fn keys_file(self) -> &'static str {
+    pub(super) fn keys_file(self) -> &'static str {
         match self {
             Self::Backup => "backup.keys",
             Self::Recovery => "recovery.keys",
         }
     }
 
-    fn ca_file(self) -> &'static str {
+    pub(super) fn ca_file(self) -> &'static str {
         match self {
             Self::Backup => "backup-ca.crt",
             Self::Recovery => "recovery-ca.crt",
         }
     }
 
-    fn configuration(self) -> &'static str {
+    pub(super) fn configuration(self) -> &'static str {
         match self {
             Self::Backup => "pgbackrest.conf",
             Self::Recovery => "pgbackrest-recovery.conf",
@@ -50,11 +50,10 @@ impl Use {
     }
 }
 
-/// The files for the access to the cluster's `repository`, as an earlier run has written them.
-pub(super) fn stored_access(repository: Option<&Repository>, directory: &Directory) -> Result<Files> {
-    let Some(repository) = repository else { return Ok(Files::new()) };
-    let keys = repository.directory().is_none().then_some(Use::Backup.keys_file());
-    let ca = repository.has_own_ca().then_some(Use::Backup.ca_file());
+/// The files for the access to `repository`, as an earlier run has written them.
+pub(super) fn stored_access(usage: Use, repository: &Repository, directory: &Directory) -> Result<Files> {
+    let keys = repository.directory().is_none().then_some(usage.keys_file());
+    let ca = repository.has_own_ca().then_some(usage.ca_file());
     keys.into_iter().chain(ca).map(|name| Ok((name.to_owned(), directory.read(name)?))).collect()
 }
 

@@ -6,8 +6,8 @@ use crate::cli::init::cluster::{Cluster, Member};
 use crate::config::HERE;
 
 /// Each night at 02:00 UTC.
-pub(in crate::cli::init) const SCHEDULE: &str = "0 2 * * *";
-pub(in crate::cli::init) const RETENTION_DAYS: u8 = 7;
+pub(in crate::cli) const SCHEDULE: &str = "0 2 * * *";
+pub(in crate::cli) const RETENTION_DAYS: u8 = 7;
 
 const BACKUP: &str = "backup.sh";
 const ARCHIVE: &str = "archive.sh";
@@ -21,7 +21,7 @@ const RESTORE_PROBE_SECONDS: u8 = 3;
 const ARCHIVE_PROBE_SECONDS: u8 = 10;
 
 /// The options with which pgBackRest reaches the cluster's own repository. `directory` has the node's files.
-pub(in crate::cli::init) fn own_options(cluster: &Cluster, directory: &str) -> Option<String> {
+fn own_options(cluster: &Cluster, directory: &str) -> Option<String> {
     Some(options(Use::Backup, cluster.backups.as_ref()?, &cluster.name, directory))
 }
 

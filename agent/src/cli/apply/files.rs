@@ -1,0 +1,193 @@
+//! Decides which files in `/etc/quorate` change. Pure.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+
+use super::state::{Occupant, State};
+use crate::cli::bundle::edits::{Own, Replacement, changed_keys, must_write};
+use crate::cli::bundle::syntax::Syntax;
+use crate::cli::bundle::{Baselines, Bundle, Files, Layer, RECOVERY, baseline, is_layer, settings_in};
+use crate::cli::init::adopt;
+use crate::cli::init::render::INSTALLED;
+
+pub(super) const PGBACKREST: &str = "pgbackrest.conf";
+
+/// The state of the files after a run.
+pub(super) struct Outcome {
+    /// All files that the run has read or writes.
+    pub(super) files: Files,
+    pub(super) baselines: Baselines,
+    /// The baselines that the present files were compared with.
+    pub(super) former_baselines: Baselines,
+    /// The member's configuration with all layers.
+    pub(super) settings: Value,
+    /// One line for each file that changes. It names keys, but no values.
+    pub(super) changes: Vec<String>,
+    /// The dotted keys of the settings whose effective value changes, in any file.
+    pub(super) changed_keys: BTreeSet<String>,
+}
+
+/// The names of the files that matter for `bundle`.
+pub(super) fn names(bundle: &Bundle, state: Option<&State>) -> BTreeSet<String> {
+    let mut names = BTreeSet::from([RECOVERY.to_owned()]);
+    names.extend(bundle.kind().member_file());
+    names.extend(state.iter().flat_map(|state| state.baselines.keys().cloned()));
+    for name in bundle.files.keys() {
+        names.insert(name.clone());
+        names.extend(Syntax::of(name).map(|_| Layer::Local.of(name)));
+    }
+    names
+}
+
+pub(super) fn decide(bundle: &Bundle, state: Option<&State>, occupant: Occupant, present: &Files) -> Result<Outcome> {
+    let is_member = occupant == Occupant::ThisMember;
+    let former_baselines = match state {
+        Some(state) if is_member => state.baselines.clone(),
+        None if is_member => bundle.manifest.released.clone(),
+        _ => Baselines::new(),
+    };
+    let mut outcome = Outcome {
+        files: present.clone(),
+        baselines: Baselines::new(),
+        former_baselines,
+        settings: Value::Null,
+        changes: Vec::new(),
+        changed_keys: BTreeSet::new(),
+    };
+    for name in state.iter().flat_map(|state| state.baselines.keys()).filter(|name| is_layer(name) && !bundle.files.contains_key(*name)) {
+        outcome.remove(name);
+    }
+    for (name, generated) in bundle.files.iter().filter(|(name, _)| ![RECOVERY, adopt::SCRIPT].contains(&name.as_str())) {
+        match Syntax::of(name) {
+            Some(syntax) => outcome.replace(bundle, name, syntax, is_member)?,
+            None => outcome.replace_opaque(name, generated)?,
+        }
+    }
+
+    let member_file = bundle.kind().member_file();
+    let record = member_file.as_ref().and_then(|name| present.get(name));
+    let has_joined = is_member && record.is_some_and(|record| !record.trim().is_empty());
+    if let Some(name) = member_file.filter(|_| !is_member || record.is_none()) {
+        outcome.files.insert(name, String::new());
+    }
+    // A recovery is installed with a new member, or not at all.
+    let is_recovering = !has_joined && (!is_member || present.contains_key(RECOVERY) || state.is_some_and(State::is_unstarted));
+    match bundle.files.get(RECOVERY).filter(|_| is_recovering) {
+        Some(recovery) => outcome.replace_opaque(RECOVERY, recovery)?,
+        None => drop(outcome.files.remove(RECOVERY)),
+    }
+
+    outcome.settings = settings_in(&outcome.files, bundle.kind())?;
+    outcome.ensure_one_data_directory(&bundle.manifest.cluster)?;
+    outcome.describe_changes(bundle, present, is_member)?;
+    Ok(outcome)
+}
+
+impl Outcome {
+    fn replace(&mut self, bundle: &Bundle, name: &str, syntax: Syntax, keeps_edits: bool) -> Result<()> {
+        let local = Layer::Local.of(name);
+        let own = |file: String, files: &Files, may_conflict| Own { path: path_of(&file), text: files.get(&file).cloned(), may_conflict };
+        // In other files, `quorate init` has merged the description's layers.
+        let inherited = [Layer::All, Layer::Member].into_iter().filter(|_| syntax == Syntax::Yaml);
+        let mut layers = Vec::from_iter(inherited.map(|layer| own(layer.of(name), &bundle.files, false)));
+        layers.push(own(local.clone(), &self.files, true));
+        let generated = &bundle.files[name];
+        let replacement = Replacement {
+            path: &path_of(name),
+            syntax,
+            baselines: self.former_baselines.get(name).map_or(&[], Vec::as_slice),
+            present: self.files.get(name).map(String::as_str).filter(|_| keeps_edits),
+            generated,
+            own: &layers,
+            known_partners: &bundle.manifest.known_partners,
+        };
+        let replaced = replacement.decide()?;
+        self.files.extend(replaced.moved_edits.map(|edits| (local, edits)));
+        let mut versions = vec![generated.clone(), replaced.text.clone()];
+        versions.dedup();
+        self.baselines.insert(name.to_owned(), versions);
+        self.write(name, replaced.text);
+        Ok(())
+    }
+
+    fn replace_opaque(&mut self, name: &str, content: &str) -> Result<()> {
+        let former = self.former_baselines.get(name).map_or(&[][..], Vec::as_slice);
+        if must_write(name, &path_of(name), former, self.files.get(name).map(String::as_str), content)? {
+            self.write(name, content.to_owned());
+        }
+        self.baselines.insert(name.to_owned(), vec![baseline(name, content)]);
+        Ok(())
+    }
+
+    fn write(&mut self, name: &str, content: String) {
+        if self.files.get(name) != Some(&content) {
+            self.remove(name);
+            self.files.insert(name.to_owned(), content);
+        }
+    }
+
+    /// Keeps a copy of a file that may have the user's comments.
+    fn remove(&mut self, name: &str) {
+        let Some(content) = self.files.remove(name) else { return };
+        let is_unedited = self.former_baselines.get(name).is_some_and(|versions| versions.contains(&baseline(name, &content)));
+        if !is_unedited && (Syntax::of(name).is_some() || is_layer(name)) {
+            self.files.insert(format!("{name}.former"), content);
+        }
+    }
+
+    /// The archiver fails if pgBackRest expects the data elsewhere.
+    fn ensure_one_data_directory(&self, stanza: &str) -> Result<()> {
+        let Some(text) = self.files.get(PGBACKREST) else { return Ok(()) };
+        let archived = &Syntax::Ini.parse(text, PGBACKREST)?[stanza]["pg1-path"][0];
+        let real = |path: &Value| std::path::Path::new(INSTALLED).join(path.as_str().unwrap_or_default());
+        ensure!(
+            real(archived) == real(&self.settings["postgresql"]["data_dir"]),
+            "this host has its own `postgresql.data_dir`, which differs from `pg1-path` in {PGBACKREST}\n\n\
+             hint: set it in the directory's settings/NODE/patroni.yml too"
+        );
+        Ok(())
+    }
+
+    fn describe_changes(&mut self, bundle: &Bundle, present: &Files, is_member: bool) -> Result<()> {
+        for name in BTreeSet::from_iter(present.keys().chain(self.files.keys())) {
+            let (old, new) = (present.get(name), self.files.get(name));
+            let keys = match (Syntax::of(name), new) {
+                _ if old == new => continue,
+                (Some(Syntax::Yaml), _) if is_member => changed_keys(&settings_in(present, bundle.kind())?, &self.settings),
+                (Some(syntax @ Syntax::Ini), Some(new)) => {
+                    let old = syntax.parse(old.filter(|_| is_member).map_or("", String::as_str), &path_of(name))?;
+                    changed_keys(&old, &syntax.parse(new, name)?)
+                }
+                _ => Vec::new(),
+            };
+            self.changes.push(match (old, new) {
+                (None, _) => format!("create {name}"),
+                (_, None) => format!("remove {name}"),
+                _ if keys.is_empty() => format!("replace {name}"),
+                _ => format!("replace {name}: {}", keys.join(", ")),
+            });
+            self.changed_keys.extend(keys);
+        }
+        if is_member {
+            self.changed_keys.extend(changed_keys(&settings_in(present, bundle.kind())?, &self.settings));
+        }
+        Ok(())
+    }
+
+    /// The settings that only this host has, each as its file and key.
+    pub(super) fn local_settings(&self) -> Result<Vec<(String, String)>> {
+        let mut settings = Vec::new();
+        for (name, syntax) in self.baselines.keys().filter_map(|name| Some((name, Syntax::of(name)?))) {
+            let Some(text) = self.files.get(&Layer::Local.of(name)) else { continue };
+            let keys = changed_keys(&serde_json::json!({}), &syntax.parse(text, name)?);
+            settings.extend(keys.into_iter().map(|key| (name.clone(), key)));
+        }
+        Ok(settings)
+    }
+}
+
+fn path_of(name: &str) -> String {
+    format!("{INSTALLED}/{name}")
+}

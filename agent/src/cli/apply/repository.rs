@@ -1,0 +1,54 @@
+//! Verifies that a node can use the backup repository, before its server depends on that.
+
+use std::path::Path;
+
+use anyhow::{Result, bail, ensure};
+use nix::unistd::User;
+
+use super::command::{Command, is_installed};
+use super::files::PGBACKREST;
+use crate::cli::bundle::Manifest;
+
+pub(in crate::cli) fn ensure_pgbackrest() -> Result<()> {
+    ensure!(is_installed("pgbackrest"), "pgBackRest is not installed\n\nhint: install the package pgbackrest on every node");
+    Ok(())
+}
+
+/// Refuses a directory that the other nodes do not see. One node leaves a marker in a new repository, and the others must find it.
+pub(in crate::cli) async fn ensure_shared(manifest: &Manifest, user: &User) -> Result<()> {
+    let Some(path) = manifest.repository.as_ref().and_then(|repository| repository.directory()) else { return Ok(()) };
+    let (marker, stanza) = (format!("{path}/{}.shared", manifest.cluster), format!("{path}/backup/{}", manifest.cluster));
+    let is_visible = async |path: &str| anyhow::Ok(Command::as_user(user, "test").args(["-e", path]).finish().await?.is_success);
+    if manifest.creates_repository {
+        if !is_visible(path).await? {
+            let owner = [format!("--owner={}", user.uid), format!("--group={}", user.gid)];
+            Command::new("install").args(owner).args(["-d", "-m", "750", path]).run().await?;
+        }
+        if let Err(error) = Command::as_user(user, "touch").args([&marker]).run().await {
+            bail!("{} cannot write to {path}: {error:#}\n\nhint: give that user the directory", user.name);
+        }
+    }
+    ensure!(
+        is_visible(&marker).await? || (!manifest.is_new_repository && is_visible(&stanza).await?),
+        "the repository {path} is not the one that the first node sees\n\nhint: mount it on every node: they must share it"
+    );
+    Ok(())
+}
+
+/// Has pgBackRest use the files in `staged`. A node with data also creates the stanza.
+pub(in crate::cli) async fn ensure_usable(manifest: &Manifest, user: &User, staged: &Path, has_data: bool) -> Result<()> {
+    let Some(repository) = &manifest.repository else { return Ok(()) };
+    let staged = staged.display();
+    let own_ca = repository.has_own_ca().then(|| format!("--repo1-storage-ca-file={staged}/backup-ca.crt"));
+    let options = [format!("--config={staged}/{PGBACKREST}"), format!("--stanza={}", manifest.cluster)];
+    let action = if has_data { &["--no-online", "stanza-create"][..] } else { &["repo-ls"] };
+    let finished = Command::as_user(user, "pgbackrest").args(options).args(own_ca).args(action).finish().await?;
+    // The later lines quote the request, with the ID of the key.
+    let error = finished.stderr.lines().chain(finished.stdout.lines()).find(|line| line.contains("ERROR")).unwrap_or_default();
+    ensure!(
+        finished.is_success,
+        "pgBackRest cannot use {repository}: {}\n\nhint: correct --backup-repo, its keys or its owner",
+        error.trim()
+    );
+    Ok(())
+}

@@ -1,0 +1,126 @@
+//! The PostgreSQL servers that a host runs before it becomes a node: the empty one of Debian's package, or one that is adopted.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Result, bail, ensure};
+use nix::unistd::User;
+
+use super::command::{Command, is_installed};
+use super::service::systemctl;
+use crate::cli::bundle::Bundle;
+use crate::cli::init::adopt;
+use crate::cli::init::cluster::Adopted;
+
+/// The first object ID that `initdb` does not use.
+const FIRST_USER_OID: u32 = 16_384;
+/// `template0`, `template1` and `postgres`.
+const INITIAL_DATABASES: usize = 3;
+const AGENT: &str = "quorate_superuser";
+
+/// A server that Debian's tools manage.
+pub(super) struct Packaged {
+    version: String,
+    name: String,
+    is_running: bool,
+}
+
+/// The packaged servers that must stop, because they have the node's `port`. Refuses one with data, unless it is being adopted.
+pub(super) async fn in_the_way(port: u16, adopted: Option<&Adopted>) -> Result<Vec<Packaged>> {
+    if !is_installed("pg_lsclusters") {
+        return Ok(Vec::new());
+    }
+    let mut servers = Vec::new();
+    for line in Command::new("pg_lsclusters").args(["--no-header"]).run().await?.lines() {
+        let [version, name, own_port, status, _owner, data_dir, ..] = Vec::from_iter(line.split_whitespace())[..] else { continue };
+        let server = Packaged { version: version.to_owned(), name: name.to_owned(), is_running: status.starts_with("online") };
+        let starts_at_boot = fs::read_to_string(server.start_conf()).is_ok_and(|text| text.lines().any(|line| line.trim() == "auto"));
+        if own_port != port.to_string() || !(server.is_running || starts_at_boot) {
+            continue;
+        }
+        ensure!(
+            adopted.is_some_and(|adopted| adopted.data_dir == data_dir) || is_unused(Path::new(data_dir)),
+            "the PostgreSQL server {version}/{name} has port {port}, and {data_dir} holds data\n\n\
+             hint: create the cluster with --adopt or another --pg-port, or stop that server and put `manual` into {}",
+            server.start_conf()
+        );
+        servers.push(server);
+    }
+    Ok(servers)
+}
+
+/// Whether `data_dir` has no database or table beyond those of `initdb`. In doubt, it has.
+pub(super) fn is_unused(data_dir: &Path) -> bool {
+    let numbered = |directory: &Path| {
+        let entries = fs::read_dir(directory).ok()?.flatten();
+        Some(Vec::from_iter(entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok())))
+    };
+    let base = data_dir.join("base");
+    let is_empty = |oid: &u32| numbered(&base.join(oid.to_string())).is_some_and(|files| files.iter().all(|file| *file < FIRST_USER_OID));
+    let has_only_initial_databases = numbered(&base).is_some_and(|oids| oids.len() == INITIAL_DATABASES && oids.iter().all(is_empty));
+    let has_no_tablespace = numbered(&data_dir.join("pg_tblspc")).is_some_and(|tablespaces| tablespaces.is_empty());
+    has_only_initial_databases && has_no_tablespace && !data_dir.join("standby.signal").exists()
+}
+
+impl Packaged {
+    pub(super) fn is_running(&self) -> bool {
+        self.is_running
+    }
+
+    pub(super) fn describe(&self) -> String {
+        format!("stop the PostgreSQL server {}/{}, and keep it from starting at boot", self.version, self.name)
+    }
+
+    /// Its data stay.
+    pub(super) async fn stop(&self) -> Result<()> {
+        fs::write(self.start_conf(), "manual\n")?;
+        if self.is_running {
+            Command::new("pg_ctlcluster").args([&self.version, &self.name, "stop"]).without_limit().run().await?;
+        }
+        Ok(())
+    }
+
+    fn start_conf(&self) -> String {
+        format!("/etc/postgresql/{}/{}/start.conf", self.version, self.name)
+    }
+}
+
+/// Stops the unit of an adopted server on RHEL. Debian's `postgresql` unit would stop the host's other servers too.
+pub(super) async fn release_adopted(server: &Adopted) -> Result<()> {
+    let version = server.bin_dir.strip_prefix("/usr/pgsql").and_then(|rest| rest.split('/').next()).unwrap_or_default();
+    let unit = format!("postgresql{version}");
+    let environment = systemctl(&["show", "--property=Environment"], &[&unit]).run().await?;
+    let data_dir = environment.split(['=', ' ']).skip_while(|word| *word != "PGDATA").nth(1);
+    if data_dir.is_some_and(|data_dir| Path::new(data_dir) == Path::new(&server.data_dir)) {
+        systemctl(&["disable", "--now"], &[&unit]).without_limit().run().await?;
+    }
+    Ok(())
+}
+
+/// The script that gives the adopted server the agent's users, or `None` if the user has run it already.
+pub(in crate::cli) async fn users_script(bundle: &Bundle, server: &Adopted, user: &User) -> Result<Option<String>> {
+    let Some(script) = bundle.files.get(adopt::SCRIPT) else { return Ok(None) };
+    let count = format!("SELECT count(*) FROM pg_roles WHERE rolname = '{AGENT}'");
+    let refusal = match psql(server, user).input(count.clone()).run().await {
+        Ok(count) if count == "0" => return Ok(Some(script.clone())),
+        // An earlier attempt may have set other passwords.
+        Ok(_) => return Ok(Some(script.replace("CREATE ROLE", "ALTER ROLE"))),
+        Err(refusal) => refusal,
+    };
+    let password = bundle.files.get("superuser.password").map_or("", |password| password.trim());
+    let as_agent = || psql(server, user).args(["-U", AGENT]).env("PGPASSWORD", password).input(count.clone());
+    if as_agent().run().await.is_ok() || as_agent().args(["-h", "localhost"]).run().await.is_ok() {
+        return Ok(None);
+    }
+    bail!("cannot log in to the server to adopt: {refusal:#}\n\nhint: start it, or run {} there as a superuser", adopt::SCRIPT)
+}
+
+pub(in crate::cli) async fn create_users(script: String, server: &Adopted, user: &User) -> Result<()> {
+    psql(server, user).input(script).run().await.map(drop)
+}
+
+fn psql(server: &Adopted, user: &User) -> Command {
+    let command = Command::as_user(user, &format!("{}/psql", server.bin_dir));
+    let host = server.socket_dir().into_iter().flat_map(|socket| ["-h", socket]);
+    command.args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", "postgres", "-p", &server.port.to_string()]).args(host)
+}

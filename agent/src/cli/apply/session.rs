@@ -1,0 +1,115 @@
+//! `quorate apply --session`: serves the requests of one `quorate deploy`, and holds the host's lock meanwhile.
+//!
+//! Each request and response is one line of JSON. Secrets thus travel in no argument and no temporary file.
+
+use std::io::{BufRead as _, Read as _, Write as _};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use super::installation::{Installation, Report, service_of};
+use crate::cli::bundle::Bundle;
+use crate::cli::init::cluster::{Identity, Kind};
+
+/// The version of the requests and responses.
+pub(in crate::cli) const PROTOCOL: u32 = 1;
+/// Begins each response. Login scripts and `sudo` may print other lines.
+pub(in crate::cli) const MARK: &str = "quorate-session: ";
+/// How often `deploy` sends an empty line.
+pub(in crate::cli) const HEARTBEAT: Duration = Duration::from_secs(10);
+/// After this much silence the administrator's machine counts as gone, and the lock is released.
+const SILENCE: Duration = Duration::from_secs(120);
+/// The longest request, in bytes.
+const MAX_REQUEST: u64 = 64 << 20;
+
+#[derive(Deserialize, Serialize)]
+pub(in crate::cli) enum Request {
+    /// Like `apply --dry-run`.
+    Inspect(Bundle),
+    PrepareRepository(Bundle),
+    Apply(Bundle),
+    /// Whether this member runs here, or would after a boot.
+    Find(Resident),
+    Restart(Resident),
+    /// Stops the member for good. Its files and data stay.
+    Retire(Resident),
+}
+
+/// A member, and the CA of its cluster.
+#[derive(Deserialize, Serialize)]
+pub(in crate::cli) struct Resident {
+    pub(in crate::cli) member: Identity,
+    pub(in crate::cli) ca: String,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(in crate::cli) enum Response {
+    /// The first line of a session.
+    Ready {
+        protocol: u32,
+    },
+    Report(Report),
+    Found(bool),
+    Done,
+    Failed(String),
+}
+
+pub(super) async fn serve(kind: Kind) -> Result<()> {
+    let _lock = match super::lock(kind).await {
+        Ok(lock) => lock,
+        Err(error) => return respond(&Response::Failed(format!("{error:#}"))),
+    };
+    respond(&Response::Ready { protocol: PROTOCOL })?;
+    let mut lines = read_lines();
+    while let Ok(Some(line)) = tokio::time::timeout(SILENCE, lines.recv()).await {
+        if line.trim().is_empty() {
+            continue;
+        }
+        // The parser's message could quote a secret.
+        let request = serde_json::from_str(&line).ok().context("the request is invalid; install the same version of Quorate everywhere");
+        let response = async { execute(request?).await }.await;
+        respond(&response.unwrap_or_else(|error| Response::Failed(format!("{error:#}"))))?;
+    }
+    Ok(())
+}
+
+async fn execute(request: Request) -> Result<Response> {
+    match request {
+        Request::Inspect(bundle) => return Ok(Response::Report(Installation::prepare(&bundle).await?.report)),
+        Request::Apply(bundle) => return Ok(Response::Report(Installation::prepare(&bundle).await?.install().await?)),
+        Request::Find(Resident { member, ca }) => {
+            return Ok(Response::Found(service_of(&member, &ca).await?.is_some_and(|service| service.is_running || service.is_enabled)));
+        }
+        Request::PrepareRepository(bundle) => Installation::prepare(&bundle).await?.prepare_repository().await?,
+        Request::Restart(Resident { member, ca }) => {
+            service_of(&member, &ca).await?.with_context(|| format!("{} is not installed here", member.name))?.restart().await?;
+        }
+        Request::Retire(Resident { member, ca }) => {
+            if let Some(service) = service_of(&member, &ca).await? {
+                service.retire().await?;
+            }
+        }
+    }
+    Ok(Response::Done)
+}
+
+fn respond(response: &Response) -> Result<()> {
+    Ok(writeln!(std::io::stdout(), "\n{MARK}{}", serde_json::to_string(response)?)?)
+}
+
+fn read_lines() -> mpsc::Receiver<String> {
+    let (sender, receiver) = mpsc::channel(1);
+    std::thread::spawn(move || {
+        let mut input = std::io::stdin().lock();
+        loop {
+            let mut line = String::new();
+            let is_whole = input.by_ref().take(MAX_REQUEST).read_line(&mut line).is_ok() && line.ends_with('\n');
+            if !is_whole || sender.blocking_send(line).is_err() {
+                return;
+            }
+        }
+    });
+    receiver
+}

@@ -1,0 +1,128 @@
+//! The record that `quorate apply` keeps on a host, and whose host this is. Pure.
+
+use anyhow::{Result, bail, ensure};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use serde::{Deserialize, Serialize};
+
+use crate::cli::bundle::syntax::Syntax;
+use crate::cli::bundle::{Baselines, Bundle, Files, parse_versioned};
+use crate::cli::init::cluster::{CA_CERT, Identity, Kind};
+use crate::cli::init::render::INSTALLED;
+
+pub(super) const FORMAT: u32 = 1;
+
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub(in crate::cli) struct State {
+    pub(super) format: u32,
+    pub(in crate::cli) member: Identity,
+    pub(in crate::cli) revision: String,
+    pub(in crate::cli) baselines: Baselines,
+    /// What an interrupted run has left to do.
+    pub(super) unfinished: Option<Activation>,
+    /// The systemd invocation of a service that has not read its new address.
+    pub(super) stale_invocation: Option<String>,
+}
+
+/// How installed files come into effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Activation {
+    Start,
+    Reload,
+}
+
+/// Whose files a host has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Occupant {
+    Nobody,
+    ThisMember,
+    /// A member that the description has removed or replaced.
+    FormerMember,
+}
+
+impl State {
+    pub(in crate::cli) fn file(kind: Kind) -> String {
+        format!("{kind}.applied.json")
+    }
+
+    pub(in crate::cli) fn parse(text: &str) -> Result<Self> {
+        parse_versioned(text, FORMAT)
+    }
+
+    /// Whether the first installation was interrupted.
+    pub(super) fn is_unstarted(&self) -> bool {
+        self.unfinished == Some(Activation::Start)
+    }
+}
+
+/// Refuses the host of another cluster or member, and a description that is older than the host's.
+pub(super) fn occupant(bundle: &Bundle, state: Option<&State>, present: &Files) -> Result<Occupant> {
+    let (manifest, kind) = (&bundle.manifest, bundle.kind());
+    let is_installed = present.contains_key(&kind.configuration());
+    let is_descendant = state.is_some_and(|state| manifest.revisions.contains(&state.revision));
+    let own_ca = bundle.files.get(&kind.copy_of(CA_CERT)).map_or("", String::as_str);
+    let is_empty = !is_installed && !present.contains_key(&kind.copy_of(CA_CERT));
+    ensure!(
+        is_descendant || is_empty || trusts(present, kind, own_ca),
+        "{INSTALLED} has the files of another cluster, or of another directory for a cluster of this name\n\n\
+         hint: use the directory that created that cluster; if it is lost, see \"Lost directory\" in the manual. \
+         Only if that cluster is gone for good, stop its service and move {INSTALLED} away"
+    );
+    let installed = match state {
+        Some(state) => {
+            ensure!(
+                is_descendant,
+                "this copy of the directory is outdated: the host has the revision {}, which it lacks\n\n\
+                 hint: use the copy that was deployed last, and repeat your change there",
+                state.revision
+            );
+            state.member.clone()
+        }
+        None if is_installed => unrecorded_member(present, &manifest.member, &manifest.former_members)?,
+        None => return Ok(Occupant::Nobody),
+    };
+    if installed == manifest.member {
+        return Ok(Occupant::ThisMember);
+    }
+    if manifest.former_members.contains(&installed) {
+        return Ok(Occupant::FormerMember);
+    }
+    bail!(
+        "this is the host of the {kind} `{}`, not of `{}`\n\nhint: check the address; if that member has left, move {INSTALLED} away",
+        installed.name,
+        manifest.member.name
+    )
+}
+
+/// Whether the host has the files of `member`, whose cluster has this `ca`.
+pub(super) fn has_member(member: &Identity, ca: &str, state: Option<&State>, present: &Files) -> Result<bool> {
+    if !present.contains_key(&member.kind.configuration()) || !trusts(present, member.kind, ca) {
+        return Ok(false);
+    }
+    match state {
+        Some(state) => Ok(state.member == *member),
+        None => Ok(unrecorded_member(present, member, &[])? == *member),
+    }
+}
+
+/// The member whose files an earlier version or the user has installed. Only a node's file has a name.
+fn unrecorded_member(present: &Files, expected: &Identity, former_members: &[Identity]) -> Result<Identity> {
+    let (kind, file) = (expected.kind, expected.kind.configuration());
+    let settings = Syntax::Yaml.parse(present.get(&file).map_or("", String::as_str), &format!("{INSTALLED}/{file}"))?;
+    let name = (kind == Kind::Node).then(|| ha_engine::settings::values::text(&settings["name"]));
+    let fits = |member: &Identity| member.kind == kind && name.as_ref().is_none_or(|name| *name == member.name);
+    let former = former_members.iter().find(|former| former.id.is_empty() && fits(former));
+    match former {
+        Some(former) if !expected.id.is_empty() || !fits(expected) => Ok(former.clone()),
+        _ if fits(expected) => Ok(expected.clone()),
+        _ => Ok(Identity { kind, name: name.unwrap_or_default(), id: String::new() }),
+    }
+}
+
+/// Whether the host's CA file has a certificate of `ca`.
+fn trusts(present: &Files, kind: Kind, ca: &str) -> bool {
+    let certificates = |text: &str| Vec::from_iter(CertificateDer::pem_slice_iter(text.as_bytes()).flatten());
+    let trusted = certificates(present.get(&kind.copy_of(CA_CERT)).map_or("", String::as_str));
+    certificates(ca).iter().any(|certificate| trusted.contains(certificate))
+}

@@ -1,0 +1,207 @@
+//! Replaces a generated file without losing an edit: each edit moves to a file of own settings, or causes a refusal. Pure.
+//!
+//! Files are compared by their settings, so the layout does not matter. Messages name keys and never values, which may be secret.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, bail, ensure};
+use serde_json::{Value, json};
+
+use super::baseline;
+use super::syntax::{Syntax, patch};
+use crate::config::deep_equal;
+
+/// The description owns these lists, so an edit of them cannot move to another file.
+const PARTNERS: &str = "raft.partner_addrs";
+const INCLUDE: &str = "quorate.include";
+/// Earlier versions wrote it into the node's file, and asked the user to remove it.
+const RECOVERY: &str = "quorate.recovery";
+/// PostgreSQL refuses to archive if both are set.
+const ARCHIVE_COMMAND: [&str; 3] = ["postgresql", "parameters", "archive_command"];
+const ARCHIVE_LIBRARY: [&str; 3] = ["postgresql", "parameters", "archive_library"];
+
+/// A file of the user's own settings.
+#[derive(Clone, Debug)]
+pub(in crate::cli) struct Own {
+    pub(in crate::cli) path: String,
+    /// `None` if it does not exist.
+    pub(in crate::cli) text: Option<String>,
+    /// Whether it is an error that it overrides a generated setting which is changing.
+    pub(in crate::cli) may_conflict: bool,
+}
+
+/// A generated file that is about to be written.
+pub(in crate::cli) struct Replacement<'a> {
+    pub(in crate::cli) path: &'a str,
+    pub(in crate::cli) syntax: Syntax,
+    /// Its unedited versions. Empty for a new file.
+    pub(in crate::cli) baselines: &'a [String],
+    pub(in crate::cli) present: Option<&'a str>,
+    pub(in crate::cli) generated: &'a str,
+    /// The layers, in order. Edits move to the last one, but only if it does not exist yet.
+    pub(in crate::cli) own: &'a [Own],
+    pub(in crate::cli) known_partners: &'a [String],
+}
+
+#[derive(Debug)]
+pub(in crate::cli) struct Replaced {
+    /// The new content of the file.
+    pub(in crate::cli) text: String,
+    /// The content of the last layer, if edits must move there.
+    pub(in crate::cli) moved_edits: Option<String>,
+}
+
+/// A setting by its keys. `Null` stands for a removal.
+type Setting = (Vec<String>, Value);
+
+impl Replacement<'_> {
+    pub(in crate::cli) fn decide(&self) -> Result<Replaced> {
+        let generated = self.syntax.parse(self.generated, self.path)?;
+        let baselines = self.baselines.iter().map(|text| self.syntax.parse(text, self.path)).collect::<Result<Vec<_>>>()?;
+        let mut effective = generated.clone();
+        for own in self.own {
+            let Some(text) = &own.text else { continue };
+            let layer = self.syntax.parse(text, &own.path)?;
+            if own.may_conflict {
+                ensure_no_conflict(&leaves(&layer), &baselines, &generated, &own.path)?;
+            }
+            patch(&mut effective, &layer);
+        }
+
+        let edits = self.edits(&baselines, &generated, &effective)?;
+        let mut moved_edits = None;
+        if let Some(target) = self.own.last().filter(|_| !edits.is_empty()) {
+            if target.may_conflict {
+                ensure_no_conflict(&edits, &baselines, &generated, self.path)?;
+            }
+            ensure!(
+                target.text.is_none(),
+                "{} is generated, and your edit of {} there would be lost\n\nhint: make that change in {} instead",
+                self.path,
+                listed(edits.iter().map(|(keys, _)| keys)),
+                target.path
+            );
+            let layer = tree_of(&edits);
+            patch(&mut effective, &layer);
+            moved_edits = Some(self.syntax.write(&layer));
+        }
+        let is_composed = self.syntax != Syntax::Yaml && effective != generated;
+        let text = if is_composed { self.syntax.write(&effective) } else { self.generated.to_owned() };
+        Ok(Replaced { text, moved_edits })
+    }
+
+    /// The edits in the present file that the new files would not have.
+    fn edits(&self, baselines: &[Value], generated: &Value, effective: &Value) -> Result<Vec<Setting>> {
+        let Some(present) = self.present else { return Ok(Vec::new()) };
+        let present = self.syntax.parse(present, self.path)?;
+        let unedited = if baselines.is_empty() { vec![generated] } else { baselines.iter().collect() };
+        let mut edits = Vec::new();
+        for (keys, value) in differences(&present, &unedited) {
+            let name = dotted(&keys);
+            let was_generated =
+                |partner: &Value| unedited.iter().filter_map(|file| at(file, &keys).as_array()).flatten().any(|it| it == partner);
+            let is_known = |partner: &Value| was_generated(partner) || self.known_partners.iter().any(|known| partner == known);
+            let lists_known_partners = name == PARTNERS && value.as_array().is_some_and(|partners| partners.iter().all(is_known));
+            if is_same(&value, at(effective, &keys)) || name.starts_with(RECOVERY) || lists_known_partners {
+                continue;
+            }
+            if name == PARTNERS || name == INCLUDE {
+                bail!("`{name}` in {} has entries that the description lacks\n\nhint: remove them from that file", self.path);
+            }
+            edits.push((keys, value));
+        }
+        Ok(edits)
+    }
+}
+
+/// Refuses own `settings` in the file at `path` that would silently cancel a change of the generated ones.
+fn ensure_no_conflict(settings: &[Setting], baselines: &[Value], generated: &Value, path: &str) -> Result<()> {
+    let is_changing = |keys: &[String]| {
+        let new = at(generated, keys);
+        !new.is_null() && !baselines.is_empty() && baselines.iter().all(|baseline| !is_same(at(baseline, keys), new))
+    };
+    let is_conflict = |(keys, value): &&Setting| {
+        // A running cluster ignores `bootstrap`.
+        if keys.first().is_some_and(|section| section == "bootstrap") {
+            return false;
+        }
+        if *keys == ARCHIVE_LIBRARY && !value.is_null() {
+            return is_changing(&ARCHIVE_COMMAND.map(String::from));
+        }
+        is_changing(keys) && !is_same(value, at(generated, keys))
+    };
+    let conflicts = Vec::from_iter(settings.iter().filter(is_conflict).map(|(keys, _)| keys));
+    ensure!(
+        conflicts.is_empty(),
+        "{path} has your own value for {}, which this change sets too\n\nhint: remove your value there; you can set it again afterwards",
+        listed(conflicts)
+    );
+    Ok(())
+}
+
+/// Whether a key, certificate or password at `path` must be written. One that the user has replaced stays until the description changes it.
+pub(in crate::cli) fn must_write(name: &str, path: &str, baselines: &[String], present: Option<&str>, new: &str) -> Result<bool> {
+    let Some(present) = present else { return Ok(true) };
+    if present == new {
+        return Ok(false);
+    }
+    if baselines.is_empty() || baselines.contains(&baseline(name, present)) {
+        return Ok(true);
+    }
+    ensure!(
+        baselines.contains(&baseline(name, new)),
+        "{path} has been changed by hand, and the description has a new version too\n\nhint: move that file away to accept the new version"
+    );
+    Ok(false)
+}
+
+/// The dotted keys of the settings in which two files differ.
+pub(in crate::cli) fn changed_keys(old: &Value, new: &Value) -> Vec<String> {
+    differences(new, &[old]).iter().map(|(keys, _)| dotted(keys)).collect()
+}
+
+fn leaves(layer: &Value) -> Vec<Setting> {
+    let Some(entries) = layer.as_object() else { return vec![(Vec::new(), layer.clone())] };
+    entries.iter().flat_map(|(key, value)| below(key, leaves(value))).collect()
+}
+
+/// The settings of `present` that differ from all of `others`.
+fn differences(present: &Value, others: &[&Value]) -> Vec<Setting> {
+    if others.iter().any(|other| is_same(present, other)) {
+        return Vec::new();
+    }
+    if !present.is_object() {
+        return vec![(Vec::new(), present.clone())];
+    }
+    let keys = BTreeSet::from_iter([present].iter().chain(others).filter_map(|value| value.as_object()).flat_map(|entries| entries.keys()));
+    let of_key = |key: &String| below(key, differences(&present[key], &Vec::from_iter(others.iter().map(|other| &other[key]))));
+    keys.into_iter().flat_map(of_key).collect()
+}
+
+fn below(key: &str, settings: Vec<Setting>) -> Vec<Setting> {
+    settings.into_iter().map(|(keys, value)| ([vec![key.to_owned()], keys].concat(), value)).collect()
+}
+
+fn tree_of(settings: &[Setting]) -> Value {
+    let mut tree = json!({});
+    for (keys, value) in settings {
+        *keys.iter().fold(&mut tree, |node, key| &mut node[key]) = value.clone();
+    }
+    tree
+}
+
+fn at<'a>(tree: &'a Value, keys: &[String]) -> &'a Value {
+    keys.iter().fold(tree, |node, key| &node[key])
+}
+
+fn is_same(one: &Value, other: &Value) -> bool {
+    one.is_null() == other.is_null() && deep_equal(one, other)
+}
+
+fn dotted(keys: &[String]) -> String {
+    keys.join(".").trim_start_matches('.').to_owned()
+}
+
+fn listed<'a>(settings: impl IntoIterator<Item = &'a Vec<String>>) -> String {
+    Vec::from_iter(settings.into_iter().map(|keys| format!("`{}`", dotted(keys)))).join(", ")
+}

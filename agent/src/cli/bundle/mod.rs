@@ -1,0 +1,166 @@
+//! A member's directory: the files that `quorate init` writes for one member, and that `quorate apply` installs on its host.
+
+pub(super) mod edits;
+pub(super) mod syntax;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result, ensure};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use self::syntax::Syntax;
+use super::init::cluster::{Adopted, Identity, Kind, checked_name};
+use super::init::directory;
+use super::init::repository::Repository;
+
+pub(super) const MANIFEST: &str = "member.json";
+/// The version of [`Manifest`].
+pub(super) const FORMAT: u32 = 1;
+/// The settings with which the first node recovers a backup.
+pub(super) const RECOVERY: &str = "patroni.recovery.yml";
+
+/// The contents of files, by name.
+pub(super) type Files = BTreeMap<String, String>;
+
+/// The unedited versions of each file, as its [`baseline`]. A file that differs from all of them has been edited.
+pub(super) type Baselines = BTreeMap<String, Vec<String>>;
+
+/// What a host must know about its member, apart from the files.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct Manifest {
+    pub(super) format: u32,
+    pub(super) cluster: String,
+    pub(super) member: Identity,
+    /// The directory below which the member writes.
+    pub(super) home: Option<String>,
+    /// The revisions of the description, oldest first.
+    pub(super) revisions: Vec<String>,
+    /// The members whose hosts this one may take over.
+    pub(super) former_members: Vec<Identity>,
+    /// Every Raft address that a generated file may have listed.
+    pub(super) known_partners: Vec<String>,
+    pub(super) files: Vec<String>,
+    /// What an earlier version has installed, which left no record on the host.
+    pub(super) released: Baselines,
+    pub(super) repository: Option<Repository>,
+    pub(super) is_new_repository: bool,
+    /// Whether this node creates a new repository's directory. The others must find it.
+    pub(super) creates_repository: bool,
+    /// The running server that becomes this node.
+    pub(super) adopted: Option<Adopted>,
+}
+
+/// It holds the member's secrets, so it has no `Debug`.
+#[derive(Clone, Deserialize, Serialize)]
+pub(super) struct Bundle {
+    pub(super) manifest: Manifest,
+    pub(super) files: Files,
+}
+
+/// The user's own settings for a generated file. A later layer overrides an earlier one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Layer {
+    /// From the description, for all members.
+    All,
+    /// From the description, for one member.
+    Member,
+    /// On the host.
+    Local,
+}
+
+impl Layer {
+    /// The name of this layer's file beside the generated `file`, such as `patroni.local.yml`.
+    pub(super) fn of(self, file: &str) -> String {
+        let word = match self {
+            Self::All => "all",
+            Self::Member => "member",
+            Self::Local => "local",
+        };
+        let (stem, extension) = file.rsplit_once('.').unwrap_or((file, ""));
+        format!("{stem}.{word}.{extension}")
+    }
+}
+
+/// Whether `file` holds own settings from the description.
+pub(super) fn is_layer(file: &str) -> bool {
+    file.contains(".all.") || file.contains(".member.")
+}
+
+impl Bundle {
+    pub(super) fn read(path: &str) -> Result<Self> {
+        let file = format!("{path}/{MANIFEST}");
+        let hint = "hint: pass one member's directory, such as main/n1; `quorate init` adds that file to a directory of an earlier version";
+        let text = directory::read(&file).map_err(|error| anyhow::anyhow!("{error:#}\n\n{hint}"))?;
+        let manifest = Manifest::parse(&text).with_context(|| format!("cannot use {file}"))?;
+        let read = |name: &String| Ok((name.clone(), directory::read(&format!("{path}/{name}"))?));
+        Ok(Self { files: manifest.files.iter().map(read).collect::<Result<_>>()?, manifest })
+    }
+
+    pub(super) fn kind(&self) -> Kind {
+        self.manifest.member.kind
+    }
+
+    /// The member's configuration with the description's own settings.
+    pub(super) fn settings(&self) -> Result<Value> {
+        settings_in(&self.files, self.kind())
+    }
+}
+
+impl Manifest {
+    pub(super) fn parse(text: &str) -> Result<Self> {
+        let manifest: Self = parse_versioned(text, FORMAT)?;
+        manifest.check()?;
+        Ok(manifest)
+    }
+
+    /// Its names become paths.
+    pub(super) fn check(&self) -> Result<()> {
+        for name in self.files.iter().chain([&self.cluster]) {
+            checked_name(name).with_context(|| format!("the name {name:?} is invalid"))?;
+        }
+        ensure!(!self.revisions.is_empty(), "it has no revision");
+        ensure!(self.files.contains(&self.member.kind.configuration()), "it lists no configuration file");
+        self.repository.iter().try_for_each(Repository::check)
+    }
+
+    pub(super) fn revision(&self) -> &str {
+        self.revisions.last().map_or("", String::as_str)
+    }
+}
+
+/// The configuration that a member of this `kind` reads from `files`.
+pub(super) fn settings_in(files: &Files, kind: Kind) -> Result<Value> {
+    let file = kind.configuration();
+    let mut settings = Value::Null;
+    for name in [file.clone(), Layer::All.of(&file), Layer::Member.of(&file), Layer::Local.of(&file)] {
+        if let Some(text) = files.get(&name) {
+            syntax::patch(&mut settings, &Syntax::Yaml.parse(text, &name)?);
+        }
+    }
+    Ok(settings)
+}
+
+/// What is kept of a file, so that edits can be found later. A key or password leaves only its digest.
+pub(super) fn baseline(name: &str, content: &str) -> String {
+    if Syntax::of(name).is_some() {
+        return content.to_owned();
+    }
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, content.as_bytes());
+    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Parses a JSON record whose field `format` is at most `newest`.
+pub(super) fn parse_versioned<T: DeserializeOwned>(text: &str, newest: u32) -> Result<T> {
+    let text = text.trim_start_matches('\u{feff}');
+    let format = serde_json::from_str::<Value>(text)?["format"].as_u64();
+    ensure!(format.is_none_or(|format| (1..=newest.into()).contains(&format)), "a later version of Quorate wrote it; use that version");
+    Ok(serde_json::from_str(text)?)
+}
+
+pub(super) fn to_json(value: &impl Serialize) -> Result<String> {
+    Ok(serde_json::to_string_pretty(value)? + "\n")
+}

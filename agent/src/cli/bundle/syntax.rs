@@ -1,0 +1,130 @@
+//! Reads and writes the generated files that accept the user's own settings, as trees of settings. Pure.
+
+use std::sync::Arc;
+
+use anyhow::{Result, bail};
+use dcs_core::codec::merge_patch;
+use serde_json::{Map, Value, json};
+
+use crate::config::{Source, yaml};
+
+/// The only setting of a file without structure.
+const CONTENT: &str = "the content";
+const INCLUDE: &str = "%include";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::cli) enum Syntax {
+    /// The agent merges the layers when it reads them. `null` removes a setting.
+    Yaml,
+    /// Sections of `key=value`. An empty value removes a setting.
+    Ini,
+    /// PgBouncer's lines of a quoted user and a password. A user alone removes the entry.
+    Users,
+    /// The user's version replaces the whole file.
+    Whole,
+}
+
+impl Syntax {
+    /// `None` for a file that takes no own settings, such as a certificate.
+    pub(in crate::cli) fn of(file: &str) -> Option<Self> {
+        match file {
+            "patroni.yml" | "witness.yml" | "router.yml" | "quoratectl.yml" => Some(Self::Yaml),
+            "pgbackrest.conf" | "pgbackrest-recovery.conf" | "pgbouncer.ini" => Some(Self::Ini),
+            "userlist.txt" => Some(Self::Users),
+            "pgbouncer_hba.conf" | "archive.sh" | "backup.sh" | "probe.sh" | "unused.sh" => Some(Self::Whole),
+            _ => None,
+        }
+    }
+
+    /// Errors name `path`, and quote no secret.
+    pub(in crate::cli) fn parse(self, text: &str, path: &str) -> Result<Value> {
+        let text = text.trim_start_matches('\u{feff}');
+        match self {
+            Self::Yaml => parse_yaml(text, path),
+            Self::Ini => parse_ini(text, path),
+            Self::Users => parse_users(text, path),
+            Self::Whole => Ok(json!({CONTENT: text.replace("\r\n", "\n")})),
+        }
+    }
+
+    pub(in crate::cli) fn write(self, settings: &Value) -> String {
+        let entries = settings.as_object().into_iter().flatten();
+        match self {
+            Self::Yaml => yaml::block(settings),
+            Self::Ini => Vec::from_iter(entries.map(|(name, section)| write_section(name, section))).join("\n"),
+            Self::Users => entries.map(|(user, rest)| format!("\"{user}\" {}\n", rest.as_str().unwrap_or_default())).collect(),
+            Self::Whole => settings[CONTENT].as_str().unwrap_or_default().to_owned(),
+        }
+    }
+}
+
+/// Applies the layer `over` to `settings`.
+pub(in crate::cli) fn patch(settings: &mut Value, over: &Value) {
+    let mut merged = settings.as_object().cloned().unwrap_or_default();
+    if let Some(over) = over.as_object() {
+        merge_patch(&mut merged, over);
+    }
+    *settings = merged.into();
+}
+
+fn parse_yaml(text: &str, path: &str) -> Result<Value> {
+    match yaml::parse(text, &Arc::new(Source::File(path.into())))?.root.to_value() {
+        Value::Null => Ok(json!({})),
+        mapping @ Value::Object(_) => Ok(mapping),
+        _ => bail!("{path} is not a YAML mapping\n\nhint: write it like the generated file, with only the settings that differ"),
+    }
+}
+
+/// The lines that are neither blank nor comments, with their numbers.
+fn significant_lines(text: &str) -> impl Iterator<Item = (&str, usize)> {
+    text.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty() && !line.starts_with(['#', ';']))
+}
+
+/// A key may be repeated, so each has a list of values.
+fn parse_ini(text: &str, path: &str) -> Result<Value> {
+    let mut sections = json!({});
+    let mut section = "";
+    for (line, number) in significant_lines(text) {
+        if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+            section = name;
+            continue;
+        }
+        let included = line.strip_prefix(INCLUDE).map(|file| (INCLUDE, file));
+        let Some((key, value)) = included.or_else(|| line.split_once('=')) else {
+            bail!("{path}:{number}: the line is neither `[section]` nor `key=value`");
+        };
+        if section.is_empty() && key != INCLUDE {
+            bail!("{path}:{number}: the setting is in no section\n\nhint: add the generated file's heading, such as `[global]`");
+        }
+        match (&mut sections[section][key.trim()], value.trim()) {
+            (values, "") => *values = Value::Null,
+            (Value::Array(values), value) => values.push(value.into()),
+            (values, value) => *values = json!([value]),
+        }
+    }
+    Ok(sections)
+}
+
+fn write_section(name: &str, section: &Value) -> String {
+    let mut text = if name.is_empty() { String::new() } else { format!("[{name}]\n") };
+    for (key, values) in section.as_object().into_iter().flatten() {
+        let separator = if key == INCLUDE { ' ' } else { '=' };
+        let values = values.as_array().map_or(vec![""], |values| values.iter().filter_map(Value::as_str).collect());
+        text.extend(values.into_iter().map(|value| format!("{key}{separator}{value}\n")));
+    }
+    text
+}
+
+fn parse_users(text: &str, path: &str) -> Result<Value> {
+    let mut users = Map::new();
+    for (line, number) in significant_lines(text) {
+        // A quote within the name is doubled.
+        let after_name = line.strip_prefix('"').and_then(|rest| {
+            let end = rest.replace("\"\"", "__").find('"')?;
+            Some((&rest[..end], rest[end + 1..].trim()))
+        });
+        let Some((user, rest)) = after_name else { bail!("{path}:{number}: the line does not begin with a user name in double quotes") };
+        users.insert(user.to_owned(), if rest.is_empty() { Value::Null } else { rest.into() });
+    }
+    Ok(users.into())
+}

@@ -1,0 +1,103 @@
+//! The directory of a cluster, as `quorate deploy` reads it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Result, bail, ensure};
+use serde_json::json;
+
+use crate::cli::apply::session::Resident;
+use crate::cli::bundle::edits::changed_keys;
+use crate::cli::bundle::syntax::Syntax;
+use crate::cli::bundle::{Bundle, Layer};
+use crate::cli::init::change::{FORMER, own_passwords};
+use crate::cli::init::cluster::{CA_CERT, Cluster, Member};
+use crate::cli::init::directory::{Directory, absolute};
+use crate::cli::init::pending::Pending;
+use crate::cli::init::publish::{Certificates, publish};
+use crate::cli::init::render::REPLICATION_LIMITS;
+use crate::cli::init::{self, DEFAULT_DAYS, RECORD};
+
+pub(super) struct Description {
+    /// It stays locked, so that no `quorate init` changes it meanwhile.
+    pub(super) directory: Directory,
+    pub(super) cluster: Cluster,
+    bundles: BTreeMap<String, Bundle>,
+    pub(super) remarks: Vec<String>,
+}
+
+/// The only directory of a cluster in or below the working directory.
+pub(super) fn find() -> Result<String> {
+    let below = std::fs::read_dir(".")?.flatten().map(|entry| entry.path());
+    let candidates = Vec::from_iter(below.filter(|path| path.join(init::CONTROL_TOOL).exists() && path.join(RECORD).exists()));
+    match &candidates[..] {
+        _ if std::path::Path::new(RECORD).exists() => absolute("."),
+        [only] => absolute(&only.to_string_lossy()),
+        _ => bail!("found {} directories of clusters here\n\nhint: name one, as in `quorate deploy main`", candidates.len()),
+    }
+}
+
+impl Description {
+    /// Reads the directory, after it has brought the members' files up to date with the own settings.
+    pub(super) fn open(path: &str) -> Result<Self> {
+        let mut directory = Directory::open(path)?;
+        ensure!(
+            directory.has(RECORD) && !directory.has(crate::cli::bundle::MANIFEST),
+            "{path} does not describe a cluster\n\n\
+             hint: pass the directory that `quorate init` wrote; if it is lost, see \"Lost directory\" in the manual"
+        );
+        let cluster = init::read(&mut directory)?;
+        let mut description = Self { directory, cluster, bundles: BTreeMap::new(), remarks: Vec::new() };
+        description.save()?;
+        Ok(description)
+    }
+
+    /// Records that the pending change is deployed.
+    pub(super) fn finish(&mut self) -> Result<()> {
+        for file in own_passwords(&self.cluster) {
+            self.directory.remove(&format!("{file}{FORMER}"));
+        }
+        self.cluster.pending = Pending::default();
+        self.save()
+    }
+
+    fn save(&mut self) -> Result<()> {
+        self.remarks = publish(&mut self.cluster, &mut self.directory, Certificates { must_renew: false, days: DEFAULT_DAYS })?;
+        self.directory.commit()?;
+        let read = |member: &Member| Ok((member.name.clone(), Bundle::read(&self.directory.path_of(&member.name))?));
+        self.bundles = self.cluster.members.iter().map(read).collect::<Result<_>>()?;
+        Ok(())
+    }
+
+    pub(super) fn bundle(&self, member: &Member) -> &Bundle {
+        self.bundles.get(&member.name).expect("every member has a directory")
+    }
+
+    pub(super) fn resident(&self, member: &Member) -> Result<Resident> {
+        Ok(Resident { member: member.identity(), ca: self.directory.read(CA_CERT)? })
+    }
+
+    /// The password in `file`, or the one before a pending rotation.
+    pub(super) fn password(&self, file: &str, is_former: bool) -> Result<String> {
+        let name = if is_former { format!("{file}{FORMER}") } else { file.to_owned() };
+        Ok(self.directory.read(&name)?.trim_start_matches('\u{feff}').trim_matches(['\r', '\n']).to_owned())
+    }
+
+    /// The parameters of PostgreSQL for which `deploy` restarts the servers. The user chooses the time for all others.
+    pub(super) fn parameters(&self) -> BTreeSet<String> {
+        let mut names = BTreeSet::from(["listen_addresses".to_owned()]);
+        for settings in self.bundles.values().filter_map(|bundle| bundle.settings().ok()) {
+            names.extend(settings["postgresql"]["parameters"].as_object().into_iter().flat_map(|parameters| parameters.keys().cloned()));
+        }
+        if !self.cluster.pending.joining.is_empty() {
+            names.extend(REPLICATION_LIMITS.map(str::to_owned));
+        }
+        names
+    }
+
+    /// Whether the description has an own setting `key` for this `file` of `member`.
+    pub(super) fn sets(&self, member: &Member, file: &str, key: &str) -> bool {
+        let layers = [Layer::All, Layer::Member].map(|layer| self.bundle(member).files.get(&layer.of(file)));
+        let mut settings = layers.into_iter().flatten().filter_map(|text| Syntax::of(file)?.parse(text, file).ok());
+        settings.any(|layer| changed_keys(&json!({}), &layer).iter().any(|known| known == key))
+    }
+}

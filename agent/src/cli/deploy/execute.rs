@@ -1,0 +1,208 @@
+//! Carries out the steps of a plan. Before a member stops, its step looks at the cluster again.
+
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, bail, ensure};
+use dcs_core::registry::Registry;
+use tokio::time::{Instant, sleep};
+
+use super::access::Access;
+use super::description::Description;
+use super::hosts::Hosts;
+use super::live::{Live, Purpose};
+use super::sql;
+use super::step::Step;
+use crate::cli::apply::session::Request;
+use crate::cli::init::cluster::{Kind, Member};
+use crate::console::prompt::Console;
+use crate::control::Severity;
+
+const POLL: Duration = Duration::from_millis(500);
+/// How long a wait lasts for a state that needs no lengthy work.
+pub(super) const SETTLE: Duration = Duration::from_secs(60);
+/// How long a member may make no progress while it joins.
+const STALL: Duration = Duration::from_secs(300);
+/// How often an unchanged reason for a wait is shown.
+const REMINDER: Duration = Duration::from_secs(30);
+/// A clone and a start each end once. A node whose work ends this often keeps failing.
+const MOST_ATTEMPTS: u32 = 8;
+const MOST_SWITCHOVERS: usize = 3;
+
+pub(super) struct Executor<'a> {
+    pub(super) description: Description,
+    pub(super) registry: &'a Registry,
+    pub(super) hosts: Hosts,
+    pub(super) access: Access,
+    pub(super) console: Console,
+}
+
+/// Paces a wait, and shows its reason.
+pub(super) struct Patience {
+    limit: Duration,
+    since: Instant,
+    shown: (String, Instant),
+}
+
+impl Patience {
+    pub(super) fn new(limit: Duration) -> Self {
+        Self { limit, since: Instant::now(), shown: (String::new(), Instant::now()) }
+    }
+
+    /// Sleeps until the next look. After the limit, fails with `reason`.
+    pub(super) async fn again(&mut self, reason: &str, console: &mut Console) -> Result<()> {
+        ensure!(self.since.elapsed() < self.limit, "{reason} (waited {} s)", self.limit.as_secs());
+        if self.shown.0 != reason || self.shown.1.elapsed() >= REMINDER {
+            console.progress(&format!("      waiting: {reason}"));
+            self.shown = (reason.to_owned(), Instant::now());
+        }
+        sleep(POLL).await;
+        Ok(())
+    }
+}
+
+impl Executor<'_> {
+    pub(super) async fn execute(&mut self, step: &Step) -> Result<()> {
+        let description = &self.description;
+        let bundle = |member: &Member| description.bundle(member).clone();
+        let (member, request) = match step {
+            Step::PrepareRepository(member) => (member, Request::PrepareRepository(bundle(member))),
+            Step::Apply(member) | Step::Install(member) => (member, Request::Apply(bundle(member))),
+            Step::Restart(member) => (member, Request::Restart(description.resident(member)?)),
+            Step::Stop(member) => (member, Request::Retire(description.resident(member)?)),
+            Step::SetPasswords => {
+                sql::set_passwords(description).await?;
+                self.access = Access::new(description, self.registry, false)?;
+                return Ok(());
+            }
+            Step::CreateDatabase(name) => {
+                let remark = sql::create_database(description, name).await?;
+                return remark.map_or(Ok(()), |remark| Ok(self.console.line(remark)?));
+            }
+            Step::Configure(..) | Step::RemoveVoter(_) | Step::Backup => {
+                return self.access.run(&step.control_line(&description.cluster).unwrap_or_default()).await;
+            }
+            Step::Reload => return self.reload().await,
+            Step::RestartServers => return self.restart_servers().await,
+            Step::Await(member) => return self.await_member(member).await,
+            Step::Release(member, purpose) => return self.release(member, *purpose).await,
+            Step::PlanAgain => return self.look().await.map(drop),
+            Step::Finish => return self.description.finish(),
+            Step::Check => return self.check().await,
+        };
+        self.hosts.request(description, member, request).await.map(drop)
+    }
+
+    /// The cluster, once it can be read.
+    pub(super) async fn look(&mut self) -> Result<Live> {
+        let mut patience = Patience::new(SETTLE);
+        loop {
+            match self.access.observe().await {
+                Ok(live) => return Ok(live),
+                Err(reason) => patience.again(&reason, &mut self.console).await?,
+            }
+        }
+    }
+
+    /// A signal reports no result, and the REST API does. It also proves that the node has the description's password.
+    async fn reload(&mut self) -> Result<()> {
+        let mut patience = Patience::new(SETTLE);
+        for node in self.look().await?.nodes.keys() {
+            let is_leaving = self.description.cluster.pending.leaving.iter().any(|member| member.name == *node);
+            if is_leaving || self.description.cluster.member(node).is_none() {
+                continue;
+            }
+            while let Err(error) = self.access.reload(node).await {
+                patience.again(&format!("{node} has not accepted its files: {error:#}"), &mut self.console).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn restart_servers(&mut self) -> Result<()> {
+        let parameters = self.description.parameters();
+        if self.look().await?.nodes.values().all(|node| node.pending.is_disjoint(&parameters)) {
+            return Ok(());
+        }
+        self.access.run(&["restart", &self.description.cluster.name, "--rolling", "--pending", "--force"].map(String::from)).await
+    }
+
+    /// A clone or recovery takes as long as the data require, so only a lack of progress ends the wait.
+    async fn await_member(&mut self, member: &Member) -> Result<()> {
+        let mut patience = Patience::new(STALL);
+        let (mut was_working, mut attempts, mut position) = (false, 0, 0);
+        loop {
+            let mut reason = match self.access.observe().await {
+                Err(reason) => reason,
+                Ok(live) => {
+                    let Some(reason) = live.missing_to_join(&self.description.cluster, member) else { return Ok(()) };
+                    // Without a primary, the member waits for the node that creates the cluster.
+                    let mut awaited = live.nodes.iter().filter(|(name, _)| **name == member.name || live.primary().is_none());
+                    let is_working = awaited.any(|(_, node)| node.is_working);
+                    let replayed = live.nodes.get(&member.name).map_or(position, |node| node.position);
+                    if is_working || replayed > position {
+                        patience.since = Instant::now();
+                    }
+                    attempts += u32::from(was_working && !is_working);
+                    (was_working, position) = (is_working, replayed);
+                    reason
+                }
+            };
+            if attempts >= MOST_ATTEMPTS || patience.since.elapsed() >= REMINDER {
+                reason += &self.findings_about(member).await;
+            }
+            let hint = format!("hint: read the log of {}, and check that its ports are open; its agent keeps trying", member.name);
+            ensure!(attempts < MOST_ATTEMPTS, "{} keeps failing: {reason}\n\n{hint}", member.name);
+            patience.again(&reason, &mut self.console).await.map_err(|error| anyhow!("{error}\n\n{hint}"))?;
+        }
+    }
+
+    /// The critical findings of `quoratectl check`, and those about `member`.
+    async fn findings_about(&mut self, member: &Member) -> String {
+        let findings = self.access.check().await.map(|report| report.findings).unwrap_or_default();
+        let relevant =
+            findings.iter().filter(|finding| finding.severity == Severity::Critical || finding.member.as_ref() == Some(&member.name));
+        relevant.map(|finding| format!("; {}", finding.cause)).collect()
+    }
+
+    async fn release(&mut self, member: &Member, purpose: Purpose) -> Result<()> {
+        let mut patience = Patience::new(SETTLE);
+        let mut switchovers = 0;
+        loop {
+            let (live, cluster) = (self.look().await?, &self.description.cluster);
+            if let Some(obstacle) = live.obstacle(cluster, member, purpose) {
+                patience.again(&obstacle, &mut self.console).await?;
+                continue;
+            }
+            let successors = live.successors(cluster, member);
+            // The only node of a cluster restarts in place.
+            if member.kind != Kind::Node || !live.is_led_by(cluster, member, purpose) || successors.is_empty() {
+                return Ok(());
+            }
+            let candidate = successors[switchovers % successors.len()];
+            let words = ["switchover", &cluster.name, "--leader", &member.name, "--candidate", candidate, "--force"];
+            let outcome = self.access.run(&words.map(String::from)).await;
+            switchovers += 1;
+            patience = Patience::new(SETTLE);
+            match outcome {
+                Err(error) if switchovers >= MOST_SWITCHOVERS => bail!("the primary has not moved away from {}: {error:#}", member.name),
+                Err(error) => patience.again(&format!("the switchover failed: {error:#}"), &mut self.console).await?,
+                Ok(()) => ensure!(switchovers <= MOST_SWITCHOVERS, "the primary keeps returning to {}", member.name),
+            }
+        }
+    }
+
+    /// A critical finding may pass by itself just after a change.
+    async fn check(&mut self) -> Result<()> {
+        let mut patience = Patience::new(SETTLE);
+        loop {
+            let findings = self.access.check().await?.findings;
+            let Some(finding) = findings.iter().find(|finding| finding.severity == Severity::Critical) else { break };
+            if patience.again(&finding.cause, &mut self.console).await.is_err() {
+                break;
+            }
+        }
+        let status = self.access.run_unchecked(&["check".to_owned()]).await?;
+        ensure!(status < crate::ctl::commands::check::CRITICAL, "the change is deployed, but the cluster has a critical finding");
+        Ok(())
+    }
+}

@@ -1,0 +1,195 @@
+//! The observed state of the running cluster, and whether it can spare a member. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ha_engine::settings::values;
+use serde_json::Value;
+
+use crate::cli::init::cluster::{Cluster, Kind, Member};
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Live {
+    /// The holder of the leader lock.
+    pub(super) leader: Option<String>,
+    /// The nodes whose agents respond.
+    pub(super) nodes: BTreeMap<String, Node>,
+    /// The members of Raft by address. Empty with an external store.
+    pub(super) peers: BTreeMap<String, Peer>,
+    /// The dynamic configuration.
+    pub(super) config: Value,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Node {
+    /// The address of its REST API.
+    pub(super) address: String,
+    pub(super) state: String,
+    pub(super) is_streaming: bool,
+    /// Whether a clone, a bootstrap or a start is in progress.
+    pub(super) is_working: bool,
+    /// The replayed WAL position.
+    pub(super) position: u64,
+    pub(super) is_nofailover: bool,
+    pub(super) is_nostream: bool,
+    /// The parameters that need a restart.
+    pub(super) pending: BTreeSet<String>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Peer {
+    pub(super) is_voter: bool,
+    pub(super) responds: bool,
+}
+
+/// Why a member stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Restart,
+    Leave,
+}
+
+impl Node {
+    fn is_running(&self) -> bool {
+        self.state == "running"
+    }
+}
+
+impl Live {
+    pub(super) fn is_set(&self, switch: &str) -> bool {
+        values::switch(&self.config[switch])
+    }
+
+    /// The leader, if its server runs.
+    pub(super) fn primary(&self) -> Option<&str> {
+        self.leader.as_deref().filter(|leader| self.nodes.get(*leader).is_some_and(Node::is_running))
+    }
+
+    /// A replacement has its predecessor's name, so the address must match too.
+    pub(super) fn node(&self, cluster: &Cluster, member: &Member) -> Option<&Node> {
+        self.nodes.get(&member.name).filter(|node| member.kind == Kind::Node && node.address == member.address(cluster.ports.rest))
+    }
+
+    pub(super) fn peer(&self, cluster: &Cluster, member: &Member) -> Option<Peer> {
+        self.peers.get(&cluster.raft_address(member)).copied().filter(|_| cluster.is_voter(member))
+    }
+
+    pub(super) fn responds(&self, cluster: &Cluster, member: &Member) -> bool {
+        self.node(cluster, member).is_some() || self.peer(cluster, member).is_some_and(|peer| peer.responds)
+    }
+
+    pub(super) fn voters(&self) -> usize {
+        self.peers.values().filter(|peer| peer.is_voter).count()
+    }
+
+    /// What `member` lacks to be a full member.
+    pub(super) fn missing_to_join(&self, cluster: &Cluster, member: &Member) -> Option<String> {
+        let name = &member.name;
+        if cluster.is_voter(member) && !self.peer(cluster, member).is_some_and(|peer| peer.is_voter && peer.responds) {
+            return Some(format!("{name} does not vote in Raft yet"));
+        }
+        if member.kind != Kind::Node {
+            return None;
+        }
+        let Some(node) = self.node(cluster, member) else { return Some(format!("the agent of {name} does not respond")) };
+        if !node.is_running() {
+            return Some(format!("{name} is in the state `{}`", node.state));
+        }
+        // A delayed standby streams only after its replay.
+        let needs_no_stream = node.is_nostream || node.is_nofailover || self.leader.as_ref() == Some(name);
+        (!node.is_streaming && !needs_no_stream).then(|| format!("{name} does not stream yet"))
+    }
+
+    /// Whether `member` runs the primary. One that restarts may have a former address.
+    pub(super) fn is_led_by(&self, cluster: &Cluster, member: &Member, purpose: Purpose) -> bool {
+        self.primary() == Some(&member.name) && (purpose == Purpose::Restart || self.node(cluster, member).is_some())
+    }
+
+    /// The standbys that can take over from `member`, best first. Applications may not know a new node yet.
+    pub(super) fn successors(&self, cluster: &Cluster, member: &Member) -> Vec<&str> {
+        let able = self.nodes.iter().filter(|(name, node)| **name != member.name && node.is_streaming && !node.is_nofailover);
+        let mut names = Vec::from_iter(able.map(|(name, _)| name.as_str()));
+        let is_staying = |name: &str| cluster.member(name).is_some_and(|member| self.node(cluster, member).is_some());
+        names.sort_by_key(|name| (!is_staying(name), cluster.pending.joining.contains(*name)));
+        names
+    }
+
+    /// Why stopping `member` would cost the cluster its data, its writes or its majority. The primary must move away first.
+    pub(super) fn obstacle(&self, cluster: &Cluster, member: &Member, purpose: Purpose) -> Option<String> {
+        self.obstacle_in_data(cluster, member, purpose).or_else(|| self.obstacle_in_raft(cluster, member, purpose))
+    }
+
+    fn obstacle_in_data(&self, cluster: &Cluster, member: &Member, purpose: Purpose) -> Option<String> {
+        let name = &member.name;
+        let is_only_node = purpose == Purpose::Restart && cluster.of_kind(Kind::Node).count() == 1;
+        if member.kind != Kind::Node || is_only_node {
+            return None;
+        }
+        let Some(primary) = self.primary() else { return Some("the cluster has no running primary".to_owned()) };
+        if self.is_led_by(cluster, member, purpose) && self.successors(cluster, member).is_empty() {
+            return Some(format!("{name} is the primary, and no standby can take over"));
+        }
+        let is_in_use = primary == name || self.nodes.get(name).is_some_and(|node| node.is_streaming);
+        let copies = self.nodes.iter().filter(|(other, node)| *other != name && (*other == primary || node.is_streaming)).count();
+        let stops_commits = self.is_set("synchronous_mode_strict") && is_in_use && copies < 2;
+        stops_commits.then(|| format!("without {name}, commits would have no standby, and `synchronous_mode_strict` is on"))
+    }
+
+    fn obstacle_in_raft(&self, cluster: &Cluster, member: &Member, purpose: Purpose) -> Option<String> {
+        if !cluster.is_voter(member) {
+            return None;
+        }
+        let (address, described) = (cluster.raft_address(member), cluster.all_partners());
+        // A member with a new address may still vote under one that the description has forgotten.
+        let may_be_member = |peer: &String| *peer == address || (purpose == Purpose::Restart && !described.contains(peer));
+        let responding = Vec::from_iter(self.peers.iter().filter(|(_, peer)| peer.is_voter && peer.responds).map(|(address, _)| address));
+        if !responding.iter().any(|peer| may_be_member(peer)) {
+            return None;
+        }
+        let (voters, others) = (self.voters(), responding.len() - 1);
+        let needed = match purpose {
+            Purpose::Restart if voters <= 2 => voters - 1,
+            Purpose::Leave if self.leaves_raft_first(cluster, member) => 1,
+            _ => voters / 2 + 1,
+        };
+        (others < needed).then(|| format!("without {}, only {others} of Raft's {voters} voters would run", member.name))
+    }
+
+    /// One of two voters is no majority, so the other must still run while it is removed.
+    pub(super) fn leaves_raft_first(&self, cluster: &Cluster, member: &Member) -> bool {
+        self.voters() == 2 && self.must_leave_raft(cluster, member)
+    }
+
+    /// A new voter at the same address replaces the former one by itself.
+    pub(super) fn must_leave_raft(&self, cluster: &Cluster, member: &Member) -> bool {
+        let address = cluster.raft_address(member);
+        self.peer(cluster, member).is_some() && cluster.voters().all(|voter| cluster.raft_address(voter) != address)
+    }
+
+    /// The expected state once `member` has joined.
+    pub(super) fn assume_joined(&mut self, cluster: &Cluster, member: &Member) {
+        if cluster.is_voter(member) {
+            self.peers.insert(cluster.raft_address(member), Peer { is_voter: true, responds: true });
+        }
+        if member.kind == Kind::Node {
+            let node = self.nodes.entry(member.name.clone()).or_default();
+            (node.address, node.state) = (member.address(cluster.ports.rest), "running".to_owned());
+            node.is_streaming = self.leader.as_ref() != Some(&member.name);
+        }
+    }
+
+    /// The expected state once `member` has handed over and stopped.
+    pub(super) fn assume_stopped(&mut self, cluster: &Cluster, member: &Member) {
+        if self.is_led_by(cluster, member, Purpose::Leave) {
+            self.leader = self.successors(cluster, member).first().map(|name| (*name).to_owned());
+            if let Some(node) = self.leader.as_ref().and_then(|leader| self.nodes.get_mut(leader)) {
+                node.is_streaming = false;
+            }
+        }
+        if self.node(cluster, member).is_some() {
+            self.nodes.remove(&member.name);
+        }
+        if let Some(peer) = self.peers.get_mut(&cluster.raft_address(member)).filter(|_| cluster.is_voter(member)) {
+            peer.responds = false;
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! `quorate deploy`: brings the hosts and the cluster to the state that the directory describes.
+//!
+//! ```text
+//!   description ──────────────────┐
+//!   hosts (ssh, apply --dry-run) ─┼─► plan ─► show, ask ─► execute
+//!   cluster (store, REST, Raft) ──┘      └──► --print
+//! ```
+
+mod access;
+mod description;
+mod execute;
+mod hosts;
+mod live;
+mod loopback;
+mod plan;
+mod sql;
+mod ssh;
+mod step;
+#[cfg(all(feature = "raft", feature = "etcd"))]
+#[cfg(test)]
+mod tests;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use clap::ValueHint;
+use dcs_core::registry::Registry;
+
+use self::access::Access;
+use self::description::Description;
+use self::execute::{Executor, Patience, SETTLE};
+use self::hosts::Hosts;
+use self::live::Live;
+use self::plan::{Observed, Plan};
+use self::step::{Instruction, Step};
+use super::init::directory::absolute;
+use super::init::notes;
+use crate::console::prompt::Console;
+
+/// A change needs a further plan if the cluster cannot be read at first, and another if it replaces every voter.
+const MOST_PLANS: usize = 4;
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Options {
+    /// The directory from `quorate init` [default: the only one here]
+    #[arg(value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = absolute)]
+    directory: Option<String>,
+
+    /// Do not ask for confirmation.
+    #[arg(long, visible_alias = "yes")]
+    force: bool,
+
+    /// Verify the hosts and show the plan, but do not carry it out.
+    #[arg(long, group = "mode")]
+    dry_run: bool,
+
+    /// Print the plan as plain commands, without logging in to any host.
+    #[arg(long, group = "mode")]
+    print: bool,
+
+    /// Carry out one step that --print has shown.
+    #[arg(long, value_name = "STEP", group = "mode")]
+    step: Option<String>,
+}
+
+pub(super) async fn run(options: &Options, registry: &Registry) -> Result<()> {
+    let description = Description::open(&options.directory.clone().map_or_else(description::find, Ok)?)?;
+    let access = Access::new(&description, registry, false)?;
+    let mut executor = Executor { description, registry, hosts: Hosts::default(), access, console: Console::standard() };
+    for remark in &executor.description.remarks {
+        executor.console.progress(remark);
+    }
+    if let Some(step) = &options.step {
+        return execute_one(&mut executor, step).await;
+    }
+    if options.print {
+        return print(&mut executor).await;
+    }
+    executor.hosts = Hosts::connect(&executor.description.cluster, &mut executor.console).await?;
+    deploy(&mut executor, options).await
+}
+
+async fn deploy(executor: &mut Executor<'_>, options: &Options) -> Result<()> {
+    let pending = executor.description.cluster.pending.clone();
+    let name = executor.description.cluster.name.clone();
+    for round in 0..MOST_PLANS {
+        let (hosts, leaving) = executor.hosts.inspect(&executor.description).await?;
+        let is_creating = executor.description.cluster.pending.is_creation && hosts.values().any(|host| host.is_new);
+        let live = match hosts.values().any(|host| host.is_running) {
+            true => observe(executor, !is_creating).await?,
+            false => Err("no member is running".to_owned()),
+        };
+        let observed = Observed { hosts, leaving, live };
+        let plan = plan::plan(&executor.description, &observed)?;
+        executor.console.write(&shown(&name, &plan, &observed))?;
+        if plan.steps.is_empty() || options.dry_run {
+            return Ok(());
+        }
+        let is_harmless = |step: &Step| matches!(step, Step::Apply(_) | Step::Reload | Step::Finish | Step::Check);
+        let is_agreed = options.force || (round > 0 && plan.steps.iter().all(is_harmless));
+        if !is_agreed {
+            let answer = executor.console.confirm("Carry out this plan?").await;
+            ensure!(answer.unwrap_or(false), "the plan was not confirmed\n\nhint: in a script, pass --force");
+        }
+        execute_all(executor, &plan).await?;
+        if executor.description.cluster.pending.is_empty() && plan.steps.last() != Some(&Step::PlanAgain) {
+            if pending.is_creation || pending.changes_members() || !pending.databases.is_empty() || !pending.moved.is_empty() {
+                let Description { cluster, directory, .. } = &executor.description;
+                executor.console.line(format!("\n{}", notes::connections(cluster, directory).join("\n")))?;
+            }
+            if !pending.leaving.is_empty() {
+                executor.console.line("A removed member keeps its data and the cluster's passwords: erase it, or rotate the passwords.")?;
+            }
+            return Ok(executor.console.line(format!("\nDeployed: {name} matches its description"))?);
+        }
+    }
+    bail!("the hosts keep changing\n\nhint: check that no other tool writes to /etc/quorate")
+}
+
+async fn execute_all(executor: &mut Executor<'_>, plan: &Plan) -> Result<()> {
+    // The members have the former passwords until that step.
+    executor.access = Access::new(&executor.description, executor.registry, plan.steps.contains(&Step::SetPasswords))?;
+    for (step, number) in plan.steps.iter().zip(1..) {
+        executor.console.line(format!("[{number}/{}] {step}", plan.steps.len()))?;
+        let resumption = "Once that is corrected, the same command continues from here.";
+        executor.execute(step).await.map_err(|error| anyhow!("{error:#}\n\n{resumption}"))?;
+    }
+    Ok(())
+}
+
+/// Reads the cluster. If `may_wait`, a store or primary that is just changing its leader gets the time for that.
+async fn observe(executor: &mut Executor<'_>, may_wait: bool) -> Result<Result<Live, String>> {
+    let pending = executor.description.cluster.pending.clone();
+    if pending.has_new_passwords {
+        let former = Access::new(&executor.description, executor.registry, true)?.observe().await;
+        if former.is_ok() {
+            return Ok(former);
+        }
+    }
+    let has_new_access = pending.renewal.is_some() || pending.has_new_passwords || !pending.moved.is_empty();
+    let may_wait = may_wait && !has_new_access && (pending.is_creation || pending.changes_members() || pending.has_new_repository);
+    let mut patience = Patience::new(SETTLE);
+    loop {
+        let live = executor.access.observe().await;
+        let reason = match &live {
+            Err(reason) => reason,
+            Ok(live) if pending.changes_members() && live.primary().is_none() && !live.is_set("pause") => "the cluster has no primary",
+            Ok(_) => return Ok(live),
+        };
+        if !may_wait || patience.again(reason, &mut executor.console).await.is_err() {
+            return Ok(live);
+        }
+    }
+}
+
+fn shown(name: &str, plan: &Plan, observed: &Observed) -> String {
+    let mut lines = vec![match plan.steps.len() {
+        0 => format!("Nothing to do: {name} matches its description"),
+        _ if observed.hosts.values().all(|host| host.is_new) => format!("Plan for the new cluster {name}:"),
+        _ => format!("Plan for {name}:"),
+    }];
+    for (step, number) in plan.steps.iter().zip(1..) {
+        lines.push(format!("{number:>3}. {step}"));
+        let (Step::Apply(member) | Step::Install(member)) = step else { continue };
+        let Some(host) = observed.hosts.get(&member.name).filter(|host| host.is_new == matches!(step, Step::Install(_))) else { continue };
+        // A new member has a dozen files.
+        let changes = host.changes.iter().filter(|change| !(host.is_new && change.starts_with("create ") && change.contains('.')));
+        lines.extend(changes.map(|change| format!("       {change}")));
+    }
+    lines.extend(plan.remarks.iter().cloned());
+    lines.join("\n") + "\n"
+}
+
+/// The plan for hosts that cannot be inspected.
+async fn assumed_plan(executor: &mut Executor<'_>) -> Result<Plan> {
+    let may_wait = !executor.description.cluster.pending.is_creation;
+    let live = observe(executor, may_wait).await?;
+    let (hosts, leaving) = hosts::assume(&executor.description.cluster, live.as_ref().ok());
+    plan::plan(&executor.description, &Observed { hosts, leaving, live })
+}
+
+async fn print(executor: &mut Executor<'_>) -> Result<()> {
+    ensure!(!executor.description.cluster.is_local, "members on loopback need no SSH\n\nhint: omit --print, or pass --dry-run");
+    let plan = assumed_plan(executor).await?;
+    let Description { cluster, directory, .. } = &executor.description;
+    let mut paragraphs = vec![match plan.steps.len() {
+        0 => format!("Nothing to do: the description of {} has no undeployed change", cluster.name),
+        _ => "Run these commands in order, on this machine unless a step names a host. Stop if one fails.".to_owned(),
+    }];
+    let instructions = plan.steps.iter().flat_map(|step| step.instructions(cluster, &directory.path()));
+    paragraphs
+        .extend(instructions.zip(1..).map(|(Instruction { heading, command }, number)| format!("{number}. {heading}.\n     {command}")));
+    paragraphs.extend(plan.remarks);
+    Ok(executor.console.line(paragraphs.join("\n\n"))?)
+}
+
+async fn execute_one(executor: &mut Executor<'_>, text: &str) -> Result<()> {
+    let step = Step::parse(text, &executor.description.cluster)?;
+    if step == Step::Finish {
+        ensure_deployed(executor).await.context("the change is not deployed yet")?;
+    }
+    executor.execute(&step).await?;
+    if step == Step::Finish && !executor.description.cluster.pending.is_empty() {
+        executor.console.line("The members' files have changed once more. Run `quorate deploy --print` again.")?;
+    }
+    Ok(executor.console.line(format!("Done: {step}"))?)
+}
+
+/// The description forgets the leaving members and the former passwords, so the cluster must not have them any more.
+async fn ensure_deployed(executor: &mut Executor<'_>) -> Result<()> {
+    let live = executor.look().await?;
+    let cluster = &executor.description.cluster;
+    let pending = &cluster.pending;
+    for member in cluster.members.iter().filter(|member| pending.joining.contains(&member.name)) {
+        live.missing_to_join(cluster, member).map_or(Ok(()), |reason| Err(anyhow!(reason)))?;
+    }
+    for old in pending.leaving.iter().filter(|old| cluster.members.iter().all(|new| !new.has_ports_of(old))) {
+        ensure!(!live.responds(cluster, old) && !live.must_leave_raft(cluster, old), "{} has not left", old.name);
+    }
+    ensure!(!pending.is_creation || live.primary().is_some(), "the cluster has no primary");
+    ensure!(!pending.has_new_passwords || sql::has_passwords(&executor.description).await, "PostgreSQL lacks the new passwords");
+    Ok(())
+}

@@ -1,0 +1,323 @@
+//! Plans the steps from the observed state to the description. Pure, so the next run plans the rest of an interrupted one.
+//!
+//! New credentials come first, because the cluster may be unreachable without them. New members join before others leave, and members
+//! stop one at a time.
+
+mod members;
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, bail, ensure};
+use ha_engine::settings::values;
+
+use super::description::Description;
+use super::live::{Live, Purpose};
+use super::step::Step;
+use crate::cli::apply::Report;
+use crate::cli::init::backup::render::SCHEDULE;
+use crate::cli::init::cluster::{Cluster, Kind, Member};
+use crate::cli::init::pending::Pending;
+use crate::cli::init::render::{DEFAULT_REPLICATION_LIMIT, REPLICATION_LIMITS, replication_limit};
+
+/// A clone takes one WAL sender more than a standby, and one more stays for other consumers.
+const SPARE_SENDERS: usize = 2;
+
+#[derive(Clone, Debug)]
+pub(super) struct Observed {
+    /// What `quorate apply --dry-run` reports for each member.
+    pub(super) hosts: BTreeMap<String, Report>,
+    pub(super) leaving: Vec<(Member, Presence)>,
+    /// The cluster, or why it cannot be read.
+    pub(super) live: Result<Live, String>,
+}
+
+/// Whether a leaving member is on its host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Presence {
+    Active,
+    Absent,
+    /// Why the host cannot be reached.
+    Unknown(String),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) steps: Vec<Step>,
+    pub(super) remarks: Vec<String>,
+}
+
+pub(super) fn plan(description: &Description, observed: &Observed) -> Result<Plan> {
+    let cluster = &description.cluster;
+    let mut planner = Planner { description, cluster, pending: &cluster.pending, observed, plan: Plan::default() };
+    planner.ensure_one_version()?;
+    planner.compare_own_settings()?;
+    let has_leader = observed.live.as_ref().is_ok_and(|live| live.leader.is_some());
+    let is_creating = cluster.pending.is_creation && !has_leader && planner.new_members().any(|member| member.batch == 0);
+    match &observed.live {
+        _ if is_creating => planner.create()?,
+        Ok(live) => planner.change(live.clone())?,
+        Err(reason) => planner.restore_access(reason)?,
+    }
+    Ok(planner.plan)
+}
+
+struct Planner<'a> {
+    description: &'a Description,
+    cluster: &'a Cluster,
+    pending: &'a Pending,
+    observed: &'a Observed,
+    plan: Plan,
+}
+
+impl<'a> Planner<'a> {
+    fn members(&self, condition: impl Fn(&Report) -> bool + 'a) -> impl Iterator<Item = &'a Member> + 'a {
+        let hosts = &self.observed.hosts;
+        self.cluster.members.iter().filter(move |member| hosts.get(&member.name).is_some_and(&condition))
+    }
+
+    fn new_members(&self) -> impl Iterator<Item = &'a Member> + 'a {
+        self.members(|host| host.is_new)
+    }
+
+    fn add(&mut self, step: Step) {
+        self.plan.steps.push(step);
+    }
+
+    fn add_each(&mut self, members: impl IntoIterator<Item = &'a Member>, step: impl Fn(Member) -> Step) {
+        self.plan.steps.extend(members.into_iter().cloned().map(step));
+    }
+
+    /// A standby must have the major version of its primary.
+    fn ensure_one_version(&self) -> Result<()> {
+        let version = |member: &'a Member| Some((&member.name, self.observed.hosts.get(&member.name)?.version?));
+        let of_data = self.members(|host| !host.is_new).filter_map(version).max_by_key(|(_, version)| *version);
+        let Some((first, expected)) = of_data.or_else(|| self.new_members().find_map(version)) else { return Ok(()) };
+        let Some((name, found)) = self.new_members().filter_map(version).find(|(_, version)| *version != expected) else { return Ok(()) };
+        bail!(
+            "{name} would run PostgreSQL {found}, but {first} has version {expected}\n\n\
+             hint: install that version, and set `postgresql.bin_dir` in the directory's settings/patroni.yml"
+        )
+    }
+
+    /// A new node gets only the description's settings. With another retention or cipher, it would expire or damage the backups.
+    fn compare_own_settings(&mut self) -> Result<()> {
+        for new in self.new_members() {
+            let own = self.observed.hosts.get(&new.name).map_or(&[][..], |host| &host.local_settings);
+            for other in self.members(|host| !host.is_new).filter(|other| other.kind == new.kind) {
+                let is_missing =
+                    |setting: &&(String, String)| !own.contains(setting) && !self.description.sets(new, &setting.0, &setting.1);
+                let missing = Vec::from_iter(self.observed.hosts[&other.name].local_settings.iter().filter(is_missing));
+                if let Some((file, key)) = missing.iter().find(|(file, key)| file == "pgbackrest.conf" && key.contains(".repo")) {
+                    bail!(
+                        "the host of {} sets `{key}` for {file}, and {} would lack that\n\nhint: set it in the directory's settings/{file}",
+                        other.name,
+                        new.name
+                    );
+                }
+                if !missing.is_empty() {
+                    let keys = Vec::from_iter(missing.iter().map(|(file, key)| format!("{key} for {file}"))).join(", ");
+                    let remedy = "To share them, put them into the directory's settings/";
+                    self.plan
+                        .remarks
+                        .push(format!("{} does not get the settings on the host of {}: {keys}. {remedy}", new.name, other.name));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn create(&mut self) -> Result<()> {
+        ensure!(
+            self.cluster.members.iter().any(|member| member.is_founder),
+            "every node that could create the cluster has been removed\n\nhint: move the directory away, and run `quorate init` again"
+        );
+        self.prepare_repository();
+        self.add_each(self.members(|host| !host.is_new && !host.changes.is_empty()), Step::Apply);
+        // The adopted server comes last. It can then lead at once, because the store has a majority, and is down for one restart only.
+        let mut first_members = Vec::from_iter(self.new_members().filter(|member| member.batch == 0));
+        first_members.sort_by_key(|member| self.cluster.adopted_by(member).is_some());
+        self.add_each(first_members, Step::Install);
+        self.add_each(self.cluster.members.iter().filter(|member| member.batch == 0 && member.kind != Kind::Router), Step::Await);
+        if self.pending.changes_members() {
+            self.add(Step::PlanAgain);
+        } else {
+            self.finish();
+        }
+        Ok(())
+    }
+
+    /// Without a view of the cluster, only the steps that may restore it are safe.
+    fn restore_access(&mut self, reason: &str) -> Result<()> {
+        ensure!(
+            self.members(|host| !host.is_new).any(|member| member.kind == Kind::Node),
+            "no host has a node of this cluster, and installing them would create an empty database\n\n\
+             hint: check the addresses; to recover a lost cluster, run `quorate init --from-backup` with another --out"
+        );
+        let has_changes = self.members(|host| !host.is_new && (!host.changes.is_empty() || host.needs_restart)).next().is_some();
+        let has_new_access = self.pending.renewal.is_some() || self.pending.has_new_passwords || !self.pending.moved.is_empty();
+        let adds_backups = self.pending.has_new_repository && self.members(|host| host.changes_repository).next().is_some();
+        let needs_view = adds_backups || (self.pending.changes_members() && !has_new_access);
+        ensure!(
+            has_changes && !needs_view,
+            "cannot read the cluster: {reason}\n\n\
+             hint: this machine must reach the store and the REST API; if the cluster is down, see \"Emergencies\" in the manual"
+        );
+        if let Some(member) = self.members(|host| host.is_outdated).next() {
+            bail!("{} runs an earlier version, and the cluster cannot be read: {reason}\n\nhint: restart its service", member.name);
+        }
+        self.plan.remarks.push(format!("The cluster cannot be read yet: {reason}"));
+        self.update_files()?;
+        self.add_each(self.members(|host| host.needs_restart), Step::Restart);
+        self.add(Step::PlanAgain);
+        Ok(())
+    }
+
+    fn change(&mut self, mut live: Live) -> Result<()> {
+        self.ensure_no_other_archive(&live)?;
+        for member in self.members(|host| host.is_outdated) {
+            self.restart(member, &mut live)?;
+        }
+        self.update_files()?;
+        for member in self.members(|host| host.needs_restart) {
+            self.restart(member, &mut live)?;
+        }
+        self.bring_parameters_into_effect(&live);
+        self.change_members(&mut live)?;
+        if self.pending.has_new_repository && !self.pending.is_creation {
+            if live.config["quorate"]["backup_schedule"].is_null() {
+                self.add(Step::Configure("quorate.backup_schedule".to_owned(), SCHEDULE.to_owned()));
+            }
+            self.add(Step::Backup);
+        }
+        self.ensure_not_paused(&live)?;
+        self.remark_on_absentees(&live);
+        if !self.pending.is_empty() || !self.plan.steps.is_empty() {
+            self.finish();
+        }
+        Ok(())
+    }
+
+    /// The nodes' files would silently override an archive in the dynamic configuration.
+    fn ensure_no_other_archive(&self, live: &Live) -> Result<()> {
+        if !self.pending.has_new_repository || self.pending.is_creation {
+            return Ok(());
+        }
+        for name in ["archive_command", "archive_library"] {
+            ensure!(
+                !values::is_set(&live.config["postgresql"]["parameters"][name]),
+                "the dynamic configuration sets `{name}`, and --backup-repo would end that archive\n\n\
+                 hint: remove it with `quoratectl edit-config -p {name}=null`"
+            );
+        }
+        Ok(())
+    }
+
+    fn ensure_not_paused(&self, live: &Live) -> Result<()> {
+        let needs_the_agents = |step: &Step| matches!(step, Step::Install(_) | Step::Release(..) | Step::Backup);
+        ensure!(
+            !live.is_set("pause") || !self.plan.steps.iter().any(needs_the_agents),
+            "the cluster is in maintenance mode, and this change needs its agents\n\nhint: run `quoratectl resume` or `quoratectl start` first"
+        );
+        Ok(())
+    }
+
+    fn prepare_repository(&mut self) {
+        let mut nodes = Vec::from_iter(self.members(|host| host.changes_repository));
+        nodes.sort_by_key(|node| !self.description.bundle(node).manifest.creates_repository);
+        self.add_each(nodes, Step::PrepareRepository);
+    }
+
+    fn update_files(&mut self) -> Result<()> {
+        self.prepare_repository();
+        if self.pending.has_new_passwords {
+            if let Some((member, _)) = self.observed.leaving.iter().find(|(_, presence)| *presence == Presence::Active) {
+                bail!("{} is leaving, and would be cut off by the new passwords\n\nhint: disable and stop its service first", member.name);
+            }
+            self.add(Step::SetPasswords);
+        }
+        self.add_each(self.members(|host| !host.is_new && !host.changes.is_empty()), Step::Apply);
+        Ok(())
+    }
+
+    fn restart(&mut self, member: &Member, live: &mut Live) -> Result<()> {
+        self.release(member, Purpose::Restart, live)?;
+        self.add(Step::Restart(member.clone()));
+        if member.kind != Kind::Router {
+            self.add(Step::Await(member.clone()));
+        }
+        live.assume_joined(self.cluster, member);
+        Ok(())
+    }
+
+    fn release(&mut self, member: &Member, purpose: Purpose, live: &Live) -> Result<()> {
+        if let Some(obstacle) = live.obstacle(self.cluster, member, purpose) {
+            bail!("cannot stop {}: {obstacle}\n\nhint: repair the other members first; `quoratectl check` shows how", member.name);
+        }
+        if member.kind != Kind::Router {
+            self.add(Step::Release(member.clone(), purpose));
+        }
+        Ok(())
+    }
+
+    fn bring_parameters_into_effect(&mut self, live: &Live) {
+        let raises_limits = self.raise_replication_limits(live);
+        let parameters = self.description.parameters();
+        let is_due = live.nodes.values().any(|node| !node.pending.is_disjoint(&parameters));
+        let may_be_due = raises_limits || self.members(|host| host.is_running && host.changes_parameters).next().is_some();
+        let has_new_files = self.plan.steps.iter().any(|step| matches!(step, Step::Apply(_)));
+        if has_new_files || raises_limits || (self.pending.has_new_revision && !self.pending.is_creation) {
+            self.add(Step::Reload);
+        }
+        // An earlier run may have ended before the nodes reported a restart as pending.
+        let may_be_unreported = self.pending.has_new_repository && !self.pending.is_creation;
+        if !(is_due || may_be_due || may_be_unreported) {
+            return;
+        }
+        if live.is_set("pause") {
+            self.plan.remarks.push("The cluster is in maintenance mode. A later run restarts the servers that need it.".to_owned());
+        } else {
+            self.add(Step::RestartServers);
+        }
+    }
+
+    /// Each standby needs a WAL sender and a slot. Returns whether the present limits are too low.
+    fn raise_replication_limits(&mut self, live: &Live) -> bool {
+        if !self.new_members().any(|member| member.kind == Kind::Node) {
+            return false;
+        }
+        let leaving = self.pending.leaving.iter().filter(|member| member.kind == Kind::Node).count();
+        let needed = self.cluster.of_kind(Kind::Node).count() + leaving + SPARE_SENDERS;
+        let limit = |name: &str| number(&live.config["postgresql"]["parameters"][name]).unwrap_or(DEFAULT_REPLICATION_LIMIT);
+        let too_low = Vec::from_iter(REPLICATION_LIMITS.into_iter().filter(|name| limit(name) < needed));
+        for name in &too_low {
+            self.add(Step::Configure(format!("postgresql.parameters.{name}"), replication_limit(self.cluster).max(needed).to_string()));
+        }
+        !too_low.is_empty()
+    }
+
+    /// `deploy` starts only new members, and removes only those that are leaving.
+    fn remark_on_absentees(&mut self, live: &Live) {
+        for member in self.members(|host| !host.is_new && !host.is_running) {
+            self.plan.remarks.push(format!("{} is stopped, and stays so until you start its service.", member.name));
+        }
+        for name in live.nodes.keys().filter(|name| self.cluster.member(name).is_none()) {
+            self.plan.remarks.push(format!("The node {name} is not in the description, and stays as it is."));
+        }
+    }
+
+    fn finish(&mut self) {
+        self.plan.steps.extend(self.pending.databases.iter().cloned().map(Step::CreateDatabase));
+        if !self.pending.is_empty() {
+            self.add(Step::Finish);
+        }
+        // Its files no longer have the recovery.
+        if self.pending.is_creation && self.cluster.origin.is_some() {
+            self.add_each(self.cluster.members.iter().filter(|member| member.is_founder), Step::Apply);
+        }
+        self.add(Step::Check);
+    }
+}
+
+fn number(value: &serde_json::Value) -> Option<usize> {
+    values::int(value, None)?.try_into().ok()
+}

@@ -1,0 +1,122 @@
+//! The steps that run statements on the primary, as the agent's superuser. The user may have changed the password of `postgres`.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use dcs_core::Deadline;
+use ha_engine::endpoint::ConnUrl;
+use ha_engine::postgres::inquiry::{Inquiry, Login};
+use ha_engine::settings::Secret;
+use postgres_protocol::password::scram_sha_256;
+
+use super::description::Description;
+use crate::cli::init::cluster::{Cluster, Database, Kind, Roles};
+
+const CONNECT: Duration = Duration::from_secs(10);
+/// The limit for a statement. A commit waits for a standby, and `CREATE DATABASE` may wait for a checkpoint.
+const STATEMENT: Duration = Duration::from_secs(1800);
+
+struct Server {
+    inquiry: Inquiry,
+    is_primary: bool,
+}
+
+impl Server {
+    /// The primary, or else any standby.
+    async fn find(description: &Description, is_former: bool) -> Result<Self> {
+        let cluster = &description.cluster;
+        let password = description.password(superuser_file(cluster), is_former)?;
+        let user = Some(cluster.roles().superuser.to_owned());
+        let login = Login { user, password: Some(Secret::new(password)), dbname: Some("postgres".to_owned()) };
+        let files = [("sslrootcert", "ca.crt"), ("sslcert", "admin.crt"), ("sslkey", "admin.key")];
+        let options = files.into_iter().map(|(option, file)| (option.to_owned(), description.directory.path_of(file)));
+        let options = options.chain([("sslmode".to_owned(), "verify-full".to_owned())]).collect();
+
+        let (mut standby, mut problems) = (None, Vec::new());
+        for node in cluster.of_kind(Kind::Node) {
+            let address = ConnUrl { host: node.host.clone(), port: node.port(cluster.ports.postgresql).try_into()?, dbname: None };
+            let deadline = Deadline::after(CONNECT);
+            let connect = async {
+                let mut inquiry = Inquiry::open_with(&address, &login, &options, deadline).await?;
+                inquiry.is_in_recovery(deadline).await.map(|is_standby| Self { inquiry, is_primary: !is_standby })
+            };
+            match connect.await {
+                Ok(server) if server.is_primary => return Ok(server),
+                Ok(server) => standby = Some(server),
+                Err(refusal) => problems.push(format!("{}: {refusal}", node.name)),
+            }
+        }
+        standby.with_context(|| format!("cannot log in to PostgreSQL: {}", problems.join("; ")))
+    }
+
+    /// The first value of the result, if it has a row.
+    async fn ask(&mut self, statements: &str) -> Result<Option<String>> {
+        let answer = tokio::time::timeout(STATEMENT, self.inquiry.ask(statements)).await.ok().context("PostgreSQL does not respond")??;
+        Ok(answer.and_then(|answer| answer.rows.into_iter().next()?.into_iter().next()?))
+    }
+
+    async fn change(&mut self, statements: &str) -> Result<()> {
+        ensure!(self.is_primary, "found no primary\n\nhint: `quoratectl check` shows why");
+        // The statements hold password verifiers.
+        self.ask("SET log_statement = none; SET log_min_duration_statement = -1; SET statement_timeout = 0").await?;
+        self.ask(statements).await.map(drop)
+    }
+}
+
+fn superuser_file(cluster: &Cluster) -> &'static str {
+    if cluster.has_agent_superuser { "agent.password" } else { "superuser.password" }
+}
+
+/// Whether PostgreSQL has the description's passwords. One transaction sets them all.
+pub(super) async fn has_passwords(description: &Description) -> bool {
+    Server::find(description, false).await.is_ok()
+}
+
+pub(super) async fn set_passwords(description: &Description) -> Result<()> {
+    let cluster = &description.cluster;
+    if !cluster.pending.has_new_passwords || has_passwords(description).await {
+        return Ok(());
+    }
+    let mut server = Server::find(description, true).await?;
+    if !server.is_primary {
+        bail!("found no primary\n\nhint: a standby cluster has the passwords of its main cluster, so copy those files into its directory");
+    }
+    let Roles { administrator, superuser, replication, rewind } = cluster.roles();
+    let files = [
+        (administrator, "superuser.password"),
+        (superuser, superuser_file(cluster)),
+        (replication, "replication.password"),
+        (rewind, "rewind.password"),
+    ];
+    let mut statements = String::new();
+    for (role, file) in files {
+        statements += &format!("ALTER ROLE {role} PASSWORD '{}';", scram_sha_256(description.password(file, false)?.as_bytes()));
+    }
+    server.change(&statements).await
+}
+
+/// Creates a database and its owner. Leaves an existing one of another origin alone, and returns a remark in that case.
+pub(super) async fn create_database(description: &Description, name: &str) -> Result<Option<String>> {
+    let found = description.cluster.databases.iter().find(|database| database.name == name);
+    let database @ Database { verifier, .. } = found.with_context(|| format!("the description has no database `{name}`"))?;
+    let mut server = Server::find(description, false).await?;
+    let has_own_password =
+        server.ask(&format!("SELECT rolpassword IS NOT DISTINCT FROM '{verifier}' FROM pg_authid WHERE rolname = '{name}'")).await?;
+    let has_database = server.ask(&format!("SELECT 1 FROM pg_database WHERE datname = '{name}'")).await?.is_some();
+    let [create_role, create_database] = database.statements();
+    match (has_own_password.as_deref(), has_database) {
+        (Some("t"), true) => {}
+        (Some("t"), false) => server.change(&create_database).await?,
+        (None, false) => {
+            server.change(&create_role).await?;
+            server.change(&create_database).await?;
+        }
+        _ => {
+            return Ok(Some(format!(
+                "The database or user {name} exists already, and is unchanged. {} does not apply.",
+                database.passfile()
+            )));
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,91 @@
+//! What `quorate init` and `quorate deploy` tell the user about a cluster.
+
+use ha_engine::settings::values;
+use nix::unistd::Uid;
+
+use super::PROMETHEUS;
+use super::backup::render::RETENTION_DAYS;
+use super::cluster::{Cluster, Database, Kind, PGBOUNCER_PORT};
+use super::directory::Directory;
+
+/// The seconds that a client waits for one host. Without a limit, a host that has lost power delays it for over two minutes.
+const CONNECT_TIMEOUT: u8 = 3;
+
+/// How applications and monitoring reach the cluster.
+pub(in crate::cli) fn connections(cluster: &Cluster, directory: &Directory) -> Vec<String> {
+    let entry = entry(cluster);
+    let mut lines = Vec::new();
+    if cluster.databases.is_empty() {
+        lines.push(format!("Give applications ca.crt and this connection string:\n     {entry}"));
+    }
+    for database @ Database { name, .. } in &cluster.databases {
+        let passfile = database.passfile();
+        let login = format!("{entry} dbname={name} user={name} passfile={passfile}");
+        lines.push(format!("Give the application ca.crt, {passfile} and this connection string:\n     {login}"));
+    }
+    let node = cluster.of_kind(Kind::Node).next().map(|node| node.address(cluster.ports.rest)).unwrap_or_default();
+    lines.push(format!("Each node serves the status page, as at https://{node}/ui"));
+    lines.push(format!("To monitor the cluster, give Prometheus ca.crt and the job in {}", directory.path_of(PROMETHEUS)));
+    lines
+}
+
+/// The connection parameters with which applications reach the primary: through the routers, if there are any.
+fn entry(cluster: &Cluster) -> String {
+    let has_router = cluster.of_kind(Kind::Router).next().is_some();
+    let (kind, port, target) = if has_router {
+        (Kind::Router, PGBOUNCER_PORT, "")
+    } else {
+        (Kind::Node, cluster.ports.postgresql, " target_session_attrs=read-write")
+    };
+    let (hosts, ports): (Vec<_>, Vec<_>) =
+        cluster.of_kind(kind).map(|member| (member.host.as_str(), member.port(port).to_string())).unzip();
+    let (hosts, ports) = (hosts.join(","), ports.join(","));
+    format!("host={hosts} port={ports} connect_timeout={CONNECT_TIMEOUT} sslmode=verify-full{target} sslrootcert=ca.crt")
+}
+
+pub(super) fn of_new_cluster(cluster: &Cluster) -> Vec<String> {
+    let is_tls = |(key, value): (&String, _)| values::text(value).starts_with("https") || (key == "use_ssl" && values::switch(value));
+    let commit = cluster.adopted.as_ref().and_then(|server| server.shared.get("synchronous_commit"));
+    let inherits_access_rules = cluster.adopted.is_some() || cluster.origin.is_some();
+    let backups = match &cluster.backups {
+        None => "The cluster has no backups. To add them, run `quorate init` on this directory with --backup-repo.".to_owned(),
+        Some(repository) => format!(
+            "The cluster backs itself up to {repository} at once and each night at 02:00 UTC, and can be restored to any time in the \
+             last {RETENTION_DAYS} days."
+        ),
+    };
+    let notes = [
+        (true, "Keep this directory private and back it up: every later change starts from it."),
+        (true, backups.as_str()),
+        (cluster.origin.is_some(), "The cluster has a new CA, and new passwords for the agent's users. All other roles keep theirs."),
+        (
+            cluster.client_networks.is_empty() && !inherits_access_rules && !cluster.is_local,
+            "No --client-network was given: to admit applications on other hosts, add a `pg_hba` rule with `quoratectl edit-config`.",
+        ),
+        (
+            cluster.adopted.as_ref().is_some_and(|server| !server.has_dynamic_rules),
+            "The access rules hold a password, so they are in each node's file. Change them in settings/patroni.yml, not with \
+             `quoratectl edit-config`.",
+        ),
+        (
+            cluster.store.as_ref().is_some_and(|store| store.secrets.is_empty() && !store.options.contains_key("cert")),
+            "--store has no credentials: any client that reaches the store can choose the primary.",
+        ),
+        (
+            cluster.store.as_ref().is_some_and(|store| !store.options.iter().any(is_tls)),
+            "--store does not use TLS: that needs `protocol=https` for etcd, `scheme=https` for Consul or `use_ssl=true` for ZooKeeper.",
+        ),
+        (commit.is_some_and(|level| level == "off" || level == "local"), "The server's `synchronous_commit` lets a failover lose commits."),
+        (
+            cluster.is_local && Uid::effective().is_root(),
+            "The user postgres must be able to reach this directory, so keep it outside root's home.",
+        ),
+    ];
+    notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned()).collect()
+}
+
+/// A warning if Raft has no majority without one of the hosts.
+pub(super) fn of_voters(cluster: &Cluster) -> Option<String> {
+    let needs_every_host = cluster.store.is_none() && cluster.tolerated_losses() == 0;
+    needs_every_host.then(|| "The loss of one host can stop this cluster: embedded Raft needs three hosts.".to_owned())
+}

@@ -1,0 +1,267 @@
+//! Writes the files that follow from the description: each member's directory, and the administrator's files.
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+
+use super::backup::{self, Use};
+use super::cluster::{ADMIN, CA_CERT, Cluster, Kind, Member, SETTINGS, random_id};
+use super::credentials::{self, Authority};
+use super::directory::Directory;
+use super::pending::Pending;
+use super::{CA_KEY, CONTROL_TOOL, Files, PROMETHEUS, RECORD, adopt, released, render};
+use crate::cli::bundle::edits::{Own, Replacement, must_write};
+use crate::cli::bundle::syntax::Syntax;
+use crate::cli::bundle::{self, Baselines, Layer, MANIFEST, Manifest, RECOVERY, baseline, is_layer, to_json};
+
+/// The baselines of the directory's generated files.
+pub(super) const GENERATED: &str = "generated.json";
+
+/// Which certificates a run issues.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::cli) struct Certificates {
+    /// Otherwise only the missing ones.
+    pub(in crate::cli) must_renew: bool,
+    pub(in crate::cli) days: u16,
+}
+
+/// Refuses a new member whose directory exists.
+pub(super) fn ensure_free(member: &Member, directory: &Directory) -> Result<()> {
+    ensure!(
+        !directory.has(&member.name),
+        "{} already exists, and nothing was changed\n\nhint: stop any member that runs there and move it away, or choose another --out",
+        directory.path_of(&member.name)
+    );
+    Ok(())
+}
+
+/// Brings all files up to date, and begins a new revision if that changes a member's. Returns remarks for the user.
+pub(in crate::cli) fn publish(cluster: &mut Cluster, directory: &mut Directory, certificates: Certificates) -> Result<Vec<String>> {
+    let mut publisher = Publisher {
+        former: read_baselines(directory)?,
+        cluster,
+        directory,
+        certificates,
+        baselines: Baselines::new(),
+        remarks: Vec::new(),
+        has_changed_a_member: false,
+    };
+    let manifests = publisher.cluster.members.iter().map(|member| publisher.write_member(member)).collect::<Result<Vec<_>>>()?;
+    let has_changed_a_member = publisher.has_changed_a_member;
+    publisher.write_own_files()?;
+    let Publisher { baselines, remarks, .. } = publisher;
+
+    if has_changed_a_member || cluster.revisions.is_empty() {
+        cluster.revisions.push(random_id());
+        cluster.pending.has_new_revision = true;
+    }
+    for manifest in manifests {
+        let name = format!("{}/{MANIFEST}", manifest.member.name);
+        directory.write(&name, to_json(&Manifest { revisions: cluster.revisions.clone(), ..manifest })?);
+    }
+    directory.write(GENERATED, to_json(&baselines)?);
+    directory.write_first(RECORD, to_json(cluster)?);
+    Ok(remarks)
+}
+
+fn read_baselines(directory: &Directory) -> Result<Baselines> {
+    let Some(text) = directory.read_if_present(GENERATED)? else { return Ok(Baselines::new()) };
+    serde_json::from_str(&text).with_context(|| format!("cannot use {}; restore it from your backup", directory.path_of(GENERATED)))
+}
+
+struct Publisher<'a> {
+    cluster: &'a Cluster,
+    directory: &'a mut Directory,
+    certificates: Certificates,
+    /// The baselines before and after this run.
+    former: Baselines,
+    baselines: Baselines,
+    remarks: Vec<String>,
+    has_changed_a_member: bool,
+}
+
+impl Publisher<'_> {
+    fn write_member(&mut self, member: &Member) -> Result<Manifest> {
+        let (cluster, kind) = (self.cluster, member.kind);
+        let earlier = self.earlier_manifest(member);
+        let mut generated = render::files(cluster, member, &self.directory.path_of(&member.name));
+
+        // The own settings may move the data directory, which pgBackRest's files name.
+        let mut files = Files::new();
+        let configuration = kind.configuration();
+        self.write_with_own_settings(member, &configuration, &generated.remove(&configuration).unwrap_or_default(), &mut files)?;
+        if kind == Kind::Node {
+            generated.extend(self.files_of_node(member, &bundle::settings_in(&files, kind)?)?);
+        }
+        for name in cluster.shared_files(kind) {
+            generated.insert(kind.copy_of(&name), self.directory.read(&name)?);
+        }
+        for (name, content) in &generated {
+            self.write_with_own_settings(member, name, content, &mut files)?;
+        }
+        self.write_certificate(Some(member))?;
+        let names = Vec::from_iter(files.into_keys().chain([format!("{kind}.crt"), format!("{kind}.key")]));
+
+        for name in earlier.iter().flat_map(|earlier| &earlier.files).filter(|name| !names.contains(name)) {
+            self.directory.remove(&format!("{}/{name}", member.name));
+            // `apply` removes a finished recovery without being told.
+            self.has_changed_a_member |= is_layer(name);
+        }
+        let member_file = kind.member_file().map(|name| format!("{}/{name}", member.name));
+        if let Some(name) = member_file.filter(|name| !self.directory.has(name)) {
+            self.directory.create(&name, String::new());
+        }
+        Ok(self.manifest(member, names, earlier))
+    }
+
+    /// A damaged manifest is written again.
+    fn earlier_manifest(&self, member: &Member) -> Option<Manifest> {
+        let text = self.directory.read(&format!("{}/{MANIFEST}", member.name)).ok()?;
+        Manifest::parse(&text).ok()
+    }
+
+    fn manifest(&self, member: &Member, files: Vec<String>, earlier: Option<Manifest>) -> Manifest {
+        let cluster = self.cluster;
+        let is_node = member.kind == Kind::Node;
+        // The node that is installed first. An adopted server comes last.
+        let is_late = |node: &&Member| (cluster.pending.joining.contains(&node.name), cluster.adopted_by(node).is_some());
+        let is_first_node = cluster.of_kind(Kind::Node).min_by_key(is_late) == Some(member);
+        // Once a change is deployed, every host has its own record.
+        let released = match earlier {
+            Some(earlier) if !cluster.pending.is_empty() => earlier.released,
+            Some(_) => Baselines::new(),
+            None if member.id.is_empty() => released::of_member(&self.former, member),
+            None => Baselines::new(),
+        };
+        Manifest {
+            format: bundle::FORMAT,
+            cluster: cluster.name.clone(),
+            member: member.identity(),
+            home: cluster.home_of(member),
+            revisions: Vec::new(),
+            former_members: cluster.former_members.clone(),
+            known_partners: cluster.all_partners(),
+            files,
+            released,
+            repository: cluster.backups.clone().filter(|_| is_node),
+            is_new_repository: cluster.pending.has_new_repository,
+            creates_repository: is_first_node && cluster.pending.has_new_repository,
+            adopted: cluster.adopted_by(member).cloned(),
+        }
+    }
+
+    /// The files of a node other than its configuration, which has these `settings`.
+    fn files_of_node(&mut self, node: &Member, settings: &Value) -> Result<Files> {
+        let cluster = self.cluster;
+        let data_dir = data_dir_in(settings, cluster, node, self.directory);
+        // A lost directory is rebuilt from this copy.
+        let record = Cluster { revisions: Vec::new(), pending: Pending::default(), ..cluster.clone() };
+        let mut files = Files::from([(RECORD.to_owned(), to_json(&record)?)]);
+        if let Some(repository) = &cluster.backups {
+            files.extend(backup::render::files(cluster, node, &data_dir, &backup::stored_access(Use::Backup, repository, self.directory)?));
+        }
+        if !node.is_founder || !cluster.pending.is_creation {
+            return Ok(files);
+        }
+        if let Some(origin) = &cluster.origin {
+            let access = backup::stored_access(Use::Recovery, &origin.repository, self.directory)?;
+            files.extend(backup::render::recovery_files(origin, &data_dir, &access));
+            files.insert(RECOVERY.to_owned(), render::recovery(cluster, origin));
+        }
+        if cluster.adopted.is_some() {
+            files.insert(adopt::SCRIPT.to_owned(), self.directory.read(adopt::SCRIPT)?);
+        }
+        Ok(files)
+    }
+
+    /// Writes one of the member's files and the description's layers for it, and adds them to `files`.
+    fn write_with_own_settings(&mut self, member: &Member, file: &str, generated: &str, files: &mut Files) -> Result<()> {
+        let name = format!("{}/{file}", member.name);
+        let Some(syntax) = Syntax::of(file) else {
+            files.insert(file.to_owned(), generated.to_owned());
+            return self.write_opaque(&name, generated);
+        };
+        let layers = [(Layer::All, format!("{SETTINGS}/{file}")), (Layer::Member, format!("{SETTINGS}/{name}"))];
+        let sources = layers.clone().map(|(_, source)| source);
+        files.insert(file.to_owned(), self.replace(&name, syntax, generated, &sources, true)?);
+        for (layer, source) in layers {
+            let Some(text) = self.directory.read_if_present(&source)? else { continue };
+            self.write_opaque(&format!("{}/{}", member.name, layer.of(file)), &text)?;
+            files.insert(layer.of(file), text);
+        }
+        Ok(())
+    }
+
+    /// Replaces a generated file, and moves the edits in it to the last of the `layers`. Returns its new content.
+    fn replace(&mut self, name: &str, syntax: Syntax, generated: &str, layers: &[String], may_conflict: bool) -> Result<String> {
+        let own =
+            |layer: &String| Ok(Own { path: self.directory.path_of(layer), text: self.directory.read_if_present(layer)?, may_conflict });
+        let present = self.directory.read_if_present(name)?;
+        let replacement = Replacement {
+            path: &self.directory.path_of(name),
+            syntax,
+            baselines: self.former.get(name).map_or(&[], Vec::as_slice),
+            present: present.as_deref(),
+            generated,
+            own: &layers.iter().map(own).collect::<Result<Vec<_>>>()?,
+            known_partners: &self.cluster.all_partners(),
+        };
+        let replaced = replacement.decide()?;
+        if let Some((layer, edits)) = layers.last().zip(replaced.moved_edits) {
+            self.directory.create(layer, edits);
+            self.remarks.push(format!("Your edits in {} are now in {}", self.directory.path_of(name), self.directory.path_of(layer)));
+        }
+        let mut versions = vec![generated.to_owned(), replaced.text.clone()];
+        versions.dedup();
+        self.baselines.insert(name.to_owned(), versions);
+        self.has_changed_a_member |= self.directory.write(name, replaced.text.clone());
+        Ok(replaced.text)
+    }
+
+    fn write_opaque(&mut self, name: &str, content: &str) -> Result<()> {
+        let (present, former) = (self.directory.read_if_present(name)?, self.former.get(name).map_or(&[][..], Vec::as_slice));
+        if must_write(name, &self.directory.path_of(name), former, present.as_deref(), content)? {
+            self.has_changed_a_member |= self.directory.write(name, content.to_owned());
+        }
+        self.baselines.insert(name.to_owned(), vec![baseline(name, content)]);
+        Ok(())
+    }
+
+    /// Writes the certificate of a member, or with `None` that of the administrator. An existing key stays, so that only one file changes.
+    fn write_certificate(&mut self, holder: Option<&Member>) -> Result<()> {
+        let stem = holder.map_or_else(|| ADMIN.to_owned(), |member| format!("{}/{}", member.name, member.kind));
+        let (certificate_file, key_file) = (format!("{stem}.crt"), format!("{stem}.key"));
+        if !self.certificates.must_renew && self.directory.has(&certificate_file) && self.directory.has(&key_file) {
+            return Ok(());
+        }
+        let authority = || Authority::load(&self.cluster.name, self.directory.read(CA_CERT)?, &self.directory.read(CA_KEY)?);
+        let authority = authority()
+            .with_context(|| format!("cannot use {}; restore the CA's two files from your backup", self.directory.path_of(CA_KEY)))?;
+        let key = self.directory.read_if_present(&key_file)?.map_or_else(credentials::private_key, Ok)?;
+        let certificate = authority.issue(holder, &self.cluster.cert_names, &key, self.certificates.days);
+        let certificate =
+            certificate.with_context(|| format!("cannot use {}; remove it to get a new key", self.directory.path_of(&key_file)))?;
+        self.directory.write(&key_file, key);
+        self.has_changed_a_member |= self.directory.write(&certificate_file, certificate);
+        Ok(())
+    }
+
+    fn write_own_files(&mut self) -> Result<()> {
+        self.write_certificate(None)?;
+        let own_settings = [Layer::Local.of(CONTROL_TOOL)];
+        self.replace(CONTROL_TOOL, Syntax::Yaml, &render::control_tool(self.cluster), &own_settings, false)?;
+        let job = render::prometheus(self.cluster);
+        if self.write_opaque(PROMETHEUS, &job).is_err() {
+            self.baselines.insert(PROMETHEUS.to_owned(), vec![baseline(PROMETHEUS, &job)]);
+            self.remarks.push(format!("You have edited {}, so update its targets yourself.", self.directory.path_of(PROMETHEUS)));
+        }
+        Ok(())
+    }
+}
+
+/// The data directory in a node's `settings`.
+pub(super) fn data_dir_in(settings: &Value, cluster: &Cluster, node: &Member, directory: &Directory) -> String {
+    let path = directory.path_of(&node.name);
+    let Some(configured) = settings["postgresql"]["data_dir"].as_str() else { return cluster.data_dir_of(node, &path) };
+    let base = if cluster.is_local { path.as_str() } else { render::INSTALLED };
+    std::path::Path::new(base).join(configured).to_string_lossy().into_owned()
+}

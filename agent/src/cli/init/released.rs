@@ -1,0 +1,101 @@
+//! Migrates a directory of format 1 or 2. Those versions kept no baselines, so this module derives them from the record.
+
+use anyhow::Result;
+use serde_json::Value;
+
+use super::backup::{self, Use};
+use super::cluster::{Cluster, FORMAT, Kind, Member};
+use super::directory::Directory;
+use super::publish::{GENERATED, data_dir_in};
+use super::{CONTROL_TOOL, Files, PROMETHEUS, render};
+use crate::cli::bundle::syntax::Syntax;
+use crate::cli::bundle::{Baselines, baseline, to_json};
+
+/// The settings that one of those versions did not write yet. Their absence is no edit.
+const LATER_SETTINGS: [&str; 8] = [
+    "/quorate/include",
+    "/quorate/member_file",
+    "/quorate/reserve_file",
+    "/bootstrap/dcs/primary_start_timeout",
+    "/bootstrap/dcs/quorate/restart_timeout",
+    "/bootstrap/dcs/postgresql/parameters/max_wal_senders",
+    "/bootstrap/dcs/postgresql/parameters/max_replication_slots",
+    "/bootstrap/dcs/synchronous_node_count",
+];
+const LATER_RULE: &str = "hostssl all all ::1/128 scram-sha-256\n";
+
+/// Brings `cluster` to the current format. Its members count as deployed, and a recovery as finished.
+pub(super) fn migrate(cluster: &mut Cluster, directory: &mut Directory) -> Result<()> {
+    if cluster.format == FORMAT {
+        return Ok(());
+    }
+    let mut baselines = Baselines::new();
+    for position in 0..cluster.members.len() {
+        let settings = present_settings(&cluster.members[position], directory)?;
+        cluster.members[position].is_founder = settings["bootstrap"].is_object();
+        let member = &cluster.members[position];
+        for (file, content) in files_of(member, &settings, cluster, directory)? {
+            baselines.insert(format!("{}/{file}", member.name), versions(&file, &content)?);
+        }
+    }
+    baselines.insert(CONTROL_TOOL.to_owned(), versions(CONTROL_TOOL, &render::control_tool(cluster))?);
+    baselines.insert(PROMETHEUS.to_owned(), versions(PROMETHEUS, &render::prometheus(cluster))?);
+    directory.write(GENERATED, to_json(&baselines)?);
+    cluster.format = FORMAT;
+    cluster.pending.has_new_revision = true;
+    Ok(())
+}
+
+/// The part of the directory's `baselines` that belongs to `member`.
+pub(super) fn of_member(baselines: &Baselines, member: &Member) -> Baselines {
+    let prefix = format!("{}/", member.name);
+    baselines.iter().filter_map(|(name, versions)| Some((name.strip_prefix(&prefix)?.to_owned(), versions.clone()))).collect()
+}
+
+/// The user may have moved the member's directory to its host.
+fn present_settings(member: &Member, directory: &Directory) -> Result<Value> {
+    let name = format!("{}/{}", member.name, member.kind.configuration());
+    Syntax::Yaml.parse(&directory.read_if_present(&name)?.unwrap_or_default(), &directory.path_of(&name))
+}
+
+fn files_of(member: &Member, settings: &Value, cluster: &Cluster, directory: &Directory) -> Result<Files> {
+    let kind = member.kind;
+    let mut files = render::files(cluster, member, &directory.path_of(&member.name));
+    if let Some(repository) = cluster.backups.as_ref().filter(|_| kind == Kind::Node) {
+        let access = backup::stored_access(Use::Backup, repository, directory)?;
+        files.extend(backup::render::files(cluster, member, &data_dir_in(settings, cluster, member, directory), &access));
+    }
+    for name in cluster.shared_files(kind) {
+        files.insert(kind.copy_of(&name), directory.read(&name)?);
+    }
+    for name in [format!("{kind}.crt"), format!("{kind}.key")] {
+        files.extend(directory.read_if_present(&format!("{}/{name}", member.name))?.map(|content| (name, content)));
+    }
+    Ok(files)
+}
+
+/// The baselines of a file that this version would write as `content`.
+fn versions(file: &str, content: &str) -> Result<Vec<String>> {
+    let mut versions = vec![baseline(file, content)];
+    match Syntax::of(file) {
+        Some(Syntax::Yaml) => {
+            let mut settings = Syntax::Yaml.parse(content, file)?;
+            LATER_SETTINGS.iter().for_each(|pointer| remove(&mut settings, pointer));
+            versions.push(Syntax::Yaml.write(&settings));
+        }
+        Some(Syntax::Whole) => versions.push(content.replace(LATER_RULE, "")),
+        _ => {}
+    }
+    versions.dedup();
+    Ok(versions)
+}
+
+/// Removes a setting, and the sections that become empty.
+fn remove(settings: &mut Value, pointer: &str) {
+    let Some((parent, key)) = pointer.rsplit_once('/') else { return };
+    let Some(section) = settings.pointer_mut(parent).and_then(Value::as_object_mut) else { return };
+    section.shift_remove(key);
+    if section.is_empty() {
+        remove(settings, parent);
+    }
+}
