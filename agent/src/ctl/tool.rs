@@ -12,7 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::arguments::{self, Command, Extras, Job, Request};
 use super::commands::{
     backup, check, cluster_role, dsn, edit_config, failover, flush, history, list, operation, pause, query, reinit, reload, remove,
-    restart, rolling, show_config, switchover, upgrade_agent, version, why,
+    restart, show_config, switchover, upgrade_agent, version, why,
 };
 use super::context::Context;
 use super::databases::Servers;
@@ -173,7 +173,7 @@ pub(super) async fn execute_job(context: &mut Context, job: Job) -> Result<u8, F
     match job {
         Job::Backup(target) => backup::run(context, &target).await?,
         Job::Check(options) => return check::run(context, options).await,
-        Job::RollingRestart(options) => rolling::run(context, options).await?,
+        Job::RollingRestart(options) => restart::rolling::run(context, options).await?,
         Job::Operation(options) => operation::run(context, options).await?,
         Job::UpgradeAgent(options) => upgrade_agent::run(context, options).await?,
         #[cfg(feature = "raft")]

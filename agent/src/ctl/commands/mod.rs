@@ -19,7 +19,6 @@ pub mod reinit;
 pub mod reload;
 pub mod remove;
 pub mod restart;
-pub(crate) mod rolling;
 pub mod show_config;
 pub mod switchover;
 pub(crate) mod upgrade_agent;

@@ -1,5 +1,7 @@
 //! `restart`: restarts PostgreSQL, immediately or at a scheduled time.
 
+pub(crate) mod rolling;
+
 use dcs_core::model::{Member, ScheduledTime};
 use http::Method;
 

@@ -1,6 +1,6 @@
 //! `restart --rolling`: restarts one member at a time, and prints each step.
 
-use super::restart::Options;
+use super::Options;
 use crate::console::failure::Failure;
 use crate::control::members::version_number;
 use crate::control::session::Session;
