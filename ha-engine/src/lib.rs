@@ -27,5 +27,7 @@ pub use crate::driver::handle::FailsafeRefusal as NoWord;
 pub use crate::driver::handle::fencing_token::WorkError;
 pub use crate::driver::handle::primary_work::NotPrimary;
 pub use crate::driver::handle::reload::{ReloadError, Supervisor, UnappliedConfig};
+#[doc(hidden)]
+pub use crate::driver::handle::stop::StopError;
 pub use crate::driver::handle::{Command, EngineGone, EngineHandle, FailsafeRefusal, RestartAnswer, Snapshot};
 pub use crate::types::restart::RestartRequest;

@@ -12,6 +12,7 @@ use super::chores::Workers;
 use super::handle::primary_work::PrimaryWork;
 use super::handle::reload::ReloadError;
 use super::handle::reload::UnappliedConfig;
+use super::handle::stop::StopReply;
 use super::handle::{Command, EngineHandle, Snapshot};
 use super::jobs::{RunningJob, TaskEvent};
 use super::operation::Gate;
@@ -173,6 +174,7 @@ impl Engine {
     pub fn new(parts: Parts) -> (Self, EngineHandle) {
         let Parts { dcs, postgres, peers, watchdog, lease_guard, clock, source, settings } = parts;
         let (commands, mailbox) = mpsc::channel(MAILBOX);
+        let (stop_sender, stops) = mpsc::channel(MAILBOX);
         let now = clock.now();
         let published = Published::new(&settings, now);
         let site = source.site();
@@ -211,6 +213,7 @@ impl Engine {
             off_duty: false,
             published,
             mailbox,
+            stops,
             dcs,
             postgres,
             peers,
@@ -218,14 +221,15 @@ impl Engine {
             source,
             settings,
         };
-        let handle = engine.handle(commands);
+        let handle = engine.handle(commands, stop_sender);
         (engine, handle)
     }
 
-    fn handle(&self, mailbox: mpsc::Sender<Command>) -> EngineHandle {
+    fn handle(&self, mailbox: mpsc::Sender<Command>, stops: mpsc::Sender<StopReply>) -> EngineHandle {
         EngineHandle {
             me: self.me.clone(),
             mailbox,
+            stops,
             dcs: Arc::clone(&self.dcs),
             postgres: Arc::clone(&self.postgres),
             clock: Arc::clone(&self.clock),

@@ -4,6 +4,7 @@ pub(crate) mod fencing_token;
 pub(crate) mod primary_work;
 pub(crate) mod reload;
 mod shutdown;
+pub(crate) mod stop;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -187,6 +188,7 @@ pub struct EngineHandle {
     /// The name of this node.
     pub me: MemberName,
     pub(crate) mailbox: mpsc::Sender<Command>,
+    pub(crate) stops: mpsc::Sender<stop::StopReply>,
     pub(crate) snapshot: watch::Receiver<Arc<Snapshot>>,
     pub(crate) dcs: Arc<dyn Dcs>,
     pub(crate) postgres: Arc<dyn Postgres>,
@@ -226,6 +228,7 @@ impl EngineHandle {
         Self {
             me,
             mailbox,
+            stops: mpsc::channel(1).0,
             snapshot,
             dcs,
             postgres,

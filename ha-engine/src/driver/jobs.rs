@@ -17,13 +17,15 @@ use dcs_core::model::FailoverRequest;
 use dcs_core::{Clock, Dcs, LeaderLease, Moment};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::handle::stop::{StopError, StopReply};
 use super::handle::{Command, RestartAnswer};
 use super::step_down::{Executor, Request};
-use super::{Engine, Next};
+use super::{Engine, Next, operation};
 use crate::cancel::{Cancel, CancelSource};
 use crate::decide::divergence::discard::removal_setting;
 use crate::decide::events::Event;
 use crate::decide::journal::{Record, Rule};
+use crate::decide::operator::stop;
 use crate::decide::state::action::Task;
 use crate::decide::state::rollback::Witness;
 use crate::decide::state::task_result::TaskResult;
@@ -47,6 +49,8 @@ pub(super) struct RunningJob {
     ended: watch::Receiver<bool>,
     /// The reply channel of a restart request.
     reply: Option<oneshot::Sender<RestartAnswer>>,
+    /// The requests that wait for this task. Only [`Task::Stop`] has any.
+    stop_replies: Vec<StopReply>,
     /// Why the task failed, for the journal.
     cause: Option<String>,
     /// The reply channel of [`TaskEvent::ConfirmElection`].
@@ -151,6 +155,7 @@ impl Engine {
             cancel,
             ended,
             reply,
+            stop_replies: Vec::new(),
             cause: None,
             confirmation: None,
         });
@@ -162,6 +167,24 @@ impl Engine {
             done.send_replace(true);
         }));
         true
+    }
+
+    /// Begins a requested stop, or joins the one in progress.
+    pub(super) fn request_stop(&mut self, reply: StopReply) -> Next {
+        let task = if self.operation.suspended { Some(operation::TASK) } else { self.tasks.job.as_ref().map(RunningJob::name) };
+        if let Some(reason) = stop::refusal(self.is_paused(), task) {
+            // The requester may be gone.
+            let _ = reply.send(Err(StopError::Refused(reason)));
+            return Next::SleepOn;
+        }
+        if self.tasks.job.is_none() {
+            self.start_task(Task::Stop, None);
+            self.note(Record::new(Rule::Effect, "stopping PostgreSQL on request"));
+        }
+        if let Some(job) = &mut self.tasks.job {
+            job.stop_replies.push(reply);
+        }
+        Next::Run
     }
 
     /// Cancels the running task without waiting for it. Returns whether there is one.
@@ -293,6 +316,11 @@ impl Engine {
                 let _ = reply.send(published);
             }
             TaskEvent::Ended(result) => {
+                let stop_replies = std::mem::take(&mut job.stop_replies);
+                let stopped = match result {
+                    TaskResult::Stop(true) => Ok(()),
+                    _ => Err(StopError::Failed(job.cause.clone().unwrap_or_default())),
+                };
                 let cause = job.cause.take().map(|cause| format!(": {cause}")).unwrap_or_default();
                 let record = Record::new(Rule::TaskEnded, format!("{}: {}{cause}", job.name, result.in_words()));
                 self.finish_job(match &result {
@@ -305,6 +333,9 @@ impl Engine {
                 self.store.saved_marker.take_if(|_| result.has_replaced_data());
                 self.settle_rewind_failure(&result).await;
                 self.publish();
+                for reply in stop_replies {
+                    let _ = reply.send(stopped.clone());
+                }
                 return if result.is_urgent(self.lock_is_mine()) { Next::Run } else { Next::SleepOn };
             }
         }

@@ -53,6 +53,7 @@ pub(crate) use self::failsafe::SharedExclusion;
 pub(crate) use self::failsafe::promises::Recorder;
 pub(crate) use self::fence::Fence;
 use self::handle::Command;
+use self::handle::stop::StopReply;
 use self::prober::Prober;
 use self::sync_monitor::SyncMonitor;
 use crate::decide::events::Event;
@@ -118,6 +119,8 @@ pub struct Engine {
     prober: Prober,
     routers: Routers,
     mailbox: mpsc::Receiver<Command>,
+    /// Requests to stop PostgreSQL. [`Command`] is public and cannot grow.
+    stops: mpsc::Receiver<StopReply>,
     exit: Option<ExitReason>,
     shutting_down: bool,
     /// This node is about to stop and must not be a synchronous standby.
@@ -270,6 +273,11 @@ impl Engine {
         {
             self.obey(command).await;
         }
+        while !self.shutting_down
+            && let Ok(reply) = self.stops.try_recv()
+        {
+            self.request_stop(reply);
+        }
     }
 
     async fn wait_once(&mut self, changes: &mut watch::Receiver<LocalState>) -> Next {
@@ -305,6 +313,7 @@ impl Engine {
                 Some(command) => self.obey(command).await,
                 None => { self.shutting_down = true; Next::Run }
             },
+            Some(reply) = self.stops.recv() => self.request_stop(reply),
             ended = joined(self.tasks.checkpoint.as_mut()) => {
                 let finished = ended.unwrap_or(false);
                 self.tasks.checkpoint = None;

@@ -1,5 +1,7 @@
 //! Conversions between the released types and the working types.
 
+use dcs_core::model::FailoverRequest;
+
 use super::action::{Answer, Answers, Ask, Decision, DemoteKind, Effect, Task};
 use crate::decide::cycle::Input;
 use crate::decide::state::action::{self as working, Answer as WorkingAnswer, Ask as WorkingAsk, Command, Task as WorkingTask};
@@ -66,6 +68,7 @@ convert! {
         Promote { taken }, Restart { timeout }, Demote { name, request }, CopyLogicalSlots { leader, slots },
         DemoteCluster { remote, leads }
     ],
+    WorkingTask::Stop => Task::Demote { name: WorkingTask::Stop.name(), request: FailoverRequest::default() },
     WorkingTask::ResumePrimary => Task::StartPrimaryAfterFailure { timeout: None },
     WorkingTask::Reinitialize { reason, source, follow } => Task::Reinitialize { name: reason.task_name().to_owned(), source, follow }
 }

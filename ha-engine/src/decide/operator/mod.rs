@@ -4,4 +4,5 @@ pub(crate) mod catch_up;
 pub(super) mod requests;
 pub mod restart;
 pub(super) mod schedule;
+pub(crate) mod stop;
 pub(crate) mod switchover;

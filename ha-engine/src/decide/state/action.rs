@@ -336,6 +336,8 @@ pub(crate) enum Task {
     Restart {
         timeout: Duration,
     },
+    /// Stop the server on request, in maintenance mode.
+    Stop,
     Demote {
         name: String,
         request: FailoverRequest,
@@ -389,6 +391,7 @@ impl Task {
             Self::Promote { .. } => "promote".to_owned(),
             Self::DemoteCluster { .. } => "demoting to a standby cluster".to_owned(),
             Self::Restart { .. } => "restart".to_owned(),
+            Self::Stop => "stop".to_owned(),
             Self::CopyLogicalSlots { .. } => "copy_logical_slots".to_owned(),
         }
     }

@@ -17,6 +17,8 @@ pub(crate) enum TaskResult {
     Promote(PromoteOutcome),
     /// A graceful demotion: whether PostgreSQL stopped.
     Demote(bool),
+    /// A requested stop: whether PostgreSQL stopped cleanly.
+    Stop(bool),
     SwitchoverAborted,
     /// A rewind or reinitialization was cancelled, because the stopped server did not show the divergence.
     Unconfirmed,
@@ -34,6 +36,7 @@ impl TaskResult {
             | Self::StandbyBootstrap(ok)
             | Self::Clone(ok)
             | Self::CrashRecovery(ok)
+            | Self::Stop(ok)
             | Self::Demote(ok) => done(ok).to_owned(),
             Self::SwitchoverAborted => "called off".to_owned(),
             Self::Unconfirmed => "cancelled: the divergence was not confirmed".to_owned(),

@@ -135,6 +135,7 @@ impl Tools {
                 TaskResult::Start(StartOutcome::Failed)
             }
             Task::Restart { timeout } => TaskResult::Start(self.restart(timeout).await),
+            Task::Stop => TaskResult::Stop(self.succeeded(self.stop().await).await),
             Task::DemoteCluster { remote, leads } => TaskResult::Demote(self.demote_cluster(&remote, leads).await),
             Task::Demote { request, .. } => self.hand_over(&request).await,
             Task::CopyLogicalSlots { leader, slots } => TaskResult::CopySlots(self.copy_logical_slots(&leader, &slots).await),
@@ -211,6 +212,21 @@ impl Tools {
             StepDown::Restarted(outcome) => outcome,
             _ => StartOutcome::Failed,
         }
+    }
+
+    /// A standby stays in the synchronous set, because `/sync` must still say which members have every commit.
+    async fn stop(&self) -> Result<(), OperationFailed> {
+        let local = self.postgres.local();
+        let is_running_primary = local.role == Role::Primary && local.state == ServerState::Running;
+        let _held = if is_running_primary { None } else { self.drain_standby().await };
+        let outcome = self.step_down(Order { holds_lock: is_running_primary, cancel: self.cancel.clone(), ..Cause::Stop.into() }).await;
+        if !outcome.state.has_stopped() {
+            return Err(OperationFailed("PostgreSQL could not be stopped".to_owned()));
+        }
+        if is_running_primary && !outcome.is_clean {
+            return Err(OperationFailed("PostgreSQL stopped without a shutdown checkpoint, and will empty its unlogged tables".to_owned()));
+        }
+        Ok(())
     }
 
     /// Reads the data directory of a former leader, which a restart would start as a primary.
@@ -350,6 +366,7 @@ fn failure_of(task: &Task) -> TaskResult {
         Task::StartPrimaryAfterFailure { .. } | Task::ResumePrimary | Task::Follow { .. } | Task::Restart { .. } => {
             TaskResult::Start(StartOutcome::Failed)
         }
+        Task::Stop => TaskResult::Stop(false),
         Task::CrashRecovery => TaskResult::CrashRecovery(false),
         // A failed rewind may remove the data directory.
         Task::Rewind { .. } => TaskResult::Rewind(RewindOutcome::NotYet("it did not finish".to_owned())),

@@ -263,7 +263,7 @@ impl Run {
 
     fn consumers(&self) -> Consumers {
         let destination = match self.order.cause {
-            Cause::Restart(_) => Destination::Here,
+            Cause::Restart(_) | Cause::Stop => Destination::Here,
             Cause::Operation => Destination::Verified,
             Cause::Switchover | Cause::Failover | Cause::Shutdown => Destination::Successors(self.search.candidates()),
             _ => Destination::Unknown,

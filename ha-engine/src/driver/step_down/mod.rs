@@ -1,4 +1,4 @@
-//! The one way to stop a primary. A standby takes it too for a restart, an exit or a cluster operation.
+//! The one way to stop a primary. A standby takes it too for a restart, a requested stop, an exit or a cluster operation.
 //!
 //! The [`policy`] table says how the server stops for each cause, and the pure [`machine`] orders the stop, the watchdog, the fence and the
 //! lock. The [`executor`] carries out its commands, and passes those for the lease to the loop, which executes them in [`lease`].

@@ -12,6 +12,8 @@ pub(crate) enum Cause {
     Failover,
     /// With the time limit of the start.
     Restart(Duration),
+    /// An operator stops the server in maintenance mode. The next cycle releases the lock.
+    Stop,
     /// The agent exits.
     Shutdown,
     /// The cluster becomes a standby cluster.
@@ -133,6 +135,7 @@ impl Policy {
             Cause::Switchover             => (Handover, Graceful,  StopTimeout,  NonMembers, HandOver, MayResume),
             Cause::Failover               => (Handover, Graceful,  StopTimeout,  NonMembers, Release,  Standby),
             Cause::Restart(_)             => (CatchUp,  Graceful,  Never,        NonMembers, Keep,     Resumes),
+            Cause::Stop                   => (CatchUp,  Graceful,  Never,        NonMembers, Keep,     MayResume),
             Cause::Shutdown               => (Nothing,  Fast,      StopTimeout,  NonMembers, Release,  MayResume),
             Cause::StandbyCluster         => (CatchUp,  Fast,      StopTimeout,  Logical,    Offer,    Standby),
             Cause::ArchivedStandbyCluster => (CatchUp,  Fast,      Never,        Logical,    Keep,     Standby),
@@ -146,7 +149,7 @@ impl Policy {
             Cause::InterruptRestart       => (Nothing,  Immediate, RetryTimeout, Spared,     Keep,     Resumes),
         };
         let abort = match cause {
-            Cause::Switchover | Cause::Failover | Cause::Restart(_) => Abort::StalledArchiver,
+            Cause::Switchover | Cause::Failover | Cause::Restart(_) | Cause::Stop => Abort::StalledArchiver,
             Cause::Operation => Abort::StalledShutdown,
             Cause::Shutdown => Abort::OnceReplaced,
             _ => Abort::Never,

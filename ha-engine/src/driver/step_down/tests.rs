@@ -15,10 +15,11 @@ use crate::types::server::{ShutdownPosition, StopEvent, WalSender};
 
 const END: ShutdownPosition = ShutdownPosition { checkpoint: Lsn(900), checkpoint_end: Lsn(1000), final_lsn: Lsn(800) };
 
-const CAUSES: [Cause; 14] = [
+const CAUSES: [Cause; 15] = [
     Cause::Switchover,
     Cause::Failover,
     Cause::Restart(Duration::ZERO),
+    Cause::Stop,
     Cause::Shutdown,
     Cause::StandbyCluster,
     Cause::ArchivedStandbyCluster,

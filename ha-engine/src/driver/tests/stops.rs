@@ -138,3 +138,22 @@ async fn a_leader_gives_up_its_lease_before_the_store_confirms_the_release() {
     assert_eq!(a.plan.left(), 0, "the release was sent");
     assert!(!is_leader(&a));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_requested_stop_needs_maintenance_mode_and_causes_no_failover() {
+    let cluster = Cluster::new();
+    let [a, b, c] = cluster.of_three().await;
+    assert!(matches!(a.handle.stop_postgres().await, Err(crate::StopError::Refused(_))));
+    assert_eq!(cluster.world.writable(), ["a"]);
+
+    let paused = serde_json::json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10, "pause": true});
+    a.handle.dcs().set_config(paused.as_object().expect("an object"), None, Deadline::after(SECOND * 5)).await.expect("written");
+    cluster.until(SECOND * 30, "all are paused", || [&a, &b, &c].iter().all(|node| node.handle.snapshot().is_paused())).await;
+    assert_eq!(tokio::join!(a.handle.stop_postgres(), a.handle.stop_postgres()), (Ok(()), Ok(())));
+    assert_eq!(b.handle.stop_postgres().await, Ok(()));
+    tokio::time::sleep(SECOND * 60).await;
+    assert!(!cluster.world.server("a").running && !cluster.world.server("b").running);
+    assert!(cluster.world.writable().is_empty());
+    assert_eq!(owner(&c).await, None);
+    assert_eq!(a.handle.stop_postgres().await, Ok(()));
+}

@@ -7,10 +7,11 @@ use crate::settings::RecoverySettings;
 type Document = Map<String, Value>;
 
 /// They describe the former cluster's state, or use its repository. The new nodes have their own archive in their files.
-const DROPPED: [&str; 9] = [
+const DROPPED: [&str; 10] = [
     "pause",
     "standby_cluster",
     "quorate.last_backup_lsn",
+    "quorate.stopped",
     "postgresql.create_replica_methods",
     "postgresql.recovery_conf.restore_command",
     "postgresql.recovery_conf.archive_cleanup_command",
