@@ -361,6 +361,31 @@ paths:
         "404": {description: No restart is scheduled., content: {text/html: {}}}
         "503": {$ref: "#/components/responses/Unavailable"}
 
+  /stop:
+    post:
+      operationId: stop
+      tags: [operations]
+      summary: Stop PostgreSQL in maintenance mode
+      description: Responds when the shutdown has ended. PostgreSQL stays down until a restart or the end of maintenance mode.
+      security: [{basic: []}, {}]
+      requestBody:
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              properties:
+                check: {type: boolean, description: Only test that the agent has this route and accepts the client.}
+      responses:
+        "200": {description: "PostgreSQL has stopped, or the test has passed.", content: {text/plain: {}}}
+        "400": {$ref: "#/components/responses/BadOperation"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "409": {description: "The cluster is not in maintenance mode, or the node is busy.", content: {text/plain: {}}}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "503": {description: PostgreSQL has not stopped cleanly., content: {text/plain: {}}}
+
   /reinitialize:
     post:
       operationId: reinitialize

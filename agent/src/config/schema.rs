@@ -94,7 +94,7 @@ const QUORATE: &[(&str, Below)] = keys![
     "low_ttl" "lease_guard" "keep_divergent_wal" "hang_timeout" "max_crashes" "failover_on_full_disk" "sync_second_site"
     "drain_timeout" "hold_timeout" "archive_keep_size" "last_backup_lsn" "reinit_on_missing_wal" "secret_files" "relative_paths"
     "bin_dirs" "upgrade_hook" "restore_method" "raft_names" "backup_command" "backup_schedule" "backup_timeout" "strict"
-    "member_file" "reserve_file" "restart_timeout",
+    "member_file" "reserve_file" "restart_timeout" "stopped",
     "bootstrap_superuser": Keys(keys!["username" "password"]),
     "recovery": Keys(keys!["method" "precondition" "target_time" "target_timeline" "dcs" "pg_hba"]),
     "router": Keys(keys!["include" "console" "databases" "replica_databases" "max_replica_lag"]),

@@ -32,6 +32,7 @@ pub(crate) mod rolling;
 pub(crate) mod session;
 pub(crate) mod settings;
 pub(crate) mod settle;
+pub(crate) mod stop_start;
 #[cfg(test)]
 mod tests;
 mod topology;

@@ -42,6 +42,11 @@ pub(crate) enum Job {
     Backup(Target),
     Check(check::Options),
     RollingRestart(restart::Options),
+    Start(Target),
+    Stop {
+        target: Target,
+        force: bool,
+    },
     UpgradeAgent(upgrade_agent::Options),
     Operation(operation::Options),
     #[cfg(feature = "raft")]
@@ -56,6 +61,8 @@ impl Job {
             Self::Backup(_) => "backup",
             Self::Check(_) => "check",
             Self::RollingRestart(_) => "restart",
+            Self::Start(_) => "start",
+            Self::Stop { .. } => "stop",
             Self::UpgradeAgent(_) => "upgrade-agent",
             Self::Operation(options) if options.is_restore => "restore",
             Self::Operation(_) => "upgrade-postgres",

@@ -128,6 +128,10 @@ pub(crate) enum OnClusters {
     Resume(TypedPause),
     /// Show cluster configuration
     ShowConfig(OptionalCluster),
+    /// Start a stopped cluster, with the same primary
+    Start(TypedWholeCluster),
+    /// Stop PostgreSQL on all members, without a failover
+    Stop(TypedWholeCluster),
     /// Switchover to a replica
     Switchover(TypedSwitchover),
     /// Print the members of clusters as a tree
@@ -511,6 +515,14 @@ pub(crate) struct TypedCheck {
     /// Output format
     #[arg(short, long, value_parser = ["pretty", "json"], default_value = "pretty")]
     pub(crate) format: String,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TypedWholeCluster {
+    #[command(flatten)]
+    pub(crate) cluster: RequiredCluster,
+    #[command(flatten)]
+    pub(crate) force: Force,
 }
 
 #[derive(Debug, Args)]

@@ -12,7 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::arguments::{self, Command, Extras, Job, Request};
 use super::commands::{
     backup, check, cluster_role, dsn, edit_config, failover, flush, history, list, operation, pause, query, reinit, reload, remove,
-    restart, show_config, switchover, upgrade_agent, version, why,
+    restart, show_config, stop_start, switchover, upgrade_agent, version, why,
 };
 use super::context::Context;
 use super::databases::Servers;
@@ -174,6 +174,8 @@ pub(super) async fn execute_job(context: &mut Context, job: Job) -> Result<u8, F
         Job::Backup(target) => backup::run(context, &target).await?,
         Job::Check(options) => return check::run(context, options).await,
         Job::RollingRestart(options) => restart::rolling::run(context, options).await?,
+        Job::Start(target) => stop_start::start(context, &target).await?,
+        Job::Stop { target, force } => stop_start::stop(context, &target, force).await?,
         Job::Operation(options) => operation::run(context, options).await?,
         Job::UpgradeAgent(options) => upgrade_agent::run(context, options).await?,
         #[cfg(feature = "raft")]

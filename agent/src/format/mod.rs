@@ -8,4 +8,5 @@ pub mod python;
 pub mod raft_json;
 pub(crate) mod router_json;
 pub(crate) mod status_json;
+pub(crate) mod stop_record;
 pub(crate) mod validation_json;

@@ -60,6 +60,19 @@ impl<'a> Status<'a> {
         Some(UnappliedConfig { revision: unapplied["revision"].as_str()?, is_rejected: unapplied["reason"] == REJECTED })
     }
 
+    pub(crate) fn timeline(self) -> Option<u64> {
+        self.0["timeline"].as_u64()
+    }
+
+    pub(crate) fn system_id(self) -> Option<&'a str> {
+        self.0["database_system_identifier"].as_str()
+    }
+
+    /// The task that its agent is running.
+    pub(crate) fn task(self) -> Option<&'a str> {
+        self.0["quorate"]["task"].as_str()
+    }
+
     /// Whether its agent reports a running task.
     pub(crate) fn has_task(self) -> bool {
         self.0["quorate"]["task"].is_string()

@@ -93,6 +93,8 @@ impl OnClusters {
                 let target = typed.cluster.target_in_configured_group();
                 return Ok(Job::Check(check::Options { target, json: typed.format == "json", certificates: Vec::new() }));
             }
+            Self::Start(typed) => return Ok(Job::Start(typed.cluster.target())),
+            Self::Stop(typed) => return Ok(Job::Stop { target: typed.cluster.target(), force: typed.force.force }),
             Self::UpgradeAgent(TypedUpgradeAgent { cluster, members, force }) => {
                 return Ok(Job::UpgradeAgent(upgrade_agent::Options { target: cluster.target(), members, force: force.force }));
             }

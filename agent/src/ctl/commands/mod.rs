@@ -20,6 +20,7 @@ pub mod reload;
 pub mod remove;
 pub mod restart;
 pub mod show_config;
+pub(crate) mod stop_start;
 pub mod switchover;
 pub(crate) mod upgrade_agent;
 pub mod version;

@@ -10,4 +10,5 @@ mod query;
 #[cfg(feature = "raft")]
 mod raft;
 mod refusals;
+mod stop_start;
 mod why;

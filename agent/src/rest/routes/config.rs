@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 
 use crate::config::review;
 use crate::format::bounded;
+use crate::format::stop_record::StopRecord;
 use crate::rest::app::App;
 use crate::rest::body::Presence;
 use crate::rest::reply::Reply;
@@ -40,6 +41,7 @@ pub(super) async fn patch(app: &App, headers: &HeaderMap, body: Body) -> Reply {
     };
     let mut data = before.clone();
     if merge_patch(&mut data, &patch) {
+        StopRecord::remove_if_outdated(before, &mut data);
         if let Err(problem) = review::check_new_schedule(before, &data) {
             return Reply::error_page(StatusCode::BAD_REQUEST, problem);
         }

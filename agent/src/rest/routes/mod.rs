@@ -15,6 +15,7 @@ mod reinitialize;
 mod reload;
 mod restart;
 mod router;
+mod stop;
 mod switchover;
 mod ui;
 mod upgrade;
@@ -98,12 +99,13 @@ async fn with_host<'a, F: Future<Output = Reply>>(app: &'a App, route: impl FnOn
 }
 
 /// Every request that changes something, by its method and the first element of its path. All of them are subject to access control.
-pub(super) const ACTIONS: [(&str, &str, Action); 15] = [
+pub(super) const ACTIONS: [(&str, &str, Action); 16] = [
     ("PATCH", "config", Action::PatchConfig),
     ("PUT", "config", Action::PutConfig),
     ("POST", "reload", Action::Reload),
     ("POST", "restart", Action::Restart),
     ("DELETE", "restart", Action::DeleteRestart),
+    ("POST", "stop", Action::Stop),
     ("POST", "reinitialize", Action::Reinitialize),
     ("POST", "switchover", Action::Switchover),
     ("DELETE", "switchover", Action::DeleteSwitchover),
@@ -124,6 +126,7 @@ pub(super) enum Action {
     Reload,
     Restart,
     DeleteRestart,
+    Stop,
     Reinitialize,
     Switchover,
     DeleteSwitchover,
@@ -157,6 +160,7 @@ impl Action {
             Self::Reload => reload::post(app, uri).await,
             Self::Restart => restart::post(app, headers, body).await,
             Self::DeleteRestart => restart::delete(app).await,
+            Self::Stop => stop::post(app, headers, body).await,
             Self::Reinitialize => reinitialize::post(app, headers, body).await,
             Self::Switchover => switchover::post(app, headers, body, switchover::Kind::Switchover).await,
             Self::Failover => switchover::post(app, headers, body, switchover::Kind::Failover).await,

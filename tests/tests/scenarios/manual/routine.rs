@@ -37,24 +37,36 @@ async fn operate_and_tune_failover() -> Result<()> {
 
 async fn stop_and_start(operator: &Operator, page: &mut Page) -> Result<()> {
     const HEADING: &str = "Stop and start the whole cluster";
-    let history = operator.run("quoratectl history").await?;
-    operator.follow(&page.take(HEADING)?).await?;
-    operator.follow(&page.take(HEADING)?).await?;
+    const IDENTITY: &str = "SELECT inet_server_addr(), left(pg_walfile_name(pg_current_wal_lsn()), 8), (TABLE cache)";
+    let stop = page.take(HEADING)?;
+    let start = page.take(HEADING)?;
+    operator.sql("CREATE UNLOGGED TABLE cache AS SELECT 7").await?;
+    let identity = operator.sql(IDENTITY).await?;
+    let config = operator.run("quoratectl show-config").await?;
+
+    for _ in 0..2 {
+        operator.follow_answering(&stop, "y").await?;
+        operator.run("quoratectl list | grep -c stopped | grep 3").await?;
+    }
     for host in NODES {
-        operator.hosts.run_on(host, "systemctl stop quorate").await?;
         operator.hosts.power_off(host).await?;
     }
-
-    for host in NODES {
+    for host in NODES.into_iter().rev() {
         operator.hosts.power_on(host).await?;
     }
-    operator.until("quoratectl list | grep -c stopped | grep 3").await?;
-    operator.follow(&page.take(HEADING)?).await?;
-    operator.eventually_has_role(1, "Leader").await?;
+    for _ in 0..2 {
+        operator.follow(&start).await?;
+        ensure!(operator.sql(IDENTITY).await? == identity, "the primary, its timeline or its unlogged table has changed");
+    }
+    ensure!(operator.run("quoratectl show-config").await? == config);
+
+    // Without a reboot, and in a maintenance mode that must remain.
+    operator.run("quoratectl pause --wait").await?;
+    operator.follow_answering(&stop, "y").await?;
+    operator.follow(&start).await?;
+    ensure!(operator.sql(IDENTITY).await? == identity, "the primary, its timeline or its unlogged table has changed");
     operator.run("quoratectl resume --wait").await?;
-    operator.eventually_sound().await?;
-    ensure!(operator.run("quoratectl history").await? == history, "there was a failover");
-    Ok(())
+    operator.eventually_sound().await.map(drop)
 }
 
 async fn switch_over(operator: &Operator, page: &mut Page) -> Result<()> {

@@ -243,6 +243,9 @@ async fn call_as_agent_and_router(api: &mut Api, leader: &Node, replica: &Node) 
 
 async fn restart_and_upgrade(api: &mut Api, cluster: &Cluster, leader: &Node, replica: &Node) -> Result<()> {
     api.call(replica, "POST /sigterm", None, 202).await?;
+    api.call(replica, "POST /stop", Some(json!({"check": true})), 200).await?;
+    api.call(replica, "POST /stop", Some(json!({"unknown": true})), 400).await?;
+    api.call(replica, "POST /stop", None, 409).await?;
     api.call(replica, "POST /restart", Some(json!({"role": "primary"})), 503).await?;
     api.call(replica, "POST /restart", None, 200).await?;
     cluster.eventually_follows(replica, leader).await?;

@@ -1,0 +1,42 @@
+//! `stop` and `start`.
+
+use crate::ctl::testing::{DEMO, Tool};
+
+const STOPPED: &str = r#"{"pause":true,"quorate":{"stopped":{"leader":"pg0","timeline":1,"standbys":["pg1","pg2"],"was_paused":false}}}"#;
+const STREAMING: &str = r#"{"state":"running","role":"replica","replication_state":"streaming","timeline":1}"#;
+const PRIMARY: &str = r#"{"state":"running","role":"primary","timeline":1}"#;
+
+async fn tool(config: &str) -> Tool {
+    Tool::with(&[DEMO.as_slice(), &[("config", config)]].concat()).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn stop_changes_nothing_if_an_agent_lacks_the_route() {
+    let mut tool = tool(r#"{"ttl":30}"#).await;
+    for (name, status, code) in [("pg0", PRIMARY, 200), ("pg1", STREAMING, 200), ("pg2", STREAMING, 501)] {
+        tool =
+            tool.agent(&format!("GET http://{name}:8008/patroni"), 200, status).agent(&format!("POST http://{name}:8008/stop"), code, "");
+    }
+    let before = tool.everything_stored();
+    let outcome = tool.run(&["stop", "demo", "--force"]).await;
+    assert_eq!(outcome.error(), "cannot stop cluster demo: pg2 runs Patroni or an older agent; upgrade it first");
+    assert!(outcome.requests.iter().all(|request| request.starts_with("GET") || request.ends_with(r#"{"check":true}"#)));
+    assert_eq!(tool.everything_stored(), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn start_names_the_remedy_for_a_lost_leader() {
+    let mut tool = tool(STOPPED).await;
+    let outcome = tool.run(&["start", "demo"]).await;
+    assert!(outcome.error().contains("pg0 does not respond (waited 300 s). If it is lost, `quoratectl resume`"), "{}", outcome.whole());
+    assert_eq!(tool.stored("config").as_deref(), Some(STOPPED));
+}
+
+#[tokio::test(start_paused = true)]
+async fn start_resumes_without_an_absent_standby_and_fails() {
+    let tool = tool(STOPPED).await.agent("GET http://pg0:8008/patroni", 200, PRIMARY);
+    let mut tool = tool.agent("GET http://pg1:8008/patroni", 200, STREAMING);
+    let outcome = tool.run(&["start", "demo"]).await;
+    assert!(outcome.error().starts_with("pg0 is the leader, but no agent responds on pg2"), "{}", outcome.whole());
+    assert_eq!(tool.stored("config").as_deref(), Some("{}"));
+}
