@@ -184,7 +184,7 @@ impl Certificate {
 /// How to renew the certificates of the cluster `scope`. `quoratectl reload` cannot connect once they have expired.
 pub(crate) fn renewal(scope: Option<&str>) -> String {
     format!(
-        "renew the certificates (with `quorate init {} --renew` if that made them), replace the files on each host, \
+        "run `quorate init {} --renew` and `quorate deploy`, or else replace the certificates on each host \
          and run `systemctl reload quorate` or send SIGHUP",
         scope.unwrap_or("NAME")
     )

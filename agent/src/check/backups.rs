@@ -88,7 +88,11 @@ pub(super) fn awaits_recovery(findings: &[Finding]) -> bool {
 /// For a node that has `quorate.recovery`, and does not need it.
 pub(super) fn leftover_recovery() -> Finding {
     let cause = "it still has `quorate.recovery`, and could return to that source and time if the cluster were lost";
-    Info.finding("recovery.leftover", cause, "remove that section and reload, or remove the chart's `recovery` values")
+    Info.finding(
+        "recovery.leftover",
+        cause,
+        "run `quorate deploy`, remove that section and reload, or remove the chart's `recovery` values",
+    )
 }
 
 pub(super) fn of_recovery(state: &RecoveryState, scope: &str) -> Finding {

@@ -1,4 +1,4 @@
-//! Simulated production hosts, each with its own network, PID namespace, `/etc`, `/var/lib` and systemd. They require root.
+//! Simulated production hosts, each with its own network, PID namespace, `/etc`, `/var/lib`, systemd and `sshd`. They require root.
 //!
 //! Call [`namespaces::enter`] or [`namespaces::is_test_inside`] first.
 
@@ -15,12 +15,23 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid};
 use store_servers::{Network, on_the_path};
 
+pub use self::steps::connection_in;
 use crate::poll::{self, WAIT_TIMEOUT};
 use crate::process::{self, Account, Program};
 use crate::sandbox::Sandbox;
 use crate::{Agent, agents, namespaces, postgres};
 
 const SYSTEMD: &str = "/lib/systemd/systemd";
+
+const SSHD: &str = "/usr/sbin/sshd";
+
+/// Creates the administrator's key, and makes `ssh` use it. `ssh` accepts a readable key if another user owns it.
+const SET_UP_SSH: &str = r#"
+mkdir ssh; ssh-keygen -q -t ed25519 -N '' -f ssh/key; chown nobody ssh/key; chmod 644 ssh/key
+echo "* $(cat ssh/key.pub)" > ssh/known_hosts
+printf '%s\n' 'User admin' "IdentityFile $PWD/ssh/key" "UserKnownHostsFile $PWD/ssh/known_hosts" 'KexAlgorithms curve25519-sha256' > ssh/config
+printf '#!/bin/sh\nexec /usr/bin/ssh -F %s "$@"\n' "$PWD/ssh/config" | install /dev/stdin bin/ssh
+"#;
 
 /// A stub for `scp -rp DIRECTORY HOST:` that copies into the home directory on that host.
 const SCP: &str = "#!/bin/sh\nexec cp -rp \"$2\" \"$(dirname \"$0\")/../${3%:}/home/\"\n";
@@ -41,8 +52,8 @@ impl Hosts {
     /// Returns the prerequisite for running hosts that this machine lacks, if any.
     #[must_use]
     pub fn lacking() -> Option<&'static str> {
-        let is_possible = Uid::effective().is_root() && Path::new(SYSTEMD).exists();
-        (!is_possible).then_some("systemd, installed and not necessarily running, which only root can start")
+        let is_possible = Uid::effective().is_root() && [SYSTEMD, SSHD, "/usr/bin/sudo"].iter().all(|program| Path::new(program).exists());
+        (!is_possible).then_some("sshd, sudo and systemd, installed and not necessarily running, which only root can start")
     }
 
     /// Creates the hosts and their network. The hosts are powered off.
@@ -57,6 +68,8 @@ impl Hosts {
         fs::write(bin.join("scp"), SCP)?;
         fs::set_permissions(bin.join("scp"), Permissions::from_mode(0o755))?;
         let hosts = Self { running: Mutex::default(), numbers: numbers.to_vec(), sandbox };
+        let output = hosts.shell()?.arguments([SET_UP_SSH]).command().into_std().output()?;
+        ensure!(output.status.success(), "cannot set up SSH: {}", String::from_utf8_lossy(&output.stderr));
         for &host in numbers {
             for directory in ["home", "lib"] {
                 hosts.sandbox.make(&format!("{}/{directory}", hosts.address(host)))?;
@@ -106,7 +119,7 @@ impl Hosts {
             let is_manager = |pid: &Pid| process::command_line(*pid).first().is_some_and(|program| program == SYSTEMD);
             let manager = process::working_in(&directory).into_iter().find(is_manager);
             self.running().insert(host, manager.with_context(|| fs::read_to_string(&log).unwrap_or_default())?);
-            self.run_on(host, "install -d -o postgres /run/postgresql; systemctl show --property=Version").await
+            self.run_on(host, "install -d -o postgres /run/postgresql; systemctl show --property=Version; ss -Hltn sport 22 | grep .").await
         })
         .await
         .map(drop)

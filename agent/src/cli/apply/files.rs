@@ -62,6 +62,7 @@ pub(super) fn decide(bundle: &Bundle, state: Option<&State>, occupant: Occupant,
     for (name, generated) in bundle.files.iter().filter(|(name, _)| ![RECOVERY, adopt::SCRIPT].contains(&name.as_str())) {
         match Syntax::of(name) {
             Some(syntax) => outcome.replace(bundle, name, syntax, is_member)?,
+            None if is_renewal(bundle, name, &outcome) => outcome.renew(name, generated),
             None => outcome.replace_opaque(name, generated)?,
         }
     }
@@ -85,7 +86,19 @@ pub(super) fn decide(bundle: &Bundle, state: Option<&State>, occupant: Occupant,
     Ok(outcome)
 }
 
+/// Whether `name` is a new certificate for the key that the host has. It replaces any other, which may have expired.
+fn is_renewal(bundle: &Bundle, name: &str, outcome: &Outcome) -> bool {
+    let (certificate, key) = (format!("{}.crt", bundle.kind()), format!("{}.key", bundle.kind()));
+    let is_known = |versions: &Vec<String>| versions.contains(&baseline(name, &bundle.files[name]));
+    name == certificate && outcome.files.get(&key) == bundle.files.get(&key) && !outcome.former_baselines.get(name).is_some_and(is_known)
+}
+
 impl Outcome {
+    fn renew(&mut self, name: &str, certificate: &str) {
+        self.write(name, certificate.to_owned());
+        self.baselines.insert(name.to_owned(), vec![baseline(name, certificate)]);
+    }
+
     fn replace(&mut self, bundle: &Bundle, name: &str, syntax: Syntax, keeps_edits: bool) -> Result<()> {
         let local = Layer::Local.of(name);
         let own = |file: String, files: &Files, may_conflict| Own { path: path_of(&file), text: files.get(&file).cloned(), may_conflict };

@@ -1,1 +1,197 @@
+use std::fs;
+use std::path::Path;
 
+use serde_json::json;
+
+use super::state::Occupant;
+use super::*;
+use crate::cli::bundle::{Files, RECOVERY};
+use crate::cli::init::tests::{init, write};
+use crate::volumes::mounts::Mounts;
+
+const THREE: &str = "main --node n1=192.0.2.1 --node n2=192.0.2.2 --node n3=192.0.2.3";
+
+/// The files and the state of a host.
+#[derive(Clone, Default)]
+struct Host {
+    files: Files,
+    state: Option<State>,
+}
+
+impl Host {
+    /// Returns the outcome, or the refusal.
+    fn apply(&mut self, out: &Path, member: &str) -> Result<(Occupant, files::Outcome), String> {
+        let bundle = Bundle::read(out.join(member).to_str().unwrap()).unwrap();
+        let occupant = state::occupant(&bundle, self.state.as_ref(), &self.files).map_err(|error| error.to_string())?;
+        let outcome = files::decide(&bundle, self.state.as_ref(), occupant, &self.files).map_err(|error| error.to_string())?;
+        self.files = outcome.files.clone();
+        self.state = Some(State {
+            format: state::FORMAT,
+            member: bundle.manifest.member.clone(),
+            revision: bundle.manifest.revision().to_owned(),
+            baselines: outcome.baselines.clone(),
+            unfinished: None,
+            stale_invocation: None,
+        });
+        Ok((occupant, outcome))
+    }
+
+    fn refusal(&self, out: &Path, member: &str) -> String {
+        self.clone().apply(out, member).err().unwrap_or_default()
+    }
+
+    fn edit(&mut self, name: &str, from: &str, to: &str) {
+        let text = self.files.get_mut(name).unwrap();
+        assert!(text.contains(from), "{name} lacks {from}");
+        *text = text.replace(from, to);
+    }
+}
+
+async fn installed(line: &str) -> (tempfile::TempDir, Host) {
+    let (out, mut host) = (tempfile::tempdir().unwrap(), Host::default());
+    init(out.path(), line).await.unwrap();
+    assert_eq!(host.apply(out.path(), "n1").unwrap().0, Occupant::Nobody);
+    (out, host)
+}
+
+fn copy(directory: &Path) -> tempfile::TempDir {
+    let copy = tempfile::tempdir().unwrap();
+    assert!(std::process::Command::new("cp").arg("-aT").args([directory, copy.path()]).status().unwrap().success());
+    copy
+}
+
+#[tokio::test]
+async fn host_accepts_only_its_own_member_from_a_descendant() {
+    let (out, mut host) = installed(THREE).await;
+    assert_eq!(host.apply(out.path(), "n1").unwrap().1.changes, [""; 0]);
+    assert!(host.refusal(out.path(), "n2").contains("host of the node `n1`"));
+    let (second, _) = installed(THREE).await;
+    assert!(host.refusal(second.path(), "n1").contains("another cluster"));
+    assert!(Host { state: None, ..host.clone() }.refusal(second.path(), "n1").contains("another cluster"));
+
+    let outdated = copy(out.path());
+    init(out.path(), "main --node n4=192.0.2.4").await.unwrap();
+    host.apply(out.path(), "n1").unwrap();
+    assert!(host.refusal(outdated.path(), "n1").contains("is outdated"));
+    for change in ["--database a", "--database b"] {
+        init(outdated.path(), &format!("main {change}")).await.unwrap();
+        assert!(host.refusal(outdated.path(), "n1").contains("is outdated"));
+    }
+
+    host.files.insert("node.member".to_owned(), "{}".to_owned());
+    init(out.path(), "main --replace n1=192.0.2.1").await.unwrap();
+    assert_eq!(host.apply(out.path(), "n1").unwrap().0, Occupant::FormerMember);
+    assert_eq!(host.files["node.member"], "");
+}
+
+#[tokio::test]
+async fn own_files_and_the_member_file_are_never_written() {
+    let (out, mut host) = installed(THREE).await;
+    let own =
+        [("patroni.local.yml", "tags:   {a: 1}  # mine"), ("node.member", "{}")].map(|(name, text)| (name.to_owned(), text.to_owned()));
+    host.files.extend(own.clone());
+    write(out.path().join("settings/patroni.yml"), "tags: {a: 0, b: 0}");
+    init(out.path(), "main --rotate-passwords --backup-repo /mnt/b").await.unwrap();
+    let (_, outcome) = host.apply(out.path(), "n1").unwrap();
+    assert!(own.iter().all(|(name, text)| host.files[name] == *text));
+    assert_eq!(outcome.settings["tags"], json!({"a": 1, "b": 0}));
+    let (changes, password) = (outcome.changes.join("\n"), host.files["raft.password"].trim());
+    assert!(changes.contains("replace raft.password") && !changes.contains(password) && !host.files.contains_key("ca.key"), "{changes}");
+
+    fs::remove_dir_all(out.path().join("settings")).unwrap();
+    init(out.path(), "main").await.unwrap();
+    assert_eq!(host.apply(out.path(), "n1").unwrap().1.settings["tags"], json!({"a": 1}));
+}
+
+#[tokio::test]
+async fn backups_keep_a_hosts_settings_or_name_the_conflict() {
+    let (out, host) = installed(THREE).await;
+    init(out.path(), "main --backup-repo /mnt/b").await.unwrap();
+    let edited = |from: &str, to: &str| {
+        let mut host = host.clone();
+        host.edit("patroni.yml", from, to);
+        host
+    };
+    let archive = edited("\n  parameters:\n", "\n  parameters:\n    archive_command: wal-g wal-push %p\n");
+    assert!(archive.refusal(out.path(), "n1").contains("`postgresql.parameters.archive_command`"));
+    assert!(edited("n1/data\n", "n1/moved\n").refusal(out.path(), "n1").contains("`postgresql.data_dir`"));
+
+    let mut delayed = edited("\npostgresql:\n", "\npostgresql:\n  recovery_conf: {recovery_min_apply_delay: 1h}\n");
+    let recovery = delayed.apply(out.path(), "n1").unwrap().1.settings["postgresql"]["recovery_conf"].take();
+    assert!(recovery["recovery_min_apply_delay"] == "1h" && recovery["restore_command"].is_string(), "{recovery}");
+    assert!(delayed.files["patroni.yml.former"].contains("1h"));
+    assert_eq!(delayed.apply(out.path(), "n1").unwrap().1.changes, [""; 0]);
+}
+
+#[tokio::test]
+async fn renewal_replaces_any_certificate_of_the_hosts_key() {
+    let (out, mut host) = installed(THREE).await;
+    host.files.insert("node.crt".to_owned(), "mine".to_owned());
+    host.apply(out.path(), "n1").unwrap();
+    assert_eq!(host.files["node.crt"], "mine");
+    init(out.path(), "main --renew").await.unwrap();
+
+    let mut with_own_key = host.clone();
+    with_own_key.files.insert("node.key".to_owned(), "mine".to_owned());
+    assert!(with_own_key.refusal(out.path(), "n1").contains("node.crt has been changed by hand"));
+    assert_eq!(host.apply(out.path(), "n1").unwrap().1.changes, ["replace node.crt"]);
+}
+
+#[tokio::test]
+async fn finished_recovery_is_never_installed_again() {
+    let (out, mut host) = installed(&format!("{THREE} --from-backup /mnt/backups")).await;
+    host.apply(out.path(), "n1").unwrap();
+    assert!(host.files.contains_key(RECOVERY), "it has not finished");
+    for record in ["{}", ""] {
+        host.files.insert("node.member".to_owned(), record.to_owned());
+        host.apply(out.path(), "n1").unwrap();
+        assert!(!host.files.contains_key(RECOVERY));
+    }
+}
+
+#[tokio::test]
+async fn lost_directory_is_rebuilt_from_the_hosts() {
+    let lost = tempfile::tempdir().unwrap();
+    write(lost.path().join("settings/n2/pgbackrest.conf"), "[global]\nrepo1-cipher-pass=only-copy\n");
+    init(lost.path(), &format!("{THREE} --router r=192.0.2.1 --backup-repo /mnt/b")).await.unwrap();
+    let (out, mut hosts) = (tempfile::tempdir().unwrap(), Vec::new());
+    for name in ["n1", "n2", "n3", "r"] {
+        let mut host = Host::default();
+        host.apply(lost.path(), name).unwrap();
+        let state = host.state.as_ref().unwrap();
+        write(out.path().join(name).join(State::file(state.member.kind)), &serde_json::to_string(state).unwrap());
+        host.files.iter().for_each(|(file, content)| write(out.path().join(name).join(file), content));
+        hosts.push((name, host));
+    }
+    init(out.path(), "main --rebuild").await.unwrap();
+    for (name, host) in &mut hosts {
+        let mut changes = host.apply(out.path(), name).unwrap().1.changes;
+        changes.retain(|change| change != "replace patroni.yml");
+        assert_eq!(changes, ["replace ca.crt"], "{name}");
+        assert_eq!(host.files["ca.crt"].matches("BEGIN").count(), 2);
+    }
+}
+
+#[test]
+fn only_a_server_without_own_tables_counts_as_unused() {
+    for (file, is_unused) in
+        [("base/5/1259", true), ("base/5/16384", false), ("base/16390/1259", false), ("pg_tblspc/16400", false), ("standby.signal", false)]
+    {
+        let data = tempfile::tempdir().unwrap();
+        for name in ["base/1/1259", "base/4/1259", "base/5/2619_vm", "base/pgsql_tmp/x", "pg_tblspc/.keep", file] {
+            write(data.path().join(name), "");
+        }
+        assert_eq!(servers::is_unused(data.path()), is_unused, "{file}");
+    }
+    assert!(!servers::is_unused(Path::new("/nonexistent")));
+}
+
+#[test]
+fn only_an_unmounted_volume_above_the_path_is_refused() {
+    let fstab = "# /dev/c /vol/old ext4\n/dev/a / ext4\n/dev/b /vol/my\\040data ext4\n/dev/c\t/vol/up ext4\n/dev/d none swap\n";
+    let mounts = Mounts::parse("1 0 0:1 / / rw\n2 1 0:2 / /vol/up rw\n");
+    for (path, is_accepted) in [("/vol/my data/n1", false), ("/vol/my database", true), ("/vol/up/n1", true), ("/vol/old/n1", true)] {
+        assert_eq!(verify::ensure_mounted(Path::new(path), fstab, &mounts).is_ok(), is_accepted, "{path}");
+    }
+    assert_eq!(service::unit_word("/srv/100% \"x\""), r#""/srv/100%% \"x\"""#);
+}

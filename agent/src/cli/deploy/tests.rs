@@ -1,1 +1,254 @@
+use std::collections::BTreeSet;
 
+use serde_json::json;
+
+use super::live::{Node, Purpose};
+use super::plan::Presence;
+use super::*;
+use crate::cli::apply::Report;
+use crate::cli::init::tests::init;
+
+const THREE: &str = "--node n1=192.0.2.1 --node n2=192.0.2.2 --node n3=192.0.2.3";
+
+/// A description, and a model of its hosts and cluster.
+struct World {
+    description: Description,
+    observed: Observed,
+    _out: tempfile::TempDir,
+}
+
+/// A healthy cluster of these `members` under n1, whose description then gets the `change`.
+async fn world(members: &str, change: &str) -> World {
+    let out = tempfile::tempdir().unwrap();
+    let path = out.path().to_str().unwrap();
+    init(out.path(), &format!("main {members}")).await.unwrap();
+    let mut description = Description::open(path).unwrap();
+    let config = json!({"synchronous_mode": "quorum", "synchronous_node_count": description.cluster.synchronous_count()});
+    let mut live = Live { leader: Some("n1".to_owned()), config, ..Live::default() };
+    description.cluster.members.iter().for_each(|member| live.assume_joined(&description.cluster, member));
+    description.finish().unwrap();
+    drop(description);
+
+    init(out.path(), format!("main {change}").trim()).await.unwrap();
+    let description = Description::open(path).unwrap();
+    let (mut hosts, leaving) = hosts::assume(&description.cluster, Some(&live));
+    hosts.values_mut().for_each(|host| host.changes_parameters = false);
+    World { description, observed: Observed { hosts, leaving, live: Ok(live) }, _out: out }
+}
+
+fn members(count: u8) -> String {
+    Vec::from_iter((1..=count).map(|n| format!("--node n{n}=192.0.2.{n}"))).join(" ")
+}
+
+impl World {
+    fn live(&mut self) -> &mut Live {
+        self.observed.live.as_mut().unwrap()
+    }
+
+    fn host(&mut self, name: &str) -> &mut Report {
+        self.observed.hosts.get_mut(name).unwrap()
+    }
+
+    fn node(&mut self, name: &str) -> &mut Node {
+        self.live().nodes.get_mut(name).unwrap()
+    }
+
+    /// Cuts the power of the host with this last byte, after any failover.
+    fn lose(&mut self, host: u8) {
+        let address = format!("192.0.2.{host}");
+        let cluster = self.description.cluster.clone();
+        for member in cluster.members.iter().chain(&cluster.pending.leaving).filter(|member| member.host == address) {
+            self.live().assume_stopped(&cluster, member);
+        }
+        for (_, presence) in self.observed.leaving.iter_mut().filter(|(member, _)| member.host == address) {
+            *presence = Presence::Unknown("down".to_owned());
+        }
+    }
+
+    /// The steps that concern members or the dynamic configuration, or the refusal.
+    fn summary(&self) -> String {
+        let plan = match plan::plan(&self.description, &self.observed) {
+            Ok(plan) => plan,
+            Err(error) => return error.to_string(),
+        };
+        let word = |step: &Step| match step {
+            Step::Install(member) => Some(format!("start {}", member.name)),
+            Step::Restart(member) => Some(format!("restart {}", member.name)),
+            Step::Stop(member) => Some(format!("stop {}", member.name)),
+            Step::RemoveVoter(member) => Some(format!("remove {}", member.name)),
+            Step::Configure(key, value) => Some(format!("{}={value}", key.rsplit(['.', '_']).next()?)),
+            Step::SetPasswords | Step::RestartServers | Step::Backup | Step::PlanAgain => Some(format!("{step:?}")),
+            _ => None,
+        };
+        Vec::from_iter(plan.steps.iter().filter_map(word)).join(", ")
+    }
+
+    /// Carries out a step in the model, and checks that a majority and a primary remain.
+    fn execute(&mut self, step: &Step) {
+        let cluster = self.description.cluster.clone();
+        match step {
+            Step::Apply(member) => self.host(&member.name).changes.clear(),
+            Step::Install(member) => {
+                *self.host(&member.name) = Report { is_running: true, ..Report::default() };
+                self.live().assume_joined(&cluster, member);
+            }
+            Step::Release(member, Purpose::Leave) if self.live().is_led_by(&cluster, member, Purpose::Leave) => {
+                self.live().assume_stopped(&cluster, member);
+                self.live().assume_joined(&cluster, member);
+            }
+            Step::Stop(member) => {
+                assert!(!self.live().is_led_by(&cluster, member, Purpose::Leave), "the primary stops");
+                self.live().assume_stopped(&cluster, member);
+                self.observed.leaving.iter_mut().filter(|(old, _)| old == member).for_each(|(_, presence)| *presence = Presence::Absent);
+            }
+            Step::RemoveVoter(member) => drop(self.live().peers.remove(&cluster.raft_address(member))),
+            Step::Configure(key, value) => self.live().config[key] = value.as_str().into(),
+            _ => {}
+        }
+        let live = self.live();
+        assert!(
+            2 * live.peers.values().filter(|peer| peer.responds).count() > live.voters() && live.primary().is_some(),
+            "{step}: {live:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn members_join_before_others_leave() {
+    for (count, change, lost, expected) in [
+        (3, "", None, ""),
+        (3, "--node n4=192.0.2.4", None, "start n4"),
+        (3, "--node n4=192.0.2.4 --node n5=192.0.2.5", None, "count=2, start n4, start n5"),
+        (3, "--remove n1 --node n4=192.0.2.4", None, "start n4, stop n1, remove n1"),
+        (3, "--remove n1 --node n4=192.0.2.4", Some(1), "start n4, remove n1"),
+        (3, "--replace n1=192.0.2.4", None, "stop n1, remove n1, start n1"),
+        (3, "--replace n2=192.0.2.2", None, "stop n2, start n2"),
+        (3, "--remove n1 --remove n2", None, "stop n1, remove n1, remove n2, stop n2"),
+        (3, "--remove n2 --remove n3", Some(3), "remove n3, remove n2, stop n2"),
+        (1, "--remove n1 --node n2=192.0.2.2", None, "start n2, remove n1, stop n1"),
+        (4, "--remove n4 --node n6=192.0.2.6", None, "count=2, start n6, stop n4, remove n4, count=1"),
+        (5, "--replace n5=192.0.2.6", None, "stop n5, remove n5, start n5"),
+        (5, "--remove n5", None, "stop n5, remove n5, count=1"),
+        (
+            3,
+            "--remove n1 --remove n2 --remove n3 --node n4=192.0.2.4",
+            None,
+            "start n4, stop n1, remove n1, stop n2, remove n2, remove n3, stop n3",
+        ),
+    ] {
+        let mut world = world(&members(count), change).await;
+        lost.into_iter().for_each(|host| world.lose(host));
+        assert_eq!(world.summary(), expected, "{change}");
+
+        // After an interruption at any step, the next plan is the rest.
+        let mut rest = Vec::from_iter(expected.split(", ").filter(|word| !word.is_empty()));
+        for step in plan::plan(&world.description, &world.observed).unwrap().steps {
+            world.execute(&step);
+            if matches!(step, Step::Install(_) | Step::Stop(_) | Step::RemoveVoter(_) | Step::Configure(..)) {
+                rest.remove(0);
+            }
+            assert_eq!(world.summary(), rest.join(", "), "{change}, after: {step}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn unsafe_change_is_refused_before_its_first_step() {
+    type Fault = fn(&mut World);
+    let cases: [(&str, Fault, &str); 12] = [
+        ("--remove n2", |world| world.lose(3), "only 1 of Raft's 3 voters"),
+        ("--replace n2=192.0.2.4", |world| world.lose(3), "only 1 of Raft's 3 voters"),
+        ("--remove n1", |world| world.live().nodes.values_mut().for_each(|node| node.is_streaming = false), "no standby can take over"),
+        ("--remove n1 --remove n2", |world| world.node("n3").is_streaming = false, "cannot stop n2"),
+        ("--remove n2 --remove n3", |world| world.live().config["synchronous_mode_strict"] = true.into(), "synchronous_mode_strict"),
+        ("--remove n2", |world| world.live().leader = None, "no running primary"),
+        ("--remove n2", |world| world.live().config["pause"] = true.into(), "maintenance mode"),
+        ("--remove n2", |world| world.observed.leaving[0].1 = Presence::Unknown("no route".to_owned()), "still runs"),
+        ("--remove n2", |world| world.observed.live = Err("timeout".to_owned()), "cannot read the cluster"),
+        (
+            "--backup-repo /mnt/b",
+            |world| world.live().config["postgresql"]["parameters"]["archive_command"] = "x".into(),
+            "archive_command",
+        ),
+        ("--node n4=192.0.2.4", |world| (world.host("n1").version, world.host("n4").version) = (Some(18), Some(17)), "PostgreSQL 17"),
+        (
+            "--node n4=192.0.2.4",
+            |world| world.host("n1").local_settings = vec![("pgbackrest.conf".to_owned(), "global.repo1-retention-full".to_owned())],
+            "n4 would lack that",
+        ),
+    ];
+    for (change, fault, expected) in cases {
+        let mut world = world(THREE, change).await;
+        assert!(plan::plan(&world.description, &world.observed).is_ok(), "{change}: {}", world.summary());
+        fault(&mut world);
+        assert!(world.summary().contains(expected), "{change}: {}", world.summary());
+    }
+}
+
+#[tokio::test]
+async fn only_new_members_start_and_only_leaving_ones_stop() {
+    let mut world = world(THREE, "--renew").await;
+    world.lose(3);
+    world.host("n3").is_running = false;
+    world.live().nodes.insert("other".to_owned(), Node::default());
+    assert_eq!(world.summary(), "");
+    let plan = plan::plan(&world.description, &world.observed).unwrap();
+    assert!(plan.remarks.concat().contains("n3 is stopped") && plan.remarks.concat().contains("other is not in"), "{plan:?}");
+    assert_eq!(plan.steps.iter().filter(|step| matches!(step, Step::Apply(_))).count(), 3);
+
+    // One blank host joins again. With all of them blank, the cluster is lost.
+    world.host("n3").is_new = true;
+    assert_eq!(world.summary(), "start n3");
+    world.observed.hosts.values_mut().for_each(|host| host.is_new = true);
+    world.observed.live = Err("no member is running".to_owned());
+    assert!(world.summary().contains("would create an empty database"));
+}
+
+#[tokio::test]
+async fn new_credentials_and_addresses_need_no_view_of_the_cluster() {
+    for (change, with_view, without) in [
+        ("--renew", "", "PlanAgain"),
+        ("--rotate-passwords", "SetPasswords", "SetPasswords, PlanAgain"),
+        ("--renew --node n2=192.0.2.9", "restart n2", "restart n2, PlanAgain"),
+    ] {
+        let mut world = world(THREE, change).await;
+        assert_eq!(world.summary(), with_view);
+        world.observed.live = Err("certificate expired".to_owned());
+        assert_eq!(world.summary(), without);
+    }
+    let mut moved = world(THREE, "--renew --node n2=192.0.2.9").await;
+    moved.lose(3);
+    assert!(moved.summary().contains("cannot stop n2"));
+}
+
+#[tokio::test]
+async fn servers_restart_only_for_the_descriptions_parameters() {
+    for (parameter, expected) in [("shared_buffers", ""), ("listen_addresses", "RestartServers")] {
+        let mut world = world(THREE, "").await;
+        world.node("n2").pending = BTreeSet::from([parameter.to_owned()]);
+        assert_eq!(world.summary(), expected);
+    }
+    assert_eq!(world(THREE, "--backup-repo /mnt/b").await.summary(), "RestartServers, schedule=0 2 * * *, Backup");
+    let large = world(&members(8), "--router r=192.0.2.8 --node n9=192.0.2.9").await;
+    assert_eq!(large.summary(), "senders=18, slots=18, RestartServers, count=4, start n9, start r");
+}
+
+#[tokio::test]
+async fn count_that_the_user_has_chosen_stays() {
+    let mut world = world(&members(5), "--remove n5").await;
+    world.live().config["synchronous_node_count"] = 3.into();
+    assert_eq!(world.summary(), "stop n5, remove n5");
+}
+
+#[tokio::test]
+async fn each_printed_step_is_one_command_without_a_secret() {
+    let world = world(THREE, "--remove n1 --node n4=2001:db8::4 --database app").await;
+    let cluster = &world.description.cluster;
+    for step in plan::plan(&world.description, &world.observed).unwrap().steps {
+        for Instruction { command, .. } in step.instructions(cluster, "/it's") {
+            assert!(!command.contains(['\n', ';', '|']) && !command.contains("sed") && !command.contains("SCRAM"), "{command}");
+            let Some((_, name)) = command.split_once(" --step ") else { continue };
+            assert_eq!(Step::parse(name, cluster).unwrap(), step);
+        }
+    }
+}

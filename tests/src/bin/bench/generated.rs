@@ -1,8 +1,8 @@
-//! A cluster from `quorate init`, installed by its printed steps on three hosts with systemd.
+//! A cluster from `quorate init`, installed by `quorate deploy` on three hosts with systemd.
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail};
 use tests::hosts::Hosts;
 use tests::{StoreKind, namespaces};
 
@@ -41,7 +41,7 @@ impl<'a> Generated<'a> {
         if store != StoreKind::Raft {
             arguments.push(format!("--store {}", hosts.start_etcd(&store_nodes).await?));
         }
-        let connection = hosts.init(&hosts.shell()?, &arguments.join(" ")).await?.context("no connection string was printed")?;
+        let connection = hosts.init(&hosts.shell()?, &arguments.join(" ")).await?;
         Ok(Self { hosts, name, nodes, store_nodes, connection })
     }
 

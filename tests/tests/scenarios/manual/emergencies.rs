@@ -162,14 +162,14 @@ async fn failing_archive(operator: &Operator, page: &mut Page) -> Result<()> {
     operator.sql("SELECT txid_current(); SELECT pg_switch_wal()").await?;
     operator.until("quoratectl check | grep archiver.failing").await?;
 
-    operator.follow(&page.take("The archive keeps the WAL")?).await?;
+    operator.write("main/settings/patroni.yml", &page.take("The archive keeps the WAL")?).await?;
+    operator.run("quorate deploy main --force").await?;
     let waiting = "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
     // A new segment wakes the archiver, which otherwise retries only once a minute.
     operator.sql("SELECT txid_current(); SELECT pg_switch_wal()").await?;
     operator.until(&format!("[ $(psql -XAtw \"$DSN\" -c \"{waiting}\") = 0 ]")).await?;
 
-    operator.run("chmod 750 repository").await?;
-    operator.follow(&page.take("The archive keeps the WAL")?).await?;
+    operator.run("chmod 750 repository; rm main/settings/patroni.yml").await?;
     operator.follow(&page.take("The archive keeps the WAL")?).await?;
     operator.run("quoratectl restore main --rehearse").await?;
     operator.eventually_sound().await.map(drop)
@@ -259,9 +259,7 @@ async fn lost_majority(operator: &Operator, page: &mut Page) -> Result<()> {
     let outcome = operator.run("quoratectl failover --candidate n1 --force").await?;
     ensure!(outcome.contains("Successfully"), "{outcome}");
     eventually_serves(operator).await?;
-    let printed = operator.run(&operator.localize(&page.take("Embedded Raft")?.text)).await?;
-    let steps = Vec::from_iter(printed.lines().filter(|line| !line.contains("raft remove"))).join("\n");
-    operator.hosts.follow_steps(&operator.hosts.shell()?, &steps).await?;
+    operator.follow(&page.take("Embedded Raft")?).await?;
     operator
         .until("[ $(quoratectl list | grep -c streaming) = 2 ]; [ $(quoratectl raft status -f tsv | grep -c :2222) = 3 ]")
         .await
@@ -275,7 +273,8 @@ async fn lost_hosts(operator: &Operator, page: &mut Page) -> Result<()> {
         operator.hosts.power_off(host).await?;
     }
 
-    let connection = operator.follow(&page.take("Every host lost")?).await?;
+    let connection = tests::hosts::connection_in(&operator.follow(&page.take("Every host lost")?).await?)?;
+    operator.hosts.run_on(6, "[ ! -e /etc/quorate/patroni.recovery.yml ]").await?;
     let as_application = format!("cd recovered; psql -XAtw '{connection} dbname=app user=app passfile=../main/app.pgpass'");
     ensure!(operator.hosts.until(&format!("{as_application} -c 'SELECT sum(n) FROM orders'")).await? == "8");
     operator.until("quoratectl -c recovered/quoratectl.yml check | grep 'Last backup'").await.map(drop)

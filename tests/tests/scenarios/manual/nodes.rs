@@ -37,7 +37,23 @@ async fn add_replace_and_remove_nodes() -> Result<()> {
     hosts.run_on(5, &format!("[ ! -e {stray} ]")).await?;
     eventually_has_members(&operator, "n1 n2 n5").await?;
 
+    page.finish()?;
+
+    let mut page = Page::open("how-to/deploy.md")?;
+    operator.run("mkdir main/settings; echo 'tags: {shared: 1}' > main/settings/patroni.yml").await?;
+    operator.follow(&page.take("Deploy a change")?).await?;
+    operator.run("mv main lost").await?;
+    let rebuild = operator.localize(&page.take("Lost directory")?.text).replace("1 2 3", "1 2 5");
+    operator.run(&format!("exec < <(yes)\n{rebuild}")).await?;
+    operator.run("cmp {lost,main}/settings/patroni.yml; quorate init main --renew; quorate deploy main --force").await?;
+    eventually_has_members(&operator, "n1 n2 n5").await?;
     ensure!(operator.sql("TABLE orders").await? == "7");
+
+    operator.follow_answering(&page.take("Decommission")?, "y").await?;
+    let disable = page.take("Decommission")?.text;
+    for host in [1, 2, 5] {
+        hosts.run_on(host, &format!("{disable}! pgrep -u postgres")).await?;
+    }
     page.finish()?;
     operator.hosts.finish().await
 }

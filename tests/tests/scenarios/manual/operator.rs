@@ -40,6 +40,7 @@ impl Operator {
         let operator = Self { hosts, directory, bin_dir, restore_target: String::new() };
         operator.follow(&tutorial.take("Create the cluster")?).await?;
         operator.follow(&tutorial.take("Set up your shell")?).await?;
+        operator.eventually_sound().await?;
         Ok(operator)
     }
 
@@ -54,17 +55,14 @@ impl Operator {
             .replace(EXAMPLE_TIME, &self.restore_target)
     }
 
-    /// Runs a block where its first line says, and returns its output. After `quorate init`, it also runs the printed steps.
+    /// Runs a block where its first line says, and returns its output. It confirms the plan of `quorate deploy`.
     pub(super) async fn follow(&self, block: &Block) -> Result<String> {
-        self.follow_answering(block, "").await
+        self.follow_answering(block, if block.text.contains("quorate deploy") { "y" } else { "" }).await
     }
 
     /// Like [`Operator::follow`], and types `answer` at every prompt.
     pub(super) async fn follow_answering(&self, block: &Block, answer: &str) -> Result<String> {
         let text = self.localize(&block.text);
-        if let Some(arguments) = text.strip_prefix("quorate init ") {
-            return Ok(self.hosts.init(&self.hosts.shell()?, arguments).await?.unwrap_or_default());
-        }
         self.run_where_it_says(&text, &format!("exec < <(yes '{answer}')")).await
     }
 
@@ -92,6 +90,11 @@ impl Operator {
             output += &self.hosts.shell_on(host, user)?.arguments([&own]).run().await?.success().context(own)?;
         }
         Ok(output)
+    }
+
+    /// Writes an example of the manual to a file of the administrator's.
+    pub(super) async fn write(&self, file: &str, block: &Block) -> Result<()> {
+        self.run(&format!("mkdir -p $(dirname {file}); cat > {file} <<'END'\n{}END", self.localize(&block.text))).await.map(drop)
     }
 
     /// Runs a script in the administrator's session.

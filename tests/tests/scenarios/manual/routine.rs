@@ -87,9 +87,8 @@ async fn change_settings(operator: &Operator, page: &mut Page) -> Result<()> {
     operator.follow_answering(&page.take("Parameters that need a restart")?, "y").await?;
     ensure!(operator.sql("SHOW shared_buffers").await? == "1GB");
 
-    let parameter = page.take("For one node")?.text.lines().last().unwrap_or_default().to_owned();
-    operator.hosts.run_on(3, &format!("sed -i 's/^  parameters:$/&\\n{parameter}/' /etc/quorate/patroni.yml")).await?;
-    operator.follow_answering(&page.take("For one node")?, "y").await?;
+    operator.write("main/settings/n3/patroni.yml", &page.take("In the nodes' files")?).await?;
+    operator.follow(&page.take("In the nodes' files")?).await?;
     operator.until("quoratectl query -m n3 -c 'SHOW work_mem' | grep 64MB").await?;
     operator.eventually_sound().await.map(drop)
 }
@@ -135,6 +134,12 @@ async fn move_from_embedded_raft_to_etcd() -> Result<()> {
     operator.until("quoratectl list | grep -cwE 'Leader|streaming' | grep 3").await?;
     ensure!(operator.follow(&page.take(HEADING)?).await?.contains("Maintenance mode: on"));
     operator.follow(&page.take(HEADING)?).await?;
+
+    let store = page.take_example("\"store\"")?.replace("10.0.2.1:2379,10.0.2.2:2379,10.0.2.3", &operator.hosts.address(ETCD));
+    operator
+        .run(&format!("jq '. + {{{store}}}' main/cluster.json > moved; mv moved main/cluster.json; quorate deploy main --force"))
+        .await?;
+    operator.hosts.run_on(1, "[ ! -e /etc/quorate/patroni.local.yml ]").await?;
 
     operator.eventually_sound().await?;
     ensure!((operator.sql(started).await?, operator.run("quoratectl show-config").await?) == before);

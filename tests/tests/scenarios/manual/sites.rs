@@ -1,9 +1,9 @@
 //! The standby cluster of the page on several sites.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 
 use super::Page;
-use super::operator::{NODES, Operator};
+use super::operator::Operator;
 use crate::usage::start_hosts;
 
 #[scenario(extended)]
@@ -12,19 +12,13 @@ async fn create_a_standby_cluster_and_switch_to_it() -> Result<()> {
     const SWITCH: &str = "Switch between running clusters";
     let Some(hosts) = start_hosts(&[1, 2, 3, 11, 12, 13]).await? else { return Ok(()) };
     let operator = Operator::with_cluster(hosts).await?;
-    let hosts = &operator.hosts;
     let mut page = Page::open("how-to/sites.md")?;
 
-    let printed = operator.follow(&page.take(CREATE)?).await?;
-    operator.follow(&page.take(CREATE)?).await?;
-    let bundle = operator.run("realpath both.crt").await?;
-    for host in NODES {
-        hosts.run_on(host, &format!("cat {bundle} > /etc/quorate/ca.crt; systemctl reload quorate")).await?;
+    for _ in 0..2 {
+        operator.follow(&page.take(CREATE)?).await?;
     }
-    let section = operator.localize(&page.take(CREATE)?.text);
-    operator.run(&format!("cat > section <<'END'\n{section}END\nsed -i '/^  dcs:$/r section' dr/d?/patroni.yml")).await?;
-    let (installation, _) = printed.split_once("Check the cluster").context("the steps end with a check")?;
-    hosts.follow_steps(&hosts.shell()?, installation).await?;
+    operator.write("dr/settings/patroni.yml", &page.take(CREATE)?).await?;
+    operator.follow(&page.take(CREATE)?).await?;
     operator.until("quoratectl -c dr/quoratectl.yml list | grep -c streaming | grep 3").await?;
     operator.sql("CREATE TABLE orders AS SELECT 7 AS n").await?;
 

@@ -30,8 +30,8 @@ async fn adopted_server_is_restored_and_upgraded_repeatedly() -> Result<()> {
            echo "shop.currency = 'EUR'" > etc/conf.d/shop.conf
            $OLD/pg_ctl start -D old -l old.log -o --config-file=$PWD/etc/postgresql.conf
            $OLD/pg_basebackup -h $PWD -D backup -c fast
-           quorate init main --node n1=$H1 --node n2=$H2 --witness w=$H3 --adopt "host=$PWD dbname=postgres" --out out > steps
-           grep -E 'adopt.sql|pg_ctl' steps | sh -e
+           quorate init main --node n1=$H1 --node n2=$H2 --witness w=$H3 --adopt "host=$PWD dbname=postgres" --out out
+           psql -h $PWD -f out/adopt.sql postgres; $OLD/pg_ctl stop -D old
            for n in n1 n2; do echo "$SETTINGS" > out/$n/z.yml; start $n out/$n; done; start w raft-controller out/w/witness.yml"#,
     )
     .await?;

@@ -1,7 +1,10 @@
-//! The steps that `quorate init` prints, run as printed on separate hosts with systemd and the default directories.
+//! `quorate deploy` on separate hosts with `sshd`, systemd and the default directories.
+
+mod lifetime;
+mod writer;
 
 use anyhow::{Context as _, Result, ensure};
-use tests::hosts::Hosts;
+use tests::hosts::{Hosts, connection_in};
 use tests::poll::{self, WAIT_TIMEOUT};
 use tests::{namespaces, skip};
 
@@ -21,9 +24,9 @@ pub(crate) async fn start_hosts(numbers: &[u8]) -> Result<Option<Hosts>> {
     Hosts::start(numbers).await.map(Some)
 }
 
-/// Runs `quorate init` and its steps from the separate machine. Returns the application's connection string, or an empty one.
+/// Runs `quorate init` and `quorate deploy` from the separate machine. Returns the application's connection string.
 async fn init(hosts: &Hosts, arguments: &str) -> Result<String> {
-    Ok(hosts.init(&hosts.shell()?, arguments).await?.unwrap_or_default())
+    hosts.init(&hosts.shell()?, arguments).await
 }
 
 /// Runs a statement as the application, and retries it during a failover.
@@ -31,37 +34,11 @@ async fn sql(hosts: &Hosts, connection: &str, statement: &str) -> Result<String>
     hosts.until(&format!("cd main; psql -XAtqw '{connection}' -c '{statement}'")).await
 }
 
-#[scenario(extended)]
-async fn raft_cluster_survives_the_replacement_of_every_host() -> Result<()> {
-    let Some(hosts) = start_hosts(&[1, 2, 3, 4, 5, 6, 7]).await? else { return Ok(()) };
-    let connection = init(&hosts, &format!("{THREE_NODES} --router r=$H7 {APPLICATION}")).await?;
-    sql(&hosts, &connection, "CREATE TABLE t AS SELECT 1 AS n").await?;
-    hosts.run("echo '# mine' >> main/quoratectl.yml").await?;
-    hosts.run_on(7, "echo '# mine' >> /etc/quorate/router.yml").await?;
-
-    init(&hosts, "main --replace n3=$H6").await?;
-    sql(&hosts, &connection, "INSERT INTO t VALUES (2)").await?;
-    init(&hosts, "main --remove n1 --node n4=$H4").await?;
-    sql(&hosts, &connection, "INSERT INTO t VALUES (3)").await?;
-    hosts.power_off(2).await?;
-    init(&hosts, "main --remove n2 --node n5=$H5").await?;
-    hosts.power_off(1).await?;
-    hosts.power_off(3).await?;
-
-    // The remaining hosts must find the cluster without the original hosts, even after a restart.
-    for host in [4, 5, 6, 7] {
-        hosts.power_off(host).await?;
-    }
-    for host in [4, 5, 6, 7] {
-        hosts.power_on(host).await?;
-    }
-    hosts.run_on(7, "grep '# mine' /etc/quorate/router.yml; systemctl start quorate-router pgbouncer").await?;
-    hosts.until(&format!("{CTL} list | grep -c streaming | grep 2; {CTL} list | grep 'Quorum Standby'")).await?;
-    hosts.run(&format!("grep '# mine' main/quoratectl.yml; {CTL} raft transfer n5; {CTL} switchover --force")).await?;
-    ensure!(sql(&hosts, &connection, "SELECT count(DISTINCT n) FROM t").await? == "3");
-    let voters = hosts.run(&format!("{CTL} raft status -f tsv | grep -c :2222")).await?;
-    ensure!(voters == "3", "{voters} voters");
-    hosts.finish().await
+/// Runs a command that must fail, and checks that its output has these `parts`.
+async fn refused(hosts: &Hosts, command: &str, parts: &[&str]) -> Result<()> {
+    let output = hosts.run(&format!("if {{ {command}; }} < /dev/null 2>&1; then false; fi")).await?;
+    ensure!(parts.iter().all(|part| output.contains(part)), "{command}: {output}");
+    Ok(())
 }
 
 #[scenario(extended)]
@@ -94,7 +71,7 @@ async fn adoption_restarts_a_debian_server_once_and_last() -> Result<()> {
 
     let refusal = as_admin("! quorate init main --adopt --node n2=$H2 --node n1=$H1 --node n3=$H3 2>&1").await?;
     ensure!(refusal.contains("not this machine") && refusal.contains("--node n1="), "{refusal}");
-    let connection = hosts.init(&admin, &format!("{THREE_NODES} --adopt {APPLICATION}")).await?.context("a connection string")?;
+    let connection = hosts.init(&admin, &format!("{THREE_NODES} --adopt {APPLICATION}")).await?;
     // The other agents were running, and so the store had a majority, before the step that restarts the server.
     let started = async |host| {
         anyhow::Ok(hosts.run_on(host, "systemctl show --value --property=ActiveEnterTimestampMonotonic quorate").await?.parse::<u64>()?)
@@ -133,31 +110,6 @@ async fn rerunning_init_adds_virtual_ip_and_database() -> Result<()> {
     hosts.finish().await
 }
 
-/// The hosts share the directory of the administrator's shell.
-#[scenario(extended)]
-async fn cluster_gains_backups_and_recovers_on_new_hosts() -> Result<()> {
-    if crate::backup::lacks_pgbackrest() {
-        return Ok(());
-    }
-    let Some(hosts) = start_hosts(&[1, 2, 3, 4, 5, 6]).await? else { return Ok(()) };
-    let connection = init(&hosts, &format!("{THREE_NODES} {APPLICATION}")).await?;
-    hosts.run(&format!("{CTL} check | grep backup.none")).await?;
-    sql(&hosts, &connection, "CREATE TABLE t AS SELECT 7").await?;
-    let refusal = init(&hosts, "main --backup-repo /var/lib/private").await.err().context("the hosts do not share that directory")?;
-    ensure!(format!("{refusal:#}").contains("they must share it"), "{refusal:#}");
-    init(&hosts, "main --backup-repo repo").await?;
-    hosts.run(&format!("{CTL} check | grep 'Last backup'; {CTL} restore main --rehearse; mv main lost")).await?;
-    for host in 1..=3 {
-        hosts.power_off(host).await?;
-    }
-
-    let nodes = "--node n1=$H4 --node n2=$H5 --node n3=$H6";
-    let entry = init(&hosts, &format!("main {nodes} --from-backup repo --backup-repo repo --reuse-repo")).await?;
-    ensure!(sql(&hosts, &format!("{entry} dbname=app user=app passfile=../lost/app.pgpass"), "TABLE t").await? == "7");
-    hosts.until(&format!("{CTL} check | grep 'Last backup'")).await?;
-    hosts.finish().await
-}
-
 /// A node and the router have names with only an IPv6 address. The other nodes have an IPv6 and an IPv4 address.
 /// Covered in CI by `member_with_a_name_listens_on_both_address_families`.
 #[scenario(extended)]
@@ -169,14 +121,7 @@ async fn cluster_with_ipv6_names_and_addresses_fails_over() -> Result<()> {
         hosts.run_on(host, &format!("ip address add fd75::{host}/64 dev eth0 nodad; {names} >> /etc/hosts")).await?;
     }
     let members = "--node n1=db.test --node n2=fd75::2 --node n3=$H3 --router r=pool.test";
-    let mut printed = hosts.run(&format!("quorate init main {members} --database app --client-network fd75::/64")).await?;
-    // The harness knows each host by its IPv4 address.
-    for (host, name, for_scp) in [(1, "db.test", "db.test:"), (2, "fd75::2", "'[fd75::2]:'"), (4, "pool.test", "pool.test:")] {
-        let address = hosts.address(host);
-        printed = printed.replace(&format!("On {name},"), &format!("On {address},"));
-        printed = printed.replace(&format!(" {for_scp}\n"), &format!(" {address}:\n"));
-    }
-    let connection = hosts.follow_steps(&hosts.shell()?, &printed).await?.context("a connection string")?;
+    let connection = init(&hosts, &format!("main {members} --database app --client-network fd75::/64")).await?;
     sql(&hosts, &connection, "CREATE TABLE t AS SELECT 7").await?;
 
     for leader in ["n1", "n2"] {
@@ -191,14 +136,40 @@ async fn cluster_with_ipv6_names_and_addresses_fails_over() -> Result<()> {
     hosts.finish().await
 }
 
-/// With two voters, the old node must leave Raft before it stops.
+/// No step uses SSH. With two voters, the old node must leave Raft before it stops.
 #[scenario(extended)]
-async fn single_node_moves_to_another_host() -> Result<()> {
+async fn printed_plans_move_a_single_node_to_another_host() -> Result<()> {
+    if crate::backup::lacks_pgbackrest() {
+        return Ok(());
+    }
     let Some(hosts) = start_hosts(&[1, 2]).await? else { return Ok(()) };
-    let connection = init(&hosts, &format!("main --node n1=$H1 {APPLICATION}")).await?;
+    hosts.run("rm bin/ssh").await?;
+    let change = async |arguments: &str| {
+        let printed = hosts.run(&format!("quorate init main {arguments}")).await?;
+        hosts.follow_printed_plan("main").await?;
+        connection_in(&printed)
+    };
+    let connection = change(&format!("--node n1=$H1 {APPLICATION} --backup-repo repo")).await?;
     sql(&hosts, &connection, "CREATE TABLE t AS SELECT 7").await?;
-    let connection = init(&hosts, "main --remove n1 --node n2=$H2").await?;
+    change("--renew --rotate-passwords --database shop").await?;
+
+    // A guard that fails ends its step, and the member does not start.
+    hosts.run_on(2, &format!("mount -t tmpfs tmpfs {}", hosts.run("realpath repo").await?)).await?;
+    let refusal = change("--remove n1 --node n2=$H2").await.err().context("host 2 lacks the repository")?;
+    ensure!(format!("{refusal:#}").contains("they must share it"), "{refusal:#}");
+    refused(&hosts, "quorate deploy main --step finish", &["not deployed yet"]).await?;
+    hosts.run_on(2, &format!("[ ! -e /etc/quorate ]; ! systemctl is-active quorate; umount {}", hosts.run("realpath repo").await?)).await?;
+
+    let connection = change("--remove n1 --node n2=$H2").await?;
+    hosts.follow_printed_plan("main").await?;
+    hosts.run("quorate deploy main --print | grep 'Nothing to do'; scp -rp main/n2 $H2:").await?;
+    hosts.run_on(2, "quorate apply n2 | grep ^Unchanged").await?;
     hosts.power_off(1).await?;
     ensure!(sql(&hosts, &connection, "UPDATE t SET \"?column?\" = 8 RETURNING *").await? == "8");
+
+    // An operator may have stopped the member on purpose.
+    hosts.run("quorate init main --renew; scp -rp main/n2 $H2:").await?;
+    let apply = "quorate apply n2 --dry-run | grep ^Would; quorate apply n2 | grep ^Changed; cmp n2/node.crt /etc/quorate/node.crt";
+    hosts.run_on(2, &format!("systemctl stop quorate; {apply}; ! systemctl is-active quorate")).await?;
     hosts.finish().await
 }

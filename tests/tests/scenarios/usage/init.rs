@@ -96,18 +96,16 @@ async fn credential_rotation_fails_no_routed_write() -> Result<()> {
     let postmasters = "head -qn 1 out/n?/data/postmaster.pid";
     let before = site.run(postmasters).await?;
 
-    let rotation = blocks(include_str!("../../../../docs/how-to/secure.md"), "Rotating")?.concat();
     let former = site.run("cat out/*/*.password").await?;
-    site.run(&format!("cd out; DSN=${{DSN//out\\//}}\n{rotation}")).await?;
+    site.run("quorate init main --rotate-passwords --renew --out out; quorate deploy out --step passwords").await?;
     ensure!(site.run("cat out/*/*.password").await?.lines().all(|password| !former.contains(password)));
-    site.run("quorate init main --renew --out out").await?;
-    // Simulates a slow operator: each member runs two more cycles of the HA loop with its former passwords.
+    // After an interruption, each member runs two more cycles of the HA loop with its former passwords.
     for member in ["n1", "n2"] {
         let cycles = format!("grep -c 'no action' {member}.log");
         site.until(&format!("[ $({cycles}) -gt $(({} + 1)) ]", site.run(&cycles).await?)).await?;
         site.run(&format!("kill -HUP $(cat {member}.pid)")).await?;
     }
-    site.run("kill -HUP $(cat w.pid r.pid pgbouncer.pid)").await?;
+    site.run("quorate deploy out --force").await?;
     for server in ["$H1:8008", "$H1:5432 -starttls postgres"] {
         site.until(&format!("openssl s_client -connect {server} | openssl x509 | cmp - out/n1/node.crt")).await?;
     }
@@ -131,14 +129,14 @@ async fn adopted_debian_server_keeps_its_settings() -> Result<()> {
            echo "shop.currency = 'EUR'" > etc/conf.d/shop.conf
            pg_ctl start -D old -l old.log -o --config-file=$PWD/etc/postgresql.conf
            psql -h $PWD postgres -c "CREATE TABLE t AS SELECT 'kept' AS line" -c "SELECT pg_create_physical_replication_slot('barman')"
-           quorate init main --node n1=$H3 --node n2=$H2 --node n3=$H1 --adopt "host=$PWD dbname=postgres" --out out > steps
+           quorate init main --node n1=$H3 --node n2=$H2 --node n3=$H1 --adopt "host=$PWD dbname=postgres" --out out
            start n2 out/n2/patroni.yml; start n3 out/n3/patroni.yml"#,
     )
     .await?;
     site.until("grep 'waiting for leader to bootstrap' n2.log").await?;
-    site.run("grep -E 'adopt.sql|pg_ctl' steps | sh -e; quorate --validate-config out/n1/patroni.yml; start n1 out/n1/patroni.yml").await?;
+    site.run("quorate deploy out --force; quorate --validate-config -i out/n1/patroni.yml").await?;
     site.until("whole 2").await?;
-    site.run("! grep -E 'ERROR|CRITICAL' n?.log").await?;
+    site.run("! grep -E 'ERROR|CRITICAL' n?.log out/n1/log").await?;
     site.run("psql -h $PWD postgres -c 'TABLE pg_replication_slots' | grep barman; ctl switchover --force | grep Successfully").await?;
     site.until("whole 2").await?;
     let settings =
@@ -162,20 +160,20 @@ async fn cluster_recovers_from_power_loss_on_swapped_addresses() -> Result<()> {
     site.until("whole 2; [ $(sql 'TABLE t') = 7 ]").await.map(drop)
 }
 
-/// The members are started with relative paths, unlike in the printed steps.
+/// The first members are started by hand, with relative paths.
 #[scenario(extended)]
-async fn printed_steps_renew_and_replace_members_on_loopback() -> Result<()> {
+async fn deploy_renews_and_replaces_members_on_loopback() -> Result<()> {
     let Some(site) = Site::open(&[])? else { return Ok(()) };
     let start = "for n in n1 n2 n3; do start $n out/$n/patroni.yml; done";
     site.run(&format!("quorate init main --node n1=$H1 --node n2=$H2 --node n3=$H3 --database app --out out; {start}")).await?;
     site.until("whole 2").await?;
-    let follow = "sed -n '/Check the cluster/q; s/^     //p' steps > steps.sh; bash -e steps.sh";
-
-    site.run(&format!("quorate init main --renew --out out > steps; {follow}")).await?;
+    site.run("quorate init main --renew --out out; quorate deploy out --force").await?;
     site.until("openssl s_client -connect $H2:8008 | openssl x509 | cmp - out/n2/node.crt").await?;
-    site.run(&format!("quorate init main --remove n1 --node n4=$H4 --out out > steps; {follow}")).await?;
+    site.run("quorate init main --remove n1 --node n4=$H4 --router r=$H4 --out out; quorate deploy out --force").await?;
     site.until("[ ! -e out/n1/data/postmaster.pid ]; ctl list | grep -c streaming | grep 2").await?;
-    site.run("[ -e out/n1/data/PG_VERSION ]; sql 'CREATE TABLE t ()' 'user=app dbname=app passfile=out/app.pgpass'").await.map(drop)
+    site.run("[ -e out/n1/data/PG_VERSION ]; sql 'CREATE TABLE t ()' \"host=$H4 port=6432 user=app dbname=app passfile=out/app.pgpass\"")
+        .await
+        .map(drop)
 }
 
 /// The cluster uses an external store.
@@ -195,26 +193,17 @@ async fn standby_ignores_cloned_data_directory_setting() -> Result<()> {
 /// Tests that run earlier releases.
 mod released {
     use super::*;
-    use crate::upgrade::{FOURTH, THIRD, released_agent};
-
-    #[scenario(extended)]
-    async fn init_directory_of_format_1_runs_grows_and_renews() -> Result<()> {
-        run_grow_and_renew(THIRD, "0.1.1").await
-    }
-
-    #[scenario(extended)]
-    async fn init_directory_of_format_2_runs_grows_and_renews() -> Result<()> {
-        run_grow_and_renew(FOURTH, "0.1.2").await
-    }
+    use crate::upgrade::{THIRD, released_agent};
 
     /// The release's `quorate init` writes the directory. The current build runs it, adds a node and renews the certificates.
-    async fn run_grow_and_renew(release: &str, version: &str) -> Result<()> {
-        let Some(released) = released_agent(release) else { return Ok(()) };
+    #[scenario(extended)]
+    async fn init_directory_of_format_1_runs_grows_and_renews() -> Result<()> {
+        let Some(released) = released_agent(THIRD) else { return Ok(()) };
         let Some(site) = Site::open(&[])? else { return Ok(()) };
         std::fs::copy(released, site.sandbox.make("release")?.join("quorate"))?;
         let start = "start n1 out/n1/patroni.yml; start n2 out/n2/patroni.yml; start w raft-controller out/w/witness.yml";
         site.run(&format!(
-            "PATH=$PWD/release:$PATH; quorate --version | grep -F {version}
+            "PATH=$PWD/release:$PATH; quorate --version | grep -F 0.1.1
              quorate init main --node n1=$H1 --node n2=$H2 --witness w=$H3 --router r=$H3 --out out; {start}"
         ))
         .await?;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use tests::poll::{self, WAIT_TIMEOUT};
 
 use super::start_hosts;
@@ -15,7 +15,7 @@ const CTL: &str = "quoratectl -c main/quoratectl.yml";
 async fn hosts_without_their_volumes_wait_and_then_continue() -> Result<()> {
     let Some(hosts) = start_hosts(&[1, 2, 3]).await? else { return Ok(()) };
     let arguments = "main --node n1=$H1 --node n2=$H2 --witness w=$H3 --database app --client-network $H1/24";
-    let connection = hosts.init(&hosts.shell()?, arguments).await?.context("a connection string")?;
+    let connection = hosts.init(&hosts.shell()?, arguments).await?;
     let sql = async |statement: &str| hosts.until(&format!("cd main; psql -XAtqw '{connection}' -c '{statement}'")).await;
     sql("CREATE TABLE t AS SELECT 7").await?;
     hosts.run_on(1, "systemctl show --property=RequiresMountsFor quorate | grep quorate-main/n1/data").await?;

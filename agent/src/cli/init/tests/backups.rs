@@ -62,9 +62,8 @@ async fn later_run_adds_the_settings_of_a_new_cluster() {
 
     fs::remove_dir_all(&out).unwrap();
     init(&out, THREE).await.unwrap();
-    let steps = init(&out, "main --backup-repo /mnt/backups").await.unwrap();
+    init(&out, "main --backup-repo /mnt/backups").await.unwrap();
     assert_eq!(settings(), expected);
-    assert!(["stanza-create", "--rolling", "backup_schedule"].map(|word| steps.find(word).unwrap()).is_sorted(), "{steps}");
 }
 
 #[tokio::test]

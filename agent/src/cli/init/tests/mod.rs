@@ -1,6 +1,7 @@
 mod backups;
 mod later;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -9,21 +10,33 @@ use clap::{Args as _, FromArgMatches as _};
 use ha_engine::settings::GlobalConfig;
 use serde_json::{Value, json};
 
+use super::credentials::Authority;
 use super::*;
 use crate::config::{Environment, LocalConfig};
 
 const THREE: &str = "main --node n1=192.0.2.1 --node n2=db2.example --node n3=[2001:db8::3]";
 
-async fn init(out: &Path, line: &str) -> Result<String> {
+pub(in crate::cli) async fn init(out: &Path, line: &str) -> Result<String> {
     let bin_dir = if line.contains("--renew") { "--days=3" } else { "--bin-dir=/opt/it's #1: {x}" };
     let arguments = ["init", "--out", out.to_str().unwrap(), bin_dir].into_iter().chain(line.split(' '));
     let matches = Options::augment_args(clap::Command::new("init")).try_get_matches_from(arguments)?;
     execute(&Options::from_arg_matches(&matches)?, &crate::builtin_stores()).await
 }
 
-fn contents(directory: &Path) -> BTreeMap<PathBuf, String> {
+pub(in crate::cli) fn contents(directory: &Path) -> BTreeMap<PathBuf, String> {
     let read = |path: PathBuf| if path.is_dir() { contents(&path) } else { [(path.clone(), fs::read_to_string(path).unwrap())].into() };
     fs::read_dir(directory).unwrap().flat_map(|entry| read(entry.unwrap().path())).collect()
+}
+
+/// Changes the text of a file.
+pub(in crate::cli) fn edit(path: PathBuf, change: impl FnOnce(String) -> String) {
+    fs::write(&path, change(fs::read_to_string(&path).unwrap())).unwrap();
+}
+
+/// Writes a file, and the directories above it.
+pub(in crate::cli) fn write(path: PathBuf, content: &str) {
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, content).unwrap();
 }
 
 fn load(file: PathBuf) -> Value {
@@ -57,32 +70,30 @@ async fn each_member_gets_only_its_own_secrets_in_a_directory_that_can_move() {
 }
 
 #[tokio::test]
-async fn nodes_and_witnesses_get_a_member_file_and_wait_for_their_mounts() {
+async fn nodes_and_witnesses_get_a_member_file_and_keep_their_directories() {
     let out = tempfile::tempdir().unwrap();
     let members = "main --node a=192.0.2.1 --node b=192.0.2.2 --witness w=192.0.2.3 --router r=192.0.2.3";
-    let steps = init(out.path(), &format!("{members} --data-dir /srv/100%")).await.unwrap();
+    init(out.path(), &format!("{members} --data-dir /srv/100%")).await.unwrap();
     for (configuration, file) in [("a/patroni.yml", "a/node.member"), ("w/witness.yml", "w/witness.member")] {
         assert_eq!(load(out.path().join(configuration))["quorate"]["member_file"], json!(out.path().join(file)));
         assert_eq!(fs::read_to_string(out.path().join(file)).unwrap(), "");
     }
-    for expected in ["'RequiresMountsFor=/srv/100%%/a/raft /srv/100%%/a/data'", "'RequiresMountsFor=/srv/100%%/w/raft'"] {
-        assert!(steps.contains(expected), "{steps}");
+    init(out.path(), "main --replace a=192.0.2.4 --data-dir /new").await.unwrap();
+    init(out.path(), "main --renew").await.unwrap();
+    for (node, expected) in [("a", "/new/a/data"), ("b", "/srv/100%/b/data")] {
+        assert_eq!(load(out.path().join(node).join("patroni.yml"))["postgresql"]["data_dir"], expected);
     }
-    assert_eq!(steps.matches("RequiresMountsFor").count(), 3);
-
-    let steps = init(out.path(), "main --replace a=192.0.2.4 --data-dir /new").await.unwrap();
-    assert!(steps.contains("'RequiresMountsFor=/new/a/raft /new/a/data'"), "{steps}");
 }
 
 #[tokio::test]
 async fn agents_do_not_log_in_as_postgres() {
     let out = tempfile::tempdir().unwrap();
-    let steps = init(out.path(), THREE).await.unwrap();
+    init(out.path(), THREE).await.unwrap();
     let node = load(out.path().join("n1/patroni.yml"));
     let administrator = &load(out.path().join(CONTROL_TOOL))["postgresql"]["authentication"]["superuser"];
     let expected = json!({"username": "postgres", "password": administrator["password"]});
     assert_eq!(node["quorate"]["bootstrap_superuser"], expected);
-    assert!(administrator["username"] == "postgres" && steps.contains("user=postgres"), "{steps}");
+    assert_eq!(administrator["username"], "postgres");
     for login in node["postgresql"]["authentication"].as_object().unwrap().values() {
         assert!(login["username"] != "postgres" && login["password"] != administrator["password"], "{}", login["username"]);
     }
@@ -110,8 +121,8 @@ async fn member_with_a_name_listens_on_both_address_families() {
 async fn member_of_an_earlier_version_listens_on_ipv6_once_it_moves() {
     let out = tempfile::tempdir().unwrap();
     init(out.path(), THREE).await.unwrap();
-    later::edit(out.path().join(RECORD), |text| text.replace("\"is_dual_stack\": true", "\"is_dual_stack\": false"));
-    later::edit(out.path().join("n2/patroni.yml"), |text| text.replace("[::]:", "0.0.0.0:").replace("'*:", "'0.0.0.0:"));
+    edit(out.path().join(RECORD), |text| text.replace("\"is_dual_stack\": true", "\"is_dual_stack\": false"));
+    edit(out.path().join("n2/patroni.yml"), |text| text.replace("[::]:", "0.0.0.0:").replace("'*:", "'0.0.0.0:"));
     init(out.path(), "main --renew --node n2=db2.example").await.unwrap();
     assert_eq!(listeners(out.path(), "n2"), json!(["0.0.0.0:2222", "0.0.0.0:8008", "0.0.0.0:5432"]));
     let steps = init(out.path(), "main --renew --node n2=v6.example").await.unwrap();
@@ -120,15 +131,13 @@ async fn member_of_an_earlier_version_listens_on_ipv6_once_it_moves() {
 
 #[tokio::test]
 async fn only_a_large_cluster_gets_more_senders_and_slots() {
-    for (count, limit, is_raised_later) in [(5, json!(null), false), (12, json!(24), true)] {
+    for (count, limit) in [(5, json!(null)), (12, json!(24))] {
         let root = tempfile::tempdir().unwrap();
         let out = root.path().join("out");
         let line = |count| (1..=count).fold("main".to_owned(), |line, n| format!("{line} --node n{n}=192.0.2.{n}"));
         init(&out, &line(count)).await.unwrap();
         let parameters = &load(out.join("n1/patroni.yml"))["bootstrap"]["dcs"]["postgresql"]["parameters"];
         assert_eq!([&parameters["max_wal_senders"], &parameters["max_replication_slots"]], [&limit; 2]);
-        let steps = init(&out, &line(count + 1)).await.unwrap();
-        assert_eq!(steps.contains("--pg max_wal_senders="), is_raised_later, "{steps}");
     }
 }
 
@@ -148,8 +157,15 @@ async fn a_refusal_changes_nothing() {
         (false, "main --node a=192.0.2.1 --client-network all", "write a network"),
         (false, "main --node a=192.0.2.1 --store etcd3://h --witness w=192.0.2.2", "only for embedded Raft"),
         (false, "main --node notes=192.0.2.1", "already exists"),
-        (false, "main --node pgpass=192.0.2.1", "cannot write"),
-        (true, THREE, "already exists"),
+        (false, "main --node pgpass=192.0.2.1", "already exists"),
+        (false, "main --node ca.key=192.0.2.1", "already exists"),
+        (false, "main --node quoratectl.yml=192.0.2.1", "cannot write"),
+        (false, "main --node settings=192.0.2.1", "own settings"),
+        (false, "main --rebuild", "has no node's files"),
+        (true, "main --node n4=192.0.2.4 --rotate-passwords", "not deployed yet"),
+        (true, "main --client-network 10.0.0.0/8", "only to a new one"),
+        (true, "main --store etcd3://h", "only to a new one"),
+        (true, "main --from-backup /mnt/backups", "creates a new one"),
         (true, "other --node n4=192.0.2.4", "the cluster `main`"),
         (true, "main --node n1=192.0.2.4", "already a node at 192.0.2.1"),
         (true, "main --node n4=192.0.2.4 --pg-port 1", "only to a new one"),
@@ -168,8 +184,6 @@ async fn a_refusal_changes_nothing() {
         (true, "main --remove n1 --node n1=192.0.2.1", "--replace n1=HOST"),
         (true, "main --remove n1 --remove n2 --remove n3", "no node left"),
         (true, "main --remove n2 --remove n3 --replace n1=192.0.2.9", "before its replacement has the data"),
-        (true, "main --replace n1=192.0.2.9 --remove n2 --node n4=db2.example", "one member at a time"),
-        (true, "main --replace n1=192.0.2.1 --remove n2", "in a later run"),
         (true, "main --remove n1 --node notes=192.0.2.9", "already exists"),
         (true, "main --remove n1 --node app.pgpass=192.0.2.9 --database app", "cannot write"),
     ] {
@@ -301,7 +315,8 @@ fn adopted_access_rules_are_dynamic_unless_they_hold_a_password() {
         });
         let mut cluster = Cluster::parse(later::RECORD_OF_FORMAT_1).unwrap();
         cluster.adopted = Some(adopt::describe("n1", String::new(), serde_json::from_value(parameters).unwrap()).unwrap());
-        let file = render::files(&cluster, &cluster.members[0], true, "/").remove("patroni.yml").unwrap();
+        cluster.members[0].is_founder = true;
+        let file = render::files(&cluster, &cluster.members[0], "/").remove("patroni.yml").unwrap();
         let (dynamic, local) = file.split_once("\npostgresql:").unwrap();
         assert_eq!((dynamic.contains(rule), local.contains(rule)), (is_dynamic, !is_dynamic), "{file}");
     }
