@@ -71,6 +71,7 @@ pub use self::sections::store::{STORES, StoreSettings};
 pub(crate) use self::sections::volumes::VolumeSettings;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::source::Origin;
+pub(crate) use self::source::unknown_keys_in;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::tree::{Content, Entry, Mapping, Node, Places, deep_equal};
 pub use self::tree::{Place, Source};

@@ -9,7 +9,7 @@ use super::blanks::Blanks;
 use super::env::{CONFIGURATION, Environment};
 use super::error::{ConfigError, KeyError};
 use super::tree::{Content, Mapping, Source};
-use super::{files, yaml};
+use super::{files, schema, yaml};
 
 /// What the local configuration was made of.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +48,16 @@ pub(super) fn load(path: Option<&Path>, environment: &Environment) -> Result<Loa
     }
     findings.blanks.extend(environment.checked()?);
     findings.finish(Origin::Environment, environment.tree().clone())
+}
+
+/// The warnings about unknown and repeated keys in the `text` of one `file`, which need not be a whole configuration.
+pub(crate) fn unknown_keys_in(text: &str, file: &Path) -> Vec<String> {
+    let mut findings = Findings { warnings: Vec::new(), blanks: Blanks::default() };
+    let mut tree = Mapping::default();
+    if add(&mut tree, text, &Arc::new(Source::File(file.to_owned())), &mut findings).is_ok() {
+        findings.warnings.extend(schema::unknown_keys(&tree));
+    }
+    findings.warnings
 }
 
 /// What was noticed in the sources so far.

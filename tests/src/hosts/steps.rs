@@ -26,8 +26,6 @@ impl Hosts {
             let command = format!("set +e; {command}");
             let outcome = match self.numbers.iter().find(|&&host| heading.contains(&format!(". On {},", self.address(host)))) {
                 Some(&host) => self.run_on(host, &command).await,
-                // Its exit status also reports warnings.
-                None if heading.contains("Check the cluster") => self.run(&format!("{command}; [ $? -le 1 ]")).await,
                 None => self.run(&command).await,
             };
             outcome.with_context(|| format!("the step \"{heading}\" of:\n{printed}"))?;

@@ -13,9 +13,9 @@ use super::live::{Live, Purpose};
 use super::sql;
 use super::step::Step;
 use crate::cli::apply::session::Request;
-use crate::cli::init::cluster::{Kind, Member};
+use crate::cli::init::cluster::{Cluster, Kind, Member};
 use crate::console::prompt::Console;
-use crate::control::Severity;
+use crate::control::{Finding, Severity};
 
 const POLL: Duration = Duration::from_millis(500);
 /// How long a wait lasts for a state that needs no lengthy work.
@@ -34,6 +34,7 @@ pub(super) struct Executor<'a> {
     pub(super) hosts: Hosts,
     pub(super) access: Access,
     pub(super) console: Console,
+    pub(super) earlier_findings: Vec<Finding>,
 }
 
 /// Paces a wait, and shows its reason.
@@ -183,26 +184,44 @@ impl Executor<'_> {
             let outcome = self.access.run(&words.map(String::from)).await;
             switchovers += 1;
             patience = Patience::new(SETTLE);
+            // An agent of an earlier version accepts only its synchronous standby, so every standby gets a turn.
+            let limit = MOST_SWITCHOVERS.max(successors.len());
             match outcome {
-                Err(error) if switchovers >= MOST_SWITCHOVERS => bail!("the primary has not moved away from {}: {error:#}", member.name),
+                Err(error) if switchovers >= limit => bail!("the primary has not moved away from {}: {error:#}", member.name),
                 Err(error) => patience.again(&format!("the switchover failed: {error:#}"), &mut self.console).await?,
-                Ok(()) => ensure!(switchovers <= MOST_SWITCHOVERS, "the primary keeps returning to {}", member.name),
+                Ok(()) => ensure!(switchovers <= limit, "the primary keeps returning to {}", member.name),
             }
         }
     }
 
-    /// A critical finding may pass by itself just after a change.
+    /// Remembers the critical findings from before the change.
+    pub(super) async fn note_findings(&mut self) {
+        self.earlier_findings = self.access.check().await.map(|report| report.findings).unwrap_or_default();
+    }
+
+    /// Fails on a new critical finding, unless it passes by itself just after the change.
     async fn check(&mut self) -> Result<()> {
         let mut patience = Patience::new(SETTLE);
-        loop {
+        let outcome = loop {
             let findings = self.access.check().await?.findings;
-            let Some(finding) = findings.iter().find(|finding| finding.severity == Severity::Critical) else { break };
-            if patience.again(&finding.cause, &mut self.console).await.is_err() {
-                break;
+            let is_new = |finding: &&Finding| is_new_problem(finding, &self.earlier_findings, &self.description.cluster);
+            let Some(finding) = findings.iter().find(is_new) else { break Ok(()) };
+            if let Err(error) = patience.again(&finding.cause, &mut self.console).await {
+                break Err(error.context("the change is deployed, but the cluster has a critical finding"));
             }
-        }
-        let status = self.access.run_unchecked(&["check".to_owned()]).await?;
-        ensure!(status < crate::ctl::commands::check::CRITICAL, "the change is deployed, but the cluster has a critical finding");
-        Ok(())
+        };
+        self.access.run_unchecked(&["check".to_owned()]).await?;
+        outcome
     }
+}
+
+/// Whether `finding` is critical, and neither older than the change nor inherent in so small a cluster.
+pub(super) fn is_new_problem(finding: &Finding, earlier: &[Finding], cluster: &Cluster) -> bool {
+    let is_inherent = match finding.code.as_str() {
+        "store.quorum" => cluster.store.is_none() && cluster.tolerated_losses() == 0,
+        "failover.none" => cluster.of_kind(Kind::Node).count() == 1,
+        _ => false,
+    };
+    let is_same = |other: &Finding| (&other.code, &other.member, other.severity) == (&finding.code, &finding.member, finding.severity);
+    finding.severity == Severity::Critical && !is_inherent && !earlier.iter().any(is_same)
 }

@@ -45,7 +45,8 @@ impl Hosts {
                      `quorate init {} --remove {name}`",
                     cluster.name
                 ),
-                Err(Refusal::Other(error)) if cluster.members.contains(member) => return Err(error).with_context(|| place(member)),
+                Err(Refusal::Unsupported(problem)) if cluster.members.contains(member) => bail!("{}: {problem}", place(member)),
+                Err(Refusal::Other(error)) => return Err(error).with_context(|| place(member)),
                 // A reinstalled host may lack Quorate. The plan refuses a member that still runs.
                 Err(refusal) => Err(refusal.to_string().lines().next().unwrap_or_default().to_owned()),
             };

@@ -64,7 +64,8 @@ pub(super) struct Options {
 pub(super) async fn run(options: &Options, registry: &Registry) -> Result<()> {
     let description = Description::open(&options.directory.clone().map_or_else(description::find, Ok)?)?;
     let access = Access::new(&description, registry, false)?;
-    let mut executor = Executor { description, registry, hosts: Hosts::default(), access, console: Console::standard() };
+    let mut executor =
+        Executor { description, registry, hosts: Hosts::default(), access, console: Console::standard(), earlier_findings: Vec::new() };
     for remark in &executor.description.remarks {
         executor.console.progress(remark);
     }
@@ -100,6 +101,11 @@ async fn deploy(executor: &mut Executor<'_>, options: &Options) -> Result<()> {
             let answer = executor.console.confirm("Carry out this plan?").await;
             ensure!(answer.unwrap_or(false), "the plan was not confirmed\n\nhint: in a script, pass --force");
         }
+        // The members have the former passwords until that step.
+        executor.access = Access::new(&executor.description, executor.registry, plan.steps.contains(&Step::SetPasswords))?;
+        if observed.live.is_ok() && !executor.description.cluster.pending.is_creation {
+            executor.note_findings().await;
+        }
         execute_all(executor, &plan).await?;
         if executor.description.cluster.pending.is_empty() && plan.steps.last() != Some(&Step::PlanAgain) {
             if pending.is_creation || pending.changes_members() || !pending.databases.is_empty() || !pending.moved.is_empty() {
@@ -116,8 +122,6 @@ async fn deploy(executor: &mut Executor<'_>, options: &Options) -> Result<()> {
 }
 
 async fn execute_all(executor: &mut Executor<'_>, plan: &Plan) -> Result<()> {
-    // The members have the former passwords until that step.
-    executor.access = Access::new(&executor.description, executor.registry, plan.steps.contains(&Step::SetPasswords))?;
     for (step, number) in plan.steps.iter().zip(1..) {
         executor.console.line(format!("[{number}/{}] {step}", plan.steps.len()))?;
         let resumption = "Once that is corrected, the same command continues from here.";

@@ -51,8 +51,12 @@ pub(super) fn plan(description: &Description, observed: &Observed) -> Result<Pla
     let mut planner = Planner { description, cluster, pending: &cluster.pending, observed, plan: Plan::default() };
     planner.ensure_one_version()?;
     planner.compare_own_settings()?;
-    let has_leader = observed.live.as_ref().is_ok_and(|live| live.leader.is_some());
-    let is_creating = cluster.pending.is_creation && !has_leader && planner.new_members().any(|member| member.batch == 0);
+    // New members must not create a second database beside a node that has one and is merely down.
+    let may_exist = match &observed.live {
+        Ok(live) => live.leader.is_some(),
+        Err(_) => planner.members(|host| !host.is_new && host.version.is_some()).next().is_some(),
+    };
+    let is_creating = cluster.pending.is_creation && !may_exist && planner.new_members().any(|member| member.batch == 0);
     match &observed.live {
         _ if is_creating => planner.create()?,
         Ok(live) => planner.change(live.clone())?,

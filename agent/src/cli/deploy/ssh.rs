@@ -34,6 +34,9 @@ const PROMPT: &str = "quorate-needs-a-password";
 pub(super) enum Refusal {
     #[error("ssh failed: {0}")]
     Unreachable(String),
+    /// Quorate is missing there, or too old.
+    #[error("{0}")]
+    Unsupported(&'static str),
     #[error("{0:#}")]
     Other(#[from] anyhow::Error),
 }
@@ -119,13 +122,14 @@ impl Session {
         if status == Some(SSH_FAILED) {
             return Refusal::Unreachable(of_ssh.trim().lines().last().unwrap_or("the connection was lost").to_owned());
         }
-        Refusal::Other(if messages.contains(NOT_INSTALLED) {
-            anyhow!("Quorate is not installed\n\nhint: install its package there")
-        } else if messages.contains("'--session'") {
-            anyhow!("it has an earlier version of Quorate\n\nhint: upgrade its package there; that restarts nothing")
-        } else {
-            anyhow!("cannot run `quorate apply` through sudo: {messages}{}\n\nhint: log in as root, or as a user with sudo", of_ssh.trim())
-        })
+        if messages.contains(NOT_INSTALLED) {
+            return Refusal::Unsupported("Quorate is not installed\n\nhint: install its package there");
+        }
+        if messages.contains("'--session'") {
+            return Refusal::Unsupported("it has an earlier version of Quorate\n\nhint: upgrade its package there; that restarts nothing");
+        }
+        let hint = "hint: log in as root, or as a user with sudo";
+        anyhow!("cannot run `quorate apply` through sudo: {messages}{}\n\n{hint}", of_ssh.trim()).into()
     }
 
     /// Reads up to the next response or prompt. A prompt ends in a colon, and not in a newline.

@@ -54,6 +54,7 @@ impl Step {
             ("reload", "") => Self::Reload,
             ("restart-servers", "") => Self::RestartServers,
             ("finish", "") => Self::Finish,
+            ("check", "") => Self::Check,
             ("await", name) => Self::Await(member(name)?),
             ("database", name) => Self::CreateDatabase(name.to_owned()),
             ("spare", name) => Self::Release(member(name)?, Purpose::Restart),
@@ -69,7 +70,6 @@ impl Step {
             Self::Configure(key, value) => words(&["edit-config", &cluster.name, "--force", "-s", &format!("{key}={value}")]),
             Self::RemoveVoter(member) => words(&["raft", "remove", &cluster.raft_address(member), "--force"]),
             Self::Backup => words(&["backup", &cluster.name]),
-            Self::Check => words(&["check"]),
             _ => None,
         }
     }
@@ -99,8 +99,9 @@ impl Step {
             Self::Release(member, Purpose::Leave) => step(&format!("release={}", member.name)),
             Self::CreateDatabase(name) => step(&format!("database={name}")),
             Self::Finish => step("finish"),
+            Self::Check => step("check"),
             Self::PlanAgain => here(format!("quorate deploy {} --print", quoted(path))),
-            Self::Configure(..) | Self::RemoveVoter(_) | Self::Backup | Self::Check => {
+            Self::Configure(..) | Self::RemoveVoter(_) | Self::Backup => {
                 let words = Vec::from_iter(self.control_line(cluster).iter().flatten().map(|word| quoted(word)));
                 here(format!("quoratectl -c {} --strict {}", quoted(&format!("{path}/{CONTROL_TOOL}")), words.join(" ")))
             }

@@ -252,3 +252,28 @@ async fn each_printed_step_is_one_command_without_a_secret() {
         }
     }
 }
+
+#[tokio::test]
+async fn unrecorded_creation_founds_no_second_database() {
+    let out = tempfile::tempdir().unwrap();
+    init(out.path(), &format!("main {THREE}")).await.unwrap();
+    let description = Description::open(out.path().to_str().unwrap()).unwrap();
+    let (hosts, leaving) = hosts::assume(&description.cluster, None);
+    let mut world = World { description, observed: Observed { hosts, leaving, live: Err("down".to_owned()) }, _out: out };
+    *world.host("n3") = Report::default();
+    assert_eq!(world.summary(), "start n1, start n2");
+    world.host("n3").version = Some(17);
+    assert!(world.summary().contains("cannot read the cluster"));
+}
+
+#[tokio::test]
+async fn only_a_new_critical_finding_fails_the_deployment() {
+    use crate::control::Severity::{Critical, Warning};
+
+    let (three, one) = (world(THREE, "").await, world(&members(1), "").await);
+    let [none, missing] = [Critical.finding("failover.none", "", ""), Warning.finding("member.missing", "", "")];
+    assert!(execute::is_new_problem(&none, &[], &three.description.cluster));
+    assert!(!execute::is_new_problem(&none, &[], &one.description.cluster));
+    assert!(!execute::is_new_problem(&none, std::slice::from_ref(&none), &three.description.cluster));
+    assert!(!execute::is_new_problem(&missing, &[], &three.description.cluster));
+}

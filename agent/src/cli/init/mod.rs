@@ -15,6 +15,7 @@ pub(super) mod directory;
 mod hosts;
 pub(super) mod notes;
 mod options;
+mod own_settings;
 pub(super) mod pending;
 pub(super) mod publish;
 mod rebuild;
@@ -52,6 +53,8 @@ pub(super) async fn run(options: &Options, registry: &Registry) -> Result<()> {
 pub(super) fn read(directory: &mut Directory) -> Result<Cluster> {
     let mut cluster = Cluster::parse(&directory.read(RECORD)?).with_context(|| format!("cannot use {}", directory.path_of(RECORD)))?;
     released::migrate(&mut cluster, directory)?;
+    // The user may have withdrawn a repository by hand.
+    cluster.pending.has_new_repository &= cluster.backups.is_some();
     Ok(cluster)
 }
 

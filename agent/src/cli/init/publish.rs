@@ -8,7 +8,7 @@ use super::cluster::{ADMIN, CA_CERT, Cluster, Kind, Member, SETTINGS, random_id}
 use super::credentials::{self, Authority};
 use super::directory::Directory;
 use super::pending::Pending;
-use super::{CA_KEY, CONTROL_TOOL, Files, PROMETHEUS, RECORD, adopt, released, render};
+use super::{CA_KEY, CONTROL_TOOL, Files, PROMETHEUS, RECORD, adopt, own_settings, released, render};
 use crate::cli::bundle::edits::{Own, Replacement, must_write};
 use crate::cli::bundle::syntax::Syntax;
 use crate::cli::bundle::{self, Baselines, Layer, MANIFEST, Manifest, RECOVERY, baseline, is_layer, to_json};
@@ -48,7 +48,8 @@ pub(in crate::cli) fn publish(cluster: &mut Cluster, directory: &mut Directory, 
     let manifests = publisher.cluster.members.iter().map(|member| publisher.write_member(member)).collect::<Result<Vec<_>>>()?;
     let has_changed_a_member = publisher.has_changed_a_member;
     publisher.write_own_files()?;
-    let Publisher { baselines, remarks, .. } = publisher;
+    let Publisher { baselines, mut remarks, .. } = publisher;
+    remarks.extend(own_settings::review(cluster, directory)?);
 
     if has_changed_a_member || cluster.revisions.is_empty() {
         cluster.revisions.push(random_id());

@@ -91,7 +91,7 @@ async fn adoption_restarts_a_debian_server_once_and_last() -> Result<()> {
 
 /// The cluster has two nodes and a witness.
 #[scenario(extended)]
-async fn rerunning_init_adds_virtual_ip_and_database() -> Result<()> {
+async fn deploy_adds_virtual_ip_and_database_and_moves_members() -> Result<()> {
     let Some(hosts) = start_hosts(&[1, 2, 3, 9]).await? else { return Ok(()) };
     // Host 9 only reserves the virtual IP.
     hosts.power_off(9).await?;
@@ -106,7 +106,17 @@ async fn rerunning_init_adds_virtual_ip_and_database() -> Result<()> {
     for (host, file, port) in [(2, "n2/node.crt", 8008), (1, "n1/node.crt", 8008)] {
         hosts.until(&format!("openssl s_client -connect $H{host}:{port} | openssl x509 | cmp - main/{file}")).await?;
     }
-    hosts.run_on(3, "openssl x509 -noout -checkend 0 -in /etc/quorate/witness.crt; [ ! -e w ]").await?;
+    hosts.run_on(3, "openssl x509 -noout -checkend 0 -in /etc/quorate/witness.crt").await?;
+
+    // The primary and the witness get new addresses, and keep their disks.
+    hosts.until(&format!("{CTL} list | grep '^| n2 .* Leader' || {{ {CTL} switchover --force; false; }}")).await?;
+    for host in [2, 3] {
+        hosts.run_on(host, &format!("ip address add ${{H{host}}}0/24 dev eth0")).await?;
+    }
+    init(&hosts, "main --renew --node n2=${H2}0 --witness w=${H3}0").await?;
+    hosts
+        .until(&format!("{CTL} list | grep \"^| n2 .*${{H2}}0 .* streaming\"; {CTL} raft status -f tsv | grep -c 0:2222 | grep 2"))
+        .await?;
     hosts.finish().await
 }
 

@@ -171,7 +171,7 @@ async fn deploy_renews_and_replaces_members_on_loopback() -> Result<()> {
     site.until("openssl s_client -connect $H2:8008 | openssl x509 | cmp - out/n2/node.crt").await?;
     site.run("quorate init main --remove n1 --node n4=$H4 --router r=$H4 --out out; quorate deploy out --force").await?;
     site.until("[ ! -e out/n1/data/postmaster.pid ]; ctl list | grep -c streaming | grep 2").await?;
-    site.run("[ -e out/n1/data/PG_VERSION ]; sql 'CREATE TABLE t ()' \"host=$H4 port=6432 user=app dbname=app passfile=out/app.pgpass\"")
+    site.run("[ -e out/n1/data/PG_VERSION ]; sql 'CREATE TABLE t ()' \"host=$H4 port=6432 sslcert=none user=app dbname=app passfile=out/app.pgpass\"")
         .await
         .map(drop)
 }

@@ -90,7 +90,9 @@ impl Planner<'_> {
             bail!("{name} still runs on {host}, and cannot be stopped: {cause}\n\nhint: stop it by hand, or power that host off");
         }
         if let Presence::Unknown(_) = presence {
-            self.plan.remarks.push(format!("{host} cannot be reached, and counts as gone. If it returns, disable {name}'s service there."));
+            self.plan
+                .remarks
+                .push(format!("{name} cannot be reached on {host}, and counts as gone. If its service can still start there, disable it."));
         }
         let remove = live.must_leave_raft(cluster, member).then(|| Step::RemoveVoter(member.clone()));
         let mut steps = Vec::from_iter(remove.clone());

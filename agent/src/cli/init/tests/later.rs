@@ -52,7 +52,8 @@ async fn renewal_changes_only_certificates() {
 #[tokio::test]
 async fn repeated_command_changes_nothing() {
     let out = tempfile::tempdir().unwrap();
-    let creation = format!("{THREE} --client-network 10.0.0.0/8 --database app --ttl 20 --pg-port 5433 --store etcd3://h?password=x");
+    let creation =
+        format!("{THREE} --client-network 10.0.0.0/8 --database app --ttl 20 --pg-port 5433 --store etcd3://h?username=u&password=x");
     // Whether the command means a further change once the first is deployed.
     for (line, is_repeatable) in [
         (creation.as_str(), false),
@@ -133,6 +134,30 @@ async fn own_settings_reach_new_and_replaced_nodes() {
     fs::remove_dir_all(file("settings")).unwrap();
     init(out.path(), "main").await.unwrap();
     assert!(load(file("n2/patroni.yml"))["tags"].is_null() && fs::read_to_string(file("n2/pgbackrest.conf")).unwrap().contains("full=7"));
+}
+
+#[tokio::test]
+async fn own_settings_without_effect_are_reported() {
+    for (file, text, expected) in [
+        ("patroni.yaml", "", Err("no member reads")),
+        ("n1/patroni.local.yml", "", Err("no member reads")),
+        ("n1/patroni.yml", "tags: [", Err("settings/n1/patroni.yml")),
+        ("n9/patroni.yml", "", Ok("no member `n9`")),
+        ("patroni.yml", "postgresql: {paramters: {}}", Ok("settings/patroni.yml:1:14")),
+        ("patroni.yml", "postgresql: {parameters: {a.b: 1}}", Ok("")),
+        ("README.txt", "", Ok("")),
+        (".#patroni.yml", "", Ok("")),
+    ] {
+        let out = cluster_with_a_router().await;
+        write(out.path().join("settings").join(file), text);
+        match (init(out.path(), "main").await, expected) {
+            (Ok(printed), Ok(warning)) => {
+                assert!(printed.contains(warning) && printed.contains("warning") != warning.is_empty(), "{printed}")
+            }
+            (Err(error), Err(problem)) => assert!(error.to_string().contains(problem), "{error}"),
+            (outcome, _) => panic!("{file}: {outcome:?}"),
+        }
+    }
 }
 
 #[tokio::test]

@@ -174,7 +174,7 @@ async fn deploy_with_interruptions(hosts: &Hosts) -> Result<usize> {
           echo "$line"
           if [[ $line = '['* ]] && ! grep -qxF "${line#*] }" interrupted; then
             sleep 0.0$((RANDOM % 10))
-            kill -KILL $pid || true; echo "${line#*] }" >> interrupted; exit
+            kill -KILL $pid || true; wait; echo "${line#*] }" >> interrupted; exit
           fi
         done"#;
     hosts.run(": > interrupted").await?;
@@ -292,7 +292,7 @@ mod released {
 
         init(&hosts, "main --rotate-passwords --renew").await?;
         hosts.run("quorate deploy main | grep 'Nothing to do'").await?;
-        switch_over_to(&hosts, "n4").await?;
+        hosts.run(&format!("{CTL} switchover --force")).await?;
         await_members(&hosts, "n1 n2 n3 n4").await?;
         writer.finish().await?;
         hosts.finish().await
