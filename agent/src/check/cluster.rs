@@ -24,6 +24,7 @@ use super::tolerance::{self, Tolerance};
 use crate::certificates;
 use crate::config::review;
 use crate::format::status_json::{Status, config_of};
+use crate::format::stop_record::StopRecord;
 
 /// The oldest PostgreSQL that Quorate supports.
 const OLDEST_SERVER: u64 = 130_000;
@@ -312,7 +313,12 @@ impl Cluster<'_> {
         findings.extend(self.missing_members());
         findings.extend(self.view.members.iter().filter_map(|member| self.replication(member)));
         let Some(leader) = self.view.leader_name() else {
-            findings.push(Critical.finding("leader.none", "no member holds the leader lock", "run `quoratectl why` to see each reason"));
+            let dynamic = self.view.config.as_ref().and_then(|config| config.data.as_ref());
+            let fix = match dynamic.and_then(StopRecord::read) {
+                Some(_) => "`quoratectl stop` has stopped the cluster; run `quoratectl start`",
+                None => "run `quoratectl why` to see each reason",
+            };
+            findings.push(Critical.finding("leader.none", "no member holds the leader lock", fix));
             findings.extend(self.excluded().filter(|_| !self.cfg.pause));
             return Failover::none("The cluster has no leader.");
         };

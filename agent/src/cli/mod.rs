@@ -2,8 +2,10 @@
 
 mod apply;
 mod bundle;
+mod cluster;
 mod demo;
 mod deploy;
+mod directory;
 mod init;
 mod programs;
 mod serve;

@@ -71,6 +71,10 @@ impl<'a> Run<'a> {
                 Err(error) if error.kind == ErrorKind::Unsupported => {
                     return Err(reworded(error, |_| format!("{} runs Patroni or an older agent; upgrade it first", member.name)));
                 }
+                Err(error) if error.kind == ErrorKind::Unreachable => {
+                    let remedy = "Start its agent, or wait until `quoratectl list` no longer shows it";
+                    return Err(reworded(error, |why| format!("{} does not respond: {why}. {remedy}", member.name)));
+                }
                 Err(error) => return Err(reworded(error, |why| format!("{}: {why}", member.name))),
                 Ok(_) => {}
             }

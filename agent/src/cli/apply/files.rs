@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use anyhow::{Result, ensure};
 use serde_json::Value;
 
-use super::state::{Occupant, State};
+use super::occupant::Occupant;
 use crate::cli::bundle::edits::{Own, Replacement, changed_keys, must_write};
+use crate::cli::bundle::state::State;
 use crate::cli::bundle::syntax::Syntax;
 use crate::cli::bundle::{Baselines, Bundle, Files, Layer, RECOVERY, baseline, is_layer, settings_in};
 use crate::cli::init::adopt;
@@ -56,6 +57,7 @@ pub(super) fn decide(bundle: &Bundle, state: Option<&State>, occupant: Occupant,
         changes: Vec::new(),
         changed_keys: BTreeSet::new(),
     };
+    outcome.ensure_layers_unedited(bundle)?;
     for name in state.iter().flat_map(|state| state.baselines.keys()).filter(|name| is_layer(name) && !bundle.files.contains_key(*name)) {
         outcome.remove(name);
     }
@@ -94,6 +96,20 @@ fn is_renewal(bundle: &Bundle, name: &str, outcome: &Outcome) -> bool {
 }
 
 impl Outcome {
+    /// The copies of the description's own settings look like a place for edits, which the next change would lose.
+    fn ensure_layers_unedited(&self, bundle: &Bundle) -> Result<()> {
+        for (name, versions) in self.former_baselines.iter().filter(|(name, _)| is_layer(name)) {
+            let Some(present) = self.files.get(name) else { continue };
+            ensure!(
+                versions.contains(&baseline(name, present)) || bundle.files.get(name) == Some(present),
+                "{} is a copy from the directory's settings/, and has been edited\n\nhint: make that change there or in {}, and delete the copy",
+                path_of(name),
+                path_of(&name.replace(".all.", ".local.").replace(".member.", ".local."))
+            );
+        }
+        Ok(())
+    }
+
     fn renew(&mut self, name: &str, certificate: &str) {
         self.write(name, certificate.to_owned());
         self.baselines.insert(name.to_owned(), vec![baseline(name, certificate)]);

@@ -9,13 +9,14 @@ use tempfile::TempDir;
 
 use super::command::Command;
 use super::files::{self, Outcome, PGBACKREST};
+use super::occupant::{self, Occupant};
 use super::servers::{self, Packaged};
 use super::service::{self, Service};
-use super::state::{self, Activation, Occupant, State};
 use super::{repository, verify};
+use crate::cli::bundle::state::{self, Activation, State};
 use crate::cli::bundle::{Bundle, Files, Layer, RECOVERY, to_json};
-use crate::cli::init::cluster::{CA_CERT, Identity, Kind};
-use crate::cli::init::directory::{Directory, aside};
+use crate::cli::cluster::{CA_CERT, Identity, Kind};
+use crate::cli::directory::{Directory, aside};
 use crate::cli::init::render::INSTALLED;
 use crate::volumes::mounts::Mounts;
 
@@ -83,7 +84,7 @@ fn read_files(names: impl IntoIterator<Item = String>) -> Result<Files> {
 pub(super) async fn service_of(member: &Identity, ca: &str) -> Result<Option<Service>> {
     let kind = member.kind;
     let present = read_files([kind.configuration(), kind.copy_of(CA_CERT)])?;
-    if !state::has_member(member, ca, read_state(kind)?.as_ref(), &present)? {
+    if !occupant::has_member(member, ca, read_state(kind)?.as_ref(), &present)? {
         return Ok(None);
     }
     Service::observe(kind).await.map(Some)
@@ -97,7 +98,7 @@ impl<'a> Installation<'a> {
         let service = Service::observe(bundle.kind()).await?;
         let state = read_state(bundle.kind())?;
         let present = read_files(files::names(bundle, state.as_ref()))?;
-        let occupant = state::occupant(bundle, state.as_ref(), &present)?;
+        let occupant = occupant::identify(bundle, state.as_ref(), &present)?;
         let outcome = files::decide(bundle, state.as_ref(), occupant, &present)?;
         let staged = verify::stage(&present, &outcome.files, &service.user)?;
         let report = Report::default();

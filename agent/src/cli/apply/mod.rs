@@ -7,11 +7,11 @@
 pub(super) mod command;
 mod files;
 mod installation;
+mod occupant;
 pub(super) mod repository;
 pub(super) mod servers;
 mod service;
 pub(super) mod session;
-mod state;
 #[cfg(all(feature = "raft", feature = "etcd"))]
 #[cfg(test)]
 mod tests;
@@ -29,10 +29,9 @@ use nix::unistd::Uid;
 use self::installation::Installation;
 pub(super) use self::installation::Report;
 pub(super) use self::service::units;
-pub(super) use self::state::State;
 use super::bundle::Bundle;
-use super::init::cluster::Kind;
-use super::init::directory::absolute;
+use crate::cli::cluster::Kind;
+use crate::cli::directory::absolute;
 use crate::control::session::Wait;
 
 /// How long a run waits for an earlier one, which may be finishing its last request.

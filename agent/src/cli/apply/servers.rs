@@ -9,8 +9,8 @@ use nix::unistd::User;
 use super::command::{Command, is_installed};
 use super::service::systemctl;
 use crate::cli::bundle::Bundle;
+use crate::cli::cluster::Adopted;
 use crate::cli::init::adopt;
-use crate::cli::init::cluster::Adopted;
 
 /// The first object ID that `initdb` does not use.
 const FIRST_USER_OID: u32 = 16_384;

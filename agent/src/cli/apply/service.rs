@@ -9,8 +9,8 @@ use nix::unistd::User;
 
 use super::command::Command;
 use crate::cli::bundle::syntax::Syntax;
-use crate::cli::init::cluster::Kind;
-use crate::cli::init::directory::{self, aside};
+use crate::cli::cluster::Kind;
+use crate::cli::directory::{self, aside};
 use crate::cli::init::render::INSTALLED;
 
 const PGBOUNCER: &str = "pgbouncer";

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::installation::{Installation, Report, service_of};
 use crate::cli::bundle::Bundle;
-use crate::cli::init::cluster::{Identity, Kind};
+use crate::cli::cluster::{Identity, Kind};
 
 /// The version of the requests and responses.
 pub(in crate::cli) const PROTOCOL: u32 = 1;

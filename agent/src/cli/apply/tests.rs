@@ -3,8 +3,9 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::state::Occupant;
+use super::occupant::Occupant;
 use super::*;
+use crate::cli::bundle::state::{self, State};
 use crate::cli::bundle::{Files, RECOVERY};
 use crate::cli::init::tests::{init, write};
 use crate::volumes::mounts::Mounts;
@@ -22,7 +23,7 @@ impl Host {
     /// Returns the outcome, or the refusal.
     fn apply(&mut self, out: &Path, member: &str) -> Result<(Occupant, files::Outcome), String> {
         let bundle = Bundle::read(out.join(member).to_str().unwrap()).unwrap();
-        let occupant = state::occupant(&bundle, self.state.as_ref(), &self.files).map_err(|error| error.to_string())?;
+        let occupant = occupant::identify(&bundle, self.state.as_ref(), &self.files).map_err(|error| error.to_string())?;
         let outcome = files::decide(&bundle, self.state.as_ref(), occupant, &self.files).map_err(|error| error.to_string())?;
         self.files = outcome.files.clone();
         self.state = Some(State {
@@ -97,6 +98,10 @@ async fn own_files_and_the_member_file_are_never_written() {
     assert_eq!(outcome.settings["tags"], json!({"a": 1, "b": 0}));
     let (changes, password) = (outcome.changes.join("\n"), host.files["raft.password"].trim());
     assert!(changes.contains("replace raft.password") && !changes.contains(password) && !host.files.contains_key("ca.key"), "{changes}");
+
+    let mut edited = host.clone();
+    edited.edit("patroni.all.yml", "b: 0", "b: 1");
+    assert!(edited.refusal(out.path(), "n1").contains("patroni.local.yml"));
 
     fs::remove_dir_all(out.path().join("settings")).unwrap();
     init(out.path(), "main").await.unwrap();

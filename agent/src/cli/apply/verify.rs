@@ -13,8 +13,8 @@ use tempfile::TempDir;
 
 use super::command::Command;
 use crate::cli::bundle::Files;
-use crate::cli::init::cluster::Kind;
-use crate::cli::init::directory::Directory;
+use crate::cli::cluster::Kind;
+use crate::cli::directory::Directory;
 use crate::cli::init::render::INSTALLED;
 use crate::cli::programs::{OLDEST_POSTGRESQL, SERVER_PROGRAMS, is_executable, major_version};
 use crate::volumes::mounts::Mounts;

@@ -1,6 +1,7 @@
 //! A member's directory: the files that `quorate init` writes for one member, and that `quorate apply` installs on its host.
 
 pub(super) mod edits;
+pub(super) mod state;
 pub(super) mod syntax;
 #[cfg(test)]
 mod tests;
@@ -8,14 +9,13 @@ mod tests;
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use self::syntax::Syntax;
-use super::init::cluster::{Adopted, Identity, Kind, checked_name};
-use super::init::directory;
-use super::init::repository::Repository;
+use crate::cli::cluster::repository::Repository;
+use crate::cli::cluster::{Adopted, Identity, Kind, checked_name};
+use crate::cli::directory::{self, parse_versioned};
 
 pub(super) const MANIFEST: &str = "member.json";
 /// The version of [`Manifest`].
@@ -151,14 +151,6 @@ pub(super) fn baseline(name: &str, content: &str) -> String {
     }
     let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, content.as_bytes());
     digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Parses a JSON record whose field `format` is at most `newest`.
-pub(super) fn parse_versioned<T: DeserializeOwned>(text: &str, newest: u32) -> Result<T> {
-    let text = text.trim_start_matches('\u{feff}');
-    let format = serde_json::from_str::<Value>(text)?["format"].as_u64();
-    ensure!(format.is_none_or(|format| (1..=newest.into()).contains(&format)), "a later version of Quorate wrote it; use that version");
-    Ok(serde_json::from_str(text)?)
 }
 
 pub(super) fn to_json(value: &impl Serialize) -> Result<String> {

@@ -4,13 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
+use dcs_core::codec::merge_patch;
 use dcs_core::model::Member;
 use dcs_core::registry::Registry;
 use futures::future::join_all;
+use serde_json::{Map, Value, json};
 
 use super::description::Description;
 use super::live::{Live, Node, Peer};
 use crate::cli::init::CONTROL_TOOL;
+use crate::config::review::Mistake;
 use crate::config::{Environment, LocalConfig};
 use crate::control::session::Session;
 use crate::control::{Client, Report};
@@ -101,6 +104,20 @@ impl Access {
 
     pub(super) async fn reload(&mut self, node: &str) -> Result<()> {
         Ok(self.client().await?.reload(node).await.map(drop)?)
+    }
+
+    /// What the nodes' servers find wrong with these `parameters`, on top of the dynamic `config`.
+    pub(super) async fn review(&mut self, config: &Value, parameters: Map<String, Value>) -> Result<Vec<Mistake>> {
+        let client = self.client().await?;
+        let before = config.as_object().cloned().unwrap_or_default();
+        let mut after = before.clone();
+        merge_patch(&mut after, &Map::from_iter([("postgresql".to_owned(), json!({"parameters": parameters}))]));
+        let mut mistakes = client.session().review(&after, true).await?.mistakes;
+        if !mistakes.is_empty() {
+            let known = client.session().review(&before, true).await?.mistakes;
+            mistakes.retain(|mistake| !known.contains(mistake));
+        }
+        Ok(mistakes)
     }
 
     pub(super) async fn check(&mut self) -> Result<Report> {

@@ -3,16 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, bail, ensure};
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
+use super::step::Step;
 use crate::cli::apply::session::Resident;
 use crate::cli::bundle::edits::changed_keys;
 use crate::cli::bundle::syntax::Syntax;
-use crate::cli::bundle::{Bundle, Layer};
+use crate::cli::bundle::{Bundle, Layer, to_json};
+use crate::cli::cluster::pending::Pending;
+use crate::cli::cluster::{CA_CERT, Cluster, Kind, Member, SETTINGS};
+use crate::cli::directory::{Directory, absolute};
 use crate::cli::init::change::{FORMER, own_passwords};
-use crate::cli::init::cluster::{CA_CERT, Cluster, Member};
-use crate::cli::init::directory::{Directory, absolute};
-use crate::cli::init::pending::Pending;
 use crate::cli::init::publish::{Certificates, publish};
 use crate::cli::init::render::REPLICATION_LIMITS;
 use crate::cli::init::{self, DEFAULT_DAYS, RECORD};
@@ -60,6 +61,17 @@ impl Description {
         self.save()
     }
 
+    /// Records that these leaving members cannot simply stay any more.
+    pub(super) fn begin_removal<'a>(&mut self, steps: impl IntoIterator<Item = &'a Step>) -> Result<()> {
+        for step in steps {
+            if let Step::Stop(member) | Step::RemoveVoter(member) = step {
+                self.cluster.pending.may_have_left.insert(member.name.clone());
+            }
+        }
+        self.directory.write(RECORD, to_json(&self.cluster)?);
+        self.directory.commit().map(drop)
+    }
+
     fn save(&mut self) -> Result<()> {
         self.remarks = publish(&mut self.cluster, &mut self.directory, Certificates { must_renew: false, days: DEFAULT_DAYS })?;
         self.directory.commit()?;
@@ -92,6 +104,15 @@ impl Description {
             names.extend(REPLICATION_LIMITS.map(str::to_owned));
         }
         names
+    }
+
+    /// The parameters of PostgreSQL in the own settings for all nodes, other than those that name the host's files.
+    pub(super) fn shared_parameters(&self) -> Result<Map<String, Value>> {
+        let name = format!("{SETTINGS}/{}", Kind::Node.configuration());
+        let settings = Syntax::Yaml.parse(&self.directory.read_if_present(&name)?.unwrap_or_default(), &name)?;
+        let mut parameters = settings["postgresql"]["parameters"].as_object().cloned().unwrap_or_default();
+        parameters.retain(|name, value| !name.ends_with("_file") && !name.ends_with("_command") && !value.is_null());
+        Ok(parameters)
     }
 
     /// Whether the description has an own setting `key` for this `file` of `member`.

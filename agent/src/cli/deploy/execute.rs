@@ -13,7 +13,7 @@ use super::live::{Live, Purpose};
 use super::sql;
 use super::step::Step;
 use crate::cli::apply::session::Request;
-use crate::cli::init::cluster::{Cluster, Kind, Member};
+use crate::cli::cluster::{Cluster, Kind, Member};
 use crate::console::prompt::Console;
 use crate::control::{Finding, Severity};
 
@@ -63,6 +63,7 @@ impl Patience {
 
 impl Executor<'_> {
     pub(super) async fn execute(&mut self, step: &Step) -> Result<()> {
+        self.description.begin_removal([step])?;
         let description = &self.description;
         let bundle = |member: &Member| description.bundle(member).clone();
         let (member, request) = match step {
@@ -204,6 +205,10 @@ impl Executor<'_> {
         let mut patience = Patience::new(SETTLE);
         let outcome = loop {
             let findings = self.access.check().await?.findings;
+            let lists_removed_node = findings.iter().any(|finding| is_about_removed_node(finding, &self.description.cluster));
+            if lists_removed_node && patience.again("the store still lists a removed node", &mut self.console).await.is_ok() {
+                continue;
+            }
             let is_new = |finding: &&Finding| is_new_problem(finding, &self.earlier_findings, &self.description.cluster);
             let Some(finding) = findings.iter().find(is_new) else { break Ok(()) };
             if let Err(error) = patience.again(&finding.cause, &mut self.console).await {
@@ -224,4 +229,10 @@ pub(super) fn is_new_problem(finding: &Finding, earlier: &[Finding], cluster: &C
     };
     let is_same = |other: &Finding| (&other.code, &other.member, other.severity) == (&finding.code, &finding.member, finding.severity);
     finding.severity == Severity::Critical && !is_inherent && !earlier.iter().any(is_same)
+}
+
+/// The key of a node that is gone stays for `ttl`.
+fn is_about_removed_node(finding: &Finding, cluster: &Cluster) -> bool {
+    let Some(name) = finding.member.as_ref().filter(|name| cluster.member(name).is_none()) else { return false };
+    finding.code == "member.unreachable" && cluster.former_members.iter().any(|former| former.name == *name)
 }

@@ -11,7 +11,7 @@ use super::plan::Presence;
 use super::ssh::{Password, Refusal, Session};
 use crate::cli::apply::Report;
 use crate::cli::apply::session::{Request, Response};
-use crate::cli::init::cluster::{Cluster, Kind, Member};
+use crate::cli::cluster::{Cluster, Kind, Member};
 use crate::console::prompt::Console;
 
 /// The reports of the members, and the presence of the leaving ones.

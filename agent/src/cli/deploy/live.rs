@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ha_engine::settings::values;
 use serde_json::Value;
 
-use crate::cli::init::cluster::{Cluster, Kind, Member};
+use crate::cli::cluster::{Cluster, Kind, Member};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Live {

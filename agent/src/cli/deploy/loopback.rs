@@ -15,7 +15,7 @@ use crate::cli::apply::command::{Command, search_path};
 use crate::cli::apply::session::{Request, Response};
 use crate::cli::apply::{Report, repository, servers};
 use crate::cli::bundle::Bundle;
-use crate::cli::init::cluster::{Adopted, Kind, Member};
+use crate::cli::cluster::{Adopted, Kind, Member};
 use crate::control::session::{STEP, Wait};
 
 /// The limit for a router to write PgBouncer's databases.

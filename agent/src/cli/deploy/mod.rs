@@ -31,12 +31,16 @@ use self::hosts::Hosts;
 use self::live::Live;
 use self::plan::{Observed, Plan};
 use self::step::{Instruction, Step};
-use super::init::directory::absolute;
 use super::init::notes;
+use crate::cli::cluster::SETTINGS;
+use crate::cli::directory::absolute;
 use crate::console::prompt::Console;
 
 /// A change needs a further plan if the cluster cannot be read at first, and another if it replaces every voter.
 const MOST_PLANS: usize = 4;
+
+const REMOVED: &str = "A removed member keeps its data and the cluster's passwords: erase it, or rotate the passwords. \
+                       `quoratectl check` reports a removed node as `member.missing` until its slot expires.";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Options {
@@ -76,7 +80,11 @@ pub(super) async fn run(options: &Options, registry: &Registry) -> Result<()> {
         return print(&mut executor).await;
     }
     executor.hosts = Hosts::connect(&executor.description.cluster, &mut executor.console).await?;
-    deploy(&mut executor, options).await
+    // Every step can be repeated, and a host finishes the request that it has.
+    tokio::select! {
+        outcome = deploy(&mut executor, options) => outcome,
+        Ok(()) = tokio::signal::ctrl_c() => bail!("interrupted\n\nhint: the same command finishes the change; do not delay that during a rotation of passwords"),
+    }
 }
 
 async fn deploy(executor: &mut Executor<'_>, options: &Options) -> Result<()> {
@@ -90,7 +98,8 @@ async fn deploy(executor: &mut Executor<'_>, options: &Options) -> Result<()> {
             false => Err("no member is running".to_owned()),
         };
         let observed = Observed { hosts, leaving, live };
-        let plan = plan::plan(&executor.description, &observed)?;
+        let mut plan = plan::plan(&executor.description, &observed)?;
+        plan.remarks.extend(try_parameters(executor, &observed).await?);
         executor.console.write(&shown(&name, &plan, &observed))?;
         if plan.steps.is_empty() || options.dry_run {
             return Ok(());
@@ -113,7 +122,7 @@ async fn deploy(executor: &mut Executor<'_>, options: &Options) -> Result<()> {
                 executor.console.line(format!("\n{}", notes::connections(cluster, directory).join("\n")))?;
             }
             if !pending.leaving.is_empty() {
-                executor.console.line("A removed member keeps its data and the cluster's passwords: erase it, or rotate the passwords.")?;
+                executor.console.line(REMOVED)?;
             }
             return Ok(executor.console.line(format!("\nDeployed: {name} matches its description"))?);
         }
@@ -155,6 +164,21 @@ async fn observe(executor: &mut Executor<'_>, may_wait: bool) -> Result<Result<L
     }
 }
 
+/// Has the running servers try changed parameters. Refuses an invalid one, and returns the warnings.
+async fn try_parameters(executor: &mut Executor<'_>, observed: &Observed) -> Result<Vec<String>> {
+    let parameters = executor.description.shared_parameters()?;
+    let Ok(live) = &observed.live else { return Ok(Vec::new()) };
+    if parameters.is_empty() || !observed.hosts.values().any(|host| host.changes_parameters) {
+        return Ok(Vec::new());
+    }
+    let mistakes = executor.access.review(&live.config, parameters).await.unwrap_or_default();
+    let path = executor.description.directory.path_of(&format!("{SETTINGS}/patroni.yml"));
+    if let Some(mistake) = mistakes.iter().find(|mistake| mistake.is_invalid) {
+        bail!("{}\n\nhint: correct it in {path}", mistake.text);
+    }
+    Ok(mistakes.iter().map(|mistake| format!("warning: {path}: {}", mistake.text)).collect())
+}
+
 fn shown(name: &str, plan: &Plan, observed: &Observed) -> String {
     let mut lines = vec![match plan.steps.len() {
         0 => format!("Nothing to do: {name} matches its description"),
@@ -184,6 +208,7 @@ async fn assumed_plan(executor: &mut Executor<'_>) -> Result<Plan> {
 async fn print(executor: &mut Executor<'_>) -> Result<()> {
     ensure!(!executor.description.cluster.is_local, "members on loopback need no SSH\n\nhint: omit --print, or pass --dry-run");
     let plan = assumed_plan(executor).await?;
+    executor.description.begin_removal(&plan.steps)?;
     let Description { cluster, directory, .. } = &executor.description;
     let mut paragraphs = vec![match plan.steps.len() {
         0 => format!("Nothing to do: the description of {} has no undeployed change", cluster.name),

@@ -14,9 +14,9 @@ use super::description::Description;
 use super::live::{Live, Purpose};
 use super::step::Step;
 use crate::cli::apply::Report;
+use crate::cli::cluster::pending::Pending;
+use crate::cli::cluster::{Cluster, Kind, Member};
 use crate::cli::init::backup::render::SCHEDULE;
-use crate::cli::init::cluster::{Cluster, Kind, Member};
-use crate::cli::init::pending::Pending;
 use crate::cli::init::render::{DEFAULT_REPLICATION_LIMIT, REPLICATION_LIMITS, replication_limit};
 
 /// A clone takes one WAL sender more than a standby, and one more stays for other consumers.
@@ -226,6 +226,8 @@ impl<'a> Planner<'a> {
     }
 
     fn prepare_repository(&mut self) {
+        let repository = self.cluster.backups.iter().filter(|_| self.pending.has_new_repository);
+        self.plan.remarks.extend(repository.map(|repository| format!("Backups go to {repository} from now on.")));
         let mut nodes = Vec::from_iter(self.members(|host| host.changes_repository));
         nodes.sort_by_key(|node| !self.description.bundle(node).manifest.creates_repository);
         self.add_each(nodes, Step::PrepareRepository);

@@ -10,7 +10,7 @@ use ha_engine::settings::Secret;
 use postgres_protocol::password::scram_sha_256;
 
 use super::description::Description;
-use crate::cli::init::cluster::{Cluster, Database, Kind, Roles};
+use crate::cli::cluster::{Cluster, Database, Kind, Roles};
 
 const CONNECT: Duration = Duration::from_secs(10);
 /// The limit for a statement. A commit waits for a standby, and `CREATE DATABASE` may wait for a checkpoint.

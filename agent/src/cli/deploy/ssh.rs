@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::cli::apply::session::{HEARTBEAT, MARK, PROTOCOL, Request, Response};
-use crate::cli::init::cluster::Kind;
+use crate::cli::cluster::Kind;
 use crate::console::prompt::Console;
 
 /// These end the connection to a dead host. Everything else is left to the user's configuration.

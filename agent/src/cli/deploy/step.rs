@@ -7,8 +7,8 @@ use dcs_core::host_port::Bracketed;
 
 use super::live::Purpose;
 use crate::cli::apply::units;
+use crate::cli::cluster::{Cluster, Member};
 use crate::cli::init::CONTROL_TOOL;
-use crate::cli::init::cluster::{Cluster, Member};
 use crate::config::quoted;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -277,3 +277,19 @@ async fn only_a_new_critical_finding_fails_the_deployment() {
     assert!(!execute::is_new_problem(&none, std::slice::from_ref(&none), &three.description.cluster));
     assert!(!execute::is_new_problem(&missing, &[], &three.description.cluster));
 }
+
+#[tokio::test]
+async fn removal_can_be_withdrawn_until_it_has_begun() {
+    for (has_begun, expected) in [(false, ""), (true, "stop n2, start n2")] {
+        let World { mut description, observed, _out: out } = world(THREE, "--remove n2").await;
+        let steps = plan::plan(&description, &observed).unwrap().steps;
+        description.begin_removal(steps.iter().take_while(|step| has_begun || !matches!(step, Step::Stop(_)))).unwrap();
+        drop(description);
+        init(out.path(), "main --node n2=192.0.2.2").await.unwrap();
+
+        let description = Description::open(out.path().to_str().unwrap()).unwrap();
+        let (mut hosts, leaving) = hosts::assume(&description.cluster, observed.live.as_ref().ok());
+        hosts.values_mut().for_each(|host| host.changes_parameters = false);
+        assert_eq!(World { description, observed: Observed { hosts, leaving, ..observed }, _out: out }.summary(), expected);
+    }
+}

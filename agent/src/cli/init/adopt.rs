@@ -7,8 +7,9 @@ use std::path::Path;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use postgres_protocol::password::scram_sha_256;
 
-use super::cluster::{Adopted, Roles};
-use super::{Files, directory};
+use super::Files;
+use crate::cli::cluster::{Adopted, Roles};
+use crate::cli::directory;
 use crate::config::{Environment, OWN_PARAMETERS, RunningServer};
 
 const BY_HAND: &str = "or adopt the server with `quorate --generate-config`";

@@ -3,10 +3,10 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use dcs_core::registry::Registry;
 
-use super::cluster::{Cluster, Kind, NamedHost};
-use super::directory::Directory;
-use super::pending::Renewal;
 use super::{Files, Options, PGPASS, adopt, backup, credentials, database, publish, render, store};
+use crate::cli::cluster::pending::Renewal;
+use crate::cli::cluster::{Cluster, Kind, Member, NamedHost};
+use crate::cli::directory::Directory;
 
 /// Ends the name of the file that keeps a password until its rotation is deployed.
 pub(in crate::cli) const FORMER: &str = ".former";
@@ -58,8 +58,12 @@ fn ensure_same_creation(options: &Options, registry: &Registry, cluster: &Cluste
     let store = options.store.as_deref().map(|url| store::read(url, registry, &mut credentials)).transpose()?;
     let has_same_credentials = credentials.iter().all(|(name, content)| directory.read(name).is_ok_and(|stored| stored == *content));
     let networks = Vec::from_iter(options.client_networks.iter().map(ToString::to_string));
+    ensure!(
+        networks.is_empty() || networks == cluster.client_networks,
+        "the cluster already exists, and --client-network applies only to a new one\n\n\
+         hint: add a rule to `postgresql.pg_hba` with `quoratectl edit-config`"
+    );
     let differences = [
-        ("--client-network", !networks.is_empty() && networks != cluster.client_networks),
         ("--store", store.is_some() && (store != cluster.store || !has_same_credentials)),
         ("--adopt", options.adopt.is_some() && cluster.adopted.is_none()),
         ("--pg-port", options.pg_port.is_some_and(|port| port != cluster.ports.postgresql)),
@@ -67,7 +71,11 @@ fn ensure_same_creation(options: &Options, registry: &Registry, cluster: &Cluste
         ("--raft-port", options.raft_port.is_some_and(|port| port != cluster.ports.raft)),
     ];
     let Some((option, _)) = differences.into_iter().find(|(_, differs)| *differs) else { return Ok(()) };
-    bail!("the cluster already exists, and {option} applies only to a new one\n\nhint: omit it to use the recorded value")
+    let restart =
+        if cluster.pending.is_creation { "; if you have deployed nothing yet, move the directory away and begin again" } else { "" };
+    bail!(
+        "the directory already describes a cluster, and {option} applies only to a new one\n\nhint: omit it to use the recorded value{restart}"
+    )
 }
 
 fn change_members(options: &Options, cluster: &mut Cluster, directory: &mut Directory) -> Result<()> {
@@ -84,6 +92,9 @@ fn change_members(options: &Options, cluster: &mut Cluster, directory: &mut Dire
         }
     }
     let mut wanted = Vec::from_iter(options.members());
+    for (kind, named) in &wanted {
+        withdraw_removal(*kind, named, cluster);
+    }
     if let Some(new) = options.replace.as_ref().filter(|new| !is_being_replaced_by(new, cluster)) {
         wanted.insert(0, (remove(&new.name, cluster, directory)?, new));
     }
@@ -99,6 +110,19 @@ fn change_members(options: &Options, cluster: &mut Cluster, directory: &mut Dire
     // A replacement keeps its place in the lists of members.
     cluster.members.sort_by_key(|member| order.iter().position(|name| *name == member.name).unwrap_or(usize::MAX));
     ensure_data_survives(cluster)
+}
+
+/// Takes a leaving member back that is named again, unless it has been replaced or `deploy` has begun to remove it.
+fn withdraw_removal(kind: Kind, NamedHost { name, host }: &NamedHost, cluster: &mut Cluster) {
+    if cluster.member(name).is_some() || cluster.pending.may_have_left.contains(name) {
+        return;
+    }
+    let is_named = |member: &Member| (member.kind, &member.name, &member.host) == (kind, name, host);
+    let is_host_free = |old: &Member| cluster.members.iter().all(|member| !member.has_ports_of(old));
+    let Some(position) = cluster.pending.leaving.iter().position(|old| is_named(old) && is_host_free(old)) else { return };
+    let member = cluster.pending.leaving.remove(position);
+    cluster.former_members.retain(|former| *former != member.identity());
+    cluster.members.push(member);
 }
 
 fn is_being_replaced_by(new: &NamedHost, cluster: &Cluster) -> bool {
@@ -139,9 +163,15 @@ fn set_repository(options: &Options, cluster: &mut Cluster, directory: &mut Dire
     let mut access = Files::new();
     let Some(repository) = backup::destination(options, &mut access)? else { return Ok(()) };
     if cluster.backups.as_ref() != Some(&repository) {
-        backup::ensure_not_origin(&cluster.name, &repository, cluster.origin.as_ref(), options)?;
-        backup::ensure_unused(&cluster.name, &repository, options.reuse_repo)?;
-        cluster.backups = Some(repository);
+        // The backups in the deployed repository are the cluster's own.
+        if cluster.pending.former_repository.as_ref() != Some(&repository) {
+            backup::ensure_not_origin(&cluster.name, &repository, cluster.origin.as_ref(), options)?;
+            backup::ensure_unused(&cluster.name, &repository, options.reuse_repo)?;
+        }
+        let former = cluster.backups.replace(repository);
+        if !cluster.pending.has_new_repository {
+            cluster.pending.former_repository = former;
+        }
         cluster.pending.has_new_repository = true;
     }
     for (name, content) in access {

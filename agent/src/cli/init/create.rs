@@ -4,11 +4,11 @@ use anyhow::{Context as _, Result, ensure};
 use dcs_core::registry::Registry;
 use nix::unistd::{Uid, User};
 
-use super::cluster::{CA_CERT, Cluster, FORMAT, Kind, Ports};
 use super::credentials::{self, Authority};
-use super::directory::Directory;
-use super::pending::Pending;
 use super::{CA_KEY, Files, Options, PGPASS, adopt, backup, database, hosts, publish, render, store};
+use crate::cli::cluster::pending::Pending;
+use crate::cli::cluster::{CA_CERT, Cluster, FORMAT, Kind, Ports};
+use crate::cli::directory::Directory;
 use crate::cli::programs::find_postgresql;
 use crate::config::USUAL_LOWEST_TTL;
 

@@ -8,7 +8,7 @@ use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
-use super::cluster::{ADMIN, Kind, Member, is_address};
+use crate::cli::cluster::{ADMIN, Kind, Member, is_address};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 

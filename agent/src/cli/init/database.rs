@@ -3,9 +3,9 @@
 use anyhow::Result;
 use postgres_protocol::password::scram_sha_256;
 
-use super::cluster::{Cluster, Database};
 use super::credentials;
-use super::directory::Directory;
+use crate::cli::cluster::{Cluster, Database};
+use crate::cli::directory::Directory;
 use crate::config::quoted;
 
 /// Adds the databases that the cluster does not have yet, with their files.

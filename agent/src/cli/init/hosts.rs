@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 
 use super::Options;
-use super::cluster::{NamedHost, is_address};
+use crate::cli::cluster::{NamedHost, is_address};
 
 /// The limit for resolving one host name.
 const LOOKUP: Duration = Duration::from_secs(2);

@@ -7,21 +7,17 @@
 pub(super) mod adopt;
 pub(super) mod backup;
 pub(super) mod change;
-pub(super) mod cluster;
 mod create;
 mod credentials;
 mod database;
-pub(super) mod directory;
 mod hosts;
 pub(super) mod notes;
 mod options;
 mod own_settings;
-pub(super) mod pending;
 pub(super) mod publish;
 mod rebuild;
 mod released;
 pub(super) mod render;
-pub(super) mod repository;
 mod store;
 #[cfg(all(feature = "raft", feature = "etcd"))]
 #[cfg(test)]
@@ -32,16 +28,18 @@ use std::io::Write as _;
 use anyhow::{Context as _, Result, ensure};
 use dcs_core::registry::Registry;
 
-use self::cluster::Cluster;
-use self::directory::Directory;
 pub(super) use self::options::{DEFAULT_DAYS, Options};
 use self::publish::Certificates;
 use super::bundle::Files;
+use crate::cli::cluster::Cluster;
+use crate::cli::directory::Directory;
 use crate::config::quoted;
 
 pub(super) const RECORD: &str = "cluster.json";
 pub(super) const CONTROL_TOOL: &str = "quoratectl.yml";
 const CA_KEY: &str = "ca.key";
+/// The baselines of the directory's generated files.
+const GENERATED: &str = "generated.json";
 const PGPASS: &str = "pgpass";
 const PROMETHEUS: &str = "prometheus.yml";
 

@@ -5,8 +5,8 @@ use nix::unistd::Uid;
 
 use super::PROMETHEUS;
 use super::backup::render::RETENTION_DAYS;
-use super::cluster::{Cluster, Database, Kind, PGBOUNCER_PORT};
-use super::directory::Directory;
+use crate::cli::cluster::{Cluster, Database, Kind, PGBOUNCER_PORT};
+use crate::cli::directory::Directory;
 
 /// The seconds that a client waits for one host. Without a limit, a host that has lost power delays it for over two minutes.
 const CONNECT_TIMEOUT: u8 = 3;

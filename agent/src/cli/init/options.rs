@@ -6,8 +6,8 @@ use anyhow::{Context as _, Result};
 use clap::{ValueHint, value_parser};
 use ipnet::IpNet;
 
-use super::cluster::{Kind, NamedHost, checked_host, checked_name};
-use super::directory::absolute;
+use crate::cli::cluster::{Kind, NamedHost, checked_host, checked_name};
+use crate::cli::directory::absolute;
 
 pub(in crate::cli) const DEFAULT_DAYS: u16 = 730;
 

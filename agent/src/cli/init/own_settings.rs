@@ -4,9 +4,9 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 
-use super::cluster::{Cluster, SETTINGS};
-use super::directory::Directory;
 use crate::cli::bundle::syntax::Syntax;
+use crate::cli::cluster::{Cluster, SETTINGS};
+use crate::cli::directory::Directory;
 use crate::config::unknown_keys_in;
 
 const EXTENSIONS: [&str; 4] = [".yml", ".yaml", ".conf", ".ini"];

@@ -4,17 +4,14 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use super::backup::{self, Use};
-use super::cluster::{ADMIN, CA_CERT, Cluster, Kind, Member, SETTINGS, random_id};
 use super::credentials::{self, Authority};
-use super::directory::Directory;
-use super::pending::Pending;
-use super::{CA_KEY, CONTROL_TOOL, Files, PROMETHEUS, RECORD, adopt, own_settings, released, render};
+use super::{CA_KEY, CONTROL_TOOL, Files, GENERATED, PROMETHEUS, RECORD, adopt, own_settings, released, render};
 use crate::cli::bundle::edits::{Own, Replacement, must_write};
 use crate::cli::bundle::syntax::Syntax;
 use crate::cli::bundle::{self, Baselines, Layer, MANIFEST, Manifest, RECOVERY, baseline, is_layer, to_json};
-
-/// The baselines of the directory's generated files.
-pub(super) const GENERATED: &str = "generated.json";
+use crate::cli::cluster::pending::Pending;
+use crate::cli::cluster::{ADMIN, CA_CERT, Cluster, Kind, Member, SETTINGS, random_id};
+use crate::cli::directory::Directory;
 
 /// Which certificates a run issues.
 #[derive(Clone, Copy, Debug)]
@@ -153,7 +150,7 @@ impl Publisher<'_> {
     /// The files of a node other than its configuration, which has these `settings`.
     fn files_of_node(&mut self, node: &Member, settings: &Value) -> Result<Files> {
         let cluster = self.cluster;
-        let data_dir = data_dir_in(settings, cluster, node, self.directory);
+        let data_dir = render::data_dir_in(settings, cluster, node, &self.directory.path_of(&node.name));
         // A lost directory is rebuilt from this copy.
         let record = Cluster { revisions: Vec::new(), pending: Pending::default(), ..cluster.clone() };
         let mut files = Files::from([(RECORD.to_owned(), to_json(&record)?)]);
@@ -257,12 +254,4 @@ impl Publisher<'_> {
         }
         Ok(())
     }
-}
-
-/// The data directory in a node's `settings`.
-pub(super) fn data_dir_in(settings: &Value, cluster: &Cluster, node: &Member, directory: &Directory) -> String {
-    let path = directory.path_of(&node.name);
-    let Some(configured) = settings["postgresql"]["data_dir"].as_str() else { return cluster.data_dir_of(node, &path) };
-    let base = if cluster.is_local { path.as_str() } else { render::INSTALLED };
-    std::path::Path::new(base).join(configured).to_string_lossy().into_owned()
 }

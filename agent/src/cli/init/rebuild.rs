@@ -5,12 +5,12 @@ use std::fs;
 use anyhow::{Context as _, Result, ensure};
 
 use super::backup::Use;
-use super::cluster::{CA_CERT, Cluster, Kind, Member, SETTINGS};
 use super::credentials::Authority;
-use super::directory::Directory;
 use super::{CA_KEY, PGPASS, RECORD, render};
-use crate::cli::apply::State;
 use crate::cli::bundle::is_layer;
+use crate::cli::bundle::state::State;
+use crate::cli::cluster::{CA_CERT, Cluster, Kind, Member, SETTINGS};
+use crate::cli::directory::Directory;
 
 const HINT: &str = "hint: copy /etc/quorate from each member's host into this directory, under the member's name";
 

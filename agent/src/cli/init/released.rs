@@ -4,12 +4,11 @@ use anyhow::Result;
 use serde_json::Value;
 
 use super::backup::{self, Use};
-use super::cluster::{Cluster, FORMAT, Kind, Member};
-use super::directory::Directory;
-use super::publish::{GENERATED, data_dir_in};
-use super::{CONTROL_TOOL, Files, PROMETHEUS, render};
+use super::{CONTROL_TOOL, Files, GENERATED, PROMETHEUS, render};
 use crate::cli::bundle::syntax::Syntax;
 use crate::cli::bundle::{Baselines, baseline, to_json};
+use crate::cli::cluster::{Cluster, FORMAT, Kind, Member};
+use crate::cli::directory::Directory;
 
 /// The settings that one of those versions did not write yet. Their absence is no edit.
 const LATER_SETTINGS: [&str; 8] = [
@@ -63,7 +62,8 @@ fn files_of(member: &Member, settings: &Value, cluster: &Cluster, directory: &Di
     let mut files = render::files(cluster, member, &directory.path_of(&member.name));
     if let Some(repository) = cluster.backups.as_ref().filter(|_| kind == Kind::Node) {
         let access = backup::stored_access(Use::Backup, repository, directory)?;
-        files.extend(backup::render::files(cluster, member, &data_dir_in(settings, cluster, member, directory), &access));
+        let data_dir = render::data_dir_in(settings, cluster, member, &directory.path_of(&member.name));
+        files.extend(backup::render::files(cluster, member, &data_dir, &access));
     }
     for name in cluster.shared_files(kind) {
         files.insert(kind.copy_of(&name), directory.read(&name)?);

@@ -1,14 +1,15 @@
 //! The text of the configuration files. Pure.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use dcs_core::host_port::Bracketed;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::cluster::{ADMIN, Adopted, CA_CERT, Cluster, Kind, Member, PGBOUNCER_PORT, Roles, is_address};
-use super::repository::Origin;
 use super::{CONTROL_TOOL, Files, backup, database};
 use crate::cli::bundle::{Layer, RECOVERY};
+use crate::cli::cluster::repository::Origin;
+use crate::cli::cluster::{ADMIN, Adopted, CA_CERT, Cluster, Kind, Member, PGBOUNCER_PORT, Roles, is_address};
 use crate::config::{USUAL_LOWEST_TTL, yaml};
 
 /// Where the systemd units read their files.
@@ -55,6 +56,12 @@ pub(super) fn files(cluster: &Cluster, member: &Member, path: &str) -> Files {
     };
     files.insert(kind.configuration(), sections.join("\n"));
     files
+}
+
+/// The data directory in the `settings` of a node, whose directory is written to `path`.
+pub(super) fn data_dir_in(settings: &Value, cluster: &Cluster, node: &Member, path: &str) -> String {
+    let Some(configured) = settings["postgresql"]["data_dir"].as_str() else { return cluster.data_dir_of(node, path) };
+    Path::new(if cluster.is_local { path } else { INSTALLED }).join(configured).to_string_lossy().into_owned()
 }
 
 /// The administrator's file, as the record's format had it.

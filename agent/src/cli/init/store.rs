@@ -6,8 +6,9 @@ use anyhow::{Context as _, Result, ensure};
 use dcs_core::registry::{Registry, StoreConfig};
 use ha_engine::settings::values;
 
-use super::cluster::Store;
-use super::{Files, directory};
+use super::Files;
+use crate::cli::cluster::Store;
+use crate::cli::directory;
 
 /// Reads `url`, and adds its secrets and the TLS files that it names to `shared`.
 pub(super) fn read(url: &str, registry: &Registry, shared: &mut Files) -> Result<Store> {

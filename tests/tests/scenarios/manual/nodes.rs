@@ -13,8 +13,6 @@ async fn add_replace_and_remove_nodes() -> Result<()> {
     let hosts = &operator.hosts;
     let mut page = Page::open("how-to/nodes.md")?;
     operator.sql("CREATE TABLE orders AS SELECT 7").await?;
-    // Otherwise the check at the end of each change would report the nodes that earlier changes have removed.
-    operator.run("quoratectl edit-config --force -s member_slots_ttl=20").await?;
 
     operator.follow(&page.take("Add a node")?).await?;
     eventually_has_members(&operator, "n1 n2 n3 n4").await?;

@@ -4,9 +4,9 @@ use anyhow::{Result, bail, ensure};
 use ha_engine::settings::values;
 
 use super::{Planner, Presence, number};
+use crate::cli::cluster::{Cluster, Kind, Member};
 use crate::cli::deploy::live::{Live, Purpose};
 use crate::cli::deploy::step::Step;
-use crate::cli::init::cluster::{Cluster, Kind, Member};
 
 const COUNT: &str = "synchronous_node_count";
 

@@ -6,9 +6,9 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::directory::Directory;
-use super::repository::{Access, Origin, Repository};
 use super::{Files, Options};
+use crate::cli::cluster::repository::{Access, Origin, Repository};
+use crate::cli::directory::Directory;
 use crate::config::time_target;
 
 /// Why a cluster uses a repository.

@@ -1,8 +1,8 @@
 //! The backup settings in a node's own file, and pgBackRest's files. Pure.
 
 use super::{Origin, Repository, Use};
+use crate::cli::cluster::{Cluster, Member};
 use crate::cli::init::Files;
-use crate::cli::init::cluster::{Cluster, Member};
 use crate::config::HERE;
 
 /// Each night at 02:00 UTC.

@@ -1,6 +1,7 @@
 //! Runs on a directory that exists.
 
 use super::*;
+use crate::cli::cluster::pending::{Pending, Renewal};
 
 /// Files that the release `cd500ab` wrote for three nodes.
 pub(super) const RECORD_OF_FORMAT_1: &str = include_str!("../../../../tests/fixtures/init/cluster.json");
@@ -20,7 +21,7 @@ async fn cluster_with_a_router() -> tempfile::TempDir {
 
 fn deploy(out: &Path) {
     let mut directory = Directory::open(out.to_str().unwrap()).unwrap();
-    let cluster = Cluster { pending: pending::Pending::default(), ..read(&mut directory).unwrap() };
+    let cluster = Cluster { pending: Pending::default(), ..read(&mut directory).unwrap() };
     directory.write(RECORD, serde_json::to_string(&cluster).unwrap());
     directory.commit().unwrap();
 }
@@ -85,7 +86,7 @@ async fn change_without_the_directory_does_not_lead_to_a_second_cluster() {
 
 #[test]
 fn old_undeployed_renewal_does_not_hold_back_a_new_one() {
-    let renewal = |day: i64, days| pending::Renewal { at: day * 86_400, days };
+    let renewal = |day: i64, days| Renewal { at: day * 86_400, days };
     for (later, expected) in [(renewal(1, 730), true), (renewal(1, 30), false), (renewal(700, 730), false)] {
         assert_eq!(renewal(0, 730).is_repeated_by(later), expected, "{later:?}");
     }
@@ -233,4 +234,17 @@ async fn directory_with_backups_in_the_released_format_grows() {
     assert_eq!(login(&load(out.path().join("n4/patroni.yml"))), login(&node));
     assert_eq!(fs::read_to_string(out.path().join("n1/pgbackrest.conf")).unwrap(), PGBACKREST_OF_FORMAT_2);
     assert!(fs::read_to_string(out.path().join("n4/pgbackrest.conf")).unwrap().contains("repo1-path=/mnt/backups\n"));
+}
+
+#[tokio::test]
+async fn mistyped_repository_can_be_changed_back() {
+    let (out, repository) = (cluster_with_a_router().await, tempfile::tempdir().unwrap());
+    let line = format!("main --backup-repo {}", repository.path().display());
+    init(out.path(), &line).await.unwrap();
+    deploy(out.path());
+    fs::create_dir_all(repository.path().join("backup/main")).unwrap();
+    for line in ["main --backup-repo /mnt/typo", "main --backup-repo /mnt/another", &line] {
+        init(out.path(), line).await.unwrap();
+    }
+    assert!(fs::read_to_string(out.path().join("n1/pgbackrest.conf")).unwrap().contains(repository.path().to_str().unwrap()));
 }

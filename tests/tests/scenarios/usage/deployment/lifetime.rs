@@ -49,6 +49,8 @@ async fn each_change_takes_two_commands_and_loses_no_row() -> Result<()> {
     };
     hosts.run("cp -a main outdated; mkdir main/settings; echo 'tags: {shared: 1}' > main/settings/patroni.yml").await?;
 
+    hosts.run("cp -a main mistaken; echo 'postgresql: {parameters: {work_mem: 64mb}}' > mistaken/settings/patroni.yml").await?;
+    refused(&hosts, "quorate deploy mistaken --force", &["work_mem", "settings/patroni.yml"]).await?;
     refuse_unsafe_backups(&hosts).await?;
     change("--backup-repo repo").await?;
     hosts.run(&format!("{CTL} check | grep 'Last backup'; {CTL} restore main --rehearse")).await?;
@@ -84,7 +86,7 @@ async fn each_change_takes_two_commands_and_loses_no_row() -> Result<()> {
 
     let identity = format!("{CTL} list -f tsv | grep -w Leader | cut -f 2,6");
     let before = hosts.run(&identity).await?;
-    hosts.run(&format!("{CTL} stop main --force")).await?;
+    hosts.run(&format!("{CTL} stop main --force; {CTL} check | grep 'quoratectl start'")).await?;
     for host in [3, 4, 5, 6] {
         hosts.power_off(host).await?;
         hosts.power_on(host).await?;

@@ -1,5 +1,8 @@
 //! The description of a cluster, which `cluster.json` keeps between runs. Pure.
 
+pub(super) mod pending;
+pub(super) mod repository;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
@@ -10,9 +13,9 @@ use rustls::pki_types::DnsName;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::pending::Pending;
-use super::repository::{Origin, Repository};
-use crate::cli::bundle::parse_versioned;
+use self::pending::Pending;
+use self::repository::{Origin, Repository};
+use crate::cli::directory::parse_versioned;
 use crate::format::hosts::tolerated_losses;
 
 /// The version of `cluster.json`. Each format has only added fields, whose defaults describe a cluster of the one before.
@@ -104,7 +107,7 @@ pub(in crate::cli) struct Store {
 /// The server that existed before the cluster.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(in crate::cli) struct Adopted {
-    /// Empty once that node has left the cluster.
+    /// Its name. Earlier versions emptied it when that node left.
     pub(in crate::cli) node: String,
     pub(in crate::cli) port: u16,
     pub(in crate::cli) listen_addresses: String,
@@ -219,9 +222,6 @@ impl Cluster {
             let names = Vec::from_iter(self.members.iter().map(|member| member.name.as_str())).join(", ");
             bail!("the cluster has no member `{name}`\n\nhint: its members are {names}");
         };
-        if let Some(server) = self.adopted.as_mut().filter(|server| server.node == name) {
-            server.node.clear();
-        }
         Ok(self.members.remove(position))
     }
 
@@ -447,7 +447,8 @@ impl Cluster {
     }
 
     pub(in crate::cli) fn adopted_by(&self, member: &Member) -> Option<&Adopted> {
-        self.adopted.as_ref().filter(|server| server.node == member.name)
+        // A replacement has the same name.
+        self.adopted.as_ref().filter(|server| server.node == member.name && member.batch == 0)
     }
 }
 

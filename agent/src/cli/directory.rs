@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use nix::unistd::{Uid, User};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 use tempfile::NamedTempFile;
 
 /// The largest file that is read, in bytes.
@@ -244,4 +246,12 @@ pub(in crate::cli) fn absolute(text: &str) -> Result<String> {
     ensure!(!text.contains(char::is_control), "a path must not contain control characters");
     let path: PathBuf = std::path::absolute(text)?.components().collect();
     Ok(path.to_str().context("the path is not UTF-8")?.to_owned())
+}
+
+/// Parses a JSON record whose field `format` is at most `newest`.
+pub(in crate::cli) fn parse_versioned<T: DeserializeOwned>(text: &str, newest: u32) -> Result<T> {
+    let text = text.trim_start_matches('\u{feff}');
+    let format = serde_json::from_str::<Value>(text)?["format"].as_u64();
+    ensure!(format.is_none_or(|format| (1..=newest.into()).contains(&format)), "a later version of Quorate wrote it; use that version");
+    Ok(serde_json::from_str(text)?)
 }

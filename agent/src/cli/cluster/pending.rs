@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::cluster::{Member, is_default};
+use super::repository::Repository;
+use super::{Member, is_default};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
@@ -20,6 +21,9 @@ pub(in crate::cli) struct Pending {
     pub(in crate::cli) joining: BTreeSet<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub(in crate::cli) leaving: Vec<Member>,
+    /// The leaving members that may have been stopped or removed from Raft. The removal of any other can be withdrawn.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(in crate::cli) may_have_left: BTreeSet<String>,
     /// The members that have a new address.
     #[serde(skip_serializing_if = "is_default")]
     pub(in crate::cli) moved: BTreeSet<String>,
@@ -27,6 +31,9 @@ pub(in crate::cli) struct Pending {
     pub(in crate::cli) databases: BTreeSet<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub(in crate::cli) has_new_repository: bool,
+    /// The repository from before that change.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(in crate::cli) former_repository: Option<Repository>,
     /// Whether the members may still have the former passwords.
     #[serde(skip_serializing_if = "is_default")]
     pub(in crate::cli) has_new_passwords: bool,
@@ -53,7 +60,7 @@ impl Pending {
 
 impl Renewal {
     /// Whether `later` only repeats this one. After half of the validity it does not, because nobody may have recorded the deployment.
-    pub(super) fn is_repeated_by(self, later: Self) -> bool {
+    pub(in crate::cli) fn is_repeated_by(self, later: Self) -> bool {
         const HALF_A_DAY: i64 = 12 * 60 * 60;
         self.days == later.days && later.at.saturating_sub(self.at) < i64::from(self.days) * HALF_A_DAY
     }

@@ -1,36 +1,14 @@
-//! The record that `quorate apply` keeps on a host, and whose host this is. Pure.
+//! Decides whose host this is. Pure.
 
 use anyhow::{Result, bail, ensure};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use serde::{Deserialize, Serialize};
 
+use crate::cli::bundle::state::State;
 use crate::cli::bundle::syntax::Syntax;
-use crate::cli::bundle::{Baselines, Bundle, Files, parse_versioned};
-use crate::cli::init::cluster::{CA_CERT, Identity, Kind};
+use crate::cli::bundle::{Bundle, Files};
+use crate::cli::cluster::{CA_CERT, Identity, Kind};
 use crate::cli::init::render::INSTALLED;
-
-pub(super) const FORMAT: u32 = 1;
-
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub(in crate::cli) struct State {
-    pub(super) format: u32,
-    pub(in crate::cli) member: Identity,
-    pub(in crate::cli) revision: String,
-    pub(in crate::cli) baselines: Baselines,
-    /// What an interrupted run has left to do.
-    pub(super) unfinished: Option<Activation>,
-    /// The systemd invocation of a service that has not read its new address.
-    pub(super) stale_invocation: Option<String>,
-}
-
-/// How installed files come into effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Activation {
-    Start,
-    Reload,
-}
 
 /// Whose files a host has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,23 +19,8 @@ pub(super) enum Occupant {
     FormerMember,
 }
 
-impl State {
-    pub(in crate::cli) fn file(kind: Kind) -> String {
-        format!("{kind}.applied.json")
-    }
-
-    pub(in crate::cli) fn parse(text: &str) -> Result<Self> {
-        parse_versioned(text, FORMAT)
-    }
-
-    /// Whether the first installation was interrupted.
-    pub(super) fn is_unstarted(&self) -> bool {
-        self.unfinished == Some(Activation::Start)
-    }
-}
-
 /// Refuses the host of another cluster or member, and a description that is older than the host's.
-pub(super) fn occupant(bundle: &Bundle, state: Option<&State>, present: &Files) -> Result<Occupant> {
+pub(super) fn identify(bundle: &Bundle, state: Option<&State>, present: &Files) -> Result<Occupant> {
     let (manifest, kind) = (&bundle.manifest, bundle.kind());
     let is_installed = present.contains_key(&kind.configuration());
     let is_descendant = state.is_some_and(|state| manifest.revisions.contains(&state.revision));

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 
-use super::directory::{self, absolute};
+use crate::cli::directory::{self, absolute};
 
 const EXAMPLE: &str = "hint: write a directory, or s3://BUCKET/PATH?region=REGION&credentials=FILE, optionally with endpoint=HOST:PORT \
                        and cacert=FILE";
