@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, lchown};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, lchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -189,12 +189,13 @@ impl Directory {
         for directory in missing.into_iter().rev() {
             // Another user may run a member where it is, and has to pass through the root.
             let is_within = directory != self.root && directory.starts_with(&self.root);
-            DirBuilder::new().mode(0o700).create(directory)?;
+            DirBuilder::new().mode(if is_within { 0o700 } else { 0o755 }).create(directory)?;
             created.push(directory.to_owned());
             if is_within {
                 give_to_owner_of(directory, &self.root)?;
-            } else {
-                fs::set_permissions(directory, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+            } else if self.owner.is_some() {
+                // The owner must reach the files, whatever the umask of `sudo` is.
+                fs::set_permissions(directory, fs::Permissions::from_mode(0o755))?;
             }
         }
         let mut file = NamedTempFile::new_in(parent)?;

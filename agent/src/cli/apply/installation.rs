@@ -136,8 +136,14 @@ impl<'a> Installation<'a> {
 
     async fn verify(&mut self) -> Result<()> {
         let manifest = &self.bundle.manifest;
-        if self.report.changes_repository || self.outcome.files.contains_key(RECOVERY) {
+        let changes_backups = self.outcome.files.get(PGBACKREST) != self.present.get(PGBACKREST);
+        if changes_backups || self.report.changes_repository || self.outcome.files.contains_key(RECOVERY) {
             repository::ensure_pgbackrest()?;
+        }
+        if changes_backups {
+            let layers = [Layer::All, Layer::Member, Layer::Local].map(|layer| self.outcome.files.get(&layer.of(PGBACKREST)));
+            let own = Vec::from_iter(layers.into_iter().flatten());
+            repository::ensure_valid(&manifest.cluster, &self.service.user, self.staged.path(), &own).await?;
         }
         let repository = manifest.repository.as_ref().and_then(|repository| repository.directory());
         if let Some(path) = repository.filter(|_| self.report.changes_repository) {

@@ -14,6 +14,18 @@ pub(in crate::cli) fn ensure_pgbackrest() -> Result<()> {
     Ok(())
 }
 
+/// Has pgBackRest read its file in `staged`. It only warns of a misspelled option, so that counts if one of the `own` files has it.
+pub(super) async fn ensure_valid(stanza: &str, user: &User, staged: &Path, own: &[&String]) -> Result<()> {
+    let options = [format!("--config={}/{PGBACKREST}", staged.display()), format!("--stanza={stanza}")];
+    let finished = Command::as_user(user, "pgbackrest").args(options).args(["help", "backup"]).finish().await?;
+    let names_own_option = |line: &str| line.split('\'').nth(1).is_some_and(|option| own.iter().any(|text| text.contains(option)));
+    let is_problem = |line: &&str| line.starts_with("ERROR") || (line.contains("invalid option") && names_own_option(line));
+    if let Some(problem) = finished.stderr.lines().chain(finished.stdout.lines()).find(is_problem) {
+        bail!("pgBackRest rejects {PGBACKREST}: {problem}\n\nhint: correct your own settings for that file");
+    }
+    Ok(())
+}
+
 /// Refuses a directory that the other nodes do not see. One node leaves a marker in a new repository, and the others must find it.
 pub(in crate::cli) async fn ensure_shared(manifest: &Manifest, user: &User) -> Result<()> {
     let Some(path) = manifest.repository.as_ref().and_then(|repository| repository.directory()) else { return Ok(()) };

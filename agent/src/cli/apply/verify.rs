@@ -87,7 +87,7 @@ pub(super) fn ensure_can_listen((address, port): (IpAddr, u16), may_be_in_use: b
 
 /// A temporary directory that looks like `/etc/quorate` after `present` has become `files`.
 pub(super) fn stage(present: &Files, files: &Files, user: &User) -> Result<TempDir> {
-    let staged = tempfile::Builder::new().prefix("quorate-apply-").permissions(fs::Permissions::from_mode(0o755)).tempdir_in("/run")?;
+    let staged = tempfile::Builder::new().prefix("quorate-apply-").tempdir_in("/run")?;
     fs::set_permissions(&staged, fs::Permissions::from_mode(0o755))?;
     let mut directory = Directory::unlocked(staged.path().to_owned()).owned_by(user.clone());
     let changed = Files::from_iter(files.clone().into_iter().filter(|(name, content)| present.get(name) != Some(content)));

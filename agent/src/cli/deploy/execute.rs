@@ -177,7 +177,7 @@ impl Executor<'_> {
             }
             let successors = live.successors(cluster, member);
             // The only node of a cluster restarts in place.
-            if member.kind != Kind::Node || !live.is_led_by(cluster, member, purpose) || successors.is_empty() {
+            if member.kind != Kind::Node || !live.is_led_by(cluster, member) || successors.is_empty() {
                 return Ok(());
             }
             let candidate = successors[switchovers % successors.len()];

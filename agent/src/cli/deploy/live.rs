@@ -64,9 +64,13 @@ impl Live {
         self.leader.as_deref().filter(|leader| self.nodes.get(*leader).is_some_and(Node::is_running))
     }
 
-    /// A replacement has its predecessor's name, so the address must match too.
+    /// The node of `member`. A replacement has its predecessor's name, and only the address tells the two apart.
     pub(super) fn node(&self, cluster: &Cluster, member: &Member) -> Option<&Node> {
-        self.nodes.get(&member.name).filter(|node| member.kind == Kind::Node && node.address == member.address(cluster.ports.rest))
+        let node = self.nodes.get(&member.name).filter(|_| member.kind == Kind::Node)?;
+        let is_at_address = |member: &Member| node.address == member.address(cluster.ports.rest);
+        let mut namesakes = cluster.members.iter().chain(&cluster.pending.leaving).filter(|other| other.name == member.name);
+        // An own setting may give it an address that the description lacks.
+        (is_at_address(member) || !namesakes.any(is_at_address)).then_some(node)
     }
 
     pub(super) fn peer(&self, cluster: &Cluster, member: &Member) -> Option<Peer> {
@@ -99,9 +103,8 @@ impl Live {
         (!node.is_streaming && !needs_no_stream).then(|| format!("{name} does not stream yet"))
     }
 
-    /// Whether `member` runs the primary. One that restarts may have a former address.
-    pub(super) fn is_led_by(&self, cluster: &Cluster, member: &Member, purpose: Purpose) -> bool {
-        self.primary() == Some(&member.name) && (purpose == Purpose::Restart || self.node(cluster, member).is_some())
+    pub(super) fn is_led_by(&self, cluster: &Cluster, member: &Member) -> bool {
+        self.primary() == Some(&member.name) && self.node(cluster, member).is_some()
     }
 
     /// The standbys that can take over from `member`, best first. Applications may not know a new node yet.
@@ -125,7 +128,7 @@ impl Live {
             return None;
         }
         let Some(primary) = self.primary() else { return Some("the cluster has no running primary".to_owned()) };
-        if self.is_led_by(cluster, member, purpose) && self.successors(cluster, member).is_empty() {
+        if self.is_led_by(cluster, member) && self.successors(cluster, member).is_empty() {
             return Some(format!("{name} is the primary, and no standby can take over"));
         }
         let is_in_use = primary == name || self.nodes.get(name).is_some_and(|node| node.is_streaming);
@@ -140,7 +143,7 @@ impl Live {
         }
         let (address, described) = (cluster.raft_address(member), cluster.all_partners());
         // A member with a new address may still vote under one that the description has forgotten.
-        let may_be_member = |peer: &String| *peer == address || (purpose == Purpose::Restart && !described.contains(peer));
+        let may_be_member = |peer: &String| *peer == address || (!self.peers.contains_key(&address) && !described.contains(peer));
         let responding = Vec::from_iter(self.peers.iter().filter(|(_, peer)| peer.is_voter && peer.responds).map(|(address, _)| address));
         if !responding.iter().any(|peer| may_be_member(peer)) {
             return None;
@@ -179,7 +182,7 @@ impl Live {
 
     /// The expected state once `member` has handed over and stopped.
     pub(super) fn assume_stopped(&mut self, cluster: &Cluster, member: &Member) {
-        if self.is_led_by(cluster, member, Purpose::Leave) {
+        if self.is_led_by(cluster, member) {
             self.leader = self.successors(cluster, member).first().map(|name| (*name).to_owned());
             if let Some(node) = self.leader.as_ref().and_then(|leader| self.nodes.get_mut(leader)) {
                 node.is_streaming = false;

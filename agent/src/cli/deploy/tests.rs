@@ -92,12 +92,12 @@ impl World {
                 *self.host(&member.name) = Report { is_running: true, ..Report::default() };
                 self.live().assume_joined(&cluster, member);
             }
-            Step::Release(member, Purpose::Leave) if self.live().is_led_by(&cluster, member, Purpose::Leave) => {
+            Step::Release(member, Purpose::Leave) if self.live().is_led_by(&cluster, member) => {
                 self.live().assume_stopped(&cluster, member);
                 self.live().assume_joined(&cluster, member);
             }
             Step::Stop(member) => {
-                assert!(!self.live().is_led_by(&cluster, member, Purpose::Leave), "the primary stops");
+                assert!(!self.live().is_led_by(&cluster, member), "the primary stops");
                 self.live().assume_stopped(&cluster, member);
                 self.observed.leaving.iter_mut().filter(|(old, _)| old == member).for_each(|(_, presence)| *presence = Presence::Absent);
             }
@@ -183,6 +183,14 @@ async fn unsafe_change_is_refused_before_its_first_step() {
         fault(&mut world);
         assert!(world.summary().contains(expected), "{change}: {}", world.summary());
     }
+}
+
+#[tokio::test]
+async fn primary_with_an_own_address_is_still_the_last_copy() {
+    let mut world = world(THREE, "--remove n1").await;
+    world.node("n1").address = "behind.nat:8008".to_owned();
+    world.live().nodes.values_mut().for_each(|node| node.is_streaming = false);
+    assert!(world.summary().contains("no standby can take over"));
 }
 
 #[tokio::test]

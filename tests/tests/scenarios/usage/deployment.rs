@@ -171,6 +171,7 @@ async fn printed_plans_move_a_single_node_to_another_host() -> Result<()> {
     hosts.run_on(2, &format!("[ ! -e /etc/quorate ]; ! systemctl is-active quorate; umount {}", hosts.run("realpath repo").await?)).await?;
 
     let connection = change("--remove n1 --node n2=$H2").await?;
+    let connection = format!("{connection} dbname=app user=app passfile=app.pgpass");
     hosts.follow_printed_plan("main").await?;
     hosts.run("quorate deploy main --print | grep 'Nothing to do'; scp -rp main/n2 $H2:").await?;
     hosts.run_on(2, "quorate apply n2 | grep ^Unchanged").await?;

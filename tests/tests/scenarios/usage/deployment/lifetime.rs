@@ -146,6 +146,9 @@ async fn refuse_unsafe_backups(hosts: &Hosts) -> Result<()> {
     refused(hosts, DEPLOY, &["n2 on", "`postgresql.parameters.archive_command`"]).await?;
     hosts.run_on(2, "rm /etc/quorate/patroni.local.yml").await?;
     let before = installed(hosts, &[1, 2, 3]).await?;
+    hosts.run(r"printf '[global]\nrepo1-retension-full=30\n' > main/settings/pgbackrest.conf").await?;
+    refused(hosts, DEPLOY, &["repo1-retension-full"]).await?;
+    hosts.run("sed -i s/retension/retention/ main/settings/pgbackrest.conf").await?;
     refused(hosts, DEPLOY, &["n2 on", "they must share it"]).await?;
     ensure!(installed(hosts, &[1, 2, 3]).await? == before);
     Ok(())
