@@ -42,7 +42,7 @@ impl Hosts {
                 Err(refusal @ Refusal::Unreachable(_)) if cluster.members.contains(member) => bail!(
                     "cannot reach {name} on {host}: {refusal}\n\n\
                      hint: `ssh {host}` must work; set the user, key or port in ~/.ssh/config. If that host is gone, first run \
-                     `quorate init {} --remove {name}`",
+                     `quorate init {} --remove {name}`. If the change cannot wait for it, use --print",
                     cluster.name
                 ),
                 Err(Refusal::Unsupported(problem)) if cluster.members.contains(member) => bail!("{}: {problem}", place(member)),
