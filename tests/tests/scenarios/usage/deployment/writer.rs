@@ -11,7 +11,7 @@ cp main/app.pgpass main/ca.crt .; touch acknowledged
 { n=0; until [ -e stop ]; do
     n=$((n + 1))
     if timeout 20 psql -XAtqw "$(cat connection)" -c "INSERT INTO rows VALUES ($n)"; then echo $n >> acknowledged; fi
-    sleep 0.2
+    sleep 0.5
   done; touch stopped; } > /dev/null 2>> failures &
 "#;
 
