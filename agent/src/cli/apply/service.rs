@@ -105,7 +105,7 @@ impl Service {
     }
 
     /// Stops the member, also for later boots.
-    pub(super) async fn retire(&self) -> Result<()> {
+    pub(super) async fn disable(&self) -> Result<()> {
         systemctl(&["disable", "--now"], units(self.kind)).without_limit().run().await.map(drop)
     }
 

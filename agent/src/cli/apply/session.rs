@@ -88,7 +88,7 @@ async fn execute(request: Request) -> Result<Response> {
         }
         Request::Retire(Resident { member, ca }) => {
             if let Some(service) = service_of(&member, &ca).await? {
-                service.retire().await?;
+                service.disable().await?;
             }
         }
     }
