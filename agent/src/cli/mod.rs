@@ -78,9 +78,9 @@ struct Arguments {
 enum Command {
     /// Describe a new cluster in a directory, or change that description: members, databases, backups, certificates and passwords.
     Init(Box<init::Options>),
-    /// Bring the hosts and the cluster to the state that a directory from `quorate init` describes, through ssh and sudo.
+    /// Bring the hosts and the cluster to the state that a directory from `init` describes, through ssh and sudo.
     Deploy(deploy::Options),
-    /// Install one member's files on this host. `quorate deploy` does this on every host.
+    /// Install one member's files on this host. `deploy` does this on every host.
     Apply(apply::Options),
     /// Start a temporary three-node cluster on this machine, kill its primary, and show the failover.
     Demo(demo::Options),
