@@ -1,6 +1,6 @@
 //! Decides which files in `/etc/quorate` change. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
@@ -180,11 +180,12 @@ impl Outcome {
     }
 
     fn describe_changes(&mut self, bundle: &Bundle, present: &Files, is_member: bool) -> Result<()> {
+        let of_settings = if is_member { changed_keys(&settings_in(present, bundle.kind())?, &self.settings) } else { Vec::new() };
         for name in BTreeSet::from_iter(present.keys().chain(self.files.keys())) {
             let (old, new) = (present.get(name), self.files.get(name));
             let keys = match (Syntax::of(name), new) {
                 _ if old == new => continue,
-                (Some(Syntax::Yaml), _) if is_member => changed_keys(&settings_in(present, bundle.kind())?, &self.settings),
+                (Some(Syntax::Yaml), _) => of_settings.clone(),
                 (Some(syntax @ Syntax::Ini), Some(new)) => {
                     let old = syntax.parse(old.filter(|_| is_member).map_or("", String::as_str), &path_of(name))?;
                     changed_keys(&old, &syntax.parse(new, name)?)
@@ -199,9 +200,7 @@ impl Outcome {
             });
             self.changed_keys.extend(keys);
         }
-        if is_member {
-            self.changed_keys.extend(changed_keys(&settings_in(present, bundle.kind())?, &self.settings));
-        }
+        self.changed_keys.extend(of_settings);
         Ok(())
     }
 
@@ -215,6 +214,18 @@ impl Outcome {
         }
         Ok(settings)
     }
+}
+
+/// The pgBackRest options in `files` that limit the retention, by dotted key.
+pub(super) fn retention_in(files: &Files) -> Result<BTreeMap<String, Value>> {
+    let settings = Syntax::Ini.parse(files.get(PGBACKREST).map_or("", String::as_str), &path_of(PGBACKREST))?;
+    let mut retention = BTreeMap::new();
+    for (section, options) in settings.as_object().into_iter().flatten() {
+        for (key, values) in options.as_object().into_iter().flatten().filter(|(key, _)| key.contains("-retention-")) {
+            retention.insert(format!("{section}.{key}"), values.clone());
+        }
+    }
+    Ok(retention)
 }
 
 fn path_of(name: &str) -> String {

@@ -1,14 +1,16 @@
 //! One run of `quorate apply`: observes the host, decides, and then acts.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tempfile::TempDir;
 
 use super::command::Command;
-use super::files::{self, Outcome, PGBACKREST};
+use super::files::{self, Outcome, PGBACKREST, retention_in};
 use super::occupant::{self, Occupant};
 use super::servers::{self, Packaged};
 use super::service::{self, Service};
@@ -43,6 +45,8 @@ pub(in crate::cli) struct Report {
     pub(in crate::cli) version: Option<u32>,
     /// The settings that only this host has, each as its file and key.
     pub(in crate::cli) local_settings: Vec<(String, String)>,
+    /// The pgBackRest options that limit the retention after the run, by dotted key.
+    pub(in crate::cli) retention: BTreeMap<String, Value>,
 }
 
 pub(super) struct Installation<'a> {
@@ -90,6 +94,10 @@ pub(super) async fn service_of(member: &Identity, ca: &str) -> Result<Option<Ser
     Service::observe(kind).await.map(Some)
 }
 
+pub(super) fn installed_retention() -> Result<BTreeMap<String, Value>> {
+    retention_in(&read_files([PGBACKREST.to_owned()])?)
+}
+
 impl<'a> Installation<'a> {
     /// Decides what to do, or refuses. It changes nothing.
     pub(super) async fn prepare(bundle: &'a Bundle) -> Result<Self> {
@@ -130,6 +138,7 @@ impl<'a> Installation<'a> {
             changes_repository: self.bundle.manifest.repository.is_some() && keys.iter().any(locates_repository),
             version: verify::data_version(&self.outcome.settings),
             local_settings: self.outcome.local_settings()?,
+            retention: retention_in(&self.outcome.files)?,
         };
         Ok(())
     }
@@ -167,7 +176,7 @@ impl<'a> Installation<'a> {
     async fn verify_new_member(&mut self) -> Result<()> {
         let (kind, adopted) = (self.bundle.kind(), self.bundle.manifest.adopted.as_ref());
         ensure!(
-            self.occupant != Occupant::Nobody || !self.service.is_running,
+            self.occupant != Occupant::Vacant || !self.service.is_running,
             "{} runs here with another configuration\n\nhint: choose another host, or stop that service",
             service::units(kind)[0]
         );
@@ -183,7 +192,7 @@ impl<'a> Installation<'a> {
             self.report.version = Some(verify::programs(&self.outcome.settings, &self.service.user).await?);
             self.packaged = servers::in_the_way(port, adopted).await?;
         }
-        if let Some(adopted) = adopted.filter(|_| self.occupant == Occupant::Nobody) {
+        if let Some(adopted) = adopted.filter(|_| self.occupant == Occupant::Vacant) {
             self.users_script = servers::users_script(self.bundle, adopted, &self.service.user).await?;
         }
         let stops_server = adopted.is_some() || self.packaged.iter().any(Packaged::is_running);

@@ -13,7 +13,7 @@ use crate::cli::init::render::INSTALLED;
 /// Whose files a host has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Occupant {
-    Nobody,
+    Vacant,
     ThisMember,
     /// A member that the description has removed or replaced.
     FormerMember,
@@ -43,7 +43,7 @@ pub(super) fn identify(bundle: &Bundle, state: Option<&State>, present: &Files) 
             state.member.clone()
         }
         None if is_installed => unrecorded_member(present, &manifest.member, &manifest.former_members)?,
-        None => return Ok(Occupant::Nobody),
+        None => return Ok(Occupant::Vacant),
     };
     if installed == manifest.member {
         return Ok(Occupant::ThisMember);

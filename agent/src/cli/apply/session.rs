@@ -2,14 +2,16 @@
 //!
 //! Each request and response is one line of JSON. Secrets thus travel in no argument and no temporary file.
 
+use std::collections::BTreeMap;
 use std::io::{BufRead as _, Read as _, Write as _};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::sync::mpsc;
 
-use super::installation::{Installation, Report, service_of};
+use super::installation::{Installation, Report, installed_retention, service_of};
 use crate::cli::bundle::Bundle;
 use crate::cli::cluster::{Identity, Kind};
 
@@ -32,6 +34,8 @@ pub(in crate::cli) enum Request {
     Apply(Bundle),
     /// Whether this member runs here, or would after a boot.
     Find(Resident),
+    /// The pgBackRest options that limit the retention on this host.
+    Retention,
     Restart(Resident),
     /// Stops the member for good. Its files and data stay.
     Retire(Resident),
@@ -52,6 +56,8 @@ pub(in crate::cli) enum Response {
     },
     Report(Report),
     Found(bool),
+    /// By dotted key.
+    Retention(BTreeMap<String, Value>),
     Done,
     Failed(String),
 }
@@ -82,6 +88,7 @@ async fn execute(request: Request) -> Result<Response> {
         Request::Find(Resident { member, ca }) => {
             return Ok(Response::Found(service_of(&member, &ca).await?.is_some_and(|service| service.is_running || service.is_enabled)));
         }
+        Request::Retention => return Ok(Response::Retention(installed_retention()?)),
         Request::PrepareRepository(bundle) => Installation::prepare(&bundle).await?.prepare_repository().await?,
         Request::Restart(Resident { member, ca }) => {
             service_of(&member, &ca).await?.with_context(|| format!("{} is not installed here", member.name))?.restart().await?;

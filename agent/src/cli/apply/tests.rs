@@ -51,7 +51,7 @@ impl Host {
 async fn installed(line: &str) -> (tempfile::TempDir, Host) {
     let (out, mut host) = (tempfile::tempdir().unwrap(), Host::default());
     init(out.path(), line).await.unwrap();
-    assert_eq!(host.apply(out.path(), "n1").unwrap().0, Occupant::Nobody);
+    assert_eq!(host.apply(out.path(), "n1").unwrap().0, Occupant::Vacant);
     (out, host)
 }
 

@@ -59,7 +59,7 @@ impl Pending {
 }
 
 impl Renewal {
-    /// Whether `later` only repeats this one. After half of the validity it does not, because nobody may have recorded the deployment.
+    /// Whether `later` only repeats this one. After half of the validity it does not, because the deployment may be unrecorded.
     pub(in crate::cli) fn is_repeated_by(self, later: Self) -> bool {
         const HALF_A_DAY: i64 = 12 * 60 * 60;
         self.days == later.days && later.at.saturating_sub(self.at) < i64::from(self.days) * HALF_A_DAY

@@ -10,6 +10,7 @@ use super::access::Access;
 use super::description::Description;
 use super::hosts::Hosts;
 use super::live::{Live, Purpose};
+use super::progress::Progress;
 use super::sql;
 use super::step::Step;
 use crate::cli::apply::session::Request;
@@ -24,8 +25,6 @@ pub(super) const SETTLE: Duration = Duration::from_secs(60);
 const STALL: Duration = Duration::from_secs(300);
 /// How often an unchanged reason for a wait is shown.
 const REMINDER: Duration = Duration::from_secs(30);
-/// A clone and a start each end once. A node whose work ends this often keeps failing.
-const MOST_ATTEMPTS: u32 = 8;
 const MOST_SWITCHOVERS: usize = 3;
 
 pub(super) struct Executor<'a> {
@@ -38,13 +37,13 @@ pub(super) struct Executor<'a> {
 }
 
 /// Paces a wait, and shows its reason.
-pub(super) struct Patience {
+pub(super) struct ReportedWait {
     limit: Duration,
     since: Instant,
     shown: (String, Instant),
 }
 
-impl Patience {
+impl ReportedWait {
     pub(super) fn new(limit: Duration) -> Self {
         Self { limit, since: Instant::now(), shown: (String::new(), Instant::now()) }
     }
@@ -96,25 +95,29 @@ impl Executor<'_> {
 
     /// The cluster, once it can be read.
     pub(super) async fn look(&mut self) -> Result<Live> {
-        let mut patience = Patience::new(SETTLE);
+        let mut wait = ReportedWait::new(SETTLE);
         loop {
             match self.access.observe().await {
                 Ok(live) => return Ok(live),
-                Err(reason) => patience.again(&reason, &mut self.console).await?,
+                Err(reason) => wait.again(&reason, &mut self.console).await?,
             }
         }
     }
 
     /// A signal reports no result, and the REST API does. It also proves that the node has the description's password.
     async fn reload(&mut self) -> Result<()> {
-        let mut patience = Patience::new(SETTLE);
-        for node in self.look().await?.nodes.keys() {
-            let is_leaving = self.description.cluster.pending.leaving.iter().any(|member| member.name == *node);
-            if is_leaving || self.description.cluster.member(node).is_none() {
+        let mut wait = ReportedWait::new(SETTLE);
+        let (live, cluster) = (self.look().await?, &self.description.cluster);
+        for member in cluster.of_kind(Kind::Node).filter(|node| cluster.predecessor_of(node).is_none()) {
+            let node = &member.name;
+            if live.node(cluster, member).is_none() {
+                if !cluster.pending.joining.contains(node) {
+                    self.console.line(format!("      not verified: {node} does not respond"))?;
+                }
                 continue;
             }
             while let Err(error) = self.access.reload(node).await {
-                patience.again(&format!("{node} has not accepted its files: {error:#}"), &mut self.console).await?;
+                wait.again(&format!("{node} has not accepted its files: {error:#}"), &mut self.console).await?;
             }
         }
         Ok(())
@@ -130,31 +133,25 @@ impl Executor<'_> {
 
     /// A clone or recovery takes as long as the data require, so only a lack of progress ends the wait.
     async fn await_member(&mut self, member: &Member) -> Result<()> {
-        let mut patience = Patience::new(STALL);
-        let (mut was_working, mut attempts, mut position) = (false, 0, 0);
+        let mut wait = ReportedWait::new(STALL);
+        let mut progress = Progress::default();
         loop {
             let mut reason = match self.access.observe().await {
                 Err(reason) => reason,
                 Ok(live) => {
                     let Some(reason) = live.missing_to_join(&self.description.cluster, member) else { return Ok(()) };
-                    // Without a primary, the member waits for the node that creates the cluster.
-                    let mut awaited = live.nodes.iter().filter(|(name, _)| **name == member.name || live.primary().is_none());
-                    let is_working = awaited.any(|(_, node)| node.is_working);
-                    let replayed = live.nodes.get(&member.name).map_or(position, |node| node.position);
-                    if is_working || replayed > position {
-                        patience.since = Instant::now();
+                    if progress.observe(&live, &member.name) {
+                        wait.since = Instant::now();
                     }
-                    attempts += u32::from(was_working && !is_working);
-                    (was_working, position) = (is_working, replayed);
                     reason
                 }
             };
-            if attempts >= MOST_ATTEMPTS || patience.since.elapsed() >= REMINDER {
+            if progress.keeps_failing() || wait.since.elapsed() >= REMINDER {
                 reason += &self.findings_about(member).await;
             }
             let hint = format!("hint: read the log of {}, and check that its ports are open; its agent keeps trying", member.name);
-            ensure!(attempts < MOST_ATTEMPTS, "{} keeps failing: {reason}\n\n{hint}", member.name);
-            patience.again(&reason, &mut self.console).await.map_err(|error| anyhow!("{error}\n\n{hint}"))?;
+            ensure!(!progress.keeps_failing(), "{} keeps failing: {reason}\n\n{hint}", member.name);
+            wait.again(&reason, &mut self.console).await.map_err(|error| anyhow!("{error}\n\n{hint}"))?;
         }
     }
 
@@ -167,12 +164,12 @@ impl Executor<'_> {
     }
 
     async fn release(&mut self, member: &Member, purpose: Purpose) -> Result<()> {
-        let mut patience = Patience::new(SETTLE);
+        let mut wait = ReportedWait::new(SETTLE);
         let mut switchovers = 0;
         loop {
             let (live, cluster) = (self.look().await?, &self.description.cluster);
             if let Some(obstacle) = live.obstacle(cluster, member, purpose) {
-                patience.again(&obstacle, &mut self.console).await?;
+                wait.again(&obstacle, &mut self.console).await?;
                 continue;
             }
             let successors = live.successors(cluster, member);
@@ -184,12 +181,12 @@ impl Executor<'_> {
             let words = ["switchover", &cluster.name, "--leader", &member.name, "--candidate", candidate, "--force"];
             let outcome = self.access.run(&words.map(String::from)).await;
             switchovers += 1;
-            patience = Patience::new(SETTLE);
+            wait = ReportedWait::new(SETTLE);
             // An agent of an earlier version accepts only its synchronous standby, so every standby gets a turn.
             let limit = MOST_SWITCHOVERS.max(successors.len());
             match outcome {
                 Err(error) if switchovers >= limit => bail!("the primary has not moved away from {}: {error:#}", member.name),
-                Err(error) => patience.again(&format!("the switchover failed: {error:#}"), &mut self.console).await?,
+                Err(error) => wait.again(&format!("the switchover failed: {error:#}"), &mut self.console).await?,
                 Ok(()) => ensure!(switchovers <= limit, "the primary keeps returning to {}", member.name),
             }
         }
@@ -202,16 +199,16 @@ impl Executor<'_> {
 
     /// Fails on a new critical finding, unless it passes by itself just after the change.
     async fn check(&mut self) -> Result<()> {
-        let mut patience = Patience::new(SETTLE);
+        let mut wait = ReportedWait::new(SETTLE);
         let outcome = loop {
             let findings = self.access.check().await?.findings;
             let lists_removed_node = findings.iter().any(|finding| is_about_removed_node(finding, &self.description.cluster));
-            if lists_removed_node && patience.again("the store still lists a removed node", &mut self.console).await.is_ok() {
+            if lists_removed_node && wait.again("the store still lists a removed node", &mut self.console).await.is_ok() {
                 continue;
             }
             let is_new = |finding: &&Finding| is_new_problem(finding, &self.earlier_findings, &self.description.cluster);
             let Some(finding) = findings.iter().find(is_new) else { break Ok(()) };
-            if let Err(error) = patience.again(&finding.cause, &mut self.console).await {
+            if let Err(error) = wait.again(&finding.cause, &mut self.console).await {
                 break Err(error.context("the change is deployed, but the cluster has a critical finding"));
             }
         };

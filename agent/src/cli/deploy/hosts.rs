@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail};
 use super::description::Description;
 use super::live::Live;
 use super::loopback;
-use super::plan::Presence;
+use super::plan::{Presence, Retentions};
 use super::ssh::{Password, Refusal, Session};
 use crate::cli::apply::Report;
 use crate::cli::apply::session::{Request, Response};
@@ -80,6 +80,18 @@ impl Hosts {
             leaving.push((member.clone(), presence));
         }
         Ok((reports, leaving))
+    }
+
+    /// The retention on the hosts of the leaving nodes that still run, by name.
+    pub(super) async fn leaving_retention(&mut self, description: &Description, leaving: &[(Member, Presence)]) -> Result<Retentions> {
+        let mut retentions = Retentions::new();
+        for (node, _) in leaving.iter().filter(|(member, presence)| member.kind == Kind::Node && *presence == Presence::Active) {
+            let Response::Retention(retention) = self.request(description, node, Request::Retention).await? else {
+                bail!("{} has another version of Quorate", place(node));
+            };
+            retentions.insert(node.name.clone(), retention);
+        }
+        Ok(retentions)
     }
 
     pub(super) async fn request(&mut self, description: &Description, member: &Member, request: Request) -> Result<Response> {

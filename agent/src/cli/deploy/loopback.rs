@@ -16,7 +16,7 @@ use crate::cli::apply::session::{Request, Response};
 use crate::cli::apply::{Report, repository, servers};
 use crate::cli::bundle::Bundle;
 use crate::cli::cluster::{Adopted, Kind, Member};
-use crate::control::session::{STEP, Wait};
+use crate::control::session::Wait;
 
 /// The limit for a router to write PgBouncer's databases.
 const ROUTER_START: Duration = Duration::from_secs(60);
@@ -33,6 +33,8 @@ pub(super) async fn execute(description: &Description, member: &Member, request:
     match request {
         Request::Inspect(_) => return Ok(Response::Report(local.report())),
         Request::Find(_) => return Ok(Response::Found(!local.processes().is_empty())),
+        // The members have only the description's settings.
+        Request::Retention => return Ok(Response::Retention(Default::default())),
         Request::PrepareRepository(bundle) => local.prepare_repository(&bundle).await?,
         Request::Apply(bundle) if local.report().is_new => local.install(&bundle).await?,
         Request::Apply(_) => local.signal(Signal::SIGHUP)?,
@@ -93,7 +95,8 @@ impl Local<'_> {
 
     async fn stop(&self) -> Result<()> {
         self.signal(Signal::SIGTERM)?;
-        let wait = Wait::new(STEP);
+        // The shutdown checkpoint takes as long as the data require.
+        let wait = Wait::new(Duration::MAX);
         while !self.processes().is_empty() {
             wait.again("it has not stopped").await?;
         }

@@ -13,6 +13,7 @@ mod hosts;
 mod live;
 mod loopback;
 mod plan;
+mod progress;
 mod sql;
 mod ssh;
 mod step;
@@ -26,10 +27,10 @@ use dcs_core::registry::Registry;
 
 use self::access::Access;
 use self::description::Description;
-use self::execute::{Executor, Patience, SETTLE};
+use self::execute::{Executor, ReportedWait, SETTLE};
 use self::hosts::Hosts;
 use self::live::Live;
-use self::plan::{Observed, Plan};
+use self::plan::{Observed, Plan, Retentions};
 use self::step::{Instruction, Step};
 use super::init::notes;
 use crate::cli::cluster::SETTINGS;
@@ -97,7 +98,8 @@ async fn deploy(executor: &mut Executor<'_>, options: &Options) -> Result<()> {
             true => observe(executor, !is_creating).await?,
             false => Err("no member is running".to_owned()),
         };
-        let observed = Observed { hosts, leaving, live };
+        let leaving_retention = executor.hosts.leaving_retention(&executor.description, &leaving).await?;
+        let observed = Observed { hosts, leaving, leaving_retention, live };
         let mut plan = plan::plan(&executor.description, &observed)?;
         plan.remarks.extend(try_parameters(executor, &observed).await?);
         executor.console.write(&shown(&name, &plan, &observed))?;
@@ -150,7 +152,7 @@ async fn observe(executor: &mut Executor<'_>, may_wait: bool) -> Result<Result<L
     }
     let has_new_access = pending.renewal.is_some() || pending.has_new_passwords || !pending.moved.is_empty();
     let may_wait = may_wait && !has_new_access && (pending.is_creation || pending.changes_members() || pending.has_new_repository);
-    let mut patience = Patience::new(SETTLE);
+    let mut wait = ReportedWait::new(SETTLE);
     loop {
         let live = executor.access.observe().await;
         let reason = match &live {
@@ -158,7 +160,7 @@ async fn observe(executor: &mut Executor<'_>, may_wait: bool) -> Result<Result<L
             Ok(live) if pending.changes_members() && live.primary().is_none() && !live.is_set("pause") => "the cluster has no primary",
             Ok(_) => return Ok(live),
         };
-        if !may_wait || patience.again(reason, &mut executor.console).await.is_err() {
+        if !may_wait || wait.again(reason, &mut executor.console).await.is_err() {
             return Ok(live);
         }
     }
@@ -171,7 +173,10 @@ async fn try_parameters(executor: &mut Executor<'_>, observed: &Observed) -> Res
     if parameters.is_empty() || !observed.hosts.values().any(|host| host.changes_parameters) {
         return Ok(Vec::new());
     }
-    let mistakes = executor.access.review(&live.config, parameters).await.unwrap_or_default();
+    let mistakes = match executor.access.review(&live.config, parameters).await {
+        Ok(mistakes) => mistakes,
+        Err(error) => return Ok(vec![format!("warning: the servers could not try the parameters: {error:#}")]),
+    };
     let path = executor.description.directory.path_of(&format!("{SETTINGS}/patroni.yml"));
     if let Some(mistake) = mistakes.iter().find(|mistake| mistake.is_invalid) {
         bail!("{}\n\nhint: correct it in {path}", mistake.text);
@@ -202,7 +207,7 @@ async fn assumed_plan(executor: &mut Executor<'_>) -> Result<Plan> {
     let may_wait = !executor.description.cluster.pending.is_creation;
     let live = observe(executor, may_wait).await?;
     let (hosts, leaving) = hosts::assume(&executor.description.cluster, live.as_ref().ok());
-    plan::plan(&executor.description, &Observed { hosts, leaving, live })
+    plan::plan(&executor.description, &Observed { hosts, leaving, leaving_retention: Retentions::new(), live })
 }
 
 async fn print(executor: &mut Executor<'_>) -> Result<()> {
@@ -245,6 +250,13 @@ async fn ensure_deployed(executor: &mut Executor<'_>) -> Result<()> {
         ensure!(!live.responds(cluster, old) && !live.must_leave_raft(cluster, old), "{} has not left", old.name);
     }
     ensure!(!pending.is_creation || live.primary().is_some(), "the cluster has no primary");
-    ensure!(!pending.has_new_passwords || sql::has_passwords(&executor.description).await, "PostgreSQL lacks the new passwords");
+    for name in &pending.databases {
+        ensure!(sql::has_database(&executor.description, name).await?, "the database {name} does not exist");
+    }
+    if pending.has_new_passwords {
+        // The nodes accept a reload only with the new REST password, so they have the others too.
+        executor.execute(&Step::Reload).await?;
+        executor.execute(&Step::SetPasswords).await?;
+    }
     Ok(())
 }

@@ -4,6 +4,7 @@
 //! stop one at a time.
 
 mod members;
+mod retention;
 
 use std::collections::BTreeMap;
 
@@ -27,9 +28,13 @@ pub(super) struct Observed {
     /// What `quorate apply --dry-run` reports for each member.
     pub(super) hosts: BTreeMap<String, Report>,
     pub(super) leaving: Vec<(Member, Presence)>,
+    pub(super) leaving_retention: Retentions,
     /// The cluster, or why it cannot be read.
     pub(super) live: Result<Live, String>,
 }
+
+/// For each node, the pgBackRest options that limit the retention.
+pub(super) type Retentions = BTreeMap<String, BTreeMap<String, serde_json::Value>>;
 
 /// Whether a leaving member is on its host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,6 +67,7 @@ pub(super) fn plan(description: &Description, observed: &Observed) -> Result<Pla
         Ok(live) => planner.change(live.clone())?,
         Err(reason) => planner.restore_access(reason)?,
     }
+    planner.ensure_retention_survives()?;
     Ok(planner.plan)
 }
 

@@ -55,6 +55,10 @@ impl Server {
         Ok(answer.and_then(|answer| answer.rows.into_iter().next()?.into_iter().next()?))
     }
 
+    async fn has_database(&mut self, name: &str) -> Result<bool> {
+        Ok(self.ask(&format!("SELECT 1 FROM pg_database WHERE datname = '{}'", name.replace('\'', "''"))).await?.is_some())
+    }
+
     async fn change(&mut self, statements: &str) -> Result<()> {
         ensure!(self.is_primary, "found no primary\n\nhint: `quoratectl check` shows why");
         // The statements hold password verifiers.
@@ -67,17 +71,22 @@ fn superuser_file(cluster: &Cluster) -> &'static str {
     if cluster.has_agent_superuser { "agent.password" } else { "superuser.password" }
 }
 
-/// Whether PostgreSQL has the description's passwords. One transaction sets them all.
-pub(super) async fn has_passwords(description: &Description) -> bool {
-    Server::find(description, false).await.is_ok()
+pub(super) async fn has_database(description: &Description, name: &str) -> Result<bool> {
+    Server::find(description, false).await?.has_database(name).await
 }
 
+/// A login with the new password does not prove that it is set, because an access rule may not ask for one. So this always sets them.
 pub(super) async fn set_passwords(description: &Description) -> Result<()> {
     let cluster = &description.cluster;
-    if !cluster.pending.has_new_passwords || has_passwords(description).await {
+    if !cluster.pending.has_new_passwords {
         return Ok(());
     }
-    let mut server = Server::find(description, true).await?;
+    let mut server = match Server::find(description, false).await {
+        // A standby cluster gets them from its main cluster.
+        Ok(server) if !server.is_primary => return Ok(()),
+        Ok(server) => server,
+        Err(_) => Server::find(description, true).await?,
+    };
     if !server.is_primary {
         bail!("found no primary\n\nhint: a standby cluster has the passwords of its main cluster, so copy those files into its directory");
     }
@@ -102,7 +111,7 @@ pub(super) async fn create_database(description: &Description, name: &str) -> Re
     let mut server = Server::find(description, false).await?;
     let has_own_password =
         server.ask(&format!("SELECT rolpassword IS NOT DISTINCT FROM '{verifier}' FROM pg_authid WHERE rolname = '{name}'")).await?;
-    let has_database = server.ask(&format!("SELECT 1 FROM pg_database WHERE datname = '{name}'")).await?.is_some();
+    let has_database = server.has_database(name).await?;
     let [create_role, create_database] = database.statements();
     match (has_own_password.as_deref(), has_database) {
         (Some("t"), true) => {}

@@ -33,7 +33,7 @@ async fn world(members: &str, change: &str) -> World {
     let description = Description::open(path).unwrap();
     let (mut hosts, leaving) = hosts::assume(&description.cluster, Some(&live));
     hosts.values_mut().for_each(|host| host.changes_parameters = false);
-    World { description, observed: Observed { hosts, leaving, live: Ok(live) }, _out: out }
+    World { description, observed: Observed { hosts, leaving, leaving_retention: Retentions::new(), live: Ok(live) }, _out: out }
 }
 
 fn members(count: u8) -> String {
@@ -267,7 +267,11 @@ async fn unrecorded_creation_founds_no_second_database() {
     init(out.path(), &format!("main {THREE}")).await.unwrap();
     let description = Description::open(out.path().to_str().unwrap()).unwrap();
     let (hosts, leaving) = hosts::assume(&description.cluster, None);
-    let mut world = World { description, observed: Observed { hosts, leaving, live: Err("down".to_owned()) }, _out: out };
+    let mut world = World {
+        description,
+        observed: Observed { hosts, leaving, leaving_retention: Retentions::new(), live: Err("down".to_owned()) },
+        _out: out,
+    };
     *world.host("n3") = Report::default();
     assert_eq!(world.summary(), "start n1, start n2");
     world.host("n3").version = Some(17);
@@ -299,5 +303,41 @@ async fn removal_can_be_withdrawn_until_it_has_begun() {
         let (mut hosts, leaving) = hosts::assume(&description.cluster, observed.live.as_ref().ok());
         hosts.values_mut().for_each(|host| host.changes_parameters = false);
         assert_eq!(World { description, observed: Observed { hosts, leaving, ..observed }, _out: out }.summary(), expected);
+    }
+}
+
+#[tokio::test]
+async fn primary_moves_only_to_a_node_with_the_same_retention() {
+    let days = |days: &str| std::collections::BTreeMap::from([("global.repo1-retention-full".to_owned(), json!([days]))]);
+    // The days on the host of n1 and of n2, and whether the plan is refused.
+    for (change, of_n1, of_n2, is_refused) in [
+        ("--remove n1 --node n4=192.0.2.4", "7", "7", false),
+        ("--remove n1 --node n4=192.0.2.4", "30", "7", true),
+        ("--remove n1", "7", "30", true),
+        ("--renew", "7", "30", false),
+    ] {
+        let mut world = world(&format!("{THREE} --backup-repo /mnt/b"), change).await;
+        world.observed.hosts.values_mut().for_each(|host| host.retention = days("7"));
+        world.host("n2").retention = days(of_n2);
+        world.observed.leaving_retention.insert("n1".to_owned(), days(of_n1));
+        assert_eq!(world.summary().contains("could expire backups"), is_refused, "{change}, {of_n1}, {of_n2}: {}", world.summary());
+    }
+}
+
+#[tokio::test]
+async fn long_clone_with_missed_responses_is_no_failure() {
+    let mut world = world(THREE, "").await;
+    let idle = world.live().clone();
+    world.node("n2").is_working = true;
+    let cloning = world.live().clone();
+    world.live().nodes.remove("n2");
+    let silent = world.live().clone();
+    for (interruption, keeps_failing) in [(&silent, false), (&idle, true)] {
+        let mut progress = progress::Progress::default();
+        for _ in 0..100 {
+            assert!(progress.observe(&cloning, "n2"));
+            assert!(!progress.observe(interruption, "n2"));
+        }
+        assert_eq!(progress.keeps_failing(), keeps_failing);
     }
 }

@@ -168,7 +168,7 @@ async fn printed_plans_move_a_single_node_to_another_host() -> Result<()> {
     let refusal = change("--remove n1 --node n2=$H2").await.err().context("host 2 lacks the repository")?;
     ensure!(format!("{refusal:#}").contains("they must share it"), "{refusal:#}");
     refused(&hosts, "quorate deploy main --step finish", &["not deployed yet"]).await?;
-    hosts.run_on(2, &format!("[ ! -e /etc/quorate ]; ! systemctl is-active quorate; umount {}", hosts.run("realpath repo").await?)).await?;
+    hosts.run_on(2, &format!("umount {}; [ ! -e /etc/quorate ]; ! systemctl is-active quorate", hosts.run("realpath repo").await?)).await?;
 
     let connection = change("--remove n1 --node n2=$H2").await?;
     let connection = format!("{connection} dbname=app user=app passfile=app.pgpass");

@@ -94,18 +94,26 @@ impl Planner<'_> {
                 .remarks
                 .push(format!("{name} cannot be reached on {host}, and counts as gone. If its service can still start there, disable it."));
         }
-        let remove = live.must_leave_raft(cluster, member).then(|| Step::RemoveVoter(member.clone()));
-        let mut steps = Vec::from_iter(remove.clone());
-        if *presence == Presence::Active {
+        let is_active = *presence == Presence::Active;
+        if is_active {
             self.release(member, Purpose::Leave, live)?;
-            steps.insert(if live.leaves_raft_first(cluster, member) { steps.len() } else { 0 }, Step::Stop(member.clone()));
+        }
+        if live.leaves_raft_first(cluster, member) {
+            self.remove_voter(member, live);
+        }
+        if is_active {
+            self.add(Step::Stop(member.clone()));
             live.assume_stopped(cluster, member);
         }
-        if remove.is_some() {
-            live.peers.remove(&cluster.raft_address(member));
+        if live.must_leave_raft(cluster, member) {
+            self.remove_voter(member, live);
         }
-        self.plan.steps.extend(steps);
         Ok(())
+    }
+
+    fn remove_voter(&mut self, member: &Member, live: &mut Live) {
+        self.add(Step::RemoveVoter(member.clone()));
+        live.peers.remove(&self.cluster.raft_address(member));
     }
 
     /// The counts with which the data survives the loss of as many hosts as Raft. `None` if the user has chosen another.

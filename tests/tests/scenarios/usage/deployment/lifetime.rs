@@ -64,8 +64,11 @@ async fn each_change_takes_two_commands_and_loses_no_row() -> Result<()> {
     hosts.run(&format!("{CTL} show-config | grep 'synchronous_node_count: 2'")).await?;
 
     switch_over_to(&hosts, "n1").await?;
+    hosts.run_on(1, "echo repo1-retention-diff=9 >> /etc/quorate/pgbackrest.conf").await?;
+    refused(&hosts, "quorate init main --replace n1=$H6; quorate deploy main --force", &["repo1-retention-diff", "could expire"]).await?;
+    hosts.run_on(1, "sed -i /retention-diff/d /etc/quorate/pgbackrest.conf").await?;
     change("--replace n1=$H6").await?;
-    hosts.run_on(1, "! systemctl is-enabled quorate; [ -e /var/lib/postgresql/quorate-main/n1/data/PG_VERSION ]").await?;
+    hosts.run_on(1, "[ -e /var/lib/postgresql/quorate-main/n1/data/PG_VERSION ]; ! systemctl is-enabled quorate").await?;
     hosts.run(&format!("{CTL} list | grep \"^| n1 .*$H6\"; {CTL} list | grep -c 'shared: 1' | grep 5")).await?;
 
     hosts.power_off(2).await?;
