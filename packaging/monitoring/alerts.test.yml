@@ -367,13 +367,20 @@ tests:
   - {series: 'quorate_archive_gap{scope="healthy", name="a"}', values: 0x10}
   - {series: 'quorate_archive_gap{scope="gap", name="a"}', values: 0 1 1 0x7}
   - {series: 'quorate_archive_gap{scope="gap", name="b"}', values: 0 0 0 1x7}
+  - {series: 'quorate_check_findings{scope="gap", name="b", severity="critical", code="archive.gap"}', values: _x3 1x7}
+  - {series: 'quorate_archive_gap{scope="catalogue", name="a"}', values: 0x10}
+  - {series: 'quorate_check_findings{scope="catalogue", name="a", severity="critical", code="archive.gap"}', values: _ 2x9}
+  - {series: 'quorate_check_findings{scope="healthy", name="a", severity="warning", code="disk.low"}', values: 1x10}
   alert_rule_test:
+  - {eval_time: 10m, alertname: CheckCritical, exp_alerts: []}
   - {eval_time: 0m, alertname: ArchiveGap, exp_alerts: []}
   - eval_time: 5m
     alertname: ArchiveGap
     exp_alerts:
     - exp_labels: {severity: critical, scope: gap}
       exp_annotations: {summary: "the WAL archive of gap has a gap: take a new backup"}
+    - exp_labels: {severity: critical, scope: catalogue}
+      exp_annotations: {summary: "the WAL archive of catalogue has a gap: take a new backup"}
 
 - name: a lost logical slot
   interval: 1m
@@ -503,3 +510,128 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, scope: late}
       exp_annotations: {summary: "a backup of late is overdue: run `quoratectl check late`"}
+
+- name: findings about the repository alert with either severity
+  interval: 1m
+  input_series:
+  - {series: 'quorate_check_findings{scope="db", name="a", severity="warning", code="backup.damaged"}', values: 1x20}
+  - {series: 'quorate_check_findings{scope="db", name="a", severity="warning", code="backup.repository"}', values: 1x20}
+  - {series: 'quorate_check_findings{scope="db", name="a", severity="warning", code="backup.timeline"}', values: 1x20}
+  - {series: 'quorate_check_findings{scope="db", name="a", severity="warning", code="backup.rehearsal"}', values: 1x20}
+  - {series: 'quorate_check_findings{scope="db", name="a", severity="warning", code="backup.retention"}', values: 1x20}
+  - {series: 'quorate_check_findings{scope="db", name="a", severity="warning", code="backup.expiry"}', values: 1x20}
+  - {series: 'quorate_check_findings{scope="db", name="a", severity="warning", code="restore.space"}', values: 1x20}
+  - {series: 'quorate_check_findings{scope="db", name="a", severity="critical", code="backup.damaged"}', values: 1x20}
+  - {series: 'quorate_check_findings{scope="db", name="a", severity="critical", code="backup.repository"}', values: 1x20}
+  - {series: 'quorate_check_findings{scope="db", name="a", severity="critical", code="backup.timeline"}', values: 1x20}
+  - {series: 'quorate_check_findings{scope="db", name="a", severity="critical", code="backup.rehearsal"}', values: 1x20}
+  - {series: 'quorate_check_findings{scope="db", name="a", severity="critical", code="backup.retention"}', values: 1x20}
+  - {series: 'quorate_check_findings{scope="db", name="a", severity="critical", code="backup.expiry"}', values: 1x20}
+  - {series: 'quorate_check_findings{scope="db", name="a", severity="critical", code="restore.space"}', values: 1x20}
+  alert_rule_test:
+  - eval_time: 16m
+    alertname: CheckWarning
+    exp_alerts:
+    - exp_labels: {severity: warning, scope: db, code: backup.damaged}
+      exp_annotations: {summary: "backup.damaged on db: run `quoratectl check db`"}
+    - exp_labels: {severity: warning, scope: db, code: backup.repository}
+      exp_annotations: {summary: "backup.repository on db: run `quoratectl check db`"}
+    - exp_labels: {severity: warning, scope: db, code: backup.timeline}
+      exp_annotations: {summary: "backup.timeline on db: run `quoratectl check db`"}
+    - exp_labels: {severity: warning, scope: db, code: backup.rehearsal}
+      exp_annotations: {summary: "backup.rehearsal on db: run `quoratectl check db`"}
+    - exp_labels: {severity: warning, scope: db, code: backup.retention}
+      exp_annotations: {summary: "backup.retention on db: run `quoratectl check db`"}
+    - exp_labels: {severity: warning, scope: db, code: backup.expiry}
+      exp_annotations: {summary: "backup.expiry on db: run `quoratectl check db`"}
+    - exp_labels: {severity: warning, scope: db, code: restore.space}
+      exp_annotations: {summary: "restore.space on db: run `quoratectl check db`"}
+  - eval_time: 16m
+    alertname: CheckCritical
+    exp_alerts:
+    - exp_labels: {severity: critical, scope: db, code: backup.damaged}
+      exp_annotations: {summary: "backup.damaged on db: run `quoratectl check db`"}
+    - exp_labels: {severity: critical, scope: db, code: backup.repository}
+      exp_annotations: {summary: "backup.repository on db: run `quoratectl check db`"}
+    - exp_labels: {severity: critical, scope: db, code: backup.timeline}
+      exp_annotations: {summary: "backup.timeline on db: run `quoratectl check db`"}
+    - exp_labels: {severity: critical, scope: db, code: backup.rehearsal}
+      exp_annotations: {summary: "backup.rehearsal on db: run `quoratectl check db`"}
+    - exp_labels: {severity: critical, scope: db, code: backup.retention}
+      exp_annotations: {summary: "backup.retention on db: run `quoratectl check db`"}
+    - exp_labels: {severity: critical, scope: db, code: backup.expiry}
+      exp_annotations: {summary: "backup.expiry on db: run `quoratectl check db`"}
+    - exp_labels: {severity: critical, scope: db, code: restore.space}
+      exp_annotations: {summary: "restore.space on db: run `quoratectl check db`"}
+
+- name: the leaders of one namespace do not count in another
+  interval: 1m
+  input_series:
+  - {series: 'patroni_primary{namespace="staging", scope="db", name="db-0"}', values: 1x10}
+  - {series: 'patroni_standby_leader{namespace="staging", scope="db", name="db-0"}', values: 0x10}
+  - {series: 'patroni_postgres_running{namespace="staging", scope="db", name="db-0"}', values: 1x10}
+  - {series: 'patroni_primary{namespace="test", scope="db", name="db-1"}', values: 1x10}
+  - {series: 'patroni_standby_leader{namespace="test", scope="db", name="db-1"}', values: 0x10}
+  - {series: 'patroni_postgres_running{namespace="test", scope="db", name="db-1"}', values: 1x10}
+  - {series: 'patroni_primary{namespace="production", scope="db", name="db-0"}', values: 0x10}
+  - {series: 'patroni_standby_leader{namespace="production", scope="db", name="db-0"}', values: 0x10}
+  - {series: 'patroni_postgres_running{namespace="production", scope="db", name="db-0"}', values: 1x10}
+  - {series: 'quorate_eligible_successors{namespace="staging", scope="db", name="db-0"}', values: 2x10}
+  - {series: 'quorate_eligible_successors{namespace="test", scope="db", name="db-1"}', values: 0x10}
+  alert_rule_test:
+  - {eval_time: 10m, alertname: TwoPrimaries, exp_alerts: []}
+  - eval_time: 10m
+    alertname: NoLeader
+    exp_alerts:
+    - exp_labels: {severity: critical, namespace: production, scope: db}
+      exp_annotations: {summary: "db has no running leader"}
+  - eval_time: 10m
+    alertname: NoEligibleSuccessor
+    exp_alerts:
+    - exp_labels: {severity: warning, namespace: test, scope: db}
+      exp_annotations: {summary: "no member of db could take over from the leader"}
+
+- name: a replica is compared with the leader of its own namespace
+  interval: 1m
+  input_series:
+  - {series: 'patroni_primary{namespace="production", scope="db", name="db-0"}', values: 1x10}
+  - {series: 'patroni_standby_leader{namespace="production", scope="db", name="db-0"}', values: 0x10}
+  - {series: 'patroni_xlog_location{namespace="production", scope="db", name="db-0"}', values: 9000000000x10}
+  - {series: 'patroni_xlog_received_location{namespace="production", scope="db", name="db-0"}', values: 0x10}
+  - {series: 'patroni_replica{namespace="production", scope="db", name="db-1"}', values: 1x10}
+  - {series: 'patroni_xlog_replayed_location{namespace="production", scope="db", name="db-1"}', values: 9000000000x10}
+  - {series: 'patroni_primary{namespace="staging", scope="db", name="db-0"}', values: 1x10}
+  - {series: 'patroni_standby_leader{namespace="staging", scope="db", name="db-0"}', values: 0x10}
+  - {series: 'patroni_xlog_location{namespace="staging", scope="db", name="db-0"}', values: 1000x10}
+  - {series: 'patroni_xlog_received_location{namespace="staging", scope="db", name="db-0"}', values: 0x10}
+  - {series: 'patroni_replica{namespace="staging", scope="db", name="db-1"}', values: 1x10}
+  - {series: 'patroni_xlog_replayed_location{namespace="staging", scope="db", name="db-1"}', values: 1000x10}
+  - {series: 'patroni_primary{namespace="test", scope="db", name="db-0"}', values: 1x10}
+  - {series: 'patroni_standby_leader{namespace="test", scope="db", name="db-0"}', values: 0x10}
+  - {series: 'patroni_xlog_location{namespace="test", scope="db", name="db-0"}', values: 536871912x10}
+  - {series: 'patroni_xlog_received_location{namespace="test", scope="db", name="db-0"}', values: 0x10}
+  - {series: 'patroni_replica{namespace="test", scope="db", name="db-1"}', values: 1x10}
+  - {series: 'patroni_xlog_replayed_location{namespace="test", scope="db", name="db-1"}', values: 1000x10}
+  alert_rule_test:
+  - eval_time: 10m
+    alertname: ReplicaLags
+    exp_alerts:
+    - exp_labels: {severity: warning, namespace: test, scope: db, name: db-1}
+      exp_annotations: {summary: "db-1 of db is 512MiB behind"}
+
+- name: an alert for a whole cluster names its namespace
+  interval: 1m
+  input_series:
+  - {series: 'quorate_archive_gap{namespace="staging", scope="db", name="a"}', values: 1x20}
+  - {series: 'quorate_logical_slots_lost{namespace="staging", scope="db", name="a"}', values: 1x20}
+  - {series: 'quorate_backup_failed{namespace="staging", scope="db", name="a"}', values: 1x20}
+  - {series: 'quorate_backup_overdue{namespace="staging", scope="db", name="a"}', values: 1x20}
+  - {series: 'quorate_archive_pending_files{namespace="staging", scope="db", name="a"}', values: 1x20}
+  - {series: 'quorate_commits_alone{namespace="staging", scope="db", name="a"}', values: 1x20}
+  - {series: 'patroni_failsafe_mode_is_active{namespace="staging", scope="db", name="a"}', values: 1x20}
+  - {series: 'quorate_check_findings{namespace="staging", scope="db", name="a", severity="warning", code="disk.low"}', values: 1x20}
+  - {series: 'quorate_check_findings{namespace="staging", scope="db", name="a", severity="critical", code="disk.low"}', values: 1x20}
+  promql_expr_test:
+  - expr: count by (namespace) (ALERTS{alertstate="firing"})
+    eval_time: 16m
+    exp_samples: [{labels: '{namespace="staging"}', value: 9}]

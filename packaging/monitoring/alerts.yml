@@ -1,30 +1,31 @@
 # Prometheus alert rules for Quorate. They assume that the scrape job is named `quorate`, that the scrape interval is at most 30 s, and that
-# each cluster has its own `scope`. After a change, run `promtool test rules alerts.test.yml`.
+# each cluster has its own `scope` within its `namespace`. Outside Kubernetes that label is absent. Every aggregation and match must keep
+# both. After a change, run `promtool test rules alerts.test.yml`.
 groups:
 - name: quorate
   rules:
   # A member reports its last known role while PostgreSQL is down, so the role alone proves nothing.
   - alert: NoLeader
-    expr: max by (scope) ((patroni_primary + patroni_standby_leader) * patroni_postgres_running) == 0
+    expr: max by (namespace, scope) ((patroni_primary + patroni_standby_leader) * patroni_postgres_running) == 0
     for: 1m
     labels: {severity: critical}
     annotations: {summary: "{{ $labels.scope }} has no running leader"}
 
   # Members are scraped at different times, so a switchover can look like two primaries for one scrape interval.
   - alert: TwoPrimaries
-    expr: sum by (scope) (max by (scope, name) (patroni_primary * patroni_postgres_running)) > 1
+    expr: sum by (namespace, scope) (max by (namespace, scope, name) (patroni_primary * patroni_postgres_running)) > 1
     for: 45s
     labels: {severity: critical}
     annotations: {summary: "{{ $labels.scope }} has {{ $value }} running primaries"}
 
-  # Aggregated, because the gap outlasts a change of leader.
+  # Aggregated, because the gap outlasts a change of leader. A gap that shows only in the repository's catalogue is only a finding.
   - alert: ArchiveGap
-    expr: max by (scope) (quorate_archive_gap) == 1
+    expr: max by (namespace, scope) (quorate_archive_gap or quorate_check_findings{code="archive.gap"}) > 0
     labels: {severity: critical}
     annotations: {summary: "the WAL archive of {{ $labels.scope }} has a gap: take a new backup"}
 
   - alert: LogicalSlotLost
-    expr: max by (scope) (quorate_logical_slots_lost) > 0
+    expr: max by (namespace, scope) (quorate_logical_slots_lost) > 0
     for: 1m
     labels: {severity: critical}
     annotations: {summary: "the primary of {{ $labels.scope }} has lost a logical slot"}
@@ -45,7 +46,7 @@ groups:
   # Every agent reports the findings of the whole cluster. The excluded codes have alerts of their own.
   - alert: CheckCritical
     expr: |
-      max by (scope, code, member) (
+      max by (namespace, scope, code, member) (
         quorate_check_findings{severity="critical", code!~"cluster.paused|failover.none|leader.none|certificate.expiry|archive.gap"}
       ) > 0
     for: 5m
@@ -54,7 +55,7 @@ groups:
 
   - alert: CheckWarning
     expr: |
-      max by (scope, code, member) (
+      max by (namespace, scope, code, member) (
         quorate_check_findings{
           severity="warning", code!~"restart.pending|fencing.none|certificate.expiry|replication.missing_wal|backup.failed|backup.overdue"
         }
@@ -72,19 +73,19 @@ groups:
 
   # The agent retries a due backup after 1, 2, 4 and 8 minutes.
   - alert: BackupFailed
-    expr: max by (scope) (quorate_backup_failed) == 1
+    expr: max by (namespace, scope) (quorate_backup_failed) == 1
     for: 15m
     labels: {severity: warning}
     annotations: {summary: "the last backup of {{ $labels.scope }} has failed: run `quoratectl check {{ $labels.scope }}`"}
 
   - alert: BackupOverdue
-    expr: max by (scope) (quorate_backup_overdue) == 1
+    expr: max by (namespace, scope) (quorate_backup_overdue) == 1
     for: 5m
     labels: {severity: warning}
     annotations: {summary: "a backup of {{ $labels.scope }} is overdue: run `quoratectl check {{ $labels.scope }}`"}
 
   - alert: ArchivePending
-    expr: max by (scope) (quorate_archive_pending_files) > 0
+    expr: max by (namespace, scope) (quorate_archive_pending_files) > 0
     for: 15m
     labels: {severity: warning}
     annotations: {summary: "{{ $value }} WAL files from a former primary of {{ $labels.scope }} are not archived"}
@@ -104,14 +105,14 @@ groups:
 
   # A new primary commits alone until its first standby has connected.
   - alert: CommitsAlone
-    expr: max by (scope) (quorate_commits_alone) == 1
+    expr: max by (namespace, scope) (quorate_commits_alone) == 1
     for: 15s
     labels: {severity: warning}
     annotations: {summary: "the primary of {{ $labels.scope }} has no synchronous standby: new commits are on one disk"}
 
   # Aggregated, so that a change of leader does not restart the timer.
   - alert: NoEligibleSuccessor
-    expr: max by (scope) (quorate_eligible_successors unless patroni_is_paused == 1) == 0
+    expr: max by (namespace, scope) (quorate_eligible_successors unless patroni_is_paused == 1) == 0
     for: 5m
     labels: {severity: warning}
     annotations: {summary: "no member of {{ $labels.scope }} could take over from the leader"}
@@ -128,7 +129,7 @@ groups:
     annotations: {summary: "primary {{ $labels.name }} of {{ $labels.scope }} has no armed lease guard or watchdog"}
 
   - alert: FailsafeActive
-    expr: max by (scope) (patroni_failsafe_mode_is_active) == 1
+    expr: max by (namespace, scope) (patroni_failsafe_mode_is_active) == 1
     for: 1m
     labels: {severity: warning}
     annotations: {summary: "{{ $labels.scope }} runs in failsafe mode: the loss of any member demotes the primary"}
@@ -171,8 +172,8 @@ groups:
   # A primary reports only a location, and a standby leader only a received location. A stopped replica reports 0.
   - alert: ReplicaLags
     expr: |
-      max by (scope) (patroni_xlog_location + patroni_xlog_received_location and patroni_primary + patroni_standby_leader == 1)
-      - on (scope) group_right () (patroni_xlog_replayed_location > 0 and patroni_replica == 1)
+      max by (namespace, scope) (patroni_xlog_location + patroni_xlog_received_location and patroni_primary + patroni_standby_leader == 1)
+      - on (namespace, scope) group_right () (patroni_xlog_replayed_location > 0 and patroni_replica == 1)
       > 256e6
     for: 5m
     labels: {severity: warning}
@@ -186,7 +187,7 @@ groups:
     annotations: {summary: "{{ $labels.name }} of {{ $labels.scope }} cannot reach the store"}
 
   - alert: ForgottenPause
-    expr: max by (scope) (patroni_is_paused) == 1
+    expr: max by (namespace, scope) (patroni_is_paused) == 1
     for: 1d
     labels: {severity: warning}
     annotations: {summary: "{{ $labels.scope }} is in maintenance mode: automatic failover is off"}

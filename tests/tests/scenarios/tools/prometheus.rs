@@ -105,8 +105,15 @@ async fn check_dashboard(prometheus: &Prometheus, scope: &str) -> Result<()> {
     for panel in dashboard["panels"].as_array().context("no panels")?.iter().filter(|panel| panel["type"] != "row") {
         for target in panel["targets"].as_array().with_context(|| format!("{} has no query", panel["title"]))? {
             let query = target["expr"].as_str().context("a query has no expression")?;
-            ensure!(query.contains("scope=\"$scope\""), "{query} ignores the selected cluster");
-            let query = query.replace("$scope", scope).replace("$__rate_interval", "5s");
+            let selected = query.matches(r#"{namespace="$namespace", scope="$scope""#).count();
+            ensure!(selected > 0 && selected == query.matches('{').count(), "{query} ignores the selected cluster");
+            // Grafana's variable is empty if no series has the label.
+            let query = query.replace("$namespace", "").replace("$scope", scope).replace("$__rate_interval", "5s");
+            // This cluster has no repository, so these queries need only be valid.
+            if query.contains("quorate_backup_") {
+                prometheus.query(&query).await?;
+                continue;
+            }
             let legend = target["legendFormat"].as_str().unwrap_or_default();
             let labels: Vec<&str> = legend.split("{{").filter_map(|part| Some(part.split_once("}}")?.0)).collect();
             poll::until(&format!("{} has data from {query}", panel["title"]), WAIT_TIMEOUT, async || {
