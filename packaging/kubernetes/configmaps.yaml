@@ -294,6 +294,14 @@ data:
     chart=${0%/*}
     config=/tmp/quorate.d
   
+    # The pods of an earlier chart also run this script when they restart. So the pod's own settings decide, and not the files next to it.
+    backs_up=$(sed -n '/^quorate:/,/^[^ ]/{/^  backup:/p;}' /etc/quorate/quorate.yml)
+    recovers=${POD_HAS_RECOVERY_SOURCE:-}
+    if [ -n "$backs_up$recovers" ] && ! quorate --help | grep -q discard-wal; then
+      echo "the image's Quorate is older than the chart, and would ignore the values under backup and recovery: update image.tag" >&2
+      exit 1
+    fi
+  
     revision=$(sh "$chart/member-api.sh" apis/apps/v1 "controllerrevisions/$POD_REVISION" | sed -n 's/.*"revision": *\([0-9]\{1,\}\).*/\1/p')
     [ -n "$revision" ] || echo "the pod's revision is unknown, so it gets the priority of the first one" >&2
     priority=$((${revision:-1} * 1000 - ${PATRONI_NAME##*-}))
@@ -304,7 +312,10 @@ data:
     # With a recovery, no pod may create an empty database, and only the first one restores the backup.
     if [ ! -e "$chart/recovery.yml" ]; then
       ln -sf "$chart/bootstrap.yml" $config/2-bootstrap.yml
-    elif [ "${PATRONI_NAME##*-}" = 0 ]; then
+      if [ -n "$backs_up" ] && [ -e "$chart/retention.yml" ]; then
+        cp "$chart/retention.yml" $config/2-retention.yml
+      fi
+    elif [ -n "$recovers" ] && [ "${PATRONI_NAME##*-}" = 0 ]; then
       ln -sf "$chart/recovery.yml" $config/2-bootstrap.yml
     fi
     ln -sf /etc/quorate/quorate.yml $config/3-quorate.yml

@@ -319,6 +319,20 @@ def await_backup(demo, reason, after=0):
     return until(f"a backup with the reason {reason} has succeeded", latest)
 
 
+def backup_labels(demo, pod="demo-0"):
+    """Asks pgBackRest without options, as an operator does."""
+    [stanza] = json.loads(demo.execute(pod, "pgbackrest", "info", "--output=json"))
+    assert stanza["name"] == "demo", stanza
+    return [backup["label"] for backup in stanza["backup"]]
+
+
+def await_policy(demo):
+    """Waits for the Job, and returns the settings `quorate.backup_*` without that prefix."""
+    demo.kubectl("wait", "jobs", "--selector=application=quorate-backup", "--for=condition=Complete", "--timeout=120s")
+    settings = re.findall(r"(?m)^ +backup_(\w+): (.*)", demo.execute("demo-0", "quoratectl", "show-config"))
+    return {key: value.strip("'\"") for key, value in settings}
+
+
 class Backups(unittest.TestCase):
     def test_a_cluster_is_restored_upgraded_and_recovered(self):
         with Installation("backups") as demo:
@@ -336,6 +350,9 @@ class Backups(unittest.TestCase):
             with demo.writing("take a backup") as writer:
                 self.assertIn("Success", ctl("backup", "demo"))
             self.assertEqual(writer.errors, [])
+            labels = backup_labels(demo)
+            self.assertEqual((len(labels), backup_labels(demo, "demo-1")), (2, labels))
+            until("the list has both backups", lambda: all(label in ctl("backup", "--list") for label in labels), 30)
 
             before_drop = sql("SELECT now()")
             sql("DROP TABLE writes")
@@ -375,9 +392,48 @@ class Backups(unittest.TestCase):
                 demo.helm(backup=backup | {"schedule": "* * * * *"})
                 demo.healthy()
                 await_backup(demo, "schedule")
-            demo.helm(backup=backup | {"schedule": "0 25 * * *"})
-            until("the Job fails", lambda: "cron expression" in demo.kubectl("logs", "--selector=application=quorate-backup"), 60)
-            self.assertIn("* * * * *", demo.execute("demo-0", "quoratectl", "show-config"))
+            self.assertRaisesRegex(Failed, "not a valid cron expression", demo.helm, backup=backup | {"schedule": "0 25 * * *"})
+            self.assertEqual(await_policy(demo), {"schedule": "* * * * *", "retention_days": "7"})
+
+            uids = demo.uids()
+            policy = {"schedule": "", "fullSchedule": "0 0 29 2 *", "rehearsalSchedule": "0 1 29 2 *", "retentionDays": 30, "processes": 2}
+            self.assertNotIn("bootstrap", demo.helm(backup=backup | policy))
+            self.assertEqual(
+                await_policy(demo),
+                {"full_schedule": "0 0 29 2 *", "rehearsal_schedule": "0 1 29 2 *", "retention_days": "30", "processes": "2"},
+            )
+            demo.healthy()
+            self.assertEqual(demo.uids(), uids)
+
+    def test_the_released_chart_hands_over_its_backups_and_retention(self):
+        """The old pods also run the current program, with the released chart's scripts. The new values omit the raised retention."""
+        with Installation("released-backups") as demo:
+            backup = demo.create_repository(demo.directory / "repository") | {"schedule": "0 0 29 2 *"}
+            demo.helm(
+                chart=released_chart("92eb7f6d", demo.directory),
+                image={"tag": IMAGE.partition(":")[2]},
+                replicas=2,
+                backup=backup | {"options": {"repo1-retention-full": "30", "compress-type": "gz"}},
+            )
+            demo.healthy()
+            ctl = partial(demo.execute, "demo-0", "quoratectl")
+            await_backup(demo, "first")
+            former = backup_labels(demo)
+
+            backup["options"] = {"compress-type": "gz"}
+            with demo.writing("upgrade from 92eb7f6d"):
+                notes = demo.helm(backup=backup)
+                demo.healthy()
+            self.assertIn("Set backup.retentionDays to 30", notes)
+            self.assertNotIn("bootstrap", notes)
+            self.assertEqual(await_policy(demo), {"schedule": "0 0 29 2 *", "retention_days": "30"})
+            self.assertNotIn("/etc/quorate/chart", demo.client().sql("SHOW archive_command"))
+            self.assertRegex(demo.execute("demo-0", "cat", "/etc/pgbackrest/pgbackrest.conf"), "compress-type *= *gz")
+
+            self.assertIn("Success", ctl("backup", "demo"))
+            self.assertLess(set(former), set(backup_labels(demo)))
+            self.assertIn("Success", ctl("restore", "demo", "--rehearse"))
+            until("the check passes", lambda: ctl("check"))
 
 
 class Handover(unittest.TestCase):

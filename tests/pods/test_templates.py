@@ -2,13 +2,14 @@
 
 import base64
 import json
+import os
 import re
 import shutil
 import tempfile
 import unittest
 from pathlib import Path
 
-from harness import CHART, ROOT, Failed, run
+from harness import CHART, Failed, run
 
 ON = {"enabled": True}
 EVERYTHING = {"tls": ON, "pgbouncer": ON, "networkPolicy": ON, "podMonitor": ON, "apiServersRole": "role", "database": {"name": "app"}}
@@ -26,6 +27,13 @@ def objects(text, kind=r"\w+"):
 
 def pod_templates(text):
     return [document.partition("\n  template:\n")[2] for document in objects(text, "(StatefulSet|Deployment)")]
+
+
+def policy(text):
+    """The settings of the Job, without the prefix `quorate.backup_`. None removes a setting."""
+    [job] = objects(text, "Job")
+    assignments = [json.loads(argument).split("=", 2)[1:] for argument in re.findall('- ("--set=.*)', job)]
+    return {key.removeprefix("quorate.backup_"): json.loads(value or "null") for key, value in assignments}
 
 
 class Templates(unittest.TestCase):
@@ -54,7 +62,13 @@ class Templates(unittest.TestCase):
             ({"database": {"name": "app", "owner": "é" * 32}}, "63 bytes"),
             ({"database": {"name": "app", "existingSecret": "demo-database"}}, "another name"),
             ({"backup": CLAIM | {"s3": {"bucket": "b"}}}, "two repositories"),
-            ({"backup": CLAIM | {"schedule": "nightly"}}, "schedule"),
+            ({"backup": CLAIM | {"schedule": "nightly"}}, "backup.schedule .* five fields"),
+            ({"backup": CLAIM | {"fullSchedule": "0 25 * * *"}}, "backup.fullSchedule .* hour"),
+            ({"backup": CLAIM | {"rehearsalSchedule": "0 0 30 2 *"}}, "backup.rehearsalSchedule .* never occurs"),
+            ({"backup": CLAIM | {"processes": 65}}, "processes"),
+            ({"backup": CLAIM | {"options": {"repo1-retention-full-type": "count"}}}, "set backup.retentionDays"),
+            ({"backup": CLAIM | {"options": {"repo1-retention-full": "2w"}}}, "not a number of days"),
+            ({"backup": CLAIM, "extraEnv": [{"name": "PGBACKREST_REPO1_RETENTION_FULL_TYPE", "value": "count"}]}, "not by count"),
             ({"backup": CLAIM | {"options": {"repo1-s3-key-secret": "secret"}}}, "repo1-s3-key-secret"),
             ({"backup": {"s3": {"bucket": "s3://b"}}}, "bucket"),
             ({"recovery": {"cluster": "old"}}, "no repository"),
@@ -146,20 +160,6 @@ class Templates(unittest.TestCase):
             render(**dict.fromkeys(later) | {"database": dict.fromkeys(["owner", "existingSecret", "resources"]) | {"name": "app"}}),
         )
 
-    def test_backups_need_no_default_values(self):
-        text = render(
-            backup=dict.fromkeys(["schedule", "retentionDays", "options"]) | {"s3": {"bucket": "b", "path": None, "region": None}}
-        )
-        for expected in ('"0 2 * * *"', "repo1-retention-full=7\n", "repo1-path=/\n", "repo1-s3-endpoint=s3.us-east-1.amazonaws.com\n"):
-            self.assertIn(expected, text)
-
-    def test_the_scripts_equal_those_of_init(self):
-        for name in ("archive.sh", "backup.sh", "probe.sh", "unused.sh"):
-            self.assertEqual((CHART / f"files/pgbackrest-{name}").read_text(), (ROOT / "agent/src/cli/init/backup" / name).read_text())
-
-    def test_a_new_schedule_replaces_no_pod(self):
-        self.assertEqual(pod_templates(render(backup=CLAIM | {"schedule": ""})), pod_templates(render(backup=CLAIM)))
-
     def test_no_pod_of_a_recovery_can_run_initdb(self):
         for recovery in ({"existingClaim": "other"}, CLAIM | {"cluster": "old"}, CLAIM | {"reuseRepository": True}):
             text = render(backup=CLAIM, recovery=recovery | {"time": "2026-12-18 15:04:05+01"})
@@ -189,6 +189,130 @@ class Templates(unittest.TestCase):
         text = render(tls=ON, database={"name": "app", "owner": "a b+@:/", "existingSecret": "own"})
         uri = base64.b64decode(re.search(r' uri: "(.*)"', text)[1]).decode()
         self.assertEqual(uri, "postgresql://a%20b%2B%40%3A%2F@demo.default.svc:5432/app?connect_timeout=10&sslmode=require")
+
+
+class Backups(unittest.TestCase):
+    def assert_lines(self, text, *lines):
+        for line in lines:
+            self.assertIn(f" {line}\n", text)
+
+    def test_backups_need_no_default_values(self):
+        later = ["schedule", "fullSchedule", "rehearsalSchedule", "retentionDays", "processes", "options"]
+        text = render(backup=dict.fromkeys(later) | {"s3": {"bucket": "b", "path": None, "region": None}})
+        self.assert_lines(text, "repository: s3://b", "region: us-east-1", "stanza: demo", "recreate: true")
+        unset = dict.fromkeys(["full_schedule", "rehearsal_schedule", "processes"])
+        self.assertEqual(policy(text), unset | {"schedule": "0 2 * * *", "retention_days": 7})
+
+    def test_the_agent_gets_both_repositories(self):
+        bucket = {"s3": {"bucket": "b", "path": "/a/b/", "region": "r", "endpoint": "127.0.0.1:9000"}}
+        text = render(backup=bucket | {"options": {"repo1-bundle": "n"}}, recovery=CLAIM | {"cluster": "123", "timeline": 2})
+        [template] = pod_templates(text)
+        [setup] = [document for document in objects(text, "ConfigMap") if "name: demo-setup" in document]
+        self.assert_lines(template, "repository: s3://b/a/b", "region: r", "endpoint: 127.0.0.1:9000", 'repo1-bundle: "n"')
+        self.assert_lines(setup, "repository: /var/lib/pgbackrest/recovery/repository", 'stanza: "123"', "target_timeline: 2")
+        self.assertIn('"backup_retention_days":7', setup)
+        self.assertNotIn("reuse_repository", setup)
+        self.assertNotRegex(template, "pgbackrest-.*sh|_command|recovery:")
+
+        text = render(backup=CLAIM, recovery=CLAIM | {"reuseRepository": True})
+        self.assert_lines(text, "repository: /var/lib/pgbackrest/backup/repository", "reuse_repository: true")
+
+    def test_the_include_path_is_set_if_it_exists(self):
+        line = "include_path: /etc/pgbackrest/conf.d"
+        self.assertNotIn(line, render(backup=CLAIM))
+        self.assertIn(line, render(backup=CLAIM | {"existingSecret": "keys"}))
+        self.assertIn(line, render(backup=CLAIM, extraVolumeMounts=[{"name": "keys", "mountPath": "/etc/pgbackrest/conf.d/s3.conf"}]))
+
+    def test_a_new_policy_replaces_no_pod(self):
+        values = {"schedule": "", "fullSchedule": "* * * * SUN", "rehearsalSchedule": "0 4 1 * *", "retentionDays": 30, "processes": 8}
+        text = render(backup=CLAIM | values)
+        self.assertEqual(pod_templates(text), pod_templates(render(backup=CLAIM)))
+        self.assertEqual(
+            policy(text),
+            {"schedule": None, "full_schedule": "* * * * SUN", "rehearsal_schedule": "0 4 1 * *", "retention_days": 30, "processes": 8},
+        )
+        self.assert_lines(text, "quorate: {backup_retention_days: 30}")
+
+    def test_pgbackrests_retention_becomes_the_policy(self):
+        text = render(backup=CLAIM | {"options": {"repo1-retention-full": "030", "repo1-retention-full-type": "time"}})
+        self.assertEqual(policy(text)["retention_days"], 30)
+        self.assertEqual(pod_templates(text), pod_templates(render(backup=CLAIM)))
+        variable = {"name": "PGBACKREST_REPO1_RETENTION_FULL", "value": "60"}
+        self.assertEqual(policy(render(backup=CLAIM, extraEnv=[variable]))["retention_days"], 60)
+        self.assertEqual(policy(render(backup=CLAIM | {"retentionDays": 9999999}))["retention_days"], 36500)
+
+    def test_an_upgrade_keeps_the_longest_retention(self):
+        """`helm template` looks nothing up, so a copy of the chart reads the installed objects from a value."""
+
+        def former(days, kind="time"):
+            file = f"[global]\nrepo1-retention-full={days}\nrepo1-retention-full-type={kind}\nstart-fast=y\n"
+            return {"metadata": {"annotations": {"pgbackrest.conf": file}}}
+
+        with tempfile.TemporaryDirectory() as directory:
+            chart = shutil.copytree(CHART, Path(directory) / "quorate")
+            file = chart / "templates/_backup.tpl"
+            file.write_text(re.sub(r'lookup "\S+" ("\w+") \S+ (\$name|\(.*?\))', r"dig \1 \2 dict $.Values.global", file.read_text()))
+            for template, pods, days in [
+                (former(30), {}, 30),
+                (former(3), {"demo-0": former(3)}, 7),
+                (former(10), {"demo-0": former(10), "demo-2": former(20)}, 20),
+                ({"metadata": {}}, {"demo-1": former(20)}, 20),
+                (former(30, "count"), {}, 7),
+            ]:
+                with self.subTest(template=template, pods=pods):
+                    members = {"spec": {"replicas": 2, "template": template}, "status": {"replicas": 3}}
+                    text = render(chart=chart, backup=CLAIM, **{"global": {"StatefulSet": {"demo": members}, "Pod": pods}})
+                    self.assertEqual(policy(text)["retention_days"], days)
+
+    def test_schedules_are_judged_as_by_the_agent(self):
+        schedules = json.loads(Path(__file__).with_name("schedules.json").read_text())
+        for schedule in schedules["accepted"]:
+            with self.subTest(schedule):
+                self.assertEqual(policy(render(backup=CLAIM | {"schedule": schedule}))["schedule"], schedule)
+        for schedule in schedules["refused"]:
+            with self.subTest(schedule):
+                self.assertRaisesRegex(Failed, "not a valid cron expression", render, backup=CLAIM | {"schedule": schedule})
+
+    def test_the_scripts_of_former_pods_stay(self):
+        for name in ("archive", "backup", "probe", "unused"):
+            self.assertIn(f"\n  pgbackrest-{name}.sh: |\n", render())
+
+
+class MemberStart(unittest.TestCase):
+    BACKUP = "quorate:\n  backup:\n    stanza: demo\nscope: demo\n"
+    FORMER = "postgresql:\n  backup:\n    command: own\nquorate:\n  backup_command: own\ntags:\n  backup: true\n"
+
+    def start(self, config, files, commands="discard-wal", ordinal=0, **env):
+        """Runs the script in a temporary root, and returns the files from the chart that the agent gets."""
+        with tempfile.TemporaryDirectory() as directory:
+            root = Path(directory)
+            script = re.sub(r"(?<=[ =])/(etc/quorate|tmp|var/lib)/", f"{root}/", (CHART / "files/member-start.sh").read_text())
+            contents = {name: f"file: {name}\n" for name in files} | {
+                "member-start.sh": script,
+                "member-api.sh": "echo '\"revision\": 1'",
+                "quorate.yml": config,
+                "quorate": f'#!/bin/sh\nif [ "$1" = --help ]; then echo "  {commands}"; else cat "$1"/*; fi',
+            }
+            for name, content in contents.items():
+                (root / name).write_text(content)
+            (root / "quorate").chmod(0o755)
+            env |= {"PATH": f"{root}:{os.environ['PATH']}", "PATRONI_NAME": f"demo-{ordinal}", "POD_REVISION": "1"}
+            return re.findall("file: (.*)", run("sh", root / "member-start.sh", env=env))
+
+    def test_an_earlier_image_refuses_the_new_settings(self):
+        self.assertRaisesRegex(Failed, "update image.tag", self.start, self.BACKUP, ["bootstrap.yml"], commands="init")
+        self.assertRaisesRegex(Failed, "update image.tag", self.start, "", ["recovery.yml"], "init", POD_HAS_RECOVERY_SOURCE="true")
+
+    def test_a_former_pod_starts_without_the_new_settings(self):
+        self.assertEqual(self.start(self.FORMER, ["bootstrap.yml", "retention.yml"], commands="init"), ["bootstrap.yml"])
+        self.assertEqual(self.start(self.FORMER, ["recovery.yml"], commands="init"), [])
+
+    def test_a_new_cluster_gets_the_retention(self):
+        self.assertEqual(self.start(self.BACKUP, ["bootstrap.yml", "retention.yml"]), ["bootstrap.yml", "retention.yml"])
+
+    def test_only_the_first_pod_recovers(self):
+        for ordinal, files in [(0, ["recovery.yml"]), (1, [])]:
+            self.assertEqual(self.start(self.BACKUP, ["recovery.yml"], ordinal=ordinal, POD_HAS_RECOVERY_SOURCE="true"), files)
 
 
 def pod(ordinal, priority, deleted=False, ready=True, state="running", grace_period=150, **tags):

@@ -91,15 +91,23 @@ backup:
     # HOST or HOST:PORT. The default is Amazon's.
     endpoint: ""
   # Your Secret, which is mounted at /etc/pgbackrest/conf.d. For S3, give it a key `s3.conf` with the lines `[global]`,
-  # `repo1-s3-key=...` and `repo1-s3-key-secret=...`.
+  # `repo1-s3-key=...` and `repo1-s3-key-secret=...`. Without keys, the pods use their web identity or the instance role.
   existingSecret: ""
-  # A cron expression, in UTC unless a time zone follows it. Empty: no schedule. Each installation and upgrade sets it.
+  # The next five values are the policy. Each installation and upgrade sets all of them, and a change replaces no pod.
+  # A cron expression, in UTC unless a time zone follows it. Empty: no schedule. Backups are differential, with a full one each week.
   schedule: 0 2 * * *
-  # How far back a restore reaches.
+  # When to take the full backups instead.
+  fullSchedule: ""
+  # When to test a restore. Empty: never.
+  rehearsalSchedule: ""
+  # How far back a restore reaches. After you lower it, no backup expires until `quoratectl backup --expire` confirms the change.
   retentionDays: 7
+  # The number of pgBackRest's parallel processes, from 1 to 64. By default the agent chooses it.
+  processes: null
   # Further options of pgBackRest, as strings: {repo1-storage-ca-file: /etc/pgbackrest/conf.d/ca.crt}. Put no secret here.
+  # repo1-retention-full counts days, and overrides retentionDays.
   options: {}
-  # Of the Job that sets the schedule.
+  # Of the Job that sets the policy.
   resources:
     requests: {cpu: 20m, memory: 32Mi}
 

@@ -3,67 +3,84 @@
 {{ or (.).existingClaim ((.).s3).bucket | default "" }}
 {{- end }}
 
-{{/* The lines of pgBackRest's configuration that locate a repository. Takes `backup` or `recovery`, and its name. */}}
+{{/* The agent's settings that locate a repository. Takes `backup` or `recovery`, and its name. */}}
 {{- define "quorate.repository" -}}
-{{- $values := first . -}}
-[global]
-{{- if $values.existingClaim }}
-repo1-path=/var/lib/pgbackrest/{{ last . }}/repository
-{{- else }}
-{{- with $values.s3 }}
-repo1-type=s3
-repo1-s3-bucket={{ .bucket }}
-repo1-path=/{{ trimAll "/" (.path | default "") }}
-{{- $region := .region | default "us-east-1" }}
-repo1-s3-region={{ $region }}
-repo1-s3-endpoint={{ .endpoint | default (printf "s3.%s.amazonaws.com" $region) }}
-{{- if and .endpoint (not (hasKey ($values.options | default dict) "repo1-s3-uri-style")) }}
-repo1-s3-uri-style=path
+{{- $values := first . }}
+{{- if $values.existingClaim -}}
+repository: /var/lib/pgbackrest/{{ last . }}/repository
+{{- else -}}
+repository: {{ print "s3://" $values.s3.bucket "/" ($values.s3.path | default "" | trimAll "/") | trimSuffix "/" | quote }}
+region: {{ $values.s3.region | default "us-east-1" | quote }}
+{{- with $values.s3.endpoint }}
+endpoint: {{ quote . }}
 {{- end }}
 {{- end }}
+{{- with omit ($values.options | default dict) "repo1-retention-full" "repo1-retention-full-type" }}
+options: {{ toJson . }}
 {{- end }}
-lock-path=/tmp/pgbackrest
-spool-path=/tmp/pgbackrest
-log-level-file=off
-log-timestamp=n
 {{- end }}
 
-{{- define "quorate.pgbackrestConfig" -}}
-{{- $days := .Values.backup.retentionDays | default 7 | int }}
-{{- $defaults := dict "repo1-bundle" "y" "repo1-retention-full-type" "time" "repo1-retention-full" $days "compress-type" "zst" "start-fast" "y" }}
-{{- include "quorate.repository" (list .Values.backup "backup") }}
-{{- range $key, $value := mustMergeOverwrite $defaults (.Values.backup.options | default dict) }}
-{{ $key }}={{ $value }}
+{{/* The days of retention that the values ask for. As in pgBackRest, a variable overrides an option. */}}
+{{- define "quorate.wantedRetention" -}}
+{{- $options := .Values.backup.options | default dict }}
+{{- $days := dig "repo1-retention-full" (.Values.backup.retentionDays | default 7 | int | toString) $options }}
+{{- $type := dig "repo1-retention-full-type" "time" $options }}
+{{- range .Values.extraEnv }}
+{{- if eq .name "PGBACKREST_REPO1_RETENTION_FULL" }}{{ $days = .value | default "" }}{{ end }}
+{{- if eq .name "PGBACKREST_REPO1_RETENTION_FULL_TYPE" }}{{ $type = .value | default "" }}{{ end }}
+{{- end }}
+{{- if ne (trim $type) "time" }}
+{{- fail (print "backups expire by age, not by count: remove repo1-retention-full-type and repo1-retention-full from backup.options or extraEnv, "
+  "and set backup.retentionDays to cover the oldest backup that you need") }}
+{{- end }}
+{{- if not (regexMatch "^0*[1-9][0-9]*$" (trim $days)) }}
+{{- fail (printf "repo1-retention-full is %q, not a number of days: remove it from backup.options or extraEnv, and set backup.retentionDays" $days) }}
+{{- end }}
+{{- min (trim $days | atoi) 36500 }}
 {{- end }}
 
-[{{ include "quorate.name" . }}]
-pg1-path=/var/lib/postgresql/data/pgdata
+{{/* The retention of the policy. Up to chart 0.1.2 each pod had its own, in an annotation, and an upgrade keeps the longest. */}}
+{{- define "quorate.retention" -}}
+{{- $days := include "quorate.wantedRetention" . | atoi }}
+{{- $name := include "quorate.name" . }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $pods := list .spec.template }}
+{{- range $ordinal := until (max .spec.replicas (dig "status" "replicas" 0 .) | int) }}
+{{- $pods = append $pods (lookup "v1" "Pod" $.Release.Namespace (print $name "-" $ordinal)) }}
+{{- end }}
+{{- range $pods }}
+{{- $file := dig "metadata" "annotations" "pgbackrest.conf" "" . }}
+{{- if regexMatch "(?m)^repo1-retention-full-type= *time *$" $file }}
+{{- $days = regexFind "(?m)^repo1-retention-full=.*" $file | trimPrefix "repo1-retention-full=" | trim | atoi | max $days }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- min $days 36500 }}
 {{- end }}
 
-{{- define "quorate.recoveryConfig" -}}
-{{- include "quorate.repository" (list .Values.recovery "recovery") }}
-{{- range $key, $value := .Values.recovery.options }}
-{{ $key }}={{ $value }}
-{{- end }}
+{{/* The part of the policy that a new cluster needs before the Job has run. */}}
+{{- define "quorate.retentionSetting" -}}
+quorate: {backup_retention_days: {{ include "quorate.retention" . }}}
 {{- end }}
 
 {{/* The agents' settings for archiving and backups. */}}
 {{- define "quorate.backupSettings" -}}
-{{- $tool := print "pgbackrest --stanza=" (include "quorate.name" .) }}
-{{- if include "quorate.hasRepository" .Values.backup -}}
-postgresql:
-  parameters:
-    archive_mode: "on"
-    archive_command: sh /etc/quorate/chart/pgbackrest-probe.sh 10 && sh /etc/quorate/chart/pgbackrest-archive.sh --stanza={{ include "quorate.name" . }} %p
-    archive_timeout: 60s
-  recovery_conf:
-    restore_command: sh /etc/quorate/chart/pgbackrest-probe.sh 3 && {{ $tool }} archive-get %f "%p"
+{{- if include "quorate.hasRepository" .Values.backup }}
+{{- $includes := .Values.backup.existingSecret }}
+{{- range .Values.extraVolumeMounts }}
+{{- $includes = or $includes (regexMatch "^/etc/pgbackrest/conf\\.d(/|$)" (toString .mountPath)) }}
+{{- end -}}
 quorate:
-  # All pods have the same repository, and the values may name a new one, so each backup may create the stanza.
-  backup_command: env QUORATE_FIRST_BACKUP=true sh /etc/quorate/chart/pgbackrest-backup.sh --stanza={{ include "quorate.name" . }}
-  restore_method: >-
-    {{ $tool }} --pg1-path={datadir} --tablespace-map-all={tablespaces} --type={type} --target={target} --target-timeline={timeline} restore
-  upgrade_hook: {{ $tool }} --no-online stanza-upgrade
+  backup:
+    {{- include "quorate.repository" (list .Values.backup "backup") | nindent 4 }}
+    stanza: {{ include "quorate.name" . | quote }}
+    # pgBackRest's default, so that its commands work in a pod without options.
+    config_file: /etc/pgbackrest/pgbackrest.conf
+    {{- if $includes }}
+    include_path: /etc/pgbackrest/conf.d
+    {{- end }}
+    # All pods have the same repository, and the values may name a new one, so each backup may create the stanza.
+    recreate: true
 {{- else if include "quorate.hasRepository" .Values.recovery -}}
 postgresql:
   parameters: {archive_mode: "off"}
@@ -72,14 +89,18 @@ postgresql:
 
 {{/* The settings with which the first pod creates the cluster from a backup. */}}
 {{- define "quorate.recoverySettings" -}}
-{{- $stanza := .Values.recovery.cluster | default (include "quorate.name" .) }}
-{{- $files := "--config=/etc/pgbackrest/recovery.conf --config-include-path=/etc/pgbackrest/recovery.d" }}
-{{- $target := ternary "" " --type=time --target={target}" (empty .Values.recovery.time) -}}
+{{- $dcs := include "quorate.agentConfig" . | fromYaml | dig "bootstrap" "dcs" dict }}
+{{- if include "quorate.hasRepository" .Values.backup }}
+{{- $dcs = mustMergeOverwrite $dcs (include "quorate.retentionSetting" . | fromYaml) }}
+{{- end -}}
 quorate:
   recovery:
-    method: pgbackrest {{ $files }} --stanza={{ $stanza }} --pg1-path={datadir} --target-timeline={timeline}{{ $target }} restore
-    {{- if and (include "quorate.hasRepository" .Values.backup) (not .Values.recovery.reuseRepository) }}
-    precondition: sh /etc/quorate/chart/pgbackrest-unused.sh {{ include "quorate.name" . }}
+    source:
+      {{- include "quorate.repository" (list .Values.recovery "recovery") | nindent 6 }}
+      stanza: {{ .Values.recovery.cluster | default (include "quorate.name" .) | quote }}
+      include_path: /etc/pgbackrest/recovery.d
+    {{- if .Values.recovery.reuseRepository }}
+    reuse_repository: true
     {{- end }}
     {{- with .Values.recovery.timeline }}
     target_timeline: {{ int . }}
@@ -87,14 +108,14 @@ quorate:
     {{- with .Values.recovery.time }}
     target_time: {{ quote . }}
     {{- end }}
-    dcs: {{ include "quorate.agentConfig" . | fromYaml | dig "bootstrap" "dcs" dict | toJson }}
+    dcs: {{ toJson $dcs }}
 {{- end }}
 
 {{/* A member's mounts for both repositories. A recovery only reads. */}}
 {{- define "quorate.repositoryMounts" -}}
 {{- with .Values.backup }}
 {{- if include "quorate.hasRepository" . }}
-- {name: config, mountPath: /etc/pgbackrest/pgbackrest.conf, subPath: pgbackrest.conf}
+- {name: quorate-pgbackrest, mountPath: /etc/pgbackrest}
 {{- if .existingClaim }}
 - {name: backup-repository, mountPath: /var/lib/pgbackrest/backup}
 {{- end }}
@@ -105,7 +126,6 @@ quorate:
 {{- end }}
 {{- with .Values.recovery }}
 {{- if include "quorate.hasRepository" . }}
-- {name: config, mountPath: /etc/pgbackrest/recovery.conf, subPath: recovery.conf}
 {{- if .existingClaim }}
 {{- $volume := ternary "backup" "recovery" (eq .existingClaim (($.Values.backup).existingClaim | default "")) }}
 - {name: {{ $volume }}-repository, mountPath: /var/lib/pgbackrest/recovery, readOnly: true}
@@ -115,9 +135,12 @@ quorate:
 {{- end }}
 {{- end }}
 
-{{/* A pod can have a claim only once. */}}
+{{/* The agent writes pgBackRest's configuration. A pod can have a claim only once. */}}
 {{- define "quorate.repositoryVolumes" -}}
 {{- with .Values.backup }}
+{{- if include "quorate.hasRepository" . }}
+- {name: quorate-pgbackrest, emptyDir: {}}
+{{- end }}
 {{- if .existingClaim }}
 - {name: backup-repository, persistentVolumeClaim: {claimName: {{ quote .existingClaim }}}}
 {{- end }}

@@ -1,4 +1,4 @@
-{{- define "quorate.scheduleJob" -}}
+{{- define "quorate.policyJob" -}}
 {{- $selector := include "quorate.componentSelector" (list . "backup") -}}
 metadata:
   labels: {{- include "quorate.podLabels" (list . $selector) | nindent 4 }}
@@ -10,9 +10,19 @@ spec:
   serviceAccountName: {{ include "quorate.name" . | quote }}
   {{- include "quorate.pod" (dict "Values" .Values "selector" $selector) | nindent 2 }}
   containers:
-    - name: schedule
+    - name: policy
       {{- include "quorate.container" . | nindent 6 }}
-      args: [sh, /etc/quorate/setup/backup-schedule.sh, {{ dig "schedule" "0 2 * * *" .Values.backup | quote }}]
+      args:
+        - sh
+        - /etc/quorate/setup/backup-policy.sh
+        {{- range $key, $value := dict
+          "schedule" (dig "schedule" "0 2 * * *" .Values.backup)
+          "full_schedule" .Values.backup.fullSchedule
+          "rehearsal_schedule" .Values.backup.rehearsalSchedule
+          "retention_days" (include "quorate.retention" . | atoi)
+          "processes" (int .Values.backup.processes) }}
+        - {{ printf "--set=quorate.backup_%s=%s" $key (empty $value | ternary "" (toJson $value)) | quote }}
+        {{- end }}
       resources: {{- toYaml (.Values.backup.resources | default dict) | nindent 8 }}
       volumeMounts:
         - {name: setup, mountPath: /etc/quorate/setup}
@@ -34,8 +44,8 @@ data:
     {{- include "quorate.storeConfig" . | nindent 4 }}
   {{- (.Files.Glob "files/backup-*").AsConfig | nindent 2 }}
 ---
-{{- $pod := include "quorate.scheduleJob" . }}
-# The schedule is in the dynamic configuration, which `bootstrap` sets only for a new cluster.
+{{- $pod := include "quorate.policyJob" . }}
+# The policy is in the dynamic configuration, which `bootstrap` sets only for a new cluster.
 apiVersion: batch/v1
 kind: Job
 metadata:

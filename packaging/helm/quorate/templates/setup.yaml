@@ -13,10 +13,18 @@ data:
   {{- else }}
   bootstrap.yml: |
     {{- pick $config "bootstrap" | toYaml | nindent 4 }}
+  {{- if include "quorate.hasRepository" .Values.backup }}
+  {{- /* Not in bootstrap.yml, which the pods of earlier releases read too, and whose changes NOTES.txt reports. */}}
+  retention.yml: |
+    bootstrap:
+      dcs:
+        {{- include "quorate.retentionSetting" . | nindent 8 }}
+  {{- end }}
   {{- end }}
   {{- with .Values.postgresql.version }}
   version: {{ int . | quote }}
   {{- end }}
-  {{- /* Also without backups: during an update, the former pods may still call them. */}}
+  {{- /* Only the pods of chart 0.1.2 call these scripts, until an update has replaced them. A missing restore_command is fatal for a
+  standby, so the scripts stay unchanged, also without backups. */}}
   {{- (.Files.Glob "files/pgbackrest-*").AsConfig | nindent 2 }}
   {{- (.Files.Glob "files/member-*").AsConfig | nindent 2 }}

@@ -1,7 +1,5 @@
 {{- $selector := include "quorate.selector" . }}
 {{- $labels := include "quorate.labels" (list . $selector) }}
-{{- $backsUp := include "quorate.hasRepository" .Values.backup }}
-{{- $recovers := include "quorate.hasRepository" .Values.recovery }}
 {{- $handoverSeconds := 30 }}
 {{- $gracePeriod := add .Values.terminationGracePeriodSeconds $handoverSeconds }}
 {{- $scheme := ternary "HTTPS" "HTTP" .Values.tls.enabled -}}
@@ -32,14 +30,6 @@ spec:
         # reads settings that need a new image or volume.
         quorate.yml: |
           {{- omit (include "quorate.agentConfig" . | fromYaml) "bootstrap" | toYaml | nindent 10 }}
-        {{- if $backsUp }}
-        pgbackrest.conf: |
-          {{- include "quorate.pgbackrestConfig" . | nindent 10 }}
-        {{- end }}
-        {{- if $recovers }}
-        recovery.conf: |
-          {{- include "quorate.recoveryConfig" . | nindent 10 }}
-        {{- end }}
     spec:
       serviceAccountName: {{ include "quorate.name" . | quote }}
       # Covers the preStop hook and a clean shutdown of PostgreSQL.
@@ -70,6 +60,10 @@ spec:
               value: $(POD_IP):5432
             - name: PATRONICTL_CONFIG_FILE
               value: /etc/quorate/quorate.yml
+            {{- if include "quorate.hasRepository" .Values.recovery }}
+            - name: POD_HAS_RECOVERY_SOURCE
+              value: "true"
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -120,12 +114,6 @@ spec:
           downwardAPI:
             items:
               - {path: quorate.yml, fieldRef: {fieldPath: "metadata.annotations['quorate.yml']"}}
-              {{- if $backsUp }}
-              - {path: pgbackrest.conf, fieldRef: {fieldPath: "metadata.annotations['pgbackrest.conf']"}}
-              {{- end }}
-              {{- if $recovers }}
-              - {path: recovery.conf, fieldRef: {fieldPath: "metadata.annotations['recovery.conf']"}}
-              {{- end }}
         - name: quorate-setup
           configMap: {name: {{ include "quorate.name" . }}-setup}
         - name: passwords

@@ -57,6 +57,14 @@
 {{- end }}
 {{- end }}
 
+{{- if include "quorate.hasRepository" .Values.backup }}
+{{- range $key, $schedule := pick .Values.backup "schedule" "fullSchedule" "rehearsalSchedule" }}
+{{- with and $schedule (include "quorate.scheduleMistake" $schedule) }}
+{{- fail (printf "backup.%s is %q, which is not a valid cron expression: %s" $key $schedule .) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- if and (include "quorate.hasRepository" .Values.backup) (include "quorate.hasRepository" .Values.recovery) }}
 {{- $backup := .Values.backup }}
 {{- $recovery := .Values.recovery }}

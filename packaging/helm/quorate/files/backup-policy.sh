@@ -1,5 +1,5 @@
 #!/bin/sh
-# backup-schedule.sh SCHEDULE: waits for the cluster, and sets its schedule. An empty one is removed.
+# backup-policy.sh --set=KEY=VALUE...: waits for the cluster, and sets its backup policy. An empty value removes the key.
 set -eu
 trap 'exit 143' TERM
 
@@ -11,4 +11,4 @@ until ctl dsn >/dev/null; do
   echo "waiting for the primary" >&2
   sleep 2
 done
-ctl edit-config --force --set "quorate.backup_schedule=${1:+\"$1\"}"
+ctl edit-config --force "$@"
