@@ -291,13 +291,14 @@ drills: STORE ?= $(if $(filter patroni,$(AGENT)),etcd3,raft)
 drills: MINUTES ?= 20
 drills: SERVERS = $(or $(QUORATE_SERVERS),/var/tmp/quorate-servers)
 ## Run routine operations on a production-like cluster. MINUTES=20, SEED=7, STORE=raft|etcd3.
-## PROFILE=defaults|sample|failovers|upgrades|restores selects a part, and RUNS=10 sets the runs of the last two.
-## POSTGRESQL=18 and AGENT=patroni apply to the other parts.
+## PROFILE=defaults|sample|failovers|upgrades|restores|backups selects a part, and RUNS=10 sets the runs of the last three.
+## POSTGRESQL=18 and AGENT=patroni apply to the other parts. The part `backups` always uses Raft.
 drills:
 	@scripts/install-deps drills
 	@$(if $(filter patroni,$(AGENT)),scripts/install-servers patroni)
 	@$(if $(POSTGRESQL),scripts/install-servers postgresql-$(POSTGRESQL) pgbackrest)
-	@$(if $(filter patroni,$(AGENT))$(filter defaults sample failovers,$(PROFILE)),,scripts/install-servers pgbackrest && scripts/install-test-worker $(VERSIONS))
+	@$(if $(filter patroni,$(AGENT))$(filter defaults sample failovers,$(PROFILE)),,scripts/install-servers pgbackrest postgresql-15 postgresql-18)
+	@$(if $(filter patroni,$(AGENT))$(filter defaults sample failovers backups,$(PROFILE)),,scripts/install-test-worker $(VERSIONS))
 	@$(CARGO) build $(HARNESS)
 	@$(if $(POSTGRESQL),QUORATE_TEST_PG_BIN=$(SERVERS)/postgresql-$(POSTGRESQL)/bin PATH="$(SERVERS)/pgbackrest/bin:$$PATH") \
 		$(TARGET)/debug/drills --minutes $(MINUTES) --store $(STORE) --agent $(AGENT) $(if $(SEED),--seed $(SEED)) $(if $(PROFILE),--profile $(PROFILE)) \

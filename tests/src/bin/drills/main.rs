@@ -1,7 +1,8 @@
 //! `make drills`: runs seeded sequences of routine operations, switchovers and failovers on a production-like cluster. The only injected
 //! fault is the loss of the primary's node in a failover, so any other lost row, failover or crash is caused by the agent.
-//! [`cutovers`] drills major upgrades and restores.
+//! [`cutovers`] drills major upgrades and restores, and [`backups`] the recovery from a repository.
 
+mod backups;
 mod cutovers;
 mod operations;
 mod production;
@@ -20,7 +21,7 @@ use crate::production::{Production, Profile};
 use crate::verify::Baseline;
 
 const USAGE: &str = "usage: drills [--minutes N] [--runs N] [--seed N] [--store raft|etcd3] [--agent quorate|patroni] \
-    [--profile defaults|sample|failovers|upgrades|restores]";
+    [--profile defaults|sample|failovers|upgrades|restores|backups]";
 
 /// The number of operations in the `failovers` profile.
 const CHANGES_OF_PRIMARY: usize = 20;
@@ -34,15 +35,23 @@ struct Options {
     agent: Agent,
     profiles: Vec<Profile>,
     cutovers: Vec<Kind>,
-    /// The number of runs of each kind of cutover. They use consecutive seeds.
+    has_backups: bool,
+    /// The number of runs of each kind of cutover, and of the backups. They use consecutive seeds.
     runs: u64,
 }
 
 impl Options {
     fn parse(mut arguments: impl Iterator<Item = String>) -> Option<Self> {
-        let (span, seed, profiles) = (Duration::from_secs(1200), fastrand::u64(0..1_000_000), Profile::ALL.to_vec());
-        let mut options =
-            Self { span, seed, store: StoreKind::Raft, agent: Agent::Quorate, profiles, cutovers: Kind::ALL.to_vec(), runs: 3 };
+        let mut options = Self {
+            span: Duration::from_secs(1200),
+            seed: fastrand::u64(0..1_000_000),
+            store: StoreKind::Raft,
+            agent: Agent::Quorate,
+            profiles: Profile::ALL.to_vec(),
+            cutovers: Kind::ALL.to_vec(),
+            has_backups: true,
+            runs: 3,
+        };
         while let Some(name) = arguments.next() {
             match (name.as_str(), arguments.next()?.as_str()) {
                 ("--minutes", minutes) => options.span = Duration::try_from_secs_f64(minutes.parse::<f64>().ok()? * 60.0).ok()?,
@@ -55,13 +64,19 @@ impl Options {
                 ("--profile", name) => {
                     options.profiles.retain(|profile| profile.name() == name);
                     options.cutovers.retain(|kind| kind.name() == name);
+                    options.has_backups &= name == backups::PROFILE;
                 }
                 _ => return None,
             }
         }
-        // Patroni has no upgrade or restore operation.
+        // Patroni has no upgrade, restore or backup operation.
         options.cutovers.retain(|_| options.agent == Agent::Quorate);
-        (!options.profiles.is_empty() || !options.cutovers.is_empty()).then_some(options)
+        options.has_backups &= options.agent == Agent::Quorate;
+        (!options.profiles.is_empty() || !options.cutovers.is_empty() || options.has_backups).then_some(options)
+    }
+
+    fn seeds(&self) -> impl Iterator<Item = u64> {
+        (self.seed..).take(usize::try_from(self.runs).unwrap_or(usize::MAX))
     }
 }
 
@@ -84,8 +99,15 @@ async fn all_drills(options: &Options) -> bool {
         is_clean &= report(&title(options.seed, profile.name()), drill(options, *profile)).await;
     }
     for kind in &options.cutovers {
-        for seed in (options.seed..).take(usize::try_from(options.runs).unwrap_or(usize::MAX)) {
+        for seed in options.seeds() {
             is_clean &= report(&title(seed, kind.name()), cutovers::drill(*kind, options.store, seed)).await;
+        }
+    }
+    if options.has_backups {
+        for seed in options.seeds() {
+            // This drill always uses the default store of `quorate init`.
+            let title = format!("Quorate on Raft, SEED={seed} PROFILE={}", backups::PROFILE);
+            is_clean &= report(&title, backups::drill(seed)).await;
         }
     }
     is_clean
