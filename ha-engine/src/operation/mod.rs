@@ -14,6 +14,7 @@
 mod attempts;
 mod backup;
 mod backup_tool;
+mod catalogue;
 mod catch_up;
 mod checkpoint;
 mod disk;
@@ -43,6 +44,8 @@ use serde_json::{Map, Value};
 use tokio::sync::Notify;
 
 pub use self::backup::{BackupStatus, RecoveryState};
+pub use self::catalogue::expiry::{Expiry, LastSound};
+pub use self::catalogue::report::{BackupState, ListedBackup, RepositoryReport, Window};
 use self::disk::{Disk, Work};
 use self::local::Node;
 use crate::cancel::{Cancel, CancelSource};
@@ -50,7 +53,7 @@ use crate::driver::handle::EngineHandle;
 use crate::driver::operation::{Gate, change_gate};
 use crate::postgres::LocalPostgres;
 use crate::settings::{EffectiveSettings, GlobalConfig, Membership, OperationSettings};
-pub use crate::types::backup::{Backup, BackupReason, Backups};
+pub use crate::types::backup::{Backup, BackupReason, Backups, Rehearsal};
 pub use crate::types::operation::request::{Assessment, RecoveryTarget, Request};
 use crate::types::operation::{Cutover, Record};
 pub use crate::types::operation::{FORMER_DATA, Operation, Phase};
@@ -109,9 +112,10 @@ pub struct Operator {
     engine: EngineHandle,
     disk: Arc<dyn Disk>,
     backups: Arc<dyn backup_tool::Tool>,
-    /// The same, for a recovery from a backup. The simulation has none.
+    /// The same, for pgBackRest's repositories. The simulation has none.
     node: Option<Arc<Node>>,
     recovery: Mutex<Option<RecoveryState>>,
+    readings: backup::Readings,
     host: Arc<dyn Host>,
     hold: runner::Hold,
     wake: Notify,
@@ -143,7 +147,12 @@ impl Operator {
     ///
     /// The message for a marker file that cannot be read. The agent must not start then.
     pub async fn open(engine: EngineHandle, postgres: Arc<LocalPostgres>, host: Arc<dyn Host>) -> Result<Self, String> {
-        let node = Arc::new(Node::open(postgres, &host.settings()).await?);
+        let settings = host.settings();
+        let node = Arc::new(Node::open(postgres, &settings).await?);
+        // PostgreSQL needs pgBackRest's configuration from its start on. The agent reports a failure, and tries again.
+        if let Some(repository) = &settings.repository {
+            let _ = node.pgbackrest(repository).await;
+        }
         Ok(Self { node: Some(Arc::clone(&node)), ..Self::on(node, engine, host) })
     }
 
@@ -151,7 +160,18 @@ impl Operator {
         let backups = Arc::clone(&disk);
         change_gate(&engine.gate, |gate| show_ledger(&*disk, gate));
         let hold = runner::Hold::default();
-        Self { engine, disk, backups, node: None, recovery: Mutex::default(), host, hold, wake: Notify::new(), stop: CancelSource::new() }
+        Self {
+            engine,
+            disk,
+            backups,
+            node: None,
+            recovery: Mutex::default(),
+            readings: Default::default(),
+            host,
+            hold,
+            wake: Notify::new(),
+            stop: CancelSource::new(),
+        }
     }
 
     /// Cancels the running step, after which [`Operator::run`] returns. The engine must run until then.

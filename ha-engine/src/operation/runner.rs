@@ -67,7 +67,7 @@ impl Operator {
         if let Some(node) = &self.node {
             self.create_from_backup(node).await;
         }
-        tokio::join!(self.run_operations(), self.run_backups(&*self.backups));
+        tokio::join!(self.run_operations(), self.run_backups(&*self.backups), self.watch_repository());
     }
 
     async fn run_operations(&self) {

@@ -39,11 +39,19 @@ impl Operator {
         match step {
             Step::Attempt(attempt) => self.attempt(*attempt, session, loaded, work).await,
             Step::Fail(reason) => {
-                change(&|operation| match operation.phase <= Phase::Stopping || operation.coordinator == self.me() {
-                    true => operation.roll_back(&format!("{}: {reason}", self.me())),
-                    false => report(operation, Progress::Failed(reason.clone())),
-                })
-                .await
+                let id = loaded.operation()?.id;
+                let fail = |Loaded { record, .. }: &mut Loaded| {
+                    let now = self.engine.clock.wall();
+                    record.note_failed_rehearsal(id, now, reason);
+                    record.change_operation(id, now, |operation| {
+                        match operation.phase <= Phase::Stopping || operation.coordinator == self.me() {
+                            true => operation.roll_back(&format!("{}: {reason}", self.me())),
+                            false => report(operation, Progress::Failed(reason.clone())),
+                        }
+                    });
+                    Ok(())
+                };
+                self.write(work.cancel, fail).await.map(drop)
             }
             Step::RollBack(reason) => change(&|operation| operation.roll_back(reason)).await,
             Step::Advance(phase) => {

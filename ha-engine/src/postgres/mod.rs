@@ -9,7 +9,7 @@
 //! | `state` | cached state of the server |
 //! | `timeline` | timeline histories, divergence and `pg_rewind` |
 //! | `monitor` | the monitoring query, status reports and health probes |
-//! | `archive` | the WAL that an earlier primary has not archived |
+//! | `archive` | the WAL that an earlier primary has not archived, and the generated archive commands |
 //! | `preflight` | trial starts, and the checks of programs and catalogs |
 //! | `server` | start, stop, crash recovery and applying settings |
 //! | `replication` | following, promotion, synchronous replication and slots |
@@ -47,6 +47,8 @@ use dcs_core::model::{Role, ServerState};
 use dcs_core::{Clock, Deadline};
 use tokio::sync::watch;
 
+#[doc(hidden)]
+pub use self::archive::{discard as discard_wal, transfer as transfer_wal};
 use self::client::connection::{SqlError, Target};
 #[doc(hidden)]
 pub use self::client::pipeline;

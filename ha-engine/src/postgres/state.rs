@@ -154,6 +154,8 @@ pub(super) struct CachedState {
     /// The standby's `recovery_target_timeline`, if that is a number.
     pub(super) pinned_timeline: Option<Timeline>,
     pub(super) segments: Option<Segments>,
+    /// Where pgBackRest's archive worker acknowledges files.
+    pub(super) archive_spool: Option<std::path::PathBuf>,
     /// Where the agent's connections go.
     pub(super) addresses: Addresses,
     /// The callback to run when the current start has finished.

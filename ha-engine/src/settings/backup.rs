@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use cronexpr::{Crontab, FallbackTimezoneOption, ParseOptions};
 use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use serde_json::{Map, Value};
 
 use super::health::Reader;
+use super::repository::MOST_DAYS;
 use super::values;
 
 /// Replaces an invalid schedule, so that a typo does not end the backups.
@@ -16,9 +18,17 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 /// The longest cron expression, in bytes.
 const LONGEST_SCHEDULE: usize = 200;
 
+const MOST_PROCESSES: usize = 64;
+
 #[derive(Clone, Debug)]
 pub(crate) struct BackupPolicy {
     pub(crate) schedule: Option<Schedule>,
+    /// Without one, a backup is a full one once a week.
+    pub(crate) full_schedule: Option<Schedule>,
+    pub(crate) rehearsal_schedule: Option<Schedule>,
+    /// How far back a restore must reach. Without a valid value, nothing expires.
+    pub(crate) retention_days: Option<u32>,
+    processes: Option<usize>,
     /// A backup that takes longer is killed, and counts as failed.
     pub(crate) timeout: Duration,
     /// Whether `timeout` is the operator's. Otherwise a backup continues beyond it while it makes progress.
@@ -38,13 +48,42 @@ impl BackupPolicy {
             u32::try_from(values::int(value, Some("s"))?).ok().filter(|seconds| *seconds > 0)
         });
         let timeout = seconds.map_or(DEFAULT_TIMEOUT, |seconds| Duration::from_secs(seconds.into()));
-        (Self { schedule, timeout, is_timeout_set: seconds.is_some() }, reader.warnings)
+        let full_schedule = reader.get("backup_full_schedule", &wanted, |value| Schedule::parse(value.as_str()?));
+        let rehearsal_schedule = reader.get("backup_rehearsal_schedule", &wanted, |value| Schedule::parse(value.as_str()?));
+        let retention_days = reader.get("backup_retention_days", &format!("a number of days between 1 and {MOST_DAYS}"), |value| {
+            // PostgreSQL's rules for numbers would read `030` as 24.
+            values::text(value).parse().ok().filter(|days| (1..=MOST_DAYS).contains(days))
+        });
+        let processes = reader.get("backup_processes", &format!("a number between 1 and {MOST_PROCESSES}"), |value| {
+            usize::try_from(values::int(value, None)?).ok().filter(|count| (1..=MOST_PROCESSES).contains(count))
+        });
+        let is_timeout_set = seconds.is_some();
+        (Self { schedule, full_schedule, rehearsal_schedule, retention_days, processes, timeout, is_timeout_set }, reader.warnings)
+    }
+
+    /// How many processes pgBackRest uses. The default leaves half of a larger host to the database.
+    pub(crate) fn processes(&self) -> usize {
+        self.processes.unwrap_or_else(|| (std::thread::available_parallelism().map_or(1, usize::from) / 2).clamp(2, 8))
+    }
+
+    /// The times of all backups, whether full or differential.
+    pub(crate) fn all_schedules(&self) -> Option<Schedule> {
+        let times = Vec::from_iter(self.schedule.iter().chain(&self.full_schedule).flat_map(|schedule| schedule.0.clone()));
+        (!times.is_empty()).then_some(Schedule(times))
     }
 }
 
 /// A cron expression. Unless it ends with a time zone, it applies in UTC, because the members' time zones may differ.
 #[derive(Clone, Debug)]
-pub(crate) struct Schedule(Crontab);
+pub(crate) struct Schedule(Vec<Times>);
+
+/// The times of one expression.
+#[derive(Clone, Debug)]
+struct Times {
+    in_zone: Crontab,
+    /// The same expression in UTC, and the zone, if it names one.
+    on_the_clock: Option<(Crontab, TimeZone)>,
+}
 
 impl Schedule {
     /// Refuses an expression that never matches, such as one for February 30.
@@ -54,12 +93,30 @@ impl Schedule {
         }
         let mut options = ParseOptions::default();
         options.fallback_timezone_option = FallbackTimezoneOption::UTC;
-        let schedule = Self(cronexpr::parse_crontab_with(text, options).ok()?);
-        schedule.next_after(Timestamp::UNIX_EPOCH).map(|_| schedule)
+        let in_zone = cronexpr::parse_crontab_with(text, options).ok()?;
+        let first = in_zone.find_next(Timestamp::UNIX_EPOCH).ok()?;
+        let words = Vec::from_iter(text.split_whitespace());
+        let without_zone = words.get(..5).filter(|_| words.len() > 5).map(|fields| fields.join(" "));
+        let in_utc = without_zone.and_then(|fields| cronexpr::parse_crontab_with(&fields, options).ok());
+        Some(Self(vec![Times { in_zone, on_the_clock: in_utc.map(|times| (times, first.time_zone().clone())) }]))
     }
 
     pub(crate) fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
-        Some(self.0.find_next(time).ok()?.timestamp())
+        self.0.iter().flat_map(|times| [times.next_existing(time), times.next_on_the_clock(time)]).flatten().min()
+    }
+}
+
+impl Times {
+    fn next_existing(&self, after: Timestamp) -> Option<Timestamp> {
+        Some(self.in_zone.find_next(after).ok()?.timestamp())
+    }
+
+    /// Also finds a time that the start of daylight saving time skips, and moves it by the skipped hour.
+    fn next_on_the_clock(&self, after: Timestamp) -> Option<Timestamp> {
+        let (in_utc, zone) = self.on_the_clock.as_ref()?;
+        let clock = TimeZone::UTC.to_timestamp(zone.to_datetime(after)).ok()?;
+        let next = zone.to_timestamp(in_utc.find_next(clock).ok()?.datetime()).ok()?;
+        (next > after).then_some(next)
     }
 }
 
@@ -94,6 +151,23 @@ mod tests {
             let (policy, reported) = read(&json!({"backup_schedule": schedule}));
             let found = policy.schedule.map(|schedule| schedule.next_after(now).unwrap().to_string());
             assert_eq!((found.as_deref(), reported.len()), (next, warnings), "{schedule}");
+        }
+    }
+
+    /// Berlin's clocks jump from 02:00 to 03:00 on 2027-03-28.
+    #[test]
+    fn time_that_daylight_saving_skips_still_has_its_backup() {
+        let schedule = Schedule::parse("30 2 * * * Europe/Berlin").unwrap();
+        let times = std::iter::successors("2027-03-27T00:00:00Z".parse().ok(), |time| schedule.next_after(*time));
+        let times = Vec::from_iter(times.skip(1).take(3).map(|time| time.to_string()));
+        assert_eq!(times, ["2027-03-27T01:30:00Z", "2027-03-28T01:30:00Z", "2027-03-29T00:30:00Z"]);
+    }
+
+    #[test]
+    fn invalid_retention_has_no_default() {
+        for (value, days) in [(json!(30), Some(30)), (json!("030"), Some(30)), (json!(0), None), (json!("30s"), None), (json!(1.5), None)] {
+            let (policy, warnings) = read(&json!({"backup_retention_days": value}));
+            assert_eq!((policy.retention_days, warnings.is_empty()), (days, days.is_some()), "{value}");
         }
     }
 

@@ -16,6 +16,7 @@ mod ignored_slots;
 mod in_code;
 pub(crate) mod operation;
 mod postgresql;
+pub(crate) mod repository;
 pub mod shell_words;
 pub mod value;
 pub mod values;
@@ -41,6 +42,7 @@ pub(crate) use self::ignored_slots::is_ignored_slot;
 pub use self::in_code::InCode;
 pub use self::operation::{OperationSettings, RecoverySettings};
 pub use self::postgresql::{BinaryNames, PostgresSettings, ReplicaMethod, ServerAddress};
+pub use self::repository::Repository;
 pub(crate) use self::wal::WalPolicy;
 pub use self::watchdog::{WatchdogDriver, WatchdogMode, WatchdogSettings};
 

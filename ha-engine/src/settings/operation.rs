@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use dcs_core::model::Timeline;
 use serde_json::{Map, Value};
 
-use super::CommandLine;
+use super::{CommandLine, Repository};
 
 /// The settings of cluster operations on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,6 +22,18 @@ pub struct OperationSettings {
     pub backup_command: Option<CommandLine>,
     /// Has this node create the cluster from a backup, if neither the node nor the store has one.
     pub recovery: Option<RecoverySettings>,
+    /// The repository in which the agent takes, verifies, restores and expires backups. Each command above overrides its part.
+    pub repository: Option<Repository>,
+}
+
+impl OperationSettings {
+    pub(crate) fn takes_backups(&self) -> bool {
+        self.backup_command.is_some() || self.repository.is_some()
+    }
+
+    pub(crate) fn switches_archive(&self) -> bool {
+        self.upgrade_hook.is_some() || self.repository.is_some()
+    }
 }
 
 /// How a cluster is created from the backup of a lost one.
@@ -40,12 +52,31 @@ pub struct RecoverySettings {
     pub defaults: Map<String, Value>,
     /// The lines of `pg_hba` that the new cluster needs, besides those of the backup's configuration.
     pub access_rules: Vec<String>,
+    /// The lost cluster's repository. With it, the agent chooses the timeline and the backup, and does not run `method`.
+    pub source: Option<Repository>,
+    /// Whether the new cluster's own repository may have its stanza already. It applies only with `source`.
+    pub may_reuse_repository: bool,
 }
 
 impl RecoverySettings {
     /// A recovery to the end of the archive.
     pub fn new(method: CommandLine) -> Self {
-        Self { method, target_time: None, timeline: None, precondition: None, defaults: Map::new(), access_rules: Vec::new() }
+        Self {
+            method,
+            target_time: None,
+            timeline: None,
+            precondition: None,
+            defaults: Map::new(),
+            access_rules: Vec::new(),
+            source: None,
+            may_reuse_repository: false,
+        }
+    }
+
+    /// A recovery to the end of the archive in `source`.
+    pub fn from_repository(source: Repository) -> Self {
+        let method = source.restore_method();
+        Self { source: Some(source), ..Self::new(method) }
     }
 }
 

@@ -65,6 +65,13 @@ pub fn unquote(text: &str) -> String {
     }
 }
 
+/// `word` as one argument of a shell command.
+#[doc(hidden)]
+pub fn quote(word: &str) -> String {
+    let is_plain = word.chars().all(|letter| letter.is_ascii_alphanumeric() || "/._-:=".contains(letter));
+    if is_plain && !word.is_empty() { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -26,6 +26,35 @@ pub struct Backups {
     pub(crate) failures: u32,
     /// The interruptions since the last backup that has ended.
     pub(crate) interruptions: u32,
+    /// The last rehearsal of a restore that has passed or failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rehearsal: Option<Rehearsal>,
+    /// The Unix time from which the next scheduled rehearsal is counted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) rehearsals_since_ms: Option<i64>,
+    /// Why the last expiry has failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expiry_error: Option<String>,
+    /// The longest retention that a member has had among its own pgBackRest options, in days, until an operator confirms a shorter one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) member_retention: Option<u32>,
+}
+
+/// The result of a rehearsal.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[non_exhaustive]
+pub struct Rehearsal {
+    /// The Unix time of its end.
+    pub ended_ms: i64,
+    /// Why it failed.
+    pub error: Option<String>,
+}
+
+/// What the repository shows of a finished backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Taken {
+    pub(crate) label: Option<String>,
+    pub(crate) damage: Option<String>,
 }
 
 impl Backups {
@@ -74,7 +103,7 @@ pub(crate) struct Owed {
     pub(crate) since_ms: i64,
 }
 
-/// One run of `quorate.backup_command`.
+/// One run of the backup tool.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[non_exhaustive]
 pub struct Backup {
@@ -90,6 +119,12 @@ pub struct Backup {
     pub ended_ms: Option<i64>,
     /// Why it failed.
     pub error: Option<String>,
+    /// Its name in the repository of `quorate.backup`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub label: Option<String>,
+    /// The damaged pages that it has found in the database. Repeating it would not help, so it does not count as failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damage: Option<String>,
     #[serde(default)]
     pub(crate) subject: Subject,
 }
@@ -125,9 +160,11 @@ pub enum BackupReason {
     NewData,
     /// No earlier backup can be recovered past a gap in the archive.
     ArchiveGap,
+    /// The repository lacks the last backup, or has it damaged.
+    Replacement = 5,
     /// An operator has asked for it. It also stands for the reasons of later versions.
     #[serde(other)]
-    Request,
+    Request = 4,
 }
 
 impl fmt::Display for BackupReason {
@@ -137,6 +174,7 @@ impl fmt::Display for BackupReason {
             Self::Schedule => "the scheduled backup",
             Self::NewData => "the backup after the upgrade or restore",
             Self::ArchiveGap => "the backup after the gap in the archive",
+            Self::Replacement => "the backup that replaces a missing or damaged one",
             Self::Request => "the requested backup",
         })
     }

@@ -9,7 +9,7 @@ use dcs_core::model::{ClusterView, OperationKey, Role};
 use serde::{Deserialize, Serialize};
 
 use self::request::{Assessment, Request};
-use super::backup::{BackupReason, Backups};
+use super::backup::{BackupReason, Backups, Rehearsal};
 use super::credentials::without_credentials;
 
 const FORMAT: u32 = 1;
@@ -87,11 +87,21 @@ impl Record {
         change(operation);
         if operation.phase.has_ended() && !former_phase.has_ended() {
             operation.ended_ms = Some(now.as_millisecond());
+            if operation.request.is_rehearsal() && operation.phase == Phase::Done {
+                self.backups.rehearsal = Some(Rehearsal { ended_ms: now.as_millisecond(), error: None });
+            }
         }
         // The upgrade hook switches the archive forth and back. pgBackRest then takes every earlier backup for one of another version.
         let may_have_switched_archive = operation.request.is_upgrade() && former_phase == Phase::Installing;
         if may_have_switched_archive && operation.phase == Phase::RolledBack && self.backups.last_success.is_some() {
             self.backups.owe(BackupReason::NewData, now);
+        }
+    }
+
+    /// Notes that a step of the operation `id` has failed, if that is a running rehearsal. An abort or a change of primary is no result.
+    pub(crate) fn note_failed_rehearsal(&mut self, id: u64, now: jiff::Timestamp, error: &str) {
+        if self.active().is_some_and(|operation| operation.id == id && operation.request.is_rehearsal()) {
+            self.backups.rehearsal = Some(Rehearsal { ended_ms: now.as_millisecond(), error: Some(error.to_owned()) });
         }
     }
 

@@ -117,8 +117,9 @@ pub(super) fn start(backups: &mut Backups, member: &str, reason: BackupReason, s
     }
     let id = backups.last_id.saturating_add(1);
     backups.last_id = id;
-    backups.running =
-        Some(Backup { id, member: member.to_owned(), reason, started_ms: now.as_millisecond(), ended_ms: None, error: None, subject });
+    let member = member.to_owned();
+    let started_ms = now.as_millisecond();
+    backups.running = Some(Backup { id, member, reason, started_ms, ended_ms: None, error: None, label: None, damage: None, subject });
     id
 }
 

@@ -21,6 +21,8 @@ const DROPPED: [&str; 10] = [
 ];
 
 const SCHEDULE: &str = "quorate.backup_schedule";
+const OTHER_SCHEDULES: [&str; 2] = ["quorate.backup_full_schedule", "quorate.backup_rehearsal_schedule"];
+const RETENTION: &str = "quorate.backup_retention_days";
 const ACCESS_RULES: &str = "postgresql.pg_hba";
 
 /// The new cluster's configuration, and a note for each difference from the `former` one.
@@ -29,12 +31,13 @@ pub(super) fn adapt(former: Option<Document>, recovery: &RecoverySettings, takes
         return (recovery.defaults.clone(), vec!["the backup has no dynamic configuration, so the cluster has the default one".to_owned()]);
     };
     let mut notes = Vec::new();
-    for path in DROPPED.into_iter().chain((!takes_backups).then_some(SCHEDULE)) {
+    let schedules = OTHER_SCHEDULES.into_iter().chain([SCHEDULE]).filter(|_| !takes_backups);
+    for path in DROPPED.into_iter().chain(schedules) {
         if remove(&mut document, path) {
             notes.push(format!("removed `{path}` from the dynamic configuration"));
         }
     }
-    for path in [SCHEDULE, ACCESS_RULES] {
+    for path in [SCHEDULE, RETENTION, ACCESS_RULES] {
         if let (None, Some(default)) = (get(&document, path), get(&recovery.defaults, path)) {
             set(&mut document, path, default.clone());
             notes.push(format!("added `{path}` to the dynamic configuration"));

@@ -5,7 +5,11 @@
 
 mod due;
 mod inherited;
+pub(super) mod kind;
 mod new_cluster;
+mod readings;
+mod rehearsals;
+mod upkeep;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +23,14 @@ use tokio::time::sleep;
 
 use self::due::Facts;
 pub use self::new_cluster::RecoveryState;
+pub(super) use self::readings::Readings;
 use super::backup_tool::Tool;
+use super::catalogue::report::RepositoryReport;
 use super::{Loaded, Operator, Refusal, until_cancelled};
 use crate::decide::journal::{self, Rule};
 use crate::settings::value::bool_word;
-use crate::settings::{BackupPolicy, SyncMode};
-use crate::types::backup::{Backup, BackupReason, Backups, Subject};
+use crate::settings::{BackupPolicy, Repository, SyncMode};
+use crate::types::backup::{Backup, BackupReason, Backups, Subject, Taken};
 use crate::types::operation::{Phase, Record};
 
 /// The pause after an error of the store or of the server.
@@ -37,7 +43,7 @@ const LONGEST_WAIT: Duration = Duration::from_secs(60);
 const LEAST_BYTES: u64 = 256 << 20;
 const PERIOD: Duration = Duration::from_secs(60 * 60);
 
-const NO_COMMAND: &str = "the primary's file has no `quorate.backup_command`; set it on every node, or run `quorate init --backup-repo`";
+const NO_COMMAND: &str = "the primary's file has neither `quorate.backup` nor `quorate.backup_command`; set one on every node, or run `quorate init --backup-repo`";
 
 /// What one agent knows about the cluster's backups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -47,7 +53,7 @@ const NO_COMMAND: &str = "the primary's file has no `quorate.backup_command`; se
 pub struct BackupStatus {
     #[serde(flatten)]
     pub backups: Backups,
-    /// Whether this node has a backup command.
+    /// Whether this node has a repository or a backup command.
     pub has_command: bool,
     pub has_schedule: bool,
     /// Whether this node has `quorate.recovery`.
@@ -58,6 +64,12 @@ pub struct BackupStatus {
     pub is_running_here: bool,
     /// The last line of output of the backup that runs on this node.
     pub progress: Option<String>,
+    /// What this node has last read in its repository, or why it could not.
+    #[serde(skip)]
+    pub repository: Option<Result<RepositoryReport, String>>,
+    /// The retention among this node's own pgBackRest options in days, if it is longer than the cluster's.
+    #[serde(skip)]
+    pub longer_own_retention: Option<u32>,
 }
 
 impl BackupStatus {
@@ -71,7 +83,7 @@ impl BackupStatus {
 struct Ended {
     claim: Backup,
     at: Timestamp,
-    error: Option<String>,
+    outcome: Result<Taken, String>,
 }
 
 impl Operator {
@@ -95,7 +107,7 @@ impl Operator {
         if self.config().standby_cluster.is_some() {
             return Err(Refusal::Invalid("this is a standby cluster; back up its source".to_owned()));
         }
-        if self.engine.primary_lease().is_some() && self.host.settings().backup_command.is_none() {
+        if self.engine.primary_lease().is_some() && !self.host.settings().takes_backups() {
             return Err(Refusal::Invalid(NO_COMMAND.to_owned()));
         }
         let stop = self.stop.token();
@@ -111,20 +123,24 @@ impl Operator {
 
     fn status_of(&self, record: Record, view: &ClusterView) -> BackupStatus {
         let config = self.config();
-        let schedule = config.backups().schedule;
+        let policy = config.backups();
+        let schedule = policy.all_schedules();
         let subject = self.subject(&record, view);
         let facts = Facts { backups: &record.backups, schedule: schedule.as_ref(), subject: &subject, now: self.engine.clock.wall() };
         let overdue = facts.overdue().filter(|_| config.standby_cluster.is_none());
         let is_own = record.backups.running.as_ref().is_some_and(|running| running.member == self.me());
         let settings = self.host.settings();
+        let own_retention = settings.repository.as_ref().and_then(Repository::own_retention);
         BackupStatus {
-            has_command: settings.backup_command.is_some(),
+            has_command: settings.takes_backups(),
             has_recovery: settings.recovery.is_some(),
             has_schedule: schedule.is_some(),
             overdue: overdue.map(|due| (due.reason, due.at.as_millisecond())),
             is_running_here: is_own && self.engine.primary_lease().is_some(),
             progress: self.backups.backup_progress(),
             backups: record.backups,
+            repository: self.reading().map(|reading| reading.result.clone()),
+            longer_own_retention: own_retention.filter(|own| policy.retention_days.is_some_and(|days| days < *own)),
         }
     }
 
@@ -132,7 +148,7 @@ impl Operator {
     pub(super) async fn run_backups(&self, node: &dyn Tool) {
         let work = async {
             // A killed agent may have left its command running.
-            if self.host.settings().backup_command.is_some() {
+            if self.host.settings().takes_backups() {
                 log(node.end_backup().await);
             }
             // It outlasts a demotion, because this node may lead again before another one has repeated the backup.
@@ -148,8 +164,13 @@ impl Operator {
 
     async fn follow_schedule(&self, node: &dyn Tool, unrecorded: &mut Option<Ended>) {
         let mut cycles = self.engine.subscribe();
+        let mut handled = None;
         loop {
             cycles.mark_unchanged();
+            // An unrecorded backup would look like one that the repository needs.
+            if unrecorded.is_none() {
+                self.tend_repository(&mut handled).await;
+            }
             let Some(wait) = log(self.take_due_backup(node, unrecorded).await) else {
                 sleep(RETRY).await;
                 continue;
@@ -172,6 +193,7 @@ impl Operator {
         let due = self.next_backup(&known, &self.engine.last_view().unwrap_or_default(), &policy, now);
         let is_due = due.is_some_and(|due| due.at <= now);
         if !is_due && known.backups.running.is_none() {
+            self.start_due_rehearsal(&policy, now).await?;
             return Ok(due.map_or(LONGEST_WAIT, |due| due.at.duration_since(now).unsigned_abs().min(LONGEST_WAIT)));
         }
         if known.backups.requested.is_none() && self.awaits_archiving(node).await? {
@@ -183,22 +205,26 @@ impl Operator {
         let Some(backup) = self.claim(&policy).await? else { return Ok(LONGEST_WAIT) };
 
         self.report_backup(format!("starting {}", backup.reason), false);
-        let error = self.run_command(node, &policy).await.err().map(|error| format!("{error:#}"));
-        match &error {
-            None => self.report_backup(format!("{} has succeeded", backup.reason), false),
-            Some(error) => self.report_backup(format!("{} has failed: {error}", backup.reason), true),
+        let outcome = self.run_command(node, &backup, &policy).await.map_err(|error| format!("{error:#}"));
+        match &outcome {
+            Ok(Taken { damage: None, .. }) => self.report_backup(format!("{} has succeeded", backup.reason), false),
+            Ok(Taken { damage: Some(damage), .. }) => self.report_backup(format!("{} has ended, and {damage}", backup.reason), true),
+            Err(error) => self.report_backup(format!("{} has failed: {error}", backup.reason), true),
         }
-        *unrecorded = Some(Ended { claim: backup, at: self.engine.clock.wall(), error });
+        *unrecorded = Some(Ended { claim: backup, at: self.engine.clock.wall(), outcome });
         self.record_end(unrecorded).await?;
         Ok(Duration::ZERO)
     }
 
     /// Writes the end of a backup to the store, and only then forgets it.
     async fn record_end(&self, unrecorded: &mut Option<Ended>) -> Result<()> {
-        let Some(Ended { claim, at, error }) = unrecorded.as_ref() else { return Ok(()) };
+        let Some(Ended { claim, at, outcome }) = unrecorded.as_ref() else { return Ok(()) };
         let finish = |loaded: &mut Loaded| {
-            if loaded.record.backups.running.as_ref() == Some(claim) {
-                loaded.record.backups.finish(claim.id, *at, error.clone());
+            if let Some(running) = loaded.record.backups.running.as_mut().filter(|running| *running == claim) {
+                let taken = outcome.clone().unwrap_or_default();
+                running.label = taken.label;
+                running.damage = taken.damage;
+                loaded.record.backups.finish(claim.id, *at, outcome.clone().err());
             }
             Ok(())
         };
@@ -208,7 +234,8 @@ impl Operator {
     }
 
     fn next_backup(&self, record: &Record, view: &ClusterView, policy: &BackupPolicy, now: Timestamp) -> Option<due::Due> {
-        let is_wanted = policy.schedule.is_some() || record.backups.requested.is_some() || self.host.settings().backup_command.is_some();
+        let schedule = policy.all_schedules();
+        let is_wanted = schedule.is_some() || record.backups.requested.is_some() || self.host.settings().takes_backups();
         // A new backup could expire the one that a restore reads, and a cutover would interrupt it. A rehearsal matters less.
         let is_operation_working =
             record.active().is_some_and(|operation| operation.phase != Phase::Ready && !operation.request.is_rehearsal());
@@ -217,7 +244,7 @@ impl Operator {
             return None;
         }
         let subject = self.subject(record, view);
-        Facts { backups: &record.backups, schedule: policy.schedule.as_ref(), subject: &subject, now }.next()
+        Facts { backups: &record.backups, schedule: schedule.as_ref(), subject: &subject, now }.next()
     }
 
     /// A backup requests an immediate checkpoint, which would keep a new primary from loading its synchronous standbys.
@@ -256,12 +283,18 @@ impl Operator {
         Ok(claimed)
     }
 
-    async fn run_command(&self, node: &dyn Tool, policy: &BackupPolicy) -> Result<()> {
-        let command = self.host.settings().backup_command.ok_or_else(|| anyhow!(NO_COMMAND))?;
+    async fn run_command(&self, node: &dyn Tool, claim: &Backup, policy: &BackupPolicy) -> Result<Taken> {
         let is_first = self.engine.gate.borrow().record.backups.last_success.is_none();
+        let back_up = async {
+            match (self.host.settings().backup_command, self.repository()) {
+                (Some(command), _) => node.back_up(&command, is_first).await.map(|()| Taken::default()),
+                (None, Some((node, repository))) => self.back_up_to(node, &repository, claim, policy).await,
+                (None, None) => Err(anyhow!(NO_COMMAND)),
+            }
+        };
         let outcome = tokio::select! {
             biased;
-            outcome = node.back_up(&command, is_first) => outcome,
+            outcome = back_up => outcome,
             () = until_late(policy, || node.bytes_moved_by_backup()) => {
                 Err(anyhow!("it was killed after `quorate.backup_timeout`, which is {} s", policy.timeout.as_secs()))
             }
@@ -277,7 +310,7 @@ impl Operator {
         loop {
             let settings = Arc::clone(&cycles.borrow_and_update().settings);
             let document = &settings.global.document;
-            if saved.as_ref() != Some(document) && self.host.settings().backup_command.is_some() {
+            if saved.as_ref() != Some(document) && self.host.settings().takes_backups() {
                 if log(node.save_configuration(document).await).is_none() {
                     sleep(RETRY).await;
                     continue;

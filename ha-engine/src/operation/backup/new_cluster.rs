@@ -16,7 +16,7 @@ use crate::cancel::Cancel;
 use crate::decide::journal::{Record, Rule};
 use crate::decide::slots::configured_logical_slots;
 use crate::operation::disk::Work;
-use crate::operation::local::Node;
+use crate::operation::local::{Node, Unreachable};
 use crate::operation::{Operator, until_cancelled};
 use crate::postgres::locked;
 use crate::settings::{Membership, OperationSettings, RecoverySettings};
@@ -75,14 +75,31 @@ impl Operator {
             if stop.is_cancelled() {
                 break;
             }
+            // An attempt on an unchanged repository only reads its catalogue.
+            let is_unreachable = error.is::<Unreachable>();
             failures += 1;
-            let pause = due::backoff(failures);
+            let pause = due::backoff(if is_unreachable { 1 } else { failures });
             let error = without_credentials(&format!("{error:#}"));
-            tracing::error!("cannot create the cluster from its backup, trying again in {} s: {error}", pause.as_secs());
-            *locked(&self.recovery) = Some(RecoveryState::Failed(error));
-            let _ = until_cancelled(&stop, sleep(pause)).await;
+            let state = Some(RecoveryState::Failed(error.clone()));
+            if !is_unreachable {
+                tracing::error!("cannot create the cluster from its backup, trying again in {} s: {error}", pause.as_secs());
+            } else if *locked(&self.recovery) != state {
+                tracing::error!("cannot create the cluster from its backup, waiting for a change of the repository: {error}");
+            }
+            *locked(&self.recovery) = state;
+            let _ = until_cancelled(&stop, tokio::time::timeout(pause, self.until_reloaded())).await;
+        }
+        if !stop.is_cancelled() {
+            super::log(node.discard_attempt().await);
         }
         *locked(&self.recovery) = None;
+    }
+
+    async fn until_reloaded(&self) {
+        let settings = self.host.settings();
+        while self.host.settings() == settings {
+            sleep(Duration::from_secs(1)).await;
+        }
     }
 
     async fn try_to_create(&self, node: &Node, stop: &Cancel) -> Result<()> {
@@ -101,6 +118,10 @@ impl Operator {
         tracing::info!("creating the cluster from a backup");
         let outcome = self.recover_and_install(node, recovery, &settings, stop).await;
         self.publish_ledger();
+        // The next attempt keeps the files that are unchanged.
+        if outcome.is_err() && recovery.source.is_some() {
+            return outcome.and(node.end_attempt().await);
+        }
         outcome.and(node.discard_recovered().await)
     }
 
@@ -126,7 +147,7 @@ impl Operator {
         stop: &Cancel,
     ) -> Result<()> {
         let work = Work { settings, cancel: stop };
-        let adapt = |former| inherited::adapt(former, recovery, settings.backup_command.is_some());
+        let adapt = |former| inherited::adapt(former, recovery, settings.takes_backups());
         let preview =
             |former| self.host.preview(&adapt(former).0).map_err(anyhow::Error::msg).context("the backup's configuration is unusable");
         let (former, notes) = node.recover_lost_cluster(recovery, &preview, work).await?;

@@ -14,6 +14,7 @@ mod progress;
 mod recovery;
 mod rehearsal;
 mod replayed_tablespaces;
+mod repository;
 mod restore;
 mod scratch;
 mod server;
@@ -32,9 +33,12 @@ use std::sync::{Arc, Mutex};
 use anyhow::{Context as _, Result, ensure};
 use dcs_core::model::Timeline;
 
+pub(super) use self::backup::repository::Position;
 pub(crate) use self::bundle::digest_of;
 use self::installation::Installation;
 use self::progress::Progress;
+pub(super) use self::recovery::choice::Unreachable;
+pub(super) use self::repository::PgBackRest;
 use self::swap::Places;
 use self::upgrade::Prepared;
 use super::disk::{Converted, Data, Ledger, Outcome, Stage, Work};
@@ -60,6 +64,8 @@ pub(crate) struct Node {
     /// The logical slots without a consumer, which the last check has listed as losses. An upgrade loses no other.
     expendable_slots: Mutex<Vec<String>>,
     backup_output: Arc<RecentLines>,
+    own_repository: backup::repository::Own,
+    last_recovery: Mutex<Option<backup::source::Attempt>>,
 }
 
 impl Node {
@@ -80,6 +86,8 @@ impl Node {
             prepared: tokio::sync::Mutex::default(),
             expendable_slots: Mutex::default(),
             backup_output: Arc::default(),
+            own_repository: Default::default(),
+            last_recovery: Mutex::default(),
         };
         // Programs of another `bin_dir` stay recorded, in case that change is a mistake.
         if node.ledger().programs.is_some_and(|stored| stored.configured == node.configured() && Some(stored) != programs) {
@@ -211,7 +219,7 @@ impl Node {
                 }
                 (Request::GoBack {}, Some(_)) => {
                     let note = "the kept member has no `quorate.upgrade_hook`; if there is an archive, switch it back manually";
-                    let notes = Vec::from_iter(work.settings.upgrade_hook.is_none().then(|| note.to_owned()));
+                    let notes = Vec::from_iter((!work.settings.switches_archive()).then(|| note.to_owned()));
                     self.stopped_at(work).await.map(|_| Assessment { notes, ..Assessment::default() })
                 }
                 (Request::Restore { target }, Some(members)) => {
@@ -281,6 +289,7 @@ impl Node {
 
     async fn exchange(&self, outcome: Outcome) -> Result<()> {
         ensure!(self.postgres.postmaster().await.is_none(), "another program has started PostgreSQL");
+        self.postgres.stop_archive_worker().await;
         let (stage, places) = (self.stage()?, self.places().await);
         let kept = stage.versions.is_none().then(|| places.former(stage.id));
         let former = kept.clone().unwrap_or_else(|| places.linked_remains());

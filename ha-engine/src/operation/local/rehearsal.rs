@@ -104,14 +104,14 @@ impl Node {
 
     async fn assess_archive(&self, archives: bool, found: &mut Assessment, work: Work<'_>) {
         let has_archive = archives || !self.postgres.restore_commands().is_empty();
-        let takes = if work.settings.backup_command.is_some() { "the primary takes" } else { "take" };
+        let takes = if work.settings.takes_backups() { "the primary takes" } else { "take" };
         found.notes.extend(has_archive.then(|| format!("{takes} a new backup afterwards: the existing ones hold the old version")));
         match work.settings.upgrade_hook.clone() {
             Some(hook) => {
                 let unusable = blocking(move || why_unusable(&hook.program)).await;
                 found.problems.extend(unusable.map(|error| format!("`quorate.upgrade_hook` cannot run: {error}")));
             }
-            None if has_archive => found.problems.push(
+            None if has_archive && !work.settings.switches_archive() => found.problems.push(
                 "the new version reuses WAL file names, so it needs its own archive; set `quorate.upgrade_hook` to a command that \
                  switches the archive, such as `pgbackrest --stanza=NAME --no-online stanza-upgrade`, and reload"
                     .to_owned(),

@@ -11,16 +11,18 @@ use dcs_core::model::{Lsn, Timeline};
 
 use super::login::{Login, QUERY};
 use super::output::listing;
+use super::recovery::choice::{Choice, Source};
 use super::recovery::{Purpose, Recovery};
 use super::scratch::Scratch;
 use super::server::Server;
 use super::survey::{self, Survey};
 use super::swap::{self, Places};
 use super::{Node, Work, consumers, tree};
+use crate::operation::until_cancelled;
 use crate::postgres::blocking;
 use crate::postgres::client::connection::{Connection, text_array};
 use crate::postgres::datadir::volumes;
-use crate::settings::{CommandLine, Credentials};
+use crate::settings::{CommandLine, Credentials, Repository};
 use crate::types::diagnosis::Space;
 use crate::types::observation::Monitor;
 use crate::types::operation::Restored;
@@ -30,8 +32,11 @@ const MIB: u64 = 1 << 20;
 
 impl Node {
     pub(super) async fn check_restore_method(&self, work: Work<'_>) -> Result<()> {
-        let method = restore_method(work)?;
         ensure!(self.installed(work).await?.major() >= 13, "PostgreSQL 12 does not report a missed recovery target; restore manually");
+        if own_repository(work).is_some() {
+            return Ok(());
+        }
+        let method = restore_method(work)?;
         let has_tablespaces = self.on_disk(|places| Ok(!volumes::tablespace_links(&places.data).is_empty())).await?;
         ensure!(
             !has_tablespaces || method.arguments.iter().any(|argument| argument.contains("{tablespaces}")),
@@ -50,6 +55,9 @@ impl Node {
         let (_, end) = self.position().await?;
         let is_ahead = matches!(target, RecoveryTarget::Lsn(text) if text.parse().is_ok_and(|lsn: Lsn| lsn > end));
         ensure!(!is_ahead, "the target is beyond the end of the WAL at {end}, and cannot be reached");
+        if let Some(repository) = own_repository(work) {
+            until_cancelled(work.cancel, self.ensure_version_at(repository, target)).await??;
+        }
         let mut losses = vec!["everything that was committed after the target, and the contents of unlogged tables".to_owned()];
         let login = Login::of(&self.postgres);
         losses.extend(survey::lost_physical_slots(&login, members).await?);
@@ -59,7 +67,7 @@ impl Node {
         Ok(Assessment { losses, ..Assessment::default() })
     }
 
-    async fn position(&self) -> Result<(Timeline, Lsn)> {
+    pub(super) async fn position(&self) -> Result<(Timeline, Lsn)> {
         match self.postgres.ask_monitor(false, Deadline::after(QUERY)).await?.0 {
             Monitor::Primary(primary) => Ok((primary.timeline, primary.lsn)),
             _ => Err(anyhow!("it is not a primary")),
@@ -75,12 +83,12 @@ impl Node {
             }
         }
         let places = self.open_stage(id).await?;
-        let mut recovery = self.recovery_beside(&places, target, work).await?;
-        if let Some(restored) = later {
-            recovery.timeline = Some(Timeline(restored.former_timeline));
-            recovery.end = restored.former_end_lsn.map(Lsn);
-        }
-        let mut notes = while_there_is_room(&places, recovery.run()).await?.notes();
+        let timeline = later.map(|restored| Timeline(restored.former_timeline));
+        let mut recovery = self.recovery_beside(&places, target, timeline, work).await?;
+        recovery.end = later.and_then(|restored| restored.former_end_lsn).map(Lsn);
+        let recovered = while_there_is_room(&places, recovery.run()).await;
+        self.note_damage(recovery.choice().into_iter().flat_map(Choice::damaged_labels));
+        let mut notes = [recovered?.notes(), recovery.notes_on_backup()].concat();
         let login = recovery.server.login();
         self.renew_roles(&mut login.connect(None).await?).await?;
         notes.extend(consumers::disable_subscriptions(&login).await?);
@@ -95,13 +103,18 @@ impl Node {
         Ok(notes)
     }
 
-    /// A recovery of this primary's backup to `target`, on the current timeline.
+    /// A recovery of this primary's backup to `target`, on the `former` timeline or else the current one.
     pub(super) async fn recovery_beside<'a>(
         &'a self,
         places: &'a Places,
         target: &'a RecoveryTarget,
+        former: Option<Timeline>,
         work: Work<'a>,
     ) -> Result<Recovery<'a>> {
+        let source = match own_repository(work) {
+            Some(repository) => Source::Catalogue(until_cancelled(work.cancel, self.choose_own(repository, target, former)).await??.into()),
+            None => Source::Method(restore_method(work)?),
+        };
         let survey = Survey::of(&self.postgres).await?;
         let scratch = Scratch::new(&places.work, &survey.user).await?;
         Ok(Recovery {
@@ -112,9 +125,9 @@ impl Node {
             places,
             server: Server::configure(&self.postgres, &scratch, &self.installed(work).await?, &places.new_data()).await?,
             archives: survey.archives,
-            method: restore_method(work)?,
+            source,
             target: Some(target),
-            timeline: Some(self.position().await?.0),
+            timeline: Some(former.unwrap_or(self.position().await?.0)),
             end: None,
         })
     }
@@ -150,6 +163,11 @@ impl Node {
         }
         Ok(())
     }
+}
+
+/// The repository from which the agent chooses the backup, unless a command does that.
+pub(super) fn own_repository(work: Work<'_>) -> Option<&Repository> {
+    work.settings.repository.as_ref().filter(|_| work.settings.restore_method.is_none())
 }
 
 fn restore_method(work: Work<'_>) -> Result<&CommandLine> {
@@ -203,7 +221,7 @@ fn reserve(space: &Space) -> u64 {
     (space.used.saturating_add(space.available) / 20).clamp(64 * MIB, 1024 * MIB)
 }
 
-fn ensure_room(directory: &Path, bytes: u64) -> Result<()> {
+pub(super) fn ensure_room(directory: &Path, bytes: u64) -> Result<()> {
     let Some(space) = volumes::space(directory) else { return Ok(()) };
     let (free, needed) = (space.available / MIB, (bytes + reserve(&space)) / MIB);
     ensure!(free > needed, "too little space: {} has {free} MiB free, and needs {needed} MiB; enlarge the volume", directory.display());
@@ -212,7 +230,8 @@ fn ensure_room(directory: &Path, bytes: u64) -> Result<()> {
 
 /// Fails unless the file system of the data directory can hold a second copy of all data. Blocks.
 pub(super) fn check_space(places: &Places) -> Result<()> {
-    ensure_room(&places.data, places.size())
+    let other_way = "or see \"Restore without room for a copy\" in the manual";
+    ensure_room(&places.data, places.size()).map_err(|error| anyhow!("{error}, {other_way}"))
 }
 
 /// Ends `recovery` before it fills the disk. A backup can be larger than the present data, and a full disk would stop the primary.

@@ -123,6 +123,7 @@ impl Node {
 
     /// Records that the old data are about to be disabled, and that the tablespaces get files of the new version.
     async fn begin_linking(&self, from: u32, to: u32) -> Result<()> {
+        self.postgres.stop_archive_worker().await;
         let (disabling, volumes) =
             self.on_disk(move |places| places.check_tablespaces(to).and(Ok((places.disabling()?, places.volumes())))).await?;
         self.change_stage(|stage| (stage.moves, stage.volumes, stage.versions) = (vec![disabling], volumes, Some((from, to)))).await
@@ -263,12 +264,16 @@ impl Node {
     }
 
     pub(crate) async fn run_hook(&self, from: u32, to: u32, work: Work<'_>) -> Result<()> {
-        let Some(hook) = &work.settings.upgrade_hook else { return Ok(()) };
+        let (name, hook) = match (&work.settings.upgrade_hook, &work.settings.repository) {
+            (Some(hook), _) => ("`quorate.upgrade_hook`", hook.clone()),
+            (None, Some(own)) => ("`pgbackrest stanza-upgrade`", self.pgbackrest(own).await?.command(["--no-online", "stanza-upgrade"])),
+            (None, None) => return Ok(()),
+        };
         let program =
             Program::new(&hook.program).args(&hook.arguments).loud().env("PGDATA", std::path::absolute(self.postgres.data_dir())?);
         let program = program.env("QUORATE_OLD_VERSION", from.to_string()).env("QUORATE_NEW_VERSION", to.to_string());
         let directory = self.places().await.work;
-        let run = scratch::run(&directory, "`quorate.upgrade_hook`", program, work.cancel);
-        Deadline::after(HOOK).bound("`quorate.upgrade_hook`", run).await?.map(drop)
+        let run = scratch::run(&directory, name, program, work.cancel);
+        Deadline::after(HOOK).bound(name, run).await?.map(drop)
     }
 }

@@ -1,9 +1,11 @@
 //! Archives the WAL that an earlier primary has not, and keeps duplicates from blocking PostgreSQL's archiver.
 
 mod backlog;
+pub mod discard;
 mod offer;
 mod standby;
 mod stopped;
+pub mod transfer;
 
 use std::ops::Range;
 use std::path::Path;
@@ -16,7 +18,7 @@ use self::backlog::Listing;
 use self::offer::{Archive, Archived, is_needed};
 use super::archiver::Archiver;
 use super::datadir::layout::LABEL;
-use super::datadir::wal::{self, Status, timeline_of};
+use super::datadir::wal::{self, Segments, Status, timeline_of};
 use super::monitor::query;
 use super::{LocalPostgres, PROGRAM, blocking};
 use crate::cancel::Cancel;
@@ -81,6 +83,11 @@ impl LocalPostgres {
             let (progress, pending) = self.archive_as_primary(&mut archive, work, flushed, row.text(2)).await?;
             (report.progress, report.pending) = (Some(progress), pending);
         } else {
+            // The leader knows whether it has those segments.
+            if work.known.is_some() {
+                let data_dir = self.data_dir();
+                blocking(move || discard::forget(&data_dir, &discard::recorded(&data_dir))).await;
+            }
             report.pending = self.archive_as_standby(&archive, work, row.text(1).filter(|command| !command.is_empty())).await?;
         }
         Ok(Some(report))
@@ -134,10 +141,17 @@ impl LocalPostgres {
             }
             listing = self.list_wal(work.timeline).await?;
         }
-        if let Some(gap) = &progress.gap
-            && self.has_backup_among(listing.backups_since(gap.end)).await
-        {
-            progress.gap = None;
+        let discarded = self.discarded_wal(listing.segments).await;
+        if let Some((range, _)) = &discarded {
+            widen(&mut progress.gap, range.clone());
+        }
+        if let Some(gap) = &progress.gap {
+            let is_confirmed = discarded.is_some() && Some(gap.end) <= self.settings().global.wal().last_backup_lsn;
+            if is_confirmed || self.has_backup_among(listing.backups_since(gap.end)).await {
+                progress.gap = None;
+                let data_dir = self.data_dir();
+                blocking(move || discarded.iter().for_each(|(_, names)| discard::forget(&data_dir, names))).await;
+            }
         }
         if progress.handed_over {
             progress.next = listing.next(&progress, flushed);
@@ -146,6 +160,20 @@ impl LocalPostgres {
         let queued = listing.ready.iter().filter(|name| is_needed(name) && timeline_of(name) < Some(own.0)).count();
         let pending = blocking.max(queued) + if progress.handed_over { 0 } else { backlog.len() };
         Ok((progress, pending))
+    }
+
+    /// The WAL that `quorate discard-wal` has dropped, and the names of its records. Only the first and the last record stay.
+    async fn discarded_wal(&self, segments: Segments) -> Option<(Range<Lsn>, Vec<String>)> {
+        let data_dir = self.data_dir();
+        blocking(move || {
+            let names = discard::recorded(&data_dir);
+            let ends = vec![names.first()?.clone(), names.last()?.clone()];
+            discard::forget(&data_dir, names.get(1..names.len() - 1).unwrap_or_default());
+            let (_, first) = segments.parse(&ends[0])?;
+            let (_, last) = segments.parse(&ends[1])?;
+            Some((segments.start(first)..segments.start(last + 1), ends))
+        })
+        .await
     }
 
     /// Whether one of these backup history files belongs to a backup, and not to the clone of a replica.

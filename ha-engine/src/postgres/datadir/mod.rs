@@ -3,7 +3,7 @@
 pub(super) mod control;
 pub(crate) mod control_data;
 pub(crate) mod data_dir;
-pub(super) mod durable;
+pub(crate) mod durable;
 pub(crate) mod layout;
 pub(crate) mod markers;
 pub(crate) mod pinned_wal;

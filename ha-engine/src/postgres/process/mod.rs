@@ -1,6 +1,7 @@
 //! Operating system processes: the postmaster, its children and the programs that the agent runs.
 
 pub(crate) mod archive_commands;
+pub(crate) mod archive_worker;
 pub(super) mod callbacks;
 pub(super) mod lock_files;
 pub(super) mod options;

@@ -61,6 +61,8 @@ pub(crate) struct Program {
     /// How long it may continue after a cancellation.
     time_to_finish: Option<Duration>,
     recent_lines: Option<Arc<RecentLines>>,
+    /// How many bytes of each stream are kept.
+    kept_bytes: usize,
 }
 
 /// How a program ended.
@@ -137,6 +139,7 @@ impl Program {
             outlives: false,
             time_to_finish: None,
             recent_lines: None,
+            kept_bytes: KEEP,
         }
     }
 
@@ -184,6 +187,12 @@ impl Program {
     /// Each line of output also goes to `lines`, while the program runs.
     pub(crate) fn observed_by(mut self, lines: Arc<RecentLines>) -> Self {
         self.recent_lines = Some(lines);
+        self
+    }
+
+    /// Keeps up to `bytes` of each stream, for a program whose output is data.
+    pub(crate) fn keeping(mut self, bytes: usize) -> Self {
+        self.kept_bytes = bytes;
         self
     }
 
@@ -374,6 +383,7 @@ impl Collector {
         let kept = Arc::new(Mutex::new(String::new()));
         let (sink, name) = (Arc::clone(&kept), program.name());
         let (loud, recent_lines) = (program.loud, program.recent_lines.clone());
+        let kept_bytes = program.kept_bytes;
         let keeps_prompting = Arc::new(Notify::new());
         let alarm = Arc::clone(&keeps_prompting);
         let task = tokio::spawn(async move {
@@ -396,7 +406,7 @@ impl Collector {
                     }
                 }
                 let mut sink = sink.lock().unwrap_or_else(PoisonError::into_inner);
-                if sink.len() < KEEP {
+                if sink.len() < kept_bytes {
                     sink.push_str(&text);
                 }
                 drop(sink);

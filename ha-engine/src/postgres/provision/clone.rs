@@ -346,6 +346,7 @@ impl LocalPostgres {
         if self.postmaster().await.is_some() {
             return Err(OperationFailed("the data directory of a running server is not removed".to_owned()));
         }
+        self.stop_archive_worker().await;
         self.state.send_modify(|local| local.role = Role::Uninitialized);
         let path = self.data_dir();
         let removed = blocking(move || data_dir::remove(&path).and_then(|()| markers::rewind::remove(&path))).await;
@@ -359,6 +360,7 @@ impl LocalPostgres {
         if self.postmaster().await.is_some() {
             return Err(OperationFailed("the data directory of a running server is not renamed".to_owned()));
         }
+        self.stop_archive_worker().await;
         let path = self.data_dir();
         let moved = blocking(move || data_dir::move_aside(&path).and_then(|()| markers::rewind::remove(&path))).await;
         self.after_removal();

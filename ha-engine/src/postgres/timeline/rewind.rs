@@ -75,6 +75,7 @@ impl LocalPostgres {
             self.archive_ready_wal(cancel).await;
             self.pin_unarchived_wal().await;
         }
+        self.stop_archive_worker().await;
         if cancel.is_cancelled() {
             return not_yet("cancelled".to_owned());
         }

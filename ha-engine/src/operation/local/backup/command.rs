@@ -1,4 +1,4 @@
-//! Runs `quorate.backup_command`.
+//! Runs the backup command.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,6 +18,7 @@ use crate::postgres::datadir::layout::beside;
 use crate::postgres::process::processes;
 use crate::postgres::process::runner::{Program, RunError};
 use crate::settings::CommandLine;
+use crate::settings::repository::PROGRAM;
 
 /// How many lines explain a failure, if none is marked as an error.
 const UNMARKED_LINES: usize = 3;
@@ -48,7 +49,8 @@ impl Tool for Node {
         for line in &lines {
             tracing::warn!("backup command: {}", self.without_password(line));
         }
-        bail!("`quorate.backup_command` exited with code {}: {}", done.code(), self.without_password(&explanation(&lines)))
+        let name = if command.program == PROGRAM { PROGRAM } else { "quorate.backup_command" };
+        bail!("`{name}` exited with code {}: {}", done.code(), self.without_password(&explanation(&lines)))
     }
 
     async fn is_archiving_off(&self) -> Result<bool> {

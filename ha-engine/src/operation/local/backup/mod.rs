@@ -4,3 +4,5 @@ mod command;
 mod configuration;
 mod new_cluster;
 mod rehearsal;
+pub(super) mod repository;
+pub(super) mod source;

@@ -8,13 +8,16 @@ use dcs_core::Deadline;
 use serde_json::{Map, Value};
 
 use super::configuration::{self, Saved};
+use super::source;
 use crate::operation::local::login::QUERY;
+use crate::operation::local::recovery::choice::Source;
 use crate::operation::local::recovery::{Purpose, Recovery};
 use crate::operation::local::restore::while_there_is_room;
 use crate::operation::local::scratch::{self, Scratch};
 use crate::operation::local::server::Server;
 use crate::operation::local::swap::Places;
 use crate::operation::local::{Node, Work, consumers, replayed_tablespaces, tree};
+use crate::operation::until_cancelled;
 use crate::postgres::LocalPostgres;
 use crate::postgres::datadir::markers::Marker;
 use crate::postgres::datadir::{data_dir, volumes};
@@ -39,10 +42,13 @@ impl Node {
         preview: Preview<'_>,
         work: Work<'_>,
     ) -> Result<(Option<Map<String, Value>>, Vec<String>)> {
-        self.discard_recovered().await?;
-        let places = self.on_disk(|places| tree::create(&places.work).map(|()| places.clone())).await?;
+        if settings.source.is_none() {
+            self.discard_recovered().await?;
+        }
+        let places = self.on_disk(|places| places.check_leftovers().and(tree::create(&places.work)).map(|()| places.clone())).await?;
         let outcome = while_there_is_room(&places, self.recover_into(&places, settings, preview, work)).await;
         self.progress.clear();
+        self.remember_attempt(&outcome);
         outcome
     }
 
@@ -53,6 +59,7 @@ impl Node {
         preview: Preview<'_>,
         work: Work<'_>,
     ) -> Result<(Option<Map<String, Value>>, Vec<String>)> {
+        scratch::sweep(&places.work, None).await?;
         let programs = self.configured_programs().await?;
         // The backup may lack the agent's own superuser.
         let bootstrap_superuser = self.postgres.bootstrap_superuser();
@@ -61,8 +68,9 @@ impl Node {
             scratch.run("`quorate.recovery.precondition`", Program::new(&command.program).args(&command.arguments), work.cancel).await?;
         }
         let target = settings.target_time.clone().map(RecoveryTarget::Time);
+        let lost = until_cancelled(work.cancel, self.open_source(places, settings, programs.major(), work)).await??;
         let provisional = self.stand_in(places, &*preview(None)?);
-        let recovery = Recovery {
+        let mut recovery = Recovery {
             purpose: Purpose::NewCluster,
             postgres: &provisional,
             progress: &self.progress,
@@ -70,12 +78,16 @@ impl Node {
             places,
             server: Server::configure(&provisional, &scratch, &programs, &places.new_data()).await?,
             // The node's archiver then gets the history file and the first WAL of the new timeline.
-            archives: work.settings.backup_command.is_some(),
-            method: &settings.method,
+            archives: work.settings.takes_backups(),
+            source: Source::Method(&settings.method),
             target: target.as_ref(),
             timeline: settings.timeline,
             end: None,
         };
+        if let Some(lost) = &lost {
+            recovery.discard_log().await?;
+            lost.choose(&mut recovery).await?;
+        }
         recovery.run_method().await?;
         let backup = recovery.inspect_backup().await?;
         let control = backup.control.clone();
@@ -90,10 +102,13 @@ impl Node {
         while let Some(earlier) = recovered.timeline_at_target {
             tracing::info!("the former cluster was restored after the target time; recovering again, along timeline {earlier}");
             recovery.discard().await?;
-            recovery.timeline = Some(earlier);
+            match &lost {
+                Some(lost) => lost.follow(&mut recovery, lost.highest_up_to(earlier))?,
+                None => recovery.timeline = Some(earlier),
+            }
             recovered = recovery.run().await?;
         }
-        let mut notes = recovered.notes();
+        let mut notes = [recovered.notes(), recovery.notes_on_backup()].concat();
 
         let login = recovery.server.login();
         let document = match Saved::read(&login, &control).await? {
@@ -110,6 +125,10 @@ impl Node {
         notes.extend(consumers::disable_subscriptions(&login).await?);
         self.progress.say("writing the recovered data to disk");
         recovery.server.stop(work.cancel).await?;
+        if let Some(lost) = &lost {
+            lost.take_over_stanza(&places.new_data()).await?;
+        }
+        scratch::sweep(&places.work, None).await?;
         Ok((document, notes))
     }
 
@@ -140,6 +159,17 @@ impl Node {
             tree::sync(&places.data)
         })
         .await
+    }
+
+    /// Stops the programs of a failed recovery, and keeps its files.
+    pub(crate) async fn end_attempt(&self) -> Result<()> {
+        scratch::sweep(&self.places().await.work, None).await
+    }
+
+    /// Removes what a recovery from a catalogue has kept for its next attempt, if there is anything.
+    pub(crate) async fn discard_attempt(&self) -> Result<()> {
+        let has_attempt = tokio::fs::try_exists(self.places().await.work.join(source::CONFIGURATION)).await.unwrap_or_default();
+        if has_attempt && self.ledger().stage.is_none() { self.discard_recovered().await } else { Ok(()) }
     }
 
     /// Removes the work directory, and the tablespaces of a recovery that was not installed.

@@ -3,12 +3,13 @@
 //! Without a target, a recovery would end at the first gap in the archive and report no error. The rehearsal therefore marks the end of the
 //! WAL with a restore point, and must reach that.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use tokio::time::Instant;
 
 use crate::operation::local::login::Login;
+use crate::operation::local::recovery::choice::Choice;
 use crate::operation::local::recovery::{Purpose, Recovery};
-use crate::operation::local::restore::while_there_is_room;
+use crate::operation::local::restore::{own_repository, while_there_is_room};
 use crate::operation::local::{Node, Work, archiver};
 use crate::operation::until_cancelled;
 use crate::types::operation::request::RecoveryTarget;
@@ -18,8 +19,11 @@ impl Node {
     pub(crate) async fn rehearse_restore(&self, id: u64, work: Work<'_>) -> Result<Vec<String>> {
         let name = format!("quorate_rehearsal_{id}");
         let target = RecoveryTarget::Name(name.clone());
+        if let Some(repository) = own_repository(work) {
+            until_cancelled(work.cancel, self.ensure_recoverable(repository)).await??;
+        }
         let places = self.open_stage(id).await?;
-        let recovery = Recovery { purpose: Purpose::Rehearsal, ..self.recovery_beside(&places, &target, work).await? };
+        let recovery = Recovery { purpose: Purpose::Rehearsal, ..self.recovery_beside(&places, &target, None, work).await? };
         let rehearse = async {
             let began = Instant::now();
             recovery.run_method().await?;
@@ -41,8 +45,12 @@ impl Node {
             report.extend(recovered.unusable_note());
             Ok(report)
         };
-        let report = while_there_is_room(&places, rehearse).await?;
+        let report = while_there_is_room(&places, rehearse).await;
+        self.note_damage(recovery.choice().into_iter().flat_map(Choice::damaged_labels));
+        let report = [report?, recovery.notes_on_backup()].concat();
         recovery.server.stop(work.cancel).await?;
+        let is_sound = recovery.choice().is_none_or(|choice| choice.damage().is_empty());
+        ensure!(is_sound, "{}, which recovers. Run `quoratectl check`", recovery.notes_on_backup().join("; "));
         Ok(report)
     }
 

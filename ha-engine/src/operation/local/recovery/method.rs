@@ -5,6 +5,7 @@ use std::fs;
 use anyhow::{Context as _, Result, bail, ensure};
 use jiff::Timestamp;
 
+use super::choice::Source;
 use super::{Purpose, Recovery};
 use crate::operation::local::progress::Activity;
 use crate::operation::local::swap::Places;
@@ -43,6 +44,10 @@ impl Backup {
 
 impl Recovery<'_> {
     pub(in crate::operation::local) async fn run_method(&self) -> Result<()> {
+        let method = match &self.source {
+            Source::Method(method) => method,
+            Source::Catalogue(choice) => return self.restore_chosen(choice).await,
+        };
         let places = self.places.clone();
         let prepare = move || {
             [places.new_data(), places.restored_tablespaces()].iter().try_for_each(|path| tree::create(path)).and(Ok(places.size()))
@@ -55,7 +60,7 @@ impl Recovery<'_> {
         let tablespaces = shown(&self.places.restored_tablespaces());
         let timeline = self.timeline_text();
         let values = [("datadir", &*datadir), ("tablespaces", &tablespaces), ("type", kind), ("target", value), ("timeline", &timeline)];
-        let program = Program::new(&self.method.program).args(fill(self.method, &values)).loud();
+        let program = Program::new(&method.program).args(fill(method, &values)).loud();
         self.server.scratch.run(self.method_name(), program, self.work.cancel).await.map(drop)
     }
 
@@ -92,6 +97,9 @@ impl Recovery<'_> {
 
     /// The command that the method has `written`, or else the node's own.
     async fn restore_command(&self, written: Option<String>) -> Result<String> {
+        if let Some(choice) = self.choice() {
+            return Ok(self.fetch_command(choice));
+        }
         if self.purpose == Purpose::NewCluster {
             let command = written.context("`quorate.recovery.method` has set no `restore_command` in postgresql.auto.conf")?;
             // Only status 1 means that the file is missing. An outage of the repository must not pass for the end of the archive.

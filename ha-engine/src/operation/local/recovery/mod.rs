@@ -3,8 +3,10 @@
 //! PostgreSQL replays everything up to the first commit after a target time. That can include `DROP DATABASE` or `DROP TABLESPACE`, which
 //! remove their files before they commit. The recovery is then repeated, and ends with the last transaction before the time.
 
+pub(super) mod choice;
 mod completeness;
 mod method;
+mod repository;
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -13,6 +15,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use dcs_core::model::{HistoryLine, Lsn, Timeline};
 
+use self::choice::{Choice, Source, Unreachable};
 use self::method::{ARCHIVE_ERROR, Backup};
 use super::login::{Login, text};
 use super::output::{errors_in, listing};
@@ -26,8 +29,7 @@ use crate::postgres::process::archive_commands::wal_command;
 use crate::postgres::process::runner::Program;
 use crate::postgres::timeline::lineage::Lineage;
 use crate::postgres::timeline::{history, waldump};
-use crate::postgres::{LocalPostgres, blocking};
-use crate::settings::CommandLine;
+use crate::postgres::{LocalPostgres, blocking, locked};
 use crate::types::operation::request::RecoveryTarget;
 use crate::types::wal::is_segment;
 
@@ -58,7 +60,7 @@ pub(super) struct Recovery<'a> {
     pub(super) places: &'a Places,
     pub(super) server: Server,
     pub(super) archives: bool,
-    pub(super) method: &'a CommandLine,
+    pub(super) source: Source<'a>,
     /// Without one, the recovery ends with the archive.
     pub(super) target: Option<&'a RecoveryTarget>,
     /// The recovery follows its history, or else that of the archive's latest timeline.
@@ -82,6 +84,7 @@ enum Stop {
 struct Replayed {
     end_of_backup: Option<Lsn>,
     last_commit: Option<String>,
+    last_record: Option<Lsn>,
     /// The segments that came from the archive.
     segments: Vec<String>,
 }
@@ -113,9 +116,21 @@ impl Recovery<'_> {
         self.complete(self.inspect_backup().await?).await
     }
 
+    pub(super) fn choice(&self) -> Option<&Choice> {
+        match &self.source {
+            Source::Catalogue(choice) => Some(choice),
+            Source::Method(_) => None,
+        }
+    }
+
     /// The same, for a backup that the method has restored already.
     pub(super) async fn complete(&self, backup: Backup) -> Result<Recovered> {
-        let (mut replayed, mut unusable) = self.replay(&backup, Stop::AtTarget).await?;
+        let mut stop = Stop::AtTarget;
+        if let (Some(choice), None) = (self.choice(), self.target) {
+            self.refuse_gap(choice).await?;
+            stop = choice.turn.map_or(stop, Stop::Before);
+        }
+        let (mut replayed, mut unusable) = self.replay(&backup, stop).await?;
         let has_target_time = self.target.is_some_and(|target| target.instant().is_some());
         let mut timeline_at_target = None;
         if has_target_time && self.purpose == Purpose::NewCluster {
@@ -131,8 +146,10 @@ impl Recovery<'_> {
             (replayed, unusable) = self.replay(&backup, stop).await?;
             ensure!(replayed.last_commit == last_commit, "the second recovery has ended with another commit than the first");
         }
-        if self.target.is_none() {
-            self.ensure_no_gap(&backup, &replayed).await?;
+        match (self.choice(), self.target) {
+            (_, Some(_)) => {}
+            (Some(choice), None) => Self::ensure_all_replayed(choice, &replayed)?,
+            (None, None) => self.ensure_no_gap(&backup, &replayed).await?,
         }
         if self.purpose != Purpose::NewCluster {
             self.ensure_unusable_in_the_cluster_too(&unusable).await?;
@@ -162,9 +179,8 @@ impl Recovery<'_> {
 
     async fn recover(&self, backup: &Backup, stop: Stop) -> Result<Replayed> {
         let mut started = self.start(backup, stop).await;
-        // A timeline that a restore has left has no commit after its last one. Its end shows that the archive is complete.
-        if let (Err(error), Some(end)) = (&started, self.end)
-            && error.to_string().contains(ENDED_EARLY)
+        if started.as_ref().is_err_and(|error| error.to_string().contains(ENDED_EARLY))
+            && let Some(end) = self.end_that_reaches_target().await?
         {
             started = self.start(backup, Stop::AfterRecord(end)).await;
         }
@@ -172,7 +188,7 @@ impl Recovery<'_> {
             Ok(()) => {}
             Err(error) if error.to_string().contains(ENDED_EARLY) => return Err(self.explain_early_end(&error).await?),
             Err(error) if error.to_string().contains(STOPPED_EARLY) => {
-                bail!("the target was not reached: {error}. Restore an earlier backup")
+                bail!(Unreachable(format!("the target was not reached: {error}. Restore an earlier backup")))
             }
             Err(error) => bail!("the recovery failed: {error}"),
         }
@@ -183,6 +199,18 @@ impl Recovery<'_> {
             ensure!(is_after_backup, "the target was not reached: the backup is later than it");
         }
         Ok(replayed)
+    }
+
+    /// The last record of a replay that has found no commit after the target time, if it has every commit before that time.
+    async fn end_that_reaches_target(&self) -> Result<Option<Lsn>> {
+        // A timeline that a restore has left has no commit after its last one. Its end shows that the archive is complete.
+        if self.end.is_some() {
+            return Ok(self.end);
+        }
+        let (Some(choice), Some(time)) = (self.choice(), self.target.and_then(RecoveryTarget::instant)) else { return Ok(None) };
+        let replayed = self.read_log().await?;
+        self.prove_time(choice, &replayed, time).await?;
+        Ok(replayed.last_record)
     }
 
     async fn read_log(&self) -> Result<Replayed> {
@@ -229,7 +257,11 @@ impl Recovery<'_> {
         tokio::fs::write(&auto_conf, [&backup.altered[..], b"\n", render::lines(&settings).as_bytes()].concat()).await?;
         tokio::fs::write(self.server.data.join("recovery.signal"), "").await?;
         self.progress.set(Activity::Recovering(self.server.log()));
-        self.start_with_room_for_prepared_transactions().await?;
+        let start = self.start_with_room_for_prepared_transactions();
+        match self.choice() {
+            Some(choice) => self.with_used_timelines(choice, start).await?,
+            None => start.await?,
+        }
         Ok(tokio::fs::write(&auto_conf, &backup.altered).await?)
     }
 
@@ -255,6 +287,11 @@ impl Recovery<'_> {
     }
 
     fn timeline_text(&self) -> String {
+        let restored = self.choice().filter(|choice| choice.lacks_history).and_then(|choice| locked(&choice.outcome).restored.clone());
+        // PostgreSQL refuses a timeline's number without its history file.
+        if restored.is_some_and(|backup| Some(Timeline(backup.timeline)) == self.timeline) {
+            return "current".to_owned();
+        }
         self.timeline.map_or("latest".to_owned(), |timeline| timeline.to_string())
     }
 
@@ -349,16 +386,32 @@ impl Recovery<'_> {
         Ok(waldump::parse_record(&done.stdout).map(|record| record.lsn))
     }
 
-    /// Removes the recovered data, also from the tablespaces that the replay has created outside the work directory.
+    /// Removes the recovered data, also from the tablespaces that the replay has created outside the work directory. Those from a catalogue
+    /// stay, so that the next attempt downloads only what has changed.
     pub(super) async fn discard(&self) -> Result<()> {
-        scratch::sweep(&self.places.work, None).await?;
+        self.discard_log().await?;
+        if self.choice().is_some() {
+            return Ok(());
+        }
         let places = self.places.clone();
-        let inside = [places.new_data(), places.restored_tablespaces(), places.work.join("wal"), self.server.log()];
         let remove = move || {
             replayed_tablespaces::remove(&places, &[])?;
-            inside.iter().try_for_each(|path| tree::remove(path))
+            [places.new_data(), places.restored_tablespaces()].iter().try_for_each(|path| tree::remove(path))
         };
         blocking(remove).await.context("cannot remove the recovered data")
+    }
+
+    /// Ends the last replay, and removes its log and the WAL that it has fetched.
+    pub(super) async fn discard_log(&self) -> Result<()> {
+        scratch::sweep(&self.places.work, None).await?;
+        let paths = [self.places.work.join("wal"), self.places.work.join("pgbackrest"), self.server.log()];
+        blocking(move || paths.iter().try_for_each(|path| tree::remove(path))).await.context("cannot remove the replay's files")
+    }
+
+    /// Which backup the agent has chosen, and the damage that it has met.
+    pub(super) fn notes_on_backup(&self) -> Vec<String> {
+        let Some(choice) = self.choice() else { return Vec::new() };
+        choice.damage().into_iter().chain(choice.restored_label().map(|label| format!("restored the backup {label}"))).collect()
     }
 }
 
@@ -394,6 +447,9 @@ impl Replayed {
             }
             if let Some((_, time)) = line.split_once("last completed transaction was at log time ") {
                 found.last_commit = Some(time.trim().to_owned());
+            }
+            if let Some((_, rest)) = line.split_once("redo done at ") {
+                found.last_record = rest.split_whitespace().next().and_then(|lsn| lsn.parse().ok());
             }
             if let Some((_, rest)) = line.split_once("restored log file \"") {
                 found.segments.extend(rest.split('"').next().filter(|name| is_segment(name)).map(str::to_owned));

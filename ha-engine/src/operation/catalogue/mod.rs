@@ -1,0 +1,191 @@
+//! What a pgBackRest repository holds, and what follows from that. Pure.
+//!
+//! | Module | Question |
+//! | --- | --- |
+//! | `parse` | What do `pgbackrest info` and `repo-ls` report? |
+//! | `branch` | Which backups and segments belong to a timeline's history, and which reach a target? |
+//! | `rivals` | Which timeline does a recovery follow, if another cluster has archived here too? |
+//! | `expiry` | Which backups may be deleted? |
+//! | `report` | What do `check` and `quoratectl backup --list` show? |
+
+pub(super) mod branch;
+pub(super) mod expiry;
+pub(super) mod parse;
+pub(super) mod report;
+pub(super) mod rivals;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, bail, ensure};
+use dcs_core::model::{HistoryLine, Lsn};
+use jiff::Timestamp;
+
+use crate::postgres::datadir::wal::Segments;
+
+/// The annotations in which the agents record their state with a backup. They are part of the repository's format.
+pub(super) mod annotation {
+    /// The retention in days. The newest backup that has one is authoritative.
+    pub(in crate::operation) const RETENTION: &str = "quorate-retention-days";
+    /// A restore has found that its files are damaged.
+    pub(in crate::operation) const DAMAGED: &str = "quorate-damaged";
+    /// An operator lets it expire, although all later backups have damaged pages.
+    pub(in crate::operation) const RELEASED: &str = "quorate-released";
+    /// Its timeline was the cluster's own, whatever else the repository had then.
+    pub(in crate::operation) const CURRENT: &str = "quorate-current";
+    pub(in crate::operation) const SEGMENT_SIZE: &str = "quorate-wal-segment-size";
+
+    /// The value of an annotation that only marks a backup.
+    pub(in crate::operation) const YES: &str = "y";
+}
+
+/// The content of one stanza.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Catalogue {
+    /// The last one is the stanza's current one. There is none if the stanza does not exist.
+    pub(super) systems: Vec<System>,
+    /// Oldest first.
+    pub(super) backups: Vec<Set>,
+    /// Whether the stanza also has backups of a stopped server, which the agent neither restores nor expires.
+    pub(super) has_offline_backups: bool,
+    /// The Unix time at which the stanza was created or last upgraded.
+    pub(super) switched_at: Option<i64>,
+}
+
+/// A database system between two major upgrades, with its archive.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct System {
+    pub(super) id: u64,
+    pub(super) major: u32,
+    /// pgBackRest's numbers for it. It gets another one when an upgrade is taken back.
+    pub(super) numbers: Vec<u32>,
+    pub(super) segments: Segments,
+    /// The archived segments, by timeline and number.
+    pub(super) wal: BTreeMap<(u32, u64), File>,
+    pub(super) histories: BTreeMap<u32, History>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct File {
+    /// A Unix time, by the repository's clock.
+    pub(super) archived_at: i64,
+    pub(super) bytes: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct History {
+    pub(super) archived_at: i64,
+    /// Empty in the placeholder of a skipped timeline ID.
+    pub(super) lines: Vec<HistoryLine>,
+}
+
+/// One backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Set {
+    pub(super) label: String,
+    /// `full`, `diff` or `incr`.
+    pub(super) kind: String,
+    /// One of the [numbers](System::numbers) of its system.
+    pub(super) system: u32,
+    pub(super) timeline: u32,
+    pub(super) start: Lsn,
+    pub(super) stop: Lsn,
+    /// Unix times.
+    pub(super) started_at: i64,
+    pub(super) stopped_at: i64,
+    pub(super) database_bytes: u64,
+    pub(super) repository_bytes: u64,
+    pub(super) has_page_errors: bool,
+    pub(super) annotations: BTreeMap<String, String>,
+}
+
+impl Set {
+    /// The label of the full backup that it needs, which may be itself.
+    pub(super) fn base(&self) -> &str {
+        self.label.split('_').next().unwrap_or_default()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.base() == self.label
+    }
+
+    pub(super) fn has(&self, annotation: &str) -> bool {
+        self.annotations.contains_key(annotation)
+    }
+
+    pub(super) fn is_damaged(&self) -> bool {
+        self.has(annotation::DAMAGED)
+    }
+
+    pub(super) fn is_sound(&self) -> bool {
+        !self.is_damaged() && !self.has_page_errors
+    }
+}
+
+impl Catalogue {
+    pub(super) fn system(&self, id: u64) -> Option<&System> {
+        self.systems.iter().find(|system| system.id == id)
+    }
+
+    pub(super) fn system_of(&self, backup: &Set) -> Option<&System> {
+        self.systems.iter().find(|system| system.numbers.contains(&backup.system))
+    }
+
+    pub(super) fn backups_of<'a>(&'a self, system: &'a System) -> impl DoubleEndedIterator<Item = &'a Set> {
+        self.backups.iter().filter(|backup| system.numbers.contains(&backup.system))
+    }
+
+    pub(super) fn backup(&self, label: &str) -> Option<&Set> {
+        self.backups.iter().find(|backup| backup.label == label)
+    }
+
+    /// The system that the cluster ran at the `time`, or else last.
+    pub(super) fn system_at(&self, time: Option<Timestamp>) -> Result<&System> {
+        let Some(first) = self.backups.first() else { bail!("the repository has no backup") };
+        let is_in_time = |backup: &&Set| time.is_none_or(|time| backup.stopped_at <= time.as_second());
+        let Some(system) = self.backups.iter().rfind(is_in_time).and_then(|backup| self.system_of(backup)) else {
+            bail!("the target was not reached: the oldest backup ended at {}; choose a later time", utc(first.stopped_at));
+        };
+        // Without a backup of the new version, the commits since the upgrade cannot be replayed.
+        let Some((next, upgraded_at)) = self.upgrade_of(system) else { return Ok(system) };
+        let has_later_commits = !next.wal.is_empty() && time.is_none_or(|time| time.as_second() > upgraded_at);
+        ensure!(
+            !has_later_commits,
+            "the cluster was upgraded to PostgreSQL {} at {}, and no backup of that version reaches the target. To accept the loss of \
+             the later commits, recover to that time with PostgreSQL {}",
+            next.major,
+            utc(upgraded_at),
+            system.major
+        );
+        Ok(system)
+    }
+
+    /// The system that has replaced `system` for good, and the Unix time of that upgrade.
+    pub(super) fn upgrade_of(&self, system: &System) -> Option<(&System, i64)> {
+        let position = self.systems.iter().position(|other| other.id == system.id)?;
+        let next = self.systems.get(position + 1)?;
+        let switched_at = self.switched_at.filter(|_| position + 2 == self.systems.len());
+        let first_file = next.wal.values().map(|file| file.archived_at).min();
+        let first_backup = self.backups_of(next).map(|backup| backup.started_at).min();
+        Some((next, [switched_at, first_file, first_backup].into_iter().flatten().min()?))
+    }
+}
+
+impl System {
+    /// The timelines that the archive knows of, without placeholders, in ascending order.
+    pub(super) fn timelines(&self) -> Vec<u32> {
+        let real = self.histories.iter().filter(|(_, history)| !history.lines.is_empty()).map(|(timeline, _)| *timeline);
+        std::collections::BTreeSet::from_iter(self.wal.keys().map(|(timeline, _)| *timeline).chain(real)).into_iter().collect()
+    }
+
+    /// The highest timeline ID that a new timeline must not have.
+    pub(super) fn last_used_timeline(&self) -> u32 {
+        self.timelines().into_iter().chain(self.histories.keys().copied()).max().unwrap_or(1)
+    }
+}
+
+/// A Unix time as a target that `--to-time` accepts.
+pub(super) fn utc(seconds: i64) -> String {
+    Timestamp::from_second(seconds).unwrap_or_default().strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
+}

@@ -1,0 +1,102 @@
+//! Chooses the timeline of a recovery.
+//!
+//! PostgreSQL follows the highest timeline, and so would follow a restored copy that has archived into the same stanza. One cluster never
+//! commits on two timelines at once. If a lower timeline has done that, the repository holds two clusters, and an operator must choose.
+
+use std::collections::BTreeMap;
+
+use super::branch::Branch;
+use super::{Catalogue, Set, System, annotation, utc};
+
+/// How many of a timeline's last segments are searched for a commit.
+const MOST_SEGMENTS: usize = 16;
+
+/// A timeline that has received WAL after the highest one had left it. A former primary that returns does that too.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::operation) struct Suspect {
+    pub(in crate::operation) timeline: u32,
+    /// The names of its last segments, newest first.
+    pub(in crate::operation) segments: Vec<String>,
+}
+
+/// The Unix time of each suspect's last commit, by timeline.
+pub(in crate::operation) type LastCommits = BTreeMap<u32, i64>;
+
+/// The timelines of several clusters, each with the Unix time of its last archived segment.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("several clusters have archived into the repository: {}", self.describe())]
+pub(in crate::operation) struct Ambiguous(Vec<(u32, i64)>);
+
+impl Ambiguous {
+    fn describe(&self) -> String {
+        Vec::from_iter(self.0.iter().map(|(timeline, last)| format!("timeline {timeline} until {}", utc(*last)))).join(", ")
+    }
+}
+
+impl Catalogue {
+    /// The timelines whose last commit [`Catalogue::latest_timeline`] needs.
+    pub(in crate::operation) fn suspects(&self, system: &System) -> Vec<Suspect> {
+        let highest = self.highest(system);
+        let mut suspects = Vec::new();
+        for timeline in system.timelines() {
+            let Some(left_at) = highest.left_at(timeline) else { continue };
+            let late = highest.foreign_segments(timeline).rev().filter(|(_, archived_at)| *archived_at > left_at);
+            let segments = Vec::from_iter(late.take(MOST_SEGMENTS).map(|(number, _)| system.segments.name(timeline, number)));
+            if !segments.is_empty() {
+                suspects.push(Suspect { timeline, segments });
+            }
+        }
+        suspects
+    }
+
+    /// The timeline on which the cluster was last.
+    pub(in crate::operation) fn latest_timeline(&self, system: &System, last_commits: &LastCommits) -> Result<u32, Ambiguous> {
+        let highest = self.highest(system);
+        let is_rival = |timeline: &u32| {
+            let Some(left_at) = highest.left_at(*timeline) else { return false };
+            let is_later_backup = |backup: &Set| backup.timeline == *timeline && !highest.holds(backup) && backup.started_at > left_at;
+            last_commits.get(timeline).is_some_and(|commit| *commit > left_at) || self.backups_of(system).any(is_later_backup)
+        };
+        let mut contenders = Vec::from_iter(system.timelines().into_iter().filter(is_rival));
+        if contenders.is_empty() {
+            return Ok(highest.timeline);
+        }
+        contenders.push(highest.timeline);
+        if let Some(confirmed) = contenders.iter().rfind(|timeline| Branch::of(self, system, **timeline).is_confirmed(&contenders)) {
+            return Ok(*confirmed);
+        }
+        let last_archived = |timeline: u32| system.wal.range((timeline, 0)..=(timeline, u64::MAX)).map(|(_, file)| file.archived_at).max();
+        let began = |timeline: u32| system.histories.get(&timeline).map(|history| history.archived_at);
+        Err(Ambiguous(contenders.into_iter().map(|it| (it, last_archived(it).or(began(it)).unwrap_or_default())).collect()))
+    }
+
+    fn highest<'a>(&'a self, system: &'a System) -> Branch<'a> {
+        Branch::of(self, system, system.timelines().pop().unwrap_or(1))
+    }
+}
+
+impl Branch<'_> {
+    /// The Unix time at which this history first had a higher timeline than `timeline`.
+    fn left_at(&self, timeline: u32) -> Option<i64> {
+        let successor = self.timelines().find(|own| *own > timeline)?;
+        Some(self.system.histories.get(&successor)?.archived_at)
+    }
+
+    /// The segments of `timeline` with WAL outside this history, each with the Unix time at which it was archived.
+    fn foreign_segments(&self, timeline: u32) -> impl DoubleEndedIterator<Item = (u64, i64)> {
+        let first = match self.end_of(timeline) {
+            _ if !self.follows(timeline) => 0,
+            Some(end) => self.system.segments.number(end),
+            None => u64::MAX,
+        };
+        self.system.wal.range((timeline, first)..=(timeline, u64::MAX)).map(|((_, number), file)| (*number, file.archived_at))
+    }
+
+    /// Whether a backup marks this history as the cluster's, and none of the other `contenders` has archived since.
+    fn is_confirmed(&self, contenders: &[u32]) -> bool {
+        let is_confirmation = |backup: &&Set| backup.has(annotation::CURRENT) && backup.timeline == self.timeline;
+        let Some(confirmation) = self.backups().rfind(is_confirmation) else { return false };
+        let mut others = contenders.iter().flat_map(|timeline| self.foreign_segments(*timeline));
+        others.all(|(_, archived_at)| archived_at <= confirmation.started_at)
+    }
+}

@@ -1,0 +1,174 @@
+//! Restores the backup that the agent has chosen, and uses the catalogue to judge where the replay has ended.
+
+use std::fs;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use dcs_core::model::Timeline;
+use jiff::Timestamp;
+
+use super::choice::{Candidate, Choice, Unreachable};
+use super::method::ARCHIVE_ERROR;
+use super::{Purpose, Recovery, Replayed};
+use crate::operation::local::output::errors_in;
+use crate::operation::local::progress::Activity;
+use crate::operation::local::swap::Places;
+use crate::operation::local::{replayed_tablespaces, scratch, tree};
+use crate::postgres::datadir::volumes;
+use crate::postgres::process::runner::Program;
+use crate::postgres::{blocking, locked, shown};
+use crate::settings::shell_words::quote;
+
+/// pgBackRest's exit statuses for a wrong checksum, undecodable data, a missing file, a short read and a failed decryption.
+const DAMAGE: [i32; 5] = [26, 29, 55, 42, 95];
+
+/// A higher timeline ID does not belong to this cluster.
+const MOST_SKIPPED_TIMELINES: u32 = 10_000;
+
+const PLACEHOLDER: &str = "# The repository has this timeline ID.\n";
+
+impl Recovery<'_> {
+    /// pgBackRest's `restore` clears the spool, which the node's archiver must keep.
+    fn private_options(&self) -> [String; 3] {
+        let home = shown(&self.places.work.join("pgbackrest"));
+        [format!("--pg1-path={}", shown(&self.server.data)), format!("--spool-path={home}"), format!("--lock-path={home}")]
+    }
+
+    /// Restores the best backup that is not damaged.
+    pub(super) async fn restore_chosen(&self, choice: &Choice) -> Result<()> {
+        let known = choice.damaged_labels();
+        for candidate in choice.candidates.iter().filter(|candidate| !known.contains(&candidate.label)) {
+            let Some(error) = self.restore_candidate(choice, candidate).await? else {
+                locked(&choice.outcome).restored = Some(candidate.clone());
+                return Ok(());
+            };
+            // An outage or an expiry causes the same errors.
+            let is_listed = choice.tool.catalogue().await?.backup(&candidate.label).is_some();
+            ensure!(is_listed, "the backup {} has disappeared from the repository: {error}", candidate.label);
+            tracing::error!("the backup {} is damaged: {error}", candidate.label);
+            locked(&choice.outcome).damaged.push((candidate.label.clone(), error));
+        }
+        bail!(Unreachable(format!("no backup that reaches the target can be restored: {}", choice.damage().join("; "))))
+    }
+
+    /// Returns pgBackRest's error if the backup is damaged.
+    async fn restore_candidate(&self, choice: &Choice, candidate: &Candidate) -> Result<Option<String>> {
+        let is_new_cluster = self.purpose == Purpose::NewCluster;
+        let tablespaces = if is_new_cluster { choice.tool.details(&candidate.label).await?.tablespaces } else { Vec::new() };
+        let places = self.places.clone();
+        let (is_delta, present_size) = blocking(move || anyhow::Ok((reuse_earlier_files(&places, &tablespaces)?, places.size()))).await?;
+        self.progress.set(Activity::Restoring { directory: self.places.work.clone(), expected: (!is_new_cluster).then_some(present_size) });
+        tracing::info!("restoring the backup {}{}", candidate.label, if is_delta { ", with the files of the last attempt" } else { "" });
+
+        let mut words = Vec::from(self.private_options());
+        words.extend((!is_new_cluster).then(|| format!("--tablespace-map-all={}", shown(&self.places.restored_tablespaces()))));
+        words.push(if is_delta { "--delta" } else { "--no-delta" }.to_owned());
+        // The agent sets the target itself.
+        words.extend(["--repo=1", &format!("--set={}", candidate.label), "--target-timeline=current", "restore"].map(str::to_owned));
+        let command = choice.tool.command(words);
+        let program = scratch::tagged(&self.places.work, Program::new(command.program).args(command.arguments).loud());
+        let done = program.run(self.work.cancel, None).await?;
+        if done.success() {
+            return Ok(None);
+        }
+        let error = errors_in(&format!("{}\n{}", done.stdout, done.stderr));
+        ensure!(DAMAGE.contains(&done.code()), "`pgbackrest restore` exited with code {}: {error}", done.code());
+        Ok(Some(error))
+    }
+
+    /// The `restore_command` of the private server. An outage of the repository must not pass for the end of the archive.
+    pub(super) fn fetch_command(&self, choice: &Choice) -> String {
+        let command = choice.tool.command(self.private_options().into_iter().chain(["--archive-async".to_owned()]));
+        let words = Vec::from_iter([&command.program].into_iter().chain(&command.arguments).map(|word| quote(word).replace('%', "%%")));
+        let mut script = format!("{} archive-get %f \"%p\" && exit 0; status=$?; ", words.join(" "));
+        if self.purpose == Purpose::Restore {
+            // The primary has the WAL that it has not archived yet.
+            let live = quote(&shown(&self.places.data)).replace('%', "%%");
+            script += &format!("cp {live}/pg_wal/%f \"%p\" 2>/dev/null && exit 0; ");
+        }
+        script + &format!("[ $status = 1 ] && exit 1; exit {ARCHIVE_ERROR}")
+    }
+
+    /// Runs `start` while PostgreSQL finds a history file for every ID that a repository has, so that it begins a higher timeline.
+    pub(super) async fn with_used_timelines(&self, choice: &Choice, start: impl Future<Output = Result<()>>) -> Result<()> {
+        let own = self.timeline.map_or(1, |timeline| timeline.0);
+        let last = choice.last_used_timeline.min(own.saturating_add(MOST_SKIPPED_TIMELINES));
+        let wal = self.server.data.join("pg_wal");
+        let files = Vec::from_iter((own + 1..=last).map(|timeline| wal.join(Timeline(timeline).history_file())));
+        for file in &files {
+            tokio::fs::write(file, PLACEHOLDER).await?;
+        }
+        let started = start.await;
+        blocking(move || files.iter().try_for_each(|file| tree::remove(file))).await?;
+        started
+    }
+
+    /// Fails if a replay to the end would stop at a gap. PostgreSQL takes the first missing segment for the end of the archive.
+    pub(super) async fn refuse_gap(&self, choice: &Choice) -> Result<()> {
+        let Some((missing, later)) = &choice.gap else { return Ok(()) };
+        let accept = match self.last_time(choice).await? {
+            Some(time) => format!("accept the loss of the later commits with --to-time '{}'", precise(time)),
+            None => "accept the loss by recovering to a time before the gap".to_owned(),
+        };
+        bail!(Unreachable(format!("the archive lacks {missing} but has {later}. Add the missing WAL, or {accept}")))
+    }
+
+    /// Fails if a damaged record has ended the replay before the last archived segment.
+    pub(super) fn ensure_all_replayed(choice: &Choice, replayed: &Replayed) -> Result<()> {
+        let Some(last) = choice.last_segments.first().filter(|last| !replayed.segments.contains(last)) else { return Ok(()) };
+        let reached = replayed.segments.last().map_or("its beginning", String::as_str);
+        bail!(Unreachable(format!("the replay ended in {reached}, with {}, although the archive reaches {last}", replayed.last_commit())))
+    }
+
+    /// The time of the last record that has one.
+    async fn last_time(&self, choice: &Choice) -> Result<Option<Timestamp>> {
+        Ok(choice.tool.last_times(&choice.last_segments, &self.server.data, |times| times.any.is_some()).await?.any)
+    }
+
+    /// Fails unless the replayed WAL has every commit up to `time`, although it has no later one.
+    pub(super) async fn prove_time(&self, choice: &Choice, replayed: &Replayed, time: Timestamp) -> Result<()> {
+        Self::ensure_all_replayed(choice, replayed)?;
+        let last = self.last_time(choice).await?;
+        if last.is_some_and(|last| last >= time) {
+            return Ok(());
+        }
+        // An upgrade begins only after a clean shutdown, with all WAL archived.
+        let upgraded_at = choice.upgraded_at.filter(|_| choice.gap.is_none());
+        if upgraded_at.is_some_and(|upgrade| time.as_second() <= upgrade) {
+            return Ok(());
+        }
+        let end = match &choice.gap {
+            Some((missing, _)) => format!("the archive lacks {missing}"),
+            None => "the archive ends before the target".to_owned(),
+        };
+        let latest = upgraded_at.and_then(|seconds| Timestamp::from_second(seconds).ok()).or(last);
+        let latest = latest.map(|time| format!("; the latest possible time is '{}'", precise(time))).unwrap_or_default();
+        Err(anyhow!(Unreachable(format!("the target was not reached: {end}, with {}{latest}", replayed.last_commit()))))
+    }
+}
+
+fn precise(time: Timestamp) -> String {
+    time.strftime("%Y-%m-%d %H:%M:%S%.f+00").to_string()
+}
+
+/// Prepares the directories for a backup with these `tablespaces` outside the work directory. Returns whether they hold an earlier
+/// attempt, of which pgBackRest may keep the unchanged files. Blocks.
+fn reuse_earlier_files(places: &Places, tablespaces: &[std::path::PathBuf]) -> Result<bool> {
+    let data = places.new_data();
+    let has_attempt = ["PG_VERSION", "backup.manifest"].iter().any(|file| data.join(file).exists());
+    // A delta restore deletes what it does not know, so it must meet no other cluster's tablespace.
+    let own = places.returning_volumes();
+    let is_own = |path: &std::path::PathBuf| own.contains(&fs::canonicalize(path).unwrap_or_else(|_| path.clone()));
+    let is_safe = |path| is_own(path) || volumes::version_directories(path, None).is_empty();
+    let may_reuse = has_attempt && tablespaces.iter().all(is_safe) && replayed_tablespaces::verify(places).is_ok();
+
+    let kept = Vec::from_iter(tablespaces.iter().filter(|_| may_reuse).filter_map(|path| fs::canonicalize(path).ok()));
+    replayed_tablespaces::remove(places, &kept)?;
+    for directory in [data.clone(), places.restored_tablespaces()] {
+        if !may_reuse {
+            tree::remove(&directory)?;
+        }
+        tree::create(&directory)?;
+    }
+    tree::remove(&data.join("postmaster.pid")).context("cannot reuse the restored files")?;
+    Ok(may_reuse)
+}

@@ -1,0 +1,220 @@
+//! Runs pgBackRest on the repository of `quorate.backup` or `quorate.recovery.source`.
+
+mod configuration;
+mod records;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use dcs_core::Deadline;
+
+pub(in crate::operation) use self::records::Times;
+use super::output::{abridged, errors_in};
+use super::tree;
+use crate::cancel::Cancel;
+use crate::operation::catalogue::Catalogue;
+use crate::operation::catalogue::parse::{Details, Info, Listing};
+use crate::operation::catalogue::rivals::{LastCommits, Suspect};
+use crate::postgres::process::runner::{Finished, Program, RunError};
+use crate::postgres::{blocking, locked};
+use crate::settings::repository::{KEEP_ALL, PROGRAM, Server};
+use crate::settings::shell_words::quote;
+use crate::settings::{CommandLine, Repository};
+
+/// The limit for a command that reads one small file.
+const READ: Duration = Duration::from_secs(30);
+
+/// How long a command that grows with the repository may neither read nor write. It outlasts pgBackRest's own `io-timeout`.
+const STALL: Duration = Duration::from_secs(150);
+
+/// The same for an expiry. Deleting files on a file system counts as neither.
+const DELETION_STALL: Duration = Duration::from_secs(60 * 60);
+
+/// The largest output that is read. It lists about two million segments.
+const MOST_OUTPUT: usize = 256 << 20;
+
+/// What a node remembers of its repository, so that it fetches each file once.
+#[derive(Debug, Default)]
+struct Cache {
+    /// The text of each history file, by its path and Unix time.
+    histories: BTreeMap<(String, i64), String>,
+    /// The Unix time of the last commit in a suspect's segments.
+    last_commits: Vec<(Suspect, Option<i64>)>,
+}
+
+/// pgBackRest, with the options for one stanza.
+#[derive(Clone, Debug)]
+pub(in crate::operation) struct PgBackRest {
+    pub(in crate::operation) repository: Repository,
+    arguments: Vec<String>,
+    cache: Arc<Mutex<Cache>>,
+}
+
+impl PgBackRest {
+    /// Writes the configuration for `server` to `file`.
+    pub(super) async fn configure(repository: &Repository, file: PathBuf, server: Server<'_>) -> Result<Self> {
+        let arguments = repository.arguments(&file);
+        let text = repository.configuration(server);
+        let home = Repository::home(server.data_dir);
+        blocking(move || configuration::write(&file, &text, &home)).await?;
+        Ok(Self { repository: repository.clone(), arguments, cache: Arc::default() })
+    }
+
+    /// The command with these `words` after the stanza's options.
+    pub(in crate::operation) fn command<S: Into<String>>(&self, words: impl IntoIterator<Item = S>) -> CommandLine {
+        let arguments = self.arguments.iter().cloned().chain(words.into_iter().map(Into::into)).collect();
+        CommandLine { program: PROGRAM.to_owned(), arguments }
+    }
+
+    /// The command with these `words`, for a message.
+    pub(in crate::operation) fn shown(&self, words: &str) -> String {
+        format!("{PROGRAM} {} {words}", Vec::from_iter(self.arguments.iter().map(|word| quote(word))).join(" "))
+    }
+
+    pub(in crate::operation) fn missing_stanza_remedy(&self) -> String {
+        format!("mount the repository, or if its content is lost, run `{}` on the primary", self.shown("--no-online stanza-create"))
+    }
+
+    /// Runs a command whose standard output is data.
+    async fn attempt(&self, words: &[&str]) -> Result<Finished> {
+        let program = Program::new(PROGRAM).args(&self.arguments).args(["--log-level-console=off", "--log-level-stderr=warn"]);
+        match program.args(words).in_directory("/").keeping(MOST_OUTPUT).patience(STALL).run(&Cancel::never(), None).await {
+            Err(RunError::Io { source, .. }) => bail!("cannot run `{PROGRAM}`: {source}; install it"),
+            done => Ok(done?),
+        }
+    }
+
+    async fn run(&self, words: &[&str]) -> Result<String> {
+        let done = self.attempt(words).await?;
+        ensure!(done.success(), "{}", errors_in(&done.stderr));
+        ensure!(done.stdout.len() < MOST_OUTPUT, "its listing has more than {} MiB", MOST_OUTPUT >> 20);
+        Ok(done.stdout)
+    }
+
+    async fn read(&self, words: &[&str]) -> Result<String> {
+        let words = [&["--repo=1", "--io-timeout=10"], words].concat();
+        let late = |_| anyhow!("it has not responded within {} s", READ.as_secs());
+        Deadline::after(READ).bound("the repository", self.run(&words)).await.map_err(late)?
+    }
+
+    async fn info(&self, more: &[&str]) -> Result<Info> {
+        let json = self.read(&[more, &["--output=json", "info"]].concat()).await?;
+        Info::parse(&json).map_err(|error| anyhow!(abridged(&format!("{error:#}"))))
+    }
+
+    pub(in crate::operation) async fn details(&self, label: &str) -> Result<Details> {
+        self.info(&[&format!("--set={label}")]).await?.details().with_context(|| format!("the repository has no backup {label}"))
+    }
+
+    pub(in crate::operation) async fn catalogue(&self) -> Result<Catalogue> {
+        self.read_catalogue().await.with_context(|| format!("cannot read the repository {}", self.repository))
+    }
+
+    /// The backups are read first, so the listing has the WAL of each.
+    async fn read_catalogue(&self) -> Result<Catalogue> {
+        let info = self.info(&[]).await?;
+        if !info.has_stanza() {
+            return Ok(Catalogue::default());
+        }
+        let archive = format!("archive/{}", self.repository.stanza);
+        let json = self.run(&["--repo=1", "--recurse", "--output=json", "repo-ls", &archive]).await?;
+        let listing = blocking(move || Listing::parse(&json)).await?;
+
+        let mut histories = BTreeMap::new();
+        for (path, time) in listing.history_files() {
+            let key = (path.clone(), time);
+            let known = locked(&self.cache).histories.get(&key).cloned();
+            let text = match known {
+                Some(text) => text,
+                None => self.read(&["repo-get", &format!("{archive}/{path}")]).await?,
+            };
+            locked(&self.cache).histories.insert(key, text.clone());
+            histories.insert(path.clone(), text);
+        }
+        Ok(blocking(move || info.with_archive(&listing, &histories)).await)
+    }
+
+    /// The times in the last of the archived `segments` for which `is_enough` holds. They are listed newest first, and belong to the
+    /// system in `data`.
+    pub(in crate::operation) async fn last_times(&self, segments: &[String], data: &Path, is_enough: fn(&Times) -> bool) -> Result<Times> {
+        let file = data.join("pg_wal/RECOVERYXLOG.times");
+        let (path, destination) = (format!("--pg1-path={}", data.display()), file.display().to_string());
+        for name in segments {
+            let done = self.attempt(&["--repo=1", "--no-archive-async", &path, "archive-get", name, &destination]).await?;
+            ensure!(done.success(), "cannot fetch {name}: {}", errors_in(&done.stderr));
+            let file = file.clone();
+            let times = blocking(move || records::times_in(&file).and_then(|times| tree::remove(&file).map(|()| times))).await?;
+            if is_enough(&times) {
+                return Ok(times);
+            }
+        }
+        Ok(Times::default())
+    }
+
+    pub(in crate::operation) async fn last_commits(&self, suspects: Vec<Suspect>, data: &Path) -> Result<LastCommits> {
+        let mut results = Vec::new();
+        for suspect in suspects {
+            let known = locked(&self.cache).last_commits.iter().find(|(other, _)| *other == suspect).map(|(_, commit)| *commit);
+            let commit = match known {
+                Some(commit) => commit,
+                None => {
+                    let times = self.last_times(&suspect.segments, data, |times| times.commit.is_some()).await?;
+                    times.commit.map(jiff::Timestamp::as_second)
+                }
+            };
+            results.push((suspect, commit));
+        }
+        let commits = results.iter().filter_map(|(suspect, commit)| Some((suspect.timeline, (*commit)?))).collect();
+        locked(&self.cache).last_commits = results;
+        Ok(commits)
+    }
+
+    /// Fails if this user could not archive into a directory, as on a read-only mount. A child process asks, because a mount can hang.
+    pub(in crate::operation) async fn ensure_writable(&self) -> Result<()> {
+        let Some(directory) = self.repository.directory() else { return Ok(()) };
+        let archive = directory.join("archive").join(&self.repository.stanza);
+        let done = Program::new("test").arg("-w").arg(&archive).run(&Cancel::never(), Some(Deadline::after(READ))).await?;
+        ensure!(done.success(), "cannot write to {}", archive.display());
+        Ok(())
+    }
+
+    pub(in crate::operation) async fn annotate(&self, label: &str, key: &str, value: &str) -> Result<()> {
+        let words = ["--repo=1", &format!("--set={label}"), &format!("--annotation={key}={value}"), "annotate"];
+        self.run(&words).await.map(drop).with_context(|| format!("cannot annotate the backup {label}"))
+    }
+
+    /// Makes the system in the directory `data` the stanza's current one. `action` is `stanza-create` or `stanza-upgrade`.
+    pub(in crate::operation) async fn register(&self, action: &str, data: &Path) -> Result<()> {
+        let words = [&format!("--pg1-path={}", data.display()), "--no-online", action];
+        self.run(&words).await.map(drop).with_context(|| format!("`{PROGRAM} {action}` has failed"))
+    }
+
+    /// Deletes a full backup, and those that depend on it.
+    pub(in crate::operation) async fn delete(&self, label: &str) -> Result<()> {
+        self.expire(KEEP_ALL, &[&format!("--set={label}")]).await.with_context(|| format!("cannot delete the backup {label}"))
+    }
+
+    /// Deletes the WAL from before all backups, of which `full_count` are full ones.
+    pub(in crate::operation) async fn delete_old_wal(&self, full_count: usize) -> Result<()> {
+        self.expire(&full_count.to_string(), &[]).await.context("cannot delete the WAL of the expired backups")
+    }
+
+    /// Overrides each of pgBackRest's own rules, which a file or a variable may set.
+    async fn expire(&self, wal_of_last: &str, more: &[&str]) -> Result<()> {
+        let rules = [
+            "--repo=1",
+            "--repo1-retention-full-type=count",
+            &format!("--repo1-retention-full={KEEP_ALL}"),
+            &format!("--repo1-retention-diff={KEEP_ALL}"),
+            "--repo1-retention-archive-type=full",
+            &format!("--repo1-retention-archive={wal_of_last}"),
+        ];
+        let program = Program::new(PROGRAM).args(&self.arguments).args(rules).args(more).arg("expire").in_directory("/");
+        let done = program.patience(DELETION_STALL).run(&Cancel::never(), None).await?;
+        ensure!(done.success(), "{}", errors_in(&format!("{}\n{}", done.stdout, done.stderr)));
+        Ok(())
+    }
+}

@@ -1,0 +1,199 @@
+//! The generated `archive_command` and `restore_command`. They run pgBackRest, and give up when it makes no progress.
+//!
+//! pgBackRest waits minutes for a frozen repository, and PostgreSQL waits for pgBackRest before it streams, promotes or exits. The commands
+//! watch the processes instead of probing the repository, so a healthy one gets no extra request. All functions block, and run in the data
+//! directory.
+
+use std::ffi::OsString;
+use std::fs;
+use std::io::Write as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+
+use super::discard;
+use crate::postgres::datadir::wal::{self, Status};
+use crate::postgres::process::archive_worker;
+use crate::postgres::process::processes::{self, State};
+use crate::settings::repository::PROGRAM;
+
+/// The archiver's last error. Backups, clones and rewinds omit this directory.
+pub(crate) const ARCHIVER_ERROR: &str = "pg_stat_tmp/archiver-error";
+
+/// The times of the last timeouts. A promotion asks for several files, and waits only for the first.
+const PUSH_TIMED_OUT: &str = "pg_stat_tmp/archive-push-timeout";
+const GET_TIMED_OUT: &str = "pg_stat_tmp/archive-get-timeout";
+
+/// For how long after a timeout the repository is not tried.
+const BACKOFF: Duration = Duration::from_secs(20);
+
+/// How long pgBackRest may be idle while it archives, while it fetches, and while a promotion waits for it.
+const PUSH_LIMIT: Duration = Duration::from_secs(10);
+const GET_LIMIT: Duration = Duration::from_secs(3);
+const PROMOTION_LIMIT: Duration = Duration::from_secs(1);
+
+const POLL: Duration = Duration::from_millis(250);
+
+/// To PostgreSQL, this is a failed attempt or a missing file. A status above 125 would stop a standby.
+const FAILED: u8 = 1;
+const HIGHEST_STATUS: u8 = 125;
+
+/// How a run of pgBackRest has ended.
+struct Ended {
+    status: u8,
+    output: String,
+    has_timed_out: bool,
+}
+
+impl Ended {
+    fn failure(output: String, has_timed_out: bool) -> Self {
+        Self { status: FAILED, output: output + "\n", has_timed_out }
+    }
+}
+
+/// Archives the WAL file at `path`, with pgBackRest's `options`. Returns the exit status.
+pub fn push(path: &Path, options: &[OsString]) -> u8 {
+    let data_dir = std::env::current_dir().unwrap_or_default();
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let may_discard = discard::is_allowed(&data_dir);
+    let has_just_failed = is_recent(PUSH_TIMED_OUT) || (may_discard && is_recent(ARCHIVER_ERROR));
+    let status = if has_just_failed { FAILED } else { try_to_push(path, options, &data_dir) };
+    if status == 0 {
+        if may_discard && discard::forbid(&data_dir).is_ok() {
+            report("the backup repository works again, so no more WAL is discarded\n");
+        }
+        return 0;
+    }
+    if may_discard && discard::record(&data_dir, &name) {
+        report(&format!("discarded {name}, because `quorate discard-wal` is in effect\n"));
+        return 0;
+    }
+    status
+}
+
+fn try_to_push(path: &Path, options: &[OsString], data_dir: &Path) -> u8 {
+    let mut command = Command::new(PROGRAM);
+    command.args(options).arg(format!("--pg1-path={}", data_dir.display()));
+    // The worker archives only the files that are marked as ready.
+    if !wal::status_file(data_dir, &path.file_name().unwrap_or_default().to_string_lossy(), Status::Ready).exists() {
+        command.arg("--no-archive-async");
+    }
+    command.arg("archive-push").arg(path);
+
+    let mut workers = Vec::new();
+    let working = |client| {
+        workers.retain(|pid| processes::Stat::of(*pid).is_some_and(|stat| !stat.ended));
+        if workers.is_empty() {
+            workers = archive_worker::find(data_dir);
+        }
+        if workers.is_empty() { vec![client] } else { workers.clone() }
+    };
+    let ended = run(command, working, || PUSH_LIMIT);
+    report(&ended.output);
+    // A full disk may refuse these files, and the result matters more.
+    let _ = if ended.status == 0 { fs::remove_file(ARCHIVER_ERROR) } else { fs::write(ARCHIVER_ERROR, &ended.output) };
+    if ended.has_timed_out {
+        let _ = fs::write(PUSH_TIMED_OUT, "");
+    }
+    ended.status
+}
+
+/// Fetches the WAL file `name` to `path`, with pgBackRest's `options`. Returns the exit status.
+pub fn get(name: &str, path: &Path, options: &[OsString]) -> u8 {
+    if is_recent(GET_TIMED_OUT) {
+        return FAILED;
+    }
+    let mut command = Command::new(PROGRAM);
+    command.args(options).arg(format!("--pg1-path={}", std::env::current_dir().unwrap_or_default().display()));
+    command.args(["--no-archive-async", "archive-get", name]).arg(path);
+    let limit = || if Path::new("promote").exists() { PROMOTION_LIMIT } else { GET_LIMIT };
+    let ended = run(command, |client| vec![client], limit);
+    report(&ended.output);
+    if ended.has_timed_out {
+        let _ = fs::write(GET_TIMED_OUT, "");
+    }
+    ended.status
+}
+
+/// Runs `command`, until the processes that are `working` for it have been idle for the `limit`. A detached worker continues after that.
+fn run(mut command: Command, mut working: impl FnMut(i32) -> Vec<i32>, limit: impl Fn() -> Duration) -> Ended {
+    let child = match command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn() {
+        Ok(child) => child,
+        Err(error) => return Ended::failure(format!("ERROR: cannot run `{PROGRAM}`: {error}"), false),
+    };
+    let pid = child.id().cast_signed();
+    let (sender, receiver) = mpsc::channel();
+    std::thread::spawn(move || sender.send(child.wait_with_output()));
+
+    let mut idle = Duration::ZERO;
+    let mut last_traffic = None;
+    let output = loop {
+        match receiver.recv_timeout(POLL) {
+            Ok(Ok(output)) => break output,
+            Ok(Err(_)) | Err(RecvTimeoutError::Disconnected) => return Ended::failure(format!("ERROR: lost `{PROGRAM}`"), false),
+            Err(RecvTimeoutError::Timeout) => {}
+        }
+        let (traffic, needs_processor) = activity(working(pid));
+        if last_traffic.replace(traffic).is_some_and(|last| last != traffic) {
+            idle = Duration::ZERO;
+        } else if !needs_processor {
+            idle += POLL;
+        }
+        if idle >= limit() {
+            processes::kill_tree(pid);
+            return Ended::failure(format!("ERROR: the backup repository has not responded for {} s", idle.as_secs()), true);
+        }
+    };
+    let status = output.status.code().and_then(|code| u8::try_from(code).ok()).filter(|code| *code <= HIGHEST_STATUS);
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    Ended { status: status.unwrap_or(FAILED), output: text, has_timed_out: false }
+}
+
+/// The bytes that these processes and their descendants have moved, and whether one of them is running.
+fn activity(mut pending: Vec<i32>) -> (u64, bool) {
+    let mut traffic = 0_u64;
+    let mut needs_processor = false;
+    while let Some(pid) = pending.pop() {
+        traffic = traffic.wrapping_add(processes::bytes_moved(pid).unwrap_or_default());
+        needs_processor |= processes::state_and_ticks(pid).is_some_and(|(state, _)| state == State::Runnable);
+        pending.extend(processes::child_pids(pid));
+    }
+    (traffic, needs_processor)
+}
+
+/// A time in the future comes from a clock that was set back.
+fn is_recent(file: &str) -> bool {
+    let written = fs::metadata(file).and_then(|metadata| metadata.modified());
+    written.is_ok_and(|time| time.elapsed().is_ok_and(|age| age < BACKOFF))
+}
+
+/// Writes to the server's log, which may be on a full disk.
+fn report(text: &str) {
+    let _ = std::io::stderr().write_all(text.as_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run_script(script: &str, limit: Duration) -> (u8, bool) {
+        let mut command = Command::new("sh");
+        command.args(["-c", script]);
+        let ended = run(command, |client| vec![client], || limit);
+        (ended.status, ended.has_timed_out)
+    }
+
+    #[test]
+    fn idle_program_times_out_and_slow_one_finishes() {
+        assert_eq!(run_script("exec sleep 300", PROMOTION_LIMIT), (FAILED, true));
+        assert_eq!(run_script("for i in $(seq 40); do sleep 0.1; echo $i; done", GET_LIMIT), (0, false));
+    }
+
+    #[test]
+    fn no_status_stops_a_standby() {
+        for (script, status) in [("exit 1", 1), ("exit 103", 103), ("exit 127", FAILED), ("kill -9 $$", FAILED)] {
+            assert_eq!(run_script(script, PUSH_LIMIT), (status, false), "{script}");
+        }
+    }
+}

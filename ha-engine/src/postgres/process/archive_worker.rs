@@ -1,0 +1,85 @@
+//! The background worker of pgBackRest's asynchronous `archive-push`.
+//!
+//! It detaches from the server, and keeps reading `pg_wal` after a shutdown. It would archive a segment that a rewind is overwriting, or
+//! acknowledge a name that new data use again.
+
+use std::fs;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use dcs_core::Deadline;
+
+use super::processes;
+use crate::postgres::datadir::layout;
+use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+
+const ROLE: &[u8] = b"archive-push:async";
+const POLL: Duration = Duration::from_millis(10);
+
+/// The workers that archive the WAL of `data_dir`. Blocks.
+pub(crate) fn find(data_dir: &Path) -> Vec<i32> {
+    let spellings = [fs::canonicalize(data_dir), std::path::absolute(layout::without_trailing_slash(data_dir))];
+    let directories = Vec::from_iter(spellings.into_iter().flatten().map(|path| path.join("pg_wal")));
+    processes::pids().filter(|pid| directories.iter().any(|wal| is_worker_for(*pid, wal))).collect()
+}
+
+fn is_worker_for(pid: i32, wal: &Path) -> bool {
+    let Ok(line) = fs::read(format!("/proc/{pid}/cmdline")) else { return false };
+    let has_argument = |wanted: &[u8]| line.split(|byte| *byte == 0).any(|word| word == wanted);
+    if !has_argument(ROLE) || !has_argument(wal.as_os_str().as_bytes()) {
+        return false;
+    }
+    // The same path can name another directory in a container.
+    let identity = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
+    identity(Path::new(&format!("/proc/{pid}/root{}", wal.display()))) == identity(wal)
+}
+
+impl LocalPostgres {
+    /// Sets the directory in which the worker acknowledges files.
+    pub(crate) fn set_archive_spool(&self, directory: PathBuf) {
+        self.cached().archive_spool = Some(directory);
+    }
+
+    /// Kills the worker, and removes its acknowledgements. The server must be stopped.
+    pub(crate) async fn stop_archive_worker(&self) {
+        let data_dir = self.data_dir();
+        let killed = blocking(move || Vec::from_iter(find(&data_dir).into_iter().flat_map(processes::kill_tree))).await;
+        if !killed.is_empty() {
+            tracing::info!("stopped pgBackRest's archive worker");
+        }
+        // One that hangs in the kernel dies before it runs again.
+        let deadline = Deadline::after(PROGRAM);
+        while killed.iter().any(processes::is_alive) && !deadline.has_passed() {
+            tokio::time::sleep(POLL).await;
+        }
+        let Some(spool) = self.cached().archive_spool.clone() else { return };
+        if let Err(error) = blocking(move || layout::remove(&spool)).await {
+            tracing::warn!("cannot clear pgBackRest's spool: {error}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_worker_of_this_directory_is_found() {
+        let root = tempfile::tempdir().unwrap();
+        let start = |role: &str, name: &str| {
+            let wal = root.path().join(name).join("pg_wal");
+            fs::create_dir_all(&wal).unwrap();
+            let mut command = tokio::process::Command::new("sh");
+            command.args(["-c", "read line", role]).arg(wal).stdin(std::process::Stdio::piped()).kill_on_drop(true).spawn().unwrap()
+        };
+        let processes = [start("archive-push:async", "data"), start("archive-push:async", "data2"), start("archive-push", "data")];
+        let expected = [i32::try_from(processes[0].id().unwrap()).unwrap()];
+        store_servers::eventually("the worker is found", Duration::from_secs(60), || async {
+            let found = find(&root.path().join("data/"));
+            if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
+        })
+        .await;
+    }
+}
