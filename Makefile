@@ -185,7 +185,7 @@ check: check-ui check-chart
 	scripts/check-paths
 	scripts/check-layout
 	scripts/ledger
-	shellcheck examples/routing/*.sh tests/src/hosts/boot.sh agent/src/cli/init/backup/*.sh packaging/image/*
+	shellcheck examples/routing/*.sh tests/src/hosts/boot.sh packaging/image/*
 	shellcheck --external-sources .ci/run scripts/{check-builds,check-tiers,dependency-cache,install-test-worker,package,protoc-shim,run-tests,test-compat} tests/package/* packaging/debian/postinst
 	shellcheck --external-sources scripts/manifests tests/pods/{base-image,cluster,isolate,run} packaging/helm/quorate/files/*.sh
 	@# It builds the tests, and `make test` reuses that build.

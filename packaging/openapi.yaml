@@ -632,7 +632,7 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         "408": {$ref: "#/components/responses/Timeout"}
         "413": {$ref: "#/components/responses/TooLarge"}
-        "422": {description: "This is a standby cluster, or a primary without `quorate.backup_command`.", content: {text/plain: {}}}
+        "422": {description: "This is a standby cluster, or a primary that takes no backups.", content: {text/plain: {}}}
         "503": {$ref: "#/components/responses/OperationFailed"}
 
   /operation/backups:
@@ -651,6 +651,43 @@ paths:
         "408": {$ref: "#/components/responses/Timeout"}
         "413": {$ref: "#/components/responses/TooLarge"}
         "503": {$ref: "#/components/responses/OperationFailed"}
+
+  /operation/catalogue:
+    post:
+      operationId: getCatalogue
+      tags: [operations]
+      summary: The backups in this member's repository
+      security: [{basic: []}, {}]
+      responses:
+        "200":
+          description: Null if the member is still reading the repository after 40 seconds. Ask again.
+          content: {application/json: {schema: {oneOf: [{$ref: "#/components/schemas/Catalogue"}, {type: "null"}]}}}
+        "400": {$ref: "#/components/responses/BadOperation"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "422": {description: "The member has no `quorate.backup`, or cannot read the repository.", content: {text/plain: {}}}
+
+  /operation/expire:
+    post:
+      operationId: confirmExpiry
+      tags: [operations]
+      summary: Confirm the expiry that the primary's catalogue shows
+      security: [{basic: []}, {}]
+      requestBody:
+        required: true
+        content: {application/json: {schema: {$ref: "#/components/schemas/Expiry"}}}
+      responses:
+        "200":
+          description: The primary deletes the backups next.
+          content: {application/json: {schema: {type: "null"}}}
+        "400": {$ref: "#/components/responses/BadOperation"}
+        "401": {$ref: "#/components/responses/Unauthorized"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/Timeout"}
+        "409": {description: "The member is no primary, it is busy, or the backups have changed.", content: {text/plain: {}}}
+        "413": {$ref: "#/components/responses/TooLarge"}
 
   /operation/assess:
     post:
@@ -1387,8 +1424,8 @@ components:
 
     BackupReason:
       type: string
-      description: "`new_data` follows a major upgrade or a restore."
-      enum: [first, schedule, new_data, archive_gap, request]
+      description: "`new_data` follows a major upgrade or a restore, and `replacement` a missing or damaged backup."
+      enum: [first, schedule, new_data, archive_gap, replacement, request]
 
     Backup:
       type: object
@@ -1400,7 +1437,66 @@ components:
         started_ms: {type: integer, format: int64, description: The Unix time of its start.}
         ended_ms: {type: [integer, "null"], format: int64, description: The Unix time of its end.}
         error: {type: [string, "null"], description: Why it failed.}
+        label: {type: string, description: Its name in the repository of `quorate.backup`.}
+        damage: {type: string, description: The damaged pages that it has found in the database.}
         subject: {type: object, description: Internal. The identity of its data.}
+
+    Catalogue:
+      type: object
+      required: [backups, windows, bytes]
+      properties:
+        repository: {type: string, description: The directory or URL.}
+        has_stanza: {type: boolean}
+        backups:
+          type: array
+          description: Oldest first.
+          items:
+            type: object
+            required: [label, type, started_ms, ended_ms, version, timeline, database_bytes, repository_bytes, state]
+            properties:
+              label: {type: string}
+              type: {type: string, enum: [full, diff, incr]}
+              started_ms: {type: integer, format: int64}
+              ended_ms: {type: integer, format: int64}
+              version: {type: integer, description: PostgreSQL's major version.}
+              timeline: {type: integer}
+              database_bytes: {type: integer, format: int64}
+              repository_bytes: {type: integer, format: int64}
+              state: {type: string, enum: [ok, page_errors, damaged, lacks_wal, other_timeline]}
+        windows:
+          type: array
+          description: The spans of time that can be restored, oldest first.
+          items:
+            type: object
+            required: [from_ms, to_ms, version]
+            properties:
+              from_ms: {type: integer, format: int64}
+              to_ms: {type: integer, format: int64}
+              version: {type: integer}
+        bytes: {type: integer, format: int64, description: The size of the backups and the archive.}
+        gap:
+          type: [array, "null"]
+          description: The first and the last missing segment after the newest backup. Only the primary reports this and the following.
+          items: {type: string}
+        wrong_timeline: {type: [string, "null"], description: Why a recovery would not follow the primary's timeline.}
+        foreign_timeline: {type: [integer, "null"], description: Another cluster's higher timeline.}
+        lack_of_space: {type: [string, "null"], description: Why a restore would not fit beside the data.}
+        expiry: {oneOf: [{$ref: "#/components/schemas/Expiry"}, {type: "null"}]}
+
+    Expiry:
+      type: object
+      required: [days, outdated]
+      properties:
+        days: {type: [integer, "null"], description: "The retention. Without a valid one, nothing expires."}
+        former_days: {type: [integer, "null"], description: A longer retention that was in effect. Nothing expires until a confirmation.}
+        outdated: {type: array, items: {type: string}, description: The labels of the backups outside the retention.}
+        last_sound:
+          type: [object, "null"]
+          description: The newest backup without page errors, if it is among them. It stays until a confirmation.
+          required: [label, bytes]
+          properties:
+            label: {type: string}
+            bytes: {type: integer, format: int64}
 
     BackupStatus:
       type: object
@@ -1413,7 +1509,7 @@ components:
         running:
           description: The backup in progress, or an interrupted one that the next primary repeats.
           oneOf: [{$ref: "#/components/schemas/Backup"}, {type: "null"}]
-        has_command: {type: boolean, description: This member has `quorate.backup_command`.}
+        has_command: {type: boolean, description: This member has `quorate.backup` or `quorate.backup_command`.}
         has_schedule: {type: boolean}
         has_recovery: {type: boolean, description: This member has `quorate.recovery`.}
         overdue:
@@ -1424,6 +1520,16 @@ components:
           maxItems: 2
         is_running_here: {type: boolean, description: This member is the primary and runs the backup.}
         progress: {type: [string, "null"], description: The last line of output of the backup that runs on this member.}
+        rehearsal:
+          type: object
+          description: The last rehearsal of a restore.
+          required: [ended_ms, error]
+          properties:
+            ended_ms: {type: integer, format: int64}
+            error: {type: [string, "null"], description: Why it failed.}
+        expiry_error: {type: string, description: Why the last expiry failed.}
+        rehearsals_since_ms: {type: integer, format: int64, description: Internal. The start of the schedule of rehearsals.}
+        member_retention: {type: integer, description: Internal. The longest retention among a member's own options.}
         requested: {type: [integer, "null"], format: int64, description: Internal. The ID of the pending request.}
         owed: {type: [object, "null"], description: Internal. A backup that stays due until one succeeds.}
         last_id: {type: integer, format: int64, description: Internal. The ID of the last backup that began.}
@@ -1472,6 +1578,7 @@ components:
             running_on: {type: [string, "null"]}
             failed: {type: boolean}
             overdue: {type: boolean}
+            catalogue: {oneOf: [{$ref: "#/components/schemas/Catalogue"}, {type: "null"}]}
         raft: {oneOf: [{$ref: "#/components/schemas/Raft"}, {$ref: "#/components/schemas/RaftProblem"}, {type: "null"}]}
 
     PageEvents:

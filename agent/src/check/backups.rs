@@ -60,7 +60,7 @@ pub(super) fn of_primary(status: &BackupStatus, scope: &str) -> Vec<Finding> {
 /// For a standby that may become the primary.
 pub(super) fn of_candidate(status: &BackupStatus) -> Option<Finding> {
     (status.has_schedule && !status.has_command).then(|| {
-        let cause = "it has no `quorate.backup_command`, so the backups would fail if it took over";
+        let cause = "it has neither `quorate.backup` nor `quorate.backup_command`, so the backups would fail if it took over";
         Warning.finding("backup.unconfigured", cause, "copy the backup settings from the primary's file, and reload")
     })
 }

@@ -22,6 +22,7 @@ mod node;
 mod own_file;
 mod preflight;
 mod probes;
+mod repository;
 mod routers;
 mod service;
 mod survey;

@@ -179,7 +179,7 @@ fn wal(node: &Node<'_>) -> Vec<Finding> {
     let (wal, settings) = (node.wal, &node.snapshot.settings);
     let gap = wal.archive_gap.iter().map(|gap| {
         let cause = format!("the archive lacks WAL between {} and {}, so a restore of an older backup ends there", gap.start, gap.end);
-        Critical.finding("archive.gap", cause, "take a new backup on the primary; an agent with `quorate.backup_command` does that")
+        Critical.finding("archive.gap", cause, "take a new backup on the primary; an agent that takes the backups does that")
     });
     let pending = wal.archive_failing.then(|| {
         let cause = format!("{} WAL files from before its promotion are not archived", wal.archive_pending);

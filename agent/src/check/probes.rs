@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use super::finding::Severity::Warning;
 use super::finding::{Diagnostics, Finding, Voters, is_fenced};
 use super::node::{self, Node, PeerFault};
+use super::repository::{self, ARCHIVE_GAP};
 use super::routers::RouterLog;
 use super::{backups, logins, own_file, preflight, service, survey, volumes};
 use crate::certificates::{Files, InUse};
@@ -155,8 +156,16 @@ pub(crate) async fn diagnose(
     }
 }
 
-/// Adds what the agent's `operator` knows about backups to its `diagnostics`.
-pub(crate) async fn with_backups(mut diagnostics: Diagnostics, handle: &EngineHandle, operator: &Operator) -> Diagnostics {
+/// Adds what the agent's `operator` knows about backups to the diagnostics that `diagnosis` returns. Monitoring causes no reading of the
+/// repository, because each one lists the whole archive.
+pub(crate) async fn with_backups(
+    diagnosis: impl Future<Output = Diagnostics>,
+    handle: &EngineHandle,
+    operator: &Operator,
+    depth: Depth,
+) -> Diagnostics {
+    let reading = async { depth == Depth::Full && operator.refresh_repository(LIMIT).await };
+    let (mut diagnostics, is_current) = tokio::join!(diagnosis, reading);
     let status = operator.backup_status();
     let snapshot = handle.snapshot();
     let scope = &snapshot.settings.scope;
@@ -165,9 +174,16 @@ pub(crate) async fn with_backups(mut diagnostics: Diagnostics, handle: &EngineHa
     if status.has_recovery && has_leader {
         own.push(backups::leftover_recovery());
     }
+    let is_standby_cluster = snapshot.settings.global.standby_cluster.is_some();
+    if !is_standby_cluster {
+        own.extend(repository::of_node(&status, is_current));
+    }
     if handle.primary_lease().is_some() {
-        diagnostics.findings.extend(backups::of_primary(&status, scope));
-    } else if !snapshot.settings.tags.nofailover() && snapshot.settings.global.standby_cluster.is_none() {
+        let knows_gap = diagnostics.findings.iter().any(|finding| finding.code == ARCHIVE_GAP);
+        let of_repository =
+            repository::of_primary(&status, scope).into_iter().filter(|finding| !(knows_gap && finding.code == ARCHIVE_GAP));
+        diagnostics.findings.extend(backups::of_primary(&status, scope).into_iter().chain(of_repository));
+    } else if !snapshot.settings.tags.nofailover() && !is_standby_cluster {
         own.extend(backups::of_candidate(&status));
         own.extend(backups::overdue_on_standby(&status));
     }

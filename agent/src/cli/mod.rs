@@ -1,6 +1,7 @@
 //! Entry points of `quorate` and `quoratectl`, also for programs that add their own stores.
 
 mod apply;
+mod archive;
 mod bundle;
 mod cluster;
 mod demo;
@@ -21,7 +22,7 @@ use dcs_core::registry::Registry;
 use ha_engine::postgres::lease_guard;
 
 use self::serve::{Service, act_as_init, check_for_upgrade, serve};
-use crate::config::{Environment, ValidateOptions};
+use crate::config::{Environment, ValidateOptions, WRAPPER};
 use crate::console::completions::{self, ForTheShell, Section};
 
 /// The program name of Patroni's witness.
@@ -82,6 +83,11 @@ enum Command {
     Deploy(deploy::Options),
     /// Install one member's files on this host. `deploy` does this on every host.
     Apply(apply::Options),
+    /// In an emergency, discard this node's WAL that waits for the archive. This leaves a gap in the backups.
+    DiscardWal(archive::DiscardOptions),
+    /// Run pgBackRest for PostgreSQL. The generated `archive_command` and `restore_command` use this command.
+    #[command(name = WRAPPER, hide = true, subcommand)]
+    Transfer(archive::Transfer),
     /// Start a temporary three-node cluster on this machine, kill its primary, and show the failover.
     Demo(demo::Options),
     /// Clean up after the demo that started this process.
@@ -206,6 +212,7 @@ pub fn main(registry: Registry) -> ExitCode {
     }
     let arguments = parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
     let environment = Environment::of_this_process();
+    crate::process::program::note_subcommands();
     if arguments.validate_config {
         let options = ValidateOptions { ignore_listen_port: arguments.ignore_listen_port };
         return crate::config::validate_config_with(registry, arguments.config.as_deref(), environment, options, arguments.print);
@@ -225,6 +232,8 @@ pub fn main(registry: Registry) -> ExitCode {
         Some(Command::Init(options)) => run_tool(init::run(&options, &registry)),
         Some(Command::Deploy(options)) => run_tool(deploy::run(&options, &registry)),
         Some(Command::Apply(options)) => run_tool(apply::run(&options)),
+        Some(Command::DiscardWal(options)) => run_tool(archive::discard(&options, environment)),
+        Some(Command::Transfer(transfer)) => transfer.run(),
         Some(Command::Router { config }) => serve(Service::Router, Some(&config), environment, registry),
         Some(Command::DemoJanitor) => demo::janitor(),
         Some(Command::LeaseGuard { generation, data_dir }) => match lease_guard::run(generation, data_dir) {

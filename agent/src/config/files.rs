@@ -1,9 +1,12 @@
 //! Settings that name files: `quorate.include`, `quorate.secret_files` and `quorate.relative_paths`.
 
+pub(super) mod pgbackrest;
+
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+use ha_engine::postgres::words::quote;
 use ha_engine::settings::values;
 use serde_json::Value;
 
@@ -43,6 +46,8 @@ const OTHER_PATHS: [&str; 9] = [
     "quorate.router.include",
     "raft.data_dir",
 ];
+
+const REPOSITORY_PATHS: [&str; 3] = ["ca_file", "config_file", "include_path"];
 
 /// Stands for the directory of the file that sets a command.
 pub(crate) const HERE: &str = "{here}";
@@ -85,7 +90,9 @@ pub(super) fn resolve_paths(tree: &mut Mapping) -> Result<(), KeyError> {
         return Ok(());
     }
     // The dynamic configuration is for all nodes.
-    for key in tls_settings().filter(|key| !key.starts_with("bootstrap.")).chain(OTHER_PATHS.map(str::to_owned)) {
+    let of_node = tls_settings().filter(|key| !key.starts_with("bootstrap.")).chain(OTHER_PATHS.map(str::to_owned));
+    let of_repositories = pgbackrest::REPOSITORIES.into_iter().flat_map(|section| REPOSITORY_PATHS.map(|key| format!("{section}.{key}")));
+    for key in of_node.chain(of_repositories) {
         let Some((value, place)) = tree.find(&key).map(|entry| (entry.node.to_value(), entry.place.clone())) else { continue };
         if let Some(path) = path_in(&key, &value).filter(|path| path.is_relative()) {
             tree.insert_at(&Vec::from_iter(key.split('.')), beside(&place, path).to_string_lossy().into(), &place);
@@ -101,17 +108,11 @@ fn resolve_command(tree: &mut Mapping, key: &str) {
     let Some((value, place)) = tree.find(key).map(|entry| (entry.node.to_value(), entry.place.clone())) else { return };
     let Some(command) = value.as_str().filter(|command| command.contains(HERE)) else { return };
     let directory: PathBuf = beside(&place, Path::new(".")).components().collect();
-    let mut word = quoted(&directory.to_string_lossy());
+    let mut word = quote(&directory.to_string_lossy());
     if key.starts_with("postgresql.") {
         word = word.replace('%', "%%");
     }
     tree.insert_at(&Vec::from_iter(key.split('.')), command.replace(HERE, &word).into(), &place);
-}
-
-/// `word` as one argument of a shell command.
-pub(crate) fn quoted(word: &str) -> String {
-    let is_plain = word.chars().all(|letter| letter.is_ascii_alphanumeric() || "/._-:".contains(letter));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 /// Applies `quorate.secret_files`: sets each listed setting to the content of its file. Returns warnings.

@@ -229,7 +229,8 @@ impl LocalConfig {
 
     /// The settings of `dynamic` that have no effect on this node.
     pub(crate) fn overrides(&self, dynamic: &Map<String, Value>) -> Vec<Override> {
-        overrides::find(dynamic, &self.tree, &self.places)
+        let tree = super::node::with_archiving(self, dynamic).unwrap_or_else(|_| self.tree.clone());
+        overrides::find(dynamic, &tree, &self.places)
     }
 
     /// The superuser's login, if the configuration has a usable one.

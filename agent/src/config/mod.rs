@@ -49,9 +49,12 @@ pub use self::env::Environment;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::env::{CONFIGURATION, PREFIX};
 pub use self::error::{ConfigError, KeyError, KeyPlace};
-pub(crate) use self::files::{HERE, quoted};
+pub(crate) use ha_engine::postgres::words::quote as quoted;
+
+pub(crate) use self::files::HERE;
 pub(crate) use self::generate::running::{OWN_PARAMETERS, RunningServer};
 pub use self::local::LocalConfig;
+pub(crate) use self::node::archiving::WRAPPER;
 pub(crate) use self::overrides::Override;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::reload::AgentSettings;

@@ -1,5 +1,7 @@
 //! Builds [`EffectiveSettings`] from the local and the dynamic configuration.
 
+pub(super) mod archiving;
+
 use std::path::{Path, PathBuf};
 
 use dcs_core::model::MemberName;
@@ -16,12 +18,11 @@ use super::sections::{bootstrap, postgresql, tags, volumes, watchdog};
 /// The settings of this node under `dynamic`, with warnings about adjusted or rejected values.
 pub(super) fn effective(local: &LocalConfig, dynamic: &Map<String, Value>) -> Result<(EffectiveSettings, Vec<String>), ConfigError> {
     let (mut global, mut warnings) = GlobalConfig::from_document(dynamic).map_err(unusable)?;
-    let merged = merge::effective(dynamic, local.tree()).map_err(|error| local.located(error))?;
+    let merged = merge::effective(dynamic, &with_archiving(local, dynamic)?).map_err(|error| local.located(error))?;
     warnings.extend(merged.warnings);
     let root = Section::root(&merged.tree, local.places());
     check_citus(&root)?;
     site(local)?;
-    local.operations()?;
     local.volumes()?;
     local.bootstrap_superuser()?;
     if let Some(guard) = lease_guard(&root)? {
@@ -46,6 +47,15 @@ pub(super) fn effective(local: &LocalConfig, dynamic: &Map<String, Value>) -> Re
         scope,
     };
     Ok((settings, warnings))
+}
+
+/// The local configuration, with the settings that follow from its repository.
+pub(super) fn with_archiving(local: &LocalConfig, dynamic: &Map<String, Value>) -> Result<Map<String, Value>, ConfigError> {
+    let mut tree = local.tree().clone();
+    if let Some(repository) = local.operations()?.repository {
+        archiving::add(&mut tree, dynamic, &repository, crate::process::program::with_subcommands());
+    }
+    Ok(tree)
 }
 
 /// All errors that prevent startup, except those that another error hides.

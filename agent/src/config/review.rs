@@ -16,7 +16,8 @@ const MOST: usize = 50;
 /// The longest value that a message quotes, in characters.
 const QUOTED: usize = 60;
 
-pub(crate) const BACKUP_SCHEDULE: &str = "quorate.backup_schedule";
+/// The keys of `quorate` that hold a cron expression.
+pub(crate) const SCHEDULES: [&str; 3] = ["backup_schedule", "backup_full_schedule", "backup_rehearsal_schedule"];
 
 /// One finding.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -137,15 +138,18 @@ pub(crate) fn mistakes_given(document: &Map<String, Value>, accepted: &[&Vec<Str
     all.take(MOST).map(|mistake| Mistake { text: secrets::hide_in_urls(&mistake.text), ..mistake }).collect()
 }
 
-/// Refuses a change to an invalid backup schedule. The agents would replace the working schedule with a nightly one.
+/// Refuses a change to an invalid backup schedule. The agents would replace the working schedule with a default.
 pub(crate) fn check_new_schedule(before: &Map<String, Value>, after: &Map<String, Value>) -> Result<(), String> {
-    let Some(schedule) = at(after, BACKUP_SCHEDULE) else { return Ok(()) };
-    let alone = Map::from_iter([("quorate".to_owned(), json!({"backup_schedule": schedule}))]);
-    if at(before, BACKUP_SCHEDULE) == Some(schedule) || mistakes(&alone).is_empty() {
-        return Ok(());
+    for key in SCHEDULES {
+        let path = format!("quorate.{key}");
+        let Some(schedule) = at(after, &path) else { continue };
+        let alone = Map::from_iter([("quorate".to_owned(), json!({key: schedule}))]);
+        if at(before, &path) != Some(schedule) && !mistakes(&alone).is_empty() {
+            let wanted = "a cron expression (minute, hour, day, month, weekday), such as `0 2 * * *`";
+            return Err(format!("`{path}` cannot be `{}`: it must be {wanted}", quoted(schedule)));
+        }
     }
-    let wanted = "a cron expression (minute, hour, day, month, weekday), such as `0 2 * * *`";
-    Err(format!("`{BACKUP_SCHEDULE}` cannot be `{}`: it must be {wanted}", quoted(schedule)))
+    Ok(())
 }
 
 /// The server parameters outside `postgresql.parameters`, where `edit-config -s` puts them.
@@ -228,6 +232,18 @@ mod tests {
         ] {
             let found = mistakes(document.as_object().unwrap());
             assert!(matches!(&found[..], [one] if one.is_invalid == is_invalid && one.text.contains(words)), "{document}: {found:?}");
+        }
+    }
+
+    /// The chart's test renders the same expressions.
+    #[test]
+    fn the_agent_and_the_chart_accept_the_same_schedules() {
+        let lists: Value = serde_json::from_str(include_str!("../../../tests/pods/schedules.json")).unwrap();
+        for (list, is_accepted) in [("accepted", true), ("refused", false)] {
+            for (schedule, key) in lists[list].as_array().unwrap().iter().zip(SCHEDULES.iter().cycle()) {
+                let document = json!({"quorate": {*key: schedule}});
+                assert_eq!(check_new_schedule(&Map::new(), document.as_object().unwrap()).is_ok(), is_accepted, "{schedule}");
+            }
         }
     }
 

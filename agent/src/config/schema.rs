@@ -94,10 +94,17 @@ const QUORATE: &[(&str, Below)] = keys![
     "low_ttl" "lease_guard" "keep_divergent_wal" "hang_timeout" "max_crashes" "failover_on_full_disk" "sync_second_site"
     "drain_timeout" "hold_timeout" "archive_keep_size" "last_backup_lsn" "reinit_on_missing_wal" "secret_files" "relative_paths"
     "bin_dirs" "upgrade_hook" "restore_method" "raft_names" "backup_command" "backup_schedule" "backup_timeout" "strict"
-    "member_file" "reserve_file" "restart_timeout" "include" "stopped",
+    "member_file" "reserve_file" "restart_timeout" "include" "stopped"
+    "backup_full_schedule" "backup_rehearsal_schedule" "backup_retention_days" "backup_processes",
+    "backup": Keys(REPOSITORY),
     "bootstrap_superuser": Keys(keys!["username" "password"]),
-    "recovery": Keys(keys!["method" "precondition" "target_time" "target_timeline" "dcs" "pg_hba"]),
+    "recovery": Keys(keys!["method" "precondition" "target_time" "target_timeline" "dcs" "pg_hba" "reuse_repository",
+        "source": Keys(REPOSITORY)]),
     "router": Keys(keys!["include" "console" "databases" "replica_databases" "max_replica_lag"]),
+];
+const REPOSITORY: &[(&str, Below)] = keys![
+    "repository" "region" "endpoint" "ca_file" "access_key_id" "secret_access_key" "session_token" "encryption_key" "stanza"
+    "config_file" "include" "include_path" "options" "recreate"
 ];
 const ETCD: &[(&str, Below)] = keys![
     "host" "hosts" "port" "url" "proxy" "use_proxies" "srv" "discovery_srv" "srv_domain" "srv_suffix" "protocol"

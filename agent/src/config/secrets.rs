@@ -8,7 +8,7 @@ pub(crate) use dcs_core::options::hide_in_urls;
 const HIDDEN: &str = "***";
 
 /// A key that contains one of these words holds a secret.
-const WORDS: [&str; 5] = ["passw", "token", "auth", "digest", "secret"];
+const WORDS: [&str; 7] = ["passw", "token", "auth", "digest", "secret", "cipher-pass", "encryption_key"];
 
 /// Whether `text` has the name of a secret in it.
 fn names_one(text: &str) -> bool {

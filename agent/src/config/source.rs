@@ -75,6 +75,7 @@ impl Findings {
     fn complete(&mut self, tree: &mut Mapping) -> Result<(), KeyError> {
         files::resolve_paths(tree)?;
         self.warnings.extend(files::read_secrets(tree)?);
+        files::pgbackrest::read_options(tree)?;
         self.warnings.extend(self.blanks.check(tree)?);
         Ok(())
     }

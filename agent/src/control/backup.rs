@@ -1,8 +1,8 @@
-//! Asks the primary for a backup, and waits for it. The agents complete it with or without this client.
+//! Asks the primary for a backup, its catalogue or an expiry. The agents complete the work with or without this client.
 
 use std::time::Duration;
 
-use ha_engine::operation::{Backup, BackupStatus};
+use ha_engine::operation::{Backup, BackupStatus, Expiry, RepositoryReport};
 use serde_json::json;
 
 use super::error::{Error, ErrorKind};
@@ -52,6 +52,36 @@ impl Session<'_> {
             tokio::time::sleep(POLL).await;
         }
     }
+
+    /// The content of the repository. The agent limits how long its reading may stall.
+    pub(crate) async fn catalogue(self) -> Result<RepositoryReport, Error> {
+        loop {
+            if let Some(report) = self.ask("catalogue", json!({})).await? {
+                return Ok(report);
+            }
+        }
+    }
+
+    /// Confirms the `expiry`, and waits until its backups are gone.
+    pub(crate) async fn expire(self, expiry: &Expiry) -> Result<(), Error> {
+        let () = self.ask("expire", json!(expiry)).await?;
+        let mut wait = self.wait();
+        let mut last_count = usize::MAX;
+        loop {
+            let status: BackupStatus = self.ask("backups", json!({})).await?;
+            if let Some(error) = status.backups.expiry_error {
+                return Err(Error::new(ErrorKind::Failed, format!("the expiry has failed: {error}")));
+            }
+            let count = self.catalogue().await?.backups.iter().filter(|backup| expiry.outdated.contains(&backup.label)).count();
+            if count == 0 {
+                return Ok(());
+            }
+            if count < last_count {
+                (last_count, wait) = (count, self.wait());
+            }
+            wait.again("the expiry is confirmed, and the primary is still deleting; `quoratectl backup --list` shows the rest").await?;
+        }
+    }
 }
 
 /// What the caller has last received as progress.
@@ -63,8 +93,13 @@ struct Reported {
 }
 
 fn outcome(ended: &Backup) -> Result<Backup, Error> {
-    match &ended.error {
-        None => Ok(ended.clone()),
-        Some(error) => Err(Error::new(ErrorKind::Failed, format!("the backup on {} has failed: {error}", ended.member))),
+    let member = &ended.member;
+    match (&ended.error, &ended.damage) {
+        (Some(error), _) => Err(Error::new(ErrorKind::Failed, format!("the backup on {member} has failed: {error}"))),
+        (None, Some(damage)) => {
+            let message = format!("{member} took the backup, but the database has damaged pages: {damage}\n\nhint: run `quoratectl check`");
+            Err(Error::new(ErrorKind::Failed, message))
+        }
+        (None, None) => Ok(ended.clone()),
     }
 }

@@ -39,7 +39,7 @@ pub(crate) struct Extras {
 #[derive(Debug)]
 pub(crate) enum Job {
     Command(Command, Extras),
-    Backup(Target),
+    Backup(Target, super::commands::backup::Action),
     Check(check::Options),
     RollingRestart(restart::Options),
     Start(Target),
@@ -58,7 +58,7 @@ impl Job {
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Command(command, _) => command.name(),
-            Self::Backup(_) => "backup",
+            Self::Backup(..) => "backup",
             Self::Check(_) => "check",
             Self::RollingRestart(_) => "restart",
             Self::Start(_) => "start",

@@ -87,7 +87,7 @@ pub(crate) enum TypedCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum OnClusters {
-    /// Take a backup on the primary now
+    /// Take a backup on the primary now, list the backups, or expire them
     Backup(operation::TypedBackup),
     /// Check that a failover would work; exit with 0 if sound, 1 on warnings, 2 on critical findings
     Check(TypedCheck),

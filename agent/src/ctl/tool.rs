@@ -178,7 +178,7 @@ async fn run_with(config: &LocalConfig, global: &Global, is_strict: bool, job: J
 /// Runs `job`, and returns the exit status.
 pub(super) async fn execute_job(context: &mut Context, job: Job) -> Result<u8, Failure> {
     match job {
-        Job::Backup(target) => backup::run(context, &target).await?,
+        Job::Backup(target, action) => backup::run(context, &target, action).await?,
         Job::Check(options) => return check::run(context, options).await,
         Job::RollingRestart(options) => restart::rolling::run(context, options).await?,
         Job::Start(target) => stop_start::start(context, &target).await?,

@@ -2,5 +2,6 @@
 
 pub(crate) mod clock;
 pub mod pid1;
+pub(crate) mod program;
 pub mod systemd;
 pub(crate) mod upgrade;

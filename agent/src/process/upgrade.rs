@@ -85,7 +85,7 @@ impl Upgrader {
     /// Notes where this program is installed. Call it at start, before the file is replaced. Blocks.
     pub(crate) fn new(local: &LocalConfig, log: LogHandle) -> Option<Self> {
         Some(Self {
-            program: installed_path()?,
+            program: super::program::installed_path()?,
             log,
             identity: Arc::new(watch::Sender::new(Some(identity(local)))),
             running: Arc::default(),
@@ -183,14 +183,4 @@ fn execute(program: &Path) -> String {
     let _ = hangup.thread_unblock();
     nix::sys::stat::umask(restricted);
     format!("cannot execute {}: {error}", program.display())
-}
-
-/// The path by which this program was started. It may be a symbolic link that an installation repoints.
-fn installed_path() -> Option<PathBuf> {
-    let running = std::env::current_exe().ok()?;
-    let name = PathBuf::from(std::env::args_os().next()?);
-    let search = std::env::var_os("PATH").unwrap_or_default();
-    let mut candidates = std::iter::once(name.clone()).chain(std::env::split_paths(&search).map(|directory| directory.join(&name)));
-    let found = candidates.find(|path| path.canonicalize().is_ok_and(|file| file == running));
-    found.and_then(|path| std::path::absolute(path).ok()).or(Some(running))
 }

@@ -1,6 +1,6 @@
-//! The metrics of the cluster's backups. Every member reports what the store records.
+//! The metrics of the cluster's backups. Every member reports what the store records, and what it has read in the repository.
 
-use ha_engine::operation::{Backup, BackupStatus};
+use ha_engine::operation::{Backup, BackupStatus, RepositoryReport};
 
 use super::metrics::Page;
 
@@ -27,5 +27,30 @@ pub(super) fn metrics_text(scope: &str, name: &str, status: &BackupStatus) -> St
         page.head("gauge", &metric, help);
         page.sample(&metric, "", value);
     }
+    if let Some(Ok(report)) = &status.repository {
+        add_repository(&mut page, report);
+    }
     page.text
+}
+
+fn add_repository(page: &mut Page, report: &RepositoryReport) {
+    let seconds = |unix_ms: i64| (unix_ms / 1000).to_string();
+    for (metric, help, value) in [
+        ("count", "Number of backups in the repository.", Some(report.backups.len().to_string())),
+        ("repository_bytes", "Size of the backups and the archive.", Some(report.bytes.to_string())),
+        (
+            "window_start_timestamp_seconds",
+            "Epoch seconds of the earliest time that can be restored.",
+            report.windows.first().map(|window| seconds(window.from_ms)),
+        ),
+        (
+            "window_end_timestamp_seconds",
+            "Epoch seconds of the latest time that could be restored at the last reading.",
+            report.windows.last().map(|window| seconds(window.to_ms)),
+        ),
+    ] {
+        let (metric, Some(value)) = (format!("quorate_backup_{metric}"), value) else { continue };
+        page.head("gauge", &metric, help);
+        page.sample(&metric, "", value);
+    }
 }

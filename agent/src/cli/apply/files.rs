@@ -1,19 +1,18 @@
 //! Decides which files in `/etc/quorate` change. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
 
 use super::occupant::Occupant;
 use crate::cli::bundle::edits::{Own, Replacement, changed_keys, must_write};
+use crate::cli::bundle::pgbackrest::{self, CONFIGURATION, ENCRYPTION_KEY, Retention, SCRIPTS};
 use crate::cli::bundle::state::State;
 use crate::cli::bundle::syntax::Syntax;
 use crate::cli::bundle::{Baselines, Bundle, Files, Layer, RECOVERY, baseline, is_layer, settings_in};
 use crate::cli::init::adopt;
 use crate::cli::init::render::INSTALLED;
-
-pub(super) const PGBACKREST: &str = "pgbackrest.conf";
 
 /// The state of the files after a run.
 pub(super) struct Outcome {
@@ -35,6 +34,10 @@ pub(super) fn names(bundle: &Bundle, state: Option<&State>) -> BTreeSet<String> 
     let mut names = BTreeSet::from([RECOVERY.to_owned()]);
     names.extend(bundle.kind().member_file());
     names.extend(state.iter().flat_map(|state| state.baselines.keys().cloned()));
+    if bundle.manifest.repository.is_some() {
+        names.extend([CONFIGURATION.to_owned(), Layer::Local.of(CONFIGURATION)]);
+        names.extend(SCRIPTS.map(|(name, _)| name.to_owned()));
+    }
     for name in bundle.files.keys() {
         names.insert(name.clone());
         names.extend(Syntax::of(name).map(|_| Layer::Local.of(name)));
@@ -58,6 +61,9 @@ pub(super) fn decide(bundle: &Bundle, state: Option<&State>, occupant: Occupant,
         changed_keys: BTreeSet::new(),
     };
     outcome.ensure_layers_unedited(bundle)?;
+    if let Some(key) = bundle.files.get(ENCRYPTION_KEY) {
+        pgbackrest::ensure_key_stays(&path_of(ENCRYPTION_KEY), present.get(ENCRYPTION_KEY).map(String::as_str), key)?;
+    }
     for name in state.iter().flat_map(|state| state.baselines.keys()).filter(|name| is_layer(name) && !bundle.files.contains_key(*name)) {
         outcome.remove(name);
     }
@@ -83,7 +89,9 @@ pub(super) fn decide(bundle: &Bundle, state: Option<&State>, occupant: Occupant,
     }
 
     outcome.settings = settings_in(&outcome.files, bundle.kind())?;
-    outcome.ensure_one_data_directory(&bundle.manifest.cluster)?;
+    if bundle.manifest.repository.is_some() {
+        outcome.prepare_backups(bundle, present, is_member)?;
+    }
     outcome.describe_changes(bundle, present, is_member)?;
     Ok(outcome)
 }
@@ -166,16 +174,35 @@ impl Outcome {
         }
     }
 
-    /// The archiver fails if pgBackRest expects the data elsewhere.
-    fn ensure_one_data_directory(&self, stanza: &str) -> Result<()> {
-        let Some(text) = self.files.get(PGBACKREST) else { return Ok(()) };
-        let archived = &Syntax::Ini.parse(text, PGBACKREST)?[stanza]["pg1-path"][0];
-        let real = |path: &Value| std::path::Path::new(INSTALLED).join(path.as_str().unwrap_or_default());
-        ensure!(
-            real(archived) == real(&self.settings["postgresql"]["data_dir"]),
-            "this host has its own `postgresql.data_dir`, which differs from `pg1-path` in {PGBACKREST}\n\n\
-             hint: set it in the directory's settings/NODE/patroni.yml too"
-        );
+    /// Leaves pgBackRest's configuration to the agent, and keeps the edits in one that an earlier version has installed.
+    fn prepare_backups(&mut self, bundle: &Bundle, present: &Files, is_member: bool) -> Result<()> {
+        // The agent cannot create a file in this directory.
+        self.files.entry(CONFIGURATION.to_owned()).or_default();
+        if !is_member {
+            return Ok(());
+        }
+        let before = settings_in(present, bundle.kind())?;
+        let location = &before["quorate"]["backup"]["repository"];
+        let has_moved = match location {
+            Value::Null => before["quorate"]["backup_command"].is_string() && bundle.manifest.is_new_repository,
+            location => *location != self.settings["quorate"]["backup"]["repository"],
+        };
+
+        let installed = present.get(CONFIGURATION).filter(|text| pgbackrest::is_installed_copy(text));
+        if let Some((text, baselines)) = installed.zip(self.former_baselines.get(CONFIGURATION)) {
+            let local = Layer::Local.of(CONFIGURATION);
+            let own =
+                pgbackrest::layers().map(|layer| Own { path: path_of(&layer), text: self.files.get(&layer).cloned(), may_conflict: false });
+            let edits = pgbackrest::edits_in(text, &path_of(CONFIGURATION), baselines, &own)?;
+            self.baselines.insert(CONFIGURATION.to_owned(), baselines.clone());
+            self.files.extend(edits.map(|edits| (local, edits)));
+        }
+        pgbackrest::ensure_no_conflict(present, &self.files, has_moved)?;
+        let unused = pgbackrest::unused_scripts(present, &self.settings, INSTALLED)?;
+        // PostgreSQL runs the scripts until the agent has loaded the new settings.
+        if installed.is_none() {
+            self.files.retain(|name, _| !unused.contains(&name.as_str()));
+        }
         Ok(())
     }
 
@@ -201,31 +228,27 @@ impl Outcome {
             self.changed_keys.extend(keys);
         }
         self.changed_keys.extend(of_settings);
+        self.changed_keys.extend(pgbackrest::changed_options(present, &self.files)?);
         Ok(())
     }
 
     /// The settings that only this host has, each as its file and key.
     pub(super) fn local_settings(&self) -> Result<Vec<(String, String)>> {
         let mut settings = Vec::new();
-        for (name, syntax) in self.baselines.keys().filter_map(|name| Some((name, Syntax::of(name)?))) {
+        let names = BTreeSet::from_iter(self.baselines.keys().map(String::as_str).chain([CONFIGURATION]));
+        for (name, syntax) in names.into_iter().filter_map(|name| Some((name, Syntax::of(name)?))) {
             let Some(text) = self.files.get(&Layer::Local.of(name)) else { continue };
             let keys = changed_keys(&serde_json::json!({}), &syntax.parse(text, name)?);
-            settings.extend(keys.into_iter().map(|key| (name.clone(), key)));
+            settings.extend(keys.into_iter().map(|key| (name.to_owned(), key)));
         }
         Ok(settings)
     }
 }
 
-/// The pgBackRest options in `files` that limit the retention, by dotted key.
-pub(super) fn retention_in(files: &Files) -> Result<BTreeMap<String, Value>> {
-    let settings = Syntax::Ini.parse(files.get(PGBACKREST).map_or("", String::as_str), &path_of(PGBACKREST))?;
-    let mut retention = BTreeMap::new();
-    for (section, options) in settings.as_object().into_iter().flatten() {
-        for (key, values) in options.as_object().into_iter().flatten().filter(|(key, _)| key.contains("-retention-")) {
-            retention.insert(format!("{section}.{key}"), values.clone());
-        }
-    }
-    Ok(retention)
+/// The retention of a host with these `files`, if it still has the configuration that an earlier version has installed.
+pub(super) fn retention_in(files: &Files) -> Result<Option<Retention>> {
+    let installed = files.get(CONFIGURATION).filter(|text| pgbackrest::is_installed_copy(text));
+    installed.map(|text| pgbackrest::retention_in(text, &path_of(CONFIGURATION))).transpose()
 }
 
 fn path_of(name: &str) -> String {

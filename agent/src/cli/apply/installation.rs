@@ -1,20 +1,19 @@
 //! One run of `quorate apply`: observes the host, decides, and then acts.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use tempfile::TempDir;
 
 use super::command::Command;
-use super::files::{self, Outcome, PGBACKREST, retention_in};
+use super::files::{self, Outcome, retention_in};
 use super::occupant::{self, Occupant};
 use super::servers::{self, Packaged};
 use super::service::{self, Service};
 use super::{repository, verify};
+use crate::cli::bundle::pgbackrest::{self, CONFIGURATION, Retention};
 use crate::cli::bundle::state::{self, Activation, State};
 use crate::cli::bundle::{Bundle, Files, Layer, RECOVERY, to_json};
 use crate::cli::cluster::{CA_CERT, Identity, Kind};
@@ -45,8 +44,8 @@ pub(in crate::cli) struct Report {
     pub(in crate::cli) version: Option<u32>,
     /// The settings that only this host has, each as its file and key.
     pub(in crate::cli) local_settings: Vec<(String, String)>,
-    /// The pgBackRest options that limit the retention after the run, by dotted key.
-    pub(in crate::cli) retention: BTreeMap<String, Value>,
+    /// The host's own retention, while it has the backup scripts of an earlier version.
+    pub(in crate::cli) retention: Option<Retention>,
 }
 
 pub(super) struct Installation<'a> {
@@ -94,8 +93,8 @@ pub(super) async fn service_of(member: &Identity, ca: &str) -> Result<Option<Ser
     Service::observe(kind).await.map(Some)
 }
 
-pub(super) fn installed_retention() -> Result<BTreeMap<String, Value>> {
-    retention_in(&read_files([PGBACKREST.to_owned()])?)
+pub(super) fn installed_retention() -> Result<Option<Retention>> {
+    retention_in(&read_files([CONFIGURATION.to_owned()])?)
 }
 
 impl<'a> Installation<'a> {
@@ -127,32 +126,32 @@ impl<'a> Installation<'a> {
         let configuration = self.bundle.kind().configuration();
         let has_layer = |layer: &Layer| self.outcome.files.contains_key(&layer.of(&configuration));
         let has_own_settings = [Layer::All, Layer::Member, Layer::Local].iter().any(has_layer);
-        let locates_repository = |key: &String| key.contains(".repo1-") && !key.contains("retention");
+        let changes_backups = keys.iter().any(|key| is_backup_setting(key));
+        let locates_repository = |key: &String| is_backup_setting(key) || (key.contains(".repo1-") && !key.contains("retention"));
+        let has_repository = self.bundle.manifest.repository.is_some();
+        let retention = if is_member && has_repository { retention_in(&self.present)? } else { None };
         self.report = Report {
             is_new: !is_member || self.state.as_ref().is_some_and(State::is_unstarted),
             is_running,
             changes: Vec::new(),
-            is_outdated: is_running && has_own_settings && self.service.is_outdated().await,
+            is_outdated: is_running && (has_own_settings || changes_backups) && self.service.is_outdated().await,
             needs_restart: is_running && (is_stale || ADDRESSES.iter().any(|key| keys.contains(*key))),
-            changes_parameters: keys.iter().any(|key| key.starts_with("postgresql.parameters.") || key == "postgresql.listen"),
-            changes_repository: self.bundle.manifest.repository.is_some() && keys.iter().any(locates_repository),
+            changes_parameters: changes_backups
+                || keys.iter().any(|key| key.starts_with("postgresql.parameters.") || key == "postgresql.listen"),
+            changes_repository: has_repository && (!is_member || keys.iter().any(locates_repository)),
             version: verify::data_version(&self.outcome.settings),
             local_settings: self.outcome.local_settings()?,
-            retention: retention_in(&self.outcome.files)?,
+            retention,
         };
         Ok(())
     }
 
     async fn verify(&mut self) -> Result<()> {
         let manifest = &self.bundle.manifest;
-        let changes_backups = self.outcome.files.get(PGBACKREST) != self.present.get(PGBACKREST);
-        if changes_backups || self.report.changes_repository || self.outcome.files.contains_key(RECOVERY) {
+        let changes_options = !pgbackrest::changed_options(&self.present, &self.outcome.files)?.is_empty();
+        let changes_backups = self.report.changes_repository || (manifest.repository.is_some() && changes_options);
+        if changes_backups || self.outcome.files.contains_key(RECOVERY) {
             repository::ensure_pgbackrest()?;
-        }
-        if changes_backups {
-            let layers = [Layer::All, Layer::Member, Layer::Local].map(|layer| self.outcome.files.get(&layer.of(PGBACKREST)));
-            let own = Vec::from_iter(layers.into_iter().flatten());
-            repository::ensure_valid(&manifest.cluster, &self.service.user, self.staged.path(), &own).await?;
         }
         let repository = manifest.repository.as_ref().and_then(|repository| repository.directory());
         if let Some(path) = repository.filter(|_| self.report.changes_repository) {
@@ -169,6 +168,10 @@ impl<'a> Installation<'a> {
         }
         if self.outcome.files != self.present {
             verify::configuration(self.staged.path(), self.bundle.kind(), &self.service.user).await?;
+        }
+        if changes_backups {
+            let own = Vec::from_iter(pgbackrest::layers().iter().filter_map(|layer| self.outcome.files.get(layer)));
+            repository::ensure_valid(&self.service.user, self.staged.path(), &own).await?;
         }
         Ok(())
     }
@@ -275,7 +278,7 @@ impl<'a> Installation<'a> {
 
     /// Marks a new repository, and verifies that this node can use it. It changes nothing else.
     pub(super) async fn prepare_repository(&self) -> Result<()> {
-        if !self.report.changes_repository || !self.outcome.files.contains_key(PGBACKREST) {
+        if !self.report.changes_repository {
             return Ok(());
         }
         let (manifest, user) = (&self.bundle.manifest, &self.service.user);
@@ -316,7 +319,7 @@ impl<'a> Installation<'a> {
         }
         ensure!(
             !self.report.is_outdated,
-            "the running agent is of an earlier version, which would ignore your own settings\n\n\
+            "the running agent is of an earlier version, which would ignore the new settings\n\n\
              hint: run `quoratectl upgrade-agent`, or restart {unit} on one host at a time"
         );
         Ok(())
@@ -359,6 +362,10 @@ impl<'a> Installation<'a> {
         }
         self.service.start(&Vec::from_iter(self.directories().iter().map(|path| path.to_string_lossy().into_owned()))).await
     }
+}
+
+fn is_backup_setting(key: &str) -> bool {
+    key.starts_with("quorate.backup.") || key.starts_with("quorate.secret_files.quorate.backup.")
 }
 
 fn verify_mounts(paths: &[PathBuf]) -> Result<()> {

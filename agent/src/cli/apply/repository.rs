@@ -5,23 +5,30 @@ use std::path::Path;
 use anyhow::{Result, bail, ensure};
 use nix::unistd::User;
 
-use super::command::{Command, is_installed};
-use super::files::PGBACKREST;
+use super::command::{Command, Finished, is_installed};
 use crate::cli::bundle::Manifest;
+use crate::cli::bundle::pgbackrest::CONFIGURATION;
+use crate::cli::cluster::Kind;
+use crate::config::WRAPPER;
 
 pub(in crate::cli) fn ensure_pgbackrest() -> Result<()> {
     ensure!(is_installed("pgbackrest"), "pgBackRest is not installed\n\nhint: install the package pgbackrest on every node");
     Ok(())
 }
 
-/// Has pgBackRest read its file in `staged`. It only warns of a misspelled option, so that counts if one of the `own` files has it.
-pub(super) async fn ensure_valid(stanza: &str, user: &User, staged: &Path, own: &[&String]) -> Result<()> {
-    let options = [format!("--config={}/{PGBACKREST}", staged.display()), format!("--stanza={stanza}")];
-    let finished = Command::as_user(user, "pgbackrest").args(options).args(["help", "backup"]).finish().await?;
+/// Runs pgBackRest as an agent with the files in `staged` would. Only `user` reads them, because that user can edit them.
+async fn try_pgbackrest(user: &User, staged: &Path, arguments: &[&str]) -> Result<Finished> {
+    let program = Command::as_user(user, &std::env::current_exe()?.to_string_lossy());
+    program.args([WRAPPER, "try"]).args([staged.join(Kind::Node.configuration())]).args(arguments).finish().await
+}
+
+/// Has pgBackRest read the options in `staged`. It only warns of a misspelled option, so that counts if one of the `own` files has it.
+pub(super) async fn ensure_valid(user: &User, staged: &Path, own: &[&String]) -> Result<()> {
+    let finished = try_pgbackrest(user, staged, &["help", "backup"]).await?;
     let names_own_option = |line: &str| line.split('\'').nth(1).is_some_and(|option| own.iter().any(|text| text.contains(option)));
     let is_problem = |line: &&str| line.starts_with("ERROR") || (line.contains("invalid option") && names_own_option(line));
     if let Some(problem) = finished.stderr.lines().chain(finished.stdout.lines()).find(is_problem) {
-        bail!("pgBackRest rejects {PGBACKREST}: {problem}\n\nhint: correct your own settings for that file");
+        bail!("pgBackRest rejects {CONFIGURATION}: {problem}\n\nhint: correct your own settings for that file");
     }
     Ok(())
 }
@@ -50,13 +57,15 @@ pub(in crate::cli) async fn ensure_shared(manifest: &Manifest, user: &User) -> R
 /// Has pgBackRest use the files in `staged`. A node with data also creates the stanza.
 pub(in crate::cli) async fn ensure_usable(manifest: &Manifest, user: &User, staged: &Path, has_data: bool) -> Result<()> {
     let Some(repository) = &manifest.repository else { return Ok(()) };
-    let staged = staged.display();
-    let own_ca = repository.has_own_ca().then(|| format!("--repo1-storage-ca-file={staged}/backup-ca.crt"));
-    let options = [format!("--config={staged}/{PGBACKREST}"), format!("--stanza={}", manifest.cluster)];
     let action = if has_data { &["--no-online", "stanza-create"][..] } else { &["repo-ls"] };
-    let finished = Command::as_user(user, "pgbackrest").args(options).args(own_ca).args(action).finish().await?;
+    let finished = try_pgbackrest(user, staged, action).await?;
     // The later lines quote the request, with the ID of the key.
-    let error = finished.stderr.lines().chain(finished.stdout.lines()).find(|line| line.contains("ERROR")).unwrap_or_default();
+    let error = finished
+        .stderr
+        .lines()
+        .chain(finished.stdout.lines())
+        .find(|line| line.contains("ERROR") || line.starts_with("error"))
+        .unwrap_or_default();
     ensure!(
         finished.is_success,
         "pgBackRest cannot use {repository}: {}\n\nhint: correct --backup-repo, its keys or its owner",

@@ -74,8 +74,8 @@ impl Service {
         if file(&running).is_none_or(|running| Some(running) == file("/proc/self/exe")) {
             return false;
         }
-        // `quorate apply` came with that setting.
-        !Command::as_user(&self.user, &running).args(["apply", "--help"]).run().await.is_ok_and(|help| help.contains("--dry-run"))
+        // That command came with the last of those settings.
+        !Command::as_user(&self.user, &running).args(["--help"]).run().await.is_ok_and(|help| help.contains("discard-wal"))
     }
 
     /// Enables and starts a new member. Its unit waits for the mounts of `directories`.

@@ -2,21 +2,20 @@
 //!
 //! Each request and response is one line of JSON. Secrets thus travel in no argument and no temporary file.
 
-use std::collections::BTreeMap;
 use std::io::{BufRead as _, Read as _, Write as _};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use tokio::sync::mpsc;
 
 use super::installation::{Installation, Report, installed_retention, service_of};
 use crate::cli::bundle::Bundle;
+use crate::cli::bundle::pgbackrest::Retention;
 use crate::cli::cluster::{Identity, Kind};
 
 /// The version of the requests and responses.
-pub(in crate::cli) const PROTOCOL: u32 = 1;
+pub(in crate::cli) const PROTOCOL: u32 = 2;
 /// Begins each response. Login scripts and `sudo` may print other lines.
 pub(in crate::cli) const MARK: &str = "quorate-session: ";
 /// How often `deploy` sends an empty line.
@@ -34,7 +33,7 @@ pub(in crate::cli) enum Request {
     Apply(Bundle),
     /// Whether this member runs here, or would after a boot.
     Find(Resident),
-    /// The pgBackRest options that limit the retention on this host.
+    /// The host's own retention, if it has the backup scripts of an earlier version.
     Retention,
     Restart(Resident),
     /// Stops the member for good. Its files and data stay.
@@ -56,8 +55,7 @@ pub(in crate::cli) enum Response {
     },
     Report(Report),
     Found(bool),
-    /// By dotted key.
-    Retention(BTreeMap<String, Value>),
+    Retention(Option<Retention>),
     Done,
     Failed(String),
 }

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, bail, ensure};
+use ha_engine::settings::values;
 use serde_json::{Value, json};
 
 use super::baseline;
@@ -16,9 +17,13 @@ const PARTNERS: &str = "raft.partner_addrs";
 const INCLUDE: &str = "quorate.include";
 /// Earlier versions wrote it into the node's file, and asked the user to remove it.
 const RECOVERY: &str = "quorate.recovery";
-/// PostgreSQL refuses to archive if both are set.
-const ARCHIVE_COMMAND: [&str; 3] = ["postgresql", "parameters", "archive_command"];
-const ARCHIVE_LIBRARY: [&str; 3] = ["postgresql", "parameters", "archive_library"];
+/// A new repository sets these. PostgreSQL refuses to archive with both a command and a library.
+const ARCHIVING: [[&str; 3]; 4] = [
+    ["postgresql", "parameters", "archive_command"],
+    ["postgresql", "parameters", "archive_library"],
+    ["postgresql", "parameters", "archive_mode"],
+    ["postgresql", "recovery_conf", "restore_command"],
+];
 
 /// A file of the user's own settings.
 #[derive(Clone, Debug)]
@@ -120,13 +125,16 @@ fn ensure_no_conflict(settings: &[Setting], baselines: &[Value], generated: &Val
         let new = at(generated, keys);
         !new.is_null() && !baselines.is_empty() && baselines.iter().all(|baseline| !is_same(at(baseline, keys), new))
     };
+    let has_backups = |file: &Value| !file["quorate"]["backup"].is_null() || !file["quorate"]["backup_command"].is_null();
+    let begins_backups = has_backups(generated) && !baselines.is_empty() && !baselines.iter().any(has_backups);
     let is_conflict = |(keys, value): &&Setting| {
         // A running cluster ignores `bootstrap`.
         if keys.first().is_some_and(|section| section == "bootstrap") {
             return false;
         }
-        if *keys == ARCHIVE_LIBRARY && !value.is_null() {
-            return is_changing(&ARCHIVE_COMMAND.map(String::from));
+        if begins_backups && ARCHIVING.iter().any(|setting| keys == setting) {
+            let is_agreed = keys[2] == "archive_mode" && values::switch(value);
+            return !value.is_null() && !is_agreed;
         }
         is_changing(keys) && !is_same(value, at(generated, keys))
     };

@@ -1,6 +1,7 @@
 //! A member's directory: the files that `quorate init` writes for one member, and that `quorate apply` installs on its host.
 
 pub(super) mod edits;
+pub(super) mod pgbackrest;
 pub(super) mod state;
 pub(super) mod syntax;
 #[cfg(test)]

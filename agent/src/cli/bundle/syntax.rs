@@ -31,7 +31,7 @@ impl Syntax {
             "patroni.yml" | "witness.yml" | "router.yml" | "quoratectl.yml" => Some(Self::Yaml),
             "pgbackrest.conf" | "pgbackrest-recovery.conf" | "pgbouncer.ini" => Some(Self::Ini),
             "userlist.txt" => Some(Self::Users),
-            "pgbouncer_hba.conf" | "archive.sh" | "backup.sh" | "probe.sh" | "unused.sh" => Some(Self::Whole),
+            "pgbouncer_hba.conf" => Some(Self::Whole),
             _ => None,
         }
     }

@@ -6,7 +6,8 @@ use super::*;
 
 const OLD: &str = "raft: {partner_addrs: ['a:1', 'b:1']}\npostgresql: {listen: a, parameters: {ssl: 'on'}}\nwatchdog: {safety_margin: 2}\n";
 const NEW: &str = "raft: {partner_addrs: ['a:1', 'c:1']}
-postgresql: {listen: a, parameters: {ssl: 'on', archive_command: ours}, recovery_conf: {restore_command: ours}}
+postgresql: {listen: a, parameters: {ssl: 'on'}}
+quorate: {backup: {repository: /srv}}
 watchdog: {safety_margin: 2}\n";
 
 fn replace(syntax: Syntax, [old, present, new]: [&str; 3], own: Option<&str>) -> Result<Replaced> {
@@ -24,7 +25,7 @@ fn edits_move_to_the_own_file_and_conflicts_name_their_key() {
         (OLD.to_owned(), None, Ok(json!(null))),
         (format!("\u{feff}# mine\r\n{}", Syntax::Yaml.write(&Syntax::Yaml.parse(OLD, "").unwrap())), None, Ok(json!(null))),
         (set("'a:1', 'b:1'", "'b:1', 'c:1'"), None, Ok(json!(null))),
-        (parameter("archive_command: ours"), None, Ok(json!(null))),
+        (parameter("archive_mode: 'on'"), None, Ok(json!({"postgresql": {"parameters": {"archive_mode": "on"}}}))),
         (parameter("work_mem: 9MB"), Some("postgresql: {parameters: {work_mem: 9MB}}"), Ok(json!(null))),
         (OLD.to_owned(), Some("postgresql: {listen: mine}"), Ok(json!(null))),
         (parameter("a.b: 'off'"), None, Ok(json!({"postgresql": {"parameters": {"a.b": "off"}}}))),

@@ -1,5 +1,6 @@
 //! The description of a cluster, which `cluster.json` keeps between runs. Pure.
 
+pub(super) mod aws;
 pub(super) mod pending;
 pub(super) mod repository;
 
@@ -57,6 +58,9 @@ pub(in crate::cli) struct Cluster {
     pub(in crate::cli) backups: Option<Repository>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::cli) origin: Option<Origin>,
+    /// The present and former repositories that are encrypted with the cluster's key.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(in crate::cli) encrypted_repositories: Vec<Repository>,
     /// Whether the agent's superuser is another role than the administrator's. Earlier versions gave both the same role.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in crate::cli) has_agent_superuser: bool,
@@ -421,6 +425,10 @@ impl Cluster {
     pub(in crate::cli) fn shared_files(&self, kind: Kind) -> Vec<String> {
         let of_store = self.store.iter().flat_map(|store| store.files.clone());
         self.secrets(kind).into_iter().map(|(_, file)| file).chain(of_store).chain([CA_CERT.to_owned()]).collect()
+    }
+
+    pub(in crate::cli) fn encrypts_backups(&self) -> bool {
+        self.backups.as_ref().is_some_and(|repository| self.encrypted_repositories.iter().any(|encrypted| encrypted.may_be(repository)))
     }
 
     /// The directory below which `member` writes, unless that is the directory of its configuration.

@@ -4,14 +4,18 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 
+use super::aws::{AwsSettings, KEYS_HINT, Variables};
+use super::is_default;
 use crate::cli::directory::{self, absolute};
 
 const EXAMPLE: &str = "hint: write a directory, or s3://BUCKET/PATH?region=REGION&credentials=FILE, optionally with endpoint=HOST:PORT \
                        and cacert=FILE";
-const KEY_NAMES: [&str; 2] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
+
+/// The value of `credentials` for the hosts' instance role.
+const ROLE: &str = "role";
 
 /// It holds no secret.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -23,12 +27,12 @@ pub(in crate::cli) enum Repository {
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(in crate::cli) struct Bucket {
-    name: String,
+    pub(in crate::cli) name: String,
     /// It begins with a slash.
-    path: String,
-    region: String,
+    pub(in crate::cli) path: String,
+    pub(in crate::cli) region: String,
     /// Absent for Amazon's service.
-    endpoint: Option<String>,
+    pub(in crate::cli) endpoint: Option<String>,
     has_own_ca: bool,
 }
 
@@ -42,19 +46,27 @@ pub(in crate::cli) struct Origin {
     pub(in crate::cli) time: Option<String>,
     /// Whether the new cluster may archive into a stanza that exists.
     pub(in crate::cli) may_reuse_stanza: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(in crate::cli) timeline: Option<u32>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(in crate::cli) is_encrypted: bool,
 }
 
 /// The files with which a client reaches a repository.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::cli) struct Access {
-    /// Lines of `pgbackrest.conf`.
-    pub(in crate::cli) keys: String,
+    /// Lines of pgBackRest's configuration, which are empty for an instance role. `None` if the user has named no credentials.
+    pub(in crate::cli) keys: Option<String>,
     pub(in crate::cli) ca: Option<String>,
 }
 
 impl Repository {
-    /// Reads a directory's path or an S3 URL, and the files that it names.
+    /// Reads a directory's path or an S3 URL, and the files that it names. The variables of the AWS tools complete the URL.
     pub(in crate::cli) fn read(text: &str) -> Result<(Self, Access)> {
+        Self::read_with(text, &|name| std::env::var(name).ok())
+    }
+
+    fn read_with(text: &str, variables: Variables<'_>) -> Result<(Self, Access)> {
         let Some((scheme, rest)) = text.split_once("://") else {
             let path = absolute(text)?;
             ensure!(!Path::new(&path).is_file(), "{path} is not a directory");
@@ -66,19 +78,32 @@ impl Repository {
         ensure!(!location.contains('@'), "the keys belong in a file, not in the URL\n\n{EXAMPLE}");
         let (name, path) = location.split_once('/').unwrap_or((location, ""));
         let mut options: BTreeMap<String, String> = form_urlencoded::parse(query.as_bytes()).into_owned().collect();
-        let ca = options.remove("cacert").map(|file| directory::read(&file)).transpose()?;
         let credentials = options.remove("credentials");
+        let uses_role = credentials.as_deref() == Some(ROLE) && !Path::new(ROLE).is_file();
+        let aws = AwsSettings::read(credentials.filter(|_| !uses_role), variables)?;
+        let mut setting = |key, names: &[&str]| options.remove(key).map_or_else(|| aws.setting(names), |value| Ok(Some(value)));
+        let ca = setting("cacert", &["AWS_CA_BUNDLE"])?.map(|file| directory::read(&file)).transpose()?;
+        let region = setting("region", &["AWS_REGION", "AWS_DEFAULT_REGION"])?;
+        let endpoint = setting("endpoint", &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"])?;
         let bucket = Bucket {
             name: name.to_owned(),
             path: format!("/{}", Vec::from_iter(path.split('/').filter(|part| !part.is_empty())).join("/")),
-            region: options.remove("region").unwrap_or("us-east-1".to_owned()),
-            endpoint: options.remove("endpoint").map(|endpoint| endpoint.trim_start_matches("https://").trim_end_matches('/').to_owned()),
+            region: region.unwrap_or("us-east-1".to_owned()),
+            endpoint: endpoint.map(|endpoint| endpoint.trim_start_matches("https://").trim_end_matches('/').to_owned()),
             has_own_ca: ca.is_some(),
         };
         ensure!(options.is_empty(), "the URL has an unknown parameter\n\n{EXAMPLE}");
         let repository = Self::S3(bucket);
         repository.check()?;
-        Ok((repository, Access { keys: read_keys(credentials.as_deref())?, ca }))
+        let keys = if uses_role { Some(String::new()) } else { aws.keys()? };
+        Ok((repository, Access { keys, ca }))
+    }
+
+    /// The keys for a user who has named none: none for Amazon's service, whose hosts may have a role.
+    pub(in crate::cli) fn default_keys(&self) -> Result<String> {
+        let has_own_endpoint = matches!(self, Self::S3(bucket) if bucket.endpoint.is_some());
+        ensure!(!has_own_endpoint, "the environment has no AWS_ACCESS_KEY_ID\n\n{KEYS_HINT}");
+        Ok(String::new())
     }
 
     /// Its values become lines of a configuration file.
@@ -101,19 +126,6 @@ impl Repository {
             ensure!(is_valid, "the URL's {part} is invalid\n\n{EXAMPLE}");
         }
         Ok(())
-    }
-
-    /// The lines of `pgbackrest.conf` that locate it.
-    pub(in crate::cli) fn settings(&self) -> String {
-        let Bucket { name, path, region, endpoint, .. } = match self {
-            Self::Directory(path) => return format!("repo1-path={path}\n"),
-            Self::S3(bucket) => bucket,
-        };
-        let server = match endpoint {
-            Some(endpoint) => format!("repo1-s3-endpoint={endpoint}\nrepo1-s3-uri-style=path\n"),
-            None => format!("repo1-s3-endpoint=s3.{region}.amazonaws.com\n"),
-        };
-        format!("repo1-type=s3\nrepo1-s3-bucket={name}\nrepo1-path={path}\nrepo1-s3-region={region}\n{server}")
     }
 
     pub(in crate::cli) fn directory(&self) -> Option<&str> {
@@ -152,41 +164,35 @@ impl fmt::Display for Repository {
     }
 }
 
-/// Takes the keys from `file`, or else from the environment.
-fn read_keys(file: Option<&str>) -> Result<String> {
-    let text = file.map(directory::read).transpose()?;
-    let value = |name: &str| {
-        let found = match &text {
-            Some(text) => value_in(text, name)?,
-            None => std::env::var(name).ok(),
-        };
-        let [id, secret] = KEY_NAMES.map(str::to_ascii_lowercase);
-        let hint = format!("hint: add credentials=FILE to the URL, with the lines `{id} = ...` and `{secret} = ...` in that file");
-        let found = found.filter(|value| !value.is_empty() && !value.contains(char::is_control));
-        found.with_context(|| format!("{} has no {name}\n\n{hint}", file.unwrap_or("the environment")))
-    };
-    let [id, secret] = KEY_NAMES;
-    Ok(format!("repo1-s3-key={}\nrepo1-s3-key-secret={}\n", value(id)?, value(secret)?))
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// The value of `name` in a credentials file of the AWS tools, or in a file of variables.
-fn value_in(text: &str, name: &str) -> Result<Option<String>> {
-    let pairs = text.trim_start_matches('\u{feff}').lines().filter_map(|line| line.split_once('='));
-    let mut values = pairs.filter(|(key, _)| key.trim().trim_start_matches("export ").eq_ignore_ascii_case(name));
-    match (values.next(), values.next()) {
-        (Some(_), Some(_)) => bail!("the credentials file sets {name} twice\n\nhint: copy one profile into a file of its own"),
-        (first, _) => Ok(first.map(|(_, value)| plain_value(value).to_owned())),
+    /// The region, the endpoint and the keys.
+    fn read(url: &str, variables: &str) -> Result<String> {
+        let variable = |name: &str| variables.split(' ').find_map(|pair| Some(pair.strip_prefix(&format!("{name}="))?.to_owned()));
+        let (Repository::S3(bucket), access) = Repository::read_with(url, &variable)? else { panic!("{url} is a bucket") };
+        Ok(format!("{} {:?} {:?}", bucket.region, bucket.endpoint, access.keys.map(|keys| keys.replace("repo1-s3-", ""))))
     }
-}
 
-/// The value without its quotes, or without a comment after it.
-fn plain_value(text: &str) -> &str {
-    let text = text.trim();
-    for quote in ['"', '\''] {
-        if let Some((inside, _)) = text.strip_prefix(quote).and_then(|rest| rest.split_once(quote)) {
-            return inside;
+    #[test]
+    fn the_variables_of_the_aws_tools_complete_the_url() {
+        const KEYS: &str = "AWS_ACCESS_KEY_ID=ASIA1 AWS_SECRET_ACCESS_KEY=s";
+        let temporary = format!("{KEYS} AWS_SESSION_TOKEN=t");
+        for (url, variables, expected) in [
+            ("s3://b/p", "", Ok("us-east-1 None None")),
+            ("s3://b/p", "AWS_DEFAULT_REGION=a AWS_REGION=b", Ok("b None None")),
+            ("s3://b/p?region=c", "AWS_REGION=b AWS_ENDPOINT_URL=https://127.0.0.1:9/", Ok(r#"c Some("127.0.0.1:9") None"#)),
+            ("s3://b/p", &temporary, Ok(r#"us-east-1 None Some("key=ASIA1\nkey-secret=s\ntoken=t\n")"#)),
+            ("s3://b/p?credentials=role", &temporary, Ok(r#"us-east-1 None Some("")"#)),
+            ("s3://b/p", KEYS, Err("no AWS_SESSION_TOKEN")),
+            ("s3://b/p", "AWS_ACCESS_KEY_ID=a", Err("no AWS_SECRET_ACCESS_KEY")),
+        ] {
+            match (read(url, variables), expected) {
+                (Ok(found), Ok(expected)) => assert_eq!(found, expected),
+                (Err(error), Err(words)) => assert!(error.to_string().contains(words), "{error}"),
+                (found, _) => panic!("{url} {variables}: {found:?}"),
+            }
         }
     }
-    let comment = [" #", " ;", "\t#", "\t;"].iter().filter_map(|start| text.find(start)).min();
-    text[..comment.unwrap_or(text.len())].trim_end()
 }

@@ -100,6 +100,7 @@ impl Description {
         for settings in self.bundles.values().filter_map(|bundle| bundle.settings().ok()) {
             names.extend(settings["postgresql"]["parameters"].as_object().into_iter().flat_map(|parameters| parameters.keys().cloned()));
         }
+        names.extend(self.cluster.backups.iter().map(|_| "archive_mode".to_owned()));
         if !self.cluster.pending.joining.is_empty() {
             names.extend(REPLICATION_LIMITS.map(str::to_owned));
         }

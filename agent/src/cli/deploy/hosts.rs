@@ -89,7 +89,7 @@ impl Hosts {
             let Response::Retention(retention) = self.request(description, node, Request::Retention).await? else {
                 bail!("{} has another version of Quorate", place(node));
             };
-            retentions.insert(node.name.clone(), retention);
+            retentions.extend(retention.map(|retention| (node.name.clone(), retention)));
         }
         Ok(retentions)
     }

@@ -15,6 +15,7 @@ use crate::cli::apply::command::{Command, search_path};
 use crate::cli::apply::session::{Request, Response};
 use crate::cli::apply::{Report, repository, servers};
 use crate::cli::bundle::Bundle;
+use crate::cli::bundle::pgbackrest::{self, CONFIGURATION, Retention};
 use crate::cli::cluster::{Adopted, Kind, Member};
 use crate::control::session::Wait;
 
@@ -33,8 +34,7 @@ pub(super) async fn execute(description: &Description, member: &Member, request:
     match request {
         Request::Inspect(_) => return Ok(Response::Report(local.report())),
         Request::Find(_) => return Ok(Response::Found(!local.processes().is_empty())),
-        // The members have only the description's settings.
-        Request::Retention => return Ok(Response::Retention(Default::default())),
+        Request::Retention => return Ok(Response::Retention(local.retention())),
         Request::PrepareRepository(bundle) => local.prepare_repository(&bundle).await?,
         Request::Apply(bundle) if local.report().is_new => local.install(&bundle).await?,
         Request::Apply(_) => local.signal(Signal::SIGHUP)?,
@@ -65,11 +65,20 @@ impl Local<'_> {
             is_new,
             is_running,
             changes: Vec::from_iter(reloads.then(|| "reload".to_owned())),
+            // An agent of this version replaces the file with that retention.
+            is_outdated: is_running && self.retention().is_some(),
+            retention: self.retention(),
             needs_restart: is_running && pending.moved.contains(name),
             changes_parameters: reloads,
             changes_repository: pending.has_new_repository && self.member.kind == Kind::Node,
             ..Report::default()
         }
+    }
+
+    /// The member's own retention, while it has the backup scripts of an earlier version.
+    fn retention(&self) -> Option<Retention> {
+        let text = fs::read_to_string(self.path.join(CONFIGURATION)).ok().filter(|text| pgbackrest::is_installed_copy(text))?;
+        Some(pgbackrest::retention_in(&text, CONFIGURATION).unwrap_or(Retention::Forever))
     }
 
     /// The processes that run the member's files, however they were started.

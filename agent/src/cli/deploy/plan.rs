@@ -15,6 +15,7 @@ use super::description::Description;
 use super::live::{Live, Purpose};
 use super::step::Step;
 use crate::cli::apply::Report;
+use crate::cli::bundle::pgbackrest::{CONFIGURATION, Retention};
 use crate::cli::cluster::pending::Pending;
 use crate::cli::cluster::{Cluster, Kind, Member};
 use crate::cli::init::backup::render::SCHEDULE;
@@ -33,8 +34,8 @@ pub(super) struct Observed {
     pub(super) live: Result<Live, String>,
 }
 
-/// For each node, the pgBackRest options that limit the retention.
-pub(super) type Retentions = BTreeMap<String, BTreeMap<String, serde_json::Value>>;
+/// The own retention of each node that has one.
+pub(super) type Retentions = BTreeMap<String, Retention>;
 
 /// Whether a leaving member is on its host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,7 +68,6 @@ pub(super) fn plan(description: &Description, observed: &Observed) -> Result<Pla
         Ok(live) => planner.change(live.clone())?,
         Err(reason) => planner.restore_access(reason)?,
     }
-    planner.ensure_retention_survives()?;
     Ok(planner.plan)
 }
 
@@ -109,15 +109,17 @@ impl<'a> Planner<'a> {
         )
     }
 
-    /// A new node gets only the description's settings. With another retention or cipher, it would expire or damage the backups.
+    /// A new node gets only the description's settings. With another location or cipher, it could not use the backups.
     fn compare_own_settings(&mut self) -> Result<()> {
         for new in self.new_members() {
             let own = self.observed.hosts.get(&new.name).map_or(&[][..], |host| &host.local_settings);
             for other in self.members(|host| !host.is_new).filter(|other| other.kind == new.kind) {
-                let is_missing =
-                    |setting: &&(String, String)| !own.contains(setting) && !self.description.sets(new, &setting.0, &setting.1);
+                let is_missing = |setting: &&(String, String)| {
+                    let is_in_policy = setting.1.contains("retention-full");
+                    !is_in_policy && !own.contains(setting) && !self.description.sets(new, &setting.0, &setting.1)
+                };
                 let missing = Vec::from_iter(self.observed.hosts[&other.name].local_settings.iter().filter(is_missing));
-                if let Some((file, key)) = missing.iter().find(|(file, key)| file == "pgbackrest.conf" && key.contains(".repo")) {
+                if let Some((file, key)) = missing.iter().find(|(file, key)| file == CONFIGURATION && key.contains(".repo")) {
                     bail!(
                         "the host of {} sets `{key}` for {file}, and {} would lack that\n\nhint: set it in the directory's settings/{file}",
                         other.name,
@@ -184,6 +186,7 @@ impl<'a> Planner<'a> {
 
     fn change(&mut self, mut live: Live) -> Result<()> {
         self.ensure_no_other_archive(&live)?;
+        self.set_retention(&live)?;
         for member in self.members(|host| host.is_outdated) {
             self.restart(member, &mut live)?;
         }
@@ -192,6 +195,7 @@ impl<'a> Planner<'a> {
             self.restart(member, &mut live)?;
         }
         self.bring_parameters_into_effect(&live);
+        self.remove_scripts();
         self.change_members(&mut live)?;
         if self.pending.has_new_repository && !self.pending.is_creation {
             if live.config["quorate"]["backup_schedule"].is_null() {

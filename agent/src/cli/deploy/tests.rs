@@ -307,20 +307,28 @@ async fn removal_can_be_withdrawn_until_it_has_begun() {
 }
 
 #[tokio::test]
-async fn primary_moves_only_to_a_node_with_the_same_retention() {
-    let days = |days: &str| std::collections::BTreeMap::from([("global.repo1-retention-full".to_owned(), json!([days]))]);
-    // The days on the host of n1 and of n2, and whether the plan is refused.
-    for (change, of_n1, of_n2, is_refused) in [
-        ("--remove n1 --node n4=192.0.2.4", "7", "7", false),
-        ("--remove n1 --node n4=192.0.2.4", "30", "7", true),
-        ("--remove n1", "7", "30", true),
-        ("--renew", "7", "30", false),
+async fn the_cluster_gets_the_longest_retention_of_any_host() {
+    use crate::cli::bundle::pgbackrest::Retention::{Count, Days, Forever};
+    // The retention on the hosts of the leaving n1 and of n2, that of the cluster, and the result.
+    for (of_n1, of_n2, of_cluster, expected) in [
+        (Some(Days(30)), Some(Days(7)), None, Ok(Some("30"))),
+        (Some(Days(7)), Some(Forever), None, Ok(Some("36500"))),
+        (None, Some(Count), None, Err("keeps a number of backups")),
+        (None, Some(Count), Some(14), Ok(None)),
+        (None, None, None, Ok(None)),
     ] {
-        let mut world = world(&format!("{THREE} --backup-repo /mnt/b"), change).await;
-        world.observed.hosts.values_mut().for_each(|host| host.retention = days("7"));
-        world.host("n2").retention = days(of_n2);
-        world.observed.leaving_retention.insert("n1".to_owned(), days(of_n1));
-        assert_eq!(world.summary().contains("could expire backups"), is_refused, "{change}, {of_n1}, {of_n2}: {}", world.summary());
+        let mut world = world(&format!("{THREE} --backup-repo /mnt/b"), "--remove n1").await;
+        world.host("n2").retention = of_n2;
+        world.observed.leaving_retention.extend(of_n1.map(|retention| ("n1".to_owned(), retention)));
+        world.live().config["quorate"]["backup_retention_days"] = json!(of_cluster);
+        match (plan::plan(&world.description, &world.observed), expected) {
+            (Ok(plan), Ok(days)) => {
+                let first = days.map(|days| Step::Configure("quorate.backup_retention_days".to_owned(), days.to_owned()));
+                assert_eq!(plan.steps.first().filter(|step| matches!(step, Step::Configure(..))), first.as_ref());
+            }
+            (Err(error), Err(words)) => assert!(error.to_string().contains(words), "{error}"),
+            (plan, _) => panic!("{of_n1:?}, {of_n2:?}: {plan:?}"),
+        }
     }
 }
 

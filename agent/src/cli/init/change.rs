@@ -5,6 +5,7 @@ use dcs_core::registry::Registry;
 
 use super::{Files, Options, PGPASS, adopt, backup, credentials, database, publish, render, store};
 use crate::cli::cluster::pending::Renewal;
+use crate::cli::cluster::repository::Origin;
 use crate::cli::cluster::{Cluster, Kind, Member, NamedHost};
 use crate::cli::directory::Directory;
 
@@ -22,7 +23,9 @@ pub(super) fn make(options: &Options, registry: &Registry, cluster: &mut Cluster
     }
     cluster.add_cert_names(&options.cert_names)?;
     database::add(cluster, &options.databases, directory)?;
+    correct_origin(options, cluster, directory)?;
     set_repository(options, cluster, directory)?;
+    backup::encryption::settle(options, cluster, before.encrypts_backups(), directory)?;
     if options.rotate_passwords && !cluster.pending.has_new_passwords {
         rotate_passwords(cluster, directory)?;
     }
@@ -45,15 +48,6 @@ fn ensure_same_creation(options: &Options, registry: &Registry, cluster: &Cluste
         "the cluster already exists, and --ttl applies only to a new one\n\n\
          hint: change `ttl`, `loop_wait` and `retry_timeout` with `quoratectl edit-config`"
     );
-    if options.from_backup.is_some() {
-        // The repository may have changed since, and only the description matters here.
-        let origin = backup::origin(options, false, &mut Files::new())?;
-        ensure!(
-            origin == cluster.origin,
-            "the directory already describes a cluster, and --from-backup creates a new one\n\n\
-             hint: choose another --out, or use `quoratectl restore` if the cluster still runs"
-        );
-    }
     let mut credentials = Files::new();
     let store = options.store.as_deref().map(|url| store::read(url, registry, &mut credentials)).transpose()?;
     let has_same_credentials = credentials.iter().all(|(name, content)| directory.read(name).is_ok_and(|stored| stored == *content));
@@ -158,10 +152,41 @@ fn ensure_data_survives(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// Accepts `--from-backup` only for the recorded backups. Until the cluster is deployed, their target and their keys may change.
+fn correct_origin(options: &Options, cluster: &mut Cluster, directory: &mut Directory) -> Result<()> {
+    let mut access = Files::new();
+    // The repository may have changed since, and only the description matters here.
+    let Some(origin) = backup::origin(options, cluster.origin.as_ref(), false, &mut access)? else { return Ok(()) };
+    let has_same_backups = |known: &Origin| known.cluster == origin.cluster && known.repository.may_be(&origin.repository);
+    let is_correction = cluster.pending.is_creation && cluster.origin.as_ref().is_some_and(has_same_backups);
+    ensure!(
+        is_correction || cluster.origin.as_ref() == Some(&origin),
+        "the directory already describes a cluster, and --from-backup creates a new one\n\n\
+         hint: choose another --out, or use `quoratectl restore` if the cluster still runs"
+    );
+    if !is_correction {
+        return Ok(());
+    }
+    let has_recovered = |member: &Member| {
+        let record = member.kind.member_file().and_then(|file| directory.read(&format!("{}/{file}", member.name)).ok());
+        member.is_founder && record.is_some_and(|record| !record.trim().is_empty())
+    };
+    ensure!(
+        cluster.origin.as_ref() == Some(&origin) || !cluster.members.iter().any(has_recovered),
+        "the recovery has finished, so its target cannot change\n\nhint: choose another --out, or use `quoratectl restore`"
+    );
+    backup::encryption::store_origin_key(options, directory)?;
+    for (name, content) in access {
+        directory.write(&name, content);
+    }
+    cluster.origin = Some(origin);
+    Ok(())
+}
+
 /// Records the repository of `--backup-repo`. It may also differ only in its keys.
 fn set_repository(options: &Options, cluster: &mut Cluster, directory: &mut Directory) -> Result<()> {
     let mut access = Files::new();
-    let Some(repository) = backup::destination(options, &mut access)? else { return Ok(()) };
+    let Some(repository) = backup::destination(options, cluster.backups.as_ref(), &mut access)? else { return Ok(()) };
     if cluster.backups.as_ref() != Some(&repository) {
         // The backups in the deployed repository are the cluster's own.
         if cluster.pending.former_repository.as_ref() != Some(&repository) {

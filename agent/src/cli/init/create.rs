@@ -19,6 +19,8 @@ pub(super) async fn make(options: &Options, registry: &Registry, directory: &mut
     let mut shared = Files::new();
     let mut cluster = describe(options, registry, &mut shared).await?;
     database::add(&mut cluster, &options.databases, directory)?;
+    backup::encryption::store_origin_key(options, directory)?;
+    backup::encryption::settle(options, &mut cluster, false, directory)?;
 
     let authority = Authority::create(&cluster.name)?;
     shared.insert(CA_CERT.to_owned(), authority.certificate.clone());
@@ -69,14 +71,15 @@ async fn describe(options: &Options, registry: &Registry, shared: &mut Files) ->
         ttl: options.ttl,
         cert_names: Vec::new(),
         databases: Vec::new(),
-        backups: backup::destination(options, shared)?,
+        backups: backup::destination(options, None, shared)?,
         origin: None,
+        encrypted_repositories: Vec::new(),
         is_strict: true,
         revisions: Vec::new(),
         former_members: Vec::new(),
         pending: Pending { is_creation: true, has_new_repository: options.backup_repo.is_some(), ..Pending::default() },
     };
-    cluster.origin = backup::origin(options, cluster.is_local, shared)?;
+    cluster.origin = backup::origin(options, None, cluster.is_local, shared)?;
     if let Some(repository) = &cluster.backups {
         backup::ensure_not_origin(&cluster.name, repository, cluster.origin.as_ref(), options)?;
         let has_earlier_data = cluster.adopted.is_some() || cluster.origin.is_some();

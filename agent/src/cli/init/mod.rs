@@ -86,6 +86,9 @@ async fn execute(options: &Options, registry: &Registry) -> Result<String> {
     if is_new {
         remarks.extend(notes::of_new_cluster(&cluster));
     }
+    if options.backup_repo.is_some() || options.encrypt.is_some() {
+        remarks.extend(notes::of_repository(&cluster, &directory));
+    }
     remarks.extend(notes::of_voters(&cluster));
     let mut paragraphs = vec![summary, notes::connections(&cluster, &directory).join("\n"), remarks.join("\n")];
     if !cluster.pending.is_empty() {

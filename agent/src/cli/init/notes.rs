@@ -4,7 +4,9 @@ use ha_engine::settings::values;
 use nix::unistd::Uid;
 
 use super::PROMETHEUS;
+use super::backup::Use;
 use super::backup::render::RETENTION_DAYS;
+use crate::cli::cluster::aws::TOKEN_OPTION;
 use crate::cli::cluster::{Cluster, Database, Kind, PGBOUNCER_PORT};
 use crate::cli::directory::Directory;
 
@@ -41,6 +43,30 @@ fn entry(cluster: &Cluster) -> String {
         cluster.of_kind(kind).map(|member| (member.host.as_str(), member.port(port).to_string())).unzip();
     let (hosts, ports) = (hosts.join(","), ports.join(","));
     format!("host={hosts} port={ports} connect_timeout={CONNECT_TIMEOUT} sslmode=verify-full{target} sslrootcert=ca.crt")
+}
+
+/// What the user must know about the access to the repository.
+pub(super) fn of_repository(cluster: &Cluster, directory: &Directory) -> Vec<String> {
+    let is_s3 = cluster.backups.as_ref().is_some_and(|repository| repository.directory().is_none());
+    let keys = directory.read(Use::Backup.keys_file()).ok().filter(|_| is_s3);
+    let mut notes = Vec::new();
+    match keys {
+        Some(keys) if keys.is_empty() => notes.push("No S3 keys were given, so the nodes use the instance role of their hosts.".to_owned()),
+        Some(keys) if keys.contains(TOKEN_OPTION) => notes.push(
+            "warning: the S3 keys are temporary, and archiving stops when they expire. Use permanent keys, or credentials=role.".to_owned(),
+        ),
+        _ => {}
+    }
+    if cluster.encrypts_backups() {
+        let key = directory.path_of(Use::Backup.encryption_key());
+        notes.push(format!(
+            "The backups are encrypted with the key in {key}. Keep a copy away from the hosts and the repository: a recovery needs it \
+             as --from-key, and nothing can be restored without it."
+        ));
+    } else if cluster.origin.as_ref().is_some_and(|origin| origin.is_encrypted) {
+        notes.push("The new backups are not encrypted. To change that, repeat this command with --encrypt.".to_owned());
+    }
+    notes
 }
 
 pub(super) fn of_new_cluster(cluster: &Cluster) -> Vec<String> {

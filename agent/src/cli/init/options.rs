@@ -77,6 +77,11 @@ pub(in crate::cli) struct Options {
     #[arg(long, value_name = "DIR|URL", value_hint = ValueHint::DirPath)]
     pub(super) backup_repo: Option<String>,
 
+    /// Encrypt a new repository with a new key, or with the one in FILE. A recovery needs that key.
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, num_args = 0..=1, require_equals = true)]
+    #[expect(clippy::option_option, reason = "clap's type for an option with an optional value")]
+    pub(super) encrypt: Option<Option<String>>,
+
     /// Create the cluster from the backups in this repository. It only reads there.
     #[arg(long, value_name = "DIR|URL", value_hint = ValueHint::DirPath, conflicts_with_all = ["adopt", "databases", "ttl"])]
     pub(super) from_backup: Option<String>,
@@ -84,6 +89,14 @@ pub(in crate::cli) struct Options {
     /// With --from-backup: the name of the former cluster [default: NAME]
     #[arg(long, value_name = "NAME", value_parser = checked_name, requires = "from_backup")]
     pub(super) from_cluster: Option<String>,
+
+    /// With --from-backup: the file with the key of an encrypted repository.
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, requires = "from_backup")]
+    pub(super) from_key: Option<String>,
+
+    /// With --from-backup: the timeline to recover, if several clusters have archived there [default: that of the former cluster]
+    #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u32).range(1..), requires = "from_backup")]
+    pub(super) from_timeline: Option<u32>,
 
     /// With --from-backup: keep the commits up to this time, which needs a zone [default: the end of the archive]
     #[arg(long, value_name = "TIME", requires = "from_backup")]

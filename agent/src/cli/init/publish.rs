@@ -7,6 +7,7 @@ use super::backup::{self, Use};
 use super::credentials::{self, Authority};
 use super::{CA_KEY, CONTROL_TOOL, Files, GENERATED, PROMETHEUS, RECORD, adopt, own_settings, released, render};
 use crate::cli::bundle::edits::{Own, Replacement, must_write};
+use crate::cli::bundle::pgbackrest::{self, CONFIGURATION, ENCRYPTION_KEY, SCRIPTS};
 use crate::cli::bundle::syntax::Syntax;
 use crate::cli::bundle::{self, Baselines, Layer, MANIFEST, Manifest, RECOVERY, baseline, is_layer, to_json};
 use crate::cli::cluster::pending::Pending;
@@ -66,6 +67,11 @@ fn read_baselines(directory: &Directory) -> Result<Baselines> {
     serde_json::from_str(&text).with_context(|| format!("cannot use {}; restore it from your backup", directory.path_of(GENERATED)))
 }
 
+/// The files in `settings/` that apply to one of the member's files.
+fn layers_of(member: &Member, file: &str) -> [(Layer, String); 2] {
+    [(Layer::All, format!("{SETTINGS}/{file}")), (Layer::Member, format!("{SETTINGS}/{}/{file}", member.name))]
+}
+
 struct Publisher<'a> {
     cluster: &'a Cluster,
     directory: &'a mut Directory,
@@ -83,12 +89,12 @@ impl Publisher<'_> {
         let earlier = self.earlier_manifest(member);
         let mut generated = render::files(cluster, member, &self.directory.path_of(&member.name));
 
-        // The own settings may move the data directory, which pgBackRest's files name.
         let mut files = Files::new();
         let configuration = kind.configuration();
         self.write_with_own_settings(member, &configuration, &generated.remove(&configuration).unwrap_or_default(), &mut files)?;
         if kind == Kind::Node {
-            generated.extend(self.files_of_node(member, &bundle::settings_in(&files, kind)?)?);
+            self.retire_scripts(member, &bundle::settings_in(&files, kind)?)?;
+            generated.extend(self.files_of_node(member, &mut files)?);
         }
         for name in cluster.shared_files(kind) {
             generated.insert(kind.copy_of(&name), self.directory.read(&name)?);
@@ -99,7 +105,8 @@ impl Publisher<'_> {
         self.write_certificate(Some(member))?;
         let names = Vec::from_iter(files.into_keys().chain([format!("{kind}.crt"), format!("{kind}.key")]));
 
-        for name in earlier.iter().flat_map(|earlier| &earlier.files).filter(|name| !names.contains(name)) {
+        let is_retired = |name: &String| name == CONFIGURATION || SCRIPTS.iter().any(|(script, _)| script == name);
+        for name in earlier.iter().flat_map(|earlier| &earlier.files).filter(|name| !names.contains(name) && !is_retired(name)) {
             self.directory.remove(&format!("{}/{name}", member.name));
             // `apply` removes a finished recovery without being told.
             self.has_changed_a_member |= is_layer(name);
@@ -147,22 +154,51 @@ impl Publisher<'_> {
         }
     }
 
-    /// The files of a node other than its configuration, which has these `settings`.
-    fn files_of_node(&mut self, node: &Member, settings: &Value) -> Result<Files> {
+    /// Moves the edits in the `pgbackrest.conf` of an earlier version to the own settings, and removes that file and the scripts.
+    fn retire_scripts(&mut self, node: &Member, settings: &Value) -> Result<()> {
+        let of_node = |file: &str| format!("{}/{file}", node.name);
+        let name = of_node(CONFIGURATION);
+        let installed = self.directory.read_if_present(&name)?.filter(|text| pgbackrest::is_installed_copy(text));
+        if let Some((present, baselines)) = installed.as_ref().zip(self.former.get(&name)) {
+            let layers = [format!("{SETTINGS}/{CONFIGURATION}"), format!("{SETTINGS}/{name}")];
+            let edits = pgbackrest::edits_in(present, &self.directory.path_of(&name), baselines, &self.own(&layers, false)?)?;
+            self.move_edits(&name, &layers, edits);
+        }
+        let mut scripts = Files::new();
+        for (script, _) in SCRIPTS {
+            scripts.extend(self.directory.read_if_present(&of_node(script))?.map(|text| (script.to_owned(), text)));
+        }
+        let unused = pgbackrest::unused_scripts(&scripts, settings, &self.directory.path_of(&node.name))?;
+        // A member on loopback runs these very files, until its agent has replaced the configuration.
+        if self.cluster.is_local && installed.is_some() {
+            return Ok(());
+        }
+        for file in unused.into_iter().chain(installed.map(|_| CONFIGURATION)) {
+            self.directory.remove(&of_node(file));
+        }
+        Ok(())
+    }
+
+    /// The generated files of a node other than its configuration. Writes the user's options for pgBackRest, and adds them to `own`.
+    fn files_of_node(&mut self, node: &Member, own: &mut Files) -> Result<Files> {
         let cluster = self.cluster;
-        let data_dir = render::data_dir_in(settings, cluster, node, &self.directory.path_of(&node.name));
         // A lost directory is rebuilt from this copy.
         let record = Cluster { revisions: Vec::new(), pending: Pending::default(), ..cluster.clone() };
         let mut files = Files::from([(RECORD.to_owned(), to_json(&record)?)]);
         if let Some(repository) = &cluster.backups {
-            files.extend(backup::render::files(cluster, node, &data_dir, &backup::stored_access(Use::Backup, repository, self.directory)?));
+            files.extend(backup::node_files(Use::Backup, repository, cluster.encrypts_backups(), self.directory)?);
+            self.write_layers(node, Use::Backup.configuration(), Syntax::Ini, own)?;
+        }
+        if let Some(key) = files.get(ENCRYPTION_KEY) {
+            let name = format!("{}/{ENCRYPTION_KEY}", node.name);
+            pgbackrest::ensure_key_stays(&self.directory.path_of(&name), self.directory.read_if_present(&name)?.as_deref(), key)?;
         }
         if !node.is_founder || !cluster.pending.is_creation {
             return Ok(files);
         }
         if let Some(origin) = &cluster.origin {
-            let access = backup::stored_access(Use::Recovery, &origin.repository, self.directory)?;
-            files.extend(backup::render::recovery_files(origin, &data_dir, &access));
+            files.extend(backup::node_files(Use::Recovery, &origin.repository, origin.is_encrypted, self.directory)?);
+            self.write_layers(node, Use::Recovery.configuration(), Syntax::Ini, own)?;
             files.insert(RECOVERY.to_owned(), render::recovery(cluster, origin));
         }
         if cluster.adopted.is_some() {
@@ -178,21 +214,37 @@ impl Publisher<'_> {
             files.insert(file.to_owned(), generated.to_owned());
             return self.write_opaque(&name, generated);
         };
-        let layers = [(Layer::All, format!("{SETTINGS}/{file}")), (Layer::Member, format!("{SETTINGS}/{name}"))];
-        let sources = layers.clone().map(|(_, source)| source);
+        let sources = layers_of(member, file).map(|(_, source)| source);
         files.insert(file.to_owned(), self.replace(&name, syntax, generated, &sources, true)?);
-        for (layer, source) in layers {
+        self.write_layers(member, file, syntax, files)
+    }
+
+    /// Copies the description's layers for one of the member's files, and adds them to `files`.
+    fn write_layers(&mut self, member: &Member, file: &str, syntax: Syntax, files: &mut Files) -> Result<()> {
+        for (layer, source) in layers_of(member, file) {
             let Some(text) = self.directory.read_if_present(&source)? else { continue };
+            syntax.parse(&text, &self.directory.path_of(&source))?;
             self.write_opaque(&format!("{}/{}", member.name, layer.of(file)), &text)?;
             files.insert(layer.of(file), text);
         }
         Ok(())
     }
 
-    /// Replaces a generated file, and moves the edits in it to the last of the `layers`. Returns its new content.
-    fn replace(&mut self, name: &str, syntax: Syntax, generated: &str, layers: &[String], may_conflict: bool) -> Result<String> {
+    fn own(&self, layers: &[String], may_conflict: bool) -> Result<Vec<Own>> {
         let own =
             |layer: &String| Ok(Own { path: self.directory.path_of(layer), text: self.directory.read_if_present(layer)?, may_conflict });
+        layers.iter().map(own).collect()
+    }
+
+    /// Writes the `edits` of the file `name` to the last of the `layers`.
+    fn move_edits(&mut self, name: &str, layers: &[String], edits: Option<String>) {
+        let Some((layer, edits)) = layers.last().zip(edits) else { return };
+        self.directory.create(layer, edits);
+        self.remarks.push(format!("Your edits in {} are now in {}", self.directory.path_of(name), self.directory.path_of(layer)));
+    }
+
+    /// Replaces a generated file, and moves the edits in it to the last of the `layers`. Returns its new content.
+    fn replace(&mut self, name: &str, syntax: Syntax, generated: &str, layers: &[String], may_conflict: bool) -> Result<String> {
         let present = self.directory.read_if_present(name)?;
         let replacement = Replacement {
             path: &self.directory.path_of(name),
@@ -200,14 +252,11 @@ impl Publisher<'_> {
             baselines: self.former.get(name).map_or(&[], Vec::as_slice),
             present: present.as_deref(),
             generated,
-            own: &layers.iter().map(own).collect::<Result<Vec<_>>>()?,
+            own: &self.own(layers, may_conflict)?,
             known_partners: &self.cluster.all_partners(),
         };
         let replaced = replacement.decide()?;
-        if let Some((layer, edits)) = layers.last().zip(replaced.moved_edits) {
-            self.directory.create(layer, edits);
-            self.remarks.push(format!("Your edits in {} are now in {}", self.directory.path_of(name), self.directory.path_of(layer)));
-        }
+        self.move_edits(name, layers, replaced.moved_edits);
         let mut versions = vec![generated.to_owned(), replaced.text.clone()];
         versions.dedup();
         self.baselines.insert(name.to_owned(), versions);

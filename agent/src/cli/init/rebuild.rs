@@ -8,6 +8,7 @@ use super::backup::Use;
 use super::credentials::Authority;
 use super::{CA_KEY, PGPASS, RECORD, render};
 use crate::cli::bundle::is_layer;
+use crate::cli::bundle::pgbackrest::ensure_key_stays;
 use crate::cli::bundle::state::State;
 use crate::cli::cluster::{CA_CERT, Cluster, Kind, Member, SETTINGS};
 use crate::cli::directory::Directory;
@@ -65,12 +66,17 @@ pub(super) fn make(directory: &mut Directory) -> Result<Cluster> {
 
 fn restore_shared_files(cluster: &Cluster, node: &Member, directory: &mut Directory) -> Result<()> {
     let own_ca = cluster.backups.iter().filter(|repository| repository.has_own_ca()).map(|_| Use::Backup.ca_file().to_owned());
-    for name in cluster.shared_files(Kind::Node).into_iter().chain(own_ca) {
+    let key = cluster.encrypts_backups().then(|| Use::Backup.encryption_key().to_owned());
+    if let Some(name) = &key {
+        let of_node = directory.read(&format!("{}/{name}", node.name))?;
+        ensure_key_stays(&directory.path_of(name), directory.read_if_present(name)?.as_deref(), &of_node)?;
+    }
+    for name in cluster.shared_files(Kind::Node).into_iter().chain(own_ca).chain(key) {
         directory.write(&name, directory.read(&format!("{}/{name}", node.name))?);
     }
     if cluster.backups.as_ref().is_some_and(|repository| repository.directory().is_none()) {
-        let configuration = directory.read(&format!("{}/{}", node.name, Use::Backup.configuration()))?;
-        let is_key = |line: &&str| line.starts_with("repo1-s3-key=") || line.starts_with("repo1-s3-key-secret=");
+        let configuration = directory.read(&format!("{}/{}", node.name, Use::Backup.keys_on_node()))?;
+        let is_key = |line: &&str| line.starts_with("repo1-s3-");
         directory.write(Use::Backup.keys_file(), configuration.lines().filter(is_key).map(|line| format!("{line}\n")).collect());
     }
     Ok(())

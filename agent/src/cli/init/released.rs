@@ -11,12 +11,13 @@ use crate::cli::cluster::{Cluster, FORMAT, Kind, Member};
 use crate::cli::directory::Directory;
 
 /// The settings that one of those versions did not write yet. Their absence is no edit.
-const LATER_SETTINGS: [&str; 8] = [
+const LATER_SETTINGS: [&str; 9] = [
     "/quorate/include",
     "/quorate/member_file",
     "/quorate/reserve_file",
     "/bootstrap/dcs/primary_start_timeout",
     "/bootstrap/dcs/quorate/restart_timeout",
+    "/bootstrap/dcs/quorate/backup_retention_days",
     "/bootstrap/dcs/postgresql/parameters/max_wal_senders",
     "/bootstrap/dcs/postgresql/parameters/max_replication_slots",
     "/bootstrap/dcs/synchronous_node_count",
@@ -61,9 +62,18 @@ fn files_of(member: &Member, settings: &Value, cluster: &Cluster, directory: &Di
     let kind = member.kind;
     let mut files = render::files(cluster, member, &directory.path_of(&member.name));
     if let Some(repository) = cluster.backups.as_ref().filter(|_| kind == Kind::Node) {
-        let access = backup::stored_access(Use::Backup, repository, directory)?;
+        let configuration = kind.configuration();
+        let mut released = Syntax::Yaml.parse(&files[&configuration], &configuration)?;
+        backup::released::use_scripts(&mut released, cluster, repository);
+        files.insert(configuration, Syntax::Yaml.write(&released));
+
+        let usage = Use::Backup;
+        let keys = if repository.directory().is_some() { String::new() } else { directory.read(usage.keys_file())? };
         let data_dir = render::data_dir_in(settings, cluster, member, &directory.path_of(&member.name));
-        files.extend(backup::render::files(cluster, member, &data_dir, &access));
+        files.insert(usage.configuration().to_owned(), backup::released::configuration(cluster, repository, member, &data_dir, &keys));
+        if repository.has_own_ca() {
+            files.insert(usage.ca_file().to_owned(), directory.read(usage.ca_file())?);
+        }
     }
     for name in cluster.shared_files(kind) {
         files.insert(kind.copy_of(&name), directory.read(&name)?);

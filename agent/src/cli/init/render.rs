@@ -6,6 +6,7 @@ use std::path::Path;
 use dcs_core::host_port::Bracketed;
 use serde_json::{Value, json};
 
+use super::backup::render::{RETENTION_DAYS, SCHEDULE};
 use super::{CONTROL_TOOL, Files, backup, database};
 use crate::cli::bundle::{Layer, RECOVERY};
 use crate::cli::cluster::repository::Origin;
@@ -221,13 +222,14 @@ fn bootstrap(cluster: &Cluster) -> String {
 
 /// The content of [`RECOVERY`].
 pub(super) fn recovery(cluster: &Cluster, origin: &Origin) -> String {
-    let source = lines(4, backup::render::recovery(cluster, origin));
+    let source = lines(4, backup::render::recovery(origin));
+    let secret = lines(2, backup::render::recovery_secret(origin));
     let rules = list(4, "pg_hba", &[member_rules(cluster), client_rules(cluster).collect()].concat());
     let defaults = lines(2, dynamic(cluster).lines().map(str::to_owned));
     format!(
         "# It applies while the cluster does not exist. `quorate apply` removes this file afterwards.
 quorate:
-  recovery:
+{secret}  recovery:
 {source}    # Added to the access rules of the backup's dynamic configuration.
 {rules}    dcs:  # used if the backup has no dynamic configuration
 {defaults}"
@@ -309,7 +311,7 @@ fn replication(cluster: &Cluster) -> Vec<String> {
 
 fn own_dynamic_settings(cluster: &Cluster) -> Vec<String> {
     let low_ttl = cluster.ttl.filter(|ttl| *ttl < USUAL_LOWEST_TTL).map(|_| "low_ttl: true".to_owned());
-    let schedule = cluster.backups.as_ref().map(|_| format!("backup_schedule: '{}'", backup::render::SCHEDULE));
+    let schedule = cluster.backups.as_ref().map(|_| format!("backup_schedule: '{SCHEDULE}', backup_retention_days: {RETENTION_DAYS}"));
     let settings = Vec::from_iter(low_ttl.into_iter().chain([format!("restart_timeout: {DEFAULT_START_TIMEOUT}")]).chain(schedule));
     vec![format!("quorate: {{{}}}", settings.join(", "))]
 }
@@ -374,7 +376,6 @@ fn postgresql(cluster: &Cluster, member: &Member) -> String {
     }
     let [listen, address, bin_dir] = [listen.as_str(), &member.address(port), cluster.bin_dir_of(member)].map(text);
     let pgpass = in_home(cluster, member, "pgpass");
-    let recovery_conf = lines(2, backup::render::recovery_conf(cluster));
     let tls = "sslmode: verify-full, sslrootcert: ca.crt, sslcert: node.crt, sslkey: node.key";
     format!(
         "postgresql:
@@ -383,7 +384,7 @@ fn postgresql(cluster: &Cluster, member: &Member) -> String {
   bin_dir: {bin_dir}
   {directories}
   pgpass: {pgpass}
-{recovery_conf}  authentication:
+  authentication:
     superuser: {{username: {superuser}, {tls}}}
     replication: {{username: {replication}, {tls}}}
     rewind: {{username: {rewind}, {tls}}}
@@ -412,8 +413,10 @@ fn quorate(cluster: &Cluster, member: &Member) -> String {
     let layers = [Layer::All, Layer::Member, Layer::Local].map(|layer| layer.of(&kind.configuration()));
     let included = Vec::from_iter(recovery.into_iter().chain(layers)).join(", ");
     let mut settings = vec![format!("include: [{included}]  # those that exist override this file")];
+    let mut secrets = Vec::from_iter(cluster.secrets(kind).into_iter().map(|(key, file)| (key, kind.copy_of(&file))));
     if kind == Kind::Node {
-        settings.extend(backup::render::commands(cluster));
+        settings.extend(backup::render::backup(cluster));
+        secrets.extend(backup::render::secret(cluster));
     }
     settings
         .extend(kind.member_file().map(|file| format!("member_file: {file}  # the agent writes it, and then waits for missing volumes")));
@@ -426,7 +429,7 @@ fn quorate(cluster: &Cluster, member: &Member) -> String {
         let administrator = cluster.roles().administrator;
         settings.push(format!("bootstrap_superuser: {{username: {administrator}}}  # for people; the agent sets only its first password"));
     }
-    quorate_with(&lines(2, settings), &Vec::from_iter(cluster.secrets(kind).into_iter().map(|(key, file)| (key, kind.copy_of(&file)))))
+    quorate_with(&lines(2, settings), &secrets)
 }
 
 /// The section `quorate`, with the lines of further `settings`.

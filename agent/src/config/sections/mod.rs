@@ -6,6 +6,7 @@ pub(super) mod ctl;
 pub(super) mod log;
 pub(super) mod operation;
 pub(super) mod postgresql;
+pub(super) mod repository;
 pub(super) mod rest_api;
 pub(super) mod router;
 pub(super) mod store;

@@ -1,14 +1,15 @@
-//! The keys of `quorate` that name the programs of a major upgrade, a backup and a restore.
+//! The keys of `quorate` that name the repository and the programs of a major upgrade, a backup and a restore.
 
 use dcs_core::model::Timeline;
 use ha_engine::operation::{RecoveryTarget, Request};
 use ha_engine::settings::{CommandLine, OperationSettings, RecoverySettings};
 
+use super::repository::{self, Variables};
 use crate::config::error::KeyError;
 use crate::config::section::Section;
 
 /// The dynamic configuration cannot set these, because the REST API writes it.
-pub(crate) const KEYS: [&str; 5] = ["bin_dirs", "upgrade_hook", "restore_method", "backup_command", "recovery"];
+pub(crate) const KEYS: [&str; 6] = ["bin_dirs", "upgrade_hook", "restore_method", "backup_command", "backup", "recovery"];
 
 pub(crate) fn read(root: &Section<'_>) -> Result<OperationSettings, KeyError> {
     let mut settings = OperationSettings::default();
@@ -25,7 +26,11 @@ pub(crate) fn read(root: &Section<'_>) -> Result<OperationSettings, KeyError> {
     settings.upgrade_hook = section.command("upgrade_hook")?;
     settings.backup_command = section.command("backup_command")?;
     settings.restore_method = restore_method(&section, "restore_method", "quorate.restore_method")?;
-    settings.recovery = section.section("recovery")?.as_ref().map(recovery).transpose()?;
+    let scope = root.text("scope")?;
+    if let Some(backup) = section.section("backup")? {
+        settings.repository = Some(repository::read(&backup, "quorate.backup", scope.as_deref(), Variables::of_this_process())?);
+    }
+    settings.recovery = section.section("recovery")?.map(|section| recovery(&section, scope.as_deref())).transpose()?;
     if settings.recovery.is_some() && root.map().contains_key("bootstrap") {
         let problem = "`quorate.recovery` and `bootstrap` both create the cluster".to_owned();
         return Err(section.error(
@@ -37,9 +42,22 @@ pub(crate) fn read(root: &Section<'_>) -> Result<OperationSettings, KeyError> {
     Ok(settings)
 }
 
-fn recovery(section: &Section<'_>) -> Result<RecoverySettings, KeyError> {
-    let method = restore_method(section, "method", "quorate.recovery.method")?.ok_or_else(|| section.missing("method"))?;
-    let mut settings = RecoverySettings::new(method);
+fn recovery(section: &Section<'_>, scope: Option<&str>) -> Result<RecoverySettings, KeyError> {
+    let mut settings = match (restore_method(section, "method", "quorate.recovery.method")?, section.section("source")?) {
+        (Some(method), None) => RecoverySettings::new(method),
+        (None, Some(source)) => {
+            RecoverySettings::from_repository(repository::read(&source, "quorate.recovery.source", scope, Variables::of_this_process())?)
+        }
+        (Some(_), Some(_)) => {
+            let problem = "`quorate.recovery.method` and `quorate.recovery.source` both name the backup".to_owned();
+            return Err(section.error("method", problem, Some("remove one of the two".to_owned())));
+        }
+        (None, None) => {
+            let hint = "add `source` for a pgBackRest repository, or `method` for another tool".to_owned();
+            return Err(KeyError { hint: Some(hint), ..section.missing("method") });
+        }
+    };
+    settings.may_reuse_repository = section.switch("reuse_repository");
     if let Some(time) = section.text("target_time")? {
         let refuse = |problem| section.error("target_time", format!("`quorate.recovery.target_time`: {problem}"), None);
         settings.target_time = Some(time_target(time).map_err(refuse)?);
@@ -107,6 +125,8 @@ mod tests {
             ("recovery", json!({"method": "tool {datadir}", "target_time": "2026-12-18 15:04:05"}), Some("no time zone")),
             ("recovery", json!({"method": "tool {datadir} {target}"}), Some("`target_time` is not set")),
             ("recovery", json!({"method": "tool {datadir}", "target_timeline": 0}), Some("a positive number")),
+            ("recovery", json!({"source": {"repository": "/srv/backup", "stanza": "main"}}), None),
+            ("recovery", json!({"source": {"repository": "/srv/backup"}, "method": "tool {datadir}"}), Some("both name the backup")),
             ("recovery", json!({"method": "tool"}), Some("lacks `{datadir}`")),
             ("recovery", json!({"target_time": "2026-12-18 15:04:05+01"}), Some("quorate.recovery.method")),
         ] {

@@ -8,16 +8,27 @@ use super::{Command, Extras, Job, Request};
 use crate::console::failure::Failure;
 use crate::control::{OperationRequest, RecoveryTarget};
 use crate::ctl::commands::{
-    check, cluster_role, dsn, edit_config, failover, flush, history, list, operation, pause, query, reinit, reload, remove, restart,
-    show_config, switchover, upgrade_agent, version, why,
+    backup, check, cluster_role, dsn, edit_config, failover, flush, history, list, operation, pause, query, reinit, reload, remove,
+    restart, show_config, switchover, upgrade_agent, version, why,
 };
 use crate::ctl::render::output::Format;
-use crate::ctl::syntax::operation::{TypedOperation, TypedRestore, TypedUpgradePostgres};
+use crate::ctl::syntax::operation::{TypedBackup, TypedOperation, TypedRestore, TypedUpgradePostgres};
 use crate::ctl::syntax::{
     OnClusters, OptionalCluster, RequiredCluster, Typed, TypedCommand, TypedDemoteCluster, TypedEditConfig, TypedFlush, TypedFormat,
     TypedPause, TypedQuery, TypedRestart, TypedUpgradeAgent, Watch, usage,
 };
 use crate::ctl::target::{Global, Target};
+
+impl TypedBackup {
+    fn into_job(self) -> Job {
+        let action = match self {
+            Self { list: true, format, .. } => backup::Action::List(format.into()),
+            Self { expire: true, force, .. } => backup::Action::Expire { force },
+            _ => backup::Action::Take,
+        };
+        Job::Backup(Target { cluster: self.cluster, ..Target::default() }, action)
+    }
+}
 
 impl From<TypedFormat> for Format {
     fn from(format: TypedFormat) -> Self {
@@ -88,7 +99,7 @@ impl OnClusters {
     fn meaning(self, program: &str) -> Result<Job, Failure> {
         let extras = self.extras();
         let command = match self {
-            Self::Backup(typed) => return Ok(Job::Backup(Target { cluster: typed.cluster, ..Target::default() })),
+            Self::Backup(typed) => return Ok(typed.into_job()),
             Self::Check(typed) => {
                 let target = typed.cluster.target_in_configured_group();
                 return Ok(Job::Check(check::Options { target, json: typed.format == "json", certificates: Vec::new() }));

@@ -2,13 +2,25 @@
 
 use clap::{ArgGroup, Args};
 
-use super::Force;
+use super::{Force, TypedFormat};
 
 #[derive(Debug, Args)]
 pub(crate) struct TypedBackup {
     /// The cluster
     #[arg(value_name = "CLUSTER_NAME")]
     pub(crate) cluster: Option<String>,
+    /// List the backups in the repository, and the times that can be restored
+    #[arg(long)]
+    pub(crate) list: bool,
+    /// With --list: the output format
+    #[arg(short, long, value_enum, default_value = "pretty", requires = "list")]
+    pub(crate) format: TypedFormat,
+    /// List the backups outside the retention and delete them; this confirms a shorter retention
+    #[arg(long, conflicts_with = "list")]
+    pub(crate) expire: bool,
+    /// With --expire: do not ask for confirmation
+    #[arg(long, requires = "expire")]
+    pub(crate) force: bool,
 }
 
 #[derive(Debug, Args)]

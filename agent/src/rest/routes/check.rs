@@ -28,9 +28,8 @@ pub(super) async fn diagnostics(app: &App, host: &Host, uri: &Uri) -> Reply {
     let work = async |depth| {
         let raft = app.raft.as_ref();
         let found =
-            check::diagnose(&app.handle, &host.peers, &host.settings, raft, &host.routers, &host.last_inspection, &host.in_use, depth)
-                .await;
-        rendered(&check::with_backups(found, &app.handle, &host.operator).await)
+            check::diagnose(&app.handle, &host.peers, &host.settings, raft, &host.routers, &host.last_inspection, &host.in_use, depth);
+        rendered(&check::with_backups(Box::pin(found), &app.handle, &host.operator, depth).await)
     };
     let query = Query::parse(uri.query());
     let body = if query.get("fresh") == Some("true") {

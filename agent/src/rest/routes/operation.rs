@@ -42,6 +42,8 @@ async fn answer(operator: &Arc<Operator>, path: &str, body: Value) -> Result<Rep
         "operation/abort" => respond(operator.abort(parse::<Which>(body)?.id).await),
         "operation/backup" => respond(operator.request_backup().await),
         "operation/backups" => respond(operator.load_backup_status().await),
+        "operation/catalogue" => respond(operator.repository_report().await),
+        "operation/expire" => respond(operator.confirm_expiry(parse(body)?).await),
         "operation/assess" => respond(Arc::clone(operator).assess(parse(body)?).await),
         "operation/files" => {
             let Piece { token, offset } = parse(body)?;
@@ -49,7 +51,7 @@ async fn answer(operator: &Arc<Operator>, path: &str, body: Value) -> Result<Rep
         }
         _ => Err(Reply::plain(
             StatusCode::NOT_FOUND,
-            "the routes are /operation/status, progress, check, start, confirm, abort, backup and backups".to_owned(),
+            "the routes are /operation/status, progress, check, start, confirm, abort, backup, backups, catalogue and expire".to_owned(),
         )),
     }
 }

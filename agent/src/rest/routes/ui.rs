@@ -108,12 +108,15 @@ fn has_member_on_host_of(view: &ClusterView, address: &str) -> bool {
 
 fn backups(status: &BackupStatus) -> Option<Value> {
     let backups = &status.backups;
+    // The page needs no credentials, so it does not get the repository's location.
+    let report = status.repository.as_ref().and_then(|reading| reading.as_ref().ok());
     status.is_configured().then(|| {
         json!({
             "last_success_ms": backups.last_success.as_ref().and_then(|last| last.ended_ms),
             "running_on": backups.running.as_ref().map(|running| &running.member),
             "failed": backups.failure.is_some(),
             "overdue": status.overdue.is_some(),
+            "catalogue": report.map(|report| json!({"backups": report.backups, "windows": report.windows, "bytes": report.bytes})),
         })
     })
 }

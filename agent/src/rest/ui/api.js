@@ -33,6 +33,22 @@
  */
 
 /**
+ * @typedef {object} Backups
+ * @property {number | null} last_success_ms
+ * @property {string | null} running_on
+ * @property {boolean} failed
+ * @property {boolean} overdue
+ * @property {Catalogue | null} [catalogue] What the node has last read in the repository.
+ */
+
+/**
+ * @typedef {object} Catalogue
+ * @property {{label: string, type: string, ended_ms: number, repository_bytes: number, state: string}[]} backups Oldest first.
+ * @property {{from_ms: number, to_ms: number}[]} windows The spans of time that can be restored.
+ * @property {number} bytes
+ */
+
+/**
  * `GET /raft`. A node that cannot report its status has only `problem`.
  * @typedef {object} Raft
  * @property {string} [problem]
@@ -58,7 +74,7 @@
  * @property {Record<string, {status: Status | null, error: string | null}>} members
  * @property {Record<string, string>} [absent] Members without a key, by slot name or Raft address, and what remains of each.
  * @property {{phase: string, summary: string} | null} operation The major upgrade or restore in progress.
- * @property {{last_success_ms: number | null, running_on: string | null, failed: boolean, overdue: boolean} | null} backups
+ * @property {Backups | null} backups
  * @property {Raft | null} raft
  */
 

@@ -4,7 +4,7 @@
 /** @import { Child } from "./dom.js" */
 import { Feed, timingsOf } from "./api.js";
 import { badge, clock, find, note, show } from "./dom.js";
-import { renderBanners, renderFindings, renderRaft, renderSummary, verdict } from "./panels.js";
+import { renderBackups, renderBanners, renderFindings, renderRaft, renderSummary, verdict } from "./panels.js";
 import { HISTORY_MS, renderPlot } from "./plot.js";
 import { leaderChanges, renderTimeline } from "./timeline.js";
 import { lagOf, leaderOf, leads, renderTopology, updateMembers } from "./topology.js";
@@ -124,10 +124,12 @@ function render() {
     show("#summary", ...renderSummary(state.data, check, members, { stale: state.stale, timings, forecast, journals }));
   }
   find("#summary").classList.toggle("stale", state.stale);
+  find("#backups").hidden = !state.data?.backups?.catalogue;
   find("#raft").hidden = !state.data?.raft;
   const names = members.map(({ name }) => name);
   panel("#topology", state, () => [renderTopology(members)]);
   panel("#lag", state, () => renderPlot(samples, names, find("#lag .content").clientWidth));
+  panel("#backups", state, ({ backups }) => (backups?.catalogue ? renderBackups(backups.catalogue) : []));
   panel("#raft", state, ({ raft }) => (raft ? renderRaft(raft) : []));
   panel("#findings", check, (result) => [renderFindings(result)]);
   panel("#timeline", events, () => [renderTimeline(changes)]);

@@ -1,9 +1,9 @@
-// The banners, the summary tiles, the findings and the Raft members.
+// The banners, the summary tiles, the findings, the backups and the Raft members.
 
-/** @import { Check, Feed, JournalEntry, Raft, State, Timings } from "./api.js" */
+/** @import { Catalogue, Check, Feed, JournalEntry, Raft, State, Timings } from "./api.js" */
 /** @import { Child, Tone } from "./dom.js" */
 /** @import { Member } from "./topology.js" */
-import { badge, capitalize, clock, duration, element, indicator, note, prose, table } from "./dom.js";
+import { badge, bytes, capitalize, clock, duration, element, indicator, note, prose, table } from "./dom.js";
 import { pendingChange } from "./timeline.js";
 import { holdsLock, leaderOf, leads, MAX_POLL_GAP_MS, runsAsPrimary } from "./topology.js";
 
@@ -17,6 +17,15 @@ import { holdsLock, leaderOf, leads, MAX_POLL_GAP_MS, runsAsPrimary } from "./to
  */
 /** @typedef {[tone: Tone, label: string, headline: string, detail: string]} Incident */
 
+const MAX_BACKUP_ROWS = 10;
+/** @type {Record<string, [tone: Tone, label: string]>} */
+const BACKUP_STATES = {
+  ok: ["ok", "OK"],
+  page_errors: ["critical", "Page errors"],
+  damaged: ["critical", "Damaged"],
+  lacks_wal: ["critical", "Lacks WAL"],
+  other_timeline: ["warning", "Other timeline"],
+};
 const SEVERITIES = ["critical", "warning", "info"];
 const FAILOVER = "Failover in progress";
 const PLANNED = "Planned operation in progress";
@@ -311,5 +320,24 @@ export function renderRaft(raft) {
     element("div", "heading", quorum, element("span", "muted", `Term ${raft.term} · commit index ${raft.commit}`)),
     raft.storage_problem !== null && banner("critical", "Storage problem:", raft.storage_problem),
     table(["Address", "Role", "Connection", "Index"], rows),
+  ];
+}
+
+/** @param {Catalogue} catalogue */
+export function renderBackups({ backups, windows, bytes: size }) {
+  if (backups.length === 0) return [note("The repository has no backups yet.")];
+  const spans = windows.map(({ from_ms, to_ms }) => `${clock(from_ms)} to ${clock(to_ms)}`).join(", ");
+  const reach = spans ? badge("ok", `Restorable: ${spans}`) : badge("critical", "Nothing can be restored");
+  const rows = backups
+    .slice(-MAX_BACKUP_ROWS)
+    .reverse()
+    .map(({ type, ended_ms, repository_bytes, state }) => {
+      const [tone, label] = BACKUP_STATES[state] ?? ["warning", state];
+      const cells = [clock(ended_ms), capitalize(type), bytes(repository_bytes), indicator(tone, label)];
+      return element("tr", "", ...cells.map((cell) => element("td", "", cell)));
+    });
+  return [
+    element("div", "heading", reach, element("span", "muted", `${backups.length} in the repository · ${bytes(size)}`)),
+    table(["Ended", "Type", "Stored", "State"], rows),
   ];
 }

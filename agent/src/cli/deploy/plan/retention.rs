@@ -1,41 +1,40 @@
-//! Each host has its own copy of the backups' retention, and the primary's applies. A change of primary must not shorten it.
+//! The retention of the backups is in the dynamic configuration. With earlier versions, each host had its own.
 
 use anyhow::{Result, bail};
 
 use super::Planner;
-use crate::cli::cluster::Kind;
+use crate::cli::bundle::pgbackrest::{CONFIGURATION, Retention};
+use crate::cli::deploy::live::Live;
 use crate::cli::deploy::step::Step;
+use crate::cli::init::backup::render::RETENTION_DAYS;
 
-const FILE: &str = "pgbackrest.conf";
+/// The longest retention that the agents accept.
+const MOST_DAYS: u32 = 36_500;
 
 impl Planner<'_> {
-    /// Refuses to move the primary while the hosts disagree. A value in the description settles that.
-    pub(super) fn ensure_retention_survives(&self) -> Result<()> {
-        let may_move_primary = self.plan.steps.iter().any(|step| match step {
-            Step::Release(member, _) => member.kind == Kind::Node,
-            Step::RestartServers => true,
-            _ => false,
-        });
-        if !may_move_primary || self.cluster.backups.is_none() {
+    /// Gives a cluster without a retention the longest that any host has, or the default for a new repository.
+    pub(super) fn set_retention(&mut self, live: &Live) -> Result<()> {
+        if self.cluster.backups.is_none() || !live.config["quorate"]["backup_retention_days"].is_null() {
             return Ok(());
         }
-        let hosts = &self.observed.hosts;
-        let of_members = hosts.iter().map(|(name, host)| (name, &host.retention));
-        for (name, retention) in of_members.chain(&self.observed.leaving_retention) {
-            for (key, value) in retention {
-                for node in self.cluster.of_kind(Kind::Node) {
-                    let has_same_value = hosts.get(&node.name).is_some_and(|host| host.retention.get(key) == Some(value));
-                    if has_same_value || self.description.sets(node, FILE, key) {
-                        continue;
-                    }
-                    bail!(
-                        "the hosts of {name} and {} differ in `{key}` for {FILE}, so a new primary could expire backups\n\n\
-                         hint: set it in the directory's settings/{FILE}",
-                        node.name
-                    );
-                }
-            }
-        }
+        let of_members = self.observed.hosts.iter().filter_map(|(name, host)| Some((name, host.retention.as_ref()?)));
+        let longest = of_members.chain(&self.observed.leaving_retention).max_by_key(|(_, retention)| **retention);
+        let days = match longest {
+            Some((_, Retention::Days(days))) => (*days).clamp(1, MOST_DAYS),
+            Some((_, Retention::Forever)) => MOST_DAYS,
+            Some((name, Retention::Count)) => bail!(
+                "{CONFIGURATION} on the host of {name} keeps a number of backups, and the agent expires them by age\n\n\
+                 hint: choose the days with `quoratectl edit-config -s quorate.backup_retention_days=DAYS`"
+            ),
+            None if self.pending.has_new_repository && !self.pending.is_creation => RETENTION_DAYS,
+            None => return Ok(()),
+        };
+        self.add(Step::Configure("quorate.backup_retention_days".to_owned(), days.to_string()));
         Ok(())
+    }
+
+    /// Removes the scripts of earlier versions. A host keeps them until its agent has loaded the new settings.
+    pub(super) fn remove_scripts(&mut self) {
+        self.add_each(self.members(|host| host.is_running && host.retention.is_some()), Step::Apply);
     }
 }

@@ -1,5 +1,7 @@
-//! `--backup-repo` and `--from-backup`: the repositories of a cluster, and pgBackRest's files on its nodes.
+//! `--backup-repo` and `--from-backup`: the repositories of a cluster, and the files with which its nodes reach them.
 
+pub(super) mod encryption;
+pub(super) mod released;
 pub(in crate::cli) mod render;
 
 use std::path::Path;
@@ -7,6 +9,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail, ensure};
 
 use super::{Files, Options};
+use crate::cli::bundle::pgbackrest::{CONFIGURATION, ENCRYPTION_KEY, KEYS};
 use crate::cli::cluster::repository::{Access, Origin, Repository};
 use crate::cli::directory::Directory;
 use crate::config::time_target;
@@ -34,38 +37,62 @@ impl Use {
         }
     }
 
+    /// The nodes' copy of the S3 keys.
+    pub(super) fn keys_on_node(self) -> &'static str {
+        match self {
+            Self::Backup => KEYS,
+            Self::Recovery => "pgbackrest-recovery.keys.conf",
+        }
+    }
+
+    pub(super) fn encryption_key(self) -> &'static str {
+        match self {
+            Self::Backup => ENCRYPTION_KEY,
+            Self::Recovery => "recovery.key",
+        }
+    }
+
+    /// The name of the user's own options in `settings/`.
     pub(super) fn configuration(self) -> &'static str {
         match self {
-            Self::Backup => "pgbackrest.conf",
+            Self::Backup => CONFIGURATION,
             Self::Recovery => "pgbackrest-recovery.conf",
         }
     }
 
-    /// Reads the repository's location, and adds the files for its access to `files`.
-    fn read(self, text: &str, files: &mut Files) -> Result<Repository> {
+    /// Reads the repository's location, and adds the files for its access to `files`. The `known` repository keeps its keys by default.
+    fn read(self, text: &str, known: Option<&Repository>, files: &mut Files) -> Result<Repository> {
         let (repository, Access { keys, ca }) = Repository::read(text)?;
-        files.extend((!keys.is_empty()).then(|| (self.keys_file().to_owned(), keys)));
         files.extend(ca.map(|ca| (self.ca_file().to_owned(), ca)));
+        let keeps_keys = keys.is_none() && known.is_some_and(|known| known.may_be(&repository));
+        if repository.directory().is_none() && !keeps_keys {
+            files.insert(self.keys_file().to_owned(), keys.map_or_else(|| repository.default_keys(), Ok)?);
+        }
         Ok(repository)
     }
 }
 
-/// The files for the access to `repository`, as an earlier run has written them.
-pub(super) fn stored_access(usage: Use, repository: &Repository, directory: &Directory) -> Result<Files> {
-    let keys = repository.directory().is_none().then_some(usage.keys_file());
-    let ca = repository.has_own_ca().then_some(usage.ca_file());
-    keys.into_iter().chain(ca).map(|name| Ok((name.to_owned(), directory.read(name)?))).collect()
+/// A node's files for the access to `repository`, from those that an earlier run has written.
+pub(super) fn node_files(usage: Use, repository: &Repository, is_encrypted: bool, directory: &Directory) -> Result<Files> {
+    let mut files = Files::new();
+    if repository.directory().is_none() {
+        files.insert(usage.keys_on_node().to_owned(), format!("[global]\n{}", directory.read(usage.keys_file())?));
+    }
+    for name in repository.has_own_ca().then_some(usage.ca_file()).into_iter().chain(is_encrypted.then_some(usage.encryption_key())) {
+        files.insert(name.to_owned(), directory.read(name)?);
+    }
+    Ok(files)
 }
 
 /// The repository of `--backup-repo`. Adds the files for its access to `files`.
-pub(super) fn destination(options: &Options, files: &mut Files) -> Result<Option<Repository>> {
-    options.backup_repo.as_deref().map(|text| Use::Backup.read(text, files)).transpose().context("cannot use --backup-repo")
+pub(super) fn destination(options: &Options, known: Option<&Repository>, files: &mut Files) -> Result<Option<Repository>> {
+    options.backup_repo.as_deref().map(|text| Use::Backup.read(text, known, files)).transpose().context("cannot use --backup-repo")
 }
 
 /// The backup of `--from-backup`. Adds the files for its access to `files`. The nodes of a local cluster see what this machine sees.
-pub(super) fn origin(options: &Options, is_local: bool, files: &mut Files) -> Result<Option<Origin>> {
+pub(super) fn origin(options: &Options, known: Option<&Origin>, is_local: bool, files: &mut Files) -> Result<Option<Origin>> {
     let Some(text) = &options.from_backup else { return Ok(None) };
-    let repository = Use::Recovery.read(text, files).context("cannot use --from-backup")?;
+    let repository = Use::Recovery.read(text, known.map(|origin| &origin.repository), files).context("cannot use --from-backup")?;
     let cluster = options.from_cluster.as_ref().unwrap_or(&options.name).clone();
     match (repository.visible_clusters(), repository.directory()) {
         (Some(names), _) if !names.is_empty() => ensure!(
@@ -79,7 +106,8 @@ pub(super) fn origin(options: &Options, is_local: bool, files: &mut Files) -> Re
         _ => {}
     }
     let time = options.to_time.clone().map(time_target).transpose().map_err(anyhow::Error::msg).context("cannot use --to-time")?;
-    Ok(Some(Origin { repository, cluster, time, may_reuse_stanza: options.reuse_repo }))
+    let is_encrypted = options.from_key.is_some();
+    Ok(Some(Origin { repository, cluster, time, may_reuse_stanza: options.reuse_repo, timeline: options.from_timeline, is_encrypted }))
 }
 
 /// Refuses to archive a recovered cluster into its origin's stanza. If the former cluster still ran, both would write the same WAL files,

@@ -84,23 +84,3 @@ async fn one_node_recovers_and_none_runs_initdb_or_archives() {
         assert_eq!(load(out.path().join(name).join("patroni.yml"))["postgresql"]["parameters"]["archive_mode"], "on");
     }
 }
-
-/// A stand-in for pgBackRest runs its first argument.
-#[test]
-fn probe_fails_only_during_and_just_after_a_timeout() {
-    let data = tempfile::tempdir().unwrap();
-    let in_data = |script: &str| std::process::Command::new("sh").args(["-c", script]).current_dir(&data).output().unwrap().status.code();
-    fs::write(data.path().join("probe.sh"), include_str!("../backup/probe.sh")).unwrap();
-    assert_eq!(in_data(r"mkdir pg_stat_tmp && printf '#!/bin/sh\nexec $1' > pgbackrest && chmod +x pgbackrest"), Some(0));
-    for (situation, script, status) in [
-        ("a slow response", "sh probe.sh 60 'sleep 0.3'", 0),
-        ("an error", "sh probe.sh 60 false", 0),
-        ("no response", "sh probe.sh 1 'sleep 60'", 1),
-        ("a longer limit", "sh probe.sh 60 true", 0),
-        ("a recent timeout", "cp pg_stat_tmp/repository-probe-1 pg_stat_tmp/repository-probe-60; sh probe.sh 60 true", 1),
-        ("an old timeout", "touch -d '-1 minute' pg_stat_tmp/* && sh probe.sh 60 true", 0),
-        ("a clock that was set back", "touch -d '+1 hour' pg_stat_tmp/* && sh probe.sh 60 true", 0),
-    ] {
-        assert_eq!(in_data(&format!("PATH=$PWD:$PATH; {script}")), Some(status), "{situation}");
-    }
-}

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
-use crate::config::review::BACKUP_SCHEDULE;
+use crate::config::review::SCHEDULES;
 use crate::config::{Source, yaml};
 use crate::console::failure::Failure;
 
@@ -36,7 +36,8 @@ pub(super) fn assign(config: &mut Map<String, Value>, assignment: &str) -> Resul
     let invalid = || Failure::error(format!("Invalid parameter setting {assignment}"));
     let (key, text) = assignment.split_once('=').ok_or_else(invalid)?;
     // No plain YAML text can begin like that.
-    let is_cron = key.trim() == BACKUP_SCHEDULE && text.trim().starts_with(['*', '@']);
+    let is_schedule = key.trim().strip_prefix("quorate.").is_some_and(|key| SCHEDULES.contains(&key));
+    let is_cron = is_schedule && text.trim().starts_with(['*', '@']);
     let value = if is_cron { text.trim().into() } else { parse(text, &format!("the value of {}", key.trim()))? };
     let path = path(key.trim());
     if path.len() > MAX_PATH {

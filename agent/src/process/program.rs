@@ -1,0 +1,27 @@
+//! The path of this program, for the commands that start it again.
+
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+/// Set only if this program has the command line of `quorate`. A program that embeds the agent may not.
+static WITH_SUBCOMMANDS: OnceLock<Option<PathBuf>> = OnceLock::new();
+
+/// Records that this program has the subcommands of `quorate`. Call it at the start, before a package update replaces the file.
+pub(crate) fn note_subcommands() {
+    WITH_SUBCOMMANDS.get_or_init(installed_path);
+}
+
+/// This program, if it has the subcommands of `quorate`.
+pub(crate) fn with_subcommands() -> Option<&'static Path> {
+    WITH_SUBCOMMANDS.get()?.as_deref()
+}
+
+/// The path by which this program was started. It may be a symbolic link that an installation repoints.
+pub(super) fn installed_path() -> Option<PathBuf> {
+    let running = std::env::current_exe().ok()?;
+    let name = PathBuf::from(std::env::args_os().next()?);
+    let search = std::env::var_os("PATH").unwrap_or_default();
+    let mut candidates = std::iter::once(name.clone()).chain(std::env::split_paths(&search).map(|directory| directory.join(&name)));
+    let found = candidates.find(|path| path.canonicalize().is_ok_and(|file| file == running));
+    found.and_then(|path| std::path::absolute(path).ok()).or(Some(running))
+}
