@@ -1,7 +1,7 @@
 # `make help` lists the targets. It prints the `##` lines above each one.
 
 .PHONY: demo package test test-all test-safety test-stores test-versions test-compat test-package test-image test-watchdog
-.PHONY: test-embedding crates test-default test-scenarios test-backends test-doc interop check check-ui book bench conformance sim mutations chaos drills fmt build
+.PHONY: test-embedding crates test-default test-scenarios test-backends test-doc interop check check-ui book bench bench-archive conformance sim mutations chaos drills fmt build
 .PHONY: help test-builds test-pods test-operations test-slow test-simulation check-chart manifests
 .DELETE_ON_ERROR:
 SHELL := bash
@@ -186,7 +186,7 @@ check: check-ui check-chart
 	scripts/check-layout
 	scripts/ledger
 	shellcheck examples/routing/*.sh tests/src/hosts/boot.sh packaging/image/*
-	shellcheck --external-sources .ci/run scripts/{check-builds,check-tiers,dependency-cache,install-test-worker,package,protoc-shim,run-tests,test-compat} tests/package/* packaging/debian/postinst
+	shellcheck --external-sources .ci/run scripts/{bench-archive,check-builds,check-tiers,dependency-cache,install-test-worker,package,protoc-shim,run-tests,test-compat} tests/package/* packaging/debian/postinst
 	shellcheck --external-sources scripts/manifests tests/pods/{base-image,cluster,isolate,run} packaging/helm/quorate/files/*.sh
 	@# It builds the tests, and `make test` reuses that build.
 	$(MAKE) book
@@ -251,6 +251,12 @@ bench:
 	@$(CARGO) build --release -p agent -p tests $(addprefix --bin=,quorate quoratectl bench warden)
 	@$(TARGET)/release/bench $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY)) $(if $(STORE),--store '$(STORE)') $(if $(TTL),--ttl $(TTL)) \
 		$(if $(SWITCHOVERS),--switchovers $(SWITCHOVERS))
+
+## Compare the speed of the generated archive_command with plain pgBackRest.
+bench-archive:
+	@scripts/install-deps drills
+	@$(CARGO) build --release -p agent --bin quorate
+	@scripts/bench-archive $(TARGET)/release/quorate
 
 ## Run the store contract on every store, and print one table.
 conformance:

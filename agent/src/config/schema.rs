@@ -294,6 +294,7 @@ mod tests {
             "citus.",
             "bootstrap.dcs.standby_cluster.",
             "bootstrap.dcs.quorate.",
+            "quorate.recovery.source.",
         ];
         all.retain(|path| !elsewhere.iter().any(|start| path.starts_with(start)));
         let missing: Vec<&String> = all
@@ -314,7 +315,8 @@ mod tests {
         let mut all = Vec::new();
         paths("", Keys(ROOT), &mut all);
         // The same keys as at the top, and what the agent puts there itself.
-        let not_keys = ["bootstrap.dcs.quorate.", "postgresql.scope", "postgresql.retry_timeout", "postgresql.citus"];
+        let not_keys =
+            ["bootstrap.dcs.quorate.", "quorate.recovery.source.", "postgresql.scope", "postgresql.retry_timeout", "postgresql.citus"];
         all.retain(|path| !not_keys.iter().any(|start| path.starts_with(start)));
         all.extend(
             include_str!("../../tests/fixtures/config/variables.env").lines().filter_map(|line| Some(line.split_once('=')?.0.to_owned())),

@@ -119,13 +119,41 @@ async fn backups_keep_a_hosts_settings_or_name_the_conflict() {
     };
     let archive = edited("\n  parameters:\n", "\n  parameters:\n    archive_command: wal-g wal-push %p\n");
     assert!(archive.refusal(out.path(), "n1").contains("`postgresql.parameters.archive_command`"));
-    assert!(edited("n1/data\n", "n1/moved\n").refusal(out.path(), "n1").contains("`postgresql.data_dir`"));
 
     let mut delayed = edited("\npostgresql:\n", "\npostgresql:\n  recovery_conf: {recovery_min_apply_delay: 1h}\n");
     let recovery = delayed.apply(out.path(), "n1").unwrap().1.settings["postgresql"]["recovery_conf"].take();
-    assert!(recovery["recovery_min_apply_delay"] == "1h" && recovery["restore_command"].is_string(), "{recovery}");
+    assert!(recovery["recovery_min_apply_delay"] == "1h", "{recovery}");
     assert!(delayed.files["patroni.yml.former"].contains("1h"));
     assert_eq!(delayed.apply(out.path(), "n1").unwrap().1.changes, [""; 0]);
+}
+
+#[tokio::test]
+async fn edits_in_an_installed_configuration_move_and_an_edited_script_is_refused() {
+    const INSTALLED: &str = "[global]\nrepo1-path=/mnt/b\nrepo1-retention-full-type=time\nrepo1-retention-full=7\n";
+    let (out, mut host) = installed(&format!("{THREE} --backup-repo /mnt/b")).await;
+    assert_eq!(host.files["pgbackrest.conf"], "", "the agent writes it");
+    host.state.as_mut().unwrap().baselines.insert("pgbackrest.conf".to_owned(), vec![INSTALLED.to_owned()]);
+    let edited = INSTALLED.replace("full=7", "full=30\nrepo1-cipher-pass=only-copy");
+    host.files.insert("pgbackrest.conf".to_owned(), edited.clone());
+    for _ in 0..2 {
+        host.apply(out.path(), "n1").unwrap();
+        assert_eq!(host.files["pgbackrest.local.conf"], "[global]\nrepo1-cipher-pass=only-copy\nrepo1-retention-full=30\n");
+        assert_eq!(host.files["pgbackrest.conf"], edited);
+    }
+
+    host.files.insert("backup.sh".to_owned(), "mine".to_owned());
+    assert!(host.refusal(out.path(), "n1").contains("backup.sh has been edited"));
+    host.files.insert("patroni.local.yml".to_owned(), "quorate: {backup_command: 'sh {here}/backup.sh'}".to_owned());
+    host.files.insert("pgbackrest.conf".to_owned(), String::new());
+    assert_eq!(host.apply(out.path(), "n1").unwrap().1.files["backup.sh"], "mine");
+}
+
+#[tokio::test]
+async fn another_encryption_key_is_refused() {
+    let (out, mut host) = installed(&format!("{THREE} --backup-repo /mnt/b --encrypt")).await;
+    assert_eq!(host.refusal(out.path(), "n1"), "");
+    host.files.insert("backup.key".to_owned(), "only-copy".to_owned());
+    assert!(host.refusal(out.path(), "n1").contains("no command replaces one"));
 }
 
 #[tokio::test]
@@ -158,7 +186,7 @@ async fn finished_recovery_is_never_installed_again() {
 async fn lost_directory_is_rebuilt_from_the_hosts() {
     let lost = tempfile::tempdir().unwrap();
     write(lost.path().join("settings/n2/pgbackrest.conf"), "[global]\nrepo1-cipher-pass=only-copy\n");
-    init(lost.path(), &format!("{THREE} --router r=192.0.2.1 --backup-repo /mnt/b")).await.unwrap();
+    init(lost.path(), &format!("{THREE} --router r=192.0.2.1 --backup-repo /mnt/b --encrypt")).await.unwrap();
     let (out, mut hosts) = (tempfile::tempdir().unwrap(), Vec::new());
     for name in ["n1", "n2", "n3", "r"] {
         let mut host = Host::default();

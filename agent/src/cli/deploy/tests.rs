@@ -173,7 +173,7 @@ async fn unsafe_change_is_refused_before_its_first_step() {
         ("--node n4=192.0.2.4", |world| (world.host("n1").version, world.host("n4").version) = (Some(18), Some(17)), "PostgreSQL 17"),
         (
             "--node n4=192.0.2.4",
-            |world| world.host("n1").local_settings = vec![("pgbackrest.conf".to_owned(), "global.repo1-retention-full".to_owned())],
+            |world| world.host("n1").local_settings = vec![("pgbackrest.conf".to_owned(), "global.repo1-cipher-pass".to_owned())],
             "n4 would lack that",
         ),
     ];
@@ -236,7 +236,7 @@ async fn servers_restart_only_for_the_descriptions_parameters() {
         world.node("n2").pending = BTreeSet::from([parameter.to_owned()]);
         assert_eq!(world.summary(), expected);
     }
-    assert_eq!(world(THREE, "--backup-repo /mnt/b").await.summary(), "RestartServers, schedule=0 2 * * *, Backup");
+    assert_eq!(world(THREE, "--backup-repo /mnt/b").await.summary(), "days=7, RestartServers, schedule=0 2 * * *, Backup");
     let large = world(&members(8), "--router r=192.0.2.8 --node n9=192.0.2.9").await;
     assert_eq!(large.summary(), "senders=18, slots=18, RestartServers, count=4, start n9, start r");
 }

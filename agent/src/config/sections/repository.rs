@@ -9,6 +9,7 @@ use crate::config::error::KeyError;
 use crate::config::section::Section;
 
 const GLOBAL: &str = "global";
+const CIPHER: &str = "aes-256-cbc";
 const DEFAULT_REGION: &str = "us-east-1";
 
 /// The settings that are one option of pgBackRest each, and apply to S3 alone.
@@ -52,7 +53,7 @@ pub(super) fn read(section: &Section<'_>, name: &str, scope: Option<&str>, varia
         None => reader.locate_directory(&location)?,
     }
     if let Some(key) = section.text("encryption_key")? {
-        reader.set("encryption_key", "repo1-cipher-type", "aes-256-cbc")?;
+        reader.set("encryption_key", "repo1-cipher-type", CIPHER)?;
         reader.set("encryption_key", "repo1-cipher-pass", &key)?;
     }
     reader.add_own_options()?;
@@ -146,9 +147,25 @@ impl Reader<'_> {
             let problem = format!("`{option}` has no plain value");
             let values =
                 option_values(option, value).ok_or_else(|| self.error("options", &problem, "write a value, or a list of values"))?;
+            self.ensure_same_encryption(option, &values)?;
             self.set_in("options", section, option, &values)?;
         }
         Ok(())
+    }
+
+    /// The user would keep `encryption_key` for a recovery, while another key or none encrypts the backups.
+    fn ensure_same_encryption(&self, option: &str, values: &[String]) -> Result<(), KeyError> {
+        let Some(key) = self.section.text("encryption_key")? else { return Ok(()) };
+        let expected = match option {
+            "repo1-cipher-pass" | "repo-cipher-pass" => key.as_str(),
+            "repo1-cipher-type" | "repo-cipher-type" => CIPHER,
+            _ => return Ok(()),
+        };
+        if values == [expected] {
+            return Ok(());
+        }
+        let hint = "remove that option, and keep its value for as long as you need the backups that it has encrypted";
+        Err(self.error("encryption_key", &format!("your own option `{option}` would override it"), hint))
     }
 }
 
@@ -219,6 +236,14 @@ mod tests {
     }
 
     #[test]
+    fn only_the_first_backup_creates_the_stanza_by_default() {
+        for (settings, may_recreate) in [(json!({"repository": "/b"}), false), (json!({"repository": "/b", "recreate": true}), true)] {
+            let local = LocalConfig::empty().with_setting(&["scope"], "main").with_setting(&["quorate", "backup"], settings);
+            assert_eq!(local.operations().unwrap().repository.unwrap().may_recreate, may_recreate);
+        }
+    }
+
+    #[test]
     fn the_environment_decides_the_kind_of_role() {
         let key_type = |variables| {
             generated(json!({"repository": "s3://b"}), variables).unwrap().into_iter().find(|line| line.starts_with("repo1-s3-key-type"))
@@ -236,6 +261,7 @@ mod tests {
             (json!({"repository": "/b", "region": "eu-west-1"}), "applies to S3"),
             (json!({"repository": "s3://b", "secret_access_key": "hidden"}), "access_key_id` is not defined"),
             (json!({"repository": "/b", "encryption_key": "hidden\nrepo1-host=x"}), "line break"),
+            (json!({"repository": "/b", "encryption_key": "k", "options": {"main": {"repo1-cipher-pass": "hidden"}}}), "would override it"),
             (json!({"repository": "/b", "stanza": "a/b"}), "cannot name a stanza"),
             (json!({"repository": "/b", "config_file": "pgbackrest.conf"}), "not an absolute path"),
             (json!({"repository": "/b", "options": {"global": {"delta": {"a": 1}}}}), "no plain value"),

@@ -300,6 +300,10 @@ impl Operator {
             }
         };
         node.clear_backup_progress();
+        // The user's own command may write to the repository too, where pgBackRest expires nothing.
+        if outcome.is_ok() {
+            self.readings.is_expiry_due.store(true, std::sync::atomic::Ordering::Relaxed);
+        }
         outcome
     }
 

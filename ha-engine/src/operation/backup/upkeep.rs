@@ -39,9 +39,7 @@ impl Operator {
         let mut options = Vec::from_iter(annotations.iter().map(|(key, value)| format!("--annotation={key}={value}")));
         options.push(if is_full { "--type=full" } else { "--type=diff" }.to_owned());
 
-        let taken = node.take_backup(&tool, &catalogue, options).await?;
-        self.readings.is_expiry_due.store(true, Ordering::Relaxed);
-        Ok(taken)
+        node.take_backup(&tool, &catalogue, options).await
     }
 
     /// Acts on the latest reading, unless it is the one that was `handled` last. It runs between backups, which need pgBackRest's lock.

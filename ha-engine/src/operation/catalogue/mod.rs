@@ -149,7 +149,8 @@ impl Catalogue {
         };
         // Without a backup of the new version, the commits since the upgrade cannot be replayed.
         let Some((next, upgraded_at)) = self.upgrade_of(system) else { return Ok(system) };
-        let has_later_commits = !next.wal.is_empty() && time.is_none_or(|time| time.as_second() > upgraded_at);
+        let has_later_commits =
+            next.wal.values().any(|file| file.archived_at >= upgraded_at) && time.is_none_or(|time| time.as_second() > upgraded_at);
         ensure!(
             !has_later_commits,
             "the cluster was upgraded to PostgreSQL {} at {}, and no backup of that version reaches the target. To accept the loss of \
@@ -166,9 +167,16 @@ impl Catalogue {
         let position = self.systems.iter().position(|other| other.id == system.id)?;
         let next = self.systems.get(position + 1)?;
         let switched_at = self.switched_at.filter(|_| position + 2 == self.systems.len());
-        let first_file = next.wal.values().map(|file| file.archived_at).min();
-        let first_backup = self.backups_of(next).map(|backup| backup.started_at).min();
-        Some((next, [switched_at, first_file, first_backup].into_iter().flatten().min()?))
+        // A cluster that has gone back to its former version has older files of that version.
+        let began = self.activity(system).min();
+        let first_of_next = self.activity(next).filter(|time| Some(*time) > began).min();
+        Some((next, switched_at.into_iter().chain(first_of_next).min()?))
+    }
+
+    /// The Unix times at which `system` has archived a segment or begun a backup.
+    fn activity(&self, system: &System) -> impl Iterator<Item = i64> {
+        let backups = self.backups.iter().filter(|backup| system.numbers.contains(&backup.system));
+        system.wal.values().map(|file| file.archived_at).chain(backups.map(|backup| backup.started_at))
     }
 }
 

@@ -19,6 +19,13 @@ pub(in crate::operation) struct Suspect {
     pub(in crate::operation) segments: Vec<String>,
 }
 
+impl Suspect {
+    /// The Unix time to assume for its last commit, if its segments have none. A bulk load can hide that commit from the search.
+    pub(in crate::operation) fn assumed_commit(&self) -> Option<i64> {
+        (self.segments.len() == MOST_SEGMENTS).then_some(i64::MAX)
+    }
+}
+
 /// The Unix time of each suspect's last commit, by timeline.
 pub(in crate::operation) type LastCommits = BTreeMap<u32, i64>;
 
@@ -68,6 +75,17 @@ impl Catalogue {
         let last_archived = |timeline: u32| system.wal.range((timeline, 0)..=(timeline, u64::MAX)).map(|(_, file)| file.archived_at).max();
         let began = |timeline: u32| system.histories.get(&timeline).map(|history| history.archived_at);
         Err(Ambiguous(contenders.into_iter().map(|it| (it, last_archived(it).or(began(it)).unwrap_or_default())).collect()))
+    }
+
+    /// The catalogue as it was before the system with this `id` had a timeline above `limit`.
+    pub(in crate::operation) fn up_to(&self, id: u64, limit: u32) -> Self {
+        let mut earlier = self.clone();
+        earlier.backups.retain(|backup| backup.timeline <= limit || self.system_of(backup).is_none_or(|system| system.id != id));
+        for system in earlier.systems.iter_mut().filter(|system| system.id == id) {
+            system.wal.retain(|(timeline, _), _| *timeline <= limit);
+            system.histories.retain(|timeline, _| *timeline <= limit);
+        }
+        earlier
     }
 
     fn highest<'a>(&'a self, system: &'a System) -> Branch<'a> {

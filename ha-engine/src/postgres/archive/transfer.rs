@@ -57,19 +57,28 @@ pub fn push(path: &Path, options: &[OsString]) -> u8 {
     let data_dir = std::env::current_dir().unwrap_or_default();
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let may_discard = discard::is_allowed(&data_dir);
-    let has_just_failed = is_recent(PUSH_TIMED_OUT) || (may_discard && is_recent(ARCHIVER_ERROR));
-    let status = if has_just_failed { FAILED } else { try_to_push(path, options, &data_dir) };
+    // WAL is discarded only after an attempt has failed.
+    let is_backing_off = !may_discard && is_recent(PUSH_TIMED_OUT);
+    let status = if is_backing_off { FAILED } else { try_to_push(path, options, &data_dir) };
+    if !may_discard {
+        return status;
+    }
     if status == 0 {
-        if may_discard && discard::forbid(&data_dir).is_ok() {
+        if discard::forbid(&data_dir).is_ok() {
             report("the backup repository works again, so no more WAL is discarded\n");
         }
         return 0;
     }
-    if may_discard && discard::record(&data_dir, &name) {
-        report(&format!("discarded {name}, because `quorate discard-wal` is in effect\n"));
-        return 0;
+    // An attempt for each segment would be too slow, and PostgreSQL offers none while a history file waits.
+    let others = Vec::from_iter(discard::waiting(&data_dir).unwrap_or_default().into_iter().filter(|other| *other != name));
+    if !others.is_empty() && discard::drop_segments(&data_dir, &others).is_ok() {
+        report(&format!("discarded {} waiting segments, because `quorate discard-wal` is in effect\n", others.len()));
     }
-    status
+    if !discard::record(&data_dir, &name) {
+        return status;
+    }
+    report(&format!("discarded {name}, because `quorate discard-wal` is in effect\n"));
+    0
 }
 
 fn try_to_push(path: &Path, options: &[OsString], data_dir: &Path) -> u8 {
@@ -107,7 +116,9 @@ pub fn get(name: &str, path: &Path, options: &[OsString]) -> u8 {
     let mut command = Command::new(PROGRAM);
     command.args(options).arg(format!("--pg1-path={}", std::env::current_dir().unwrap_or_default().display()));
     command.args(["--no-archive-async", "archive-get", name]).arg(path);
-    let limit = || if Path::new("promote").exists() { PROMOTION_LIMIT } else { GET_LIMIT };
+    // PostgreSQL removes its own trigger file before it asks for the last files.
+    let is_promoting = || Path::new("promote").exists() || is_recent("quorate.promoting");
+    let limit = || if is_promoting() { PROMOTION_LIMIT } else { GET_LIMIT };
     let ended = run(command, |client| vec![client], limit);
     report(&ended.output);
     if ended.has_timed_out {

@@ -13,6 +13,7 @@ use dcs_core::Deadline;
 
 use super::processes;
 use crate::postgres::datadir::layout;
+use crate::postgres::transfer_wal::ARCHIVER_ERROR;
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 
 const ROLE: &[u8] = b"archive-push:async";
@@ -40,6 +41,18 @@ impl LocalPostgres {
     /// Sets the directory in which the worker acknowledges files.
     pub(crate) fn set_archive_spool(&self, directory: PathBuf) {
         self.cached().archive_spool = Some(directory);
+    }
+
+    /// Kills the worker if archiving fails. It may hang on a former repository, and its lock keeps another one from starting.
+    pub(crate) async fn replace_failing_archive_worker(&self) {
+        let data_dir = self.data_dir();
+        let kill = move || {
+            let is_failing = data_dir.join(ARCHIVER_ERROR).exists();
+            find(&data_dir).into_iter().filter(|_| is_failing).flat_map(processes::kill_tree).count()
+        };
+        if blocking(kill).await > 0 {
+            tracing::info!("stopped pgBackRest's archive worker, so that a new one reads the configuration");
+        }
     }
 
     /// Kills the worker, and removes its acknowledgements. The server must be stopped.

@@ -6,8 +6,8 @@ use super::lacks_pgbackrest;
 use crate::tools::installed_server;
 use crate::usage::site::Site;
 
-const NODES: &str = "--node n1=$H1 --node n2=$H2 --node n3=$H3";
-const ONE_NODE: &str = "--node n1=$H1";
+pub(super) const NODES: &str = "--node n1=$H1 --node n2=$H2 --node n3=$H3";
+pub(super) const ONE_NODE: &str = "--node n1=$H1";
 
 /// Shell functions besides those of [`Site`].
 const FUNCTIONS: &str = r#"
@@ -48,10 +48,10 @@ fn url(keys: &str) -> String {
     format!("'s3://backups/db?endpoint=localhost:8333&cacert=s3.crt&credentials={keys}'")
 }
 
-struct Shell(Site);
+pub(super) struct Shell(Site);
 
 impl Shell {
-    fn open() -> Result<Option<Self>> {
+    pub(super) fn open() -> Result<Option<Self>> {
         if lacks_pgbackrest() {
             return Ok(None);
         }
@@ -72,29 +72,40 @@ impl Shell {
         Ok(Some(shell))
     }
 
-    async fn run(&self, script: &str) -> Result<String> {
+    /// Makes the programs use the newest pgBackRest. Returns whether it is installed.
+    fn use_newest_pgbackrest(&self) -> Result<bool> {
+        let Some(newest) = installed_server("pgbackrest/bin/pgbackrest", "pgbackrest") else { return Ok(false) };
+        std::os::unix::fs::symlink(newest, self.directory().join("bin/pgbackrest"))?;
+        Ok(true)
+    }
+
+    pub(super) fn directory(&self) -> &std::path::Path {
+        self.0.sandbox.directory()
+    }
+
+    pub(super) async fn run(&self, script: &str) -> Result<String> {
         self.0.run(&format!(". ./functions; {script}")).await
     }
 
-    async fn until(&self, script: &str) -> Result<String> {
+    pub(super) async fn until(&self, script: &str) -> Result<String> {
         self.0.until(&format!(". ./functions; {script}")).await
     }
 
     /// Runs a command that must fail and print `expected`.
-    async fn refused(&self, command: &str, expected: &str) -> Result<()> {
+    pub(super) async fn refused(&self, command: &str, expected: &str) -> Result<()> {
         let output = self.run(&format!("if {command} 2>&1; then false; fi")).await?;
         ensure!(output.contains(expected), "{command}: {output}");
         Ok(())
     }
 
-    async fn expect(&self, query: &str, expected: &str) -> Result<()> {
+    pub(super) async fn expect(&self, query: &str, expected: &str) -> Result<()> {
         let found = self.run(&format!("sql \"{query}\"")).await?;
         ensure!(found == expected, "{query}: {found}");
         Ok(())
     }
 
     /// Starts a single node, and waits for its first backup in `repo`.
-    async fn start_one_node(&self) -> Result<()> {
+    pub(super) async fn start_one_node(&self) -> Result<()> {
         self.run(&format!("quorate init main {ONE_NODE} --backup-repo repo --out out; start_all")).await?;
         self.until("last_backup reason | grep first").await.map(drop)
     }
@@ -150,13 +161,26 @@ async fn directory_repository_recovers_dropped_table_and_lost_hosts() -> Result<
 }
 
 #[scenario(extended)]
+async fn newest_pgbackrest_recovers_from_a_directory() -> Result<()> {
+    let Some(shell) = Shell::open()? else { return Ok(()) };
+    if shell.use_newest_pgbackrest()? { run_backup_lifecycle(&shell, "repo").await } else { Ok(()) }
+}
+
+#[scenario(extended)]
+async fn newest_pgbackrest_recovers_from_s3() -> Result<()> {
+    let Some(shell) = Shell::open_with_s3().await? else { return Ok(()) };
+    if shell.use_newest_pgbackrest()? { run_backup_lifecycle(&shell, &url("keys")).await } else { Ok(()) }
+}
+
+#[scenario(extended)]
 async fn s3_repository_recovers_dropped_table_and_lost_hosts() -> Result<()> {
     let Some(shell) = Shell::open_with_s3().await? else { return Ok(()) };
     run_backup_lifecycle(&shell, &url("keys")).await?;
 
-    shell.run(&format!("quorate init main --backup-repo {} --out out", url("wrong-keys"))).await?;
+    let change_keys = |keys| format!("quorate init main --backup-repo {} --out out > printed; ctl reload main --wait --force", url(keys));
+    shell.run(&change_keys("wrong-keys")).await?;
     shell.refused("ctl backup main", "403").await?;
-    shell.run(&format!("quorate init main --backup-repo {} --out out > printed; ctl backup main", url("keys"))).await?;
+    shell.run(&format!("{}; ctl backup main", change_keys("keys"))).await?;
     let leaks =
         shell.run("ctl show-config > shown; grep -l s3-secret printed shown n?.log out/cluster.json out/n?/patroni.yml || true").await?;
     ensure!(leaks.is_empty(), "{leaks}");
@@ -186,7 +210,7 @@ async fn frozen_repository_blocks_no_failover_and_loses_no_wal() -> Result<()> {
 
     shell.run("kill -CONT $(cat s3.pid)").await?;
     // The nodes cache the outage for a while, and the archiver then pauses for up to a minute.
-    shell.until("! find out/n?/data/pg_stat_tmp -name 'repository-probe-*' -newermt '-20 seconds' | grep .").await?;
+    shell.until("! find out/n?/data/pg_stat_tmp -name 'archive-*-timeout' -newermt '-20 seconds' | grep .").await?;
     shell.until("whole 2").await?;
     shell.run("ctl restore main --rehearse").await?;
     shell.run("last_backup reason | grep first").await.map(drop)
@@ -261,7 +285,7 @@ async fn archive_gap_fails_rehearsal_and_recovery() -> Result<()> {
     shell.refused(&format!("quorate init main {ONE_NODE} --backup-repo repo --out out"), "another cluster named `main`").await?;
     shell.run(&format!("quorate init main {ONE_NODE} --from-backup repo --out out; start_all")).await?;
     shell.until(&format!("finding recovery.failed | grep 'lacks {lost}'")).await?;
-    ensure!(shell.run("ls space; ls out/n1/data 2> /dev/null || true").await?.is_empty());
+    ensure!(shell.run("ls out/n1/data 2> /dev/null || true").await?.is_empty());
 
     shell.run(&format!("mv aside/* repo/archive/main/*/{}/; power_off n1; start_all", &lost[..16])).await?;
     shell.until("sql 'SELECT count(*) FROM t' | grep 3").await?;
@@ -304,7 +328,8 @@ async fn archive_gap_after_failover_triggers_a_backup() -> Result<()> {
 async fn unwritable_repository_is_named_as_the_cause() -> Result<()> {
     let Some(shell) = Shell::open()? else { return Ok(()) };
     shell.start_one_node().await?;
-    shell.run("echo archive-timeout=2 >> out/n1/pgbackrest.conf; chmod -w repo/archive/main/*/*").await?;
+    shell.run(r"printf '[global]\narchive-timeout=2\n' > out/n1/pgbackrest.local.conf; ctl reload main --wait --force").await?;
+    shell.run("chmod -w repo/archive/main/*/*").await?;
     shell.refused("ctl backup main", "Permission denied").await?;
     shell.run("sql 'CREATE TABLE t ()'; finding backup.failed; last_backup reason | grep first").await?;
     shell.run("chmod -R u+w repo; ctl restore main --rehearse").await.map(drop)
@@ -343,7 +368,7 @@ mod released {
         shell.expect("SELECT count(*), count(DISTINCT n), min(n), max(n) FROM t", &format!("{last}|{last}|1|{last}")).await
     }
 
-    /// The hosts keep the release's configuration and scripts. Only the programs are replaced, one node at a time.
+    /// The hosts first keep the release's configuration and scripts, while the programs are replaced one node at a time.
     #[scenario(extended)]
     async fn upgraded_hosts_continue_backups_of_the_release() -> Result<()> {
         let Some(shell) = start_released_cluster().await? else { return Ok(()) };
@@ -364,8 +389,12 @@ mod released {
         shell.until("last_backup reason | grep schedule").await?;
         shell.run("ctl edit-config --force -s 'quorate.backup_schedule=0 0 29 2 *'; sha256sum --check files").await?;
 
-        // A node with the current scripts writes to the same repository.
-        shell.run("quorate init main --node n4=$H4 --out out; start n4 out/n4/patroni.yml").await?;
+        // The members move to `quorate.backup`, with the longest retention and their own options.
+        shell.run("sed -i 's/full=7/full=30\\nprocess-max=3/' out/n2/pgbackrest.conf").await?;
+        shell.run("quorate init main --node n4=$H4 --out out; quorate deploy out --force").await?;
+        shell
+            .run("ctl show-config | grep 'backup_retention_days: 30'; grep process-max=3 out/n2/pgbackrest.conf; ! ls out/n?/*.sh")
+            .await?;
         shell.run("ctl edit-config --force -s synchronous_node_count=3").await?;
         shell.until("whole 3; ctl list | grep 'n4.*Sync Standby'").await?;
         shell.run("ctl switchover --candidate n4 --force | grep Successfully").await?;
@@ -374,6 +403,7 @@ mod released {
 
         // The release's files for a recovery also work with the current programs.
         let recover = format!("release/quorate init main {ONE_NODE} --from-backup repo --backup-repo new --out out");
+        shell.run("for n in n1 n2 n3 n4; do pgrep -of \"^quorate .*/$n/patroni.yml\" > $n.pid; done").await?;
         shell.run(&format!("archive; lose_all; {recover}; start_all")).await?;
         shell.until("last_backup reason | grep first").await?;
         expect_rows_up_to(&shell, 5000).await

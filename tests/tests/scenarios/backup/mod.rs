@@ -2,6 +2,7 @@
 //! bootstrapped by point-in-time recovery.
 
 pub(crate) mod archive;
+mod catalogue;
 mod generated;
 mod schedule;
 

@@ -40,8 +40,31 @@ async fn back_up_and_restore() -> Result<()> {
     }
     ensure!(operator.sql("SELECT count(*) FROM orders").await? == "42");
     operator.eventually_sound().await?;
+    restore_without_room(&mut operator, &mut page).await?;
     page.finish()?;
     operator.hosts.finish().await
+}
+
+async fn restore_without_room(operator: &mut Operator, page: &mut Page) -> Result<()> {
+    const HEADING: &str = "Restore without room for a copy";
+    operator.switch_over_to(1).await?;
+    operator.run("quoratectl backup main").await?;
+    operator.set_restore_target().await?;
+    operator.sql("DELETE FROM orders").await?;
+    operator.eventually_archived().await?;
+
+    operator.follow(&page.take(HEADING)?).await?;
+    operator.follow(&page.take(HEADING)?).await?;
+    let restored = operator.follow(&page.take(HEADING)?).await?;
+    ensure!(restored.ends_with("\n42"), "{restored}");
+    ensure!(operator.sql("SELECT count(*) FROM orders").await? == "0", "the former data must still be served");
+
+    operator.follow(&page.take(HEADING)?).await?;
+    operator.follow(&page.take(HEADING)?).await?;
+    operator
+        .until("export PATRONICTL_CONFIG_FILE=restored/quoratectl.yml; quoratectl check; quoratectl list | grep -c streaming | grep 2")
+        .await?;
+    Ok(())
 }
 
 async fn back_up(operator: &Operator) -> Result<()> {
@@ -49,8 +72,9 @@ async fn back_up(operator: &Operator) -> Result<()> {
     operator.follow(&page.take("Turn on backups")?).await?;
     operator.follow(&page.take("Take and schedule backups")?).await?;
     operator.run("quoratectl show-config | grep Europe/Berlin").await?;
+    operator.follow_answering(&page.take("Retention")?, "y").await?;
     let report = operator.follow(&page.take("Verify")?).await?;
-    ensure!(report.contains("Last backup"), "{report}");
+    ensure!(report.contains("Restorable") && report.contains("Last backup"), "{report}");
     page.finish()
 }
 

@@ -162,14 +162,14 @@ async fn failing_archive(operator: &Operator, page: &mut Page) -> Result<()> {
     operator.sql("SELECT txid_current(); SELECT pg_switch_wal()").await?;
     operator.until("quoratectl check | grep archiver.failing").await?;
 
-    operator.write("main/settings/patroni.yml", &page.take("The archive keeps the WAL")?).await?;
-    operator.run("quorate deploy main --force").await?;
+    operator.follow_answering(&page.take("The archive keeps the WAL")?, "y").await?;
     let waiting = "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'";
     // A new segment wakes the archiver, which otherwise retries only once a minute.
     operator.sql("SELECT txid_current(); SELECT pg_switch_wal()").await?;
     operator.until(&format!("[ $(psql -XAtw \"$DSN\" -c \"{waiting}\") = 0 ]")).await?;
 
-    operator.run("chmod 750 repository; rm main/settings/patroni.yml").await?;
+    operator.until("quoratectl check | grep archive.gap").await?;
+    operator.run("chmod 750 repository").await?;
     operator.follow(&page.take("The archive keeps the WAL")?).await?;
     operator.run("quoratectl restore main --rehearse").await?;
     operator.eventually_sound().await.map(drop)

@@ -80,6 +80,7 @@ impl Operator {
         let (nodes, user) = place.split_once(", as ").with_context(|| format!("{place:?} names no user"))?;
         let user = user.split(',').next().unwrap_or(user);
         let hosts = match nodes.strip_prefix('n') {
+            Some("1 and n2") => vec![1, 2],
             Some(number) => vec![number.parse()?],
             None if nodes == "every node" => NODES.to_vec(),
             None => bail!("{place:?} names no node"),

@@ -68,7 +68,7 @@ pub(in crate::cli::init) fn settle(options: &Options, cluster: &mut Cluster, was
                 "{} is missing, and the backups need that key\n\nhint: copy it from /etc/quorate on a node",
                 directory.path_of(name)
             );
-            directory.create(name, credentials::password()? + &credentials::password()?);
+            directory.create(name, credentials::password()?.trim_end().to_owned() + &credentials::password()?);
         }
     }
     if !cluster.encrypts_backups() {

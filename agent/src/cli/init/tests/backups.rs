@@ -45,7 +45,7 @@ async fn keys_reach_only_the_files_of_pgbackrest() {
     let second = init(&out, "main --node b=192.0.2.2 --witness w=192.0.2.3").await.unwrap();
     assert!(!(first + &second).contains("top/secret"));
     let holders = contents(&out).into_iter().filter(|(_, text)| text.contains("top/secret=\n")).map(|(path, _)| path);
-    assert_eq!(Vec::from_iter(holders), ["a/pgbackrest.conf", "b/pgbackrest.conf", "backup.keys"].map(|name| out.join(name)));
+    assert_eq!(Vec::from_iter(holders), ["a/pgbackrest.keys.conf", "b/pgbackrest.keys.conf", "backup.keys"].map(|name| out.join(name)));
 }
 
 #[tokio::test]
@@ -54,11 +54,11 @@ async fn later_run_adds_the_settings_of_a_new_cluster() {
     let out = root.path().join("it's 100%");
     let settings = || {
         let node = load(out.join("n2/patroni.yml"));
-        json!([node["postgresql"]["parameters"], node["postgresql"]["recovery_conf"], node["quorate"]["backup_command"]])
+        json!([node["postgresql"]["parameters"], node["quorate"]["backup"]])
     };
     init(&out, &format!("{THREE} --backup-repo /mnt/backups")).await.unwrap();
     let expected = settings();
-    assert!(expected[0]["archive_command"].as_str().unwrap().contains(r"it'\''s 100%%/n2'/pgbackrest.conf"), "{expected}");
+    assert_eq!(expected[1]["config_file"], json!(out.join("n2/pgbackrest.conf")));
 
     fs::remove_dir_all(&out).unwrap();
     init(&out, THREE).await.unwrap();
@@ -81,6 +81,44 @@ async fn one_node_recovers_and_none_runs_initdb_or_archives() {
     assert!(error.to_string().contains("--reuse-repo"), "{error}");
     init(out.path(), "main --backup-repo /mnt/other").await.unwrap();
     for name in ["n1", "n2"] {
-        assert_eq!(load(out.path().join(name).join("patroni.yml"))["postgresql"]["parameters"]["archive_mode"], "on");
+        let node = load(out.path().join(name).join("patroni.yml"));
+        assert!(node["postgresql"]["parameters"]["archive_mode"].is_null() && node["quorate"]["backup"]["repository"] == "/mnt/other");
     }
+}
+
+#[tokio::test]
+async fn instance_role_needs_no_keys_and_a_repeated_run_keeps_stored_ones() {
+    let (out, keys) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+    let repository = "--backup-repo s3://my.bucket/p?endpoint=127.0.0.1:9";
+    let printed = init(out.path(), &format!("{THREE} {repository}&credentials=role")).await.unwrap();
+    assert!(printed.contains("instance role") && generated(out.path(), "n1").contains("repo1-s3-key-type=auto\n"), "{printed}");
+
+    fs::write(&keys, KEYS).unwrap();
+    init(out.path(), &format!("main {repository}&credentials={}", keys.path().display())).await.unwrap();
+    init(out.path(), &format!("main {repository}")).await.unwrap();
+    let options = generated(out.path(), "n1");
+    assert!(options.contains("repo1-s3-key=id\n") && !options.contains("key-type"), "{options}");
+}
+
+#[tokio::test]
+async fn encryption_key_is_never_replaced_and_follows_to_a_new_repository() {
+    let (out, other) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+    fs::write(&other, "another key\n").unwrap();
+    init(out.path(), &format!("{THREE} --backup-repo /mnt/plain")).await.unwrap();
+    later::deploy(out.path());
+    assert!(init(out.path(), "main --encrypt").await.unwrap_err().to_string().contains("only a new repository"));
+
+    assert!(init(out.path(), "main --backup-repo /mnt/a --encrypt").await.unwrap().contains("a recovery needs it"));
+    let key = fs::read_to_string(out.path().join("backup.key")).unwrap();
+    let is_encrypted = || generated(out.path(), "n2").contains(&format!("repo1-cipher-pass={}\n", key.trim()));
+    // The change is withdrawn, and then made again.
+    init(out.path(), "main --backup-repo /mnt/plain").await.unwrap();
+    assert!(!is_encrypted());
+    for change in ["--backup-repo /mnt/a", "--encrypt", "--rotate-passwords --renew", "--backup-repo /mnt/b"] {
+        init(out.path(), &format!("main {change}")).await.unwrap();
+        later::deploy(out.path());
+        assert!(is_encrypted(), "{change}");
+    }
+    let error = init(out.path(), &format!("main --backup-repo /mnt/c --encrypt={}", other.path().display())).await.unwrap_err();
+    assert!(error.to_string().contains("no command replaces one") && is_encrypted(), "{error}");
 }

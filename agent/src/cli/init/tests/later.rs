@@ -19,7 +19,7 @@ async fn cluster_with_a_router() -> tempfile::TempDir {
     out
 }
 
-fn deploy(out: &Path) {
+pub(super) fn deploy(out: &Path) {
     let mut directory = Directory::open(out.to_str().unwrap()).unwrap();
     let cluster = Cluster { pending: Pending::default(), ..read(&mut directory).unwrap() };
     directory.write(RECORD, serde_json::to_string(&cluster).unwrap());
@@ -124,17 +124,16 @@ async fn own_settings_reach_new_and_replaced_nodes() {
     let file = |name: &str| out.path().join(name);
     write(file("settings/patroni.yml"), "tags: {all: 1, own: 0}");
     write(file("settings/n2/patroni.yml"), "tags: {own: 2}\npostgresql: {data_dir: /big}");
-    write(file("settings/pgbackrest.conf"), "[global]\nrepo1-retention-full = 30\n");
+    write(file("settings/pgbackrest.conf"), "[global]\ncompress-type = lz4\n");
     init(out.path(), "main --backup-repo /mnt/backups").await.unwrap();
     init(out.path(), "main --replace n2=192.0.2.5 --node n4=192.0.2.4").await.unwrap();
     assert_eq!(load(file("n4/patroni.yml"))["tags"], json!({"all": 1, "own": 0}));
     assert_eq!(load(file("n2/patroni.yml"))["tags"], json!({"all": 1, "own": 2}));
-    let backups = fs::read_to_string(file("n2/pgbackrest.conf")).unwrap();
-    assert!(backups.contains("full=30\n") && !backups.contains("full=7") && backups.contains("pg1-path=/big\n"), "{backups}");
+    assert!(generated(out.path(), "n2").contains("compress-type=lz4\n"));
 
     fs::remove_dir_all(file("settings")).unwrap();
     init(out.path(), "main").await.unwrap();
-    assert!(load(file("n2/patroni.yml"))["tags"].is_null() && fs::read_to_string(file("n2/pgbackrest.conf")).unwrap().contains("full=7"));
+    assert!(load(file("n2/patroni.yml"))["tags"].is_null() && generated(out.path(), "n2").contains("compress-type=zst\n"));
 }
 
 #[tokio::test]
@@ -227,13 +226,14 @@ async fn directory_with_backups_in_the_released_format_grows() {
     assert!(!out.path().join("settings").exists(), "an unedited file counts as edited: {printed}");
     expected["raft"]["partner_addrs"].as_array_mut().unwrap().push(json!("192.0.2.4:2222"));
     let node = load(out.path().join("n1/patroni.yml"));
-    for setting in ["/raft/partner_addrs", "/postgresql/parameters", "/postgresql/recovery_conf", "/quorate/backup_command"] {
-        assert_eq!(node.pointer(setting).unwrap(), expected.pointer(setting).unwrap(), "{setting}");
-    }
+    assert_eq!(node["raft"]["partner_addrs"], expected["raft"]["partner_addrs"]);
+    assert!(!node.to_string().contains(".sh "), "a script is left: {node}");
     let login = |node: &Value| ["username", "password"].map(|key| node["postgresql"]["authentication"]["superuser"][key].clone());
     assert_eq!(login(&load(out.path().join("n4/patroni.yml"))), login(&node));
-    assert_eq!(fs::read_to_string(out.path().join("n1/pgbackrest.conf")).unwrap(), PGBACKREST_OF_FORMAT_2);
-    assert!(fs::read_to_string(out.path().join("n4/pgbackrest.conf")).unwrap().contains("repo1-path=/mnt/backups\n"));
+    assert!(!out.path().join("n1/pgbackrest.conf").exists());
+    let options = generated(out.path(), "n4");
+    let is_of_node = |line: &&str| ["pg1-", "-path=/var", "retention", "#"].iter().any(|part| line.contains(part));
+    assert!(PGBACKREST_OF_FORMAT_2.lines().filter(|line| !is_of_node(line)).all(|line| options.contains(line)), "{options}");
 }
 
 #[tokio::test]
@@ -246,5 +246,5 @@ async fn mistyped_repository_can_be_changed_back() {
     for line in ["main --backup-repo /mnt/typo", "main --backup-repo /mnt/another", &line] {
         init(out.path(), line).await.unwrap();
     }
-    assert!(fs::read_to_string(out.path().join("n1/pgbackrest.conf")).unwrap().contains(repository.path().to_str().unwrap()));
+    assert!(generated(out.path(), "n1").contains(repository.path().to_str().unwrap()));
 }

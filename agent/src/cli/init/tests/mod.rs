@@ -45,6 +45,12 @@ fn load(file: PathBuf) -> Value {
     local.tree().clone().into()
 }
 
+/// The options that the agent of `node` would write for pgBackRest.
+fn generated(out: &Path, node: &str) -> String {
+    let local = LocalConfig::load(Some(&out.join(node).join("patroni.yml")), Environment::empty()).unwrap();
+    local.operations().unwrap().repository.unwrap().default_configuration(Path::new("/data"), 5432)
+}
+
 #[tokio::test]
 async fn each_member_gets_only_its_own_secrets_in_a_directory_that_can_move() {
     let root = tempfile::tempdir().unwrap();

@@ -103,7 +103,7 @@ impl Node {
             tracing::info!("the former cluster was restored after the target time; recovering again, along timeline {earlier}");
             recovery.discard().await?;
             match &lost {
-                Some(lost) => lost.follow(&mut recovery, lost.highest_up_to(earlier))?,
+                Some(lost) => lost.choose_up_to(&mut recovery, earlier).await?,
                 None => recovery.timeline = Some(earlier),
             }
             recovered = recovery.run().await?;

@@ -68,6 +68,7 @@ impl Node {
         }
         let tool = PgBackRest::configure(repository, file, server).await?;
         *known = Some((tool.clone(), text));
+        self.postgres.replace_failing_archive_worker().await;
         Ok(tool)
     }
 

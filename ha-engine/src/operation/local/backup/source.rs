@@ -163,17 +163,23 @@ impl Lost {
             ensure!(self.system.timelines().contains(&timeline.0), Unreachable(format!("the archive has no timeline {timeline}")));
             return self.follow(recovery, timeline.0);
         }
-        let suspects = self.catalogue.suspects(&self.system);
+        self.choose_up_to(recovery, Timeline(u32::MAX)).await
+    }
+
+    /// Chooses the timeline on which the cluster was last, among those up to `limit`.
+    pub(super) async fn choose_up_to(&self, recovery: &mut Recovery<'_>, limit: Timeline) -> Result<()> {
+        let catalogue = self.catalogue.up_to(self.system.id, limit.0);
+        let system = catalogue.system(self.system.id).unwrap_or(&self.system);
+        let suspects = catalogue.suspects(system);
         let mut last_commits = LastCommits::new();
         if !suspects.is_empty() {
             // pgBackRest fetches WAL only for a data directory. The restore of the right backup keeps most of these files.
-            self.follow(recovery, self.reaching_timeline(u32::MAX, recovery.target))?;
+            self.follow(recovery, self.reaching_timeline(limit.0, recovery.target))?;
             recovery.run_method().await?;
             last_commits = self.tool.last_commits(suspects, &recovery.server.data).await?;
         }
         let remedy = "Choose one with --from-timeline, or the chart's recovery.timeline";
-        let latest =
-            self.catalogue.latest_timeline(&self.system, &last_commits).map_err(|error| unreachable(format!("{error}. {remedy}")))?;
+        let latest = catalogue.latest_timeline(system, &last_commits).map_err(|error| unreachable(format!("{error}. {remedy}")))?;
         // Only a time can lie on a timeline that the cluster has left.
         let timeline = if recovery.target.is_some() { self.reaching_timeline(latest, recovery.target) } else { latest };
         self.follow(recovery, timeline)
@@ -186,11 +192,11 @@ impl Lost {
         reaching.unwrap_or(self.highest_up_to(Timeline(limit)))
     }
 
-    pub(super) fn highest_up_to(&self, limit: Timeline) -> u32 {
+    fn highest_up_to(&self, limit: Timeline) -> u32 {
         self.system.timelines().into_iter().rfind(|timeline| *timeline <= limit.0).unwrap_or(1)
     }
 
-    pub(super) fn follow(&self, recovery: &mut Recovery<'_>, timeline: u32) -> Result<()> {
+    fn follow(&self, recovery: &mut Recovery<'_>, timeline: u32) -> Result<()> {
         let mut choice = Choice::of(&self.tool, &Branch::of(&self.catalogue, &self.system, timeline), recovery.target)?;
         // An earlier copy of the same source may have archived into the new cluster's repository.
         let used = self.own.as_ref().and_then(|(_, own)| own.system(self.system.id)).map(System::last_used_timeline);

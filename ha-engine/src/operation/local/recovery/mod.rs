@@ -349,7 +349,9 @@ impl Recovery<'_> {
         let end_of_backup = replayed.end_of_backup.context("the server has not logged the end of the backup")?;
         let directory = self.places.work.join("wal");
         tokio::fs::create_dir_all(&directory).await?;
-        for number in (segments.number(end_of_backup)..=segments.number(end_of_replay)).rev() {
+        // After a switch, the replay ends at the start of a segment that the archive may not have.
+        let last = segments.number(Lsn(end_of_replay.0.saturating_sub(1)));
+        for number in (segments.number(end_of_backup)..=last).rev() {
             // `pg_waldump` reads one timeline, and accepts any number for it. A record can continue in the next segment.
             self.fetch(backup, &lineage.file(segments, number), &directory.join(segments.name(1, number))).await?;
             let _ = tokio::fs::remove_file(directory.join(segments.name(1, number + 2))).await;

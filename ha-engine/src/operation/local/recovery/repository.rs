@@ -21,6 +21,9 @@ use crate::settings::shell_words::quote;
 /// pgBackRest's exit statuses for a wrong checksum, undecodable data, a missing file, a short read and a failed decryption.
 const DAMAGE: [i32; 5] = [26, 29, 55, 42, 95];
 
+/// A broken connection has the status of a short read, and one of these in its message.
+const OUTAGE: [&str; 4] = ["timeout", "HTTP", "TLS", "unable to read"];
+
 /// A higher timeline ID does not belong to this cluster.
 const MOST_SKIPPED_TIMELINES: u32 = 10_000;
 
@@ -47,7 +50,8 @@ impl Recovery<'_> {
             tracing::error!("the backup {} is damaged: {error}", candidate.label);
             locked(&choice.outcome).damaged.push((candidate.label.clone(), error));
         }
-        bail!(Unreachable(format!("no backup that reaches the target can be restored: {}", choice.damage().join("; "))))
+        // The files may be repaired or still be on their way, and the catalogue would not show that.
+        bail!("no backup that reaches the target can be restored: {}", choice.damage().join("; "))
     }
 
     /// Returns pgBackRest's error if the backup is damaged.
@@ -71,7 +75,8 @@ impl Recovery<'_> {
             return Ok(None);
         }
         let error = errors_in(&format!("{}\n{}", done.stdout, done.stderr));
-        ensure!(DAMAGE.contains(&done.code()), "`pgbackrest restore` exited with code {}: {error}", done.code());
+        let is_damage = DAMAGE.contains(&done.code()) && !OUTAGE.iter().any(|words| error.contains(words));
+        ensure!(is_damage, "`pgbackrest restore` exited with code {}: {error}", done.code());
         Ok(Some(error))
     }
 

@@ -162,7 +162,7 @@ impl PgBackRest {
                 Some(commit) => commit,
                 None => {
                     let times = self.last_times(&suspect.segments, data, |times| times.commit.is_some()).await?;
-                    times.commit.map(jiff::Timestamp::as_second)
+                    times.commit.map(jiff::Timestamp::as_second).or(suspect.assumed_commit())
                 }
             };
             results.push((suspect, commit));

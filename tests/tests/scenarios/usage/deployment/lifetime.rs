@@ -54,9 +54,7 @@ async fn each_change_takes_two_commands_and_loses_no_row() -> Result<()> {
     refuse_unsafe_backups(&hosts).await?;
     change("--backup-repo repo").await?;
     hosts.run(&format!("{CTL} check | grep 'Last backup'; {CTL} restore main --rehearse")).await?;
-    hosts
-        .run_on(3, "quorate --validate-config -i --print /etc/quorate/patroni.yml | grep -cE 'apply_delay|restore_command' | grep 2")
-        .await?;
+    hosts.run_on(3, "quorate --validate-config -i --print /etc/quorate/patroni.yml | grep -cE 'apply_delay|repository:' | grep 2").await?;
     refuse_other_directories(&hosts).await?;
 
     change("--node n4=$H4 --node n5=$H5").await?;
@@ -64,9 +62,9 @@ async fn each_change_takes_two_commands_and_loses_no_row() -> Result<()> {
     hosts.run(&format!("{CTL} show-config | grep 'synchronous_node_count: 2'")).await?;
 
     switch_over_to(&hosts, "n1").await?;
-    hosts.run_on(1, "echo repo1-retention-diff=9 >> /etc/quorate/pgbackrest.conf").await?;
-    refused(&hosts, "quorate init main --replace n1=$H6; quorate deploy main --force", &["repo1-retention-diff", "could expire"]).await?;
-    hosts.run_on(1, "sed -i /retention-diff/d /etc/quorate/pgbackrest.conf").await?;
+    hosts.run_on(3, r"printf '[global]\nrepo1-bundle=n\n' > /etc/quorate/pgbackrest.local.conf").await?;
+    refused(&hosts, "quorate init main --replace n1=$H6; quorate deploy main --force", &["repo1-bundle", "would lack that"]).await?;
+    hosts.run_on(3, "rm /etc/quorate/pgbackrest.local.conf").await?;
     change("--replace n1=$H6").await?;
     hosts.run_on(1, "[ -e /var/lib/postgresql/quorate-main/n1/data/PG_VERSION ]; ! systemctl is-enabled quorate").await?;
     hosts.run(&format!("{CTL} list | grep \"^| n1 .*$H6\"; {CTL} list | grep -c 'shared: 1' | grep 5")).await?;
@@ -151,7 +149,7 @@ async fn refuse_unsafe_backups(hosts: &Hosts) -> Result<()> {
     let before = installed(hosts, &[1, 2, 3]).await?;
     hosts.run(r"printf '[global]\nrepo1-retension-full=30\n' > main/settings/pgbackrest.conf").await?;
     refused(hosts, DEPLOY, &["repo1-retension-full"]).await?;
-    hosts.run("sed -i s/retension/retention/ main/settings/pgbackrest.conf").await?;
+    hosts.run("sed -i s/repo1-retension-full=30/compress-level=1/ main/settings/pgbackrest.conf").await?;
     refused(hosts, DEPLOY, &["n2 on", "they must share it"]).await?;
     ensure!(installed(hosts, &[1, 2, 3]).await? == before);
     Ok(())
@@ -278,25 +276,30 @@ mod released {
         let reformat = format!(r#"sed -i -E '/partner_addrs/ {{ s/\[/\n    - /; s/, /\n    - /g; s/\]// }}' {file}"#);
         hosts.run_on(1, &format!("{reformat}; echo 'tags: {{mine: 1}}' >> {file}; systemctl reload quorate")).await?;
         hosts.run_on(2, &format!(r"sed -i 's/^  parameters:/&\n    work_mem: 9MB/' {file}; systemctl reload quorate")).await?;
-        hosts.run_on(3, "sed -i s/full=7/full=30/ /etc/quorate/pgbackrest.conf; sed -i s/=full/=diff/ /etc/quorate/backup.sh").await?;
+        hosts.run_on(3, r"cd /etc/quorate; sed -i 's/full=7/full=30\ncompress-level=1/' pgbackrest.conf").await?;
         hosts.run("quorate init main --node n4=$H4").await?;
         refused(&hosts, DEPLOY, &["n1 on", "earlier version"]).await?;
         for host in 1..=3 {
             hosts.run_on(host, "mv /var/lib/current /var/lib/bin/quorate").await?;
         }
-        refused(&hosts, DEPLOY, &["repo1-retention-full", "settings/pgbackrest.conf"]).await?;
-        hosts.run(r"mkdir main/settings; printf '[global]\nrepo1-retention-full=30\n' > main/settings/pgbackrest.conf").await?;
+        hosts.run_on(3, "sed -i s/=full/=diff/ /etc/quorate/backup.sh").await?;
+        refused(&hosts, DEPLOY, &["n3 on", "backup.sh has been edited"]).await?;
+        hosts.run_on(3, "sed -i s/=diff/=full/ /etc/quorate/backup.sh").await?;
 
         writer.connect_to(&init(&hosts, "main").await?).await?;
         await_members(&hosts, "n1 n2 n3 n4").await?;
         hosts.run(&format!("{CTL} list | grep '^| n1 .*mine: 1'; {CTL} query -m n2 -c 'SHOW work_mem' | grep 9MB")).await?;
-        for (host, own_files) in [(1, "patroni.local.yml"), (2, "patroni.local.yml"), (3, "backup.local.sh"), (4, "")] {
+        for (host, own_files) in [(1, "patroni.local.yml"), (2, "patroni.local.yml"), (3, "pgbackrest.local.conf"), (4, "")] {
             let script = format!(
-                "cd /etc/quorate; grep $H4:2222 patroni.yml; grep full=30 pgbackrest.conf; [ \"$(ls | grep -F .local.)\" = '{own_files}' ]"
+                "cd /etc/quorate; grep $H4:2222 patroni.yml; grep Generated pgbackrest.conf; [ -z \"$(ls | grep sh$)\" ]; \
+                 [ \"$(ls | grep -F .local.)\" = '{own_files}' ]"
             );
             hosts.run_on(host, &script).await?;
         }
-        hosts.run_on(3, "grep =diff /etc/quorate/backup.sh").await?;
+        hosts.run_on(3, "grep compress-level=1 /etc/quorate/pgbackrest.conf").await?;
+        hosts
+            .run(&format!("{CTL} show-config | grep 'backup_retention_days: 30'; {CTL} backup main; {CTL} restore main --rehearse"))
+            .await?;
 
         init(&hosts, "main --rotate-passwords --renew").await?;
         hosts.run("quorate deploy main | grep 'Nothing to do'").await?;
