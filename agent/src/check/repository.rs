@@ -69,7 +69,8 @@ fn damage(status: &BackupStatus, report: &RepositoryReport, scope: &str) -> Opti
         BackupState::PageErrors => {
             let last = status.backups.last_success.as_ref().filter(|last| last.label.as_ref() == Some(label));
             let place = last.and_then(|last| last.damage.as_ref()).map(|damage| format!(": {damage}")).unwrap_or_default();
-            let fix = "switch over to a standby that can read those files and reinitialize this node, or restore an earlier backup";
+            let member = last.map_or("the primary", |last| last.member.as_str());
+            let fix = format!("switch over to a standby that can read those files, reinitialize {member} and take a backup; or restore");
             Some(Critical.finding(DAMAGED, format!("the backup {label} has found damaged pages in the database{place}"), fix))
         }
         BackupState::Damaged => Some(Critical.finding(DAMAGED, format!("the files of the backup {label} are damaged"), replace)),

@@ -10,6 +10,7 @@ use clap::{Args, Subcommand, ValueHint};
 use ha_engine::postgres::{discard_wal, transfer_wal};
 use ha_engine::settings::values;
 
+use crate::check::utc;
 use crate::config::{Environment, LocalConfig};
 use crate::console::prompt::Console;
 
@@ -71,8 +72,8 @@ fn data_dir(local: &LocalConfig) -> Result<&Path> {
 #[derive(Debug, Args)]
 pub(super) struct DiscardOptions {
     /// The node's configuration; `postgresql.data_dir` and `quorate.backup` are read.
-    #[arg(value_name = "CONFIG", value_hint = ValueHint::AnyPath)]
-    config: Option<PathBuf>,
+    #[arg(value_name = "CONFIG", value_hint = ValueHint::AnyPath, default_value = "/etc/quorate/patroni.yml")]
+    config: PathBuf,
     /// For how long to discard new WAL that cannot be archived, at most 24h. It ends earlier when archiving succeeds.
     #[arg(long = "for", value_name = "DURATION", default_value = "1h", value_parser = span)]
     span: Duration,
@@ -92,39 +93,41 @@ fn span(text: &str) -> Result<Duration, String> {
 
 /// Runs `quorate discard-wal`.
 pub(super) async fn discard(options: &DiscardOptions, environment: Environment) -> Result<()> {
-    let local = LocalConfig::load(options.config.as_deref(), environment)?;
+    let local = LocalConfig::load(Some(&options.config), environment)?;
     let data_dir = data_dir(&local)?;
     let as_owner = || format!("cannot access the WAL in {}\n\nhint: run this on the node, as the directory's owner", data_dir.display());
     ensure!(data_dir.join("pg_wal").try_exists().with_context(as_owner)?, "{} has no WAL directory", data_dir.display());
     let mut console = Console::standard();
     if options.stop {
         discard_wal::forbid(data_dir).with_context(as_owner)?;
-        return say(&mut console, "This node discards no more WAL. Take a backup as soon as the repository works.");
+        return say(&mut console, "This node discards no more WAL.");
     }
 
     let segments = discard_wal::waiting(data_dir).with_context(as_owner)?;
-    let (Some(first), Some(last)) = (segments.first(), segments.last()) else {
-        return say(&mut console, "No WAL waits for the archive on this node, so nothing was discarded.");
-    };
+    let has_own_command = local.value("postgresql.parameters.archive_command").is_some() || local.operations()?.repository.is_none();
+    let continues = !has_own_command && !options.span.is_zero();
+    // A standby may take over while the repository is still down.
+    let may_take_over = continues && data_dir.join("standby.signal").exists();
     let count = segments.len();
-    say(&mut console, &format!("{count} WAL segments wait for the archive on this node, from {first} to {last}."))?;
-    say(&mut console, "Without them, no existing backup can be restored to a later time.")?;
-    if !options.force && !console.confirm("Discard them?").await.is_ok_and(|is_confirmed| is_confirmed) {
+    let state = match (segments.first(), segments.last()) {
+        (Some(first), Some(last)) => format!("{count} WAL segments wait for the archive on this node, from {first} to {last}."),
+        _ if may_take_over => "No WAL waits for the archive on this standby, but it may after a promotion.".to_owned(),
+        _ => return say(&mut console, "No WAL waits for the archive on this node, so nothing was discarded."),
+    };
+    say(&mut console, &format!("{state}\nWithout that WAL, no existing backup can be restored to a later time."))?;
+    if !options.force && !console.confirm("Discard it?").await.is_ok_and(|is_confirmed| is_confirmed) {
         bail!("nothing was discarded");
     }
-    discard_wal::drop_segments(data_dir, &segments).with_context(as_owner)?;
-    say(&mut console, &format!("Discarded {count} segments. PostgreSQL removes their files at its next checkpoints."))?;
-
-    let has_own_command = local.value("postgresql.parameters.archive_command").is_some();
-    if local.operations()?.repository.is_none() || has_own_command {
-        say(&mut console, "This node has its own archive_command, so new WAL waits again. Repeat this command if necessary.")?;
-    } else if !options.span.is_zero() {
+    if count > 0 {
+        discard_wal::drop_segments(data_dir, &segments).with_context(as_owner)?;
+        say(&mut console, &format!("Discarded {count} segments. PostgreSQL removes their files at its next checkpoints."))?;
+    }
+    if continues {
         discard_wal::allow(data_dir, options.span).with_context(as_owner)?;
-        let minutes = options.span.as_secs().div_ceil(60);
-        say(
-            &mut console,
-            &format!("For {minutes} min, or until archiving succeeds, this node also discards new WAL that it cannot archive."),
-        )?;
+        let end = utc(jiff::Timestamp::now() + options.span);
+        say(&mut console, &format!("Until {end}, or until archiving succeeds, this node discards new WAL that it cannot archive."))?;
+    } else if has_own_command {
+        say(&mut console, "This node has its own archive_command, so new WAL waits again. Repeat this command if necessary.")?;
     }
     say(&mut console, "Take a backup as soon as the repository works. Until then, `quoratectl check` reports the gap.")
 }

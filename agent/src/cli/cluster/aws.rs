@@ -14,7 +14,7 @@ const TEMPORARY: &str = "ASIA";
 /// The option of pgBackRest that holds the session token.
 pub(in crate::cli) const TOKEN_OPTION: &str = "repo1-s3-token";
 
-pub(super) const KEYS_HINT: &str = "hint: add credentials=FILE to the URL, with the lines `aws_access_key_id = ...` and \
+pub(super) const KEYS_HINT: &str = "hint: the URL needs credentials=FILE, with the lines `aws_access_key_id = ...` and \
                                     `aws_secret_access_key = ...` in that file; credentials=role uses the hosts' instance role";
 
 /// Reads an environment variable.

@@ -40,6 +40,9 @@ fn parse(text: &str) -> Result<Vec<FileOption>, usize> {
         }
         let (name, value) = line.split_once('=').map(|(name, value)| (name.trim(), value.trim())).ok_or(number)?;
         let section = section.filter(|_| !name.is_empty()).ok_or(number)?;
+        if has_decoration(name, value) {
+            return Err(number);
+        }
         let position = *positions.entry((section, name)).or_insert(options.len());
         if position == options.len() {
             options.push(FileOption { section: section.to_owned(), name: name.to_owned(), values: Vec::new() });
@@ -50,6 +53,13 @@ fn parse(text: &str) -> Result<Vec<FileOption>, usize> {
         }
     }
     Ok(options)
+}
+
+/// Whether the value has quotes or a comment, which pgBackRest would take for a part of it. A secret may look like that.
+fn has_decoration(name: &str, value: &str) -> bool {
+    let is_secret = ["pass", "secret", "token"].iter().any(|word| name.contains(word));
+    let is_quoted = ['"', '\''].into_iter().any(|quote| value.starts_with(quote) && value.ends_with(quote));
+    !is_secret && (is_quoted || value.contains(" #") || value.contains("\t#"))
 }
 
 /// Adds the options in the files of each repository to its `options`.
@@ -72,7 +82,7 @@ fn add_included(tree: &mut Mapping, repository: &str) -> Result<(), KeyError> {
         if file.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
             continue;
         }
-        let hint = "the file needs a line such as `[global]`, and then one `option=value` per line";
+        let hint = "the file needs a line such as `[global]`, and then one `option=value` per line, without quotes or a comment";
         let options = read(&file).map_err(|why| error(&key, &entry, &format!("cannot read {}: {why}", file.display()), hint))?;
         for option in options {
             insert(tree, repository, &option, option.values.clone().into(), &file);
@@ -123,11 +133,13 @@ mod tests {
     #[test]
     fn repeated_options_are_lists_and_mistakes_name_their_line() {
         let options =
-            parse("\u{feff}# own\r\n[global]\r\n exclude = a \r\npass=x=#y\r\n\r\n[main]\r\nexclude=c\r\ndelta=\r\n[global]\r\nexclude=b")
+            parse("\u{feff}# own\r\n[global]\r\n exclude = a \r\npass=x= #y\r\n\r\n[main]\r\nexclude=c\r\ndelta=\r\n[global]\r\nexclude=b")
                 .unwrap();
         let lines = options.iter().map(|option| format!("{} {} {}", option.section, option.name, option.values.join(",")));
-        assert_eq!(Vec::from_iter(lines), ["global exclude a,b", "global pass x=#y", "main exclude c", "main delta "]);
-        for (text, line) in [("a=b", 1), ("[global]\na", 2), ("[global\na=b", 1), ("[global]\n\n=b", 3)] {
+        assert_eq!(Vec::from_iter(lines), ["global exclude a,b", "global pass x= #y", "main exclude c", "main delta "]);
+        for (text, line) in
+            [("a=b", 1), ("[global]\na", 2), ("[global\na=b", 1), ("[global]\n\n=b", 3), ("[g]\na=1 # b", 2), ("[g]\na=\"1\"", 2)]
+        {
             assert_eq!(parse(text), Err(line), "{text}");
         }
     }

@@ -84,7 +84,7 @@ fn listed(report: &RepositoryReport, format: Format) -> String {
     }
     let mut lines = vec![format!("Repository: {}, {}", report.repository, size(report.bytes))];
     for window in &report.windows {
-        lines.push(format!("Restorable: {} to {} (PostgreSQL {})", time(window.from_ms), time(window.to_ms), window.version));
+        lines.push(format!("Restorable: {} to about {} (PostgreSQL {})", time(window.from_ms), time(window.to_ms), window.version));
     }
     if report.windows.is_empty() {
         lines.push("Restorable: nothing".to_owned());

@@ -27,7 +27,7 @@ const FRESH_FACTOR: u32 = 5;
 /// How long a client's request waits for a reading.
 const REQUEST: Duration = Duration::from_secs(40);
 
-const NO_REPOSITORY: &str = "the node's file has no `quorate.backup`, so the agent cannot read the repository; run `quorate deploy`";
+const NO_REPOSITORY: &str = "the node's file has no `quorate.backup`, so the agent reads no repository; see \"Back up\" in the manual";
 
 /// The latest reading, and the way to ask for another.
 #[derive(Debug, Default)]

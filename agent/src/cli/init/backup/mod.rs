@@ -128,7 +128,7 @@ pub(super) fn ensure_unused(name: &str, repository: &Repository, may_be_own: boo
     ensure!(
         !is_used || may_be_own,
         "{repository} has the backups of another cluster named `{name}`\n\n\
-         hint: choose another --backup-repo, or recover that cluster with --from-backup; if they are of this one, add --reuse-repo"
+         hint: choose another --backup-repo, or recover that cluster with --from-backup; --reuse-repo applies only to a cluster that has data"
     );
     Ok(())
 }

@@ -180,7 +180,7 @@ impl Node {
         let mut damage = None;
         if new.has_page_errors {
             let files = tool.details(&new.label).await.map(|details| details.damaged_files).unwrap_or_default();
-            damage = Some(listing("these files have damaged pages", &files).unwrap_or("it has found damaged pages".to_owned()));
+            damage = Some(listing("they are in these files", &files).unwrap_or("pgBackRest names no file".to_owned()));
         }
         Ok(Taken { label: Some(new.label.clone()), damage })
     }
