@@ -127,8 +127,29 @@ async fn wal_is_discarded_only_on_request_and_leaves_a_reported_gap() -> Result<
     shell.run(&format!("quorate discard-wal out/n1/patroni.yml --force; {FILL}")).await?;
     shell.until(&format!("[ {WAITING} = 0 ]; finding archive.gap")).await?;
     shell.run("chmod 750 repo; ctl backup main").await?;
-    shell.until("ctl check; [ ! -e out/n1/data/pg_stat_tmp/discard-wal ]").await?;
+    shell.until("[ ! -e out/n1/data/pg_stat_tmp/discard-wal ]; finding failover.none; ! finding archive.gap").await?;
     shell.run("ctl restore main --rehearse").await.map(drop)
+}
+
+/// No commit and no checkpoint follows the time in the former version's archive, but the upgrade's shutdown does.
+#[scenario(extended)]
+async fn time_just_before_an_upgrade_is_reachable() -> Result<()> {
+    let Some(shell) = Shell::open()? else { return Ok(()) };
+    if !shell.use_newest_pgbackrest()? {
+        return Ok(());
+    }
+    let [old, new] = tests::postgres::bin_dirs_of([15, 18])?.map(|directory| directory.display().to_string());
+    let init = format!("quorate init main {ONE_NODE} --bin-dir {old} --out out");
+    shell
+        .run(&format!("{init} --backup-repo repo; echo 'quorate: {{bin_dirs: {{18: {new}}}}}' > out/n1/patroni.local.yml; start_all"))
+        .await?;
+    shell.until(&format!("last_backup reason | grep first; {AFTER_BACKUP}")).await?;
+    shell.run("sql 'CREATE TABLE t AS SELECT 1 AS n'; sql 'SELECT now()' > time; ctl upgrade-postgres main --to 18 --force").await?;
+    shell.until("last_backup reason | grep new_data").await?;
+    shell.run("sql 'INSERT INTO t VALUES (2)'; ctl backup --list | grep -c Restorable | grep 2").await?;
+    shell.run(&format!("archive; lose_all; {init} --from-backup repo --to-time \"$(cat time)\"; start_all")).await?;
+    shell.until("sql 'SELECT 1'").await?;
+    shell.expect("SELECT sum(n), current_setting('server_version_num')::int / 10000 FROM t", "1|15").await
 }
 
 /// Moves the recorded times of the oldest backups into the past, each by its `days`.

@@ -73,7 +73,7 @@ impl Shell {
     }
 
     /// Makes the programs use the newest pgBackRest. Returns whether it is installed.
-    fn use_newest_pgbackrest(&self) -> Result<bool> {
+    pub(super) fn use_newest_pgbackrest(&self) -> Result<bool> {
         let Some(newest) = installed_server("pgbackrest/bin/pgbackrest", "pgbackrest") else { return Ok(false) };
         std::os::unix::fs::symlink(newest, self.directory().join("bin/pgbackrest"))?;
         Ok(true)
