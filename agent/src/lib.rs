@@ -13,6 +13,7 @@ mod format;
 #[cfg(any(doc, doctest))]
 pub mod guides;
 mod process;
+mod program;
 #[cfg(feature = "raft")]
 mod raft;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]

@@ -212,7 +212,7 @@ pub fn main(registry: Registry) -> ExitCode {
     }
     let arguments = parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
     let environment = Environment::of_this_process();
-    crate::process::program::note_subcommands();
+    crate::program::note_subcommands();
     if arguments.validate_config {
         let options = ValidateOptions { ignore_listen_port: arguments.ignore_listen_port };
         return crate::config::validate_config_with(registry, arguments.config.as_deref(), environment, options, arguments.print);

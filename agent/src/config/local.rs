@@ -229,8 +229,17 @@ impl LocalConfig {
 
     /// The settings of `dynamic` that have no effect on this node.
     pub(crate) fn overrides(&self, dynamic: &Map<String, Value>) -> Vec<Override> {
-        let tree = super::node::with_archiving(self, dynamic).unwrap_or_else(|_| self.tree.clone());
+        let tree = self.with_archiving(dynamic).unwrap_or_else(|_| self.tree.clone());
         overrides::find(dynamic, &tree, &self.places)
+    }
+
+    /// The tree, with the settings that follow from its backup repository.
+    pub(super) fn with_archiving(&self, dynamic: &Map<String, Value>) -> Result<Map<String, Value>, ConfigError> {
+        let mut tree = self.tree.clone();
+        if let Some(repository) = self.operations()?.repository {
+            super::sections::archiving::add(&mut tree, dynamic, &repository, crate::program::with_subcommands());
+        }
+        Ok(tree)
     }
 
     /// The superuser's login, if the configuration has a usable one.

@@ -54,12 +54,12 @@ pub(crate) use ha_engine::postgres::words::quote as quoted;
 pub(crate) use self::files::HERE;
 pub(crate) use self::generate::running::{OWN_PARAMETERS, RunningServer};
 pub use self::local::LocalConfig;
-pub(crate) use self::node::archiving::WRAPPER;
 pub(crate) use self::overrides::Override;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::reload::AgentSettings;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::sections::address::{NotAnAddress, split_host_port, url};
+pub(crate) use self::sections::archiving::WRAPPER;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use self::sections::ctl::CtlSettings;
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]

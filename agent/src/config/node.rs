@@ -1,7 +1,5 @@
 //! Builds [`EffectiveSettings`] from the local and the dynamic configuration.
 
-pub(super) mod archiving;
-
 use std::path::{Path, PathBuf};
 
 use dcs_core::model::MemberName;
@@ -18,7 +16,7 @@ use super::sections::{bootstrap, postgresql, tags, volumes, watchdog};
 /// The settings of this node under `dynamic`, with warnings about adjusted or rejected values.
 pub(super) fn effective(local: &LocalConfig, dynamic: &Map<String, Value>) -> Result<(EffectiveSettings, Vec<String>), ConfigError> {
     let (mut global, mut warnings) = GlobalConfig::from_document(dynamic).map_err(unusable)?;
-    let merged = merge::effective(dynamic, &with_archiving(local, dynamic)?).map_err(|error| local.located(error))?;
+    let merged = merge::effective(dynamic, &local.with_archiving(dynamic)?).map_err(|error| local.located(error))?;
     warnings.extend(merged.warnings);
     let root = Section::root(&merged.tree, local.places());
     check_citus(&root)?;
@@ -47,15 +45,6 @@ pub(super) fn effective(local: &LocalConfig, dynamic: &Map<String, Value>) -> Re
         scope,
     };
     Ok((settings, warnings))
-}
-
-/// The local configuration, with the settings that follow from its repository.
-pub(super) fn with_archiving(local: &LocalConfig, dynamic: &Map<String, Value>) -> Result<Map<String, Value>, ConfigError> {
-    let mut tree = local.tree().clone();
-    if let Some(repository) = local.operations()?.repository {
-        archiving::add(&mut tree, dynamic, &repository, crate::process::program::with_subcommands());
-    }
-    Ok(tree)
 }
 
 /// All errors that prevent startup, except those that another error hides.

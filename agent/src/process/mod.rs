@@ -2,6 +2,5 @@
 
 pub(crate) mod clock;
 pub mod pid1;
-pub(crate) mod program;
 pub mod systemd;
 pub(crate) mod upgrade;

@@ -85,7 +85,7 @@ impl Upgrader {
     /// Notes where this program is installed. Call it at start, before the file is replaced. Blocks.
     pub(crate) fn new(local: &LocalConfig, log: LogHandle) -> Option<Self> {
         Some(Self {
-            program: super::program::installed_path()?,
+            program: crate::program::installed_path()?,
             log,
             identity: Arc::new(watch::Sender::new(Some(identity(local)))),
             running: Arc::default(),

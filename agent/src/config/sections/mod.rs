@@ -1,6 +1,7 @@
 //! Typed views of the configuration sections, one file each.
 
 pub(super) mod address;
+pub(super) mod archiving;
 pub(super) mod bootstrap;
 pub(super) mod ctl;
 pub(super) mod log;

@@ -14,15 +14,11 @@ use std::time::Duration;
 
 use super::discard;
 use crate::postgres::datadir::wal::{self, Status};
-use crate::postgres::process::archive_worker;
+use crate::postgres::process::archive_worker::{self, ARCHIVER_ERROR, PUSH_TIMED_OUT};
 use crate::postgres::process::processes::{self, State};
 use crate::settings::repository::PROGRAM;
 
-/// The archiver's last error. Backups, clones and rewinds omit this directory.
-pub(crate) const ARCHIVER_ERROR: &str = "pg_stat_tmp/archiver-error";
-
-/// The times of the last timeouts. A promotion asks for several files, and waits only for the first.
-const PUSH_TIMED_OUT: &str = "pg_stat_tmp/archive-push-timeout";
+/// Has the time of the last timeout. A promotion asks for several files, and waits only for the first.
 const GET_TIMED_OUT: &str = "pg_stat_tmp/archive-get-timeout";
 
 /// For how long after a timeout the repository is not tried.
@@ -32,6 +28,8 @@ const BACKOFF: Duration = Duration::from_secs(20);
 const PUSH_LIMIT: Duration = Duration::from_secs(10);
 const GET_LIMIT: Duration = Duration::from_secs(3);
 const PROMOTION_LIMIT: Duration = Duration::from_secs(1);
+
+const NO_RESPONSE: &str = "the backup repository has not responded";
 
 const POLL: Duration = Duration::from_millis(250);
 
@@ -100,9 +98,12 @@ fn try_to_push(path: &Path, options: &[OsString], data_dir: &Path) -> u8 {
     };
     let ended = run(command, working, || PUSH_LIMIT);
     report(&ended.output);
+    // A client also waits in vain for a worker that has died or lost its lock. The next attempt starts another one.
+    let follows_timeout = is_recent(ARCHIVER_ERROR) && fs::read_to_string(ARCHIVER_ERROR).is_ok_and(|error| error.contains(NO_RESPONSE));
+    let is_frozen = ended.has_timed_out && (!workers.is_empty() || follows_timeout);
     // A full disk may refuse these files, and the result matters more.
     let _ = if ended.status == 0 { fs::remove_file(ARCHIVER_ERROR) } else { fs::write(ARCHIVER_ERROR, &ended.output) };
-    if ended.has_timed_out {
+    if is_frozen {
         let _ = fs::write(PUSH_TIMED_OUT, "");
     }
     ended.status
@@ -153,7 +154,7 @@ fn run(mut command: Command, mut working: impl FnMut(i32) -> Vec<i32>, limit: im
         }
         if idle >= limit() {
             processes::kill_tree(pid);
-            return Ended::failure(format!("ERROR: the backup repository has not responded for {} s", idle.as_secs()), true);
+            return Ended::failure(format!("ERROR: {NO_RESPONSE} for {} s", idle.as_secs()), true);
         }
     };
     let status = output.status.code().and_then(|code| u8::try_from(code).ok()).filter(|code| *code <= HIGHEST_STATUS);

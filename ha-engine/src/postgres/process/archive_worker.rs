@@ -12,16 +12,20 @@ use std::time::Duration;
 use dcs_core::Deadline;
 
 use super::processes;
-use crate::postgres::datadir::layout;
-use crate::postgres::transfer_wal::ARCHIVER_ERROR;
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
+
+/// The archiver's last error, in the data directory. Backups, clones and rewinds omit `pg_stat_tmp`.
+pub(crate) const ARCHIVER_ERROR: &str = "pg_stat_tmp/archiver-error";
+
+/// Has the time of the archiver's last timeout. It skips the repository for a while after that.
+pub(crate) const PUSH_TIMED_OUT: &str = "pg_stat_tmp/archive-push-timeout";
 
 const ROLE: &[u8] = b"archive-push:async";
 const POLL: Duration = Duration::from_millis(10);
 
 /// The workers that archive the WAL of `data_dir`. Blocks.
 pub(crate) fn find(data_dir: &Path) -> Vec<i32> {
-    let spellings = [fs::canonicalize(data_dir), std::path::absolute(layout::without_trailing_slash(data_dir))];
+    let spellings = [fs::canonicalize(data_dir), std::path::absolute(data_dir.components().collect::<PathBuf>())];
     let directories = Vec::from_iter(spellings.into_iter().flatten().map(|path| path.join("pg_wal")));
     processes::pids().filter(|pid| directories.iter().any(|wal| is_worker_for(*pid, wal))).collect()
 }
@@ -68,7 +72,9 @@ impl LocalPostgres {
             tokio::time::sleep(POLL).await;
         }
         let Some(spool) = self.cached().archive_spool.clone() else { return };
-        if let Err(error) = blocking(move || layout::remove(&spool)).await {
+        if let Err(error) = tokio::fs::remove_dir_all(spool).await
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
             tracing::warn!("cannot clear pgBackRest's spool: {error}");
         }
     }

@@ -131,6 +131,20 @@ async fn wal_is_discarded_only_on_request_and_leaves_a_reported_gap() -> Result<
     shell.run("ctl restore main --rehearse").await.map(drop)
 }
 
+/// pgBackRest's client then waits for a result that never comes, and the archiver would sleep for a minute after three failures.
+#[scenario(extended)]
+async fn lost_archive_worker_fails_no_backup() -> Result<()> {
+    // The client starts its worker under the name in `--cmd`. This one exits once without a result.
+    const WORKER: &str = r#"
+        printf '#!/bin/sh\ncase "$*" in *archive-push:async*) rmdir %s/lose && exit;; esac\nexec pgbackrest "$@"\n' $PWD > worker
+        chmod +x worker; printf '[global]\ncmd=%s/worker\n' $PWD > out/n1/pgbackrest.local.conf; ctl reload main --wait --force"#;
+    let Some(shell) = Shell::open()? else { return Ok(()) };
+    shell.start_one_node().await?;
+    shell.run(WORKER).await?;
+    shell.until("grep cmd= out/n1/pgbackrest.conf").await?;
+    shell.run("archive; mkdir lose; ctl backup main; [ ! -e lose ]").await.map(drop)
+}
+
 /// No commit and no checkpoint follows the time in the former version's archive, but the upgrade's shutdown does.
 #[scenario(extended)]
 async fn time_just_before_an_upgrade_is_reachable() -> Result<()> {

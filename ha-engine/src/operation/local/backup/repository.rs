@@ -14,7 +14,7 @@ use crate::operation::local::output::{errors_in, listing};
 use crate::operation::local::repository::PgBackRest;
 use crate::operation::local::{Node, restore};
 use crate::postgres::datadir::wal::{self, Segments};
-use crate::postgres::transfer_wal::ARCHIVER_ERROR;
+use crate::postgres::process::archive_worker::{ARCHIVER_ERROR, PUSH_TIMED_OUT};
 use crate::postgres::{blocking, locked};
 use crate::settings::Repository;
 use crate::settings::repository::Server;
@@ -163,6 +163,8 @@ impl Node {
 
     /// Takes a backup with these `options`, and verifies that the repository has it.
     pub(in crate::operation) async fn take_backup(&self, tool: &PgBackRest, before: &Catalogue, options: Vec<String>) -> Result<Taken> {
+        // The repository has just responded. An archiver that still skipped it would sleep for as long as the backup waits for its WAL.
+        let _ = tokio::fs::remove_file(self.postgres.data_dir().join(PUSH_TIMED_OUT)).await;
         // pgBackRest compares the directory with the server's own spelling of it.
         let data_dir = Login::of(&self.postgres).names("SHOW data_directory").await?.concat();
         let fixed = ["--repo=1", "--no-expire-auto", "--log-level-console=detail", "backup"].map(str::to_owned);

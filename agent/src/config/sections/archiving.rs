@@ -14,7 +14,12 @@ pub(crate) const WRAPPER: &str = "pgbackrest";
 const ARCHIVE_TIMEOUT: &str = "60s";
 
 /// Adds the settings to the `local` configuration, except those that it has. `program` is this one, if it has the [`WRAPPER`].
-pub(super) fn add(local: &mut Map<String, Value>, dynamic: &Map<String, Value>, repository: &Repository, program: Option<&Path>) {
+pub(in crate::config) fn add(
+    local: &mut Map<String, Value>,
+    dynamic: &Map<String, Value>,
+    repository: &Repository,
+    program: Option<&Path>,
+) {
     let Some(Value::Object(postgresql)) = local.get_mut("postgresql") else { return };
     let Some(data_dir) = postgresql.get("data_dir").and_then(Value::as_str).and_then(|path| std::path::absolute(path).ok()) else { return };
     // PostgreSQL expands percent signs.

@@ -17,7 +17,7 @@ pub(crate) fn with_subcommands() -> Option<&'static Path> {
 }
 
 /// The path by which this program was started. It may be a symbolic link that an installation repoints.
-pub(super) fn installed_path() -> Option<PathBuf> {
+pub(crate) fn installed_path() -> Option<PathBuf> {
     let running = std::env::current_exe().ok()?;
     let name = PathBuf::from(std::env::args_os().next()?);
     let search = std::env::var_os("PATH").unwrap_or_default();
