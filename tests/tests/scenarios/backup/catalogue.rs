@@ -134,14 +134,14 @@ async fn wal_is_discarded_only_on_request_and_leaves_a_reported_gap() -> Result<
 /// pgBackRest's client then waits for a result that never comes, and the archiver would sleep for a minute after three failures.
 #[scenario(extended)]
 async fn lost_archive_worker_fails_no_backup() -> Result<()> {
-    // The client starts its worker under the name in `--cmd`. This one exits once without a result.
-    const WORKER: &str = r#"
-        printf '#!/bin/sh\ncase "$*" in *archive-push:async*) rmdir %s/lose && exit;; esac\nexec pgbackrest "$@"\n' $PWD > worker
-        chmod +x worker; printf '[global]\ncmd=%s/worker\n' $PWD > out/n1/pgbackrest.local.conf; ctl reload main --wait --force"#;
+    // The client starts its worker under its own name. While the directory `lose` exists, one worker exits without a result.
+    const WRAPPER: &str = r#"
+        mkdir own; printf '%s\n' '#!/bin/bash' "[[ \$* = *archive-push:async* ]] && rmdir $PWD/lose && exit" \
+          "exec -a \$0 $(command -v pgbackrest) \"\$@\"" > own/pgbackrest
+        chmod +x own/pgbackrest; PATH=$PWD/own:$PATH"#;
     let Some(shell) = Shell::open()? else { return Ok(()) };
-    shell.start_one_node().await?;
-    shell.run(WORKER).await?;
-    shell.until("grep cmd= out/n1/pgbackrest.conf").await?;
+    shell.run(&format!("{WRAPPER}; quorate init main {ONE_NODE} --backup-repo repo --out out; start_all")).await?;
+    shell.until("last_backup reason | grep first").await?;
     shell.run("archive; mkdir lose; ctl backup main; [ ! -e lose ]").await.map(drop)
 }
 
