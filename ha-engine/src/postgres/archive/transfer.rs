@@ -67,16 +67,22 @@ pub fn push(path: &Path, options: &[OsString]) -> u8 {
         }
         return 0;
     }
+    if discard_after_failure(&data_dir, &name) { 0 } else { status }
+}
+
+/// Discards the waiting segments, and returns whether the file `name` counts as archived too.
+fn discard_after_failure(data_dir: &Path, name: &str) -> bool {
     // An attempt for each segment would be too slow, and PostgreSQL offers none while a history file waits.
-    let others = Vec::from_iter(discard::waiting(&data_dir).unwrap_or_default().into_iter().filter(|other| *other != name));
-    if !others.is_empty() && discard::drop_segments(&data_dir, &others).is_ok() {
+    let mut others = discard::waiting(data_dir).unwrap_or_default();
+    others.retain(|other| other != name);
+    if !others.is_empty() && discard::drop_segments(data_dir, &others).is_ok() {
         report(&format!("discarded {} waiting segments, because `quorate discard-wal` is in effect\n", others.len()));
     }
-    if !discard::record(&data_dir, &name) {
-        return status;
+    if !discard::record(data_dir, name) {
+        return false;
     }
     report(&format!("discarded {name}, because `quorate discard-wal` is in effect\n"));
-    0
+    true
 }
 
 fn try_to_push(path: &Path, options: &[OsString], data_dir: &Path) -> u8 {
@@ -200,6 +206,20 @@ mod tests {
     fn idle_program_times_out_and_slow_one_finishes() {
         assert_eq!(run_script("exec sleep 300", PROMOTION_LIMIT), (FAILED, true));
         assert_eq!(run_script("for i in $(seq 40); do sleep 0.1; echo $i; done", GET_LIMIT), (0, false));
+    }
+
+    #[test]
+    fn segments_behind_a_history_file_are_discarded_and_it_stays() {
+        const HISTORY: &str = "00000002.history";
+        const SEGMENT: &str = "000000020000000000000005";
+        let data = tempfile::tempdir().unwrap();
+        fs::create_dir_all(data.path().join("pg_wal/archive_status")).unwrap();
+        for name in [HISTORY, SEGMENT] {
+            wal::mark(data.path(), name, Status::Ready).unwrap();
+        }
+        assert!(!discard_after_failure(data.path(), HISTORY));
+        assert_eq!(Vec::from_iter(wal::ready(data.path()).unwrap()), [HISTORY]);
+        assert_eq!(discard::recorded(data.path()), [SEGMENT]);
     }
 
     #[test]

@@ -41,6 +41,18 @@ fn is_worker_for(pid: i32, wal: &Path) -> bool {
     identity(Path::new(&format!("/proc/{pid}/root{}", wal.display()))) == identity(wal)
 }
 
+/// Returns whether it has killed a worker. One that is merely slow has caused no error, and stays. Blocks.
+fn kill_if_failing(data_dir: &Path) -> bool {
+    if !data_dir.join(ARCHIVER_ERROR).exists() {
+        return false;
+    }
+    let workers = find(data_dir);
+    for pid in &workers {
+        processes::kill_tree(*pid);
+    }
+    !workers.is_empty()
+}
+
 impl LocalPostgres {
     /// Sets the directory in which the worker acknowledges files.
     pub(crate) fn set_archive_spool(&self, directory: PathBuf) {
@@ -50,11 +62,7 @@ impl LocalPostgres {
     /// Kills the worker if archiving fails. It may hang on a former repository, and its lock keeps another one from starting.
     pub(crate) async fn replace_failing_archive_worker(&self) {
         let data_dir = self.data_dir();
-        let kill = move || {
-            let is_failing = data_dir.join(ARCHIVER_ERROR).exists();
-            find(&data_dir).into_iter().filter(|_| is_failing).flat_map(processes::kill_tree).count()
-        };
-        if blocking(kill).await > 0 {
+        if blocking(move || kill_if_failing(&data_dir)).await {
             tracing::info!("stopped pgBackRest's archive worker, so that a new one reads the configuration");
         }
     }
@@ -85,7 +93,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_worker_of_this_directory_is_found() {
+    async fn only_the_failing_worker_of_this_directory_is_killed() {
         let root = tempfile::tempdir().unwrap();
         let start = |role: &str, name: &str| {
             let wal = root.path().join(name).join("pg_wal");
@@ -93,12 +101,21 @@ mod tests {
             let mut command = tokio::process::Command::new("sh");
             command.args(["-c", "read line", role]).arg(wal).stdin(std::process::Stdio::piped()).kill_on_drop(true).spawn().unwrap()
         };
-        let processes = [start("archive-push:async", "data"), start("archive-push:async", "data2"), start("archive-push", "data")];
+        let mut processes = [start("archive-push:async", "data"), start("archive-push:async", "data2"), start("archive-push", "data")];
         let expected = [i32::try_from(processes[0].id().unwrap()).unwrap()];
         store_servers::eventually("the worker is found", Duration::from_secs(60), || async {
             let found = find(&root.path().join("data/"));
             if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
         })
         .await;
+
+        let data = root.path().join("data");
+        assert!(!kill_if_failing(&data));
+        assert_eq!(find(&data), expected);
+        fs::create_dir(data.join("pg_stat_tmp")).unwrap();
+        fs::write(data.join(ARCHIVER_ERROR), "").unwrap();
+        assert!(kill_if_failing(&data));
+        assert_eq!(processes[0].wait().await.unwrap().code(), None, "a signal has ended it");
+        assert!(processes[1..].iter_mut().all(|other| other.try_wait().unwrap().is_none()));
     }
 }

@@ -18,10 +18,11 @@ use crate::postgres::process::runner::Program;
 use crate::postgres::{blocking, locked, shown};
 use crate::settings::shell_words::quote;
 
-/// pgBackRest's exit statuses for a wrong checksum, undecodable data, a missing file, a short read and a failed decryption.
-const DAMAGE: [i32; 5] = [26, 29, 55, 42, 95];
+/// pgBackRest's exit statuses for a wrong checksum, undecodable data, a missing file and a failed decryption.
+const DAMAGE: [i32; 4] = [26, 29, 55, 95];
 
-/// A broken connection has the status of a short read, and one of these in its message.
+/// The status for a truncated file. A broken connection has it too, with one of these words in its message.
+const FAILED_READ: i32 = 42;
 const OUTAGE: [&str; 4] = ["timeout", "HTTP", "TLS", "unable to read"];
 
 /// A higher timeline ID does not belong to this cluster.
@@ -75,8 +76,7 @@ impl Recovery<'_> {
             return Ok(None);
         }
         let error = errors_in(&format!("{}\n{}", done.stdout, done.stderr));
-        let is_damage = DAMAGE.contains(&done.code()) && !OUTAGE.iter().any(|words| error.contains(words));
-        ensure!(is_damage, "`pgbackrest restore` exited with code {}: {error}", done.code());
+        ensure!(is_damage(done.code(), &error), "`pgbackrest restore` exited with code {}: {error}", done.code());
         Ok(Some(error))
     }
 
@@ -151,6 +151,14 @@ impl Recovery<'_> {
     }
 }
 
+/// Whether a restore that has ended with this `status` and `error` shows that the backup's files are damaged.
+fn is_damage(status: i32, error: &str) -> bool {
+    if status == FAILED_READ {
+        return !OUTAGE.iter().any(|words| error.contains(words));
+    }
+    DAMAGE.contains(&status)
+}
+
 fn precise(time: Timestamp) -> String {
     time.strftime("%Y-%m-%d %H:%M:%S%.f+00").to_string()
 }
@@ -176,4 +184,22 @@ fn reuse_earlier_files(places: &Places, tablespaces: &[std::path::PathBuf]) -> R
     }
     tree::remove(&data.join("postmaster.pid")).context("cannot reuse the restored files")?;
     Ok(may_reuse)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stalled_download_is_no_damage() {
+        for (status, error, expected) in [
+            (42, "timeout after 60000ms waiting for read from 'localhost:8333'", false),
+            (42, "unexpected EOF while reading HTTP content", false),
+            (49, "unable to connect", false),
+            (42, "unexpected eof", true),
+            (26, "error restoring '/srv/TLS/base/1/1259': actual checksum does not match", true),
+        ] {
+            assert_eq!(is_damage(status, error), expected, "{error}");
+        }
+    }
 }
