@@ -12,7 +12,7 @@ use super::files::{self, Outcome, retention_in};
 use super::occupant::{self, Occupant};
 use super::servers::{self, Packaged};
 use super::service::{self, Service};
-use super::{repository, verify};
+use super::{pgbouncer, repository, verify};
 use crate::cli::bundle::pgbackrest::{self, CONFIGURATION, Retention};
 use crate::cli::bundle::state::{self, Activation, State};
 use crate::cli::bundle::{Bundle, Files, Layer, RECOVERY, to_json};
@@ -106,7 +106,7 @@ impl<'a> Installation<'a> {
         let state = read_state(bundle.kind())?;
         let present = read_files(files::names(bundle, state.as_ref()))?;
         let occupant = occupant::identify(bundle, state.as_ref(), &present)?;
-        let outcome = files::decide(bundle, state.as_ref(), occupant, &present)?;
+        let outcome = files::decide(&*pgbouncer::adapt(bundle).await?, state.as_ref(), occupant, &present)?;
         let staged = verify::stage(&present, &outcome.files, &service.user)?;
         let report = Report::default();
         let (packaged, users_script, leftovers) = Default::default();
@@ -184,7 +184,7 @@ impl<'a> Installation<'a> {
             service::units(kind)[0]
         );
         if kind == Kind::Router {
-            return service::ensure_pgbouncer_unused();
+            return pgbouncer::ensure_unused();
         }
         verify_mounts(&self.directories())?;
         if self.occupant != Occupant::ThisMember {
@@ -301,6 +301,9 @@ impl<'a> Installation<'a> {
             fs::rename(path, aside(path)).with_context(|| format!("cannot move {}", path.display()))?;
         }
         self.write_files()?;
+        if self.bundle.kind() == Kind::Router {
+            pgbouncer::raise_file_limit(&self.service.user).await?;
+        }
         match self.activation() {
             Some(Activation::Start) => self.start().await?,
             Some(Activation::Reload) if !self.report.needs_restart => self.service.reload().await?,
@@ -353,6 +356,9 @@ impl<'a> Installation<'a> {
                 let owner = [format!("--owner={}", user.uid), format!("--group={}", user.gid)];
                 Command::new("install").args(owner).args(["-d", "-m", "700", home]).run().await?;
             }
+        }
+        if self.bundle.kind() == Kind::Router {
+            pgbouncer::link()?;
         }
         for server in &self.packaged {
             server.stop().await?;

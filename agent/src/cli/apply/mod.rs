@@ -8,6 +8,7 @@ pub(super) mod command;
 mod files;
 mod installation;
 mod occupant;
+pub(super) mod pgbouncer;
 pub(super) mod repository;
 pub(super) mod servers;
 mod service;

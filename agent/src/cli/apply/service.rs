@@ -1,20 +1,15 @@
 //! A member's systemd units.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt as _, symlink};
-use std::path::Path;
+use std::os::unix::fs::MetadataExt as _;
 
 use anyhow::{Context as _, Result, ensure};
 use nix::unistd::User;
 
 use super::command::Command;
-use crate::cli::bundle::syntax::Syntax;
 use crate::cli::cluster::Kind;
-use crate::cli::directory::{self, aside};
-use crate::cli::init::render::INSTALLED;
 
-const PGBOUNCER: &str = "pgbouncer";
-const PGBOUNCER_INI: &str = "/etc/pgbouncer/pgbouncer.ini";
+pub(super) const PGBOUNCER: &str = "pgbouncer";
 
 /// The units of a member, in the order in which they start.
 pub(in crate::cli) fn units(kind: Kind) -> &'static [&'static str] {
@@ -81,13 +76,9 @@ impl Service {
     /// Enables and starts a new member. Its unit waits for the mounts of `directories`.
     pub(super) async fn start(&self, directories: &[String]) -> Result<()> {
         let units = units(self.kind);
-        if self.kind == Kind::Router {
-            link_pgbouncer().with_context(|| format!("cannot replace {PGBOUNCER_INI}"))?;
-        } else {
+        if self.kind != Kind::Router {
             let paths = Vec::from_iter(directories.iter().map(|path| unit_word(path))).join(" ");
-            let file = format!("/etc/systemd/system/{}.service.d/mounts.conf", units[0]);
-            let setting = format!("[Unit]\nRequiresMountsFor={paths}\n");
-            Command::new("install").args(["-D", "-m", "644", "/dev/stdin", &file]).input(setting).run().await?;
+            install_drop_in(units[0], "mounts.conf", format!("[Unit]\nRequiresMountsFor={paths}\n")).await?;
         }
         systemctl(&["enable"], units).run().await?;
         self.run_in_turn("start", &units[..1]).await?;
@@ -122,7 +113,12 @@ pub(super) fn systemctl(action: &[&str], units: &[&str]) -> Command {
     Command::new("systemctl").args(action).args(units)
 }
 
-fn property<'a>(shown: &'a str, name: &str) -> &'a str {
+pub(super) async fn install_drop_in(unit: &str, name: &str, content: String) -> Result<()> {
+    let file = format!("/etc/systemd/system/{unit}.service.d/{name}");
+    Command::new("install").args(["-D", "-m", "644", "/dev/stdin", &file]).input(content).run().await.map(drop)
+}
+
+pub(super) fn property<'a>(shown: &'a str, name: &str) -> &'a str {
     shown.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
 }
 
@@ -130,32 +126,4 @@ fn property<'a>(shown: &'a str, name: &str) -> &'a str {
 pub(super) fn unit_word(path: &str) -> String {
     let word = path.replace('%', "%%");
     if word.contains([' ', '"', '\'', '\\']) { format!("\"{}\"", word.replace('\\', r"\\").replace('"', "\\\"")) } else { word }
-}
-
-fn is_pgbouncer_linked() -> bool {
-    fs::read_link(PGBOUNCER_INI).is_ok_and(|target| target == Path::new(INSTALLED).join("pgbouncer.ini"))
-}
-
-/// Refuses to take over a PgBouncer that serves databases. The package's sample file has none.
-pub(super) fn ensure_pgbouncer_unused() -> Result<()> {
-    if is_pgbouncer_linked() || !Path::new(PGBOUNCER_INI).exists() {
-        return Ok(());
-    }
-    let settings = Syntax::Ini.parse(&directory::read(PGBOUNCER_INI)?, PGBOUNCER_INI)?;
-    ensure!(
-        settings["databases"].is_null() && settings[""].is_null(),
-        "{PGBOUNCER_INI} configures databases, so this PgBouncer is in use\n\nhint: choose another host, or move that file away"
-    );
-    Ok(())
-}
-
-fn link_pgbouncer() -> Result<()> {
-    let path = Path::new(PGBOUNCER_INI);
-    if is_pgbouncer_linked() {
-        return Ok(());
-    }
-    if path.symlink_metadata().is_ok() {
-        fs::rename(path, aside(path))?;
-    }
-    Ok(symlink(Path::new(INSTALLED).join("pgbouncer.ini"), path)?)
 }

@@ -228,3 +228,16 @@ fn only_an_unmounted_volume_above_the_path_is_refused() {
     }
     assert_eq!(service::unit_word("/srv/100% \"x\""), r#""/srv/100%% \"x\"""#);
 }
+
+#[test]
+fn prepared_statements_are_turned_on_only_where_they_exist() {
+    let generated = "%include /x.ini\n\n[pgbouncer]\npool_mode = transaction\n";
+    let own = format!("{generated}max_prepared_statements = 0\n");
+    for (version, is_supported) in
+        [("PgBouncer 1.18.0\nlibevent 2.1", false), ("PgBouncer 1.21.0", true), ("PgBouncer 2.0.0", true), ("", false)]
+    {
+        let enabled = "%include /x.ini\n\n[pgbouncer]\npool_mode=transaction\nmax_prepared_statements=200\n";
+        assert_eq!(pgbouncer::for_version(generated, version).unwrap(), if is_supported { enabled } else { generated }, "{version}");
+        assert_eq!(pgbouncer::for_version(&own, version).unwrap(), own);
+    }
+}

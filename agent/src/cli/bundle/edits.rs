@@ -25,6 +25,10 @@ const ARCHIVING: [[&str; 3]; 4] = [
     ["postgresql", "recovery_conf", "restore_command"],
 ];
 
+/// These settings of PgBouncer are only defaults, so a new value never conflicts with the user's.
+const POOLER_DEFAULTS: [&str; 3] =
+    ["pgbouncer.max_client_conn", "pgbouncer.ignore_startup_parameters", "pgbouncer.max_prepared_statements"];
+
 /// A file of the user's own settings.
 #[derive(Clone, Debug)]
 pub(in crate::cli) struct Own {
@@ -130,6 +134,9 @@ fn ensure_no_conflict(settings: &[Setting], baselines: &[Value], generated: &Val
     let is_conflict = |(keys, value): &&Setting| {
         // A running cluster ignores `bootstrap`.
         if keys.first().is_some_and(|section| section == "bootstrap") {
+            return false;
+        }
+        if POOLER_DEFAULTS.contains(&dotted(keys).as_str()) {
             return false;
         }
         if begins_backups && ARCHIVING.iter().any(|setting| keys == setting) {

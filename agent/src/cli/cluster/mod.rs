@@ -10,6 +10,7 @@ use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use dcs_core::host_port::Bracketed;
+use ipnet::IpNet;
 use rustls::pki_types::DnsName;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -27,7 +28,9 @@ pub(in crate::cli) const SETTINGS: &str = "settings";
 /// The name of the administrator's certificate, and the REST API's user.
 pub(in crate::cli) const ADMIN: &str = "admin";
 pub(in crate::cli) const PGBOUNCER_PORT: u16 = 6432;
-/// The limit for members, for databases and for certificate names.
+/// Patroni's default, in seconds.
+pub(in crate::cli) const DEFAULT_TTL: u16 = 30;
+/// The limit for members, databases, client networks and certificate names.
 const MOST_ITEMS: usize = 100;
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -48,6 +51,9 @@ pub(in crate::cli) struct Cluster {
     /// The initial `ttl` in seconds. Absent with Patroni's default.
     #[serde(default)]
     pub(in crate::cli) ttl: Option<u16>,
+    /// The `ttl` that `quorate deploy` last found in the dynamic configuration, if that is not the initial one.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(in crate::cli) observed_ttl: Option<u16>,
     /// Further names and addresses in the certificates of nodes and routers.
     #[serde(default)]
     pub(in crate::cli) cert_names: Vec<String>,
@@ -240,6 +246,18 @@ impl Cluster {
         Ok(())
     }
 
+    /// Adds the client networks that the cluster does not have yet. A cluster that may exist must then admit them.
+    pub(in crate::cli) fn add_client_networks(&mut self, networks: &[IpNet]) -> Result<()> {
+        for network in networks.iter().map(ToString::to_string) {
+            if !self.client_networks.contains(&network) {
+                self.client_networks.push(network.clone());
+                self.pending.networks.insert(network);
+                ensure!(self.client_networks.len() <= MOST_ITEMS, "a cluster may have at most {MOST_ITEMS} client networks");
+            }
+        }
+        Ok(())
+    }
+
     pub(in crate::cli) fn add_database(&mut self, database: Database) -> Result<()> {
         self.databases.push(database);
         self.check()
@@ -327,6 +345,15 @@ impl Cluster {
 
     pub(in crate::cli) fn of_kind(&self, kind: Kind) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(move |member| member.kind == kind)
+    }
+
+    pub(in crate::cli) fn has_router(&self) -> bool {
+        self.of_kind(Kind::Router).next().is_some()
+    }
+
+    /// The cluster's `ttl` in seconds, as far as the description knows it.
+    pub(in crate::cli) fn current_ttl(&self) -> u16 {
+        self.observed_ttl.or(self.ttl).unwrap_or(DEFAULT_TTL)
     }
 
     /// The members that run a Raft node.

@@ -29,6 +29,9 @@ pub(in crate::cli) struct Pending {
     pub(in crate::cli) moved: BTreeSet<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub(in crate::cli) databases: BTreeSet<String>,
+    /// The client networks that were added after the first run.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(in crate::cli) networks: BTreeSet<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub(in crate::cli) has_new_repository: bool,
     /// The repository from before that change.

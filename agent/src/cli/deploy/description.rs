@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, bail, ensure};
+use ha_engine::settings::values;
 use serde_json::{Map, Value, json};
 
 use super::step::Step;
@@ -11,7 +12,7 @@ use crate::cli::bundle::edits::changed_keys;
 use crate::cli::bundle::syntax::Syntax;
 use crate::cli::bundle::{Bundle, Layer, to_json};
 use crate::cli::cluster::pending::Pending;
-use crate::cli::cluster::{CA_CERT, Cluster, Kind, Member, SETTINGS};
+use crate::cli::cluster::{CA_CERT, Cluster, DEFAULT_TTL, Kind, Member, SETTINGS};
 use crate::cli::directory::{Directory, absolute};
 use crate::cli::init::change::{FORMER, own_passwords};
 use crate::cli::init::publish::{Certificates, publish};
@@ -59,6 +60,19 @@ impl Description {
         }
         self.cluster.pending = Pending::default();
         self.save()
+    }
+
+    /// Derives the applications' settings from the `ttl` of the dynamic `config`. Returns whether that has changed.
+    pub(super) fn follow_ttl(&mut self, config: &Value) -> Result<bool> {
+        let ttl = values::int(&config["ttl"], None).and_then(|ttl| u16::try_from(ttl).ok()).unwrap_or(DEFAULT_TTL);
+        // A store without a configuration says nothing about it.
+        let is_empty = config.as_object().is_none_or(Map::is_empty);
+        if is_empty || ttl == self.cluster.current_ttl() {
+            return Ok(false);
+        }
+        self.cluster.observed_ttl = Some(ttl).filter(|ttl| *ttl != self.cluster.ttl.unwrap_or(DEFAULT_TTL));
+        self.save()?;
+        Ok(true)
     }
 
     /// Records that these leaving members cannot simply stay any more.

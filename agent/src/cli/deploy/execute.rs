@@ -11,10 +11,11 @@ use super::description::Description;
 use super::hosts::Hosts;
 use super::live::{Live, Purpose};
 use super::progress::Progress;
-use super::sql;
 use super::step::Step;
+use super::{networks, sql};
 use crate::cli::apply::session::Request;
 use crate::cli::cluster::{Cluster, Kind, Member};
+use crate::cli::init::render::client_rule;
 use crate::console::prompt::Console;
 use crate::control::{Finding, Severity};
 
@@ -82,6 +83,7 @@ impl Executor<'_> {
             Step::Configure(..) | Step::RemoveVoter(_) | Step::Backup => {
                 return self.access.run(&step.control_line(&description.cluster).unwrap_or_default()).await;
             }
+            Step::Admit(network) => return self.admit(network).await,
             Step::Reload => return self.reload().await,
             Step::RestartServers => return self.restart_servers().await,
             Step::Await(member) => return self.await_member(member).await,
@@ -121,6 +123,29 @@ impl Executor<'_> {
             }
         }
         Ok(())
+    }
+
+    /// The rules may also come from the nodes' own files, so this verifies them on the servers.
+    async fn admit(&mut self, network: &str) -> Result<()> {
+        let is_described = self.description.cluster.client_networks.iter().any(|described| described == network);
+        ensure!(is_described, "the description has no client network `{network}`\n\nhint: add it with `quorate init --client-network`");
+        let live = self.look().await?;
+        if let Some(rules) = networks::with_rule_for(network, &live.config) {
+            let setting = format!("postgresql.pg_hba={}", serde_json::Value::from(rules));
+            self.access
+                .run(&["edit-config", &self.description.cluster.name, "--force", "--quiet", "-s", &setting].map(String::from))
+                .await?;
+        }
+        let mut wait = ReportedWait::new(SETTLE);
+        loop {
+            let reason = match sql::node_without_rule_for(&self.description, network).await {
+                Ok(None) => return Ok(()),
+                Ok(Some(node)) => format!("pg_hba.conf on {node} has no rule for {network}"),
+                Err(error) => format!("{error:#}"),
+            };
+            let hint = format!("hint: if you keep the rules in the nodes' own files, add `{}` there", client_rule(network));
+            wait.again(&reason, &mut self.console).await.map_err(|error| anyhow!("{error}\n\n{hint}"))?;
+        }
     }
 
     async fn restart_servers(&mut self) -> Result<()> {

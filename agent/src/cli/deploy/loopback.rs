@@ -13,7 +13,7 @@ use nix::unistd::{Pid, Uid, User};
 use super::description::Description;
 use crate::cli::apply::command::{Command, search_path};
 use crate::cli::apply::session::{Request, Response};
-use crate::cli::apply::{Report, repository, servers};
+use crate::cli::apply::{Report, pgbouncer, repository, servers};
 use crate::cli::bundle::Bundle;
 use crate::cli::bundle::pgbackrest::{self, CONFIGURATION, Retention};
 use crate::cli::cluster::{Adopted, Kind, Member};
@@ -167,19 +167,19 @@ impl Local<'_> {
         while !self.path.join("databases.ini").exists() {
             wait.again(format!("the router has not started; see {}", self.path.join("log").display())).await?;
         }
-        let mut pgbouncer = std::process::Command::new("pgbouncer");
-        pgbouncer.arg(self.path.join("pgbouncer.ini")).env("PATH", search_path());
-        self.spawn(pgbouncer, "pgbouncer.log")
+        let mut pooler = std::process::Command::new("pgbouncer");
+        pooler.arg(self.path.join("pgbouncer.ini")).env("PATH", search_path());
+        pgbouncer::raise_file_limit_of(self.spawn(pooler, "pgbouncer.log")?, &user()?).await
     }
 
-    /// The process outlives this one, and Ctrl-C does not reach it.
-    fn spawn(&self, mut command: std::process::Command, log: &str) -> Result<()> {
+    /// The process outlives this one, and Ctrl-C does not reach it. Returns its PID.
+    fn spawn(&self, mut command: std::process::Command, log: &str) -> Result<u32> {
         let log = File::options().append(true).create(true).open(self.path.join(log))?;
         if Uid::effective().is_root() {
             let user = user()?;
             command.uid(user.uid.as_raw()).gid(user.gid.as_raw()).env("HOME", user.dir).current_dir("/");
         }
         let spawned = command.process_group(0).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
-        spawned.map(drop).with_context(|| format!("cannot run {}", command.get_program().display()))
+        spawned.map(|child| child.id()).with_context(|| format!("cannot run {}", command.get_program().display()))
     }
 }

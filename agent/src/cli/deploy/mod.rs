@@ -12,6 +12,7 @@ mod execute;
 mod hosts;
 mod live;
 mod loopback;
+mod networks;
 mod plan;
 mod progress;
 mod sql;
@@ -103,8 +104,11 @@ async fn deploy(executor: &mut Executor<'_>, options: &Options) -> Result<()> {
         let mut plan = plan::plan(&executor.description, &observed)?;
         plan.remarks.extend(try_parameters(executor, &observed).await?);
         executor.console.write(&shown(&name, &plan, &observed))?;
-        if plan.steps.is_empty() || options.dry_run {
+        if options.dry_run {
             return Ok(());
+        }
+        if plan.steps.is_empty() {
+            return show_connections(executor, false).await;
         }
         let is_harmless = |step: &Step| matches!(step, Step::Apply(_) | Step::Reload | Step::Finish | Step::Check);
         let is_agreed = options.force || (round > 0 && plan.steps.iter().all(is_harmless));
@@ -119,10 +123,8 @@ async fn deploy(executor: &mut Executor<'_>, options: &Options) -> Result<()> {
         }
         execute_all(executor, &plan).await?;
         if executor.description.cluster.pending.is_empty() && plan.steps.last() != Some(&Step::PlanAgain) {
-            if pending.is_creation || pending.changes_members() || !pending.databases.is_empty() || !pending.moved.is_empty() {
-                let Description { cluster, directory, .. } = &executor.description;
-                executor.console.line(format!("\n{}", notes::connections(cluster, directory).join("\n")))?;
-            }
+            let has_new_hosts = pending.is_creation || pending.changes_members() || !pending.moved.is_empty();
+            show_connections(executor, has_new_hosts || !pending.databases.is_empty()).await?;
             if !pending.leaving.is_empty() {
                 executor.console.line(REMOVED)?;
             }
@@ -130,6 +132,21 @@ async fn deploy(executor: &mut Executor<'_>, options: &Options) -> Result<()> {
         }
     }
     bail!("the hosts keep changing\n\nhint: check that no other tool writes to /etc/quorate")
+}
+
+/// Prints the applications' settings if they `have_changed`, or if the cluster has another `ttl` than they assume.
+async fn show_connections(executor: &mut Executor<'_>, have_changed: bool) -> Result<()> {
+    let config = executor.access.observe().await.map(|live| live.config).unwrap_or_default();
+    let has_new_ttl = executor.description.follow_ttl(&config)?;
+    let Description { cluster, directory, remarks, .. } = &executor.description;
+    if has_new_ttl {
+        let news = format!("\nThe cluster's ttl is {} s, so the applications' timeouts have changed.", cluster.current_ttl());
+        executor.console.line([&[news], &remarks[..]].concat().join("\n"))?;
+    }
+    if have_changed || has_new_ttl {
+        executor.console.line(format!("\n{}", notes::connections(cluster, directory).join("\n")))?;
+    }
+    Ok(())
 }
 
 async fn execute_all(executor: &mut Executor<'_>, plan: &Plan) -> Result<()> {
@@ -252,6 +269,11 @@ async fn ensure_deployed(executor: &mut Executor<'_>) -> Result<()> {
     ensure!(!pending.is_creation || live.primary().is_some(), "the cluster has no primary");
     for name in &pending.databases {
         ensure!(sql::has_database(&executor.description, name).await?, "the database {name} does not exist");
+    }
+    for network in &pending.networks {
+        if let Some(node) = sql::node_without_rule_for(&executor.description, network).await? {
+            bail!("pg_hba.conf on {node} has no rule for {network}");
+        }
     }
     if pending.has_new_passwords {
         // The nodes accept a reload only with the new REST password, so they have the others too.

@@ -323,6 +323,7 @@ impl<'a> Planner<'a> {
 
     fn finish(&mut self) {
         self.plan.steps.extend(self.pending.databases.iter().cloned().map(Step::CreateDatabase));
+        self.plan.steps.extend(self.pending.networks.iter().cloned().map(Step::Admit));
         if !self.pending.is_empty() {
             self.add(Step::Finish);
         }

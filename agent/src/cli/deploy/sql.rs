@@ -1,16 +1,17 @@
-//! The steps that run statements on the primary, as the agent's superuser. The user may have changed the password of `postgres`.
+//! The steps that run statements on the servers, as the agent's superuser. The user may have changed the password of `postgres`.
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use dcs_core::Deadline;
 use ha_engine::endpoint::ConnUrl;
 use ha_engine::postgres::inquiry::{Inquiry, Login};
 use ha_engine::settings::Secret;
+use ipnet::IpNet;
 use postgres_protocol::password::scram_sha_256;
 
 use super::description::Description;
-use crate::cli::cluster::{Cluster, Database, Kind, Roles};
+use crate::cli::cluster::{Cluster, Database, Kind, Member, Roles};
 
 const CONNECT: Duration = Duration::from_secs(10);
 /// The limit for a statement. A commit waits for a standby, and `CREATE DATABASE` may wait for a checkpoint.
@@ -22,8 +23,7 @@ struct Server {
 }
 
 impl Server {
-    /// The primary, or else any standby.
-    async fn find(description: &Description, is_former: bool) -> Result<Self> {
+    async fn connect(description: &Description, node: &Member, is_former: bool) -> Result<Self> {
         let cluster = &description.cluster;
         let password = description.password(superuser_file(cluster), is_former)?;
         let user = Some(cluster.roles().superuser.to_owned());
@@ -31,19 +31,23 @@ impl Server {
         let files = [("sslrootcert", "ca.crt"), ("sslcert", "admin.crt"), ("sslkey", "admin.key")];
         let options = files.into_iter().map(|(option, file)| (option.to_owned(), description.directory.path_of(file)));
         let options = options.chain([("sslmode".to_owned(), "verify-full".to_owned())]).collect();
+        let address = ConnUrl { host: node.host.clone(), port: node.port(cluster.ports.postgresql).try_into()?, dbname: None };
+        let deadline = Deadline::after(CONNECT);
+        let connect = async {
+            let mut inquiry = Inquiry::open_with(&address, &login, &options, deadline).await?;
+            inquiry.is_in_recovery(deadline).await.map(|is_standby| Self { inquiry, is_primary: !is_standby })
+        };
+        connect.await.map_err(|refusal| anyhow!("{}: {refusal}", node.name))
+    }
 
+    /// The primary, or else any standby.
+    async fn find(description: &Description, is_former: bool) -> Result<Self> {
         let (mut standby, mut problems) = (None, Vec::new());
-        for node in cluster.of_kind(Kind::Node) {
-            let address = ConnUrl { host: node.host.clone(), port: node.port(cluster.ports.postgresql).try_into()?, dbname: None };
-            let deadline = Deadline::after(CONNECT);
-            let connect = async {
-                let mut inquiry = Inquiry::open_with(&address, &login, &options, deadline).await?;
-                inquiry.is_in_recovery(deadline).await.map(|is_standby| Self { inquiry, is_primary: !is_standby })
-            };
-            match connect.await {
+        for node in description.cluster.of_kind(Kind::Node) {
+            match Self::connect(description, node, is_former).await {
                 Ok(server) if server.is_primary => return Ok(server),
                 Ok(server) => standby = Some(server),
-                Err(refusal) => problems.push(format!("{}: {refusal}", node.name)),
+                Err(problem) => problems.push(format!("{problem:#}")),
             }
         }
         standby.with_context(|| format!("cannot log in to PostgreSQL: {}", problems.join("; ")))
@@ -73,6 +77,23 @@ fn superuser_file(cluster: &Cluster) -> &'static str {
 
 pub(super) async fn has_database(description: &Description, name: &str) -> Result<bool> {
     Server::find(description, false).await?.has_database(name).await
+}
+
+/// A running node whose `pg_hba.conf` admits nobody from `network`. A stopped node gets the dynamic configuration when it starts.
+pub(super) async fn node_without_rule_for(description: &Description, network: &str) -> Result<Option<String>> {
+    let network: IpNet = network.parse().with_context(|| format!("the client network {network:?} is invalid"))?;
+    let (address, netmask) = (network.addr(), network.netmask());
+    let query =
+        format!("SELECT 1 FROM pg_hba_file_rules WHERE address = '{address}' AND netmask = '{netmask}' AND auth_method <> 'reject'");
+    // Fails unless some server responds.
+    Server::find(description, false).await?;
+    for node in description.cluster.of_kind(Kind::Node) {
+        let Ok(mut server) = Server::connect(description, node, false).await else { continue };
+        if server.ask(&query).await?.is_none() {
+            return Ok(Some(node.name.clone()));
+        }
+    }
+    Ok(None)
 }
 
 /// A login with the new password does not prove that it is set, because an access rule may not ask for one. So this always sets them.

@@ -32,6 +32,8 @@ pub(super) enum Step {
     RemoveVoter(Member),
     Backup,
     CreateDatabase(String),
+    /// Adds a client network to the access rules.
+    Admit(String),
     /// Ends a plan that was made without a view of the cluster.
     PlanAgain,
     Finish,
@@ -57,6 +59,7 @@ impl Step {
             ("check", "") => Self::Check,
             ("await", name) => Self::Await(member(name)?),
             ("database", name) => Self::CreateDatabase(name.to_owned()),
+            ("admit", network) => Self::Admit(network.to_owned()),
             ("spare", name) => Self::Release(member(name)?, Purpose::Restart),
             ("release", name) => Self::Release(leaving(name).with_context(|| format!("`{name}` is not leaving"))?, Purpose::Leave),
             _ => bail!("`{text}` is not a step\n\nhint: `quorate deploy --print` shows the steps"),
@@ -98,6 +101,7 @@ impl Step {
             Self::Release(member, Purpose::Restart) => step(&format!("spare={}", member.name)),
             Self::Release(member, Purpose::Leave) => step(&format!("release={}", member.name)),
             Self::CreateDatabase(name) => step(&format!("database={name}")),
+            Self::Admit(network) => step(&format!("admit={network}")),
             Self::Finish => step("finish"),
             Self::Check => step("check"),
             Self::PlanAgain => here(format!("quorate deploy {} --print", quoted(path))),
@@ -126,6 +130,7 @@ impl fmt::Display for Step {
             Self::RemoveVoter(member) => write!(f, "Remove {} on {} from Raft", member.name, member.host),
             Self::Backup => f.write_str("Take a backup"),
             Self::CreateDatabase(name) => write!(f, "Create the database {name} and its owner, unless they exist"),
+            Self::Admit(network) => write!(f, "Admit clients from {network} in pg_hba.conf"),
             Self::PlanAgain => f.write_str("Read the cluster, and plan the remaining steps"),
             Self::Finish => f.write_str("Record in the directory that the change is deployed"),
             Self::Check => f.write_str("Check the cluster"),

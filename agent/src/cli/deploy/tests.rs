@@ -349,3 +349,21 @@ async fn long_clone_with_missed_responses_is_no_failure() {
         assert_eq!(progress.keeps_failing(), keeps_failing);
     }
 }
+
+#[tokio::test]
+async fn applications_follow_the_ttl_without_a_change_of_the_hosts() {
+    let mut world = world(THREE, "").await;
+    let description = &mut world.description;
+    for (config, has_changed, milliseconds) in [
+        (json!({"ttl": 10}), false, 5000),
+        (json!({"ttl": "40"}), true, 20_000),
+        (json!({}), false, 20_000),
+        (json!({"loop_wait": 2}), true, 15_000),
+        (json!({"ttl": 10}), true, 5000),
+    ] {
+        assert_eq!(description.follow_ttl(&config).unwrap(), has_changed, "{config}");
+        let variables = description.directory.read("connection.env").unwrap();
+        assert!(variables.contains(&format!("tcp_user_timeout={milliseconds} ")), "{config}: {variables}");
+        assert!(description.cluster.pending.is_empty());
+    }
+}

@@ -22,6 +22,7 @@ pub(super) fn make(options: &Options, registry: &Registry, cluster: &mut Cluster
         change_members(options, cluster, directory)?;
     }
     cluster.add_cert_names(&options.cert_names)?;
+    cluster.add_client_networks(&options.client_networks)?;
     database::add(cluster, &options.databases, directory)?;
     correct_origin(options, cluster, directory)?;
     set_repository(options, cluster, directory)?;
@@ -51,12 +52,6 @@ fn ensure_same_creation(options: &Options, registry: &Registry, cluster: &Cluste
     let mut credentials = Files::new();
     let store = options.store.as_deref().map(|url| store::read(url, registry, &mut credentials)).transpose()?;
     let has_same_credentials = credentials.iter().all(|(name, content)| directory.read(name).is_ok_and(|stored| stored == *content));
-    let networks = Vec::from_iter(options.client_networks.iter().map(ToString::to_string));
-    ensure!(
-        networks.is_empty() || networks == cluster.client_networks,
-        "the cluster already exists, and --client-network applies only to a new one\n\n\
-         hint: add a rule to `postgresql.pg_hba` with `quoratectl edit-config`"
-    );
     let differences = [
         ("--store", store.is_some() && (store != cluster.store || !has_same_credentials)),
         ("--adopt", options.adopt.is_some() && cluster.adopted.is_none()),

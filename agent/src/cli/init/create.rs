@@ -69,6 +69,7 @@ async fn describe(options: &Options, registry: &Registry, shared: &mut Files) ->
         adopted,
         members: Vec::new(),
         ttl: options.ttl,
+        observed_ttl: None,
         cert_names: Vec::new(),
         databases: Vec::new(),
         backups: backup::destination(options, None, shared)?,

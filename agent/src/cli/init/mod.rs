@@ -7,6 +7,7 @@
 pub(super) mod adopt;
 pub(super) mod backup;
 pub(super) mod change;
+mod connection;
 mod create;
 mod credentials;
 mod database;
@@ -51,8 +52,9 @@ pub(super) async fn run(options: &Options, registry: &Registry) -> Result<()> {
 pub(super) fn read(directory: &mut Directory) -> Result<Cluster> {
     let mut cluster = Cluster::parse(&directory.read(RECORD)?).with_context(|| format!("cannot use {}", directory.path_of(RECORD)))?;
     released::migrate(&mut cluster, directory)?;
-    // The user may have withdrawn a repository by hand.
+    // The user may have withdrawn a repository or a client network by hand.
     cluster.pending.has_new_repository &= cluster.backups.is_some();
+    cluster.pending.networks.retain(|network| cluster.client_networks.contains(network));
     Ok(cluster)
 }
 

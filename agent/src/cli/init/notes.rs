@@ -6,43 +6,35 @@ use nix::unistd::Uid;
 use super::PROMETHEUS;
 use super::backup::Use;
 use super::backup::render::RETENTION_DAYS;
+use super::connection::Connection;
 use crate::cli::cluster::aws::TOKEN_OPTION;
-use crate::cli::cluster::{Cluster, Database, Kind, PGBOUNCER_PORT};
+use crate::cli::cluster::{Cluster, Kind};
 use crate::cli::directory::Directory;
-
-/// The seconds that a client waits for one host. Without a limit, a host that has lost power delays it for over two minutes.
-const CONNECT_TIMEOUT: u8 = 3;
 
 /// How applications and monitoring reach the cluster.
 pub(in crate::cli) fn connections(cluster: &Cluster, directory: &Directory) -> Vec<String> {
-    let entry = entry(cluster);
-    let mut lines = Vec::new();
-    if cluster.databases.is_empty() {
-        lines.push(format!("Give applications ca.crt and this connection string:\n     {entry}"));
-    }
-    for database @ Database { name, .. } in &cluster.databases {
-        let passfile = database.passfile();
-        let login = format!("{entry} dbname={name} user={name} passfile={passfile}");
-        lines.push(format!("Give the application ca.crt, {passfile} and this connection string:\n     {login}"));
-    }
+    let mut lines = Vec::from_iter(Connection::all(cluster).iter().map(|connection| of_connection(connection, directory)));
+    let remedy = if cluster.has_router() { "run the router on their host" } else { "connect them through HAProxy or a --router" };
+    lines.push(format!(
+        "pgJDBC, asyncpg and node-postgres do not detect a dead host, so {remedy}. See \"Connect applications\" in the manual."
+    ));
     let node = cluster.of_kind(Kind::Node).next().map(|node| node.address(cluster.ports.rest)).unwrap_or_default();
     lines.push(format!("Each node serves the status page, as at https://{node}/ui"));
     lines.push(format!("To monitor the cluster, give Prometheus ca.crt and the job in {}", directory.path_of(PROMETHEUS)));
     lines
 }
 
-/// The connection parameters with which applications reach the primary: through the routers, if there are any.
-fn entry(cluster: &Cluster) -> String {
-    let has_router = cluster.of_kind(Kind::Router).next().is_some();
-    let (kind, port, target) = if has_router {
-        (Kind::Router, PGBOUNCER_PORT, "")
-    } else {
-        (Kind::Node, cluster.ports.postgresql, " target_session_attrs=read-write")
-    };
-    let (hosts, ports): (Vec<_>, Vec<_>) =
-        cluster.of_kind(kind).map(|member| (member.host.as_str(), member.port(port).to_string())).unzip();
-    let (hosts, ports) = (hosts.join(","), ports.join(","));
-    format!("host={hosts} port={ports} connect_timeout={CONNECT_TIMEOUT} sslmode=verify-full{target} sslrootcert=ca.crt")
+fn of_connection(connection: &Connection<'_>, directory: &Directory) -> String {
+    let handover = connection.passfile().map_or_else(|| "applications ca.crt".to_owned(), |file| format!("the application ca.crt, {file}"));
+    let other_drivers = if connection.has_one_host() { "asyncpg and node-postgres" } else { "asyncpg" };
+    let forms = [
+        (format!("Give {handover} and this connection string"), connection.conninfo()),
+        ("The same as a URI for libpq".to_owned(), connection.uri()),
+        ("For JDBC".to_owned(), connection.jdbc_url()),
+        (format!("For {other_drivers}"), connection.plain_uri()),
+    ];
+    let forms = String::from_iter(forms.map(|(heading, form)| format!("{heading}:\n     {form}\n")));
+    format!("{forms}{} has these, and the connection string for bulk loads and dumps.", directory.path_of(&connection.file()))
 }
 
 /// What the user must know about the access to the repository.
@@ -86,7 +78,7 @@ pub(super) fn of_new_cluster(cluster: &Cluster) -> Vec<String> {
         (cluster.origin.is_some(), "The cluster has a new CA, and new passwords for the agent's users. All other roles keep theirs."),
         (
             cluster.client_networks.is_empty() && !inherits_access_rules && !cluster.is_local,
-            "No --client-network was given: to admit applications on other hosts, add a `pg_hba` rule with `quoratectl edit-config`.",
+            "No --client-network was given: to admit applications on other hosts, run `quorate init` on this directory with that option.",
         ),
         (
             cluster.adopted.as_ref().is_some_and(|server| !server.has_dynamic_rules),

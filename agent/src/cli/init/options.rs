@@ -61,7 +61,7 @@ pub(in crate::cli) struct Options {
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = absolute)]
     pub(super) bin_dir: Option<String>,
 
-    /// A network from which clients may log in, with TLS and a password. Repeat it for each network.
+    /// A network from which clients may log in to the nodes and routers, with TLS and a password. Repeat it for each network.
     #[arg(long = "client-network", value_name = "CIDR", value_delimiter = ',', value_parser = network)]
     pub(super) client_networks: Vec<IpNet>,
 
@@ -146,8 +146,8 @@ impl Options {
         if self.renew || self.rotate_passwords || self.replace.is_some() || !self.remove.is_empty() {
             return true;
         }
-        let adds_something =
-            self.backup_repo.is_some() || !self.databases.is_empty() || !self.cert_names.is_empty() || self.members().next().is_some();
+        let has_lists = !self.databases.is_empty() || !self.cert_names.is_empty() || !self.client_networks.is_empty();
+        let adds_something = self.backup_repo.is_some() || has_lists || self.members().next().is_some();
         adds_something && self.nodes.is_empty() && self.from_backup.is_none()
     }
 }

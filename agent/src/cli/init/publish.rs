@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::backup::{self, Use};
 use super::credentials::{self, Authority};
-use super::{CA_KEY, CONTROL_TOOL, Files, GENERATED, PROMETHEUS, RECORD, adopt, own_settings, released, render};
+use super::{CA_KEY, CONTROL_TOOL, Files, GENERATED, PROMETHEUS, RECORD, adopt, connection, own_settings, released, render};
 use crate::cli::bundle::edits::{Own, Replacement, must_write};
 use crate::cli::bundle::pgbackrest::{self, CONFIGURATION, ENCRYPTION_KEY, SCRIPTS};
 use crate::cli::bundle::syntax::Syntax;
@@ -183,7 +183,7 @@ impl Publisher<'_> {
     fn files_of_node(&mut self, node: &Member, own: &mut Files) -> Result<Files> {
         let cluster = self.cluster;
         // A lost directory is rebuilt from this copy.
-        let record = Cluster { revisions: Vec::new(), pending: Pending::default(), ..cluster.clone() };
+        let record = Cluster { revisions: Vec::new(), pending: Pending::default(), observed_ttl: None, ..cluster.clone() };
         let mut files = Files::from([(RECORD.to_owned(), to_json(&record)?)]);
         if let Some(repository) = &cluster.backups {
             files.extend(backup::node_files(Use::Backup, repository, cluster.encrypts_backups(), self.directory)?);
@@ -298,9 +298,22 @@ impl Publisher<'_> {
         self.replace(CONTROL_TOOL, Syntax::Yaml, &render::control_tool(self.cluster), &own_settings, false)?;
         let job = render::prometheus(self.cluster);
         if self.write_opaque(PROMETHEUS, &job).is_err() {
-            self.baselines.insert(PROMETHEUS.to_owned(), vec![baseline(PROMETHEUS, &job)]);
+            self.keep(PROMETHEUS, &job);
             self.remarks.push(format!("You have edited {}, so update its targets yourself.", self.directory.path_of(PROMETHEUS)));
         }
+        for (name, variables) in connection::files(self.cluster, self.former.contains_key(connection::WITHOUT_DATABASE)) {
+            let is_foreign = !self.former.contains_key(&name) && self.directory.read(&name).is_ok_and(|present| present != variables);
+            if is_foreign || self.write_opaque(&name, &variables).is_err() {
+                self.keep(&name, &variables);
+                let path = self.directory.path_of(&name);
+                self.remarks.push(format!("{path} has your own content, and is unchanged. Move it away to get the current settings."));
+            }
+        }
         Ok(())
+    }
+
+    /// Leaves the user's version of a file in place. The next remark about it comes when `generated` changes.
+    fn keep(&mut self, name: &str, generated: &str) {
+        self.baselines.insert(name.to_owned(), vec![baseline(name, generated)]);
     }
 }

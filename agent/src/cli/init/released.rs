@@ -94,6 +94,7 @@ fn versions(file: &str, content: &str) -> Result<Vec<String>> {
             versions.push(Syntax::Yaml.write(&settings));
         }
         Some(Syntax::Whole) => versions.push(content.replace(LATER_RULE, "")),
+        Some(Syntax::Ini) => versions.push(content.replace(render::CLIENT_SETTINGS, "")),
         _ => {}
     }
     versions.dedup();

@@ -10,7 +10,7 @@ use super::backup::render::{RETENTION_DAYS, SCHEDULE};
 use super::{CONTROL_TOOL, Files, backup, database};
 use crate::cli::bundle::{Layer, RECOVERY};
 use crate::cli::cluster::repository::Origin;
-use crate::cli::cluster::{ADMIN, Adopted, CA_CERT, Cluster, Kind, Member, PGBOUNCER_PORT, Roles, is_address};
+use crate::cli::cluster::{ADMIN, Adopted, CA_CERT, Cluster, DEFAULT_TTL, Kind, Member, PGBOUNCER_PORT, Roles, is_address};
 use crate::config::{USUAL_LOWEST_TTL, yaml};
 
 /// Where the systemd units read their files.
@@ -20,9 +20,12 @@ pub(in crate::cli) const INSTALLED: &str = "/etc/quorate";
 pub(in crate::cli) const REPLICATION_LIMITS: [&str; 2] = ["max_wal_senders", "max_replication_slots"];
 pub(in crate::cli) const DEFAULT_REPLICATION_LIMIT: usize = 10;
 
-/// Patroni's defaults, in seconds.
-const DEFAULT_TTL: u16 = 30;
+/// Patroni's default, in seconds.
 const DEFAULT_START_TIMEOUT: u32 = 300;
+
+/// The lines of `pgbouncer.ini` that admit ordinary applications: 1,000 clients beside the console sessions of the router. pgJDBC and
+/// others send `extra_float_digits` when they log in, and PostgreSQL's default gives the same precision.
+pub(super) const CLIENT_SETTINGS: &str = "max_client_conn = 1010\nignore_startup_parameters = extra_float_digits\n";
 
 /// The configuration files of `member`, whose directory is written to `path`.
 pub(super) fn files(cluster: &Cluster, member: &Member, path: &str) -> Files {
@@ -327,7 +330,16 @@ fn adopted_rules(indent: usize, cluster: &Cluster, server: &Adopted) -> String {
 }
 
 fn client_rules(cluster: &Cluster) -> impl Iterator<Item = String> {
-    cluster.client_networks.iter().map(|network| format!("hostssl all all {network} scram-sha-256"))
+    cluster.client_networks.iter().map(|network| client_rule(network))
+}
+
+pub(in crate::cli) fn client_rule(network: &str) -> String {
+    format!("hostssl all all {network} scram-sha-256")
+}
+
+/// The last access rule, which admits the routers and the administrator from anywhere.
+pub(in crate::cli) fn last_rule() -> String {
+    with_certificate("all", "all")
 }
 
 /// Members are recognized by their certificates, so a new or moved member needs no new rule.
@@ -348,7 +360,7 @@ fn access_rules(indent: usize, cluster: &Cluster) -> String {
         None => ["local all all peer", "hostssl all all samehost scram-sha-256"].map(String::from).to_vec(),
         Some(server) => server.pg_hba.clone(),
     };
-    let rules = [member_rules(cluster), former, client_rules(cluster).collect(), vec![with_certificate("all", "all")]].concat();
+    let rules = [member_rules(cluster), former, client_rules(cluster).collect(), vec![last_rule()]].concat();
     lines(indent, ["# `clientcert` admits only holders of this cluster's certificates. Add clients before the last rule.".to_owned()])
         + &list(indent, "pg_hba", &rules)
 }
@@ -455,7 +467,7 @@ listen_port = {port}
 unix_socket_dir = {sockets}
 pool_mode = transaction
 server_login_retry = 1
-auth_type = hba
+{CLIENT_SETTINGS}auth_type = hba
 auth_hba_file = {etc}/pgbouncer_hba.conf
 auth_file = {etc}/userlist.txt
 client_tls_sslmode = require
@@ -468,11 +480,7 @@ server_tls_key_file = {etc}/router.key
 "
     );
     let own = member.host.parse::<std::net::IpAddr>().map(|address| ipnet::IpNet::from(address).to_string());
-    let own = ["127.0.0.0/8", "::1/128"]
-        .map(String::from)
-        .into_iter()
-        .chain(own)
-        .map(|network| format!("hostssl all all {network} scram-sha-256"));
+    let own = ["127.0.0.0/8", "::1/128"].map(String::from).into_iter().chain(own).map(|network| client_rule(&network));
     let rules = lines(0, own.chain(client_rules(cluster)));
     let files = [("pgbouncer.ini", ini), ("pgbouncer_hba.conf", rules), ("userlist.txt", database::user_list(cluster))];
     (section, files.map(|(name, content)| (name.to_owned(), content)).into())

@@ -13,7 +13,7 @@ const NODE_OF_FORMAT_2: &str = include_str!("../../../../tests/fixtures/init/for
 const PGBACKREST_OF_FORMAT_2: &str = include_str!("../../../../tests/fixtures/init/format-2/pgbackrest.conf");
 const RECOVERED_RECORD_OF_FORMAT_2: &str = include_str!("../../../../tests/fixtures/init/format-2/recovered.json");
 
-async fn cluster_with_a_router() -> tempfile::TempDir {
+pub(super) async fn cluster_with_a_router() -> tempfile::TempDir {
     let out = tempfile::tempdir().unwrap();
     init(out.path(), "main --node n1=192.0.2.1 --node n2=192.0.2.2 --node n3=192.0.2.3 --router r=192.0.2.9").await.unwrap();
     out
@@ -27,7 +27,7 @@ pub(super) fn deploy(out: &Path) {
 }
 
 /// Makes the directory look as if a release had written it with this `record`.
-fn downgrade(out: &Path, record: &str) {
+pub(super) fn downgrade(out: &Path, record: &str) {
     for path in contents(out).into_keys().filter(|path| path.extension().is_some_and(|extension| extension == "json" || extension == "yml"))
     {
         fs::remove_file(path).unwrap();

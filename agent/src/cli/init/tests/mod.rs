@@ -1,4 +1,5 @@
 mod backups;
+mod connections;
 mod later;
 
 use std::collections::BTreeMap;
@@ -169,7 +170,6 @@ async fn a_refusal_changes_nothing() {
         (false, "main --node settings=192.0.2.1", "own settings"),
         (false, "main --rebuild", "has no node's files"),
         (true, "main --node n4=192.0.2.4 --rotate-passwords", "not deployed yet"),
-        (true, "main --client-network 10.0.0.0/8", "only to a new one"),
         (true, "main --store etcd3://h", "only to a new one"),
         (true, "main --from-backup /mnt/backups", "creates a new one"),
         (true, "other --node n4=192.0.2.4", "the cluster `main`"),
@@ -257,8 +257,8 @@ async fn commits_wait_for_as_many_standbys_as_raft_can_lose_hosts() {
 async fn application_gets_a_complete_connection_string_and_a_private_password() {
     let out = tempfile::tempdir().unwrap();
     let steps = init(out.path(), "main --node a=192.0.2.1 --router r=192.0.2.2 --database shop --cert-name db.example").await.unwrap();
-    let expected =
-        "host=192.0.2.2 port=6432 connect_timeout=3 sslmode=verify-full sslrootcert=ca.crt dbname=shop user=shop passfile=shop.pgpass";
+    let expected = "host=192.0.2.2 port=6432 connect_timeout=35 keepalives_idle=2 keepalives_interval=1 keepalives_count=3 \
+                    tcp_user_timeout=5000 sslmode=verify-full sslrootcert=ca.crt dbname=shop user=shop passfile=shop.pgpass";
     assert!(steps.contains(expected) && steps.contains("https://192.0.2.1:8008/ui"), "{steps}");
     let files = contents(out.path());
     let password = files[&out.path().join("shop.pgpass")].strip_prefix("*:*:*:shop:").unwrap().trim();

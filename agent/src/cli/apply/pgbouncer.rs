@@ -1,0 +1,111 @@
+//! The packaged PgBouncer on a router's host.
+
+use std::borrow::Cow;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use nix::unistd::User;
+use serde_json::json;
+
+use super::command::Command;
+use super::service::{PGBOUNCER, install_drop_in, property, systemctl};
+use crate::cli::bundle::Bundle;
+use crate::cli::bundle::syntax::Syntax;
+use crate::cli::cluster::Kind;
+use crate::cli::directory::{self, aside};
+use crate::cli::init::render::INSTALLED;
+
+const FILE: &str = "pgbouncer.ini";
+const PACKAGED_FILE: &str = "/etc/pgbouncer/pgbouncer.ini";
+const PREPARED_STATEMENTS: &str = "max_prepared_statements";
+/// Each client and each server connection is an open file, and the usual limit is 1,024.
+const FILE_LIMIT: u64 = 65_536;
+
+/// `bundle` with the settings that this host's PgBouncer supports.
+pub(super) async fn adapt(bundle: &Bundle) -> Result<Cow<'_, Bundle>> {
+    let Some(text) = bundle.files.get(FILE).filter(|_| bundle.kind() == Kind::Router) else { return Ok(Cow::Borrowed(bundle)) };
+    let mut adapted = bundle.clone();
+    adapted.files.insert(FILE.to_owned(), for_version(text, &version_output().await?)?);
+    Ok(Cow::Owned(adapted))
+}
+
+/// What the unit's program prints for `--version`; empty if it is a wrapper that does not say.
+async fn version_output() -> Result<String> {
+    let shown = systemctl(&["show", "--property=ExecStart"], &[PGBOUNCER]).run().await?;
+    let program = shown.split_once("path=").and_then(|(_, rest)| rest.split(" ;").next());
+    let Some(program) = program.filter(|program| Path::new(program).ends_with(PGBOUNCER)) else { return Ok(String::new()) };
+    Ok(Command::new(program).args(["--version"]).finish().await?.stdout)
+}
+
+/// Turns on prepared statements, which versions 1.21 to 1.23 have off by default. Earlier ones do not start with that setting.
+pub(super) fn for_version(text: &str, version_output: &str) -> Result<String> {
+    let version = version_output.strip_prefix("PgBouncer ").unwrap_or_default();
+    let version = Vec::from_iter(version.split(|letter: char| !letter.is_ascii_digit()).map_while(|number| number.parse::<u32>().ok()));
+    let mut settings = Syntax::Ini.parse(text, FILE)?;
+    let is_set = !settings[PGBOUNCER][PREPARED_STATEMENTS].is_null();
+    if is_set || version[..] < [1, 21][..] {
+        return Ok(text.to_owned());
+    }
+    settings[PGBOUNCER][PREPARED_STATEMENTS] = json!(["200"]);
+    Ok(Syntax::Ini.write(&settings))
+}
+
+/// Raises the unit's limit of open files, also for a running PgBouncer. A drop-in of the user's still overrides it.
+pub(super) async fn raise_file_limit(user: &User) -> Result<()> {
+    let shown = systemctl(&["show", "--property=LimitNOFILESoft,MainPID"], &[PGBOUNCER]).run().await?;
+    // `infinity` is no number.
+    if property(&shown, "LimitNOFILESoft").parse().is_ok_and(|limit: u64| limit < FILE_LIMIT) {
+        install_drop_in(PGBOUNCER, "10-quorate.conf", format!("[Service]\nLimitNOFILE={FILE_LIMIT}\n")).await?;
+        systemctl(&["daemon-reload"], &[]).run().await?;
+    }
+    let Ok(pid @ 1..) = property(&shown, "MainPID").parse() else { return Ok(()) };
+    raise_file_limit_of(pid, user).await.map_err(|error| anyhow!("{error:#}\n\nhint: run `systemctl restart {PGBOUNCER}` on that host"))
+}
+
+/// Raises the soft limit of one of `user`'s processes as far as its hard limit allows.
+pub(in crate::cli) async fn raise_file_limit_of(pid: u32, user: &User) -> Result<()> {
+    // The process may have ended.
+    let limits = fs::read_to_string(format!("/proc/{pid}/limits")).unwrap_or_default();
+    let line = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap_or_default();
+    let [soft, hard] = Vec::from_iter(line.split_whitespace().map_while(|limit| limit.parse::<u64>().ok()))[..] else { return Ok(()) };
+    let wanted = FILE_LIMIT.min(hard);
+    if soft >= wanted {
+        return Ok(());
+    }
+    let prlimit = Command::as_user(user, "prlimit").args([format!("--pid={pid}"), format!("--nofile={wanted}:")]);
+    prlimit.run().await.map(drop).context("cannot raise PgBouncer's limit of open files")
+}
+
+fn is_linked() -> bool {
+    fs::read_link(PACKAGED_FILE).is_ok_and(|target| target == Path::new(INSTALLED).join(FILE))
+}
+
+/// Refuses to take over a PgBouncer that serves databases. The package's sample file has none.
+pub(super) fn ensure_unused() -> Result<()> {
+    if is_linked() || !Path::new(PACKAGED_FILE).exists() {
+        return Ok(());
+    }
+    let settings = Syntax::Ini.parse(&directory::read(PACKAGED_FILE)?, PACKAGED_FILE)?;
+    ensure!(
+        settings["databases"].is_null() && settings[""].is_null(),
+        "{PACKAGED_FILE} configures databases, so this PgBouncer is in use\n\nhint: choose another host, or move that file away"
+    );
+    Ok(())
+}
+
+/// Makes the package's unit read the generated file.
+pub(super) fn link() -> Result<()> {
+    let path = Path::new(PACKAGED_FILE);
+    if is_linked() {
+        return Ok(());
+    }
+    let replace = || {
+        if path.symlink_metadata().is_ok() {
+            fs::rename(path, aside(path))?;
+        }
+        symlink(Path::new(INSTALLED).join(FILE), path)
+    };
+    replace().with_context(|| format!("cannot replace {PACKAGED_FILE}"))
+}
