@@ -265,11 +265,11 @@ class Database(unittest.TestCase):
             demo.helm(replicas=1, tls={"enabled": True}, networkPolicy={"enabled": True}, pgbouncer=pgbouncer)
             demo.healthy()
             uids, database = demo.uids(), {"name": "My-app.1", "owner": owner}
-            demo.helm(database=database)
+            self.assertIn("keepalives_count=", demo.helm(database=database))
             demo.await_database()
             demo.kubectl("rollout", "status", "deployment/demo-pgbouncer", "--timeout=60s")
             until("the PgBouncer without the database is gone", lambda: len(demo.pods("quorate-pgbouncer")) == 1)
-            for key in ("uri", "pgbouncer-uri"):
+            for key in ("uri", "libpq-uri", "pgbouncer-uri", "pgbouncer-libpq-uri"):
                 client = demo.application_client(key)
                 self.assertEqual(
                     until("the owner logs in", partial(client.sql, "SELECT user, current_database()"), 30), f"{owner}|My-app.1"

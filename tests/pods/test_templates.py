@@ -190,6 +190,15 @@ class Templates(unittest.TestCase):
         uri = base64.b64decode(re.search(r' uri: "(.*)"', text)[1]).decode()
         self.assertEqual(uri, "postgresql://a%20b%2B%40%3A%2F@demo.default.svc:5432/app?connect_timeout=10&sslmode=require")
 
+    def test_the_timeouts_of_libpq_follow_the_ttl(self):
+        for ttl, idle, count, limit in [(30, 7, 8, 15000), (None, 7, 8, 15000), ("20", 5, 5, 10000), (600, 30, 30, 60000)]:
+            text = render(pgbouncer=ON, database={"name": "app", "existingSecret": "own"}, bootstrap={"dcs": {"ttl": ttl}})
+            uris = {key: base64.b64decode(value).decode() for key, value in re.findall(r' ([a-z-]*uri): "(.*)"', text)}
+            timeouts = f"&keepalives_idle={idle}&keepalives_interval=1&keepalives_count={count}&tcp_user_timeout={limit}"
+            self.assertEqual(uris["pgbouncer-uri"], "postgresql://app@demo-pgbouncer.default.svc:5432/app?connect_timeout=35")
+            self.assertEqual(uris["libpq-uri"], uris["uri"] + timeouts)
+            self.assertEqual(uris["pgbouncer-libpq-uri"], uris["pgbouncer-uri"] + timeouts)
+
 
 class Backups(unittest.TestCase):
     def assert_lines(self, text, *lines):

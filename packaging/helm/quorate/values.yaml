@@ -178,7 +178,8 @@ pgbouncer:
   replicaDatabases: {}
   # The section [pgbouncer], merged over the chart's.
   settings:
-    max_client_conn: 1000
+    # The router's console sessions count too.
+    max_client_conn: 1010
   service:
     type: ClusterIP
     annotations: {}

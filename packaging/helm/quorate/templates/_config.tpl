@@ -129,6 +129,7 @@ listen_port: 6432
 unix_socket_dir: /run/pgbouncer
 pool_mode: transaction
 server_login_retry: 1
+ignore_startup_parameters: extra_float_digits
 auth_type: scram-sha-256
 auth_file: /run/pgbouncer/users.txt
 auth_user: quorate_pgbouncer

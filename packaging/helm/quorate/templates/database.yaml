@@ -63,7 +63,7 @@ spec:
 {{- $name := print $cluster "-database" }}
 {{- $labels := include "quorate.labels" (list . (include "quorate.componentSelector" (list . "database"))) }}
 {{- $owner := $database.owner | default $database.name }}
-{{- $host := printf "%s.%s.svc" $cluster .Release.Namespace }}
+{{- $host := include "quorate.address" (list . false) }}
 {{- $data := dict "dbname" $database.name "username" $owner "host" $host "port" "5432" }}
 {{- $login := include "quorate.uriEscape" $owner }}
 {{- if not $database.existingSecret }}
@@ -71,12 +71,13 @@ spec:
 {{- $data = set $data "password" $password }}
 {{- $login = print $login ":" (include "quorate.uriEscape" $password) }}
 {{- end }}
-{{- $uri := "postgresql://%s@%s:5432/%s?connect_timeout=%d%s" }}
-{{- $sslmode := ternary "&sslmode=require" "" (and .Values.tls.enabled .Values.tls.required) }}
-{{- $data = set $data "uri" (printf $uri $login $host $database.name 10 $sslmode) }}
-{{- if .Values.pgbouncer.enabled }}
-{{- /* A login waits while the router holds the clients. */}}
-{{- $data = set $data "pgbouncer-uri" (printf $uri $login (printf "%s-pgbouncer.%s.svc" $cluster .Release.Namespace) $database.name 35 $sslmode) }}
+{{- range $pooled := ternary (list false true) (list false) .Values.pgbouncer.enabled }}
+{{- $entry := list $ $pooled }}
+{{- $prefix := ternary "pgbouncer-" "" $pooled }}
+{{- $uri := printf "postgresql://%s@%s:5432/%s?" $login (include "quorate.address" $entry) $database.name }}
+{{- /* Drivers without libpq send unknown parameters to the server, which refuses them. So the keepalives have a key of their own. */}}
+{{- $data = set $data (print $prefix "uri") (print $uri (include "quorate.loginParameters" $entry)) }}
+{{- $data = set $data (print $prefix "libpq-uri") (print $uri (include "quorate.libpqParameters" $entry)) }}
 {{- end }}
 # Outlives the release, like the volumes.
 apiVersion: v1
