@@ -68,12 +68,14 @@ test-all:
 test-default:
 	$(MAKE) test-all PART='core scenarios stores backends'
 
-# Four programs serve only these tests. If one cannot be installed, its tests are listed as not run.
+# Some programs serve only these tests. If one cannot be installed, its tests are listed as not run.
 ## Run the scenarios on etcd and Raft that CI leaves out, including the manual's procedures.
 test-scenarios:
 	@scripts/install-deps test
 	-@scripts/install-deps browser
+	-@scripts/install-deps drivers
 	-@scripts/install-servers openapi-tools
+	-@scripts/install-servers pgbouncer-newest
 	-@scripts/install-servers seaweedfs
 	scripts/run-tests scenarios pgbouncer-newest
 
@@ -182,6 +184,7 @@ check: check-ui check-chart
 	@timeout 60 $(CARGO) deny --all-features check --hide-inclusion-graph advisories || echo "advisories: not clean, or not reachable (this does not fail the check)"
 	$(CC) -D_GNU_SOURCE -O2 $(C_WARNINGS) -c -o /dev/null tests/src/slow/delay.c
 	clang-tidy --quiet --config-file .config/clang-tidy.yaml tests/src/slow/delay.c -- -D_GNU_SOURCE
+	javac -Xlint:all -Werror -d $(TARGET)/clients tests/clients/*.java
 	scripts/check-paths
 	scripts/check-layout
 	scripts/ledger
@@ -196,7 +199,7 @@ check-ui: TOOLS := $(or $(QUORATE_SERVERS),/var/tmp/quorate-servers)/ui-tools/no
 ## Lint and type-check the status page. FIX=1 formats it first.
 check-ui:
 	@scripts/install-deps ui
-	$(TOOLS)/biome check $(if $(FIX),--write) --error-on-warnings --config-path .config/biome.json agent/src/rest/ui
+	$(TOOLS)/biome check $(if $(FIX),--write) --error-on-warnings --config-path .config/biome.json agent/src/rest/ui tests/clients
 	$(TOOLS)/tsc --project .config/tsconfig.json
 
 check-chart manifests: export PATH := $(or $(QUORATE_SERVERS),/var/tmp/quorate-servers)/helm/bin:$(PATH)
@@ -220,8 +223,8 @@ book: LYCHEE = $(TOOLS)/lychee --offline --include-fragments --no-progress
 ## QUORATE=FILE takes the help texts from that binary instead of building one.
 book:
 	@scripts/install-deps book
-	$(TOOLS)/ruff format --no-cache --line-length 140 --check $(TYPED_PYTHON) tests/pods
-	$(TOOLS)/ruff check --no-cache --line-length 140 $(TYPED_PYTHON) tests/pods
+	$(TOOLS)/ruff format --no-cache --line-length 140 --check $(TYPED_PYTHON) tests/pods tests/clients
+	$(TOOLS)/ruff check --no-cache --line-length 140 $(TYPED_PYTHON) tests/pods tests/clients
 	$(TOOLS)/mypy --strict --scripts-are-modules --cache-dir $(TARGET)/mypy $(TYPED_PYTHON)
 	git ls-files --cached --others --exclude-standard '*.md' | $(LYCHEE) --files-from -
 	@# Without a suite, run-tests only builds.
@@ -244,10 +247,12 @@ book:
 ##   incidents   outages, beside Patroni
 ##   slow        write gaps with slow checkpoints, replay and archiving, beside Patroni
 ##   faults      power losses and stalls on hosts from `quorate init`, as root (TTL=5 sets --ttl)
+##   applications  real drivers and pools on the same hosts, in a power loss and a switchover, beside Patroni
 ##   overload    the same hosts during 20 minutes of saturation
 ##   elections   100 and 1,000 elections on one client
 bench:
 	@scripts/install-deps bench
+	@$(if $(filter applications,$(ONLY)),scripts/install-deps drivers)
 	@$(CARGO) build --release -p agent -p tests $(addprefix --bin=,quorate quoratectl bench warden)
 	@$(TARGET)/release/bench $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY)) $(if $(STORE),--store '$(STORE)') $(if $(TTL),--ttl $(TTL)) \
 		$(if $(SWITCHOVERS),--switchovers $(SWITCHOVERS))

@@ -15,12 +15,14 @@
 //! then checks the [`history::History`] for two nodes accepting writes at the same time and for lost acknowledged rows.
 
 pub mod agents;
+pub mod applications;
 pub mod checker;
 pub mod cluster;
 pub mod cutovers;
 pub mod history;
 pub mod hosts;
 pub mod incidents;
+pub mod manual;
 pub mod namespaces;
 pub mod node;
 pub mod outside;

@@ -6,24 +6,25 @@ use anyhow::{Context as _, Result, ensure};
 
 /// The text between two code fences.
 #[derive(Debug)]
-pub(super) struct Block {
+pub struct Block {
     /// The nearest heading above it.
     heading: String,
     /// The word after the opening fence.
     language: String,
-    pub(super) text: String,
+    /// The lines between the fences.
+    pub text: String,
 }
 
 /// The blocks of a page that a test has not taken yet.
 #[derive(Debug)]
-pub(crate) struct Page {
+pub struct Page {
     path: &'static str,
     blocks: Vec<Block>,
 }
 
 impl Page {
     /// Reads the page at `path` below `docs`.
-    pub(crate) fn open(path: &'static str) -> Result<Self> {
+    pub fn open(path: &'static str) -> Result<Self> {
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(path);
         let text = std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
         let mut blocks = Vec::new();
@@ -41,27 +42,27 @@ impl Page {
     }
 
     /// Divides the page before the first block under `heading`, so that two tests can share it.
-    pub(super) fn split_at(mut self, heading: &str) -> Result<(Self, Self)> {
+    pub fn split_at(mut self, heading: &str) -> Result<(Self, Self)> {
         let position = self.position(heading)?;
         let rest = Self { path: self.path, blocks: self.blocks.split_off(position) };
         Ok((self, rest))
     }
 
     /// Takes the next block under `heading`.
-    pub(super) fn take(&mut self, heading: &str) -> Result<Block> {
+    pub fn take(&mut self, heading: &str) -> Result<Block> {
         let position = self.position(heading)?;
         Ok(self.blocks.remove(position))
     }
 
     /// Takes the text of the first block that starts with `beginning`.
-    pub(crate) fn take_example(&mut self, beginning: &str) -> Result<String> {
+    pub fn take_example(&mut self, beginning: &str) -> Result<String> {
         let position = self.blocks.iter().position(|block| block.text.starts_with(beginning));
         let position = position.with_context(|| format!("{} has no example that begins with {beginning:?}", self.path))?;
         Ok(self.blocks.remove(position).text)
     }
 
     /// Fails if the page has shell commands that the test has not taken.
-    pub(super) fn finish(self) -> Result<()> {
+    pub fn finish(self) -> Result<()> {
         let untested = Vec::from_iter(self.blocks.iter().filter(|block| block.language == "sh"));
         ensure!(untested.is_empty(), "no test runs these commands of {}: {untested:#?}", self.path);
         Ok(())

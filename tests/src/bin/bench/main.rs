@@ -5,6 +5,7 @@
 //! The main metric is client-visible: how long writes were unavailable. All traffic is local, and every run is bounded in count and time.
 //! The two agents' clusters run one after the other, so that they do not compete for CPU.
 
+mod applications;
 mod clients;
 mod databases;
 mod elections;
@@ -34,7 +35,7 @@ use crate::measure::Plan;
 use crate::table::StoreResult;
 
 /// The parts that `--only` can select.
-const PARTS: [&str; 14] = [
+const PARTS: [&str; 15] = [
     "stores",
     "agents",
     "requests",
@@ -49,6 +50,7 @@ const PARTS: [&str; 14] = [
     "upgrade",
     "idle",
     "idle-init",
+    "applications",
 ];
 /// The number of leading `PARTS` that run by default.
 const DEFAULT_PARTS: usize = 3;
@@ -80,6 +82,8 @@ struct Options {
     ttl: Option<Duration>,
     /// The length of the overload run.
     overload: Duration,
+    /// The length of a healthy statement that sends nothing.
+    silence: Duration,
     /// How often each fault is injected.
     faults: usize,
     /// The store for the election benchmark. Set only in the child process that measures it.
@@ -93,6 +97,7 @@ fn parse_options(arguments: &[String]) -> Option<Options> {
         stores: StoreKind::EXTERNAL.to_vec(),
         ttl: None,
         overload: Duration::from_secs(20 * 60),
+        silence: Duration::from_mins(10),
         faults: 6,
         elections_on: None,
     };
@@ -100,7 +105,10 @@ fn parse_options(arguments: &[String]) -> Option<Options> {
     let mut arguments = arguments.iter().map(String::as_str);
     while let Some(argument) = arguments.next() {
         match argument {
-            "--quick" => options = Options { plan: Plan::QUICK, overload: Duration::from_secs(2 * 60), faults: 2, ..options },
+            "--quick" => {
+                let (overload, silence) = (Duration::from_mins(2), Duration::from_secs(30));
+                options = Options { plan: Plan::QUICK, overload, silence, faults: 2, ..options };
+            }
             "--ttl" => options.ttl = Some(Duration::from_secs(arguments.next()?.parse().ok().filter(|ttl| *ttl >= 5)?)),
             "--switchovers" => switchovers = Some(arguments.next()?.parse().ok().filter(|count| *count > 0)?),
             "--only" => {
@@ -120,7 +128,7 @@ fn parse_options(arguments: &[String]) -> Option<Options> {
 }
 
 async fn compare(options: &Options) -> Result<()> {
-    let Options { plan, parts, stores, ttl, overload, faults, elections_on } = options;
+    let Options { plan, parts, stores, ttl, overload, silence, faults, elections_on } = options;
     if parts.contains(&"elections") {
         elections::run(elections_on.as_deref()).await?;
     }
@@ -137,6 +145,10 @@ async fn compare(options: &Options) -> Result<()> {
     if parts.contains(&"faults") {
         generated::enter()?;
         faults::run(*faults, *ttl).await?;
+    }
+    if parts.contains(&"applications") {
+        generated::enter()?;
+        applications::run(*faults, *ttl, *silence, &patroni_version().await?).await?;
     }
     if parts.contains(&"idle") {
         idle::compare(plan.through_poolers).await?;

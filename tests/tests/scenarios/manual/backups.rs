@@ -1,8 +1,8 @@
 //! The pages on backing up and restoring.
 
 use anyhow::{Result, ensure};
+use tests::manual::Page;
 
-use super::Page;
 use super::operator::Operator;
 use crate::backup::lacks_pgbackrest;
 use crate::usage::start_hosts;

@@ -1,9 +1,9 @@
 //! The page on emergencies. Each function causes one, checks its symptom, and follows the remedy.
 
 use anyhow::{Result, ensure};
+use tests::manual::Page;
 use tests::poll::{self, WAIT_TIMEOUT};
 
-use super::Page;
 use super::operator::{NODES, Operator};
 use crate::backup::lacks_pgbackrest;
 use crate::usage::start_hosts;

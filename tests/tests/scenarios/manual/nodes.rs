@@ -1,8 +1,8 @@
 //! The page on adding, replacing and removing nodes.
 
 use anyhow::{Result, ensure};
+use tests::manual::Page;
 
-use super::Page;
 use super::operator::Operator;
 use crate::usage::start_hosts;
 

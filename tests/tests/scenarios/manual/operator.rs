@@ -2,9 +2,8 @@
 
 use anyhow::{Context as _, Result, bail};
 use tests::hosts::Hosts;
+use tests::manual::{Block, Page};
 use tests::postgres;
-
-use super::page::{Block, Page};
 
 /// The hosts of the tutorial's nodes. Node `n1` runs on host 1.
 pub(super) const NODES: [u8; 3] = [1, 2, 3];

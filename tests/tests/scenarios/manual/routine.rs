@@ -1,8 +1,8 @@
 //! The pages on routine operations and on tuning failover, and the move to another store.
 
 use anyhow::{Result, ensure};
+use tests::manual::Page;
 
-use super::Page;
 use super::operator::{NODES, Operator};
 use crate::usage::start_hosts;
 

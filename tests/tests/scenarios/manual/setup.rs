@@ -1,9 +1,9 @@
 //! The tutorial, and the pages on connecting and monitoring.
 
 use anyhow::{Result, ensure};
+use tests::manual::Page;
 use tests::poll::{self, WAIT_TIMEOUT};
 
-use super::Page;
 use super::operator::{NODES, Operator};
 use crate::tools::{installed_server, unless_installed};
 use crate::usage::start_hosts;
@@ -81,6 +81,9 @@ async fn connect_applications() -> Result<()> {
         operator.until(&operator.localize("psql -Xw \"$DSN host=10.0.0.9 port=5001 target_session_attrs=read-only\" -c SELECT")).await?;
         operator.run("quoratectl switchover --force | grep Successfully").await?;
     }
+    // The tests in `applications` run these.
+    page.take("Bulk loads and dumps")?;
+    page.take("Bulk loads and dumps")?;
     page.finish()?;
     operator.hosts.finish().await
 }

@@ -1,8 +1,8 @@
 //! The standby cluster of the page on several sites.
 
 use anyhow::{Result, ensure};
+use tests::manual::Page;
 
-use super::Page;
 use super::operator::Operator;
 use crate::usage::start_hosts;
 

@@ -8,12 +8,12 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use serde_json::json;
 use store_servers::Network;
+use tests::manual::Page;
 use tests::process::{Account, Program};
 use tests::settings::Times;
 use tests::{Cluster, Loss, Node, StoreKind, namespaces, settings, skip};
 
 use super::{Route, eventually_routes_follow, installed, login, project_file, substitute, unless_installed, write};
-use crate::manual::Page;
 
 /// The host numbers of two nodes and an etcd server.
 const HOSTS: [u8; 3] = [1, 2, store_servers::network::SERVERS];

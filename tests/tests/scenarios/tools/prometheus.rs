@@ -8,12 +8,12 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use reqwest::Url;
 use serde_json::{Value, json};
+use tests::manual::Page;
 use tests::poll::{self, WAIT_TIMEOUT};
 use tests::process::{Account, Program};
 use tests::{Cluster, StoreKind};
 
 use super::{installed_server, project_file, substitute, with_nodes_of, write};
-use crate::manual::Page;
 
 const ALERTS: &str = "packaging/monitoring/alerts.yml";
 

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
+use tests::manual::Page;
 use tests::poll::{self, WAIT_TIMEOUT};
 use tests::pooler::Pooler;
 use tests::process::{self, Program};
@@ -12,7 +13,6 @@ use tests::{Agent, Cluster, Loss, Node, StoreKind, agents, postgres};
 use tokio::time::timeout;
 
 use super::{Route, eventually_routes_follow, login, program, project_file, substitute, unless_installed, with_nodes_of, write};
-use crate::manual::Page;
 
 /// The host number of the proxies.
 const PROXIES: u8 = 90;
