@@ -43,8 +43,8 @@ impl RouterLog {
         let state = call.state.clone().filter(|state| serde_json::to_vec(state).is_ok_and(|text| text.len() <= MAX_STATE));
         let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // A reboot changes a router's name.
-        let place = without_boot_id(&call.name);
-        calls.retain(|name, (at, _)| *name != call.name && at.elapsed() < MEMORY && (is_live(*at) || without_boot_id(name) != place));
+        let place = without_id(&call.name);
+        calls.retain(|name, (at, _)| *name != call.name && at.elapsed() < MEMORY && (is_live(*at) || without_id(name) != place));
         if !call.leaving && calls.len() < MAX_ROUTERS {
             calls.insert(call.name.clone(), (Instant::now(), HeardRouter { name: call.name.clone(), is_live: true, state }));
         }
@@ -61,7 +61,7 @@ fn is_live(called_at: Instant) -> bool {
     called_at.elapsed() < 2 * HEARTBEAT
 }
 
-fn without_boot_id(name: &str) -> (&str, &str) {
+fn without_id(name: &str) -> (&str, &str) {
     (name.split('/').next().unwrap_or_default(), name.split_once(':').unwrap_or_default().1)
 }
 

@@ -189,10 +189,13 @@ pub(crate) async fn run(mut router: Option<Router>, mut configs: watch::Receiver
     }
 }
 
-/// `HOST/BOOT_ID:FILE`. It survives a restart of the router, and differs between machines with the same host name.
+/// `HOST/ID:FILE`. It survives a restart of the router, and differs between machines or containers with the same host name.
 async fn name_of(include: &Path) -> String {
     let read = async |name: &str| tokio::fs::read_to_string(format!("/proc/sys/kernel/{name}")).await.unwrap_or_default();
-    format!("{}/{:.8}:{}", read("hostname").await.trim(), read("random/boot_id").await.trim(), include.display())
+    // Containers share their machine's boot ID.
+    let network = tokio::fs::read_link("/proc/self/ns/net").await.unwrap_or_default();
+    let id = crc32fast::hash(format!("{}{}", read("random/boot_id").await, network.display()).as_bytes());
+    format!("{}/{id:08x}:{}", read("hostname").await.trim(), include.display())
 }
 
 /// Publishes every view that can be loaded. While the store is down, the last one stays.

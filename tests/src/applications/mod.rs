@@ -64,7 +64,7 @@ impl Application {
     }
 
     /// Writes the program and the manual's settings to `directory`. Returns the command that runs it there.
-    fn install(self, directory: &Path) -> Result<String> {
+    fn install(self, directory: &Path, prepares_statements: bool) -> Result<String> {
         let (drivers, mut page) = (installed_drivers()?, Page::open(PAGE)?);
         let copy = |program: &str| fs::copy(Path::new(PROGRAMS).join(program), directory.join(program));
         let python = drivers.join("python/bin/python");
@@ -72,7 +72,9 @@ impl Application {
             Driver::Psycopg | Driver::Asyncpg => {
                 let (heading, program) =
                     if self.driver == Driver::Psycopg { ("psycopg 3", "psycopg_client.py") } else { ("asyncpg", "asyncpg_client.py") };
-                fs::write(directory.join("settings.py"), page.take(heading)?.text)?;
+                let settings = page.take(heading)?.text;
+                let lines = settings.split_inclusive('\n').filter(|line| !(prepares_statements && line.ends_with("# PgBouncer\n")));
+                fs::write(directory.join("settings.py"), String::from_iter(lines))?;
                 copy(program)?;
                 Ok(format!("exec {} {program}", python.display()))
             }

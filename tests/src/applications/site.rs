@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
@@ -33,6 +33,7 @@ pub struct Site {
     running: Vec<Running>,
     /// Counts the applications that have been started. Each has its count as its name.
     started: usize,
+    prepares_statements: bool,
 }
 
 #[derive(Debug)]
@@ -63,9 +64,22 @@ impl Site {
         let ca = hosts.run("realpath main/ca.crt").await?;
         let files = format!("cp {ca} /etc/haproxy/ca.crt; cat > /etc/haproxy/haproxy.cfg <<'END'\n{haproxy}END");
         hosts.run_on(PROXY, &format!("{files}\nhaproxy -D -f /etc/haproxy/haproxy.cfg")).await?;
-        let site = Self { hosts, running: Vec::new(), started: 0 };
+        let site = Self { hosts, running: Vec::new(), started: 0, prepares_statements: false };
         site.create_table().await?;
         Ok(site)
+    }
+
+    /// Upgrades the router's PgBouncer to `program`. From now on, applications omit the settings for a version before 1.21.
+    pub async fn upgrade_pgbouncer(&mut self, program: &Path) -> Result<()> {
+        let unit = format!("[Service]\nExecStart=\nExecStart={} /etc/pgbouncer/pgbouncer.ini\n", program.display());
+        let drop_in = "/etc/systemd/system/pgbouncer.service.d/upgrade.conf";
+        let script = format!("install -D -m 644 /dev/stdin {drop_in} <<< '{unit}'; systemctl daemon-reload; systemctl restart pgbouncer");
+        self.hosts.run_on(ROUTER, &script).await?;
+        self.hosts.run("quorate deploy main --force; quorate deploy main | grep 'Nothing to do'").await?;
+        self.hosts.run_on(ROUTER, "grep max_prepared_statements=200 /etc/quorate/pgbouncer.ini").await?;
+        self.hosts.run("sed -i 's/&prepareThreshold=0//' router.env").await?;
+        self.prepares_statements = true;
+        Ok(())
     }
 
     /// Creates the applications' table, and waits until HAProxy leads to it.
@@ -177,7 +191,7 @@ impl Site {
             "mkdir application{name}; cp -p main/ca.crt main/shop.pgpass {variables} application{name}; realpath application{name}"
         );
         let directory = PathBuf::from(self.hosts.run(&copy).await?);
-        let command = application.install(&directory)?;
+        let command = application.install(&directory, self.prepares_statements)?;
         let arguments = String::from_iter(silences.iter().map(|seconds| format!(" {seconds}")));
         let script = format!(
             "cd {}; set -a; . ./{variables}; set +a; : > output; ({command} {name}{arguments}) >> output 2> errors < /dev/null & echo $! > pid",

@@ -9,7 +9,7 @@ use ha_engine::settings::values;
 use serde_json::{Value, json};
 
 use super::baseline;
-use super::syntax::{Syntax, patch};
+use super::syntax::{CONTENT, Syntax, patch};
 use crate::config::deep_equal;
 
 /// The description owns these lists, so an edit of them cannot move to another file.
@@ -125,6 +125,12 @@ impl Replacement<'_> {
 
 /// Refuses own `settings` in the file at `path` that would silently cancel a change of the generated ones.
 fn ensure_no_conflict(settings: &[Setting], baselines: &[Value], generated: &Value, path: &str) -> Result<()> {
+    if let [(keys, own)] = settings
+        && keys == &[CONTENT]
+    {
+        let Some(former) = baselines.first() else { return Ok(()) };
+        return ensure_has_changed_lines(own, &former[CONTENT], &generated[CONTENT], path);
+    }
     let is_changing = |keys: &[String]| {
         let new = at(generated, keys);
         !new.is_null() && !baselines.is_empty() && baselines.iter().all(|baseline| !is_same(at(baseline, keys), new))
@@ -151,6 +157,20 @@ fn ensure_no_conflict(settings: &[Setting], baselines: &[Value], generated: &Val
         "{path} has your own value for {}, which this change sets too\n\nhint: remove your value there; you can set it again afterwards",
         listed(conflicts)
     );
+    Ok(())
+}
+
+/// The user's `own` version replaces a whole file, so it must gain and lose the same lines as the generated one. Those hold no secret.
+fn ensure_has_changed_lines(own: &Value, former: &Value, generated: &Value, path: &str) -> Result<()> {
+    let lines = |content: &Value| {
+        let normalized = |line: &str| Vec::from_iter(line.split_whitespace()).join(" ");
+        BTreeSet::from_iter(content.as_str().unwrap_or_default().lines().map(normalized))
+    };
+    let (own, former, generated) = (lines(own), lines(former), lines(generated));
+    let missing = generated.difference(&former).filter(|line| !own.contains(*line)).map(|line| format!("add `{line}`"));
+    let withdrawn = former.difference(&generated).filter(|line| own.contains(*line)).map(|line| format!("remove `{line}`"));
+    let edits = Vec::from_iter(missing.chain(withdrawn));
+    ensure!(edits.is_empty(), "{path} has your own rules, which would cancel this change\n\nhint: in that file, {}", edits.join(", and "));
     Ok(())
 }
 

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use crate::config::{Source, yaml};
 
 /// The only setting of a file without structure.
-const CONTENT: &str = "the content";
+pub(super) const CONTENT: &str = "the content";
 const INCLUDE: &str = "%include";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use dcs_core::registry::Registry;
 use tokio::time::{Instant, sleep};
 
@@ -129,21 +129,26 @@ impl Executor<'_> {
     async fn admit(&mut self, network: &str) -> Result<()> {
         let is_described = self.description.cluster.client_networks.iter().any(|described| described == network);
         ensure!(is_described, "the description has no client network `{network}`\n\nhint: add it with `quorate init --client-network`");
+        let range = network.parse().with_context(|| format!("the client network {network:?} is invalid"))?;
         let live = self.look().await?;
-        if let Some(rules) = networks::with_rule_for(network, &live.config) {
+        if let Some(rules) = networks::with_rule_for(range, &live.config) {
             let setting = format!("postgresql.pg_hba={}", serde_json::Value::from(rules));
             self.access
                 .run(&["edit-config", &self.description.cluster.name, "--force", "--quiet", "-s", &setting].map(String::from))
                 .await?;
         }
         let mut wait = ReportedWait::new(SETTLE);
+        let hint = format!(
+            "hint: put `{}` before any rule that refuses those clients, in the nodes' own files if they set `pg_hba`",
+            client_rule(network)
+        );
         loop {
-            let reason = match sql::node_without_rule_for(&self.description, network).await {
-                Ok(None) => return Ok(()),
-                Ok(Some(node)) => format!("pg_hba.conf on {node} has no rule for {network}"),
+            let reason = match sql::ensure_admitted(&self.description, range).await {
+                Ok(problems) => {
+                    return Ok(problems.iter().try_for_each(|problem| self.console.line(format!("      not verified: {problem}")))?);
+                }
                 Err(error) => format!("{error:#}"),
             };
-            let hint = format!("hint: if you keep the rules in the nodes' own files, add `{}` there", client_rule(network));
             wait.again(&reason, &mut self.console).await.map_err(|error| anyhow!("{error}\n\n{hint}"))?;
         }
     }

@@ -137,16 +137,22 @@ async fn deploy(executor: &mut Executor<'_>, options: &Options) -> Result<()> {
 /// Prints the applications' settings if they `have_changed`, or if the cluster has another `ttl` than they assume.
 async fn show_connections(executor: &mut Executor<'_>, have_changed: bool) -> Result<()> {
     let config = executor.access.observe().await.map(|live| live.config).unwrap_or_default();
-    let has_new_ttl = executor.description.follow_ttl(&config)?;
-    let Description { cluster, directory, remarks, .. } = &executor.description;
-    if has_new_ttl {
-        let news = format!("\nThe cluster's ttl is {} s, so the applications' timeouts have changed.", cluster.current_ttl());
-        executor.console.line([&[news], &remarks[..]].concat().join("\n"))?;
-    }
+    let has_new_ttl = follow_ttl(executor, &config)?;
+    let Description { cluster, directory, .. } = &executor.description;
     if have_changed || has_new_ttl {
         executor.console.line(format!("\n{}", notes::connections(cluster, directory).join("\n")))?;
     }
     Ok(())
+}
+
+/// Returns whether the applications' timeouts have changed.
+fn follow_ttl(executor: &mut Executor<'_>, config: &serde_json::Value) -> Result<bool> {
+    if !executor.description.follow_ttl(config)? {
+        return Ok(false);
+    }
+    let ttl = executor.description.cluster.current_ttl();
+    executor.console.progress(&format!("The cluster's ttl is {ttl} s, so the applications' timeouts have changed."));
+    Ok(true)
 }
 
 async fn execute_all(executor: &mut Executor<'_>, plan: &Plan) -> Result<()> {
@@ -223,6 +229,9 @@ fn shown(name: &str, plan: &Plan, observed: &Observed) -> String {
 async fn assumed_plan(executor: &mut Executor<'_>) -> Result<Plan> {
     let may_wait = !executor.description.cluster.pending.is_creation;
     let live = observe(executor, may_wait).await?;
+    if let Ok(live) = &live {
+        follow_ttl(executor, &live.config)?;
+    }
     let (hosts, leaving) = hosts::assume(&executor.description.cluster, live.as_ref().ok());
     plan::plan(&executor.description, &Observed { hosts, leaving, leaving_retention: Retentions::new(), live })
 }
@@ -271,9 +280,7 @@ async fn ensure_deployed(executor: &mut Executor<'_>) -> Result<()> {
         ensure!(sql::has_database(&executor.description, name).await?, "the database {name} does not exist");
     }
     for network in &pending.networks {
-        if let Some(node) = sql::node_without_rule_for(&executor.description, network).await? {
-            bail!("pg_hba.conf on {node} has no rule for {network}");
-        }
+        sql::ensure_admitted(&executor.description, network.parse()?).await?;
     }
     if pending.has_new_passwords {
         // The nodes accept a reload only with the new REST password, so they have the others too.

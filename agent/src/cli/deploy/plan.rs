@@ -13,6 +13,7 @@ use ha_engine::settings::values;
 
 use super::description::Description;
 use super::live::{Live, Purpose};
+use super::networks;
 use super::step::Step;
 use crate::cli::apply::Report;
 use crate::cli::bundle::pgbackrest::{CONFIGURATION, Retention};
@@ -205,6 +206,7 @@ impl<'a> Planner<'a> {
         }
         self.ensure_not_paused(&live)?;
         self.remark_on_absentees(&live);
+        self.remark_on_networks(&live);
         if !self.pending.is_empty() || !self.plan.steps.is_empty() {
             self.finish();
         }
@@ -318,6 +320,18 @@ impl<'a> Planner<'a> {
         }
         for name in live.nodes.keys().filter(|name| self.cluster.member(name).is_none()) {
             self.plan.remarks.push(format!("The node {name} is not in the description, and stays as it is."));
+        }
+    }
+
+    /// The user may have removed a rule on purpose, so only a new network gets one.
+    fn remark_on_networks(&mut self, live: &Live) {
+        for network in self.cluster.client_networks.iter().filter(|network| !self.pending.networks.contains(*network)) {
+            if network.parse().is_ok_and(|range| networks::with_rule_for(range, &live.config).is_some()) {
+                self.plan.remarks.push(format!(
+                    "`postgresql.pg_hba` lacks the rule for the client network {network}, which any router admits. Add it with \
+                     `quorate deploy --step admit={network}`, or delete the network from cluster.json."
+                ));
+            }
         }
     }
 

@@ -11,6 +11,7 @@ use ipnet::IpNet;
 use postgres_protocol::password::scram_sha_256;
 
 use super::description::Description;
+use super::networks;
 use crate::cli::cluster::{Cluster, Database, Kind, Member, Roles};
 
 const CONNECT: Duration = Duration::from_secs(10);
@@ -79,21 +80,21 @@ pub(super) async fn has_database(description: &Description, name: &str) -> Resul
     Server::find(description, false).await?.has_database(name).await
 }
 
-/// A running node whose `pg_hba.conf` admits nobody from `network`. A stopped node gets the dynamic configuration when it starts.
-pub(super) async fn node_without_rule_for(description: &Description, network: &str) -> Result<Option<String>> {
-    let network: IpNet = network.parse().with_context(|| format!("the client network {network:?} is invalid"))?;
-    let (address, netmask) = (network.addr(), network.netmask());
-    let query =
-        format!("SELECT 1 FROM pg_hba_file_rules WHERE address = '{address}' AND netmask = '{netmask}' AND auth_method <> 'reject'");
-    // Fails unless some server responds.
-    Server::find(description, false).await?;
+/// Fails unless the `pg_hba.conf` of each node that responds admits `network`. Returns why the other nodes cannot be asked.
+pub(super) async fn ensure_admitted(description: &Description, network: IpNet) -> Result<Vec<String>> {
+    let (mut verified, mut problems) = (0, Vec::new());
     for node in description.cluster.of_kind(Kind::Node) {
-        let Ok(mut server) = Server::connect(description, node, false).await else { continue };
-        if server.ask(&query).await?.is_none() {
-            return Ok(Some(node.name.clone()));
+        match Server::connect(description, node, false).await {
+            Ok(mut server) => {
+                let rules: Vec<_> = serde_json::from_str(&server.ask(networks::RULES).await?.unwrap_or_default())?;
+                networks::ensure_admitted(network, &rules).with_context(|| format!("pg_hba.conf on {}", node.name))?;
+                verified += 1;
+            }
+            Err(problem) => problems.push(format!("{problem:#}")),
         }
     }
-    Ok(None)
+    ensure!(verified > 0, "cannot log in to PostgreSQL: {}", problems.join("; "));
+    Ok(problems)
 }
 
 /// A login with the new password does not prove that it is set, because an access rule may not ask for one. So this always sets them.

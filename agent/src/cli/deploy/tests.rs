@@ -367,3 +367,14 @@ async fn applications_follow_the_ttl_without_a_change_of_the_hosts() {
         assert!(description.cluster.pending.is_empty());
     }
 }
+
+#[tokio::test]
+async fn only_a_new_network_is_admitted() {
+    let mut world = world(&format!("{THREE} --client-network 10.1.0.0/16"), "--client-network 10.2.0.0/16").await;
+    for (rule, is_missed) in [("hostssl all all 10.1.0.0/16 scram-sha-256", false), ("local all all peer", true)] {
+        world.live().config["postgresql"] = json!({"pg_hba": [rule]});
+        let plan = plan::plan(&world.description, &world.observed).unwrap();
+        assert_eq!(Vec::from_iter(plan.steps.iter().filter(|step| matches!(step, Step::Admit(_)))), [&Step::Admit("10.2.0.0/16".into())]);
+        assert_eq!(plan.remarks.iter().any(|remark| remark.contains("admit=10.1.0.0/16")), is_missed, "{:?}", plan.remarks);
+    }
+}

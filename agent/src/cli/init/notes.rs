@@ -34,7 +34,7 @@ fn of_connection(connection: &Connection<'_>, directory: &Directory) -> String {
         (format!("For {other_drivers}"), connection.plain_uri()),
     ];
     let forms = String::from_iter(forms.map(|(heading, form)| format!("{heading}:\n     {form}\n")));
-    format!("{forms}{} has these, and the connection string for bulk loads and dumps.", directory.path_of(&connection.file()))
+    format!("{forms}For these as variables, and for bulk loads and dumps, see {}", directory.path_of(&connection.file()))
 }
 
 /// What the user must know about the access to the repository.

@@ -298,22 +298,30 @@ impl Publisher<'_> {
         self.replace(CONTROL_TOOL, Syntax::Yaml, &render::control_tool(self.cluster), &own_settings, false)?;
         let job = render::prometheus(self.cluster);
         if self.write_opaque(PROMETHEUS, &job).is_err() {
-            self.keep(PROMETHEUS, &job);
+            self.baselines.insert(PROMETHEUS.to_owned(), vec![baseline(PROMETHEUS, &job)]);
             self.remarks.push(format!("You have edited {}, so update its targets yourself.", self.directory.path_of(PROMETHEUS)));
         }
         for (name, variables) in connection::files(self.cluster, self.former.contains_key(connection::WITHOUT_DATABASE)) {
-            let is_foreign = !self.former.contains_key(&name) && self.directory.read(&name).is_ok_and(|present| present != variables);
-            if is_foreign || self.write_opaque(&name, &variables).is_err() {
-                self.keep(&name, &variables);
-                let path = self.directory.path_of(&name);
-                self.remarks.push(format!("{path} has your own content, and is unchanged. Move it away to get the current settings."));
-            }
+            self.write_connection(&name, variables)?;
         }
         Ok(())
     }
 
-    /// Leaves the user's version of a file in place. The next remark about it comes when `generated` changes.
-    fn keep(&mut self, name: &str, generated: &str) {
-        self.baselines.insert(name.to_owned(), vec![baseline(name, generated)]);
+    /// A file that the user has written or edited stays, and may be outdated from then on.
+    fn write_connection(&mut self, name: &str, variables: String) -> Result<()> {
+        let generated = baseline(name, &variables);
+        let is_generated = |present: &str| {
+            let present = baseline(name, present);
+            present == generated || self.former.get(name).is_some_and(|versions| versions.contains(&present))
+        };
+        if self.directory.read_if_present(name)?.as_deref().is_none_or(is_generated) {
+            self.directory.write(name, variables);
+        } else {
+            let path = self.directory.path_of(name);
+            self.remarks
+                .push(format!("warning: {path} has your own content, and is not updated. Move it away to get the current settings."));
+        }
+        self.baselines.insert(name.to_owned(), vec![generated]);
+        Ok(())
     }
 }

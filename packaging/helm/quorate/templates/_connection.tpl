@@ -32,7 +32,7 @@ With these settings, libpq and psycopg detect a dead node. Add the user and the 
   host={{ $host }} port=5432 dbname={{ $database }} {{ replace "&" " " $libpq }}
   postgresql://{{ $host }}:5432/{{ $database }}?{{ $libpq }}
 For bulk loads and dumps, omit tcp_user_timeout{{ if $pooled }} and connect to the primary{{ end }}.
-{{ if $pooled }}PgBouncer detects a dead primary for pgJDBC, asyncpg and node-postgres:
+{{ if $pooled }}PgBouncer detects a dead primary for pgJDBC, asyncpg and node-postgres. They do not detect the loss of its own node:
 {{- else }}pgJDBC, asyncpg and node-postgres do not detect a dead node, so set pgbouncer.enabled for them:
 {{- end }}
   jdbc:postgresql://{{ $host }}:5432/{{ $database }}?{{ $jdbc }}

@@ -23,19 +23,27 @@ async fn site() -> Result<Option<Site>> {
     Site::create(hosts, "").await.map(Some)
 }
 
-/// Without the manual's settings, a worker waits for 15 minutes after the power loss, and the waits of this test time out.
-#[scenario(extended)]
-async fn every_driver_survives_a_switchover_and_a_power_loss() -> Result<()> {
-    let Some(mut site) = site().await? else { return Ok(()) };
-    let recommended = Application::recommended();
-    site.ensure_silence_is_tolerated(&recommended, SILENCE).await?;
-
-    site.start(&recommended).await?;
+async fn switch_over_and_lose_primary(site: &mut Site, applications: &[Application]) -> Result<()> {
+    site.start(applications).await?;
     for (application, impact) in site.switch_over().await? {
         ensure!(application.route != Route::Router || impact.failures.is_empty(), "{application}: {:#?}", impact.failures);
     }
     site.lose_primary().await?;
-    site.stop().await?;
+    site.stop().await.map(drop)
+}
+
+/// Without the manual's settings, a worker waits for 15 minutes after the power loss, and the waits of this test time out.
+#[scenario(extended)]
+async fn every_driver_survives_a_switchover_and_a_power_loss() -> Result<()> {
+    let Some(newest) = installed_server("pgbouncer-newest/bin/pgbouncer", "pgbouncer-newest") else { return Ok(()) };
+    let Some(mut site) = site().await? else { return Ok(()) };
+    let recommended = Application::recommended();
+    site.ensure_silence_is_tolerated(&recommended, SILENCE).await?;
+    switch_over_and_lose_primary(&mut site, &recommended).await?;
+
+    site.eventually_healthy().await?;
+    site.upgrade_pgbouncer(&newest).await?;
+    switch_over_and_lose_primary(&mut site, &recommended).await?;
 
     // These find the primary with the generated URLs, although they cannot detect its loss.
     site.start(&[Driver::Jdbc, Driver::Asyncpg].map(|driver| Application { driver, route: Route::Direct })).await?;
@@ -98,16 +106,17 @@ async fn admitted(hosts: &Hosts, host: u8) -> Result<String> {
 
 #[scenario(extended)]
 async fn router_admits_a_new_network_and_a_thousand_clients() -> Result<()> {
-    let Some(newest) = installed_server("pgbouncer-newest/bin/pgbouncer", "pgbouncer-newest") else { return Ok(()) };
     if unless_installed(&[("pgbouncer", "pgbouncer")]) {
         return Ok(());
     }
-    let Some(hosts) = start_hosts(&[1, 8, 50, 51]).await? else { return Ok(()) };
-    // The package has started PgBouncer, with systemd's usual limit.
+    let Some(hosts) = start_hosts(&[1, 8, 9, 50, 51]).await? else { return Ok(()) };
+    // The usual limit of open files.
     hosts
         .run_on(8, "mkdir /etc/systemd/system/pgbouncer.service.d; cd $_; printf '[Service]\\nLimitNOFILE=1024:4096\\n' > 00.conf")
         .await?;
-    hosts.init(&hosts.shell()?, "main --node n1=$H1 --router r1=$H8 --database shop --client-network $H51").await?;
+    hosts.init(&hosts.shell()?, "main --node n1=$H1 --router r1=$H8 --router r2=$H9 --database shop --client-network $H51").await?;
+    // Like containers, the hosts share their name and their boot ID. A switchover must wait for both routers.
+    hosts.until("[ $(quoratectl -c main/quoratectl.yml check | grep -c '^Router ') = 2 ]").await?;
     ensure!(admitted(&hosts, 50).await? == "no no" && admitted(&hosts, 51).await? == "yes yes");
 
     // The router of an earlier release runs with that limit, and is only reloaded.
@@ -120,25 +129,10 @@ async fn router_admits_a_new_network_and_a_thousand_clients() -> Result<()> {
     ensure!(admitted(&hosts, 50).await? == "yes yes" && admitted(&hosts, 51).await? == "yes yes");
 
     let directory = hosts.run("realpath main").await?;
-    let pgbench = |options: &str| {
-        format!(
-            "cd {directory}; . ./shop.env; ulimit -n 4096; echo 'SELECT 1' > ../select.sql; \
-             pgbench --no-vacuum --file ../select.sql {options} \"$DATABASE_CONNINFO\""
-        )
-    };
-    hosts.run_on(50, &pgbench("--client 1000 --transactions 3")).await?;
+    let pgbench = "pgbench --no-vacuum --file ../select.sql --client 1000 --transactions 3 \"$DATABASE_CONNINFO\"";
+    hosts.run_on(50, &format!("cd {directory}; . ./shop.env; ulimit -n 4096; echo 'SELECT 1' > ../select.sql; {pgbench}")).await?;
+    // Both the running process and the next one have enough files.
     hosts.run_on(8, &format!("grep -E 'open files +[0-9]{{4,}} ' /proc/{pid}/limits | grep -v ' 1024 '")).await?;
-
-    let version = hosts.run_on(8, "pgbouncer --version; grep -c max_prepared_statements /etc/quorate/pgbouncer.ini || true").await?;
-    ensure!(!version.starts_with("PgBouncer 1.18") || version.ends_with("\n0"), "{version}");
-    let upgrade = format!(
-        "printf '[Service]\\nExecStart=\\nExecStart={} /etc/pgbouncer/pgbouncer.ini\\n' > /etc/systemd/system/pgbouncer.service.d/new.conf; \
-         systemctl daemon-reload; systemctl restart pgbouncer",
-        newest.display()
-    );
-    hosts.run_on(8, &upgrade).await?;
-    hosts.run("quorate deploy main --force; quorate deploy main | grep 'Nothing to do'").await?;
-    hosts.run_on(8, "grep 'max_prepared_statements=200' /etc/quorate/pgbouncer.ini").await?;
-    hosts.run_on(50, &pgbench("--client 50 --jobs 50 --transactions 20 --protocol prepared")).await?;
+    hosts.run_on(8, "systemctl show --value --property=LimitNOFILESoft pgbouncer | grep -x 65536").await?;
     hosts.finish().await
 }

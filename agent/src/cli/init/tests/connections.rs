@@ -104,3 +104,22 @@ async fn pooler_in_the_released_format_gains_the_client_settings_and_keeps_the_u
         assert!(text.contains(expected) && text.contains("extra_float_digits"), "{text}");
     }
 }
+
+#[tokio::test]
+async fn own_rules_of_a_router_must_follow_the_networks() {
+    let out = cluster_with_a_router().await;
+    let (own, installed) = (out.path().join("settings/pgbouncer_hba.conf"), out.path().join("r/pgbouncer_hba.conf"));
+    write(own.clone(), "host all all 10.2.0.7/32 reject\n");
+    init(out.path(), "main").await.unwrap();
+    let rule = "hostssl all all 10.2.0.0/16 scram-sha-256";
+    let refusal = init(out.path(), "main --client-network 10.2.0.0/16").await.unwrap_err().to_string();
+    assert!(refusal.ends_with(&format!("add `{rule}`")), "{refusal}");
+
+    edit(own.clone(), |text| text + &rule.replace(' ', "\t"));
+    init(out.path(), "main --client-network 10.2.0.0/16").await.unwrap();
+    assert_eq!(fs::read_to_string(installed).unwrap(), fs::read_to_string(own).unwrap());
+
+    edit(out.path().join(RECORD), |text| text.replacen("\"10.2.0.0/16\"", "", 1));
+    let refusal = init(out.path(), "main").await.unwrap_err().to_string();
+    assert!(refusal.ends_with(&format!("remove `{rule}`")), "{refusal}");
+}
