@@ -114,7 +114,7 @@ impl Site {
         for &application in applications {
             self.launch(application, &WORKERS).await?;
         }
-        self.eventually_committing(STEADY, WAIT_TIMEOUT).await
+        self.eventually_committing().await
     }
 
     /// Stops all applications. Fails if the primary lacks a row whose commit one of them has seen.
@@ -160,22 +160,23 @@ impl Site {
     }
 
     async fn impact_of(&self, event: impl Future<Output = Result<()>>) -> Result<Vec<(Application, Impact)>> {
-        self.eventually_committing(STEADY, WAIT_TIMEOUT).await?;
+        self.eventually_committing().await?;
         let began = now()?;
         event.await?;
-        self.eventually_committing(STEADY, WAIT_TIMEOUT).await?;
+        self.eventually_committing().await?;
         let impact = |running: &Running| Ok((running.application, log::impact_since(&running.attempts()?, running.workers, began)));
         self.running.iter().map(impact).collect()
     }
 
-    /// Waits until every worker has made `count` further commits.
-    async fn eventually_committing(&self, count: usize, limit: Duration) -> Result<()> {
+    /// Waits until every worker has made [`STEADY`] further commits.
+    async fn eventually_committing(&self) -> Result<()> {
         let since = now()?;
         for running in &self.running {
-            poll::every(Duration::from_millis(500), &format!("every worker of {} commits", running.application), limit, async || {
+            let what = format!("every worker of {} commits", running.application);
+            poll::every(Duration::from_millis(500), &what, WAIT_TIMEOUT, async || {
                 let attempts = running.attempts()?;
                 let commits = |worker| log::commits_of(&attempts, worker).filter(|at| *at > since).count();
-                ensure!((0..running.workers).all(|worker| commits(worker) >= count), "{}", running.tail());
+                ensure!((0..running.workers).all(|worker| commits(worker) >= STEADY), "{}", running.tail());
                 Ok(())
             })
             .await?;

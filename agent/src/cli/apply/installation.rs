@@ -302,7 +302,7 @@ impl<'a> Installation<'a> {
         }
         self.write_files()?;
         if self.bundle.kind() == Kind::Router {
-            pgbouncer::raise_file_limit(&self.service.user).await?;
+            self.prepare_pgbouncer().await?;
         }
         match self.activation() {
             Some(Activation::Start) => self.start().await?,
@@ -313,6 +313,18 @@ impl<'a> Installation<'a> {
         directory.write(&State::file(self.bundle.kind()), to_json(&self.final_state())?);
         directory.commit()?;
         Ok(self.report)
+    }
+
+    async fn prepare_pgbouncer(&self) -> Result<()> {
+        pgbouncer::raise_file_limit_of_unit().await?;
+        if self.report.is_new {
+            return pgbouncer::link();
+        }
+        let keeps_its_process = self.report.is_running && !self.report.needs_restart;
+        if keeps_its_process {
+            pgbouncer::raise_file_limit_in_place(&self.service.user).await?;
+        }
+        Ok(())
     }
 
     fn ensure_service_allows_it(&self) -> Result<()> {
@@ -356,9 +368,6 @@ impl<'a> Installation<'a> {
                 let owner = [format!("--owner={}", user.uid), format!("--group={}", user.gid)];
                 Command::new("install").args(owner).args(["-d", "-m", "700", home]).run().await?;
             }
-        }
-        if self.bundle.kind() == Kind::Router {
-            pgbouncer::link()?;
         }
         for server in &self.packaged {
             server.stop().await?;

@@ -52,14 +52,21 @@ pub(super) fn for_version(text: &str, version_output: &str) -> Result<String> {
     Ok(Syntax::Ini.write(&settings))
 }
 
-/// Raises the unit's limit of open files, also for a running PgBouncer. A drop-in of the user's still overrides it.
-pub(super) async fn raise_file_limit(user: &User) -> Result<()> {
-    let shown = systemctl(&["show", "--property=LimitNOFILESoft,MainPID"], &[PGBOUNCER]).run().await?;
+/// Raises the limit of open files for the unit's next start. A drop-in of the user's still overrides it.
+pub(super) async fn raise_file_limit_of_unit() -> Result<()> {
+    let shown = systemctl(&["show", "--property=LimitNOFILESoft"], &[PGBOUNCER]).run().await?;
     // `infinity` is no number.
-    if property(&shown, "LimitNOFILESoft").parse().is_ok_and(|limit: u64| limit < FILE_LIMIT) {
-        install_drop_in(PGBOUNCER, "10-quorate.conf", format!("[Service]\nLimitNOFILE={FILE_LIMIT}\n")).await?;
-        systemctl(&["daemon-reload"], &[]).run().await?;
+    let is_low = property(&shown, "LimitNOFILESoft").parse().is_ok_and(|limit: u64| limit < FILE_LIMIT);
+    if !is_low {
+        return Ok(());
     }
+    install_drop_in(PGBOUNCER, "10-quorate.conf", format!("[Service]\nLimitNOFILE={FILE_LIMIT}\n")).await?;
+    systemctl(&["daemon-reload"], &[]).run().await.map(drop)
+}
+
+/// Raises it for the unit's present process, which a reload keeps.
+pub(super) async fn raise_file_limit_in_place(user: &User) -> Result<()> {
+    let shown = systemctl(&["show", "--property=MainPID"], &[PGBOUNCER]).run().await?;
     let Ok(pid @ 1..) = property(&shown, "MainPID").parse() else { return Ok(()) };
     raise_file_limit_of(pid, user).await.map_err(|error| anyhow!("{error:#}\n\nhint: run `systemctl restart {PGBOUNCER}` on that host"))
 }

@@ -145,13 +145,13 @@ async fn show_connections(executor: &mut Executor<'_>, have_changed: bool) -> Re
     Ok(())
 }
 
-/// Returns whether the applications' timeouts have changed.
+/// Returns whether `ttl` has changed.
 fn follow_ttl(executor: &mut Executor<'_>, config: &serde_json::Value) -> Result<bool> {
     if !executor.description.follow_ttl(config)? {
         return Ok(false);
     }
     let ttl = executor.description.cluster.current_ttl();
-    executor.console.progress(&format!("The cluster's ttl is {ttl} s, so the applications' timeouts have changed."));
+    executor.console.progress(&format!("The cluster's ttl is {ttl} s now. Give the applications the settings that follow from it."));
     Ok(true)
 }
 

@@ -114,6 +114,11 @@ async fn router_admits_a_new_network_and_a_thousand_clients() -> Result<()> {
     hosts
         .run_on(8, "mkdir /etc/systemd/system/pgbouncer.service.d; cd $_; printf '[Service]\\nLimitNOFILE=1024:4096\\n' > 00.conf")
         .await?;
+    // The package's process still runs as another user, as on RHEL. A new router replaces it, so its limit does not matter.
+    let packaged = "[Service]\nType=simple\nUser=nobody\nLimitNOFILE=1024:4096\nExecStart=\nExecStart=/bin/sleep infinity\n";
+    let drop_in = "/etc/systemd/system/pgbouncer.service.d/packaged.conf";
+    let start = format!("install -D -m 644 /dev/stdin {drop_in} <<< '{packaged}'; systemctl start pgbouncer");
+    hosts.run_on(9, &format!("{start}; rm {drop_in}; systemctl daemon-reload")).await?;
     hosts.init(&hosts.shell()?, "main --node n1=$H1 --router r1=$H8 --router r2=$H9 --database shop --client-network $H51").await?;
     // Like containers, the hosts share their name and their boot ID. A switchover must wait for both routers.
     hosts.until("[ $(quoratectl -c main/quoratectl.yml check | grep -c '^Router ') = 2 ]").await?;
