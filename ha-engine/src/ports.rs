@@ -16,11 +16,11 @@ pub use crate::decide::state::walsenders::SYNC_EXCLUDED;
 use crate::health::{Level, Probes};
 use crate::settings::{BootstrapSettings, EffectiveSettings, WatchdogSettings};
 pub use crate::types::backlog::{Backlog, ShutdownWork};
-pub use crate::types::diagnosis::{Diagnosis, Fencing, Space, TlsFiles};
+pub use crate::types::diagnosis::{Diagnosis, Fencing, PreparedTransaction, Space, TlsFiles};
 use crate::types::exclusion::FailsafeCall;
 use crate::types::observation::{LogicalReport, PeerAnswer, PeerTarget, ServerObservation, SlotObservation, Upstream};
 pub use crate::types::page_format::PageFormat;
-pub use crate::types::preflight::{Fault, HbaRule, Preflight, Rejection, Service};
+pub use crate::types::preflight::{Fault, HbaRule, Preflight, Rebuild, RebuildKind, Rejection, Service};
 /// The former name of [`TimelineCollision`].
 #[cfg_attr(not(feature = "doc-internals"), doc(hidden))]
 pub use crate::types::server::TimelineCollision as Namesake;

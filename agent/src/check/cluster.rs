@@ -384,12 +384,19 @@ impl Cluster<'_> {
         Failover { successor: successor.map(ToString::to_string), candidates, within_seconds, loss, lag_bytes, summary }
     }
 
-    /// How the standbys that may lead differ from the leader.
+    /// How the standbys differ from the leader.
     fn differences(&self, leader: &MemberName) -> Vec<Finding> {
         let offer = |name| self.survey.diagnostics_of(name)?.offer.as_ref();
-        let candidates = self.view.members.iter().filter(|member| !member.record.tags.nofailover());
-        let compared = candidates.filter_map(|member| Some((&member.name, service::differences(offer(leader)?, offer(&member.name)?))));
-        compared.flat_map(|(name, found)| found.into_iter().map(|finding| finding.on(name.as_str()))).collect()
+        let mut found = Vec::new();
+        for member in &self.view.members {
+            let Some((leader, standby)) = offer(leader).zip(offer(&member.name)) else { continue };
+            let differences = match member.record.tags.nofailover() {
+                true => Vec::from_iter(service::collation(leader, standby)),
+                false => service::differences(leader, standby),
+            };
+            found.extend(differences.into_iter().map(|finding| finding.on(member.name.as_str())));
+        }
+        found
     }
 
     /// The dynamic configuration and the other keys.

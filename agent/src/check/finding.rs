@@ -100,6 +100,9 @@ pub(crate) struct Diagnostics {
     /// The cluster's last successful one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) last_backup: Option<Backup>,
+    /// The parameter of its PostgreSQL, by which `quoratectl` reads a time zone abbreviation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) log_timezone: Option<String>,
 }
 
 /// What a server offers its clients.
@@ -162,9 +165,35 @@ impl Voters {
     }
 }
 
+/// The first of many `findings` with one code, and one that counts the others. A response has a limited size.
+pub(super) fn abridged(findings: impl Iterator<Item = Finding>) -> Vec<Finding> {
+    const MOST: usize = 500;
+    let mut all = Vec::from_iter(findings);
+    let omitted = all.len().saturating_sub(MOST);
+    all.truncate(MOST + 1);
+    if let Some(last) = all.get_mut(MOST) {
+        last.cause = format!("this list omits {omitted} more with the same code");
+        "correct the listed ones, and run the check again".clone_into(&mut last.fix);
+    }
+    all
+}
+
 /// `bytes` in the largest unit that leaves at least 10.
 pub(crate) fn size(bytes: u64) -> String {
     let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
     let (shift, unit) = units.into_iter().find(|(shift, _)| bytes >> shift >= 10).unwrap_or((0, "bytes"));
     format!("{} {unit}", bytes >> shift)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_list_of_findings_ends_with_the_number_of_the_others() {
+        for (count, shown, last) in [(500, 500, "499"), (520, 501, "this list omits 20 more with the same code")] {
+            let found = abridged((0..count).map(|number| Severity::Warning.finding("code", number.to_string(), "")));
+            assert_eq!((found.len(), found[shown - 1].cause.as_str()), (shown, last));
+        }
+    }
 }

@@ -2,12 +2,13 @@
 
 use ha_engine::Snapshot;
 use ha_engine::decide::empty_node;
-use ha_engine::ports::{Diagnosis, SlotCondition, WalStatus};
+use ha_engine::operation::in_utc_with_age;
+use ha_engine::ports::{Diagnosis, PreparedTransaction, SlotCondition, WalStatus};
 use ha_engine::settings::{Membership, SyncMode};
 use nix::errno::Errno;
 
 use super::finding::Severity::{Critical, Info, Warning};
-use super::finding::{Finding, size};
+use super::finding::{Finding, abridged, size};
 use crate::certificates::{self, Certificate};
 use crate::config::Override;
 
@@ -54,6 +55,7 @@ pub(super) fn findings(node: &Node<'_>) -> Vec<Finding> {
     found.extend(rewind(node));
     found.extend(server(node));
     found.extend(wal(node));
+    found.extend(prepared_transactions(node));
     found.extend(node.diagnosis.volumes.iter().filter_map(|volume| disk(&volume.path, volume.used, volume.available)));
     found.extend(node.certificates.iter().filter_map(|file| certificate(file, &node.snapshot.settings.scope, node.now)));
     found.extend(node.overrides.iter().map(|found| Warning.finding("config.overridden", found.to_string(), Override::REMEDY)));
@@ -172,6 +174,20 @@ fn server(node: &Node<'_>) -> Vec<Finding> {
         Warning.finding("login.local", format!("the agent cannot open a new session on its server: {error}"), fix)
     });
     hoarding.chain(lost).chain(archiver).chain(commit).chain(query).collect()
+}
+
+fn prepared_transactions(node: &Node<'_>) -> Vec<Finding> {
+    let now = jiff::Timestamp::from_second(node.now).unwrap_or_default();
+    let finding = |PreparedTransaction { literal, database, prepared, .. }: &PreparedTransaction| {
+        let since = in_utc_with_age(*prepared, now);
+        let cause = format!("the prepared transaction {literal} from {since}, keeps its locks and holds back vacuum");
+        let fix = format!(
+            "ask its transaction manager for the outcome, and run `COMMIT PREPARED {literal}` or `ROLLBACK PREPARED {literal}` \
+             in the database {database}"
+        );
+        Warning.finding("transaction.prepared", cause, fix)
+    };
+    abridged(node.diagnosis.prepared_transactions.iter().map(finding))
 }
 
 /// The archive, this standby's supply of WAL, and the permanent logical slots.

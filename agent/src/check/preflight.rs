@@ -1,10 +1,10 @@
 //! Judges a node's preflight, and says which of its findings prevent a restart or a promotion.
 
-use ha_engine::ports::{Fault, Preflight, Rejection};
+use ha_engine::ports::{Fault, Preflight, Rebuild, RebuildKind, Rejection};
 use ha_engine::settings::{GlobalConfig, SyncMode};
 
 use super::finding::Severity::{Critical, Info, Warning};
-use super::finding::{Diagnostics, Finding};
+use super::finding::{Diagnostics, Finding, abridged};
 
 pub(super) const SKIPPED: &str = "check.skipped";
 pub(super) const RECOVERY: &str = "recovery.failing";
@@ -35,7 +35,16 @@ pub(super) fn findings(preflight: &Preflight, is_leader: bool) -> Vec<Finding> {
         Warning.finding(if rejection.is_fatal { REJECTED } else { "config.invalid" }, rejection_text(rejection), fix)
     };
     let unchecked = preflight.unchecked.iter().map(|what| skipped(what));
-    preflight.faults.iter().map(fault).chain(preflight.rejected.iter().map(rejected)).chain(unchecked).collect()
+    // The standbys have the same indexes.
+    let rebuilds = if is_leader { rebuilds(&preflight.rebuilds) } else { Vec::new() };
+    preflight.faults.iter().map(fault).chain(preflight.rejected.iter().map(rejected)).chain(rebuilds).chain(unchecked).collect()
+}
+
+fn rebuilds(all: &[Rebuild]) -> Vec<Finding> {
+    let of_kind = |kind: RebuildKind, code: &str| {
+        abridged(all.iter().filter(|rebuild| rebuild.kind == kind).map(|rebuild| Warning.finding(code, &rebuild.cause, &rebuild.remedy)))
+    };
+    [of_kind(RebuildKind::Collation, "collation.mismatch"), of_kind(RebuildKind::Upgrade, "index.outdated")].concat()
 }
 
 pub(crate) fn rejection_text(Rejection { setting, error, .. }: &Rejection) -> String {

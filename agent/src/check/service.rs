@@ -42,11 +42,6 @@ pub(super) fn offer(service: &Service, hosts: &BTreeSet<String>, wal: &WalStatus
 pub(super) fn differences(leader: &Offer, standby: &Offer) -> Vec<Finding> {
     let rules = leader.hba.as_ref().zip(standby.hba.as_ref()).filter(|_| leader.hba_checksum != standby.hba_checksum);
     let access = rules.and_then(|(leader, standby)| hba(leader, standby));
-    let collation = leader.collations.iter().find_map(|(name, theirs)| {
-        let own = standby.collations.get(name).filter(|own| *own != theirs)?;
-        let cause = format!("it has version {own} of a collation ({name}) and the leader {theirs}, so its indexes may give wrong results");
-        Some(Warning.finding("collation.differs", cause, "install the leader's C library and ICU, or reindex after a switchover"))
-    });
     let features = leader.features.difference(&standby.features).map(|feature| {
         Warning.finding("feature.missing", format!("the leader runs with {feature}, and it does not"), "configure it like the leader")
     });
@@ -59,7 +54,16 @@ pub(super) fn differences(leader: &Offer, standby: &Offer) -> Vec<Finding> {
         let cause = format!("{difference}, so a major upgrade is refused, and a rewind may be");
         Warning.finding("format.differs", cause, "run `pg_checksums` on the stopped standby, or reinitialize it")
     });
-    access.into_iter().chain(collation).chain(format).chain(features).chain(slots).collect()
+    access.into_iter().chain(collation(leader, standby)).chain(format).chain(features).chain(slots).collect()
+}
+
+/// This also affects a standby that never leads, because it searches the leader's indexes.
+pub(super) fn collation(leader: &Offer, standby: &Offer) -> Option<Finding> {
+    leader.collations.iter().find_map(|(name, theirs)| {
+        let own = standby.collations.get(name).filter(|own| *own != theirs)?;
+        let cause = format!("it has version {own} of a collation ({name}) and the leader {theirs}, so its indexes may give wrong results");
+        Some(Warning.finding("collation.differs", cause, "install the leader's C library and ICU, or reindex after a switchover"))
+    })
 }
 
 /// The first match decides a login, so the order counts. The login probes test the rules for replication.

@@ -225,6 +225,13 @@ impl Console {
         let _ = self.write_aside(&format!("{text}\n"));
     }
 
+    /// Writes a line to standard error, for a command whose output must stay as `patronictl` prints it. Other consoles omit the line.
+    pub(crate) fn remark(&mut self, text: &str) {
+        if self.aside.is_some() {
+            self.progress(text);
+        }
+    }
+
     fn write_aside(&mut self, text: &str) -> Result<(), Failure> {
         let out = self.aside.as_mut().unwrap_or(&mut self.out);
         out.write_all(text.as_bytes())?;

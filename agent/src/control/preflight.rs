@@ -8,7 +8,7 @@ use futures::future::join_all;
 use http::Method;
 use serde_json::{Map, Value};
 
-use super::agents::{self, Answer};
+use super::agents::{self, Agents, Answer};
 use super::error::{Error, ErrorKind};
 use super::session::Session;
 use crate::check::{Diagnostics, Finding};
@@ -33,7 +33,7 @@ pub(crate) struct Review {
 impl Session<'_> {
     /// Fails with the first `obstacle` on any of `members`. Patroni and older agents report none.
     pub(crate) async fn preflight(self, members: &[Member], obstacle: impl Fn(&Diagnostics) -> Option<&Finding>) -> Result<(), Error> {
-        let answers = join_all(members.iter().map(|member| self.diagnostics(member))).await;
+        let answers = join_all(members.iter().map(|member| diagnostics(self.agents, member))).await;
         for (member, diagnostics) in members.iter().zip(answers) {
             let untried = diagnostics.as_ref().map_or(Some("its agent sent no preflight"), Diagnostics::untried_start);
             untried.iter().for_each(|reason| tracing::warn!("{}: {}", member.name, printable(reason)));
@@ -42,12 +42,6 @@ impl Session<'_> {
             }
         }
         Ok(())
-    }
-
-    async fn diagnostics(self, member: &Member) -> Option<Diagnostics> {
-        let url = format!("{}?fresh=true", agents::url(member, Some("diagnostics")).ok()?);
-        let answer = agents::get_within(self.agents, &url, DIAGNOSIS).await.ok()?.ok()?;
-        serde_json::from_str(&answer.text).ok()
     }
 
     /// `error`, with PostgreSQL's reason if `member` cannot start.
@@ -80,6 +74,12 @@ impl Session<'_> {
         mistakes.extend(merged(|it| &it.warnings).map(|text| Mistake { text, is_invalid: false }));
         Ok(Review { mistakes, unchecked: merged(|it| &it.unchecked).collect(), tried_by, trial_error })
     }
+}
+
+pub(crate) async fn diagnostics(agents: &dyn Agents, member: &Member) -> Option<Diagnostics> {
+    let url = format!("{}?fresh=true", agents::url(member, Some("diagnostics")).ok()?);
+    let answer = agents::get_within(agents, &url, DIAGNOSIS).await.ok()?.ok()?;
+    serde_json::from_str(&answer.text).ok()
 }
 
 fn validation(answer: Result<Answer, Error>) -> Validation {

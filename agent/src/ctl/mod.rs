@@ -38,6 +38,7 @@ pub(crate) mod testing;
 mod tests;
 pub mod time;
 mod tool;
+mod zones;
 
 pub use self::render::{diff, member_table, output, summary, table, topology};
 pub use self::tool::{execute, main};

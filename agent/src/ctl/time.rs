@@ -7,6 +7,7 @@ use std::time::Duration;
 use dcs_core::codec::{ScheduleError, parse_schedule};
 use dcs_core::model::ScheduledTime;
 use dcs_core::{BootClock, Clock};
+use ha_engine::operation::in_utc_with_age;
 use jiff::Zoned;
 use jiff::tz::TimeZone;
 
@@ -64,6 +65,11 @@ impl LocalTime {
     /// The time that long ago; `None` if it is out of range.
     pub fn ago(&self, span: Duration) -> Option<jiff::Timestamp> {
         self.clock.wall().checked_sub(span).ok()
+    }
+
+    /// `time` in UTC, and its distance from now.
+    pub(crate) fn describe(&self, time: jiff::Timestamp) -> String {
+        in_utc_with_age(time, self.clock.wall())
     }
 
     /// One hour from now, as the example in prompts: `2031-01-02T04:04`.

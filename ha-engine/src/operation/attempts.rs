@@ -40,7 +40,7 @@ impl Operator {
                 let converted = self.disk.convert(shutdown, work.cancel).await?;
                 let publish = |operation: &mut Operation| {
                     operation.bundle = Some(converted.bundle.clone());
-                    converted.note.iter().for_each(|note| operation.note(note));
+                    converted.notes.iter().for_each(|note| operation.note(note));
                 };
                 self.advance(operation, Phase::Installing, work, publish).await
             }

@@ -33,7 +33,7 @@ pub(crate) enum Data {
 #[derive(Debug)]
 pub(crate) struct Converted {
     pub(crate) bundle: Digest,
-    pub(crate) note: Option<String>,
+    pub(crate) notes: Vec<String>,
 }
 
 /// No method starts the cluster's own server. Until [`Disk::adopt`], every change can be [undone](Disk::undo).

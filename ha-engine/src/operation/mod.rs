@@ -57,6 +57,8 @@ pub use crate::types::backup::{Backup, BackupReason, Backups, Rehearsal};
 pub use crate::types::operation::request::{Assessment, RecoveryTarget, Request};
 use crate::types::operation::{Cutover, Record};
 pub use crate::types::operation::{FORMER_DATA, Operation, Phase};
+#[doc(hidden)]
+pub use crate::types::zoned_time::{ZonedTime, in_utc_with_age};
 
 /// What an [`Operator`] needs from its agent.
 #[async_trait]

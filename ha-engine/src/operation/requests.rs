@@ -11,6 +11,7 @@ use super::disk::Work;
 use super::{Loaded, Operator, Refusal, plan};
 use crate::types::operation::request::{Assessment, RecoveryTarget, Request};
 use crate::types::operation::{Operation, Phase};
+use crate::types::zoned_time::ZonedTime;
 
 /// The time limit of a probe of another agent.
 const PROBE: Duration = Duration::from_secs(5);
@@ -47,7 +48,7 @@ impl Operator {
     /// The request is invalid, or another operation is in progress.
     pub async fn check(&self, request: Request) -> Result<Assessment, Refusal> {
         let loaded = self.load().await?;
-        let operation = self.admit(&normalized(request).await?, &loaded).await?;
+        let operation = self.admit(&self.normalized(request).await?, &loaded).await?;
         let mut all = operation.assessment.clone();
         if all.problems.is_empty() {
             let asked = operation.members.keys().map(|name| self.call(name, &loaded, "assess", json!(operation.request), CHECKS));
@@ -67,7 +68,7 @@ impl Operator {
     /// As for [`Operator::check`].
     pub async fn assess(self: Arc<Self>, request: Request) -> Result<Assessment, Refusal> {
         let loaded = self.load().await?;
-        let operation = self.plan(&normalized(request).await?, &loaded);
+        let operation = self.plan(&self.normalized(request).await?, &loaded);
         // A task of its own cleans up even if the client goes away.
         let checks = tokio::spawn(async move {
             self.assess_node(&operation, &loaded, Work { settings: &self.host.settings(), cancel: &self.stop.token() }).await
@@ -99,7 +100,7 @@ impl Operator {
     ///
     /// The request is invalid, the cluster is not fit for it, or another operation is in progress.
     pub async fn start(&self, request: Request) -> Result<Operation, Refusal> {
-        let request = normalized(request).await?;
+        let request = self.normalized(request).await?;
         let loaded = self.load().await?;
         if let Some(last) = loaded.record.operation.as_ref().filter(|last| plan::resumes(&request, last, &loaded.view)) {
             return Ok(last.clone());
@@ -205,12 +206,16 @@ impl Operator {
             Err(error) => Err(format!("the agent of {name} does not respond ({error}); start it, or wait until its member key expires")),
         }
     }
-}
 
-async fn normalized(request: Request) -> Result<Request, Refusal> {
-    // Only a time needs files, those of the time zones.
-    if !matches!(request, Request::Restore { target: RecoveryTarget::Time(_) }) {
-        return request.normalized().map_err(Refusal::Invalid);
+    async fn normalized(&self, request: Request) -> Result<Request, Refusal> {
+        let zoned = match &request {
+            Request::Restore { target: RecoveryTarget::Time(text) } => ZonedTime::parse(text),
+            _ => None,
+        };
+        let Some(zoned) = zoned else { return request.normalized().map_err(Refusal::Invalid) };
+        let log_timezone = self.engine.postgres.diagnose(&[], self.deadline()).await.log_timezone;
+        // It reads the files of the time zones.
+        let resolved = tokio::task::spawn_blocking(move || zoned.resolve(log_timezone.as_deref())).await.map_err(anyhow::Error::from)?;
+        resolved.and_then(|time| Request::restore(RecoveryTarget::Time(time.to_string())).normalized()).map_err(Refusal::Invalid)
     }
-    tokio::task::spawn_blocking(move || request.normalized()).await.map_err(anyhow::Error::from)?.map_err(Refusal::Invalid)
 }

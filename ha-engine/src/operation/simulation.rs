@@ -189,7 +189,7 @@ impl Disk for SimulatedDisk {
     async fn convert(&self, _: &Identity, _: &Cancel) -> Result<Converted> {
         self.record_renames()?;
         self.apply(Change::StageUpgrade).await?;
-        Ok(Converted { bundle: digest_of(BUNDLE)?, note: None })
+        Ok(Converted { bundle: digest_of(BUNDLE)?, notes: Vec::new() })
     }
 
     async fn read_bundle(&self, _: u64, _: u64) -> Result<Vec<u8>> {

@@ -26,7 +26,7 @@ mod archiver;
 pub(crate) mod client;
 pub(crate) mod config;
 pub(crate) mod datadir;
-mod monitor;
+pub(crate) mod monitor;
 mod port;
 pub(crate) mod preflight;
 pub(crate) mod process;

@@ -13,7 +13,7 @@ use super::datadir::markers::operation::Programs;
 use super::datadir::wal::Segments;
 use super::process::postmaster::Process;
 use crate::types::observation::{DataDir, Upstream};
-use crate::types::preflight::Rejection;
+use crate::types::preflight::{Rebuild, Rejection};
 use crate::types::server::CallbackEvent;
 
 /// The callback to run when a start has finished.
@@ -105,6 +105,7 @@ pub(super) struct DatabaseNeeds {
     /// With the versions that the system provides.
     pub(super) collations: Vec<(String, String)>,
     pub(super) locale_error: Option<String>,
+    pub(super) rebuilds: Vec<Rebuild>,
 }
 
 /// Everything that changes without the settings changing. Guarded by one lock that is never held across an await.

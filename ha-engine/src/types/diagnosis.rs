@@ -26,6 +26,22 @@ pub struct Diagnosis {
     pub certificate: Option<PathBuf>,
     /// Why the local server could not be queried, or has admitted no new session.
     pub query_error: Option<String>,
+    /// The oldest of a primary's prepared transactions that are over a minute old, or date from before its start.
+    pub prepared_transactions: Vec<PreparedTransaction>,
+    /// The parameter `log_timezone`.
+    pub log_timezone: Option<String>,
+}
+
+/// A transaction that waits for `COMMIT PREPARED` or `ROLLBACK PREPARED`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PreparedTransaction {
+    /// Its identifier, as an SQL literal.
+    pub literal: String,
+    /// The database in which it can be ended.
+    pub database: String,
+    /// When it was prepared.
+    pub prepared: jiff::Timestamp,
 }
 
 /// The files that a server reads for TLS at its start and at each reload. It has none if `ssl` is off.

@@ -17,4 +17,4 @@ pub(crate) mod slots;
 pub mod sync_names;
 pub mod sync_sample;
 pub(crate) mod wal;
-mod zoned_time;
+pub(crate) mod zoned_time;

@@ -21,6 +21,30 @@ pub struct Preflight {
     pub uncatalogued: Vec<String>,
     /// What a successor should have in common with the primary; `None` unless the server was queried.
     pub service: Option<Service>,
+    /// The indexes that were built under other rules than the server has now.
+    pub rebuilds: Vec<Rebuild>,
+}
+
+/// One or more indexes that the operator should rebuild.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Rebuild {
+    /// What has changed the rules.
+    pub kind: RebuildKind,
+    /// Which indexes, and why.
+    pub cause: String,
+    /// The commands, and where to run them.
+    pub remedy: String,
+}
+
+/// Why indexes need a [`Rebuild`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RebuildKind {
+    /// A major upgrade has changed a rule of PostgreSQL.
+    Upgrade,
+    /// The system provides another version of a collation than the recorded one.
+    Collation,
 }
 
 impl Preflight {

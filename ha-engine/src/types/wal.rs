@@ -12,6 +12,9 @@ pub const MISSING_WAL: &str = "missing_wal";
 /// The physical slot that keeps WAL for the archive.
 pub(crate) const ARCHIVE_SLOT: &str = "quorate_archive";
 
+/// The slot that PostgreSQL 19 maintains for subscriptions with `retain_dead_tuples`. No session can drop or advance it.
+pub(crate) const CONFLICT_SLOT: &str = "pg_conflict_detection";
+
 /// Whether `name` is that of a WAL segment.
 pub(crate) fn is_segment(name: &str) -> bool {
     name.len() == 24 && name.bytes().all(|byte| byte.is_ascii_digit() || (b'A'..=b'F').contains(&byte))

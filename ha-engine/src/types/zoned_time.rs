@@ -1,50 +1,103 @@
-//! Reads a time that ends with the name or the abbreviation of a time zone.
+//! Reads a time that ends with the name or the abbreviation of a time zone, and shows how it was understood.
 
 use std::collections::BTreeMap;
 
 use dcs_core::codec::{ScheduleError, parse_schedule};
-use jiff::Timestamp;
+use dcs_core::model::ScheduledTime;
 use jiff::civil::DateTime;
 use jiff::tz::{self, AmbiguousOffset, Offset, TimeZone};
+use jiff::{SignedDuration, Timestamp};
 
-/// `None` if `text` has another form. Reads the system's time zone database.
-pub(super) fn parse(text: &str) -> Option<Result<Timestamp, String>> {
-    let (local, zone) = text.rsplit_once(' ')?;
-    let Err(ScheduleError::NoTimeZone(local)) = parse_schedule(local) else { return None };
-    let offsets = offsets_of(zone, local);
-    let mut found = offsets.keys();
-    Some(match (found.next(), found.next()) {
-        (Some(offset), None) => offset.to_timestamp(local).map_err(|error| error.to_string()),
-        (None, _) => Err(format!("`{zone}` is not a time zone at that time")),
-        (Some(_), Some(_)) => {
-            let meanings: Vec<String> = offsets.iter().map(|(offset, place)| format!("{offset} in {place}")).collect();
-            Err(format!("`{zone}` is ambiguous at that time: it can mean {}", meanings.join(" or ")))
+/// People write `PST` in summer too, so an abbreviation has every meaning that it has within this span of the time.
+const ALL_SEASONS: SignedDuration = SignedDuration::from_hours(366 * 24);
+
+/// A local time, and the word that names its zone.
+#[derive(Clone, Debug)]
+pub struct ZonedTime {
+    local: DateTime,
+    zone: String,
+}
+
+impl ZonedTime {
+    /// `None` if `text` has another form, such as one with an offset.
+    pub fn parse(text: &str) -> Option<Self> {
+        if parse_schedule(text) != Err(ScheduleError::NotParsable) {
+            return None;
         }
-    })
-}
-
-/// The offsets that `zone` can stand for at the `local` time, each with a zone that uses it.
-fn offsets_of(zone: &str, local: DateTime) -> BTreeMap<Offset, String> {
-    // `CET` is also the name of a zone with daylight saving time. PostgreSQL means the abbreviation.
-    let abbreviated = if zone.contains('/') { BTreeMap::new() } else { offsets_of_abbreviation(zone, local) };
-    match tz::db().get(zone) {
-        Ok(named) if abbreviated.is_empty() => offsets_at(&named, local).into_iter().map(|offset| (offset, zone.to_owned())).collect(),
-        _ => abbreviated,
+        let (local, zone) = text.trim().rsplit_once(' ')?;
+        let Err(ScheduleError::NoTimeZone(local)) = parse_schedule(local) else { return None };
+        Some(Self { local, zone: zone.to_owned() })
     }
-}
 
-fn offsets_of_abbreviation(abbreviation: &str, local: DateTime) -> BTreeMap<Offset, String> {
-    let mut found = BTreeMap::new();
-    for name in tz::db().available() {
-        let Ok(zone) = tz::db().get(name.as_str()) else { continue };
-        for offset in offsets_at(&zone, local) {
-            let Ok(instant) = offset.to_timestamp(local) else { continue };
-            if zone.to_offset_info(instant).abbreviation().eq_ignore_ascii_case(abbreviation) {
-                found.entry(offset).or_insert_with(|| name.to_string());
+    /// The time with its offset. `log_timezone` is PostgreSQL's parameter, which decides an abbreviation that it uses at that time.
+    /// Reads the system's time zone database.
+    ///
+    /// # Errors
+    ///
+    /// The message for a zone that is unknown or has several meanings. It asks for an offset.
+    pub fn resolve(&self, log_timezone: Option<&str>) -> Result<ScheduledTime, String> {
+        let offset = match log_timezone.and_then(|name| self.offset_in(name)) {
+            Some(offset) => offset,
+            None => self.only_meaning(log_timezone)?,
+        };
+        offset.to_timestamp(self.local).map(|instant| ScheduledTime::new(instant, offset)).map_err(|error| error.to_string())
+    }
+
+    fn only_meaning(&self, log_timezone: Option<&str>) -> Result<Offset, String> {
+        let Self { local, zone } = self;
+        let meanings = self.meanings();
+        let Some((first, _)) = meanings.first_key_value() else {
+            return Err(format!("`{zone}` is not a time zone at that time; give an offset, as in `{}`", with_offset(*local, Offset::UTC)));
+        };
+        if meanings.len() == 1 {
+            return Ok(*first);
+        }
+        let choices = Vec::from_iter(meanings.iter().map(|(offset, place)| format!("`{}` for {place}", with_offset(*local, *offset))));
+        let unused = log_timezone.map(|name| format!(", and `log_timezone` ({name}) does not use it")).unwrap_or_default();
+        Err(format!("`{zone}` is ambiguous at that time{unused}; give an offset, as in {}", choices.join(" or ")))
+    }
+
+    /// The offset of the zone `name`, if it has this abbreviation at this time.
+    fn offset_in(&self, name: &str) -> Option<Offset> {
+        let zone = tz::db().get(name).or_else(|_| TimeZone::posix(name)).ok()?;
+        let has_abbreviation = |offset: &Offset| {
+            let instant = offset.to_timestamp(self.local);
+            instant.is_ok_and(|instant| zone.to_offset_info(instant).abbreviation().eq_ignore_ascii_case(&self.zone))
+        };
+        match Vec::from_iter(offsets_at(&zone, self.local).into_iter().filter(has_abbreviation))[..] {
+            [offset] => Some(offset),
+            _ => None,
+        }
+    }
+
+    /// The offsets that the word can stand for, each with a zone that uses it.
+    fn meanings(&self) -> BTreeMap<Offset, String> {
+        // `CET` is also the name of a zone with daylight saving time. PostgreSQL means the abbreviation.
+        let abbreviated = if self.zone.contains('/') { BTreeMap::new() } else { self.meanings_as_abbreviation() };
+        match tz::db().get(&self.zone) {
+            Ok(named) if abbreviated.is_empty() => {
+                offsets_at(&named, self.local).into_iter().map(|offset| (offset, self.zone.clone())).collect()
+            }
+            _ => abbreviated,
+        }
+    }
+
+    fn meanings_as_abbreviation(&self) -> BTreeMap<Offset, String> {
+        let mut found = BTreeMap::new();
+        let Ok(middle) = Offset::UTC.to_timestamp(self.local) else { return found };
+        let start = middle.checked_sub(ALL_SEASONS).unwrap_or(Timestamp::MIN);
+        let end = middle.checked_add(ALL_SEASONS).unwrap_or(Timestamp::MAX);
+        for name in tz::db().available() {
+            let Ok(zone) = tz::db().get(name.as_str()) else { continue };
+            let changes = zone.following(start).map(|change| change.timestamp()).take_while(|at| *at <= end);
+            for period in std::iter::once(start).chain(changes).map(|at| zone.to_offset_info(at)) {
+                if period.abbreviation().eq_ignore_ascii_case(&self.zone) {
+                    found.entry(period.offset()).or_insert_with(|| name.to_string());
+                }
             }
         }
+        found
     }
-    found
 }
 
 /// When the clocks change, a local time occurs twice or not at all.
@@ -53,5 +106,90 @@ fn offsets_at(zone: &TimeZone, local: DateTime) -> Vec<Offset> {
         AmbiguousOffset::Unambiguous { offset } => vec![offset],
         AmbiguousOffset::Fold { before, after } => vec![before, after],
         AmbiguousOffset::Gap { .. } => Vec::new(),
+    }
+}
+
+fn with_offset(local: DateTime, offset: Offset) -> String {
+    format!("{}{offset}", local.strftime("%Y-%m-%d %H:%M:%S%.f"))
+}
+
+/// `time` in UTC and relative to `now`, as in `2026-07-03 22:30:00 UTC, 3 h 12 min ago`.
+pub fn in_utc_with_age(time: Timestamp, now: Timestamp) -> String {
+    const MINUTE: u64 = 60;
+    const HOUR: u64 = 60 * MINUTE;
+    const DAY: u64 = 24 * HOUR;
+    let distance = match now.duration_since(time).as_secs().unsigned_abs() {
+        seconds @ ..MINUTE => format!("{seconds} s"),
+        seconds @ ..HOUR => format!("{} min {} s", seconds / MINUTE, seconds % MINUTE),
+        seconds @ ..DAY => format!("{} h {} min", seconds / HOUR, seconds % HOUR / MINUTE),
+        seconds => format!("{} d {} h", seconds / DAY, seconds % DAY / HOUR),
+    };
+    format!("{}, {distance} {}", time.strftime("%Y-%m-%d %H:%M:%S%.f UTC"), if time <= now { "ago" } else { "from now" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn resolve(text: &str, log_timezone: Option<&str>) -> Result<String, String> {
+        ZonedTime::parse(text).unwrap().resolve(log_timezone).map(|time| time.instant().strftime("%H:%M").to_string())
+    }
+
+    #[test]
+    fn an_abbreviation_needs_one_meaning_or_the_log_timezone() {
+        for (text, log_timezone, utc) in [
+            ("2026-07-03 14:30 PDT", None, "21:30"),
+            ("2026-01-03 14:30 PDT", None, "21:30"),
+            ("2026-07-03 14:30 EST", None, "19:30"),
+            ("2026-01-03 14:30 cest", Some("UTC"), "12:30"),
+            ("2026-01-03 14:30 PST", Some("America/Los_Angeles"), "22:30"),
+            ("2026-07-03 14:30 PST", Some("Asia/Manila"), "06:30"),
+            ("2026-01-03 14:30 CST", Some("America/Chicago"), "20:30"),
+            ("2026-01-03 14:30 CST", Some("Asia/Shanghai"), "06:30"),
+            ("2026-07-03 14:30 CDT", Some("US/Central"), "19:30"),
+            ("2026-07-03 14:30 CDT", Some("CST6CDT,M3.2.0,M11.1.0"), "19:30"),
+            ("2026-11-01 01:30 CDT", Some("America/Chicago"), "06:30"),
+            ("2026-11-01 01:30 CST", Some("America/Chicago"), "07:30"),
+            ("2026-07-03 14:30 IST", Some("Asia/Kolkata"), "09:00"),
+            ("2026-07-03 14:30 IST", Some("Europe/Dublin"), "13:30"),
+        ] {
+            assert_eq!(resolve(text, log_timezone).as_deref(), Ok(utc), "{text} with {log_timezone:?}");
+        }
+    }
+
+    #[test]
+    fn any_other_abbreviation_is_refused_with_offsets_that_can_be_pasted() {
+        for (text, log_timezone, offered) in [
+            ("2026-07-03 14:30 PST", None, "2026-07-03 14:30:00-08"),
+            ("2026-01-03 14:30 PST", Some("UTC"), "2026-01-03 14:30:00-08"),
+            ("2026-07-03 14:30 PST", Some("America/Los_Angeles"), "2026-07-03 14:30:00+08"),
+            ("2026-01-03 14:30 CDT", Some("America/Chicago"), "2026-01-03 14:30:00-05"),
+            ("2026-07-03 14:30 IST", Some("no such zone"), "2026-07-03 14:30:00+05:30"),
+            ("2026-07-03 14:30 XYZ", None, "2026-07-03 14:30:00+00"),
+        ] {
+            let error = resolve(text, log_timezone).unwrap_err();
+            assert!(error.contains("give an offset") && error.contains(&format!("`{offered}`")), "{error}");
+            assert!(parse_schedule(offered).is_ok());
+        }
+    }
+
+    #[test]
+    fn offsets_and_local_times_are_left_to_the_other_parser() {
+        for text in ["2026-07-03 14:30 UTC", "2026-07-03 14:30 -08", "2026-07-03 2:30 PM", "2026-07-03 14:30", "last week", ""] {
+            assert!(ZonedTime::parse(text).is_none(), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_age_has_two_units_and_a_direction() {
+        let now: Timestamp = "2026-07-03T22:30:00Z".parse().unwrap();
+        for (time, shown) in [
+            ("2026-07-03T22:29:58.5Z", "2026-07-03 22:29:58.5 UTC, 1 s ago"),
+            ("2026-07-03T06:18:00Z", "2026-07-03 06:18:00 UTC, 16 h 12 min ago"),
+            ("2026-07-03T22:31:05Z", "2026-07-03 22:31:05 UTC, 1 min 5 s from now"),
+            ("2025-07-03T20:30:00Z", "2025-07-03 20:30:00 UTC, 365 d 2 h ago"),
+        ] {
+            assert_eq!(in_utc_with_age(time.parse().unwrap(), now), shown);
+        }
     }
 }

@@ -5,6 +5,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
+use ha_engine::operation::in_utc_with_age;
 use serde::{Deserialize, Serialize};
 
 use super::aws::{AwsSettings, KEYS_HINT, Variables};
@@ -50,6 +51,14 @@ pub(in crate::cli) struct Origin {
     pub(in crate::cli) timeline: Option<u32>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(in crate::cli) is_encrypted: bool,
+}
+
+impl Origin {
+    /// How the target time was understood, if there is one.
+    pub(in crate::cli) fn remark(&self) -> Option<String> {
+        let time = in_utc_with_age(self.time.as_ref()?.parse().ok()?, jiff::Timestamp::now());
+        Some(format!("The recovery keeps the commits up to {time}."))
+    }
 }
 
 /// The files with which a client reaches a repository.

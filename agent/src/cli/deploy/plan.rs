@@ -341,6 +341,7 @@ impl<'a> Planner<'a> {
         if !self.pending.is_empty() {
             self.add(Step::Finish);
         }
+        self.plan.remarks.extend(self.cluster.recovery_remark());
         // Its files no longer have the recovery.
         if self.pending.is_creation && self.cluster.origin.is_some() {
             self.add_each(self.cluster.members.iter().filter(|member| member.is_founder), Step::Apply);

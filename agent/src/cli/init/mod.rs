@@ -85,6 +85,7 @@ async fn execute(options: &Options, registry: &Registry) -> Result<String> {
         (false, true) => format!("Changed the description in {}", directory.path()),
         (false, false) => format!("The description in {} is unchanged", directory.path()),
     };
+    remarks.extend(cluster.recovery_remark());
     if is_new {
         remarks.extend(notes::of_new_cluster(&cluster));
     }

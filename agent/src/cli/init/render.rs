@@ -425,6 +425,9 @@ fn quorate(cluster: &Cluster, member: &Member) -> String {
     let layers = [Layer::All, Layer::Member, Layer::Local].map(|layer| layer.of(&kind.configuration()));
     let included = Vec::from_iter(recovery.into_iter().chain(layers)).join(", ");
     let mut settings = vec![format!("include: [{included}]  # those that exist override this file")];
+    let target = cluster.origin.as_ref().filter(|_| member.is_founder).and_then(|origin| origin.time.as_ref());
+    // This file outlasts the one with the setting.
+    settings.extend(target.map(|time| format!("# The cluster begins as a recovery, for which {RECOVERY} sets target_time: {time}")));
     let mut secrets = Vec::from_iter(cluster.secrets(kind).into_iter().map(|(key, file)| (key, kind.copy_of(&file))));
     if kind == Kind::Node {
         settings.extend(backup::render::backup(cluster));

@@ -16,6 +16,7 @@ use crate::ctl::most_wal::Comparison;
 use crate::ctl::preparation;
 use crate::ctl::render::summary;
 use crate::ctl::target::Target;
+use crate::ctl::zones;
 use crate::format::python;
 
 /// How long a strict run waits for a stored request, in addition to `ttl`.
@@ -239,7 +240,7 @@ impl Dialog<'_> {
                 context.console.ask(&question, Some("now")).await?
             }
         };
-        let at = context.time.scheduled(&answer)?;
+        let at = zones::scheduled(context, self.checks.view, "switchover", &answer).await?;
         if at.is_some() && self.modes.pause {
             return Err(Failure::error("Can't schedule switchover in the paused state"));
         }

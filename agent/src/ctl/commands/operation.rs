@@ -6,10 +6,11 @@ use std::sync::{Mutex, PoisonError};
 use crate::console::failure::Failure;
 use crate::console::prompt::Console;
 use crate::control::session::Session;
-use crate::control::{Assessment, Error, ErrorKind, Operation, OperationRequest, Phase};
+use crate::control::{Assessment, Error, ErrorKind, Operation, OperationRequest, Phase, RecoveryTarget};
 use crate::ctl::context::Context;
 use crate::ctl::target::Target;
 use crate::ctl::time::LocalTime;
+use crate::ctl::zones;
 use crate::format::status_json::Status;
 
 /// The options of either command.
@@ -24,7 +25,10 @@ pub(crate) struct Options {
 }
 
 pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
-    let request = options.request.map(OperationRequest::normalized).transpose().map_err(Failure::error)?;
+    let request = match options.request {
+        Some(request) => Some(understood(context, &options.target, request).await?),
+        None => None,
+    };
     let cluster = context.open_one(&options.target).await?;
     let Context { console, time, agents, .. } = context;
     let session = Session { cluster: &cluster, agents: &**agents, limit: None };
@@ -72,6 +76,19 @@ pub(crate) async fn run(context: &mut Context, options: Options) -> Result<(), F
     }
     let held = done.held_ms.map(|ms| format!("; the primary was out of service for {}.{} s", ms / 1000, ms % 1000 / 100));
     console.line(format!("Success: finished the {request}{}", held.unwrap_or_default()))
+}
+
+/// `request` as the agents record it. Shows the target time of a restore, because a wrong zone discards hours of commits.
+async fn understood(context: &mut Context, target: &Target, mut request: OperationRequest) -> Result<OperationRequest, Failure> {
+    if let OperationRequest::Restore { target: RecoveryTarget::Time(text), .. } = &mut request {
+        *text = zones::with_offset(context, async { context.open_one(target).await?.load().await }, text).await?;
+    }
+    let request = request.normalized().map_err(Failure::error)?;
+    if let OperationRequest::Restore { target: RecoveryTarget::Time(text), .. } = &request {
+        let time = text.parse().map_err(|_| Failure::error(format!("`{text}` is not a time")))?;
+        context.console.line(format!("The target is {}", context.time.describe(time)))?;
+    }
+    Ok(request)
 }
 
 /// The requested version and the time of its upgrade, if the cluster runs it and there is nothing to resume.

@@ -2,7 +2,7 @@
 
 pub(crate) mod rolling;
 
-use dcs_core::model::{Member, ScheduledTime};
+use dcs_core::model::{ClusterView, Member, ScheduledTime};
 use http::Method;
 
 use super::Unanswered;
@@ -16,6 +16,7 @@ use crate::ctl::preparation;
 use crate::ctl::render::summary;
 use crate::ctl::target::{Role, Target};
 use crate::ctl::time::Spaced;
+use crate::ctl::zones;
 
 /// The options of the command.
 #[derive(Clone, Debug, Default)]
@@ -52,7 +53,7 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     let wanted = Wanted { names, role: *role, force: *force, action: Action::Restart };
     let mut chosen = members::select(context, &cluster, &groups, wanted).await?;
 
-    let at = when(context, &options).await?;
+    let at = when(context, &groups.first(), &options).await?;
     if options.pending && at.is_none() {
         // The conditions of a scheduled restart are evaluated when it is due.
         chosen.retain(|member| member.record.pending_restart.is_some());
@@ -103,7 +104,7 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
     unanswered.outcome()
 }
 
-async fn when(context: &mut Context, options: &Options) -> Result<Option<ScheduledTime>, Failure> {
+async fn when(context: &mut Context, view: &ClusterView, options: &Options) -> Result<Option<ScheduledTime>, Failure> {
     let answer = match &options.scheduled {
         Some(scheduled) => scheduled.clone(),
         None if options.force => return Ok(None),
@@ -113,7 +114,7 @@ async fn when(context: &mut Context, options: &Options) -> Result<Option<Schedul
             context.console.ask(&question, Some("now")).await?
         }
     };
-    context.time.scheduled(&answer)
+    zones::scheduled(context, view, "restart", &answer).await
 }
 
 async fn confirm(context: &mut Context, options: &Options, chosen: &[Member], at: Option<ScheduledTime>) -> Result<(), Failure> {

@@ -17,6 +17,7 @@ use crate::ctl::render::output::{EmptyValues, Format, Listing};
 use crate::ctl::render::table::Align;
 use crate::ctl::target::{Role, Target};
 use crate::ctl::time::LocalTime;
+use crate::ctl::zones;
 use crate::format::python;
 
 /// The number of entries shown without `--since` or `--limit`.
@@ -52,8 +53,11 @@ struct Told {
 ///
 /// Neither the store nor the local agent names the members, or none of them answers.
 pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure> {
-    let since = options.since.as_deref().map(|since| point_in_time(&context.time, since)).transpose()?;
     let scope = context.cluster_name(&options.target)?;
+    let since = match &options.since {
+        Some(text) => Some(point_in_time(context, &options.target, &scope, text).await?),
+        None => None,
+    };
     let view = find_cluster(context, &options.target, &scope).await?;
     let mut asked = members::of_role(&view, Role::Any);
     asked.sort_by(|left, right| left.name.cmp(&right.name));
@@ -103,14 +107,15 @@ pub async fn run(context: &mut Context, options: Options) -> Result<(), Failure>
 }
 
 /// Parses a timestamp, or a duration before now: `10min`, `2h`, `90`.
-fn point_in_time(time: &LocalTime, text: &str) -> Result<Timestamp, Failure> {
+async fn point_in_time(context: &mut Context, target: &Target, scope: &str, text: &str) -> Result<Timestamp, Failure> {
+    let time = &context.time;
     if let Some(seconds) = values::int(&Value::from(text), Some("s")).and_then(|seconds| u64::try_from(seconds).ok()) {
         return time.ago(Duration::from_secs(seconds)).ok_or_else(|| Failure::error(format!("{text} ago is out of range for --since")));
     }
-    match time.scheduled(text)? {
-        Some(at) => Ok(at.instant()),
-        None => Err(Failure::error("--since needs a timestamp or a duration (e.g. 10min)")),
-    }
+    let text = zones::with_offset(context, find_cluster(context, target, scope), text).await?;
+    let at = time.scheduled(&text)?.ok_or_else(|| Failure::error("--since needs a timestamp or a duration (e.g. 10min)"))?;
+    context.console.remark(&format!("Showing the entries since {}", time.describe(at.instant())));
+    Ok(at.instant())
 }
 
 /// The cluster as the store shows it or, while that is down, only the members that the agent of the configuration file last saw.

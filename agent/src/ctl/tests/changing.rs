@@ -49,6 +49,22 @@ async fn a_planned_switchover_carries_its_local_time() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_ambiguous_zone_abbreviation_needs_the_log_timezone() {
+    let arguments = ["switchover", "demo", "--force", "--scheduled", "2030-01-01 12:00 CST"];
+    let with_log_timezone = async |zone: &str| {
+        let body = serde_json::json!({"name": "pg0", "time": "", "findings": [], "fenced": true, "log_timezone": zone}).to_string();
+        let tool = Tool::with(&DEMO).await.agent("GET http://pg0:8008/diagnostics?fresh=true", 200, &body);
+        tool.agent(SWITCHOVER, 202, "Switchover scheduled").run(&arguments).await
+    };
+
+    let accepted = with_log_timezone("America/Chicago").await;
+    assert!(accepted.requests.iter().any(|request| request.contains("2030-01-01T12:00:00-06:00")), "{accepted:?}");
+
+    let refused = with_log_timezone("UTC").await;
+    assert!(refused.error().contains("give an offset") && !refused.requests.iter().any(|request| request.starts_with("POST")));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_refusal_is_printed_and_is_no_error() {
     let mut tool = Tool::with(&DEMO).await.agent(SWITCHOVER, 412, "leader name does not match");
     let outcome = tool.run(&["switchover", "demo", "--force"]).await;

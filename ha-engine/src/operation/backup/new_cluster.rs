@@ -21,6 +21,7 @@ use crate::operation::{Operator, until_cancelled};
 use crate::postgres::locked;
 use crate::settings::{Membership, OperationSettings, RecoverySettings};
 use crate::types::credentials::without_credentials;
+use crate::types::zoned_time::in_utc_with_age;
 
 /// How long the engine gets to apply the recovered configuration.
 const NEW_CONFIGURATION: Duration = Duration::from_secs(60);
@@ -115,7 +116,9 @@ impl Operator {
         // The former error stays visible until there is a new result.
         locked(&self.recovery).take_if(|state| *state == RecoveryState::Blocked);
         locked(&self.recovery).get_or_insert(RecoveryState::Running("starting".to_owned()));
-        tracing::info!("creating the cluster from a backup");
+        let target = recovery.target_time.as_ref().and_then(|time| time.parse().ok());
+        let target = target.map(|time| format!(", up to {}", in_utc_with_age(time, self.engine.clock.wall())));
+        tracing::info!("creating the cluster from a backup{}", target.unwrap_or_default());
         let outcome = self.recover_and_install(node, recovery, &settings, stop).await;
         self.publish_ledger();
         // The next attempt keeps the files that are unchanged.

@@ -83,7 +83,7 @@ pub(super) fn pack(old: &Path, new: &Path, format: PageFormat, bundle: &Path) ->
     let inode = |file: &Metadata| (file.dev(), file.ino());
     let sources = walk(old, vec![old.join("base"), old.join("pg_tblspc")])?;
     let sources: HashMap<_, _> = sources.into_iter().map(|(path, file)| (inode(&file), path)).collect();
-    let tree = walk(new, entries(new)?.into_iter().filter(|path| tree::is_of_postgresql(path)).collect())?;
+    let tree = walk(new, entries(new)?.into_iter().filter(|path| tree::belongs_to_data(path)).collect())?;
     let relation = |path: &Path| path.with_file_name(tree::name(path).split(['_', '.']).next().unwrap_or_default());
     let is_init_fork = |path: &Path| tree::name(path).ends_with("_init");
     let unlogged: HashSet<PathBuf> = tree.iter().filter(|(path, _)| is_init_fork(path)).map(|(path, _)| relation(path)).collect();

@@ -5,13 +5,17 @@ use std::path::Path;
 use anyhow::{Result, bail};
 
 use super::consumers::{self, Slot};
+use super::indexes::Baseline;
 use super::installation::Installation;
-use super::output::{explain_pg_upgrade, listing};
+use super::output::{explain_pg_upgrade, listing, warnings_of_pg_upgrade};
 use super::progress::{Activity, Progress};
 use super::scratch::{self, Scratch};
 use super::server::Server;
 use super::survey::Survey;
+use super::tree;
 use crate::cancel::Cancel;
+use crate::operation::until_cancelled;
+use crate::postgres::datadir::markers::indexes;
 use crate::postgres::{LocalPostgres, blocking, shown};
 
 /// The old data, and the empty cluster of the new version.
@@ -20,6 +24,15 @@ pub(super) struct Conversion {
     pub(super) old: Server,
     pub(super) new: Server,
     pub(super) survey: Survey,
+}
+
+/// What the operator must know about an upgrade.
+#[derive(Debug)]
+pub(super) struct Report {
+    /// The rehearsal and the upgrade have the same, unless the schema has changed in between.
+    pub(super) notes: Vec<String>,
+    /// What to repeat when the upgrade has ended.
+    pub(super) reminder: Option<String>,
 }
 
 impl Conversion {
@@ -45,34 +58,46 @@ impl Conversion {
         server.scratch.run("initdb", initdb, cancel).await.map(drop)
     }
 
-    /// Upgrades the old data, and creates `slots` in the new ones.
-    pub(super) async fn run(&self, slots: &[Slot], progress: &Progress, cancel: &Cancel) -> Result<()> {
+    /// Upgrades the old data, creates `slots` in the new ones, and leaves the list of their outdated indexes in them.
+    pub(super) async fn run(&self, slots: &[Slot], baseline: &Baseline, progress: &Progress, cancel: &Cancel) -> Result<Report> {
         progress.set(Activity::PgUpgrade(self.new.scratch.directory.clone()));
-        self.pg_upgrade(cancel).await?;
-        if slots.is_empty() {
-            return Ok(());
-        }
-        progress.say("creating the logical slots");
+        let warnings = self.pg_upgrade(cancel).await?;
+
+        progress.say("examining the indexes, and creating any logical slots");
         self.new.start_for_upgrade(cancel).await?;
-        consumers::create(&self.new.login(), slots).await?;
-        self.new.stop(cancel).await
+        let (login, versions) = (self.new.login(), (self.old.programs.version, self.new.programs.version));
+        let outdated = until_cancelled(cancel, baseline.outdated(&login, versions)).await??;
+        consumers::create(&login, slots).await?;
+        self.new.stop(cancel).await?;
+
+        let (data, entries) = (self.new.data.clone(), outdated.entries());
+        if !entries.is_empty() {
+            blocking(move || indexes::write(&data, entries)).await?;
+        }
+        Ok(Report { notes: [warnings, outdated.notes()].concat(), reminder: outdated.reminder() })
     }
 
-    async fn pg_upgrade(&self, cancel: &Cancel) -> Result<()> {
+    /// Returns its warnings.
+    async fn pg_upgrade(&self, cancel: &Cancel) -> Result<Vec<String>> {
         let Self { old, new, survey } = self;
         let directory = new.scratch.directory.clone();
         let jobs = std::thread::available_parallelism().map_or(1, usize::from).min(8);
-        // After a rollback, the archive needs the WAL that the old server writes here.
+        // After a rollback, the archive needs the WAL that the old server writes here. Without `--retain`, the reports would be gone.
         let program = (old.client(new.programs.program("pg_upgrade")))
-            .args(["--link", &format!("--jobs={jobs}"), "-s", &shown(new.scratch.sockets())])
+            .args(["--link", "--retain", &format!("--jobs={jobs}"), "-s", &shown(new.scratch.sockets())])
             .args(["-b", &shown(&old.programs.directory), "-d", &shown(&old.data), "-o", &old.options(survey.archives)])
             .args(["-B", &shown(&new.programs.directory), "-D", &shown(&new.data), "-O", &new.options(false)])
             .args((new.programs.major() >= 15).then_some("--no-sync"));
         // Its `pg_ctl` would give up on a shutdown after a minute, whatever the progress.
-        let program = scratch::tagged(&directory, program.env("PGCTLTIMEOUT", "86400"));
+        let program = scratch::tagged(&directory, program.env("PGCTLTIMEOUT", "86400").in_english());
         let done = scratch::unless_stuck(&[&old.data, &new.data], async { Ok(program.run(cancel, None).await?) }).await?;
         if done.success() {
-            return Ok(());
+            let logs = new.data.join("pg_upgrade_output.d");
+            let read = move || {
+                let warnings = warnings_of_pg_upgrade(&format!("{}\n\n{}", done.stdout, done.stderr), &directory);
+                tree::remove(&logs).map(|()| warnings)
+            };
+            return Ok(blocking(read).await?);
         }
         tracing::error!("pg_upgrade: {}{}", done.stdout, done.stderr);
         bail!("pg_upgrade failed: {}", blocking(move || explain_pg_upgrade(&(done.stdout + &done.stderr), &directory)).await)

@@ -49,8 +49,7 @@ impl Installation {
 
     pub(super) async fn of_any_version(directory: PathBuf) -> Option<Self> {
         let postgres = blocking(move || std::path::absolute(on_path(directory.join("postgres")))).await.ok()?;
-        let done = Program::new(&postgres).arg("--version").run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await.ok()?;
-        let version = parse_version_output(&done.stdout)?;
+        let version = version_of(Program::new(&postgres)).await?;
         Some(Self { directory: postgres.parent()?.to_owned(), version })
     }
 
@@ -60,6 +59,11 @@ impl Installation {
 
     pub(super) fn program(&self, name: &str) -> Program {
         Program::new(self.directory.join(name))
+    }
+
+    /// Whether the program `name` runs, and is of the server's major version.
+    pub(super) async fn has(&self, name: &str) -> bool {
+        version_of(self.program(name)).await.is_some_and(|version| version / 10_000 == self.major())
     }
 
     /// The control file of `data`, with times in UTC.
@@ -78,4 +82,9 @@ impl Installation {
             checkpoint: control.checkpoint.0,
         })
     }
+}
+
+async fn version_of(program: Program) -> Option<u32> {
+    let done = program.arg("--version").run(&Cancel::never(), Some(Deadline::after(PROGRAM))).await.ok()?;
+    parse_version_output(&done.stdout)
 }

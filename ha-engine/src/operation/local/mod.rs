@@ -6,6 +6,8 @@ mod backup;
 mod bundle;
 mod consumers;
 mod conversion;
+mod counters;
+mod indexes;
 mod installation;
 mod login;
 mod output;
@@ -23,6 +25,7 @@ mod swap;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod tools;
 mod tree;
 mod upgrade;
 

@@ -1,4 +1,4 @@
-//! Finds the cause of a failure in what a program has printed. The result goes to the store, so it has no credentials.
+//! Finds the warnings, or the cause of a failure, in what a program has printed. The result goes to the store, so it has no credentials.
 
 use std::fs;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -6,6 +6,10 @@ use std::path::Path;
 
 use crate::postgres::process::processes;
 use crate::types::credentials::redact;
+
+/// The limits for the warnings of `pg_upgrade` in the store.
+const MOST_WARNINGS: usize = 20;
+const LONGEST_WARNING: usize = 2000;
 
 /// The end of a log file. Blocks.
 pub(super) fn tail(log: &Path) -> String {
@@ -82,9 +86,57 @@ pub(super) fn explain_pg_upgrade(output: &str, directory: &Path) -> String {
     abridged(&logged.unwrap_or_else(|| said.join(" "))) + &report
 }
 
+/// The warnings in the `output` of a `pg_upgrade` that has succeeded, each with the report that it names in `directory`. Blocks.
+pub(super) fn warnings_of_pg_upgrade(output: &str, directory: &Path) -> Vec<String> {
+    let mut warnings: Vec<Vec<&str>> = Vec::new();
+    let mut is_in_warning = false;
+    for line in output.lines().map(str::trim) {
+        // The name of a step is padded with blanks, and its result is one word.
+        let result = line.rsplit_once("  ").map(|(_, result)| result).filter(|result| matches!(*result, "ok" | "warning" | "notice"));
+        if matches!(result, Some("warning" | "notice")) {
+            warnings.push(Vec::new());
+            is_in_warning = true;
+        } else if line.starts_with("WARNING:") || line.contains(": warning:") {
+            warnings.push(vec![line]);
+            is_in_warning = true;
+        } else if let Some(current) = warnings.last_mut().filter(|_| is_in_warning) {
+            is_in_warning = result.is_none() && (!line.is_empty() || current.is_empty());
+            current.extend((is_in_warning && !line.is_empty()).then_some(line));
+        }
+    }
+    let with_report = |line: &&str| if line.ends_with(".txt") { tail(&directory.join(line)) } else { (*line).to_owned() };
+    let mut found: Vec<String> = Vec::new();
+    // The rehearsal lists the extensions from that script.
+    for lines in warnings.iter().filter(|lines| !lines.contains(&"update_extensions.sql")) {
+        let whole = on_one_line(&Vec::from_iter(lines.iter().map(with_report)).join(" "), Vec::new()).replace(" is in the file:", ":");
+        tracing::warn!("pg_upgrade warns: {whole}");
+        let shown: String = whole.chars().take(LONGEST_WARNING).collect();
+        let note = format!("pg_upgrade warns: {shown}{}", if shown == whole { "" } else { " ... (the agent's log has more)" });
+        found.extend((!found.contains(&note)).then_some(note));
+    }
+    if found.len() > MOST_WARNINGS {
+        let rest = found.split_off(MOST_WARNINGS).len();
+        found.push(format!("pg_upgrade has {rest} more warnings, which are in the agent's log"));
+    }
+    found
+}
+
 /// `what` and the first of `names`, if there are any.
 pub(super) fn listing(what: &str, names: &[String]) -> Option<String> {
-    const MOST: usize = 10;
-    let rest = if names.len() > MOST { format!(" and {} more", names.len() - MOST) } else { String::new() };
-    (!names.is_empty()).then(|| format!("{what}: {}{rest}", names[..names.len().min(MOST)].join(", ")))
+    listing_of_at_most(10, what, names)
+}
+
+/// The same if the operator must act on each of the names.
+pub(super) fn long_listing(what: &str, names: &[String]) -> Option<String> {
+    const MOST: usize = 50;
+    if names.len() <= MOST {
+        return listing_of_at_most(MOST, what, names);
+    }
+    tracing::info!("{what}: {}", names.join(", "));
+    listing_of_at_most(MOST, what, names).map(|listing| format!("{listing}, which are in the log of the primary's agent"))
+}
+
+fn listing_of_at_most(most: usize, what: &str, names: &[String]) -> Option<String> {
+    let rest = if names.len() > most { format!(" and {} more", names.len() - most) } else { String::new() };
+    (!names.is_empty()).then(|| format!("{what}: {}{rest}", names[..names.len().min(most)].join(", ")))
 }

@@ -1,4 +1,5 @@
-//! Checks a major upgrade on one node. The primary also upgrades a copy of everything except the rows.
+//! Checks a major upgrade on one node. The primary also upgrades a copy of everything except the rows. All of this
+//! works on scratch data: it runs no hook, and writes to no archive or repository.
 //!
 //! `pg_upgrade --check` alone would miss, for example, a view on a removed catalog column.
 
@@ -10,12 +11,15 @@ use tokio::time::Instant;
 
 use super::consumers::{self, KEEPS_SLOTS, Slot};
 use super::conversion::{Conversion, describe_changes};
+use super::counters::Counters;
+use super::indexes::Baseline;
 use super::login::Login;
 use super::output::listing;
 use super::server::Server;
 use super::tables::Snapshot;
 use super::{Node, Work, survey};
 use crate::cancel::Cancel;
+use crate::operation::until_cancelled;
 use crate::postgres::client::conninfo;
 use crate::postgres::config::parameters::{self, MAX_LOCKS};
 use crate::postgres::preflight::{LIBRARIES, debian, why_unusable};
@@ -53,11 +57,16 @@ impl Node {
         found.losses.extend(listing(&format!("these parameters, which PostgreSQL {to} does not accept"), ignored));
         found.notes.extend(self.lock_table_note(old.major(), to));
         found.notes.extend(self.debian_notes(to).await);
+        self.assess_installation(&new, &mut found).await;
+        self.assess_backup_tools(&conversion, &mut found, work).await?;
         if members.is_none() {
             return Ok(found);
         }
         self.assess_slots(&login, old.major(), &mut found).await?;
         self.assess_archive(conversion.survey.archives, &mut found, work).await;
+        if found.problems.is_empty() {
+            self.assess_backlog(&mut found, work.cancel).await?;
+        }
         if found.problems.is_empty() {
             self.rehearse(&conversion, &mut found, work.cancel).await.context("the rehearsal failed")?;
         }
@@ -120,12 +129,24 @@ impl Node {
         }
     }
 
+    async fn assess_backlog(&self, found: &mut Assessment, cancel: &Cancel) -> Result<()> {
+        match until_cancelled(cancel, self.watch_archiver()).await??.into_result() {
+            Ok(None) => {}
+            Ok(Some(files)) => found
+                .notes
+                .push(format!("the archiver has a backlog of {files} WAL files; the upgrade waits for it before it holds the clients")),
+            Err(error) => found.problems.push(error.to_string()),
+        }
+        Ok(())
+    }
+
     async fn rehearse(&self, conversion: &Conversion, found: &mut Assessment, cancel: &Cancel) -> Result<()> {
         let copy = &conversion.old;
         let slots = consumers::slots(&mut Login::of(&self.postgres).connect(None).await?).await?;
         let (upgraded, created): (&[Slot], &[Slot]) = if copy.programs.major() >= KEEPS_SLOTS { (&slots, &[]) } else { (&[], &slots) };
+        let baseline = Baseline::of(&self.postgres).await?;
         conversion.initdb(copy, cancel).await?;
-        copy.start_for_upgrade(cancel).await?;
+        Counters::of(&Login::of(&self.postgres)).await?.start(copy, cancel).await?;
         self.copy_schema(copy, cancel).await?;
         consumers::create(&copy.login(), upgraded).await?;
         let catalogs = BTreeSet::from_iter(copy.login().everywhere(super::tables::REWRITTEN_CATALOGS).await?);
@@ -138,11 +159,12 @@ impl Node {
             move || Snapshot::take(&roots, catalogs)
         });
         let before = before.await?;
-        if let Err(error) = conversion.run(created, &self.progress, cancel).await {
+        let report = conversion.run(created, &baseline, &self.progress, cancel).await.map_err(|error| {
             let error = format!("{error:#}");
             let hint = minor_release_hint(copy.programs.version, conversion.new.programs.version, &error);
-            bail!("{error}{}", hint.unwrap_or_default());
-        }
+            anyhow!("{error}{}", hint.unwrap_or_default())
+        })?;
+        found.notes.extend(report.notes);
         if let Some(changes) = describe_changes(&blocking(move || before.changes(&roots)).await?) {
             bail!("{changes}; remove the library that does so from the configuration for the upgrade");
         }

@@ -8,7 +8,7 @@ use super::output::listing;
 use crate::postgres::LocalPostgres;
 use crate::postgres::client::connection::text_array;
 use crate::types::operation::request::Assessment;
-use crate::types::wal::ARCHIVE_SLOT;
+use crate::types::wal::{ARCHIVE_SLOT, CONFLICT_SLOT};
 
 const ORIGIN: &str = "SELECT rolname, rolcanlogin, pg_encoding_to_char(encoding), datcollate, datctype, \
     current_setting('data_checksums')::boolean, pg_size_bytes(current_setting('wal_segment_size')) >> 20, \
@@ -62,12 +62,12 @@ impl Survey {
     }
 }
 
-/// The physical slots that a cutover loses. The agents recreate only their own and the permanent ones.
+/// The physical slots that a cutover loses. The agents recreate their own and the permanent ones, and PostgreSQL its own.
 pub(super) async fn lost_physical_slots(login: &Login, members: &[String]) -> Result<Option<String>> {
     let own = members.iter().map(|name| dcs_core::keys::slot_name_from_member(name));
     let sql = format!(
         "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary AND slot_name <> ALL({})",
-        text_array(own.chain([ARCHIVE_SLOT.to_owned()]))
+        text_array(own.chain([ARCHIVE_SLOT, CONFLICT_SLOT].map(str::to_owned)))
     );
     Ok(listing("these physical replication slots, whose consumers need a new base backup", &login.names(&sql).await?))
 }

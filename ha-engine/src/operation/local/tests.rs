@@ -136,6 +136,39 @@ fn the_operators_files_are_carried_over() {
 }
 
 #[test]
+fn the_list_of_outdated_indexes_stays_with_its_data() {
+    for new_files in ["PG_VERSION", "PG_VERSION quorate.indexes"] {
+        let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        write(old.path(), "PG_VERSION quorate.indexes", "old");
+        write(new.path(), new_files, "new");
+        let before = contents(new.path());
+        tree::carry_over(old.path(), new.path()).unwrap();
+        assert_eq!(contents(new.path()), before);
+    }
+}
+
+#[test]
+fn each_warning_of_pg_upgrade_is_passed_on_once_with_its_report() {
+    let directory = tempfile::tempdir().unwrap();
+    write(directory.path(), "out/rels.txt", "In database: app\n  (oid=16400) public.login_lower\n");
+    let output = "Performing Consistency Checks\n-----\nChecking cluster versions           ok\n\
+        Checking for objects affected by Unicode update     warning\n\nYour installation contains relations.\n\
+        A list of them is in the file:\n    out/rels.txt\nChecking for prepared transactions      ok\n\n\
+        If pg_upgrade fails after this point, you must re-initdb\n\n\
+        WARNING:  user-defined tablespace locations should not be inside the data directory\n\
+        Checking for extension updates      notice\n\nThe file\n    update_extensions.sql\nwill update them.\n\n\
+        Upgrade Complete\n\nWARNING:  a mismatch\nHINT:  Rebuild.\nWARNING:  a mismatch\nHINT:  Rebuild.\n";
+    assert_eq!(
+        output::warnings_of_pg_upgrade(output, directory.path()),
+        [
+            "pg_upgrade warns: Your installation contains relations. A list of them: In database: app (oid=16400) public.login_lower",
+            "pg_upgrade warns: WARNING: user-defined tablespace locations should not be inside the data directory",
+            "pg_upgrade warns: WARNING: a mismatch HINT: Rebuild.",
+        ]
+    );
+}
+
+#[test]
 fn a_marker_in_the_released_format_is_read_whole() {
     let root = tempfile::tempdir().unwrap();
     let data = root.path().join("data");

@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result};
 
 pub(super) use crate::postgres::datadir::layout::remove;
 use crate::postgres::datadir::layout::{beside, sync_directory};
+use crate::postgres::datadir::markers::indexes;
 
 /// The entries of a data directory that PostgreSQL creates and that hold its data.
 const OF_POSTGRESQL: &str = "PG_VERSION base global pg_commit_ts pg_dynshmem pg_logical pg_multixact pg_notify pg_replslot pg_serial \
@@ -25,6 +26,11 @@ pub(super) fn name(path: &Path) -> &str {
 
 pub(super) fn is_of_postgresql(path: &Path) -> bool {
     OF_POSTGRESQL.split(' ').any(|known| known == name(path))
+}
+
+/// Whether the entry of a data directory stays with its data in a cutover.
+pub(super) fn belongs_to_data(path: &Path) -> bool {
+    is_of_postgresql(path) || name(path) == indexes::FILE
 }
 
 /// The sorted entries of `directory`. A missing directory has none.
@@ -103,13 +109,13 @@ pub(super) fn transfer(from: &Path, to: &Path) -> Result<()> {
 /// Gives the data in `new` the configuration, certificates and other files of the operator that are in `old`.
 pub(super) fn carry_over(old: &Path, new: &Path) -> Result<()> {
     let is_transient = |path: &Path| TRANSIENT.split(' ').any(|known| known == name(path));
-    for path in entries(new)?.iter().filter(|path| !is_of_postgresql(path)) {
+    for path in entries(new)?.iter().filter(|path| !belongs_to_data(path)) {
         // A restored directory without configuration files may hold an extension's data.
         if !path.is_dir() || is_transient(path) || entries(path)?.iter().any(|file| is_configuration(file)) {
             remove(path)?;
         }
     }
-    for path in entries(old)?.iter().filter(|path| !is_of_postgresql(path) && !is_transient(path)) {
+    for path in entries(old)?.iter().filter(|path| !belongs_to_data(path) && !is_transient(path)) {
         let target = new.join(path.file_name().unwrap_or_default());
         if !target.exists() || (path.is_dir() && entries(path)?.iter().any(|file| is_configuration(file))) {
             remove(&target)?;

@@ -11,12 +11,13 @@ use dcs_core::model::{Lsn, Timeline};
 
 use super::consumers::{self, FinalWal, KEEPS_SLOTS, Slot};
 use super::conversion::{Conversion, describe_changes};
+use super::indexes::Baseline;
 use super::login::Login;
 use super::output::listing;
 use super::progress::Activity;
 use super::scratch::{self, POLL};
 use super::tables::{REWRITTEN_CATALOGS, Snapshot};
-use super::{Converted, Node, Work, archiver, bundle, swap, tree};
+use super::{Converted, Node, Work, bundle, swap, tree};
 use crate::cancel::Cancel;
 use crate::postgres::client::connection::Connection;
 use crate::postgres::datadir::wal;
@@ -49,6 +50,7 @@ const FREE_REPLAY: &str = "SELECT current_setting('recovery_min_apply_delay') <>
 pub(crate) struct Prepared {
     conversion: Conversion,
     rewritten_catalogs: BTreeSet<String>,
+    baseline: Baseline,
     /// The logical slots at the shutdown, unless `pg_upgrade` keeps them.
     slots: Vec<Slot>,
     /// It keeps the server from stopping by itself after [`Node::await_consumers`].
@@ -62,14 +64,15 @@ impl Node {
         let new = self.find(to, work).await?;
         let conversion = Conversion::prepare(&self.postgres, [&old, &new], &places.data, &places.work, work.cancel).await?;
         let rewritten_catalogs = BTreeSet::from_iter(Login::of(&self.postgres).everywhere(REWRITTEN_CATALOGS).await?);
+        let baseline = Baseline::of(&self.postgres).await?;
         self.on_disk(|places| tree::sync(&places.work)).await?;
-        Ok(Prepared { conversion, rewritten_catalogs, slots: Vec::new(), last_session: None })
+        Ok(Prepared { conversion, rewritten_catalogs, baseline, slots: Vec::new(), last_session: None })
     }
 
     /// The conversion would fail for the same reasons, but only after the clients have waited.
     pub(crate) async fn await_wal_readers(&self, prepared: &Prepared, cancel: &Cancel) -> Result<()> {
-        if let Some(file) = self.await_archiver(archiver::NEEDED).await? {
-            bail!("the archiver makes no progress with {file}; repair `archive_command`");
+        while let Some(files) = self.watch_archiver().await?.into_result()? {
+            tracing::info!("waiting for the archiver, which has {files} files left");
         }
         let mut connection = Login::of(&self.postgres).connect(None).await?;
         let mut connected = consumers::slots(&mut connection).await?;
@@ -140,16 +143,17 @@ impl Node {
         let catalogs = prepared.rewritten_catalogs.clone();
         self.on_disk(move |places| Snapshot::take(&places.old_tables(&places.volumes(), from), catalogs)?.save(&places.snapshot())).await?;
         self.begin_linking(from, new.programs.major()).await?;
-        prepared.conversion.run(&kept, &self.progress, cancel).await?;
+        let report = prepared.conversion.run(&kept, &prepared.baseline, &self.progress, cancel).await?;
         self.verify_tables().await?;
         self.progress.say("packing the new files for the standbys");
         let pack = |places: &swap::Places| {
             let digest = bundle::pack(&places.data, &places.new_data(), format, &places.bundle())?;
             places.stage_wal().and(Ok(digest))
         };
-        let note =
+        let lost_slots =
             listing("these logical slots had unread changes and are lost; give their consumers a new copy", &consumers::names(&lost));
-        Ok(Converted { bundle: self.on_disk(pack).await?, note })
+        let notes = lost_slots.into_iter().chain(report.notes).chain(report.reminder).collect();
+        Ok(Converted { bundle: self.on_disk(pack).await?, notes })
     }
 
     async fn split_slots(&self, prepared: &Prepared, shutdown: &Identity, cancel: &Cancel) -> Result<(Vec<Slot>, Vec<Slot>)> {

@@ -131,6 +131,11 @@ impl Row {
     pub(crate) fn flag(&self, column: usize) -> bool {
         self.text(column) == Some("t")
     }
+
+    /// The text of a column from [`as_hex`]. Invalid bytes and control characters become U+FFFD.
+    pub(crate) fn hex_text(&self, column: usize) -> Option<String> {
+        Some(String::from_utf8_lossy(&from_hex(self.text(column)?)?).replace(char::is_control, "\u{FFFD}"))
+    }
 }
 
 /// An open connection.
@@ -296,6 +301,12 @@ pub(crate) fn identifier(text: &str) -> String {
 pub(crate) fn text_array<S: AsRef<str>>(items: impl IntoIterator<Item = S>) -> String {
     let items: Vec<String> = items.into_iter().map(|item| literal(item.as_ref())).collect();
     format!("ARRAY[{}]::text[]", items.join(","))
+}
+
+/// The SQL `expression` as text in hexadecimal. A name in a database with `SQL_ASCII` can have bytes that would fail the whole query.
+pub(crate) fn as_hex(expression: &str) -> String {
+    let encoding = "CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END";
+    format!("encode(convert_to(({expression})::text, ({encoding})::name), 'hex')")
 }
 
 /// The bytes that `encode(…, 'hex')` has returned. It decodes whole WAL segments, so it avoids calls that an unoptimized build would keep.

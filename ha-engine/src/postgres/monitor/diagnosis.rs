@@ -6,12 +6,12 @@ use std::path::Path;
 use dcs_core::{Deadline, chain};
 use futures::future::join_all;
 
-use crate::postgres::client::connection::{SqlError, text_array};
+use crate::postgres::client::connection::{Connection, Row, SqlError, literal, text_array};
 use crate::postgres::client::session::Work;
 use crate::postgres::client::walsender::Walsender;
 use crate::postgres::datadir::volumes;
 use crate::postgres::{LocalPostgres, blocking};
-use crate::types::diagnosis::{Diagnosis, Space, TlsFiles};
+use crate::types::diagnosis::{Diagnosis, PreparedTransaction, Space, TlsFiles};
 use crate::types::observation::Upstream;
 
 /// The functions that `pg_rewind` calls on its source.
@@ -34,7 +34,11 @@ const FAULTS: &str = "\
         WHERE last_failed_time > coalesce(last_archived_time, '-infinity') \
         AND (current_setting('archive_mode') = 'always' OR current_setting('archive_mode') = 'on' AND NOT pg_is_in_recovery()) \
     UNION ALL SELECT 'commit', setting, 0 FROM pg_settings WHERE name = 'synchronous_commit' AND setting IN ('off', 'local') \
+    UNION ALL SELECT 'timezone', current_setting('log_timezone'), 0 \
     UNION ALL SELECT 'certificate', current_setting('ssl_cert_file'), 0 WHERE current_setting('ssl')::boolean";
+
+/// A transaction manager ends a prepared transaction within moments. One from before the server's start has lost its session.
+const IS_FORGOTTEN: &str = "NOT pg_is_in_recovery() AND prepared < greatest(now() - interval '1 min', pg_postmaster_start_time())";
 
 const TLS_FILES: &str = "\
     SELECT name, current_setting(name) FROM unnest('{ssl_cert_file, ssl_key_file, ssl_ca_file, ssl_crl_file}'::text[]) name \
@@ -106,11 +110,35 @@ impl LocalPostgres {
                 Some("hoarding") => found.hoarding_slots.push((subject, row.value(2).unwrap_or_default())),
                 Some("archiver") => found.unarchived = Some(subject),
                 Some("commit") => found.local_commit = Some(subject),
+                Some("timezone") => found.log_timezone = Some(subject),
                 _ => found.certificate = Some(self.data_dir().join(subject)),
             }
         }
+        found.prepared_transactions = prepared_transactions(&mut connection, IS_FORGOTTEN, deadline).await?;
         Ok(found)
     }
+}
+
+/// Those for which the SQL `condition` holds, oldest first.
+pub(crate) async fn prepared_transactions(
+    connection: &mut Connection,
+    condition: &str,
+    deadline: Deadline,
+) -> Result<Vec<PreparedTransaction>, SqlError> {
+    // An identifier has the encoding of its own database, so it is read without a conversion.
+    let sql = format!(
+        "SELECT encode(convert_to(gid, getdatabaseencoding()), 'hex'), database, floor(extract(epoch FROM prepared))::bigint \
+         FROM pg_prepared_xacts WHERE {condition} ORDER BY prepared"
+    );
+    let of_row = |row: &Row| {
+        let prepared = jiff::Timestamp::from_second(row.value(2)?).ok()?;
+        Some(PreparedTransaction {
+            literal: literal(&row.hex_text(0)?).trim_start().to_owned(),
+            database: row.text(1)?.to_owned(),
+            prepared,
+        })
+    };
+    Ok(connection.query(&sql, deadline).await?.iter().filter_map(of_row).collect())
 }
 
 /// The distinct file systems of the data directory, the WAL and the tablespaces. Blocks.

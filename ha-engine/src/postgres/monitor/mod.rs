@@ -1,6 +1,6 @@
 //! Observing the server: the monitoring query, status reports and health probes.
 
-mod diagnosis;
+pub(crate) mod diagnosis;
 pub mod inspect;
 pub(super) mod observe;
 pub(super) mod own_timeline;

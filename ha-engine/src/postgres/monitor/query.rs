@@ -5,6 +5,7 @@ use serde_json::Value;
 
 use crate::postgres::client::connection::Row;
 use crate::types::observation::{Monitor, PrimaryMonitor, STREAMING, SlotObservation, StandbyMonitor};
+use crate::types::wal::CONFLICT_SLOT;
 
 /// Columns of [`positions`], in order.
 mod column {
@@ -44,13 +45,14 @@ fn positions(major: u32) -> String {
     )
 }
 
-/// All slots that may be managed: not temporary ones, nor those that 17 itself copies to standbys.
+/// All slots that may be managed: not temporary ones, those that 17 itself copies to standbys, or PostgreSQL's own.
 pub(crate) fn slots_sql(major: u32) -> String {
     let wal_status = if major >= 130_000 { "wal_status" } else { "NULL AS wal_status" };
     let failover = if major >= 170_000 { " AND NOT failover" } else { "" };
+    let reserved = if major >= 190_000 { format!(" AND slot_name <> '{CONFLICT_SLOT}'") } else { String::new() };
     format!(
         "SELECT slot_name, slot_type, database, plugin, active, xmin, catalog_xmin, restart_lsn, \
-         confirmed_flush_lsn, {wal_status} FROM pg_catalog.pg_replication_slots WHERE NOT temporary{failover}"
+         confirmed_flush_lsn, {wal_status} FROM pg_catalog.pg_replication_slots WHERE NOT temporary{failover}{reserved}"
     )
 }
 

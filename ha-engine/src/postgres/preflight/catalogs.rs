@@ -6,16 +6,19 @@ use std::time::Duration;
 use dcs_core::Deadline;
 use tokio::time::Instant;
 
-use crate::postgres::LocalPostgres;
+use super::{collations, stale_indexes};
 use crate::postgres::client::connection::{Connection, Row, SHORT_OPTIONS, SqlError, Target};
 use crate::postgres::client::session::Work;
 use crate::postgres::config::parameters::Parameters;
+use crate::postgres::datadir::markers::indexes::{self, Entry};
 use crate::postgres::state::DatabaseNeeds;
+use crate::postgres::{LocalPostgres, blocking};
 use crate::settings::value::bool_word;
 use crate::settings::{by_role, is_ignored_slot};
 use crate::types::preflight::{Fault, HbaRule, Preflight, Service};
 
-/// How many databases one preflight visits at most, and for how long. The others count as they were last seen.
+/// How many databases one preflight visits at most, besides those that await a rebuild, and for how long.
+/// The others count as they were last seen.
 const VISITS: usize = 8;
 const VISITING: Duration = Duration::from_millis(700);
 
@@ -49,14 +52,6 @@ const MODES: &str =
 const DATABASES: &str = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
 
 pub(crate) const LIBRARIES: &str = "SELECT DISTINCT probin FROM pg_proc WHERE oid >= 16384 AND probin IS NOT NULL";
-
-/// The collations of columns and indexes, and the one with the database's locale.
-const COLLATIONS: &str = "SELECT collname::text, pg_collation_actual_version(oid) FROM pg_collation WHERE collprovider <> 'd' \
-    AND (oid IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass) \
-    OR lower(collname) = (SELECT lower(replace(datcollate, '-', '')) FROM pg_database WHERE datname = current_database()))";
-/// Since PostgreSQL 15 the database's locale may be ICU's.
-const DEFAULT_COLLATION: &str = " UNION ALL SELECT 'the default of ' || datname, pg_database_collation_actual_version(oid) \
-    FROM pg_database WHERE datname = current_database()";
 
 /// The SQLSTATE of a locale that the system lacks.
 const INVALID_PARAMETER: &str = "22023";
@@ -101,16 +96,19 @@ impl LocalPostgres {
         }
         let names: BTreeSet<String> = session.query(DATABASES, deadline).await?.iter().map(|row| text(row, 0)).collect();
         let mut skipped = names.len();
-        for (name, (_, needs)) in self.visit_databases(&mut session, &names, deadline).await {
+        let outdated = self.outdated_indexes(found).await;
+        found.rebuilds = collations::mismatched_databases(&mut session, deadline).await?;
+        for (name, (_, needs)) in self.visit_databases(&mut session, &names, &outdated, deadline).await {
             let Some(needs) = needs else { continue };
             skipped -= 1;
             found.faults.extend(needs.locale_error.map(|error| (Fault::Sessions, format!("database {name}: {error}"))));
             libraries.extend(needs.libraries);
             service.collations.extend(needs.collations);
+            found.rebuilds.extend(needs.rebuilds);
         }
         if skipped > 0 {
             let why = format!("each check visits {VISITS}, if the agent may log in");
-            found.unchecked.push(format!("the libraries and collations of {skipped} of {} databases: {why}", names.len()));
+            found.unchecked.push(format!("the libraries, collations and indexes of {skipped} of {} databases: {why}", names.len()));
         }
         found.service = Some(service);
         // PostgreSQL 18 looks for an extension's library along `dynamic_library_path`.
@@ -119,22 +117,41 @@ impl LocalPostgres {
         Ok(libraries.iter().map(searched).collect())
     }
 
-    /// Visits those of `names` that were seen longest ago, and returns what is known about all.
+    /// The list that the last major upgrade has left.
+    async fn outdated_indexes(&self, found: &mut Preflight) -> Vec<Entry> {
+        let data_dir = self.data_dir();
+        blocking(move || indexes::read(&data_dir)).await.unwrap_or_else(|error| {
+            found.unchecked.push(format!("the indexes that the last upgrade has named: {error}"));
+            Vec::new()
+        })
+    }
+
+    /// Visits those of `names` that await a rebuild, and then those that were seen longest ago. Returns what is known about all.
     async fn visit_databases(
         &self,
         session: &mut Connection,
         names: &BTreeSet<String>,
+        outdated: &[Entry],
         deadline: Deadline,
     ) -> BTreeMap<String, (Instant, Option<DatabaseNeeds>)> {
         let mut known = self.cached().databases.clone();
         let (own, last_start) = (self.target(), deadline.at_most(VISITING));
         known.retain(|name, _| names.contains(name));
-        let mut due = Vec::from_iter(names);
-        due.sort_by_key(|name| known.get(*name).map(|(seen_at, _)| *seen_at));
-        for name in due.into_iter().take(VISITS) {
+        let listed = BTreeSet::from_iter(outdated.iter().map(|entry| &entry.database));
+        let awaits_rebuild = |name: &&String| match known.get(*name) {
+            Some((_, Some(needs))) => !needs.rebuilds.is_empty(),
+            _ => listed.contains(name),
+        };
+        let mut by_age = Vec::from_iter(names);
+        by_age.sort_by_key(|name| known.get(*name).map(|(seen_at, _)| *seen_at));
+        let (urgent, others): (Vec<_>, Vec<_>) = by_age.into_iter().partition(awaits_rebuild);
+        for name in urgent.into_iter().chain(others.into_iter().take(VISITS)) {
             let target = Target { dbname: name.clone(), ..own.clone() };
-            let elsewhere = async { needs(&mut Connection::open(&target, "Patroni", SHORT_OPTIONS, deadline).await?, deadline).await };
-            let needs = match if target == own { needs(session, deadline).await } else { elsewhere.await } {
+            let elsewhere = async {
+                let mut session = Connection::open(&target, "Patroni", SHORT_OPTIONS, deadline).await?;
+                needs(&mut session, name, outdated, deadline).await
+            };
+            let needs = match if target == own { needs(session, name, outdated, deadline).await } else { elsewhere.await } {
                 Err(SqlError::Connect { code: Some(code), reason: error, .. } | SqlError::Refused { code, message: error })
                     if code == INVALID_PARAMETER || error.contains("locale") =>
                 {
@@ -152,12 +169,13 @@ impl LocalPostgres {
     }
 }
 
-async fn needs(session: &mut Connection, deadline: Deadline) -> Result<DatabaseNeeds, SqlError> {
+async fn needs(session: &mut Connection, database: &str, outdated: &[Entry], deadline: Deadline) -> Result<DatabaseNeeds, SqlError> {
     let libraries = session.query(LIBRARIES, deadline).await?.iter().map(|row| text(row, 0)).collect();
-    let default = if session.server_version >= 150_000 { DEFAULT_COLLATION } else { "" };
-    let rows = session.query(&format!("{COLLATIONS}{default}"), deadline).await?;
-    let collations = rows.iter().filter_map(|row| Some((text(row, 0), row.text(1)?.to_owned()))).collect();
-    Ok(DatabaseNeeds { libraries, collations, locale_error: None })
+    let in_use = collations::in_use(session, deadline).await?;
+    let mut rebuilds = Vec::from_iter(in_use.iter().filter_map(|collation| collation.mismatch(database)));
+    rebuilds.extend(stale_indexes::among(outdated, session, deadline).await?.iter().map(|index| index.rebuild(database)));
+    let collations = in_use.into_iter().filter_map(|collation| Some((collation.name, collation.actual?))).collect();
+    Ok(DatabaseNeeds { libraries, collations, locale_error: None, rebuilds })
 }
 
 fn hba_rule(row: &Row) -> HbaRule {

@@ -1,9 +1,11 @@
 //! Asks PostgreSQL and the operating system whether this server would start, could be promoted, and would serve its clients.
 
 mod catalogs;
+pub(crate) mod collations;
 pub(crate) mod debian;
 mod host;
 mod programs;
+pub(crate) mod stale_indexes;
 pub(super) mod trial;
 mod vet;
 

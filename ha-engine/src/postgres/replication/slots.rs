@@ -3,14 +3,36 @@
 use dcs_core::Deadline;
 use dcs_core::model::Lsn;
 
-use crate::postgres::LocalPostgres;
 use crate::postgres::client::connection::{CONNECT_TIMEOUT, SqlError, literal};
+use crate::postgres::datadir::layout;
 use crate::postgres::monitor::query;
+use crate::postgres::{LocalPostgres, blocking};
 use crate::types::observation::{SlotObservation, Upstream};
 use crate::types::severity::Severity;
 use crate::types::slots::{SlotDrop, SlotPlan};
+use crate::types::wal::CONFLICT_SLOT;
 
 impl LocalPostgres {
+    /// Runs before a start as a standby. A former primary's conflict slot never advances, so with `hot_standby_feedback` it would hold
+    /// back the new primary's vacuum indefinitely. PostgreSQL creates the slot again after a promotion.
+    pub(crate) async fn remove_conflict_slot(&self, major: u32) {
+        if major < 190_000 {
+            return;
+        }
+        let slot = self.data_dir().join("pg_replslot").join(CONFLICT_SLOT);
+        // PostgreSQL removes a directory with this suffix when it starts, and would refuse one that is half removed.
+        let rename = move || {
+            let discarded = slot.with_extension("tmp");
+            layout::remove(&discarded)?;
+            std::fs::rename(&slot, &discarded)
+        };
+        match blocking(rename).await {
+            Ok(()) => tracing::info!("removed the slot {CONFLICT_SLOT}, which only a primary needs"),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) => tracing::warn!("cannot remove the slot {CONFLICT_SLOT}, which can hold back the primary's vacuum: {error}"),
+        }
+    }
+
     /// Begins changes during the first half of the time, so that only a slow server runs into the deadline. The next cycle plans the rest.
     pub(crate) async fn maintain_slots(&self, plan: &SlotPlan, deadline: Deadline) -> Vec<SlotObservation> {
         let begin_until = Deadline::after(deadline.remaining() / 2);

@@ -192,6 +192,7 @@ impl LocalPostgres {
         }
         if matches!(role, Role::Replica | Role::StandbyLeader) {
             self.ensure_recovery_signal().await?;
+            self.remove_conflict_slot(major).await;
         }
         self.look_for_copy().await?;
         self.record_volumes().await;

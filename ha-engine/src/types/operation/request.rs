@@ -3,12 +3,12 @@
 use std::fmt;
 
 use dcs_core::codec::{ScheduleError, parse_schedule};
-use dcs_core::model::Lsn;
+use dcs_core::model::{Lsn, ScheduledTime};
 use serde::{Deserialize, Serialize};
 
 use crate::types::credentials::without_credentials;
 use crate::types::page_format::PageFormat;
-use crate::types::zoned_time;
+use crate::types::zoned_time::ZonedTime;
 
 /// PostgreSQL's limit for the name of a restore point, in bytes.
 const LONGEST_NAME: usize = 63;
@@ -110,6 +110,7 @@ impl fmt::Display for Request {
 #[non_exhaustive]
 pub enum RecoveryTarget {
     /// After the last commit at or before this time, which needs an offset or a zone: `2026-12-18 15:04:05+01`, `2026-12-18 15:04:05 CET`.
+    /// An agent accepts an abbreviation with several meanings only if its server's `log_timezone` uses it at that time.
     Time(String),
     /// Before the first WAL record at or after this position: `0/3000060`.
     Lsn(String),
@@ -148,12 +149,15 @@ impl RecoveryTarget {
 }
 
 fn parse_time(text: &str) -> Result<jiff::Timestamp, String> {
-    let parsed = match parse_schedule(text) {
+    const EXAMPLES: &str = "write it as in `2026-12-18 15:04:05+01` or `2026-12-18 15:04:05 Europe/Berlin`";
+    if let Some(zoned) = ZonedTime::parse(text) {
+        return zoned.resolve(None).map(ScheduledTime::instant);
+    }
+    match parse_schedule(text) {
         Ok(time) => Ok(time.instant()),
-        Err(ScheduleError::NoTimeZone(_)) => Err(format!("the time `{text}` has no time zone")),
-        Err(ScheduleError::NotParsable) => zoned_time::parse(text).unwrap_or_else(|| Err(format!("`{text}` is not a time"))),
-    };
-    parsed.map_err(|error| format!("{error}; write it as in `2026-12-18 15:04:05+01` or `2026-12-18 15:04:05 Europe/Berlin`"))
+        Err(ScheduleError::NoTimeZone(_)) => Err(format!("the time `{text}` has no time zone; {EXAMPLES}")),
+        Err(ScheduleError::NotParsable) => Err(format!("`{text}` is not a time; {EXAMPLES}")),
+    }
 }
 
 /// What the checks of an operation have found.
@@ -227,6 +231,7 @@ mod tests {
         for (given, wanted) in [
             (Time("2026-12-18 15:04:05".into()), "has no time zone"),
             (Time("yesterday".into()), "is not a time"),
+            (Time("2026-07-03 14:30:00 PST".into()), "`PST` is ambiguous"),
             (Time("2026-12-18 15:04:05 CST".into()), "`CST` is ambiguous"),
             (Time("2026-10-25 02:30:00 Europe/Berlin".into()), "is ambiguous"),
             (Time("2026-12-18 15:04:05 Europe/Atlantis".into()), "is not a time zone"),

@@ -13,23 +13,26 @@ use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use dcs_core::Deadline;
 use dcs_core::model::{HistoryLine, Lsn, Timeline};
 
 use self::choice::{Choice, Source, Unreachable};
 use self::method::{ARCHIVE_ERROR, Backup};
-use super::login::{Login, text};
-use super::output::{errors_in, listing};
+use super::login::{Login, QUERY, text};
+use super::output::{errors_in, listing, long_listing};
 use super::progress::{Activity, Progress};
 use super::server::Server;
 use super::swap::Places;
 use super::{Work, replayed_tablespaces, scratch, tree};
 use crate::postgres::config::render;
 use crate::postgres::datadir::wal::Segments;
+use crate::postgres::monitor::diagnosis::prepared_transactions;
 use crate::postgres::process::archive_commands::wal_command;
 use crate::postgres::process::runner::Program;
 use crate::postgres::timeline::lineage::Lineage;
 use crate::postgres::timeline::{history, waldump};
 use crate::postgres::{LocalPostgres, blocking, locked};
+use crate::types::diagnosis::PreparedTransaction;
 use crate::types::operation::request::RecoveryTarget;
 use crate::types::wal::is_segment;
 
@@ -98,6 +101,8 @@ pub(super) struct Recovered {
     replayed: Replayed,
     /// The descriptions of the databases and tablespaces that cannot be used.
     unusable: Vec<String>,
+    /// The transactions that were prepared at the target, and still are.
+    prepared: Vec<PreparedTransaction>,
     /// If set, the data of a new cluster lack commits, and the recovery must be repeated along this timeline.
     pub(super) timeline_at_target: Option<Timeline>,
 }
@@ -157,7 +162,8 @@ impl Recovery<'_> {
         let (timeline, lines) = self.history().await?;
         let end = lines.last().context("the recovery has begun no timeline")?.lsn;
         let unusable = unusable.into_iter().map(|unusable| unusable.description).collect();
-        Ok(Recovered { timeline, end, replayed, unusable, timeline_at_target })
+        let prepared = prepared_transactions(&mut self.server.login().connect(None).await?, "true", Deadline::after(QUERY)).await?;
+        Ok(Recovered { timeline, end, replayed, unusable, prepared, timeline_at_target })
     }
 
     async fn replay(&self, backup: &Backup, stop: Stop) -> Result<(Replayed, Vec<Unusable>)> {
@@ -422,7 +428,14 @@ impl Recovered {
     pub(super) fn notes(&self) -> Vec<String> {
         let Self { timeline, end, .. } = self;
         let summary = format!("the recovery reached the target at {end}, with {}, and began timeline {timeline}", self.last_commit());
-        [summary].into_iter().chain(self.unusable_note()).collect()
+        [summary].into_iter().chain(self.unusable_note()).chain(self.prepared_note()).collect()
+    }
+
+    /// Only the transaction manager knows their outcome, and it has probably forgotten them.
+    fn prepared_note(&self) -> Option<String> {
+        let names = Vec::from_iter(self.prepared.iter().map(|it| format!("{} in {}", it.literal, it.database)));
+        let what = "these prepared transactions come back, and keep their locks until you run COMMIT PREPARED or ROLLBACK PREPARED";
+        long_listing(what, &names)
     }
 
     pub(super) fn last_commit(&self) -> String {

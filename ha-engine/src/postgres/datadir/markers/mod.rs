@@ -4,6 +4,7 @@
 
 pub(crate) mod bootstrap;
 pub(crate) mod failures;
+pub(crate) mod indexes;
 pub(crate) mod operation;
 pub(crate) mod promotion;
 pub(crate) mod rewind;
@@ -28,6 +29,7 @@ pub(crate) enum Marker {
     Promotion,
     Cutover,
     Failures,
+    Indexes,
 }
 
 impl Marker {
@@ -43,6 +45,7 @@ impl Marker {
             Self::Failures => layout::beside(&data_dir, "retries"),
             Self::Clone => data_dir.join("quorate.copied"),
             Self::Store => data_dir.join("quorate.store"),
+            Self::Indexes => data_dir.join(indexes::FILE),
             Self::Promotion => data_dir.join("quorate.promoting"),
         }
     }
