@@ -11,14 +11,28 @@ use crate::cluster::Builder;
 use crate::poll::{self, WAIT_TIMEOUT};
 use crate::{Cluster, Node, pgbackrest, postgres, settings};
 
-/// Optional storage that the nodes have in addition to their data directories.
+/// What the nodes have beyond a new data directory.
 #[derive(Clone, Copy, Debug)]
 pub struct Extras {
     /// A tablespace and a WAL directory, at a different path on each node.
     pub volumes: bool,
     /// An archive and a restore method with pgBackRest.
     pub archive: bool,
+    /// Transaction and multixact IDs above 2^31.
+    pub old_history: bool,
 }
+
+/// Runs `initdb` with the arguments after the first two, and advances the counters in two jumps, each to the first ID of a file.
+const OLD_HISTORY: &str = r#"set -e
+PATH=$0:$PATH data=$1; shift
+initdb --no-sync -U postgres "$@" "$data"
+for file in 1400 2800; do
+  id=$((file << 20))
+  pg_resetwal -x $id -m $id,$id "$data"
+  truncate -s 256K "$data/pg_xact/$(printf %04X $file)"
+  for size in 65536 32768; do truncate -s 256K "$data/pg_multixact/offsets/$(printf %04X $((id / size)))"; done
+  for database in template0 template1 postgres; do echo 'VACUUM FREEZE' | postgres --single -F -D "$data" $database; done
+done"#;
 
 /// Returns a pgBackRest command line. Debian stable's version does not support PostgreSQL 18, so upgradable nodes use a newer one.
 #[must_use]
@@ -79,10 +93,27 @@ fn settings_of(cluster: &Cluster, node: &Node, extras: Extras) -> Result<Value> 
     script.extend(extras.volumes.then(|| format!(" && psql \"$0\" -c \"CREATE TABLESPACE space LOCATION '{}'\"", space(node))));
     script.extend(extras.archive.then(|| format!(" && {}", backrest(node, "stanza-create"))));
     patch["bootstrap"]["post_bootstrap"] = format!("sh -c '{}'", script.replace('\'', r"'\''")).into();
+    if extras.old_history {
+        let settings = node.settings();
+        let options =
+            patch["bootstrap"]["initdb"].as_array().or(settings["bootstrap"]["initdb"].as_array()).context("no initdb options")?;
+        let [programs, data] = ["bin_dir", "data_dir"].map(|key| settings["postgresql"][key].as_str().unwrap_or_default().to_owned());
+        let options = Vec::from_iter(options.iter().filter_map(initdb_argument)).join(" ");
+        let command = format!("sh -c '{}' {programs} {data} {options}", OLD_HISTORY.replace('\'', r"'\''"));
+        settings::merge(&mut patch, &json!({"bootstrap": {"method": "old", "old": {"command": command, "no_params": true}}}));
+    }
     if node.name != cluster.nodes()[0].name {
         patch["bootstrap"] = Value::Null;
     }
     Ok(patch)
+}
+
+/// An entry of `bootstrap.initdb` as an argument.
+fn initdb_argument(entry: &Value) -> Option<String> {
+    let Some((name, value)) = entry.as_object().and_then(|option| option.iter().next()) else {
+        return Some(format!("--{}", entry.as_str()?));
+    };
+    Some(format!("--{name}={}", value.as_str()?))
 }
 
 /// Takes a backup, waits for the next second, and returns the primary. pgBackRest compares times in seconds.

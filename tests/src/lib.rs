@@ -34,6 +34,7 @@ pub mod postgres;
 pub mod process;
 pub mod proxy;
 pub mod sandbox;
+pub mod searches;
 pub mod settings;
 pub mod shared_memory;
 pub mod skip;

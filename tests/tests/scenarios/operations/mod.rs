@@ -3,6 +3,7 @@
 mod adopted;
 mod catch_up;
 mod kills;
+mod rehearsal;
 mod released;
 mod replication;
 mod restore;
@@ -49,10 +50,10 @@ async fn reconfigure(cluster: &Cluster, node: &Node, patch: &serde_json::Value) 
     cluster.ctl(&["reload", "demo", "--force", "--wait"]).await?.success().map(drop)
 }
 
-const PLAIN: Extras = Extras { volumes: false, archive: false };
+const PLAIN: Extras = Extras { volumes: false, archive: false, old_history: false };
 const VOLUMES: Extras = Extras { volumes: true, ..PLAIN };
 const ARCHIVE: Extras = Extras { archive: true, ..PLAIN };
-const EVERYTHING: Extras = Extras { volumes: true, archive: true };
+const EVERYTHING: Extras = Extras { volumes: true, ..ARCHIVE };
 
 /// Waits until every running node has exactly these `notes`, on the major `version`.
 async fn eventually_all_have(cluster: &Cluster, version: u32, notes: &str) -> Result<()> {

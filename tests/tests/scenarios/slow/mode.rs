@@ -112,7 +112,8 @@ async fn backup_takes_several_ttl() -> Result<()> {
         return Ok(());
     }
     slow::scope(async {
-        let cluster = cutovers::start(Cluster::builder().members(1).long_ttl(), Extras { volumes: false, archive: true }).await?;
+        let cluster =
+            cutovers::start(Cluster::builder().members(1).long_ttl(), Extras { volumes: false, archive: true, old_history: false }).await?;
         only(&cluster, &[])?;
         ensure!(cluster.is_in_slow_mode());
         cluster.leader().await?.slow(Slow::BaseBackups)?;

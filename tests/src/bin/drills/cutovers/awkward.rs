@@ -1,5 +1,6 @@
 //! A cluster with everything that makes a cutover hard: it is a publisher and a subscriber, and has a writing background worker, event
-//! triggers, an unlogged table, large objects, a tablespace and a separate WAL directory.
+//! triggers, an unlogged table, large objects, a tablespace, a separate WAL directory, transaction IDs above 2^31, and indexes
+//! whose rules differ between versions.
 
 use std::time::Duration;
 
@@ -9,13 +10,16 @@ use tests::checker::Pace;
 use tests::cutovers::{self, Extras};
 use tests::postgres::{self, Server};
 use tests::settings::Times;
-use tests::{Cluster, StoreKind, outside};
+use tests::{Cluster, StoreKind, outside, searches};
 use tokio::task::JoinSet;
 
 use super::choices::Choices;
 use crate::verify::eventually_returns;
 
-pub(super) const DATABASES: [&str; 2] = ["postgres", "app"];
+pub(super) const DATABASES: [&str; 3] = ["postgres", "app", SEARCH];
+
+/// The database with the indexes of [`searches`].
+pub(super) const SEARCH: &str = "search";
 
 const STOCK: &str = "CREATE TABLE stock (id int PRIMARY KEY, n int)";
 
@@ -58,12 +62,14 @@ impl Awkward {
         let pace = Pace { rows: Duration::from_millis(50), samples: Some(Duration::from_millis(500)) };
         let builder = Cluster::builder().store(store).times(Times::steady()).pace(pace).keep_if_failed().postgres_in(&old);
         let mut cluster =
-            cutovers::start(builder.dynamic(&choices.dynamic()).local(&local), Extras { volumes: true, archive: true }).await?;
+            cutovers::start(builder.dynamic(&choices.dynamic()).local(&local), Extras { volumes: true, archive: true, old_history: true })
+                .await?;
         cluster.begin_checking().await?;
         let partner = outside::create(&cluster, "partner").await?;
         let primary = cluster.leader().await?;
         primary.execute("CREATE DATABASE app").await?;
         postgres::execute_in(&primary.postgres, "app", APPLICATION).await?;
+        searches::create(&primary.postgres, SEARCH, choices.provider.1).await?;
         // A rewritten catalog has a file number like that of a table.
         postgres::execute_in(&primary.postgres, "app", "VACUUM FULL pg_class, pg_largeobject_metadata").await?;
         if choices.from >= 17 {

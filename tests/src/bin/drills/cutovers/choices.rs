@@ -4,10 +4,13 @@ use std::fmt;
 
 use fastrand::Rng;
 use serde_json::{Value, json};
+use tests::searches;
 
 use super::Kind;
 
 const VERSIONS: [u32; 7] = [13, 14, 15, 16, 17, 18, 19];
+
+const PROVIDERS: [(&str, &str); 3] = [("libc", searches::LIBC), ("ICU", searches::ICU), ("builtin", searches::BUILTIN)];
 
 /// The prefixes of the step names that the agents log, on the primary and on a standby.
 const UPGRADE_STEPS: [&str; 6] =
@@ -36,6 +39,8 @@ pub(super) struct Choices {
     has_raised_limits: bool,
     is_quorum: bool,
     pub(super) kill: Option<Kill>,
+    /// The name and the options of the locale provider of the database with the searches.
+    pub(super) provider: (&'static str, &'static str),
 }
 
 fn one_of<T: Copy>(random: &mut Rng, items: &[T]) -> T {
@@ -65,6 +70,8 @@ impl Choices {
             has_raised_limits: random.bool(),
             is_quorum: random.bool(),
             kill: (random.u8(..4) > 0).then_some(kill),
+            // The earlier builds from `scripts/install-servers` lack ICU.
+            provider: one_of(random, if VERSIONS[first] >= 17 { &PROVIDERS } else { &PROVIDERS[..1] }),
         }
     }
 
@@ -101,7 +108,7 @@ impl Choices {
 
 impl fmt::Display for Choices {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} to {}, {}, {} MB segments", self.from, self.to, self.encoding, self.segment_megabytes)?;
+        write!(f, "{} to {}, {}, {}, {} MB segments", self.from, self.to, self.encoding, self.provider.0, self.segment_megabytes)?;
         let flags = [(self.has_checksums, "checksums"), (self.has_group_access, "group access"), (self.has_raised_limits, "raised limits")];
         for (_, name) in flags.into_iter().chain([(self.is_quorum, "quorum")]).filter(|(applies, _)| *applies) {
             write!(f, ", {name}")?;

@@ -79,11 +79,13 @@ pub(crate) async fn drill(kind: Kind, store: StoreKind, seed: u64) -> Result<Str
     for database in awkward::DATABASES {
         postgres::execute_in(&site.cluster.leader().await?.postgres, database, "ALTER EXTENSION amcheck UPDATE").await?;
     }
+    let rebuilt = verdict::rebuild_outdated_indexes(&site.cluster).await?;
+    ensure!(kind == Kind::Upgrade || rebuilt == 0, "a restore has outdated {rebuilt} indexes");
     verdict::every_node_is_sound(&site.cluster, &at_target).await.context("after the operation")?;
     let primary = site.cluster.leader().await?;
     ensure!(cutovers::major(primary).await? == choices.to);
     ensure!(primary.ask(&ledger).await? == ledger_at_target, "the checker's earlier rows have changed");
-    summary.push(format!("succeeded; {}", verdict::no_consumer_skips(&site).await?));
+    summary.push(format!("succeeded; {rebuilt} indexes rebuilt, {}", verdict::no_consumer_skips(&site).await?));
 
     primary.kill().await?;
     site.cluster.eventually_leader_other_than(primary).await?;

@@ -9,9 +9,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use tests::poll::{self, WAIT_TIMEOUT};
 use tests::postgres::{self, Server};
-use tests::{Cluster, cutovers};
+use tests::{Cluster, cutovers, searches};
 
-use super::awkward::{Awkward, DATABASES};
+use super::awkward::{Awkward, DATABASES, SEARCH};
 use crate::verify::eventually_returns;
 
 /// Lists the tables to compare. It omits unlogged tables, which a standby cannot read, and the checker's, which keep changing.
@@ -19,7 +19,7 @@ const TABLES: &str = "SELECT string_agg(oid::regclass::text, ' ') FROM pg_class 
     AND (relnamespace = 'public'::regnamespace AND relname NOT IN ('ledger', 'probes') OR relname = 'pg_largeobject')";
 
 /// The tables that receive writes during a drill.
-const BUSY: [&str; 5] = ["postgres.stock", "postgres.ticks", "postgres.ticking", "app.logins", "app.changes"];
+const BUSY: [&str; 6] = ["postgres.stock", "postgres.ticks", "postgres.ticking", "app.logins", "app.changes", "search.articles"];
 
 /// The row count and checksum of each table.
 pub(super) type Checksums = BTreeMap<String, String>;
@@ -54,6 +54,8 @@ pub(super) async fn every_node_is_sound(cluster: &Cluster, expected: &Checksums)
             let (own, theirs) = (checksums(&node.postgres).await?, checksums(leader).await?);
             ensure!(own == theirs, "{own:?} instead of {theirs:?}");
             ensure!(postgres::ask(&node.postgres, &ledger).await? == postgres::ask(leader, &ledger).await?, "the ledgers differ");
+            let missed = searches::misses(&node.postgres, SEARCH).await?;
+            ensure!(missed.is_empty(), "these indexes miss rows: {missed:?}");
             Ok(())
         })
         .await?;
@@ -63,6 +65,20 @@ pub(super) async fn every_node_is_sound(cluster: &Cluster, expected: &Checksums)
         ensure!(found.get(table) == Some(checksum), "{table} is {:?} instead of {checksum}", found.get(table));
     }
     amcheck(cluster).await
+}
+
+/// Runs the commands that `quoratectl check` gives for outdated indexes, and no others. Returns their number.
+pub(super) async fn rebuild_outdated_indexes(cluster: &Cluster) -> Result<usize> {
+    let outdated = poll::until("check has examined the leader's databases", WAIT_TIMEOUT, async || {
+        let report = cluster.leader().await?.get("/diagnostics?fresh=true").await?.body;
+        ensure!(!report.contains("not checked: the libraries,") && !report.contains("not checked: its access rules"), "{report}");
+        searches::findings(cluster, "index.outdated").await
+    })
+    .await?;
+    for (_, fix) in &outdated {
+        searches::follow(&cluster.leader().await?.postgres, fix).await?;
+    }
+    Ok(outdated.len())
 }
 
 /// Runs `pg_amcheck`. It retries only after a server restart, because a rejoined standby restarts once more to copy the logical slot.
