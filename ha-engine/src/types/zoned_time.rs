@@ -24,7 +24,7 @@ impl ZonedTime {
         if parse_schedule(text) != Err(ScheduleError::NotParsable) {
             return None;
         }
-        let (local, zone) = text.trim().rsplit_once(' ')?;
+        let (local, zone) = text.trim().rsplit_once(' ').filter(|(_, zone)| zone.starts_with(char::is_alphabetic))?;
         let Err(ScheduleError::NoTimeZone(local)) = parse_schedule(local) else { return None };
         Some(Self { local, zone: zone.to_owned() })
     }
@@ -175,7 +175,15 @@ mod tests {
 
     #[test]
     fn offsets_and_local_times_are_left_to_the_other_parser() {
-        for text in ["2026-07-03 14:30 UTC", "2026-07-03 14:30 -08", "2026-07-03 2:30 PM", "2026-07-03 14:30", "last week", ""] {
+        for text in [
+            "2026-07-03 14:30 UTC",
+            "2026-07-03 14:30 -08",
+            "2026-07-03 2:30 PM",
+            "2026-07-03 14:30",
+            "2026-07-03 14:30:60",
+            "last week",
+            "",
+        ] {
             assert!(ZonedTime::parse(text).is_none(), "{text}");
         }
     }

@@ -59,8 +59,13 @@ impl Counters {
         parse().context("cannot read the transaction counters")
     }
 
-    /// Starts `copy`, which `initdb` has just created, with these counters.
-    pub(super) async fn start(self, copy: &Server, cancel: &Cancel) -> Result<()> {
+    /// Starts `copy`, which `initdb` has just created, with these counters. It will be upgraded to the version `to`.
+    pub(super) async fn start(self, copy: &Server, to: u32, cancel: &Cancel) -> Result<()> {
+        if copy.programs.major() < WIDE_OFFSETS && to >= WIDE_OFFSETS {
+            let (data, count) = (copy.data.clone(), self.next_multixact.wrapping_sub(self.oldest_multixact));
+            let room = blocking(move || ensure_room(&data, u64::from(count) * 8)).await;
+            room.with_context(|| format!("pg_upgrade writes all {count} multixacts again"))?;
+        }
         // The last rows that `initdb` writes are not frozen, and could appear to come from the future.
         copy.start_for_upgrade(cancel).await?;
         copy.login().query(None, "VACUUM FREEZE").await?;
@@ -89,8 +94,6 @@ impl Counters {
 
     /// Creates the files that the server and `pg_upgrade` read for these IDs. They are sparse, so no multixact has members. Blocks.
     fn create_segments(self, data: &Path, major: u32) -> Result<()> {
-        // An upgrade to 19 writes each offset again.
-        ensure_room(data, u64::from(self.next_multixact.wrapping_sub(self.oldest_multixact)) * 8)?;
         let bytes = self.block_size * PAGES_PER_SEGMENT;
         let create = |directory: &str, number: u32| {
             let path = data.join(directory).join(format!("{number:04X}"));

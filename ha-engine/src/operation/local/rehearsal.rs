@@ -146,7 +146,7 @@ impl Node {
         let (upgraded, created): (&[Slot], &[Slot]) = if copy.programs.major() >= KEEPS_SLOTS { (&slots, &[]) } else { (&[], &slots) };
         let baseline = Baseline::of(&self.postgres).await?;
         conversion.initdb(copy, cancel).await?;
-        Counters::of(&Login::of(&self.postgres)).await?.start(copy, cancel).await?;
+        Counters::of(&Login::of(&self.postgres)).await?.start(copy, conversion.new.programs.major(), cancel).await?;
         self.copy_schema(copy, cancel).await?;
         consumers::create(&copy.login(), upgraded).await?;
         let catalogs = BTreeSet::from_iter(copy.login().everywhere(super::tables::REWRITTEN_CATALOGS).await?);

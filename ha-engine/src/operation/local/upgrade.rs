@@ -17,7 +17,7 @@ use super::output::listing;
 use super::progress::Activity;
 use super::scratch::{self, POLL};
 use super::tables::{REWRITTEN_CATALOGS, Snapshot};
-use super::{Converted, Node, Work, bundle, swap, tree};
+use super::{Converted, Node, Work, archiver, bundle, swap, tree};
 use crate::cancel::Cancel;
 use crate::postgres::client::connection::Connection;
 use crate::postgres::datadir::wal;
@@ -73,6 +73,10 @@ impl Node {
     pub(crate) async fn await_wal_readers(&self, prepared: &Prepared, cancel: &Cancel) -> Result<()> {
         while let Some(files) = self.watch_archiver().await?.into_result()? {
             tracing::info!("waiting for the archiver, which has {files} files left");
+        }
+        // A short backlog can still have a file that takes long, or on which the archiver fails.
+        if let Some(file) = self.await_archiver(archiver::NEEDED).await? {
+            archiver::Backlog::Stalled(file).into_result()?;
         }
         let mut connection = Login::of(&self.postgres).connect(None).await?;
         let mut connected = consumers::slots(&mut connection).await?;

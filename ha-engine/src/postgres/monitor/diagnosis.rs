@@ -6,7 +6,7 @@ use std::path::Path;
 use dcs_core::{Deadline, chain};
 use futures::future::join_all;
 
-use crate::postgres::client::connection::{Connection, Row, SqlError, literal, text_array};
+use crate::postgres::client::connection::{Connection, Row, SqlError, from_hex, literal, text_array};
 use crate::postgres::client::session::Work;
 use crate::postgres::client::walsender::Walsender;
 use crate::postgres::datadir::volumes;
@@ -125,20 +125,27 @@ pub(crate) async fn prepared_transactions(
     condition: &str,
     deadline: Deadline,
 ) -> Result<Vec<PreparedTransaction>, SqlError> {
-    // An identifier has the encoding of its own database, so it is read without a conversion.
+    // An identifier has the encoding of its own database. This cast is the only way to its bytes that does not validate them.
+    let bytes = r"replace(gid, E'\\', E'\\\\')::bytea";
     let sql = format!(
-        "SELECT encode(convert_to(gid, getdatabaseencoding()), 'hex'), database, floor(extract(epoch FROM prepared))::bigint \
-         FROM pg_prepared_xacts WHERE {condition} ORDER BY prepared"
+        "SELECT encode({bytes}, 'hex'), database, floor(extract(epoch FROM prepared))::bigint FROM pg_prepared_xacts \
+         WHERE {condition} ORDER BY prepared"
     );
     let of_row = |row: &Row| {
         let prepared = jiff::Timestamp::from_second(row.value(2)?).ok()?;
-        Some(PreparedTransaction {
-            literal: literal(&row.hex_text(0)?).trim_start().to_owned(),
-            database: row.text(1)?.to_owned(),
-            prepared,
-        })
+        Some(PreparedTransaction { literal: literal_of(&from_hex(row.text(0)?)?), database: row.text(1)?.to_owned(), prepared })
     };
     Ok(connection.query(&sql, deadline).await?.iter().filter_map(of_row).collect())
+}
+
+/// A literal that has these bytes in their own database, and survives being printed on one line.
+fn literal_of(bytes: &[u8]) -> String {
+    let is_plain = |text: &&str| !text.contains(char::is_control) && !text.contains("  ");
+    if let Some(text) = std::str::from_utf8(bytes).ok().filter(is_plain) {
+        return literal(text).trim_start().to_owned();
+    }
+    let escaped = |byte: &u8| if byte.is_ascii_alphanumeric() { char::from(*byte).to_string() } else { format!("\\x{byte:02x}") };
+    format!("E'{}'", String::from_iter(bytes.iter().map(escaped)))
 }
 
 /// The distinct file systems of the data directory, the WAL and the tablespaces. Blocks.

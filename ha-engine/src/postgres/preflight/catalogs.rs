@@ -48,13 +48,26 @@ const SLOTS: &str = "SELECT slot_name, database, plugin FROM pg_replication_slot
 const MODES: &str =
     "SELECT current_setting('archive_mode') <> 'off', current_setting('ssl')::boolean, current_setting('shared_preload_libraries')";
 
-/// A session in a template would make `CREATE DATABASE` wait.
-const DATABASES: &str = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
+const DATABASES: &str = "SELECT datname, datistemplate FROM pg_database WHERE datallowconn AND datconnlimit <> -2";
 
 pub(crate) const LIBRARIES: &str = "SELECT DISTINCT probin FROM pg_proc WHERE oid >= 16384 AND probin IS NOT NULL";
 
 /// The SQLSTATE of a locale that the system lacks.
 const INVALID_PARAMETER: &str = "22023";
+
+#[derive(Clone, Copy, Debug)]
+struct Database {
+    is_template: bool,
+    /// Whether the last upgrade has found an outdated index in it.
+    is_listed: bool,
+}
+
+/// A session in a template makes `CREATE DATABASE` wait, so one is visited only while it awaits a rebuild.
+fn databases(rows: &[Row], outdated: &[Entry]) -> BTreeMap<String, Database> {
+    let listed = BTreeSet::from_iter(outdated.iter().map(|entry| &entry.database));
+    let all = rows.iter().map(|row| (text(row, 0), Database { is_template: row.flag(1), is_listed: listed.contains(&text(row, 0)) }));
+    all.filter(|(_, database)| database.is_listed || !database.is_template).collect()
+}
 
 impl LocalPostgres {
     /// Adds the files' parameters to `values`, and returns the libraries that the databases and slots need.
@@ -94,9 +107,9 @@ impl LocalPostgres {
             service.lacks_archive_command = is_empty("archive_command") && is_empty("archive_library");
             service.is_read_only = values.get("default_transaction_read_only").and_then(bool_word) == Some(true);
         }
-        let names: BTreeSet<String> = session.query(DATABASES, deadline).await?.iter().map(|row| text(row, 0)).collect();
-        let mut skipped = names.len();
         let outdated = self.outdated_indexes(found).await;
+        let names = databases(&session.query(DATABASES, deadline).await?, &outdated);
+        let mut skipped = names.len();
         found.rebuilds = collations::mismatched_databases(&mut session, deadline).await?;
         for (name, (_, needs)) in self.visit_databases(&mut session, &names, &outdated, deadline).await {
             let Some(needs) = needs else { continue };
@@ -130,22 +143,22 @@ impl LocalPostgres {
     async fn visit_databases(
         &self,
         session: &mut Connection,
-        names: &BTreeSet<String>,
+        names: &BTreeMap<String, Database>,
         outdated: &[Entry],
         deadline: Deadline,
     ) -> BTreeMap<String, (Instant, Option<DatabaseNeeds>)> {
         let mut known = self.cached().databases.clone();
         let (own, last_start) = (self.target(), deadline.at_most(VISITING));
-        known.retain(|name, _| names.contains(name));
-        let listed = BTreeSet::from_iter(outdated.iter().map(|entry| &entry.database));
-        let awaits_rebuild = |name: &&String| match known.get(*name) {
+        known.retain(|name, _| names.contains_key(name));
+        let awaits_rebuild = |(name, kind): &(&String, &Database)| match known.get(*name) {
             Some((_, Some(needs))) => !needs.rebuilds.is_empty(),
-            _ => listed.contains(name),
+            _ => kind.is_listed,
         };
         let mut by_age = Vec::from_iter(names);
-        by_age.sort_by_key(|name| known.get(*name).map(|(seen_at, _)| *seen_at));
+        by_age.sort_by_key(|(name, _)| known.get(*name).map(|(seen_at, _)| *seen_at));
         let (urgent, others): (Vec<_>, Vec<_>) = by_age.into_iter().partition(awaits_rebuild);
-        for name in urgent.into_iter().chain(others.into_iter().take(VISITS)) {
+        let routine = others.into_iter().filter(|(_, kind)| !kind.is_template).take(VISITS);
+        for (name, _) in urgent.into_iter().chain(routine) {
             let target = Target { dbname: name.clone(), ..own.clone() };
             let elsewhere = async {
                 let mut session = Connection::open(&target, "Patroni", SHORT_OPTIONS, deadline).await?;

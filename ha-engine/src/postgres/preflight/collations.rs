@@ -36,9 +36,9 @@ pub(crate) struct Collation {
 }
 
 impl Collation {
-    /// The same in every major version.
-    pub(crate) fn key(&self) -> &str {
-        self.sql_name.as_deref().filter(|_| !self.is_default).unwrap_or_default()
+    /// Identifies it in every major version. `None` stands for the database's own, which has a name only before version 15.
+    pub(crate) fn key(&self) -> Option<String> {
+        self.sql_name.clone().filter(|_| !self.is_default)
     }
 
     /// The version under which the existing indexes are valid.
@@ -50,7 +50,7 @@ impl Collation {
     pub(super) fn mismatch(&self, database: &str) -> Option<Rebuild> {
         let name = self.sql_name.as_ref()?;
         let subject = format!("the collation {name} in the database {database}");
-        mismatch(database, &subject, &format!("COLLATION {name}"), self.recorded.as_deref(), self.actual.as_deref())
+        mismatch(database, &subject, &format!("ALTER COLLATION {name} REFRESH VERSION"), self.recorded.as_deref(), self.actual.as_deref())
     }
 }
 
@@ -93,21 +93,22 @@ pub(super) async fn mismatched_databases(session: &mut Connection, deadline: Dea
     let of_row = |row: &Row| {
         let database = row.text(0)?;
         let subject = format!("the collation of the database {database}");
-        mismatch(database, &subject, &format!("DATABASE {}", identifier(database)), row.text(1), row.text(2))
+        let refresh = format!("ALTER DATABASE {} REFRESH COLLATION VERSION", identifier(database));
+        mismatch(database, &subject, &refresh, row.text(1), row.text(2))
     };
     Ok(session.query(&sql, deadline).await?.iter().filter_map(of_row).collect())
 }
 
-/// `object` is what `ALTER` calls the `subject`.
-fn mismatch(database: &str, subject: &str, object: &str, recorded: Option<&str>, actual: Option<&str>) -> Option<Rebuild> {
+/// `refresh` is the statement that records the actual version of the `subject`.
+fn mismatch(database: &str, subject: &str, refresh: &str, recorded: Option<&str>, actual: Option<&str>) -> Option<Rebuild> {
     let recorded = recorded.filter(|recorded| Some(*recorded) != actual)?;
+    let reindex = format!("REINDEX DATABASE {}", identifier(database));
+    let remedy = match actual {
+        Some(_) => format!("in the database {database}, rebuild the indexes on text, as with `{reindex}`, and then run `{refresh}`"),
+        // PostgreSQL refuses to refresh a version to none.
+        None => format!("return to the former C library, or move the database {database} to a new one with pg_dump"),
+    };
     let actual = actual.unwrap_or("none");
-    // `REINDEX ... CONCURRENTLY` skips the indexes of exclusion constraints.
-    let remedy = format!(
-        "in the database {database}, rebuild the indexes on text, as with `REINDEX DATABASE {}`, and then run `ALTER {object} REFRESH {}VERSION`",
-        identifier(database),
-        if object.starts_with("DATABASE") { "COLLATION " } else { "" },
-    );
     let cause = format!("{subject} had version {recorded}, and the system provides {actual}, so indexes on text may give wrong results");
     Some(Rebuild { kind: RebuildKind::Collation, cause, remedy })
 }

@@ -35,21 +35,20 @@ pub(crate) async fn among(entries: &[Entry], session: &mut Connection, deadline:
     let array = |field: fn(&Entry) -> String| Vec::from_iter(entries.iter().map(field)).join(",");
     let sql = format!(
         "SELECT position - 1, {}, {}, indisexclusion, {}, {} \
-         FROM unnest('{{{}}}'::oid[], '{{{}}}'::oid[], '{{{}}}'::int2[]) WITH ORDINALITY entry(index, filenode, number, position) \
-         JOIN pg_class c ON c.oid = index AND relfilenode = filenode JOIN pg_index ON indexrelid = index \
+         FROM unnest('{{{}}}'::oid[], '{{{}}}'::int2[]) WITH ORDINALITY entry(filenode, number, position) \
+         JOIN pg_class c ON relfilenode = filenode JOIN pg_index ON indexrelid = c.oid \
          LEFT JOIN pg_attribute stored ON attrelid = indrelid AND attnum = number ORDER BY position",
         as_hex("indexrelid::regclass"),
         as_hex("indrelid::regclass"),
         as_hex("quote_ident(attname)"),
         as_hex(INPUT),
-        array(|entry| entry.oid.to_string()),
         array(|entry| entry.filenode.to_string()),
         array(|entry| entry.column.to_string()),
     );
     let mut found = BTreeMap::<u32, StaleIndex>::new();
     for row in session.query(&sql, deadline).await? {
         let Some(entry) = row.value(0).and_then(|position: usize| entries.get(position)) else { continue };
-        let index = found.entry(entry.oid).or_default();
+        let index = found.entry(entry.filenode).or_default();
         // The copies of a database have the same entries.
         if index.entries.iter().any(|known| known.column == entry.column) {
             continue;

@@ -16,6 +16,15 @@ use super::{
 
 const OUTDATED: &str = "index.outdated";
 
+const INDIRECT: &str = "CREATE EXTENSION unaccent; CREATE EXTENSION ltree; CREATE DOMAIN document AS tsvector; \
+    CREATE FUNCTION strip(text) RETURNS text IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN public.unaccent($1); END'; \
+    CREATE FUNCTION key(text) RETURNS text IMMUTABLE LANGUAGE sql RETURN lower(public.strip($1)); \
+    CREATE FUNCTION harmless(text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT md5($1)'; \
+    CREATE TABLE t (s varchar(50), language oid, words document, path ltree, code char(3)) PARTITION BY LIST (code); \
+    CREATE TABLE t1 PARTITION OF t DEFAULT; CREATE INDEX ON t USING gist (path); CREATE INDEX nested ON t1 (key(s)); \
+    CREATE INDEX by_language ON t1 USING gin ((to_tsvector('simple', s) || to_tsvector(language::regconfig, s))); \
+    CREATE INDEX of_domain ON t1 USING gin (words); CREATE INDEX ON t1 (harmless(s)); CREATE INDEX ON t (code, lower(s))";
+
 async fn upgrade(cluster: &Cluster, to: &str, option: &str) -> Result<tests::process::Finished> {
     cluster.ctl(&["upgrade-postgres", "demo", "--to", to, option]).await
 }
@@ -47,17 +56,24 @@ async fn outdated_indexes_are_reported_until_they_are_rebuilt(store: StoreKind) 
         ensure!(misses(primary, database).await?.is_empty());
         expected.extend(outdated.split(' ').map(|index| format!("public.{index} in the database {database}")));
     }
+    postgres::execute_in(primary, "icu", "CREATE TABLE tags (tag varchar(50)); CREATE INDEX ON tags USING gin (tag gin_trgm_ops)").await?;
+    expected.push("public.tags_tag_idx in the database icu".to_owned());
     // Bytes that are no UTF-8 must not fail the upgrade.
     postgres::execute(primary, "CREATE DATABASE bytes TEMPLATE template0 ENCODING 'SQL_ASCII' LOCALE 'C'").await?;
     let bytes = r"CREATE TABLE t (s text); DO $$ BEGIN EXECUTE format('CREATE INDEX %I ON t (s) WHERE s <> %1$L', E'\344'); END $$";
     postgres::execute_in(primary, "bytes", bytes).await?;
+
+    // A template with indirect uses of the same rules, and with indexes that merely resemble them.
+    postgres::execute(primary, &format!("CREATE DATABASE tenant TEMPLATE template0 IS_TEMPLATE true {LIBC}")).await?;
+    postgres::execute_in(primary, "tenant", INDIRECT).await?;
+    expected.extend(["nested", "by_language", "of_domain", "t1_path_idx"].map(|index| format!("public.{index} in the database tenant")));
 
     let checked = upgrade(&cluster, "18", "--check").await?.success()?;
     ensure!(expected.iter().all(|name| checked.contains(&name.replace("the database ", ""))), "{checked}");
     ensure!(checked.contains("pg_upgrade warns: Your installation contains relations") && !checked.contains("public.sorted"), "{checked}");
     ensure!(findings(&cluster, OUTDATED).await?.is_empty(), "the rehearsal has left a list");
     let upgraded = upgrade(&cluster, "18", "--force").await?.success()?;
-    ensure!(upgraded.contains(&format!("`quoratectl check` lists all {}", expected.len())), "{upgraded}");
+    ensure!(upgraded.contains(&format!("`quoratectl check` reports each of the {} ", expected.len())), "{upgraded}");
 
     // The agent has rebuilt nothing, and has named every index that fails.
     for (database, _, outdated) in databases {
@@ -69,10 +85,14 @@ async fn outdated_indexes_are_reported_until_they_are_rebuilt(store: StoreKind) 
     }
     let primary = &switch_over(&cluster).await?.postgres;
     postgres::execute_in(primary, "icu", "ALTER INDEX words RENAME TO \"Two Words\"; DROP INDEX normal").await?;
+    // This gives the index another OID, and keeps its file.
+    postgres::execute_in(primary, "icu", "ALTER TABLE tags ALTER tag TYPE varchar(100)").await?;
     expected.retain(|name| !["public.words in the database icu", "public.normal in the database icu"].contains(&name.as_str()));
     expected.push("public.\"Two Words\" in the database icu".to_owned());
     let fixes = eventually_outdated(&cluster, &expected).await?;
 
+    let by_application = "in the database tenant, compute the values of words in public.t1 again, and then run `REINDEX";
+    ensure!(fixes.iter().any(|fix| fix.starts_with(by_application)), "{fixes:#?}");
     for fix in &fixes {
         follow(primary, fix).await?;
     }
@@ -208,11 +228,13 @@ async fn restore_reads_the_logs_time_zone_and_names_prepared_transactions(store:
     let cluster = start(builder.members(1).dynamic(&json!({"postgresql": {"parameters": parameters}})), ARCHIVE).await?;
     let primary = back_up(&cluster).await?;
     primary.execute("BEGIN; INSERT INTO notes VALUES ('paid'); PREPARE TRANSACTION 'it''s 17'").await?;
+    primary.execute("CREATE DATABASE latin TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C'").await?;
+    postgres::execute_in(&primary.postgres, "latin", "BEGIN; PREPARE TRANSACTION 'ä1'").await?;
     let local = primary.ask("SELECT clock_timestamp() AT TIME ZONE 'Asia/Kolkata'").await?;
     primary.execute("COMMIT PREPARED 'it''s 17'").await?;
     primary.execute("BEGIN; PREPARE TRANSACTION 'young'").await?;
     let young = findings(&cluster, "transaction.prepared").await?;
-    ensure!(young.is_empty() || primary.ask("SELECT now() > prepared + '1 min' FROM pg_prepared_xacts").await? == "t", "{young:?}");
+    ensure!(young.is_empty() || primary.ask("SELECT now() > min(prepared) + '1 min' FROM pg_prepared_xacts").await? == "t", "{young:?}");
     let restore = async |zone: &str| cluster.ctl(&["restore", "demo", "--to-time", &format!("{local} {zone}"), "--force"]).await;
 
     refused(&restore("CST").await?, "`log_timezone` (Asia/Kolkata) does not use it; give an offset")?;
@@ -228,12 +250,17 @@ async fn restore_reads_the_logs_time_zone_and_names_prepared_transactions(store:
 
     let first = output.lines().next().unwrap_or_default();
     ensure!(first.starts_with("The target is 20") && first.contains(" UTC, ") && first.ends_with(" s ago"), "{output}");
-    ensure!(output.contains("ROLLBACK PREPARED: 'it''s 17' in postgres\n"), "{output}");
+    ensure!(output.contains("ROLLBACK PREPARED: 'it''s 17' in postgres, E'\\xe41' in latin\n"), "{output}");
     let found = findings(&cluster, "transaction.prepared").await?;
-    let [(_, fix)] = &found[..] else { anyhow::bail!("{found:?}") };
+    let [(_, fix), (_, in_latin)] = &found[..] else { anyhow::bail!("{found:?}") };
     eventually_all_have(&cluster, 15, "first").await?;
     primary.execute(fix.split('`').nth(1).context("the fix has no command")?).await?;
+    postgres::execute_in(&primary.postgres, "latin", in_latin.split('`').nth(3).context("the fix has no rollback")?).await?;
     eventually_all_have(&cluster, 15, "first paid").await?;
+    poll::until("check reports none", WAIT_TIMEOUT, async || {
+        findings(&cluster, "transaction.prepared").await?.is_empty().then_some(()).context("it reports one")
+    })
+    .await?;
     cluster.finish_unchecked();
     Ok(())
 }

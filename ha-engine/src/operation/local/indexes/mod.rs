@@ -3,6 +3,7 @@
 //! It examines the new version's private server, because no index can be created or rebuilt between that and the commit.
 
 mod rules;
+mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,8 +11,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use dcs_core::Deadline;
 
-use self::rules::{Database, Usage};
-use super::login::{Login, QUERY, text};
+use self::usage::Catalog;
+use super::login::{Login, QUERY};
 use super::output::long_listing;
 use crate::postgres::client::connection::{Connection, Row};
 use crate::postgres::datadir::markers::indexes::{self, Entry};
@@ -22,19 +23,11 @@ use crate::postgres::{LocalPostgres, blocking};
 /// The time limit of the queries that grow with the number of indexes.
 const ALL_INDEXES: Duration = Duration::from_secs(60 * 60);
 
-/// Versions before 15 and 17 lack some of the columns.
-const DATABASE: &str = "SELECT coalesce(to_json(d) ->> 'datlocprovider', 'c') = 'c', \
-    to_json(d) ->> 'datlocprovider' = 'b' AND to_json(d) ->> 'datlocale' <> 'C', pg_encoding_max_length(encoding) > 1, \
-    EXISTS (SELECT FROM pg_ts_config_map JOIN pg_ts_dict d ON d.oid = mapdict JOIN pg_ts_template t ON t.oid = dicttemplate \
-    WHERE tmplname = 'unaccent') FROM pg_database d WHERE datname = current_database()";
-
-const BUILTIN_COLLATIONS: &str = "SELECT oid FROM pg_collation c WHERE collprovider = 'b' AND to_json(c) ->> 'colllocale' <> 'C'";
-
 /// What only the old version knows about its indexes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Baseline {
     /// The version of each collation in use, by database and key. `pg_upgrade` resets most of the recorded ones.
-    collations: BTreeMap<(String, String), String>,
+    collations: BTreeMap<(String, Option<String>), String>,
     /// The list of an earlier upgrade, and why it cannot be read.
     earlier: Vec<Entry>,
     damage: Option<String>,
@@ -57,7 +50,7 @@ impl Baseline {
         for database in login.databases().await? {
             let read = async { anyhow::Ok(collations::in_use(&mut login.connect(Some(&database)).await?, Deadline::after(QUERY)).await?) };
             for collation in read.await.with_context(|| format!("cannot read the collations of {database}"))? {
-                let key = (database.clone(), collation.key().to_owned());
+                let key = (database.clone(), collation.key());
                 baseline.collations.extend(collation.built_with().map(|version| (key, version.to_owned())));
             }
         }
@@ -77,59 +70,34 @@ impl Baseline {
 
     async fn outdated_in(&self, upgraded: &Login, name: &str, versions: (u32, u32)) -> Result<Vec<StaleIndex>> {
         let (session, deadline) = (&mut upgraded.connect(Some(name)).await?, Deadline::after(ALL_INDEXES));
-        // The new catalogs have no statistics, and the planner's guesses would make it compile the query.
-        session.query("SET jit = off; SET standard_conforming_strings = on", deadline).await?;
-        let parts = session.query(include_str!("usage.sql"), deadline).await?;
-        if parts.is_empty() {
-            return Ok(Vec::new());
-        }
-        let database = describe_database(session, deadline).await?;
-        let mut builtin = BTreeSet::from_iter(session.query(BUILTIN_COLLATIONS, deadline).await?.iter().filter_map(|row| row.value(0)));
-        builtin.extend(database.has_builtin_collation.then_some(collations::DEFAULT));
         let changed = self.changed_collations(name, session, deadline).await?;
-        let entry = |row: &Row| {
-            let reason = rules::reason(&usage(row, &builtin, &changed), database, versions)?;
-            Some(Entry { database: name.to_owned(), oid: row.value(0)?, filenode: row.value(1)?, column: row.value(2)?, reason })
-        };
-        let earlier = self.earlier.iter().map(|entry| Entry { database: name.to_owned(), ..entry.clone() });
-        let entries = Vec::from_iter(parts.iter().filter_map(entry).chain(earlier));
+        // The new catalogs have no statistics, and the planner's guesses would make it compile the query.
+        let settings = format!("SET jit = off; SET standard_conforming_strings = on; SET quorate.every_index = {}", !changed.is_empty());
+        session.query(&settings, deadline).await?;
+        let parts = session.query(include_str!("usage.sql"), deadline).await?;
+        let mut entries = Vec::new();
+        if !parts.is_empty() {
+            let catalog = Catalog::read(session, changed, deadline).await?;
+            let entry = |row: &Row| {
+                let reason = rules::reason(&catalog.usage(row), catalog.database, versions)?;
+                Some(Entry { database: name.to_owned(), filenode: row.value(0)?, column: row.value(1)?, reason })
+            };
+            entries.extend(parts.iter().filter_map(entry));
+        }
+        entries.extend(self.earlier.iter().map(|entry| Entry { database: name.to_owned(), ..entry.clone() }));
         Ok(stale_indexes::among(&entries, session, deadline).await?)
     }
 
     async fn changed_collations(&self, database: &str, session: &mut Connection, deadline: Deadline) -> Result<BTreeSet<u32>> {
         let mut changed = BTreeSet::new();
         for collation in collations::in_use(session, deadline).await? {
-            let former = self.collations.get(&(database.to_owned(), collation.key().to_owned()));
+            let former = self.collations.get(&(database.to_owned(), collation.key()));
             if former.zip(collation.actual.as_ref()).is_some_and(|(former, actual)| former != actual) {
                 changed.insert(collation.oid);
                 changed.extend(collation.is_default.then_some(collations::DEFAULT));
             }
         }
         Ok(changed)
-    }
-}
-
-async fn describe_database(session: &mut Connection, deadline: Deadline) -> Result<Database> {
-    let rows = session.query(DATABASE, deadline).await?;
-    let row = rows.first().context("the database has disappeared")?;
-    Ok(Database {
-        has_libc_provider: row.flag(0),
-        has_builtin_collation: row.flag(1),
-        is_multibyte: row.flag(2),
-        unaccents_searches: row.flag(3),
-    })
-}
-
-/// Reads a row of `usage.sql`. `builtin` and `changed` are collations.
-fn usage(row: &Row, builtin: &BTreeSet<u32>, changed: &BTreeSet<u32>) -> Usage {
-    let collations: BTreeSet<u32> = text(row, 7).split(' ').filter_map(|oid| oid.parse().ok()).collect();
-    Usage {
-        words: text(row, 3).split(' ').map(str::to_ascii_lowercase).collect(),
-        calls_user_function: row.flag(4),
-        has_only_simple_search: row.flag(5),
-        has_inexact_equality: row.flag(6),
-        has_builtin_collation: !collations.is_disjoint(builtin),
-        has_changed_collation: !collations.is_disjoint(changed),
     }
 }
 
@@ -156,7 +124,7 @@ impl Outdated {
         (!self.indexes.is_empty()).then(|| {
             format!(
                 "searches can miss rows and unique indexes can accept duplicates until you rebuild the outdated indexes; \
-                 `quoratectl check` lists all {}, each with its command",
+                 `quoratectl check` reports each of the {} with its commands",
                 self.indexes.len()
             )
         })

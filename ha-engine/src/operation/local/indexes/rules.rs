@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 /// What an index, or a stored column in it, computes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Usage {
-    /// The names of its operator classes, functions and their result types, and the words in the source of user-defined functions.
+    /// The names of its operator classes, its functions and their types' output functions, and the words in user-defined functions.
     pub(super) words: BTreeSet<String>,
-    /// Whether it calls a user-defined function, which can call any other.
+    /// Whether it calls a user-defined function, whose collations and search configurations are unknown.
     pub(super) calls_user_function: bool,
     /// Whether it names the text search configuration `simple`, and no other.
     pub(super) has_only_simple_search: bool,
@@ -108,7 +108,7 @@ impl Usage {
     }
 
     fn searches_text(&self) -> bool {
-        self.calls(&["tsvector", "tsquery"]) || self.mentions(&["to_tsvector"])
+        self.mentions(&["tsvectorout", "to_tsvector", "to_tsquery"])
     }
 
     /// The functions of `~` and `ILIKE` have names such as `textregexeq` and `texticlike`.
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn an_index_is_named_only_if_the_upgrade_changes_a_rule_that_it_uses() {
         let builtin = |words| Usage { has_builtin_collation: true, ..usage(words) };
-        let simple = Usage { has_only_simple_search: true, ..usage("to_tsvector tsvector") };
+        let simple = Usage { has_only_simple_search: true, ..usage("to_tsvector tsvectorout") };
         let (to_17, to_18, to_19) = ((160_014, 170_010), (170_010, 180_006), (180_006, 190_000));
         for (usage, database, versions, expected) in [
             (usage("gin_trgm_ops"), ICU, to_18, Some("18 changes how full-text")),
@@ -144,9 +144,9 @@ mod tests {
             (usage("gin_trgm_ops"), LIBC, to_18, None),
             (simple.clone(), ICU, to_18, Some("full-text")),
             (simple, LIBC, to_18, None),
-            (usage("tsvector"), LIBC, (130_023, 190_000), Some("18 changes the stemmers")),
-            (usage("tsvector"), LIBC, to_17, None),
-            (usage("tsvector"), Database { unaccents_searches: true, ..LIBC }, to_17, Some("unaccent")),
+            (usage("tsvectorout"), LIBC, (130_023, 190_000), Some("18 changes the stemmers")),
+            (usage("tsvectorout"), LIBC, to_17, None),
+            (usage("tsvectorout"), Database { unaccents_searches: true, ..LIBC }, to_17, Some("unaccent")),
             (builtin("text_ops lower"), LIBC, to_18, Some("builtin provider")),
             (builtin("texticregexeq"), BUILTIN, to_19, Some("builtin provider")),
             (builtin("text_ops md5"), BUILTIN, to_18, None),

@@ -19,7 +19,7 @@ const FORMAT: u32 = 1;
 pub(crate) struct Entry {
     /// Where the upgrade has found it. The database may have been renamed or copied since.
     pub(crate) database: String,
-    pub(crate) oid: u32,
+    /// It identifies the index, whose OID changes with `ALTER COLUMN ... TYPE` even if nothing is rebuilt.
     pub(crate) filenode: u32,
     /// The number of a stored column whose values are outdated too, or 0. An index has an entry for each.
     pub(crate) column: i16,
@@ -62,12 +62,12 @@ mod tests {
     fn the_list_is_read_back_and_a_damaged_one_is_an_error_with_its_path() {
         let data = tempfile::tempdir().unwrap();
         assert_eq!(read(data.path()).unwrap(), []);
-        let entries = vec![Entry { database: "app".to_owned(), oid: 16400, filenode: 16500, column: 0, reason: "why".to_owned() }];
+        let entries = vec![Entry { database: "app".to_owned(), filenode: 16500, column: 0, reason: "why".to_owned() }];
         write(data.path(), entries.clone()).unwrap();
         assert_eq!(read(data.path()).unwrap(), entries);
 
         let text = std::fs::read_to_string(data.path().join(FILE)).unwrap();
-        assert_eq!(text, r#"{"format":1,"indexes":[{"database":"app","oid":16400,"filenode":16500,"column":0,"reason":"why"}]}"#);
+        assert_eq!(text, r#"{"format":1,"indexes":[{"database":"app","filenode":16500,"column":0,"reason":"why"}]}"#);
         for damaged in (0..text.len()).map(|length| text[..length].to_owned()).chain([text.replace(":1,", ":2,")]) {
             std::fs::write(data.path().join(FILE), &damaged).unwrap();
             assert!(read(data.path()).unwrap_err().to_string().contains(FILE), "{damaged}");
