@@ -44,7 +44,13 @@ fn rebuilds(all: &[Rebuild]) -> Vec<Finding> {
     let of_kind = |kind: RebuildKind, code: &str| {
         abridged(all.iter().filter(|rebuild| rebuild.kind == kind).map(|rebuild| Warning.finding(code, &rebuild.cause, &rebuild.remedy)))
     };
-    [of_kind(RebuildKind::Collation, "collation.mismatch"), of_kind(RebuildKind::Upgrade, "index.outdated")].concat()
+    let outdated = of_kind(RebuildKind::Upgrade, "index.outdated");
+    let mut mismatches = of_kind(RebuildKind::Collation, "collation.mismatch");
+    // Their rebuild would end the other findings, without correcting any stored column.
+    for finding in mismatches.iter_mut().filter(|_| !outdated.is_empty()) {
+        finding.fix = format!("first follow the fix of each index.outdated; then, {}", finding.fix);
+    }
+    [outdated, mismatches].concat()
 }
 
 pub(crate) fn rejection_text(Rejection { setting, error, .. }: &Rejection) -> String {

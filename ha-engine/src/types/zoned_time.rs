@@ -1,6 +1,6 @@
 //! Reads a time that ends with the name or the abbreviation of a time zone, and shows how it was understood.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use dcs_core::codec::{ScheduleError, parse_schedule};
 use dcs_core::model::ScheduledTime;
@@ -45,16 +45,21 @@ impl ZonedTime {
 
     fn only_meaning(&self, log_timezone: Option<&str>) -> Result<Offset, String> {
         let Self { local, zone } = self;
-        let meanings = self.meanings();
-        let Some((first, _)) = meanings.first_key_value() else {
-            return Err(format!("`{zone}` is not a time zone at that time; give an offset, as in `{}`", with_offset(*local, Offset::UTC)));
+        // `CET` is also the name of a zone with daylight saving time. PostgreSQL means the abbreviation.
+        let abbreviated = if zone.contains('/') { Vec::new() } else { Vec::from_iter(self.meanings_as_abbreviation()) };
+        let unused = log_timezone.filter(|_| !abbreviated.is_empty()).map(|name| format!(", and `log_timezone` ({name}) does not use it"));
+        let meanings = match tz::db().get(zone) {
+            Ok(named) if abbreviated.is_empty() => offsets_at(&named, *local),
+            _ => abbreviated,
         };
-        if meanings.len() == 1 {
-            return Ok(*first);
+        match meanings[..] {
+            [] => Err(format!("`{zone}` is not a time zone at that time; give an offset such as `+01`, or a zone such as `Europe/Berlin`")),
+            [offset] => Ok(offset),
+            _ => {
+                let choices = Vec::from_iter(meanings.iter().map(|offset| format!("`{}{offset}`", local.strftime("%Y-%m-%d %H:%M:%S%.f"))));
+                Err(format!("`{zone}` is ambiguous at that time{}; give an offset: {}", unused.unwrap_or_default(), choices.join(" or ")))
+            }
         }
-        let choices = Vec::from_iter(meanings.iter().map(|(offset, place)| format!("`{}` for {place}", with_offset(*local, *offset))));
-        let unused = log_timezone.map(|name| format!(", and `log_timezone` ({name}) does not use it")).unwrap_or_default();
-        Err(format!("`{zone}` is ambiguous at that time{unused}; give an offset, as in {}", choices.join(" or ")))
     }
 
     /// The offset of the zone `name`, if it has this abbreviation at this time.
@@ -70,20 +75,8 @@ impl ZonedTime {
         }
     }
 
-    /// The offsets that the word can stand for, each with a zone that uses it.
-    fn meanings(&self) -> BTreeMap<Offset, String> {
-        // `CET` is also the name of a zone with daylight saving time. PostgreSQL means the abbreviation.
-        let abbreviated = if self.zone.contains('/') { BTreeMap::new() } else { self.meanings_as_abbreviation() };
-        match tz::db().get(&self.zone) {
-            Ok(named) if abbreviated.is_empty() => {
-                offsets_at(&named, self.local).into_iter().map(|offset| (offset, self.zone.clone())).collect()
-            }
-            _ => abbreviated,
-        }
-    }
-
-    fn meanings_as_abbreviation(&self) -> BTreeMap<Offset, String> {
-        let mut found = BTreeMap::new();
+    fn meanings_as_abbreviation(&self) -> BTreeSet<Offset> {
+        let mut found = BTreeSet::new();
         let Ok(middle) = Offset::UTC.to_timestamp(self.local) else { return found };
         let start = middle.checked_sub(ALL_SEASONS).unwrap_or(Timestamp::MIN);
         let end = middle.checked_add(ALL_SEASONS).unwrap_or(Timestamp::MAX);
@@ -92,7 +85,7 @@ impl ZonedTime {
             let changes = zone.following(start).map(|change| change.timestamp()).take_while(|at| *at <= end);
             for period in std::iter::once(start).chain(changes).map(|at| zone.to_offset_info(at)) {
                 if period.abbreviation().eq_ignore_ascii_case(&self.zone) {
-                    found.entry(period.offset()).or_insert_with(|| name.to_string());
+                    found.insert(period.offset());
                 }
             }
         }
@@ -107,10 +100,6 @@ fn offsets_at(zone: &TimeZone, local: DateTime) -> Vec<Offset> {
         AmbiguousOffset::Fold { before, after } => vec![before, after],
         AmbiguousOffset::Gap { .. } => Vec::new(),
     }
-}
-
-fn with_offset(local: DateTime, offset: Offset) -> String {
-    format!("{}{offset}", local.strftime("%Y-%m-%d %H:%M:%S%.f"))
 }
 
 /// `time` in UTC and relative to `now`, as in `2026-07-03 22:30:00 UTC, 3 h 12 min ago`.
@@ -165,12 +154,15 @@ mod tests {
             ("2026-07-03 14:30 PST", Some("America/Los_Angeles"), "2026-07-03 14:30:00+08"),
             ("2026-01-03 14:30 CDT", Some("America/Chicago"), "2026-01-03 14:30:00-05"),
             ("2026-07-03 14:30 IST", Some("no such zone"), "2026-07-03 14:30:00+05:30"),
-            ("2026-07-03 14:30 XYZ", None, "2026-07-03 14:30:00+00"),
+            ("2026-10-25 02:30 Europe/Berlin", None, "2026-10-25 02:30:00+02"),
         ] {
             let error = resolve(text, log_timezone).unwrap_err();
             assert!(error.contains("give an offset") && error.contains(&format!("`{offered}`")), "{error}");
             assert!(parse_schedule(offered).is_ok());
         }
+        // No guess is offered, because it would be pasted.
+        let unknown = resolve("2026-07-03 14:30 UTC+1", None).unwrap_err();
+        assert!(unknown.contains("give an offset") && !unknown.contains("14:30"), "{unknown}");
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::postgres::state::DatabaseNeeds;
 use crate::postgres::{LocalPostgres, blocking};
 use crate::settings::value::bool_word;
 use crate::settings::{by_role, is_ignored_slot};
-use crate::types::preflight::{Fault, HbaRule, Preflight, Service};
+use crate::types::preflight::{Fault, HbaRule, Preflight, Rebuild, RebuildKind, Service};
 
 /// How many databases one preflight visits at most, besides those that await a rebuild, and for how long.
 /// The others count as they were last seen.
@@ -110,7 +110,7 @@ impl LocalPostgres {
         let outdated = self.outdated_indexes(found).await;
         let names = databases(&session.query(DATABASES, deadline).await?, &outdated);
         let mut skipped = names.len();
-        found.rebuilds = collations::mismatched_databases(&mut session, deadline).await?;
+        found.rebuilds.extend(collations::mismatched_databases(&mut session, deadline).await?);
         for (name, (_, needs)) in self.visit_databases(&mut session, &names, &outdated, deadline).await {
             let Some(needs) = needs else { continue };
             skipped -= 1;
@@ -134,7 +134,9 @@ impl LocalPostgres {
     async fn outdated_indexes(&self, found: &mut Preflight) -> Vec<Entry> {
         let data_dir = self.data_dir();
         blocking(move || indexes::read(&data_dir)).await.unwrap_or_else(|error| {
-            found.unchecked.push(format!("the indexes that the last upgrade has named: {error}"));
+            let cause = format!("the list of the indexes that the last upgrade has outdated is unreadable: {error}");
+            let remedy = "copy it from another member; or rebuild the indexes that the upgrade has named, and delete it".to_owned();
+            found.rebuilds.push(Rebuild { kind: RebuildKind::Upgrade, cause, remedy });
             Vec::new()
         })
     }

@@ -21,6 +21,7 @@ pub(crate) struct StaleIndex {
     pub(crate) name: String,
     table: String,
     is_exclusion: bool,
+    is_on_view: bool,
     /// An input of each generated column with outdated values. Only an update of an input computes such a column again.
     inputs: BTreeSet<String>,
     /// The other columns with outdated values, which a trigger or the application computes.
@@ -34,7 +35,7 @@ pub(crate) async fn among(entries: &[Entry], session: &mut Connection, deadline:
     }
     let array = |field: fn(&Entry) -> String| Vec::from_iter(entries.iter().map(field)).join(",");
     let sql = format!(
-        "SELECT position - 1, {}, {}, indisexclusion, {}, {} \
+        "SELECT position - 1, {}, {}, indisexclusion, {}, {}, (SELECT relkind = 'm' FROM pg_class WHERE oid = indrelid) \
          FROM unnest('{{{}}}'::oid[], '{{{}}}'::int2[]) WITH ORDINALITY entry(filenode, number, position) \
          JOIN pg_class c ON relfilenode = filenode JOIN pg_index ON indexrelid = c.oid \
          LEFT JOIN pg_attribute stored ON attrelid = indrelid AND attnum = number ORDER BY position",
@@ -57,6 +58,7 @@ pub(crate) async fn among(entries: &[Entry], session: &mut Connection, deadline:
         index.name = row.hex_text(1).unwrap_or_default();
         index.table = row.hex_text(2).unwrap_or_default();
         index.is_exclusion = row.flag(3);
+        index.is_on_view = row.flag(6);
         match row.hex_text(5) {
             Some(input) => index.inputs.extend([input]),
             None => index.columns.extend(row.hex_text(4)),
@@ -70,8 +72,25 @@ impl StaleIndex {
         self.entries.first().map_or("", |entry| &entry.reason)
     }
 
+    /// Whether a rebuild alone would end the finding, and leave wrong values in the table.
+    pub(crate) fn has_stored_values(&self) -> bool {
+        !self.inputs.is_empty() || !self.columns.is_empty()
+    }
+
     pub(super) fn rebuild(&self, database: &str) -> Rebuild {
+        let warning = if self.has_stored_values() { "; a rebuild alone does not correct its stored values" } else { "" };
+        Rebuild {
+            kind: RebuildKind::Upgrade,
+            cause: format!("the index {} in the database {database} may give wrong results, because {}{warning}", self.name, self.reason()),
+            remedy: format!("in the database {database}, {}", self.steps().join(", and then ")),
+        }
+    }
+
+    fn steps(&self) -> Vec<String> {
         let Self { name, table, .. } = self;
+        if self.is_on_view && self.has_stored_values() {
+            return vec![format!("correct its sources, and run `REFRESH MATERIALIZED VIEW {table}`")];
+        }
         let mut steps = Vec::new();
         if !self.columns.is_empty() {
             steps.push(format!("compute the values of {} in {table} again", self.columns.join(" and ")));
@@ -82,10 +101,6 @@ impl StaleIndex {
         }
         let mode = if self.is_exclusion { "" } else { "CONCURRENTLY " };
         steps.push(format!("run `REINDEX INDEX {mode}{name}`"));
-        Rebuild {
-            kind: RebuildKind::Upgrade,
-            cause: format!("the index {name} in the database {database} may give wrong results, because {}", self.reason()),
-            remedy: format!("in the database {database}, {}", steps.join(", and then ")),
-        }
+        steps
     }
 }

@@ -23,7 +23,8 @@ const INDIRECT: &str = "CREATE EXTENSION unaccent; CREATE EXTENSION ltree; CREAT
     CREATE TABLE t (s varchar(50), language oid, words document, path ltree, code char(3)) PARTITION BY LIST (code); \
     CREATE TABLE t1 PARTITION OF t DEFAULT; CREATE INDEX ON t USING gist (path); CREATE INDEX nested ON t1 (key(s)); \
     CREATE INDEX by_language ON t1 USING gin ((to_tsvector('simple', s) || to_tsvector(language::regconfig, s))); \
-    CREATE INDEX of_domain ON t1 USING gin (words); CREATE INDEX ON t1 (harmless(s)); CREATE INDEX ON t (code, lower(s))";
+    CREATE INDEX of_domain ON t1 USING gin (words); CREATE INDEX ON t1 (harmless(s)); CREATE INDEX ON t (code, lower(s)); \
+    CREATE MATERIALIZED VIEW summary AS SELECT to_tsvector('english', s) AS words FROM t; CREATE INDEX of_view ON summary USING gin (words)";
 
 async fn upgrade(cluster: &Cluster, to: &str, option: &str) -> Result<tests::process::Finished> {
     cluster.ctl(&["upgrade-postgres", "demo", "--to", to, option]).await
@@ -66,11 +67,14 @@ async fn outdated_indexes_are_reported_until_they_are_rebuilt(store: StoreKind) 
     // A template with indirect uses of the same rules, and with indexes that merely resemble them.
     postgres::execute(primary, &format!("CREATE DATABASE tenant TEMPLATE template0 IS_TEMPLATE true {LIBC}")).await?;
     postgres::execute_in(primary, "tenant", INDIRECT).await?;
-    expected.extend(["nested", "by_language", "of_domain", "t1_path_idx"].map(|index| format!("public.{index} in the database tenant")));
+    expected.extend(
+        ["nested", "by_language", "of_domain", "of_view", "t1_path_idx"].map(|index| format!("public.{index} in the database tenant")),
+    );
 
     let checked = upgrade(&cluster, "18", "--check").await?.success()?;
     ensure!(expected.iter().all(|name| checked.contains(&name.replace("the database ", ""))), "{checked}");
     ensure!(checked.contains("pg_upgrade warns: Your installation contains relations") && !checked.contains("public.sorted"), "{checked}");
+    ensure!(checked.contains("public.stored_stems in libc (first compute its stored column again)"), "{checked}");
     ensure!(findings(&cluster, OUTDATED).await?.is_empty(), "the rehearsal has left a list");
     let upgraded = upgrade(&cluster, "18", "--force").await?.success()?;
     ensure!(upgraded.contains(&format!("`quoratectl check` reports each of the {} ", expected.len())), "{upgraded}");
@@ -139,8 +143,17 @@ async fn changed_collations_are_reported_and_survive_two_upgrades(store: StoreKi
         ensure!(output.contains("another version of a collation") && output.contains(": public.names_name_key in postgres\n"), "{output}");
         eventually_outdated(&cluster, &expected).await?;
     }
+    postgres::execute(primary, older).await?;
+    ensure!(mismatches(1).await?[0].1.starts_with("first follow the fix of each index.outdated"));
     postgres::execute(primary, "REINDEX TABLE names").await?;
     eventually_outdated(&cluster, &[]).await?;
+
+    shell(cluster.leader().await?, "truncate -s 20 data/quorate.indexes").await?;
+    poll::until("check reports the damaged list", WAIT_TIMEOUT, async || {
+        let found = findings(&cluster, OUTDATED).await?;
+        found.iter().any(|(cause, _)| cause.contains("is unreadable")).then_some(()).with_context(|| format!("{found:?}"))
+    })
+    .await?;
     cluster.finish_unchecked();
     Ok(())
 }

@@ -69,7 +69,7 @@ impl Node {
         let system = catalogue.system_at(Some(time))?;
         ensure!(
             system.id == own,
-            "the cluster ran PostgreSQL {} at that time; see \"Restore without room for a copy\" in the manual",
+            "the cluster ran PostgreSQL {} at that time; see \"Restore without a primary\" in the manual",
             system.major
         );
         Ok(())

@@ -110,7 +110,8 @@ impl Outdated {
     pub(super) fn notes(&self) -> Vec<String> {
         let mut names = BTreeMap::<&str, Vec<String>>::new();
         for (database, index) in &self.indexes {
-            names.entry(index.reason()).or_default().push(format!("{} in {database}", index.name));
+            let first = if index.has_stored_values() { " (first compute its stored column again)" } else { "" };
+            names.entry(index.reason()).or_default().push(format!("{} in {database}{first}", index.name));
         }
         let listed =
             names.iter().filter_map(|(reason, names)| long_listing(&format!("{reason}, so rebuild these indexes afterwards"), names));
