@@ -1293,6 +1293,7 @@ components:
         time: {$ref: "#/components/schemas/Time"}
         findings: {type: array, items: {$ref: "#/components/schemas/Finding"}}
         fenced: {type: boolean, description: A lease guard or a watchdog is armed.}
+        is_delaying_replay: {type: boolean, description: Present if this standby waits for `recovery_min_apply_delay`.}
         log_timezone: {type: string, description: The parameter of its PostgreSQL. Absent if that could not be queried.}
         raft:
           type: [object, "null"]

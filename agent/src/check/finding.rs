@@ -103,6 +103,9 @@ pub(crate) struct Diagnostics {
     /// The parameter of its PostgreSQL, by which `quoratectl` reads a time zone abbreviation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) log_timezone: Option<String>,
+    /// Whether it is a standby that waits for `recovery_min_apply_delay`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_delaying_replay: bool,
 }
 
 /// What a server offers its clients.

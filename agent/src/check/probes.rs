@@ -153,6 +153,7 @@ pub(crate) async fn diagnose(
         offer: flight.service.map(|service| service::offer(&service, &hosts, &wal)),
         uncatalogued: Some(flight.uncatalogued),
         last_backup: None,
+        is_delaying_replay: node.diagnosis.is_delaying_replay,
         log_timezone: node.diagnosis.log_timezone,
     }
 }

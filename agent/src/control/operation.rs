@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dcs_core::model::{ClusterView, Member, Role, ServerState};
+use dcs_core::model::{ClusterView, Member, MemberName, Role, ServerState};
 use ha_engine::decide::observation::STREAMING;
 use ha_engine::operation::{Assessment, FORMER_DATA, Operation, Phase, Request};
 use ha_engine::settings::SyncMode;
@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::error::{Error, ErrorKind};
+use super::preflight::diagnostics;
 use super::session::{Session, Wait, leader_first};
 use crate::format::status_json::config_of;
 
@@ -19,6 +20,9 @@ const REQUEST: Duration = Duration::from_secs(60);
 
 /// How long the members get to return to service after a rollback.
 const RECOVERY: Duration = Duration::from_secs(90);
+
+/// A standby that has started usually streams within this time.
+const CONNECT: Duration = Duration::from_secs(5);
 
 /// The time limit of a request for the progress, and the range of the interval between two.
 const PROGRESS_REQUEST: Duration = Duration::from_secs(10);
@@ -215,7 +219,8 @@ impl Session<'_> {
                         wait = new_wait();
                     }
                     let absent = current.members().filter(|(name, _)| view.member(&(*name).into()).is_none());
-                    let Some(reason) = unsettled(&view, &current) else {
+                    let delayed = if wait.elapsed() > CONNECT { self.delayed_standbys(&view).await } else { Vec::new() };
+                    let Some(reason) = unsettled(&view, &current, &delayed) else {
                         let absent = absent.map(|(name, _)| name.to_owned()).collect();
                         return Ok(Settled { absent, has_emptied_unlogged_tables: current.has_emptied_unlogged_tables(&view) });
                     };
@@ -226,6 +231,21 @@ impl Session<'_> {
             };
             wait.again(reason).await?;
         }
+    }
+
+    /// The standbys that do not stream because of `recovery_min_apply_delay`. PostgreSQL starts its WAL receiver only when it has
+    /// replayed the local WAL, and a clone's can hold a commit.
+    async fn delayed_standbys(self, view: &ClusterView) -> Vec<MemberName> {
+        let is_detached = |member: &&Member| {
+            member.record.is_running() && member.record.role() == Some(Role::Replica) && !streams(member) && !member.record.tags.nostream()
+        };
+        let mut delayed = Vec::new();
+        for member in view.members.iter().filter(is_detached) {
+            if diagnostics(self.agents, member).await.is_some_and(|found| found.is_delaying_replay) {
+                delayed.push(member.name.clone());
+            }
+        }
+        delayed
     }
 }
 
@@ -254,21 +274,24 @@ fn with_loss(error: Error, loss: Option<&str>) -> Error {
     }
 }
 
-/// Why the cluster is not yet back in service after `operation`.
-fn unsettled(view: &ClusterView, operation: &Operation) -> Option<String> {
+fn streams(member: &Member) -> bool {
+    member.record.replication_state.as_deref() == Some(STREAMING)
+}
+
+/// Why the cluster is not yet back in service after `operation`. The `delayed` standbys need not stream yet.
+fn unsettled(view: &ClusterView, operation: &Operation, delayed: &[MemberName]) -> Option<String> {
     if matches!(operation.request, Request::Rehearse { .. }) {
         let mut cleaning = operation.members().filter(|(name, has_finished)| !has_finished && view.member(&(*name).into()).is_some());
         return cleaning.next().map(|(name, _)| format!("{name} has not deleted the copy; read its log"));
     }
     let has_succeeded = operation.phase == Phase::Done;
     let is_primary = |member: &Member| member.record.role() == Some(Role::Primary) && view.leader_name() == Some(&member.name);
-    let streams = |member: &Member| member.record.replication_state.as_deref() == Some(STREAMING);
     for (name, has_finished) in operation.members() {
         let Some(member) = view.member(&name.into()) else { continue };
         let is_kept = matches!(&operation.request, Request::Upgrade { keep: Some(keep), .. } if keep == name);
         let stays_out = member.record.other.contains_key(FORMER_DATA) && (is_kept || !has_succeeded);
-        let serves =
-            member.record.is_running() && (is_primary(member) || streams(member) || member.record.tags.nostream() || !has_succeeded);
+        let needs_no_stream = member.record.tags.nostream() || delayed.contains(&member.name) || !has_succeeded;
+        let serves = member.record.is_running() && (is_primary(member) || streams(member) || needs_no_stream);
         if !(has_finished && (serves || stays_out)) {
             return Some(format!("{name} is not back in service; read its log"));
         }

@@ -28,6 +28,8 @@ pub struct Diagnosis {
     pub query_error: Option<String>,
     /// The oldest of a primary's prepared transactions that are over a minute old, or date from before its start.
     pub prepared_transactions: Vec<PreparedTransaction>,
+    /// Whether the standby waits for `recovery_min_apply_delay` before its next commit.
+    pub is_delaying_replay: bool,
     /// The parameter `log_timezone`.
     pub log_timezone: Option<String>,
 }

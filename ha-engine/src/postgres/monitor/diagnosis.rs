@@ -34,6 +34,7 @@ const FAULTS: &str = "\
         WHERE last_failed_time > coalesce(last_archived_time, '-infinity') \
         AND (current_setting('archive_mode') = 'always' OR current_setting('archive_mode') = 'on' AND NOT pg_is_in_recovery()) \
     UNION ALL SELECT 'commit', setting, 0 FROM pg_settings WHERE name = 'synchronous_commit' AND setting IN ('off', 'local') \
+    UNION ALL SELECT 'delay', '', 0 FROM pg_stat_activity WHERE wait_event = 'RecoveryApplyDelay' \
     UNION ALL SELECT 'timezone', current_setting('log_timezone'), 0 \
     UNION ALL SELECT 'certificate', current_setting('ssl_cert_file'), 0 WHERE current_setting('ssl')::boolean";
 
@@ -110,6 +111,7 @@ impl LocalPostgres {
                 Some("hoarding") => found.hoarding_slots.push((subject, row.value(2).unwrap_or_default())),
                 Some("archiver") => found.unarchived = Some(subject),
                 Some("commit") => found.local_commit = Some(subject),
+                Some("delay") => found.is_delaying_replay = true,
                 Some("timezone") => found.log_timezone = Some(subject),
                 _ => found.certificate = Some(self.data_dir().join(subject)),
             }

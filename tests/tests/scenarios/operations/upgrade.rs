@@ -1,6 +1,7 @@
 //! Major upgrades from PostgreSQL 15 to 18.
 
 use std::os::unix::fs::MetadataExt as _;
+use std::time::Duration;
 
 use agent::control::{Client, ErrorKind, OperationRequest, Phase};
 use anyhow::{Result, ensure};
@@ -184,10 +185,21 @@ async fn lagging_standby_is_cloned_after_upgrade(store: StoreKind) -> Result<()>
         Ok(())
     })
     .await?;
-    cluster.leader().await?.execute("INSERT INTO notes VALUES ('second')").await?;
-    let output = cluster.ctl(&UPGRADE).await?.success()?;
+    let primary = cluster.leader().await?;
+    primary.execute("INSERT INTO notes VALUES ('second')").await?;
+    // The clone copies some of these commits, and waits for them before it streams.
+    let commits = async {
+        let mut pace = tokio::time::interval(Duration::from_millis(5));
+        loop {
+            pace.tick().await;
+            let _ = primary.execute("SET synchronous_commit = local; SELECT txid_current()").await;
+        }
+    };
+    let output = tokio::select! { done = cluster.ctl(&UPGRADE) => done?.success()?, never = commits => never };
     ensure!(output.contains("delayed by 1h"), "{output}");
     ensure!(output.contains("pg3 is cloned: it did not stop at") && !output.contains("pg2 is cloned"), "{output}");
+    delayed.change_file(|file| file["postgresql"]["recovery_conf"] = json!({}))?;
+    cluster.ctl(&["reload", "demo", "--force", "--wait"]).await?.success()?;
     eventually_all_have(&cluster, 18, "first second").await?;
     amcheck(&cluster).await?;
     cluster.finish_unchecked();

@@ -76,11 +76,16 @@ async fn check_predicts_successor_and_reports_store_health(store: StoreKind) -> 
     let text = cluster.ctl(&["check"]).await?.stdout;
     ensure!(text.contains(&format!("If {} failed now, {} would take over", old.name, successor.name)), "{text}");
     ensure!(report["tolerance"] == json!({"hosts": 1, "data": 1, "store": 1}) && text.contains("can lose any 1 host"), "{report}");
-    let metrics = old.get("/metrics").await?.body;
-    ensure!(metrics.lines().any(|line| line.starts_with("quorate_commits_alone{") && line.ends_with(" 0")), "{metrics}");
-    for series in ["quorate_eligible_successors{", "method=\"lease_guard\"}"] {
-        ensure!(metrics.lines().any(|line| line.contains(series) && line.ends_with(" 1")), "{metrics}");
-    }
+    // The metrics use the agent's own view of the store, which can be a cycle older.
+    poll::until("the metrics show a successor", WAIT_TIMEOUT, async || {
+        let metrics = old.get("/metrics").await?.body;
+        ensure!(metrics.lines().any(|line| line.starts_with("quorate_commits_alone{") && line.ends_with(" 0")), "{metrics}");
+        for series in ["quorate_eligible_successors{", "method=\"lease_guard\"}"] {
+            ensure!(metrics.lines().any(|line| line.contains(series) && line.ends_with(" 1")), "{metrics}");
+        }
+        Ok(())
+    })
+    .await?;
 
     // The agent's cached report must not hide a change.
     for pause in [true, false] {
