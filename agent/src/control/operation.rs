@@ -120,9 +120,9 @@ impl Session<'_> {
         let unfinished = |error: Error| Error { message: format!("the {} has succeeded, but {error}", operation.request), ..error };
         let members = self.await_members(&operation, || self.wait()).await;
         let loss = self.unlogged_loss(&operation, &members).await.map_err(unfinished)?;
-        let absent = members.map_err(|error| unfinished(with_loss(error, loss)))?.absent;
+        let settled = members.map_err(|error| unfinished(with_loss(error, loss)))?;
         let mut operation: Operation = self.ask("confirm", json!({"id": operation.id})).await.unwrap_or(operation);
-        operation.assessment.notes.extend(absent.iter().map(|name| format!("the agent of {name} is down; it catches up when it starts")));
+        operation.assessment.notes.extend(settled.notes());
         operation.assessment.notes.extend(loss.map(str::to_owned));
         Ok(operation)
     }
@@ -222,7 +222,7 @@ impl Session<'_> {
                     let delayed = if wait.elapsed() > CONNECT { self.delayed_standbys(&view).await } else { Vec::new() };
                     let Some(reason) = unsettled(&view, &current, &delayed) else {
                         let absent = absent.map(|(name, _)| name.to_owned()).collect();
-                        return Ok(Settled { absent, has_emptied_unlogged_tables: current.has_emptied_unlogged_tables(&view) });
+                        return Ok(Settled { absent, delayed, has_emptied_unlogged_tables: current.has_emptied_unlogged_tables(&view) });
                     };
                     reason
                 }
@@ -259,8 +259,19 @@ pub(super) fn progress_interval(elapsed: Duration) -> Duration {
 struct Settled {
     /// The members whose agents are gone.
     absent: Vec<String>,
+    /// The standbys that do not stream yet because of `recovery_min_apply_delay`.
+    delayed: Vec<MemberName>,
     /// `None` if another operation has replaced the record.
     has_emptied_unlogged_tables: Option<bool>,
+}
+
+impl Settled {
+    /// Names the members that the wait has not seen stream.
+    fn notes(&self) -> Vec<String> {
+        let absent = self.absent.iter().map(|name| format!("the agent of {name} is down; it catches up when it starts"));
+        let delayed = self.delayed.iter().map(|name| format!("{name} receives no WAL until its `recovery_min_apply_delay` has passed"));
+        absent.chain(delayed).collect()
+    }
 }
 
 fn is_cloning_or_stopping(member: &Member) -> bool {
@@ -309,4 +320,27 @@ fn unsettled(view: &ClusterView, operation: &Operation, delayed: &[MemberName]) 
     let is_due = has_succeeded && config.synchronous_mode != SyncMode::Off && config.synchronous_node_count > 0 && !candidates.is_empty();
     (is_due && !view.members.iter().any(|member| streams(member) && view.sync.lists(&member.name)))
         .then(|| "no standby is synchronous".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ctl::testing::view;
+
+    #[test]
+    fn only_a_running_delayed_standby_need_not_stream_and_it_is_named() {
+        let operation = json!({
+            "id": 1, "request": {"kind": "upgrade", "to": 18}, "phase": "done", "coordinator": "pg0", "assessment": {},
+            "acknowledged": false, "members": {"pg0": "finished", "pg1": "finished"},
+        });
+        let operation: Operation = serde_json::from_value(operation).unwrap();
+        for (state, delayed, is_settled) in [("running", "pg1", true), ("running", "pg2", false), ("stopped", "pg1", false)] {
+            let standby = json!({"role": "replica", "state": state}).to_string();
+            let view = view(&[("leader", "pg0"), ("members/pg0", r#"{"role": "primary", "state": "running"}"#), ("members/pg1", &standby)]);
+            let expected = (!is_settled).then_some("pg1 is not back in service; read its log");
+            assert_eq!(unsettled(&view, &operation, &[delayed.into()]).as_deref(), expected, "{state}, {delayed}");
+        }
+        let settled = Settled { delayed: vec!["pg1".into()], ..Settled::default() };
+        assert_eq!(settled.notes(), ["pg1 receives no WAL until its `recovery_min_apply_delay` has passed"]);
+    }
 }

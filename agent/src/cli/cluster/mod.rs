@@ -196,11 +196,6 @@ pub(in crate::cli) struct Roles {
 }
 
 impl Cluster {
-    /// The target time of a recovery that has not been deployed.
-    pub(in crate::cli) fn recovery_remark(&self) -> Option<String> {
-        self.origin.as_ref().filter(|_| self.pending.is_creation)?.remark()
-    }
-
     pub(in crate::cli) fn parse(text: &str) -> Result<Self> {
         let cluster: Self = parse_versioned(text, FORMAT)?;
         cluster.check()?;

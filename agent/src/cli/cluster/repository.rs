@@ -53,10 +53,11 @@ pub(in crate::cli) struct Origin {
     pub(in crate::cli) is_encrypted: bool,
 }
 
-impl Origin {
-    /// How the target time was understood, if there is one.
-    pub(in crate::cli) fn remark(&self) -> Option<String> {
-        let time = in_utc_with_age(self.time.as_ref()?.parse().ok()?, jiff::Timestamp::now());
+impl super::Cluster {
+    /// The target time of a recovery that has not been deployed.
+    pub(in crate::cli) fn recovery_remark(&self) -> Option<String> {
+        let origin = self.origin.as_ref().filter(|_| self.pending.is_creation)?;
+        let time = in_utc_with_age(origin.time.as_ref()?.parse().ok()?, jiff::Timestamp::now());
         Some(format!("The recovery keeps the commits up to {time}."))
     }
 }

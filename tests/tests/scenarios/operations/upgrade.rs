@@ -187,7 +187,15 @@ async fn lagging_standby_is_cloned_after_upgrade(store: StoreKind) -> Result<()>
     .await?;
     let primary = cluster.leader().await?;
     primary.execute("INSERT INTO notes VALUES ('second')").await?;
-    // The clone copies some of these commits, and waits for them before it streams.
+    poll::until("only pg3 reports that it delays a commit", WAIT_TIMEOUT, async || {
+        for node in cluster.nodes() {
+            let diagnostics = node.get("/diagnostics").await?.json()?;
+            ensure!((diagnostics["is_delaying_replay"] == true) == (node.name == delayed.name), "{diagnostics}");
+        }
+        Ok(())
+    })
+    .await?;
+    // If the clone copies one of these commits, it waits for that before it streams.
     let commits = async {
         let mut pace = tokio::time::interval(Duration::from_millis(5));
         loop {
@@ -198,6 +206,11 @@ async fn lagging_standby_is_cloned_after_upgrade(store: StoreKind) -> Result<()>
     let output = tokio::select! { done = cluster.ctl(&UPGRADE) => done?.success()?, never = commits => never };
     ensure!(output.contains("delayed by 1h"), "{output}");
     ensure!(output.contains("pg3 is cloned: it did not stop at") && !output.contains("pg2 is cloned"), "{output}");
+    ensure!(delayed.ask("SHOW recovery_min_apply_delay").await? == "1h");
+    ensure!(major(delayed).await? == 18 && super::notes_of(delayed).await? == "first second");
+    let streams = delayed.ask("SELECT count(*) FROM pg_stat_wal_receiver").await? == "1";
+    ensure!(streams || output.contains("pg3 receives no WAL until"), "{output}");
+    // It must catch up without another clone.
     delayed.change_file(|file| file["postgresql"]["recovery_conf"] = json!({}))?;
     cluster.ctl(&["reload", "demo", "--force", "--wait"]).await?.success()?;
     eventually_all_have(&cluster, 18, "first second").await?;
