@@ -12,7 +12,7 @@
 //! The same record holds the state of the cluster's [`Backups`], which a second task takes on the primary.
 
 mod attempts;
-mod backup;
+mod backup_task;
 mod backup_tool;
 mod catalogue;
 mod catch_up;
@@ -43,7 +43,7 @@ use dcs_core::model::{ClusterView, Revision};
 use serde_json::{Map, Value};
 use tokio::sync::Notify;
 
-pub use self::backup::{BackupStatus, RecoveryState};
+pub use self::backup_task::{BackupStatus, RecoveryState};
 pub use self::catalogue::expiry::{Expiry, LastSound};
 pub use self::catalogue::report::{BackupState, ListedBackup, RepositoryReport, Window};
 use self::disk::{Disk, Work};
@@ -117,7 +117,7 @@ pub struct Operator {
     /// The same, for pgBackRest's repositories. The simulation has none.
     node: Option<Arc<Node>>,
     recovery: Mutex<Option<RecoveryState>>,
-    readings: backup::Readings,
+    readings: backup_task::Readings,
     host: Arc<dyn Host>,
     hold: runner::Hold,
     wake: Notify,

@@ -7,7 +7,7 @@ use super::parse::{Info, Listing};
 use super::report::{BackupState, RepositoryReport};
 use super::rivals::LastCommits;
 use super::*;
-use crate::operation::backup::kind::is_full_due;
+use crate::operation::backup_task::kind::is_full_due;
 use crate::postgres::timeline::history;
 use crate::types::operation::request::RecoveryTarget;
 

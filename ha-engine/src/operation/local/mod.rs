@@ -2,7 +2,7 @@
 
 mod analyze;
 mod archiver;
-mod backup;
+mod backup_steps;
 mod bundle;
 mod consumers;
 mod conversion;
@@ -14,7 +14,6 @@ mod output;
 mod port;
 mod progress;
 mod recovery;
-mod rehearsal;
 mod replayed_tablespaces;
 mod repository;
 mod restore;
@@ -28,6 +27,7 @@ mod tests;
 mod tools;
 mod tree;
 mod upgrade;
+mod upgrade_rehearsal;
 
 use std::io::Read as _;
 use std::path::PathBuf;
@@ -36,7 +36,7 @@ use std::sync::{Arc, Mutex};
 use anyhow::{Context as _, Result, ensure};
 use dcs_core::model::Timeline;
 
-pub(super) use self::backup::repository::Position;
+pub(super) use self::backup_steps::own_repository::Position;
 pub(crate) use self::bundle::digest_of;
 use self::installation::Installation;
 use self::progress::Progress;
@@ -67,8 +67,8 @@ pub(crate) struct Node {
     /// The logical slots without a consumer, which the last check has listed as losses. An upgrade loses no other.
     expendable_slots: Mutex<Vec<String>>,
     backup_output: Arc<RecentLines>,
-    own_repository: backup::repository::Own,
-    last_recovery: Mutex<Option<backup::source::Attempt>>,
+    own_repository: backup_steps::own_repository::Own,
+    last_recovery: Mutex<Option<backup_steps::source::Attempt>>,
 }
 
 impl Node {

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::rehearsal::minor_release_hint;
 use super::swap::{self, Places};
 use super::tables::Snapshot;
+use super::upgrade_rehearsal::minor_release_hint;
 use super::{Ledger, bundle, digest_of, output, tree};
 use crate::postgres::bin_dir_in_use;
 use crate::types::page_format::PageFormat;

@@ -4,9 +4,9 @@
 //! remove their files before they commit. The recovery is then repeated, and ends with the last transaction before the time.
 
 pub(super) mod choice;
+mod chosen_backup;
 mod completeness;
 mod method;
-mod repository;
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};

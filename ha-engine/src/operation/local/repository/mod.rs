@@ -1,6 +1,6 @@
 //! Runs pgBackRest on the repository of `quorate.backup` or `quorate.recovery.source`.
 
-mod configuration;
+mod config_file;
 mod records;
 
 use std::collections::BTreeMap;
@@ -59,7 +59,7 @@ impl PgBackRest {
         let arguments = repository.arguments(&file);
         let text = repository.configuration(server);
         let home = Repository::home(server.data_dir);
-        blocking(move || configuration::write(&file, &text, &home)).await?;
+        blocking(move || config_file::write(&file, &text, &home)).await?;
         Ok(Self { repository: repository.clone(), arguments, cache: Arc::default() })
     }
 

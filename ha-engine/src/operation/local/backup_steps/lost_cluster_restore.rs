@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use dcs_core::Deadline;
 use serde_json::{Map, Value};
 
-use super::configuration::{self, Saved};
+use super::saved_config::{self, Saved};
 use super::source;
 use crate::operation::local::login::QUERY;
 use crate::operation::local::recovery::choice::Source;
@@ -94,7 +94,7 @@ impl Node {
         let backup_start = backup.start_time()?;
 
         // The replay may need the backup's libraries and limits.
-        let cached = self.on_disk(|places| Ok(configuration::of_backup(&places.new_data()))).await?;
+        let cached = self.on_disk(|places| Ok(saved_config::of_backup(&places.new_data()))).await?;
         let postgres = self.stand_in(places, &*preview(cached.clone())?);
         let server = Server::configure(&postgres, &scratch, &programs, &places.new_data()).await?;
         let mut recovery = Recovery { postgres: &postgres, server, ..recovery };

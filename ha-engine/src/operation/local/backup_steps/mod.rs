@@ -1,8 +1,8 @@
 //! The local work for backups: taking one, rehearsing its restore, and creating a cluster from one.
 
 mod command;
-mod configuration;
-mod new_cluster;
-mod rehearsal;
-pub(super) mod repository;
+mod lost_cluster_restore;
+pub(super) mod own_repository;
+mod restore_rehearsal;
+mod saved_config;
 pub(super) mod source;

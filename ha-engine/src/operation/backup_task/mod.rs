@@ -6,9 +6,9 @@
 mod due;
 mod inherited;
 pub(super) mod kind;
-mod new_cluster;
 mod readings;
-mod rehearsals;
+mod recovery_bootstrap;
+mod rehearsal_schedule;
 mod upkeep;
 
 use std::sync::Arc;
@@ -22,8 +22,8 @@ use serde_json::{Map, Value};
 use tokio::time::sleep;
 
 use self::due::Facts;
-pub use self::new_cluster::RecoveryState;
 pub(super) use self::readings::Readings;
+pub use self::recovery_bootstrap::RecoveryState;
 use super::backup_tool::Tool;
 use super::catalogue::report::RepositoryReport;
 use super::{Loaded, Operator, Refusal, until_cancelled};
