@@ -1,8 +1,8 @@
-//! Limits on JSON from other processes. A parsed value takes up to a hundred times the memory of its text.
+//! Size limits for JSON from other processes. A parsed value takes up to a hundred times the memory of its text.
 
 use serde::de::{DeserializeOwned, Error as _};
 
-/// The most elements and members in one document.
+/// The maximum number of array elements and object members in one document.
 const MAX_VALUES: usize = 100_000;
 
 /// Parses `text` unless it has too many values. `serde_json` limits the depth.
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_counted_and_text_is_not() {
+    fn limit_counts_values_and_ignores_string_contents() {
         for (document, is_accepted) in [
             (json!(vec![0; MAX_VALUES]), true),
             (json!(vec![0; MAX_VALUES + 1]), false),

@@ -6,7 +6,7 @@ use ha_engine::endpoint::ConnUrl;
 use ha_engine::settings::{GlobalConfig, SyncMode};
 use serde_json::{Map, Value, json};
 
-/// The role and maintenance modes from the dynamic configuration.
+/// The cluster-wide modes from the dynamic configuration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Modes {
     /// Maintenance mode.
@@ -38,7 +38,7 @@ impl Modes {
     }
 }
 
-/// The cluster as JSON: `members`, plus `pause` and `scheduled_switchover` if set. The caller adds the scope.
+/// Returns the cluster as JSON: `members`, plus `pause` and `scheduled_switchover` if set. The caller adds the scope.
 pub fn cluster_json(view: &ClusterView, modes: Modes) -> Map<String, Value> {
     let mut members: Vec<&Member> = view.members.iter().collect();
     members.sort_by(|one, other| one.name.cmp(&other.name));
@@ -53,7 +53,7 @@ pub fn cluster_json(view: &ClusterView, modes: Modes) -> Map<String, Value> {
     cluster
 }
 
-/// One member as JSON.
+/// Returns one member as JSON.
 pub fn member_json(view: &ClusterView, modes: Modes, member: &Member) -> Map<String, Value> {
     let record = &member.record;
     let leads = view.leader_name() == Some(&member.name);
@@ -72,7 +72,7 @@ pub fn member_json(view: &ClusterView, modes: Modes, member: &Member) -> Map<Str
     let published = member_object(record);
     for key in ["site", "timeline", "pending_restart", "pending_restart_reason", "scheduled_restart", "tags"] {
         match published.get(key) {
-            // Some agents publish no reasons.
+            // Some agents publish an empty object, which is omitted here.
             Some(Value::Object(reasons)) if key == "pending_restart_reason" && reasons.is_empty() => {}
             Some(value) => drop(put(key, value.clone())),
             None => {}
@@ -88,7 +88,7 @@ pub fn member_json(view: &ClusterView, modes: Modes, member: &Member) -> Map<Str
     object
 }
 
-/// What a member is, as lists show it.
+/// Returns the role that member lists show for `member`.
 pub fn role(view: &ClusterView, modes: Modes, member: &Member) -> &'static str {
     if view.leader_name() == Some(&member.name) {
         return if modes.standby_cluster { "standby_leader" } else { "leader" };
@@ -100,7 +100,7 @@ pub fn role(view: &ClusterView, modes: Modes, member: &Member) -> &'static str {
     }
 }
 
-/// A position and how far it is behind the cluster's.
+/// Returns a WAL position and its lag in bytes behind the `cluster` position. Both are `unknown` if the position is missing or zero.
 fn position_json(position: Option<Lsn>, cluster: Lsn) -> (Value, Value) {
     match position.filter(|position| !position.is_zero()) {
         Some(position) => (position.to_string().into(), cluster.saturating_sub(position).into()),
@@ -135,7 +135,7 @@ mod tests {
         }
     }
 
-    /// Three members: a leader, one that streams, and one that is only half there.
+    /// Returns a cluster of three members: the leader `a`, the streaming standby `b`, and `c`, whose member key is empty.
     fn view() -> ClusterView {
         let a = json!({
             "conn_url": "postgres://10.0.0.1:5433/postgres", "api_url": "http://10.0.0.1:8008/patroni",
@@ -170,30 +170,30 @@ mod tests {
 
     /// Must hold: GET /cluster
     #[test]
-    fn a_cluster_with_a_leader_a_standby_and_a_half_known_member() {
+    fn renders_leader_standby_and_empty_member() {
         insta::assert_json_snapshot!(cluster_json(&view(), Modes::default()));
     }
 
     /// Must hold: R4-3, GET /cluster
     #[test]
-    fn without_a_leader_everybody_has_positions() {
+    fn leaderless_cluster_shows_position_of_every_member() {
         let view = ClusterView { leader: None, ..view() };
         let cluster = cluster_json(&view, Modes::default());
         let members = cluster["members"].as_array().unwrap();
-        let told: Vec<_> = members.iter().map(|member| (&member["role"], &member["lsn"], &member["lag"])).collect();
+        let reported: Vec<_> = members.iter().map(|member| (&member["role"], &member["lsn"], &member["lag"])).collect();
         let (replica, at, unknown) = (&json!("replica"), &json!("0/400F460"), &json!("unknown"));
-        assert_eq!(told, [(replica, at, &json!(0)), (replica, at, &json!(0)), (replica, unknown, unknown)]);
+        assert_eq!(reported, [(replica, at, &json!(0)), (replica, at, &json!(0)), (replica, unknown, unknown)]);
     }
 
     #[test]
-    fn a_standby_ahead_of_the_published_position_does_not_lag() {
+    fn standby_ahead_of_published_position_has_zero_lag() {
         assert_eq!(position_json(Some(Lsn(100)), Lsn(50)), (json!("0/64"), json!(0)));
         assert_eq!(position_json(Some(Lsn(0x1_0000_0010)), Lsn(0x1_0000_0020)), (json!("1/10"), json!(16)));
         assert_eq!(position_json(Some(Lsn::ZERO), Lsn(50)), (json!("unknown"), json!("unknown")));
     }
 
     #[test]
-    fn roles_follow_the_modes() {
+    fn roles_depend_on_sync_mode_and_standby_cluster() {
         let view = with_sync(view());
         let modes = |synchronous_mode, standby_cluster| Modes { pause: false, synchronous_mode, standby_cluster };
         assert_eq!(roles(&view, modes(SyncMode::Off, false)), ["leader", "replica", "replica"]);
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_standby_leader_shows_how_it_replicates_and_a_leader_does_not() {
+    fn standby_leader_shows_replication_state_unlike_leader() {
         let mut view = view();
         view.leader = Some(Leader { name: "b".into(), revision: Revision::from(1_u64), handle: None });
         let b = view.member(&MemberName::from("b")).unwrap();
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn pause_and_a_scheduled_switchover_are_told() {
+    fn pause_and_scheduled_switchover_are_reported() {
         let request = FailoverRequest {
             leader: Some("a".into()),
             candidate: Some("b".into()),
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn modes_are_read_even_if_the_timings_cannot_be_used() {
+    fn modes_are_read_despite_invalid_timings() {
         let document = json!({"ttl": "soon", "pause": true, "synchronous_mode": "quorum"});
         let modes = Modes::of_document(document.as_object().unwrap());
         assert_eq!(modes, Modes { pause: true, synchronous_mode: SyncMode::Quorum, standby_cluster: false });

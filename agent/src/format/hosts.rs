@@ -1,9 +1,9 @@
-//! Counts the hosts that a group of members can lose.
+//! Counts the host failures that a group of members tolerates.
 
 use std::collections::BTreeMap;
 
-/// How many hosts can fail, whichever they are, so that `needed` members remain. `hosts` has the host of each member. `None` if too few
-/// members exist already.
+/// Returns how many hosts can fail in the worst case while `needed` members remain, or `None` if there are already too few members.
+/// `hosts` yields the host of each member.
 pub(crate) fn tolerated_losses<H: Ord>(hosts: impl IntoIterator<Item = H>, needed: usize) -> Option<usize> {
     let mut members_by_host = BTreeMap::<H, usize>::new();
     for host in hosts {
@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_fullest_hosts_fail_first() {
+    fn worst_case_loses_hosts_with_most_members_first() {
         for (hosts, needed, expected) in
             [("abc", 2, Some(1)), ("abcd", 3, Some(1)), ("abcde", 3, Some(2)), ("aab", 2, Some(0)), ("aabcd", 3, Some(1)), ("a", 2, None)]
         {

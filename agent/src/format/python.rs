@@ -6,7 +6,7 @@ use dcs_core::codec::python;
 pub use dcs_core::codec::python::{quoted, text};
 use serde_json::Value;
 
-/// One line of JSON, `, ` and `: ` as separators, ASCII only.
+/// Formats `value` as one line of ASCII-only JSON, with `, ` and `: ` as separators.
 pub fn json(value: &Value) -> String {
     let mut text = String::new();
     write_json(&mut text, value);
@@ -63,7 +63,7 @@ fn write_json_string(text: &mut String, string: &str) {
     text.push('"');
 }
 
-/// A list of names as Python prints it: `['a', 'b']`.
+/// Formats a list of names as Python prints it: `['a', 'b']`.
 pub fn name_list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     format!("[{}]", names.into_iter().map(quoted).collect::<Vec<_>>().join(", "))
 }
@@ -75,7 +75,7 @@ mod tests {
     use super::{json as dumps, name_list};
 
     #[test]
-    fn json_is_one_line_of_ascii_with_blanks_after_separators() {
+    fn json_is_one_ascii_line_with_spaces_after_separators() {
         let value = json!({"a": [1, 1.0, null, true], "größe": "\u{1f600}\n\"\\\u{7f}"});
         assert_eq!(dumps(&value), r#"{"a": [1, 1.0, null, true], "gr\u00f6\u00dfe": "\ud83d\ude00\n\"\\\u007f"}"#);
     }

@@ -3,7 +3,7 @@
 use dcs_raft::status::{PeerStatus, Status};
 use serde_json::{Value, json};
 
-/// The status of a node. Ids are hexadecimal text, as in the log: readers of JSON would round numbers of that size.
+/// Returns the status of a node as JSON. IDs are hexadecimal strings, as in the log, because JSON parsers would round such large numbers.
 pub fn status_json(status: &Status) -> Value {
     json!({
         "id": status.id.to_string(),
@@ -27,7 +27,7 @@ pub fn status_json(status: &Status) -> Value {
     })
 }
 
-/// The number of log entries not yet compacted into a snapshot.
+/// Returns the number of log entries not yet compacted into a snapshot.
 pub fn log_entries(status: &Status) -> u64 {
     status.last_index.saturating_sub(status.snapshot_index)
 }

@@ -1,4 +1,4 @@
-//! The bodies of `POST /router`, with which a router registers and waits for news.
+//! The request and response bodies of `POST /router`, with which a router registers and long-polls for state changes.
 
 use std::collections::BTreeSet;
 
@@ -7,29 +7,29 @@ use serde::{Deserialize, Serialize};
 /// A router's request.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(crate) struct Call {
-    /// Identifies the router, also after its restart.
+    /// The router's name, which stays the same across its restarts.
     pub(crate) name: String,
-    /// The previous response. The agent responds when its state differs, or after a heartbeat interval.
+    /// The previous response. The agent responds when its state differs from this one, or after a heartbeat interval.
     pub(crate) seen: Option<Report>,
-    /// The hold for which the router has drained.
+    /// The ID of the hold request for which the router has finished draining.
     pub(crate) drained: Option<u64>,
-    /// The router is shutting down.
+    /// Whether the router is shutting down.
     #[serde(default)]
     pub(crate) leaving: bool,
-    /// Present if the router sends clients to replicas, and drains those too.
+    /// The router's requirements for replicas. Present if it sends clients to replicas, and drains those too.
     pub(crate) reads: Option<Reads>,
-    /// Older routers send none.
+    /// The state of the router's PgBouncer. Older routers omit it.
     pub(crate) state: Option<State>,
 }
 
-/// What a router requires of a replica.
+/// A router's requirements for a replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Reads {
-    /// The most bytes of WAL that it may have left to replay.
+    /// The maximum replay lag, in bytes of WAL.
     pub(crate) max_lag: Option<u64>,
 }
 
-/// What a router has seen on PgBouncer's console.
+/// The state that a router has read from PgBouncer's admin console.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct State {
@@ -37,7 +37,7 @@ pub(crate) struct State {
     pub(crate) writes: BTreeSet<String>,
     pub(crate) reads: BTreeSet<String>,
     pub(crate) is_holding: bool,
-    /// The first entries with `pool_mode = session`, as text.
+    /// The names of the first few entries with `pool_mode = session`, formatted for a message.
     pub(crate) in_session_mode: String,
     pub(crate) login_retry_seconds: u64,
     pub(crate) problems: Vec<String>,
@@ -53,16 +53,16 @@ pub(crate) struct Report {
     /// Whether PostgreSQL runs as a primary or a standby leader.
     pub(crate) serving: bool,
     pub(crate) hold: Option<HoldRequest>,
-    /// Whether it is healthy and within the lag limit. Only for a router with [`Reads`].
+    /// Whether PostgreSQL is healthy and within the lag limit. Only set for a router with [`Reads`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) readable: Option<bool>,
-    /// Whether it is unreadable because it hangs. Older routers do not send this back, so it is no news by itself.
+    /// Whether PostgreSQL is unreadable because it hangs. Older routers do not send this field back, so `matches` ignores it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) hung: bool,
 }
 
 impl Report {
-    /// Whether both say the same, apart from the remaining time.
+    /// Whether both reports describe the same state, ignoring `hung` and the remaining times of the hold.
     pub(crate) fn matches(&self, other: &Self) -> bool {
         (self.serving, self.readable) == (other.serving, other.readable) && self.hold.map(|hold| hold.id) == other.hold.map(|hold| hold.id)
     }
@@ -72,8 +72,8 @@ impl Report {
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(crate) struct HoldRequest {
     pub(crate) id: u64,
-    /// The time that is left for draining.
+    /// The time left for draining.
     pub(crate) drain_ms: u32,
-    /// The rest of its lease. It is relative, so that no clocks need to agree.
+    /// The time until the hold expires. It is relative, so that the clocks need not be synchronized.
     pub(crate) remaining_ms: u32,
 }

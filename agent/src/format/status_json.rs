@@ -9,11 +9,11 @@ use serde_json::{Map, Value};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Status<'a>(pub(crate) &'a Value);
 
-/// The reasons in `quorate.unapplied_config`.
+/// The values of `reason` in `quorate.unapplied_config`.
 pub(crate) const REJECTED: &str = "rejected";
 pub(crate) const DEFERRED: &str = "deferred";
 
-/// A revision of the dynamic configuration that an agent is not about to apply.
+/// A revision of the dynamic configuration that an agent has rejected or deferred.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct UnappliedConfig<'a> {
     pub(crate) revision: &'a str,
@@ -49,12 +49,12 @@ impl<'a> Status<'a> {
         self.0["server_version"].as_u64()
     }
 
-    /// The revision of the dynamic configuration that its agent has applied. Patroni and Quorate 0.1.1 report none.
+    /// Returns the revision of the dynamic configuration that the agent has applied. Patroni and Quorate 0.1.1 report none.
     pub(crate) fn config_revision(self) -> Option<&'a str> {
         self.0["quorate"]["config_revision"].as_str()
     }
 
-    /// The dynamic configuration that its agent has read, and has rejected or deferred.
+    /// Returns the revision of the dynamic configuration that the agent has read, and has rejected or deferred.
     pub(crate) fn unapplied_config(self) -> Option<UnappliedConfig<'a>> {
         let unapplied = &self.0["quorate"]["unapplied_config"];
         Some(UnappliedConfig { revision: unapplied["revision"].as_str()?, is_rejected: unapplied["reason"] == REJECTED })
@@ -68,37 +68,37 @@ impl<'a> Status<'a> {
         self.0["database_system_identifier"].as_str()
     }
 
-    /// The task that its agent is running.
+    /// Returns the task that the agent is running.
     pub(crate) fn task(self) -> Option<&'a str> {
         self.0["quorate"]["task"].as_str()
     }
 
-    /// Whether its agent reports a running task.
+    /// Whether the agent reports a running task.
     pub(crate) fn has_task(self) -> bool {
         self.0["quorate"]["task"].is_string()
     }
 
-    /// Whether its agent reports that it runs no task. Patroni and older agents do not report tasks.
+    /// Whether the agent reports that it runs no task. Patroni and older agents do not report tasks.
     pub(crate) fn has_no_task(self) -> bool {
         self.0["quorate"].get("task").is_some_and(Value::is_null)
     }
 
-    /// What a slow planned stop is waiting for.
+    /// Returns the step that a slow planned stop is waiting for.
     pub(crate) fn preparing_stop(self) -> Option<&'a str> {
         self.0["quorate"]["preparing_stop"].as_str()
     }
 
-    /// When its agent last read the store, in Unix seconds.
+    /// Returns when the agent last read the store, in Unix seconds.
     pub(crate) fn last_store_read(self) -> Option<u64> {
         self.0["dcs_last_seen"].as_u64()
     }
 
-    /// The end of its WAL.
+    /// Returns the position of the end of the member's WAL.
     pub(crate) fn received(self) -> u64 {
         self.position("received_location").max(self.replayed())
     }
 
-    /// The end of the WAL that its data reflects.
+    /// Returns the replay position of a standby, or the current WAL position of a primary.
     pub(crate) fn replayed(self) -> u64 {
         self.position("location").max(self.position("replayed_location"))
     }
@@ -107,13 +107,13 @@ impl<'a> Status<'a> {
         self.0["xlog"][name].as_u64().unwrap_or_default()
     }
 
-    /// The parameters that wait for a restart, with their running and their configured value.
+    /// Returns the parameters that are pending a restart, each with its running and its configured value.
     pub(crate) fn pending(self) -> impl Iterator<Item = (&'a str, &'a Value, &'a Value)> {
         let reasons = self.0["pending_restart_reason"].as_object().into_iter().flatten();
         reasons.map(|(name, change)| (name.as_str(), &change["old_value"], &change["new_value"]))
     }
 
-    /// The health verdict and its evidence, unless it is healthy.
+    /// Returns the health status and its evidence, or `None` if the member is healthy.
     pub(crate) fn illness(self) -> Option<(&'a str, String)> {
         let health = &self.0["quorate"]["health"];
         let evidence: Vec<&str> = health["evidence"].as_array()?.iter().filter_map(Value::as_str).collect();
@@ -121,7 +121,7 @@ impl<'a> Status<'a> {
     }
 }
 
-/// The dynamic configuration of `view`, with the default timings in place of unusable ones.
+/// Returns the dynamic configuration of `view`. If its timings are invalid, returns the defaults with its modes.
 pub(crate) fn config_of(view: &ClusterView) -> GlobalConfig {
     let defaults = || GlobalConfig::from_document(&Map::new()).expect("an empty document is valid").0;
     let Some(document) = view.config.as_ref().and_then(|config| config.data.as_ref()) else { return defaults() };

@@ -1,6 +1,6 @@
-//! `quorate.stopped` in the dynamic configuration: what `quoratectl start` must restore.
+//! `quorate.stopped` in the dynamic configuration: the state that `quoratectl start` must restore.
 //!
-//! It shares a document with `pause`, so one write changes both. It is valid only until maintenance mode ends.
+//! The record is in the same document as `pause`, so one write changes both. It is valid only until maintenance mode ends.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ pub(crate) struct StopRecord {
 }
 
 impl StopRecord {
-    /// The valid record of `document`, if it has one.
+    /// Returns the record in `document`, if there is one and it is still valid.
     pub(crate) fn read(document: &Document) -> Option<Self> {
         let stored = document.get(SECTION)?.get(KEY).filter(|_| is_paused(document))?;
         Self::deserialize(stored).ok()
@@ -43,7 +43,7 @@ impl StopRecord {
         };
     }
 
-    /// Removes the record, and restores the former mode.
+    /// Removes the record, and turns maintenance mode off unless it was on before the stop.
     pub(crate) fn leave(&self, document: &mut Document) {
         remove(document);
         if !self.was_paused {
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn leaving_restores_the_document() {
+    fn enter_then_leave_restores_the_document() {
         for original in [json!({"ttl": 30}), json!({"pause": true, "quorate": {"low_ttl": true}})] {
             let mut document = original.as_object().unwrap().clone();
             let record = record(is_paused(&document));

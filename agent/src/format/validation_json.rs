@@ -2,14 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What one member makes of a proposed dynamic configuration.
+/// The result of one member's validation of a proposed dynamic configuration.
 #[derive(Debug, Default, Deserialize, Serialize)]
 pub(crate) struct Validation {
-    /// The values that its PostgreSQL rejects.
+    /// The values that the member's PostgreSQL rejects.
     pub(crate) rejected: Vec<String>,
-    /// The programs that it lacks, and the settings that its local configuration overrides.
+    /// The programs that the member lacks, and the settings that its local configuration overrides.
     pub(crate) warnings: Vec<String>,
     pub(crate) unchecked: Vec<String>,
-    /// The parameters that its PostgreSQL accepts, and Quorate's table lacks.
+    /// The parameters that the member's PostgreSQL accepts although Quorate's parameter catalog lacks them.
     pub(crate) uncatalogued: Vec<String>,
 }

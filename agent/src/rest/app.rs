@@ -20,7 +20,7 @@ use crate::config::stores::RaftNode;
 use crate::config::{RestApiSettings, RestTimeouts};
 use crate::format::cluster_json::Modes;
 
-/// State derived from the settings.
+/// State derived from the settings. A reload replaces it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Live {
     pub(super) access: Access,
@@ -68,7 +68,7 @@ impl App {
         read_within(headers, body, presence, limit).await
     }
 
-    /// The deadline for one request's store operations.
+    /// Returns the deadline for one request's store operations.
     pub(super) fn store_deadline(&self) -> Deadline {
         Deadline::after(self.handle.snapshot().settings.global.retry_timeout)
     }
@@ -82,7 +82,7 @@ impl App {
         self.handle.load_view(deadline).await.map(Arc::new).map_err(|error| self.store_failed(&error))
     }
 
-    /// The engine's view, or a fresh read if that is too old.
+    /// Returns the engine's view of the cluster, or reads the store if that view is too old.
     ///
     /// # Errors
     ///
@@ -90,35 +90,35 @@ impl App {
     pub(super) async fn view(&self) -> Result<Arc<ClusterView>, Reply> {
         let snapshot = self.handle.snapshot();
         match snapshot.fresh_view(self.handle.clock().now()) {
-            // A cycle applies the view that it has loaded before it publishes a snapshot.
+            // Prefer `last_view`, which can be newer: a cycle acts on the view that it has loaded before it publishes a snapshot.
             Some(view) => Ok(self.handle.last_view().unwrap_or_else(|| Arc::clone(view))),
             None => self.load(self.store_deadline()).await,
         }
     }
 
-    /// The modes in `view`, or the last known ones.
+    /// Returns the modes in `view`, or the last known ones if it has no readable configuration.
     pub(super) fn modes(&self, view: &ClusterView) -> Modes {
         Modes::of_view(view, Modes::from(&self.handle.snapshot().settings.global))
     }
 
-    /// The response for a store error.
+    /// Returns the error response for a store error.
     pub(super) fn store_failed(&self, error: &dcs_core::Error) -> Reply {
         failed(StatusCode::SERVICE_UNAVAILABLE, error)
     }
 
-    /// The response for a write that failed or has an unknown outcome.
+    /// Returns the error response for a write that failed or has an unknown outcome.
     pub(super) fn write_failed(&self, error: &dcs_core::Error) -> Reply {
         failed(StatusCode::BAD_GATEWAY, error)
     }
 
-    /// Wakes the engine, and waits until it has loaded the cluster again. The cycle that was running has then ended.
+    /// Wakes the engine, and waits until it has loaded the cluster again. By then, the cycle that was in progress has ended.
     pub(super) async fn next_load(&self) {
         let (now, mut snapshots) = (self.handle.clock().now(), self.handle.subscribe());
         self.handle.wake();
         let _ = snapshots.wait_for(|snapshot| snapshot.view_loaded_at > Some(now)).await;
     }
 
-    /// The response after the engine has stopped.
+    /// Returns the error response for a request that needs the engine after it has stopped.
     pub(super) fn engine_gone(&self) -> Reply {
         Reply::error_page(StatusCode::SERVICE_UNAVAILABLE, ha_engine::EngineGone.to_string())
     }

@@ -16,32 +16,32 @@ use super::reply::Reply;
 use crate::client::http::BasicCredentials;
 use crate::config::{RestApiSettings, VerifyClient};
 
-/// How long the names of members may take to resolve within one request.
-const RESOLVE_LIMIT: Duration = Duration::from_secs(2);
+/// Timeout for resolving the host names of members within one request.
+const MEMBER_RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Timeout for resolving an allowlist name, long enough to try a second name server. It delays the startup of an agent that may hold the
-/// leader lock.
-const LIST_LIMIT: Duration = Duration::from_secs(6);
+/// Timeout for resolving an allowlist name, long enough to try a second name server. The lookup delays the startup of an agent that may
+/// hold the leader lock.
+const ALLOWLIST_RESOLVE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The sender of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caller {
-    /// The address.
+    /// The client's IP address.
     pub address: IpAddr,
     /// Whether a valid client certificate was presented.
     pub has_certificate: bool,
 }
 
-/// Whether members count as allowed.
+/// Whether `restapi.allowlist_include_members` applies to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Members {
-    /// They do, if that is configured.
+    /// The setting applies.
     Count,
-    /// They do not: the member list may be unavailable when this request arrives.
+    /// The setting is ignored, because the member list may be unavailable when this request arrives.
     DoNotCount,
 }
 
-/// The rules in force.
+/// The current access rules.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
     /// The allowed networks; `None` if there is no allowlist.
@@ -99,12 +99,12 @@ impl Access {
     }
 }
 
-/// The networks that an entry of the allowlist means.
+/// Returns the networks that an allowlist entry covers.
 async fn networks(entry: &str) -> Vec<IpNet> {
     if entry.contains('/') {
         return parse_network(entry).into_iter().collect();
     }
-    let addresses = tokio::time::timeout(LIST_LIMIT, resolve(entry, 8080)).await.unwrap_or_default();
+    let addresses = tokio::time::timeout(ALLOWLIST_RESOLVE_TIMEOUT, resolve(entry, 8080)).await.unwrap_or_default();
     if addresses.is_empty() {
         tracing::error!("Failed to resolve `{entry}` in restapi.allowlist, ignoring it");
     }
@@ -123,12 +123,12 @@ fn parse_network(entry: &str) -> Option<IpNet> {
     network
 }
 
-/// Whether `address` is one that a member of `view` publishes.
+/// Whether `address` belongs to the host in the `api_url` of a member of `view`.
 async fn is_member(address: IpAddr, view: Option<&ClusterView>) -> bool {
     let urls = view.into_iter().flat_map(|view| &view.members).filter_map(|member| member.record.api_url.as_deref());
     let hosts: Vec<(String, u16)> = urls.filter_map(host_and_port).collect();
     let resolved = join_all(hosts.iter().map(|(host, port)| resolve(host, *port)));
-    let Ok(resolved) = tokio::time::timeout(RESOLVE_LIMIT, resolved).await else { return false };
+    let Ok(resolved) = tokio::time::timeout(MEMBER_RESOLVE_TIMEOUT, resolved).await else { return false };
     resolved.into_iter().flatten().any(|member| member == address)
 }
 
@@ -138,7 +138,7 @@ fn host_and_port(url: &str) -> Option<(String, u16)> {
     Some((host, url.port_or_known_default().unwrap_or(80)))
 }
 
-/// The addresses of a host; none if it is unknown.
+/// Returns the addresses of `host`, or an empty list if it cannot be resolved.
 async fn resolve(host: &str, port: u16) -> Vec<IpAddr> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return vec![address.to_canonical()];

@@ -1,4 +1,4 @@
-//! Refreshes a result in the background, and only while it is requested.
+//! Refreshes a cached result in the background, but only as long as requests keep reading it.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -16,7 +16,7 @@ pub(super) struct Background<T> {
 
 #[derive(Debug)]
 struct Refresh {
-    /// When the next one may start.
+    /// The earliest start of the next refresh.
     next: Instant,
     task: JoinSet<()>,
 }
@@ -26,7 +26,7 @@ impl<T: Send + Sync + 'static> Background<T> {
         Self { period, result: Arc::default(), refresh: Mutex::new(Refresh { next: Instant::now(), task: JoinSet::new() }) }
     }
 
-    /// The last result. Starts `work` if the previous run began a period ago, and cancels that run if it has not ended.
+    /// Returns the last result. Starts `work` if the previous run began at least a period ago, and cancels that run if it is unfinished.
     pub(super) fn get(&self, work: impl Future<Output = T> + Send + 'static) -> Option<Arc<T>> {
         let mut refresh = self.refresh.lock().unwrap_or_else(PoisonError::into_inner);
         if Instant::now() >= refresh.next {
@@ -48,10 +48,10 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn requests_never_wait_and_start_one_run_a_period() {
+    async fn requests_never_wait_and_start_one_run_per_period() {
         let background = Background::new(Duration::from_secs(60));
         let began = Instant::now();
-        // The time of a request, and the start of the run whose result it gets. A run takes 5 s.
+        // Each row has the time of a request and the start time of the run whose result it receives. A run takes 5 s.
         for (second, expected) in [(0, None), (1, None), (6, Some(0)), (59, Some(0)), (600, Some(0)), (606, Some(600))] {
             tokio::time::sleep_until(began + Duration::from_secs(second)).await;
             let result = background.get(async move {

@@ -1,4 +1,4 @@
-//! The metrics of the cluster's backups. Every member reports what the store records, and what it has read in the repository.
+//! Backup metrics. Every member reports the backup state recorded in the store, and the result of its last read of the repository.
 
 use ha_engine::operation::{Backup, BackupStatus, RepositoryReport};
 

@@ -12,7 +12,7 @@ use super::reply::Reply;
 use crate::config::RestTimeouts;
 use crate::format::bounded;
 
-/// Larger bodies are refused.
+/// The maximum size of a request body, in bytes.
 pub const MAX_BODY: usize = 4 << 20;
 
 /// Whether a request may come without a body.
@@ -44,22 +44,22 @@ pub(super) async fn read_within(headers: &HeaderMap, body: Body, presence: Prese
         };
     }
     match content_length(headers) {
-        None => return Err(bad("Content-Length is not a number")),
-        Some(0) => return if required { Err(bad("The request needs a body")) } else { Ok(Map::new()) },
+        None => return Err(bad_request("Content-Length is not a number")),
+        Some(0) => return if required { Err(bad_request("The request needs a body")) } else { Ok(Map::new()) },
         Some(length) if length > MAX_BODY => return Err(too_large()),
         Some(_) => {}
     }
     let bytes = match tokio::time::timeout(limit, to_bytes(body, MAX_BODY)).await {
         Ok(Ok(bytes)) => bytes,
-        Ok(Err(_)) => return Err(bad("The body ended early")),
+        Ok(Err(_)) => return Err(bad_request("The body ended early")),
         Err(_) => return Err(Reply::error_page(StatusCode::REQUEST_TIMEOUT, "The body did not arrive in time")),
     };
     bounded::check(&bytes).map_err(|excess| Reply::error_page(StatusCode::PAYLOAD_TOO_LARGE, format!("The body has {excess}")))?;
     match serde_json::from_slice(&bytes) {
-        Ok(Value::Object(object)) if required && object.is_empty() => Err(bad("The body is an empty JSON object")),
+        Ok(Value::Object(object)) if required && object.is_empty() => Err(bad_request("The body is an empty JSON object")),
         Ok(Value::Object(object)) => Ok(object),
-        Ok(_) => Err(bad("The body is not a JSON object")),
-        Err(problem) => Err(bad(&format!("The body is not JSON: {problem}"))),
+        Ok(_) => Err(bad_request("The body is not a JSON object")),
+        Err(problem) => Err(bad_request(&format!("The body is not JSON: {problem}"))),
     }
 }
 
@@ -67,30 +67,30 @@ fn content_length(headers: &HeaderMap) -> Option<usize> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.trim().parse().ok()
 }
 
-/// Bounds the memory of concurrent requests. Large ones wait for each other before their bodies are read.
+/// Limits the memory used by concurrent requests. Large requests queue before their bodies are read.
 #[derive(Debug)]
 pub(super) struct Budget(Semaphore);
 
 impl Budget {
-    /// Smaller bodies never wait.
+    /// Bodies up to this size never wait.
     const SMALL: usize = 2 << 10;
-    /// A body of this size can have the most values that are accepted, so it is served alone.
-    const WHOLE: u32 = 256 << 10;
-    /// The same as `SMALL` for the requests that keep a cluster available. They keep no parsed JSON while they wait.
+    /// The total budget, in bytes. A body of this size can reach the limit on JSON values, so it is served alone.
+    const TOTAL: u32 = 256 << 10;
+    /// Replaces `SMALL` for failsafe and router requests, which keep the cluster available. They hold no parsed JSON while they wait.
     const URGENT: usize = 128 << 10;
 
     pub(super) fn new() -> Self {
-        Self(Semaphore::new(Self::WHOLE as usize))
+        Self(Semaphore::new(Self::TOTAL as usize))
     }
 
-    /// Waits at most `limit` for a request's share, which it holds until it is answered.
+    /// Waits at most `limit` for a request's share of the budget. The caller holds the permit until the response is ready.
     pub(super) async fn admit(&self, headers: &HeaderMap, is_urgent: bool, limit: Duration) -> Result<Option<SemaphorePermit<'_>>, Reply> {
         let length = content_length(headers).unwrap_or_default();
         let exempt = if is_urgent { Self::URGENT } else { Self::SMALL };
         if length <= exempt || length > MAX_BODY {
             return Ok(None);
         }
-        let share = u32::try_from(length).unwrap_or(u32::MAX).min(Self::WHOLE);
+        let share = u32::try_from(length).unwrap_or(u32::MAX).min(Self::TOTAL);
         match tokio::time::timeout(limit, self.0.acquire_many(share)).await {
             Ok(Ok(share)) => Ok(Some(share)),
             _ => Err(Reply::error_page(StatusCode::SERVICE_UNAVAILABLE, "Other large requests are in progress; retry the request")),
@@ -98,7 +98,7 @@ impl Budget {
     }
 }
 
-fn bad(explanation: &str) -> Reply {
+fn bad_request(explanation: &str) -> Reply {
     Reply::error_page(StatusCode::BAD_REQUEST, explanation)
 }
 

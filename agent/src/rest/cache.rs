@@ -23,31 +23,31 @@ use crate::format::python;
 use crate::format::status_json::{DEFERRED, REJECTED};
 use crate::telemetry::LogHandle;
 
-/// How old a report may be.
+/// The maximum age of a cached report.
 const MAX_AGE: Duration = Duration::from_secs(1);
 
 /// How long a health check waits for a report.
-const HEALTH_LIMIT: Duration = Duration::from_secs(1);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long other requests wait, including the retry. Peers time out after two seconds.
+/// How long other requests wait for a report, including the retry. Peers time out after two seconds.
 pub(super) const STATUS_LIMIT: Duration = Duration::from_millis(1800);
 
 /// The delay before retrying a failed query.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The log queue length above which the status reports it.
-const USUAL_QUEUE: usize = 2;
+/// The status includes the length of the log queue if it exceeds this value.
+const LOG_QUEUE_THRESHOLD: usize = 2;
 
 /// The required freshness of a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Report {
-    /// None is needed.
+    /// No report is needed.
     None,
     /// At most a second old.
     Recent,
-    /// The same, and the server is asked again if it could not be reached.
+    /// Like `Recent`, but a failed query is retried once.
     Persistent,
-    /// Read after the request arrived. The leader race compares positions: an old one could elect a node that is behind.
+    /// Read after the request arrived. The leader race compares WAL positions, and a stale one could elect a node that is behind.
     Fresh,
 }
 
@@ -56,53 +56,53 @@ pub enum Report {
 pub struct Cache {
     handle: EngineHandle,
     local: watch::Receiver<LocalState>,
-    /// With the verdict that its body shows.
+    /// The last rendered status, with the health verdict that its body shows.
     last: RwLock<Option<(Arc<Status>, Health)>>,
-    /// The last fresh report. Locked while the next one is read.
-    turn: Mutex<Option<Arc<StatusReport>>>,
-    /// The timeline of a standby, as read last.
+    /// The last fresh report. The lock is held while the next report is read.
+    fresh_report: Mutex<Option<Arc<StatusReport>>>,
+    /// The most recently read timeline of a standby.
     own_timeline: Mutex<Option<Timeline>>,
     log: OnceLock<LogHandle>,
     started: Option<jiff::Timestamp>,
 }
 
 impl Cache {
-    /// Statuses of the node of `handle`.
+    /// Creates an empty cache for the node of `handle`.
     pub fn new(handle: EngineHandle) -> Self {
         let local = handle.postgres().subscribe();
         Self {
             handle,
             local,
             last: RwLock::new(None),
-            turn: Mutex::new(None),
+            fresh_report: Mutex::new(None),
             own_timeline: Mutex::new(None),
             log: OnceLock::new(),
             started: None,
         }
     }
 
-    /// Shows the present as the agent's start time.
+    /// Records the current time as the agent's start time, which the status reports.
     pub(super) fn with_start_time(self) -> Self {
         Self { started: Some(self.handle.clock().wall()), ..self }
     }
 
     /// Adds the queue length of `log` to the status when it is high.
     pub fn show_log_queue(&self, log: LogHandle) {
-        // A process has one log.
+        // A process has only one log, so a second call is ignored.
         let _ = self.log.set(log);
     }
 
-    /// The status now.
+    /// Returns the current status, based on a report that is as fresh as `wanted`.
     pub async fn status(&self, wanted: Report) -> Arc<Status> {
-        let asked = self.handle.clock().now();
-        let deadline = Deadline::after(if wanted == Report::Recent { HEALTH_LIMIT } else { STATUS_LIMIT });
+        let requested_at = self.handle.clock().now();
+        let deadline = Deadline::after(if wanted == Report::Recent { HEALTH_TIMEOUT } else { STATUS_LIMIT });
         let last = self.last.read().unwrap_or_else(PoisonError::into_inner).clone();
-        let report = if self.may_ask() && wanted != Report::None {
+        let report = if self.can_query() && wanted != Report::None {
             // A report from before a restart or a promotion would show the former role.
             let current = last.as_ref().map(|(last, _)| last).filter(|last| last.local == *self.local.borrow());
-            match current.and_then(|last| last.report.as_ref()).filter(|report| is_good(report, wanted, asked)) {
+            match current.and_then(|last| last.report.as_ref()).filter(|report| is_fresh_enough(report, wanted, requested_at)) {
                 Some(report) => Some(Arc::clone(report)),
-                None => self.ask(wanted, asked, deadline).await,
+                None => self.query(wanted, requested_at, deadline).await,
             }
         } else {
             None
@@ -117,50 +117,50 @@ impl Cache {
         self.render(last, snapshot, report, timeline, wanted == Report::None)
     }
 
-    fn may_ask(&self) -> bool {
+    fn can_query(&self) -> bool {
         may_be_asked(self.local.borrow().state)
     }
 
-    async fn ask(&self, wanted: Report, asked: Moment, deadline: Deadline) -> Option<Arc<StatusReport>> {
+    async fn query(&self, wanted: Report, requested_at: Moment, deadline: Deadline) -> Option<Arc<StatusReport>> {
         let postgres = self.handle.postgres();
         let first = match wanted {
-            Report::Fresh => self.ask_after(asked, deadline).await,
+            Report::Fresh => self.query_after(requested_at, deadline).await,
             Report::Recent => return Some(postgres.report(MAX_AGE, deadline).await),
             Report::None | Report::Persistent => Some(postgres.report(MAX_AGE, deadline).await),
         };
         let running = self.local.borrow().state == ServerState::Running;
         let failed = first.as_ref().is_none_or(|report| report.server.is_none());
-        if failed && running && deadline.remaining() > RETRY_PAUSE {
-            tokio::time::sleep(RETRY_PAUSE).await;
-            return self.ask_after(self.handle.clock().now(), deadline).await;
+        if failed && running && deadline.remaining() > RETRY_DELAY {
+            tokio::time::sleep(RETRY_DELAY).await;
+            return self.query_after(self.handle.clock().now(), deadline).await;
         }
         first
     }
 
-    /// A report started after `asked`. Requests that wait during a query share the next one.
-    async fn ask_after(&self, asked: Moment, deadline: Deadline) -> Option<Arc<StatusReport>> {
-        let mut turn = deadline.bound("a concurrent request", self.turn.lock()).await.ok()?;
-        if let Some(report) = turn.as_ref().filter(|report| report.read_at > asked) {
+    /// Returns a report whose query started after `requested_at`. Requests that wait during a query share the next one.
+    async fn query_after(&self, requested_at: Moment, deadline: Deadline) -> Option<Arc<StatusReport>> {
+        let mut fresh_report = deadline.bound("a concurrent request", self.fresh_report.lock()).await.ok()?;
+        if let Some(report) = fresh_report.as_ref().filter(|report| report.read_at > requested_at) {
             return Some(Arc::clone(report));
         }
         let report = self.handle.postgres().report(Duration::ZERO, deadline).await;
-        *turn = Some(Arc::clone(&report));
+        *fresh_report = Some(Arc::clone(&report));
         Some(report)
     }
 
-    /// The timeline of a standby that is not streaming. The leader race uses it, so the cached value is valid only while it equals the
-    /// leader's.
+    /// Returns the timeline of a standby that is not streaming. The leader race uses it, so the cached value is valid only while it equals
+    /// the leader's timeline.
     async fn own_timeline(&self, snapshot: &Snapshot, deadline: Deadline) -> Option<Timeline> {
         let view = snapshot.fresh_view(self.handle.clock().now());
-        let leaders = view.and_then(|view| view.leader_member()).and_then(|leader| leader.record.timeline);
+        let leader_timeline = view.and_then(|view| view.leader_member()).and_then(|leader| leader.record.timeline);
         let mut own = deadline.bound("a concurrent request", self.own_timeline.lock()).await.ok()?;
-        if own.is_none() || *own != leaders {
+        if own.is_none() || *own != leader_timeline {
             *own = self.handle.postgres().own_timeline(deadline).await;
         }
         *own
     }
 
-    /// The cached status if its inputs are unchanged, otherwise a new one.
+    /// Returns the cached status if its inputs are unchanged, and otherwise renders a new one.
     fn render(
         &self,
         last: Option<(Arc<Status>, Health)>,
@@ -169,13 +169,13 @@ impl Cache {
         timeline: Option<Timeline>,
         any_report: bool,
     ) -> Arc<Status> {
-        // Read before the local state, which must include the pending restarts of this revision.
+        // Read the revision before the local state, which must include the pending restarts of this revision.
         let applied_config = self.handle.applied_config();
         let view_is_fresh = snapshot.fresh_view(self.handle.clock().now()).is_some();
         let (failsafe, health) = (self.handle.failsafe_is_active(), self.handle.health());
-        let log = self.log.get().map(LogHandle::queue_state).filter(|queue| queue.waiting > USUAL_QUEUE);
+        let log = self.log.get().map(LogHandle::queue_state).filter(|queue| queue.waiting > LOG_QUEUE_THRESHOLD);
         let local = {
-            // Hold the lock briefly: the PostgreSQL adapter writes here.
+            // Hold the lock briefly: the PostgreSQL adapter writes to this channel.
             let local = self.local.borrow();
             if let Some((last, shown)) = last
                 && (shown.level(), shown.evidence()) == (health.level(), health.evidence())
@@ -184,7 +184,7 @@ impl Cache {
                 && last.facts.failsafe == failsafe
                 && last.log == log
                 && last.local == *local
-                && (any_report || (last.timeline == timeline && same(last.report.as_ref(), report.as_ref())))
+                && (any_report || (last.timeline == timeline && is_same_report(last.report.as_ref(), report.as_ref())))
             {
                 return last;
             }
@@ -224,7 +224,7 @@ impl Cache {
     }
 }
 
-fn is_good(report: &StatusReport, wanted: Report, now: Moment) -> bool {
+fn is_fresh_enough(report: &StatusReport, wanted: Report, now: Moment) -> bool {
     match wanted {
         Report::None => true,
         Report::Recent => now.saturating_since(report.read_at) < MAX_AGE,
@@ -233,7 +233,7 @@ fn is_good(report: &StatusReport, wanted: Report, now: Moment) -> bool {
     }
 }
 
-fn same(one: Option<&Arc<StatusReport>>, other: Option<&Arc<StatusReport>>) -> bool {
+fn is_same_report(one: Option<&Arc<StatusReport>>, other: Option<&Arc<StatusReport>>) -> bool {
     match (one, other) {
         (Some(one), Some(other)) => Arc::ptr_eq(one, other),
         (None, None) => true,

@@ -6,19 +6,19 @@ use super::metrics::{Page, escaped};
 use crate::certificates::Certificate;
 use crate::check::{Report, Severity};
 
-/// The limit of series for findings. The most severe come first.
-const MOST_SERIES: usize = 200;
-/// The limit of a label value, in characters. Codes come from other agents.
-const LONGEST_LABEL: usize = 64;
+/// The maximum number of time series for findings. The most severe findings are kept.
+const MAX_SERIES: usize = 200;
+/// The maximum length of a label value, in characters. Finding codes come from other agents, so their length is not trusted.
+const MAX_LABEL_LENGTH: usize = 64;
 
 pub(super) fn metrics_text(scope: &str, name: &str, report: Option<&Report>, certificates: &[Certificate]) -> String {
     let mut page = Page::new(scope, name);
-    about_check(&mut page, report);
-    about_certificates(&mut page, certificates);
+    add_check_metrics(&mut page, report);
+    add_certificate_metrics(&mut page, certificates);
     page.text
 }
 
-fn about_check(page: &mut Page, report: Option<&Report>) {
+fn add_check_metrics(page: &mut Page, report: Option<&Report>) {
     let ended = report.and_then(|report| report.time.parse::<jiff::Timestamp>().ok());
     page.head("gauge", "quorate_check_timestamp_seconds", "Epoch seconds when the last cluster check ended, 0 before the first.");
     page.sample("quorate_check_timestamp_seconds", "", ended.map_or(0, jiff::Timestamp::as_second));
@@ -37,12 +37,12 @@ fn about_check(page: &mut Page, report: Option<&Report>) {
         page.sample("quorate_check_status", "", status);
     }
 
-    let label = |text: &str| escaped(&text.chars().take(LONGEST_LABEL).collect::<String>());
+    let label = |text: &str| escaped(&text.chars().take(MAX_LABEL_LENGTH).collect::<String>());
     let mut counts = BTreeMap::<String, usize>::new();
     for finding in report.iter().flat_map(|report| &report.findings) {
         let member = label(finding.member.as_deref().unwrap_or_default());
         let labels = format!(",severity=\"{}\",code=\"{}\",member=\"{member}\"", finding.severity.as_str(), label(&finding.code));
-        if counts.len() < MOST_SERIES || counts.contains_key(&labels) {
+        if counts.len() < MAX_SERIES || counts.contains_key(&labels) {
             *counts.entry(labels).or_default() += 1;
         }
     }
@@ -52,7 +52,7 @@ fn about_check(page: &mut Page, report: Option<&Report>) {
     }
 }
 
-fn about_certificates(page: &mut Page, certificates: &[Certificate]) {
+fn add_certificate_metrics(page: &mut Page, certificates: &[Certificate]) {
     let readable = certificates.iter().filter_map(|certificate| {
         let labels = format!(",file=\"{}\"", escaped(&certificate.path.to_string_lossy()));
         Some((labels, certificate.first_to_end()?))
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn findings_are_counted_and_readable_certificates_are_listed() {
+    fn metrics_count_findings_and_list_readable_certificates() {
         let certificates = [
             Certificate { path: "/a\".crt".into(), validity: Ok(5..9), in_use: None },
             Certificate { path: "/gone".into(), validity: Err(String::new()), in_use: None },
@@ -101,8 +101,8 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_series_is_bounded() {
+    fn number_of_series_is_bounded() {
         let findings = Vec::from_iter((0..1000).map(|number| finding(&number.to_string())));
-        assert_eq!(samples(&findings, &[]).len(), MOST_SERIES + 2);
+        assert_eq!(samples(&findings, &[]).len(), MAX_SERIES + 2);
     }
 }

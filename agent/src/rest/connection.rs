@@ -1,7 +1,7 @@
 //! Serves accepted connections.
 //!
-//! Each connection has its own task from the TLS handshake on, so a slow client blocks no other. The number of connections is limited, so
-//! that clients cannot exhaust the file descriptors that the agent needs to keep its lock.
+//! Each connection has its own task, starting with the TLS handshake, so a slow client blocks no other. The number of connections is
+//! limited, so that clients cannot exhaust the file descriptors that the agent needs to keep its leader lock.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -37,15 +37,15 @@ type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 pub(super) struct Acceptor {
     tls: Arc<RwLock<Option<Arc<rustls::ServerConfig>>>>,
     timeouts: Arc<RwLock<RestTimeouts>>,
-    room: Arc<Room>,
+    limiter: Arc<Room>,
 }
 
 impl Acceptor {
     pub(super) fn new(tls: Option<Arc<rustls::ServerConfig>>, timeouts: RestTimeouts) -> Self {
-        Self { tls: Arc::new(RwLock::new(tls)), timeouts: Arc::new(RwLock::new(timeouts)), room: Room::new() }
+        Self { tls: Arc::new(RwLock::new(tls)), timeouts: Arc::new(RwLock::new(timeouts)), limiter: Room::new() }
     }
 
-    /// The current TLS configuration.
+    /// Returns the current TLS configuration.
     pub(super) fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
         self.tls.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -59,15 +59,15 @@ impl Acceptor {
         *self.timeouts.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets the timeouts of the waits that begin from now on.
+    /// Sets the timeouts. A wait that is already in progress keeps its old timeout.
     pub(super) fn set_timeouts(&self, timeouts: RestTimeouts) {
         *self.timeouts.write().unwrap_or_else(PoisonError::into_inner) = timeouts;
     }
 }
 
-/// Times the wait for a request's head, which is the only use of a timer in hyper's HTTP/1 server.
+/// Times the wait for a request's headers, which is the only use of a timer in hyper's HTTP/1 server.
 ///
-/// hyper fixes its timeout when the listener starts. This timer uses the current one instead, so that a reload needs no new listener.
+/// hyper fixes its timeout when the listener starts. This timer uses the current setting instead, so that a reload needs no new listener.
 pub(super) struct HeadTimer(pub(super) Acceptor);
 
 impl HeadTimer {
@@ -94,12 +94,12 @@ impl Accept<TcpStream, Connection> for Acceptor {
 
     fn accept(&self, stream: TcpStream, mut connection: Connection) -> Self::Future {
         let (tls, limit) = (self.tls(), self.timeouts().handshake);
-        let room = Arc::clone(&self.room);
+        let limiter = Arc::clone(&self.limiter);
         Box::pin(async move {
-            let seat = room.enter().await.ok_or_else(|| io::Error::other("too many connections"))?;
-            connection.seat = Some(Arc::clone(&seat));
+            let slot = limiter.enter().await.ok_or_else(|| io::Error::other("too many connections"))?;
+            connection.slot = Some(Arc::clone(&slot));
             socket::prepare(&stream)?;
-            let stream = Evictable { stream, seat };
+            let stream = Evictable { stream, slot };
             let Some(tls) = tls else { return Ok((Transport::Plain(stream), connection)) };
             let handshake = TlsAcceptor::from(tls).accept(stream);
             let stream = match tokio::time::timeout(limit, handshake).await {
@@ -116,19 +116,19 @@ impl Accept<TcpStream, Connection> for Acceptor {
     }
 }
 
-/// One connection, as a service that answers its requests.
+/// The service that handles the requests of one connection.
 #[derive(Clone)]
 pub(super) struct Connection {
     /// `None` while the agent waits for a Raft majority.
     app: Option<Arc<App>>,
     caller: Caller,
-    seat: Option<Arc<Seat>>,
+    slot: Option<Arc<Seat>>,
 }
 
 impl Connection {
     pub(super) fn new(app: Option<Arc<App>>, address: SocketAddr) -> Self {
         let caller = Caller { address: address.ip().to_canonical(), has_certificate: false };
-        Self { app, caller, seat: None }
+        Self { app, caller, slot: None }
     }
 }
 
@@ -142,26 +142,26 @@ impl tower::Service<Request<Incoming>> for Connection {
     }
 
     fn call(&mut self, request: Request<Incoming>) -> Self::Future {
-        let (app, caller, seat) = (self.app.clone(), self.caller, self.seat.clone());
-        seat.iter().for_each(|seat| seat.set_idle(false));
+        let (app, caller, slot) = (self.app.clone(), self.caller, self.slot.clone());
+        slot.iter().for_each(|slot| slot.set_idle(false));
         Box::pin(async move {
             let response = match app {
                 Some(app) => routes::answer(&app, caller, request).await,
-                None => while_starting(request.uri().path()),
+                None => startup_response(request.uri().path()),
             };
-            seat.iter().for_each(|seat| seat.set_idle(true));
+            slot.iter().for_each(|slot| slot.set_idle(true));
             Ok(response)
         })
     }
 }
 
-/// The agent is alive, and can serve nothing else yet.
-fn while_starting(path: &str) -> Response {
+/// Returns the response during startup: 200 for `/liveness`, and 503 for every other path.
+fn startup_response(path: &str) -> Response {
     let status = if path == "/liveness" { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (status, [(STARTING, "true"), ("connection", "close")]).into_response()
 }
 
-/// The stream below HTTP.
+/// The byte stream that carries HTTP: plain TCP or TLS.
 pub(super) enum Transport {
     Plain(Evictable),
     Tls(Box<TlsStream<Evictable>>),
@@ -170,13 +170,13 @@ pub(super) enum Transport {
 /// A socket that fails when its connection is evicted, in the TLS handshake or later.
 pub(super) struct Evictable {
     stream: TcpStream,
-    seat: Arc<Seat>,
+    slot: Arc<Seat>,
 }
 
 impl Evictable {
-    /// What has arrived is still read and answered. Only an operation that would wait fails.
+    /// Fails a pending operation if the connection is evicted. Requests that have already arrived are still read and served.
     fn unless_evicted<T>(&self, cx: &Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        if polled.is_pending() { self.seat.poll_evicted(cx).map(|()| Err(io::ErrorKind::ConnectionAborted.into())) } else { polled }
+        if polled.is_pending() { self.slot.poll_evicted(cx).map(|()| Err(io::ErrorKind::ConnectionAborted.into())) } else { polled }
     }
 }
 

@@ -16,7 +16,7 @@ use serde_json::{Map, Value, json};
 use super::status::{Facts, SyncDuty, may_be_asked, received};
 use crate::telemetry::QueueState;
 
-/// The status of this node.
+/// Returns the status of this node as JSON.
 pub fn status_json(node: &Status, me: &MemberName) -> Map<String, Value> {
     let Status { snapshot, local, facts, .. } = node;
     let mut status = Fields(Map::new());
@@ -65,12 +65,12 @@ pub fn status_json(node: &Status, me: &MemberName) -> Map<String, Value> {
     status.0
 }
 
-/// The health verdict, as `GET /patroni` and `GET /journal` show it.
+/// Returns the health verdict as `GET /patroni` and `GET /journal` show it.
 pub(super) fn health_json(health: &Health) -> Value {
     json!({"status": health.level().as_str(), "evidence": health.evidence()})
 }
 
-/// What is only known if the server answered.
+/// Adds the fields that are known only after a successful query to the server.
 fn put_server(status: &mut Fields, server: &ServerStatus, node: &Status) {
     let facts = &node.facts;
     status.put("server_version", server.server_version);
@@ -78,10 +78,10 @@ fn put_server(status: &mut Fields, server: &ServerStatus, node: &Status) {
         Monitor::Primary(primary) => (json!({"location": primary.lsn}), None),
         Monitor::Standby(standby) => {
             let replayed_timestamp = server.replayed_timestamp.as_ref().map(|(text, _)| text);
-            let told = |position| if node.snapshot.may_vote(standby) { position } else { Lsn::ZERO };
+            let reported = |position| if node.snapshot.may_vote(standby) { position } else { Lsn::ZERO };
             let xlog = json!({
-                "received_location": told(received(standby)),
-                "replayed_location": told(standby.replayed),
+                "received_location": reported(received(standby)),
+                "replayed_location": reported(standby.replayed),
                 "replayed_timestamp": replayed_timestamp,
                 "paused": standby.replay_paused,
             });
@@ -110,7 +110,7 @@ impl Fields {
         self.0.insert(key.to_owned(), value.into());
     }
 
-    /// A flag is there if it is set.
+    /// Adds `key` only if `value` is true.
     fn flag(&mut self, key: &str, value: bool) {
         if value {
             self.put(key, true);
@@ -131,14 +131,14 @@ pub struct Status {
     pub timeline: Option<Timeline>,
     /// Facts derived from the fields above.
     pub facts: Facts,
-    /// How many records wait for the log, if they are more than usual.
+    /// The state of the log queue, if it is longer than usual.
     pub log: Option<QueueState>,
-    /// All of it as JSON.
+    /// The status rendered as JSON.
     pub body: Bytes,
 }
 
 impl Status {
-    /// The server's report, if the query succeeded.
+    /// Returns the server's report, if the query succeeded.
     pub fn server(&self) -> Option<&ServerStatus> {
         self.report.as_ref().and_then(|report| report.server.as_ref()).filter(|_| may_be_asked(self.local.state))
     }

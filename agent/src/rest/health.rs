@@ -10,32 +10,32 @@ use serde_json::Value;
 use super::query::Query;
 use super::status::{Facts, SyncDuty};
 
-/// What the answer depends on, beside the request.
+/// The node state that a health check depends on.
 #[derive(Clone, Copy, Debug)]
 pub struct Node<'a> {
-    /// What is known.
+    /// The node's role, state and WAL positions.
     pub facts: &'a Facts,
     /// Whether this node holds a valid lease at the time of the response.
     pub is_leader: bool,
-    /// The tags as configured; those set at run time do not count.
+    /// The configured tags, without those that the agent sets at run time.
     pub tags: &'a Tags,
 }
 
-/// The basic answers that the paths are made of.
+/// The results of the four basic checks, from which the results of the health check paths are derived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Basic {
-    /// The node leads.
+    /// Whether the node is the leader.
     pub leader: bool,
-    /// The node is the writable one.
+    /// Whether the node is the writable primary.
     pub primary: bool,
-    /// The node leads a standby cluster.
+    /// Whether the node is the leader of a standby cluster.
     pub standby_leader: bool,
-    /// The node may serve reads.
+    /// Whether the node may serve reads as a replica.
     pub replica: bool,
 }
 
 impl Basic {
-    /// The four answers for a node; `lag` is how far a replica may be behind.
+    /// Evaluates the four checks for `node`. `lag` is the maximum lag of a replica, in bytes.
     pub fn of(node: Node<'_>, lag: Option<i64>) -> Self {
         let facts = node.facts;
         let may_read = facts.role == Role::Replica
@@ -54,12 +54,12 @@ impl Basic {
         }
     }
 
-    fn writable_or_leading(self) -> bool {
+    fn is_primary_or_standby_leader(self) -> bool {
         self.primary || self.standby_leader
     }
 }
 
-/// Whether a replica is further behind than `lag`. A leader of unknown position is not ahead.
+/// Whether a replica is more than `lag` bytes behind the leader. Returns false if the leader's position is unknown.
 fn is_lagging(leader: Lsn, replayed: Lsn, lag: Option<i64>) -> bool {
     let Some(lag) = lag else { return false };
     !leader.is_zero() && i128::from(leader.0) > i128::from(replayed.0) + i128::from(lag)
@@ -70,15 +70,15 @@ fn lag_of(query: &Query) -> Option<i64> {
     values::int(&Value::from(query.get("lag")?), Some("B"))
 }
 
-/// Whether, given a view, the response for `path` needs no query to PostgreSQL.
+/// Whether `path` checks for leadership. Such a check needs no query to PostgreSQL as long as the cluster view is valid.
 pub fn is_about_leadership(path: &str) -> bool {
-    path == "/" || ["leader", "master", "primary", "read-write"].iter().any(|word| path.contains(word))
+    path == "/" || ["leader", "master", "primary", "read-write"].iter().any(|keyword| path.contains(keyword))
 }
 
-/// Whether a health check succeeds: 200, or else 503.
+/// Whether a health check succeeds. The response is 200 if it does, and 503 otherwise.
 pub fn is_healthy(path: &str, query: &Query, node: Node<'_>) -> bool {
     let path = if path == "/" { "/primary" } else { path };
-    let contains = |words: &[&str]| words.iter().any(|word| path.contains(word));
+    let contains = |keywords: &[&str]| keywords.iter().any(|keyword| path.contains(keyword));
     let basic = Basic::of(node, lag_of(query));
     if contains(&["standby_leader", "standby-leader"]) {
         return basic.standby_leader;
@@ -93,7 +93,7 @@ pub fn is_healthy(path: &str, query: &Query, node: Node<'_>) -> bool {
     let good = if contains(&["replica"]) {
         basic.replica
     } else if contains(&["read-only"]) && !contains(&["sync", "quorum"]) {
-        basic.writable_or_leading() || basic.replica
+        basic.is_primary_or_standby_leader() || basic.replica
     } else if contains(&["health"]) {
         node.facts.is_running()
     } else if node.facts.has_view {
@@ -101,8 +101,8 @@ pub fn is_healthy(path: &str, query: &Query, node: Node<'_>) -> bool {
             "/sync" | "/synchronous" => sync && basic.replica,
             "/quorum" => quorum && basic.replica,
             "/async" | "/asynchronous" => !sync && !quorum && basic.replica,
-            "/read-only-sync" | "/read-only-synchronous" => basic.writable_or_leading() || (sync && basic.replica),
-            "/read-only-quorum" => basic.writable_or_leading() || (quorum && basic.replica),
+            "/read-only-sync" | "/read-only-synchronous" => basic.is_primary_or_standby_leader() || (sync && basic.replica),
+            "/read-only-quorum" => basic.is_primary_or_standby_leader() || (quorum && basic.replica),
             _ => false,
         }
     } else {
@@ -111,12 +111,13 @@ pub fn is_healthy(path: &str, query: &Query, node: Node<'_>) -> bool {
     good && has_tags(node.tags, query)
 }
 
-/// Whether a replica check's `replication_state`, if it has one, is the node's `state`.
+/// Whether the `replication_state` parameter of a replica check, if present, equals the node's `state`.
 pub(super) fn has_replication_state(path: &str, query: &Query, state: Option<&str>) -> bool {
     !path.contains("replica") || query.get("replication_state").is_none_or(|wanted| wanted.is_empty() || Some(wanted) == state)
 }
 
-/// Whether `path` fails regardless of [`is_healthy`], because PostgreSQL cannot serve. The leader paths only say who holds the lock.
+/// Whether `path` fails regardless of [`is_healthy`], because PostgreSQL cannot serve clients. The leader paths are exempt: they only
+/// report whether this node holds the lock.
 pub(super) fn cannot_serve(path: &str, node: Node<'_>, failed: bool) -> bool {
     let wants_primary = is_about_leadership(path);
     // The lock can name a node that is not promoted yet, or a stale leader from a restored store.
@@ -133,17 +134,17 @@ fn has_tags(tags: &Tags, query: &Query) -> bool {
     })
 }
 
-/// Whether the HA loop is alive: always in maintenance mode, otherwise unless its next cycle is overdue by more than the lock allows.
+/// Whether the HA loop is alive: always in maintenance mode, otherwise until its next cycle is `ttl` overdue (twice that on a non-primary).
 pub fn is_live(paused: bool, runs_as_primary: bool, next_run: Moment, ttl: Duration, now: Moment) -> bool {
     let limit = if runs_as_primary { ttl } else { ttl * 2 };
     paused || next_run + limit > now
 }
 
-/// Whether the node is ready to serve.
+/// Checks whether the node is ready to serve clients.
 ///
 /// # Errors
 ///
-/// Why it is not.
+/// The reason why the node is not ready.
 pub fn readiness(query: &Query, node: Node<'_>, maximum_lag: i64) -> Result<(), String> {
     let facts = node.facts;
     if node.is_leader {

@@ -1,4 +1,4 @@
-//! The metrics of the health verdict, the lease margin, the readiness for a failover, the archive and the logical slots.
+//! Metrics for the health verdict, the lease margin, failover readiness, the WAL archive and logical slots.
 
 use ha_engine::health::Level;
 use ha_engine::ports::WalStatus;
@@ -35,11 +35,11 @@ pub(super) fn metrics_text(handle: &EngineHandle, snapshot: &Snapshot, successor
     page.sample("quorate_commits_alone", "", u8::from(handle.commits_alone()));
     page.head("gauge", "quorate_rejected_settings", "Number of configured values that PostgreSQL rejects; the last working ones stay.");
     page.sample("quorate_rejected_settings", "", handle.postgres().rejected_settings().len());
-    about_wal(&mut page, &handle.wal_status());
+    add_wal_metrics(&mut page, &handle.wal_status());
     page.text
 }
 
-fn about_wal(page: &mut Page, wal: &WalStatus) {
+fn add_wal_metrics(page: &mut Page, wal: &WalStatus) {
     let broken = wal.logical_slots.values().filter(|condition| condition.is_broken()).count();
     let (lost, unusable) = if wal.is_primary { (broken, 0) } else { (0, broken) };
     for (metric, help, value) in [

@@ -1,4 +1,4 @@
-//! What the routes for operating a cluster need from the agent. A server that a program assembles itself has none, and lacks those routes.
+//! The agent state that the administrative routes need. A server started through the public `serve` has no `Host`, and lacks those routes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use crate::client::peers::HttpPeers;
 use crate::config::AgentSettings;
 use crate::process::upgrade::Upgrader;
 
-/// The longest request to another agent. Callers set shorter limits.
+/// The maximum timeout of a request to another agent. Some callers set a shorter one.
 pub(super) const REQUEST: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct Host {
     pub(super) peers: Arc<HttpPeers>,
     pub(super) settings: Arc<AgentSettings>,
-    /// Present if the agent is the whole process.
+    /// Present unless the agent is embedded in another program.
     pub(super) upgrader: Option<Upgrader>,
     pub(super) operator: Arc<Operator>,
     pub(super) in_use: Arc<InUse>,
@@ -30,7 +30,7 @@ pub(crate) struct Host {
     pub(super) diagnostics: Throttle<Bytes>,
     pub(super) monitoring_diagnostics: Throttle<Bytes>,
     pub(super) last_inspection: LastInspection,
-    /// The check that the metrics show.
+    /// The result of the cluster check that the metrics report.
     pub(super) monitoring_check: Background<Report>,
     pub(super) certificates: Throttle<Vec<Certificate>>,
     pub(super) check: Throttle<Bytes>,

@@ -10,7 +10,7 @@ use ha_engine::ports::ServerStatus;
 use super::dto::Status;
 use super::status::{Facts, SyncDuty, received, standby};
 
-/// What Patroni calls the states, in the order of their numbers.
+/// Patroni's names for the server states, ordered by state number.
 const STATE_NAMES: [&str; 15] = [
     "initdb",
     "initdb_failed",
@@ -29,17 +29,17 @@ const STATE_NAMES: [&str; 15] = [
     "crashed",
 ];
 
-/// The metrics page.
+/// Renders Patroni's metrics in the Prometheus text format.
 pub fn metrics_text(node: &Status, me: &MemberName) -> String {
     let mut page = Page::new(&node.snapshot.settings.scope, me.as_str());
-    about_server(&mut page, node.server(), &node.facts);
-    about_wal(&mut page, node.server());
-    about_cluster(&mut page, node);
-    about_failover(&mut page, &node.snapshot, me);
+    add_server_metrics(&mut page, node.server(), &node.facts);
+    add_wal_metrics(&mut page, node.server());
+    add_cluster_metrics(&mut page, node);
+    add_failover_metrics(&mut page, &node.snapshot, me);
     page.text
 }
 
-fn about_server(page: &mut Page, server: Option<&ServerStatus>, facts: &Facts) {
+fn add_server_metrics(page: &mut Page, server: Option<&ServerStatus>, facts: &Facts) {
     let version: String = COMPATIBLE_VERSION.split('.').map(|part| format!("{part:0>2}")).collect();
     page.gauge("version", "Patroni semver without periods.", version);
     page.gauge("postgres_running", "Value is 1 if Postgres is running, 0 otherwise.", u8::from(facts.is_running()));
@@ -57,12 +57,12 @@ fn about_server(page: &mut Page, server: Option<&ServerStatus>, facts: &Facts) {
     page.counter("xlog_location", "Current location of the Postgres transaction log, 0 if this node is not the leader.", location.0);
     page.gauge("standby_leader", "Value is 1 if this node is the standby_leader, 0 otherwise.", role(Role::StandbyLeader));
     page.gauge("replica", "Value is 1 if this node is a replica, 0 otherwise.", role(Role::Replica));
-    let duty = |duty| u8::from(server.is_some() && facts.duty == Some(duty));
-    page.gauge("sync_standby", "Value is 1 if this node is a sync standby, 0 otherwise.", duty(SyncDuty::Sync));
-    page.gauge("quorum_standby", "Value is 1 if this node is a quorum standby, 0 otherwise.", duty(SyncDuty::Quorum));
+    let has_sync_role = |sync_role| u8::from(server.is_some() && facts.duty == Some(sync_role));
+    page.gauge("sync_standby", "Value is 1 if this node is a sync standby, 0 otherwise.", has_sync_role(SyncDuty::Sync));
+    page.gauge("quorum_standby", "Value is 1 if this node is a quorum standby, 0 otherwise.", has_sync_role(SyncDuty::Quorum));
 }
 
-fn about_wal(page: &mut Page, server: Option<&ServerStatus>) {
+fn add_wal_metrics(page: &mut Page, server: Option<&ServerStatus>) {
     let monitor = server.and_then(standby);
     page.counter(
         "xlog_received_location",
@@ -93,7 +93,7 @@ fn about_wal(page: &mut Page, server: Option<&ServerStatus>) {
     }
 }
 
-fn about_cluster(page: &mut Page, node: &Status) {
+fn add_cluster_metrics(page: &mut Page, node: &Status) {
     let Status { snapshot, local, facts, .. } = node;
     let server = node.server();
     page.gauge(
@@ -117,7 +117,7 @@ fn about_cluster(page: &mut Page, node: &Status) {
     );
 }
 
-fn about_failover(page: &mut Page, snapshot: &ha_engine::Snapshot, me: &MemberName) {
+fn add_failover_metrics(page: &mut Page, snapshot: &ha_engine::Snapshot, me: &MemberName) {
     let (global, tags) = (&snapshot.settings.global, &snapshot.settings.tags);
     page.gauge("failsafe_mode_enabled", "Value is 1 if failsafe mode is enabled, 0 otherwise.", u8::from(global.failsafe_mode));
     let listed = snapshot.failsafe.map.as_ref().is_some_and(|map| map.get(me.as_str()).is_some());
@@ -126,13 +126,13 @@ fn about_failover(page: &mut Page, snapshot: &ha_engine::Snapshot, me: &MemberNa
     page.gauge("failover_priority", "Failover priority of this node, 0 if it is tagged nofailover.", priority);
 }
 
-/// Seconds since the epoch with their fraction; 0 if there are none.
+/// Fractional seconds since the epoch. `None` is displayed as 0.
 struct Seconds(Option<f64>);
 
 impl Display for Seconds {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            // The shortest text that reads back as the same number, with a fraction, as Python prints it.
+            // `Debug` prints the shortest text that round-trips, with a fraction, as Python does.
             Some(seconds) => write!(f, "{seconds:?}"),
             None => f.write_str("0"),
         }
@@ -170,14 +170,14 @@ impl Page {
         let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
     }
 
-    /// A value of the metric; `more` labels begin with a comma.
-    pub(super) fn sample(&mut self, name: &str, more: &str, value: impl Display) {
+    /// Writes one sample of a metric. `extra_labels` is empty or begins with a comma.
+    pub(super) fn sample(&mut self, name: &str, extra_labels: &str, value: impl Display) {
         let labels = &self.labels;
-        let _ = writeln!(self.text, "{name}{{{labels}{more}}} {value}");
+        let _ = writeln!(self.text, "{name}{{{labels}{extra_labels}}} {value}");
     }
 }
 
-/// A label value as the exposition format wants it.
+/// Escapes a label value for the Prometheus text format.
 pub(super) fn escaped(text: &str) -> String {
     text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }

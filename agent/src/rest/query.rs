@@ -16,12 +16,12 @@ impl Query {
         Self(parameters)
     }
 
-    /// The value of `key`.
+    /// Returns the value of `key`.
     pub fn get(&self, key: &str) -> Option<&str> {
         self.iter().find(|(name, _)| *name == key).map(|(_, value)| value)
     }
 
-    /// All of them, in order.
+    /// Returns all parameters, in request order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(key, value)| (key.as_str(), value.as_str()))
     }
@@ -32,7 +32,7 @@ mod tests {
     use super::Query;
 
     #[test]
-    fn the_first_value_counts_and_empty_ones_do_not() {
+    fn first_value_wins_and_empty_values_are_ignored() {
         let query = Query::parse(Some("a=1&a=2&b=&c&=x&tag_d=%2B+%C3%A4%"));
         assert_eq!(query.get("a"), Some("1"));
         assert_eq!(query.get("b"), None);

@@ -7,7 +7,7 @@ use dcs_raft::status::{NodeRole, PeerStatus, Status};
 use super::metrics::{Page, escaped};
 use crate::format::raft_json::log_entries;
 
-/// The metrics of a node. One that is unresponsive or has no cluster yet reports no leadership and no quorum.
+/// Renders the metrics of a Raft node. A node that is unresponsive or has no cluster yet reports no leadership and no quorum.
 pub(super) fn metrics_text(status: Option<&Status>, scope: &str, name: &str) -> String {
     let mut page = Page::new(scope, name);
     let leads = status.is_some_and(|status| status.role == NodeRole::Leader);
@@ -20,17 +20,17 @@ pub(super) fn metrics_text(status: Option<&Status>, scope: &str, name: &str) -> 
     counter(&mut page, "applied_index", "Index of the last Raft log entry that this node has applied.", status.applied);
     gauge(&mut page, "log_entries", "Raft log entries on this node not yet compacted into a snapshot.", log_entries(status));
     let peers = &status.peers;
-    of_peers(&mut page, peers, "connected", "Value is 1 if there is a connection to the peer, 0 otherwise.", |peer| {
+    peer_gauge(&mut page, peers, "connected", "Value is 1 if there is a connection to the peer, 0 otherwise.", |peer| {
         Some(u8::from(peer.connected))
     });
-    of_peers(
+    peer_gauge(
         &mut page,
         peers,
         "match_index",
         "Index of the last Raft log entry replicated to the peer; only the leader reports it.",
         |peer| peer.match_index,
     );
-    of_peers(&mut page, peers, "last_contact_seconds", "Seconds since the last contact with the peer.", |peer| {
+    peer_gauge(&mut page, peers, "last_contact_seconds", "Seconds since the last contact with the peer.", |peer| {
         peer.last_contact_ms.map(|milliseconds| std::time::Duration::from_millis(milliseconds).as_secs_f64())
     });
     page.text
@@ -50,8 +50,8 @@ fn metric(page: &mut Page, kind: &str, name: &str, help: &str, value: impl Displ
     page.sample(&name, "", value);
 }
 
-/// One sample per peer with a known value. The metric is omitted if there are none.
-fn of_peers<T: Display>(page: &mut Page, peers: &[PeerStatus], name: &str, help: &str, value: impl Fn(&PeerStatus) -> Option<T>) {
+/// Writes one sample per peer with a known value. The metric is omitted if there are none.
+fn peer_gauge<T: Display>(page: &mut Page, peers: &[PeerStatus], name: &str, help: &str, value: impl Fn(&PeerStatus) -> Option<T>) {
     let name = format!("quorate_raft_peer_{name}");
     let mut known = peers.iter().filter_map(|peer| Some((peer, value(peer)?))).peekable();
     if known.peek().is_some() {

@@ -33,7 +33,7 @@ impl Decoration {
     }
 }
 
-/// The `Server` header: none by default, Patroni's if configured.
+/// Returns the `Server` header: none by default, or Patroni's if configured.
 fn server_header(tokens: ServerTokens) -> Option<HeaderValue> {
     match tokens {
         ServerTokens::Original => None,
@@ -46,88 +46,88 @@ fn server_header(tokens: ServerTokens) -> Option<HeaderValue> {
 #[derive(Debug)]
 pub struct Reply {
     status: StatusCode,
-    shape: Shape,
+    content: Content,
     headers: Vec<(HeaderName, HeaderValue)>,
 }
 
 #[derive(Debug)]
-enum Shape {
-    /// A status line and nothing else.
+enum Content {
+    /// A status line without a body.
     StatusOnly,
-    /// A body of some type.
+    /// A content type and a body.
     Body(&'static str, Bytes),
-    /// A page that explains an error; the connection ends after it.
+    /// An HTML page that explains an error. The connection is closed after it.
     ErrorPage { phrase: Option<String>, explanation: String },
 }
 
 impl Reply {
-    /// A status line and nothing else, for load balancers.
+    /// Creates a response without a body, for load balancers.
     pub fn status_only(status: StatusCode) -> Self {
-        Self { status, shape: Shape::StatusOnly, headers: Vec::new() }
+        Self { status, content: Content::StatusOnly, headers: Vec::new() }
     }
 
-    /// A line of text, without any HTML in it.
+    /// Creates a response with a line of text. It is sent unescaped as `text/html`, so `text` must not contain HTML.
     pub fn text(status: StatusCode, text: impl Into<String>) -> Self {
-        Self { status, shape: Shape::Body("text/html", Bytes::from(text.into())), headers: Vec::new() }
+        Self { status, content: Content::Body("text/html", Bytes::from(text.into())), headers: Vec::new() }
     }
 
-    /// JSON with Patroni's spacing, because scripts search for `"role": "primary"`.
+    /// Creates a JSON response with Patroni's spacing, because scripts search for `"role": "primary"`.
     pub fn json(status: StatusCode, value: &Value) -> Self {
         Self::rendered_json(status, Bytes::from(python::json(value)))
     }
 
-    /// JSON that is rendered already.
+    /// Creates a response from JSON that is already rendered.
     pub fn rendered_json(status: StatusCode, body: Bytes) -> Self {
-        Self { status, shape: Shape::Body("application/json", body), headers: Vec::new() }
+        Self { status, content: Content::Body("application/json", body), headers: Vec::new() }
     }
 
-    /// Text that may contain anything.
+    /// Creates a `text/plain` response, which is safe for arbitrary text.
     pub(super) fn plain(status: StatusCode, text: String) -> Self {
-        Self { status, shape: Shape::Body("text/plain; charset=utf-8", Bytes::from(text)), headers: Vec::new() }
+        Self { status, content: Content::Body("text/plain; charset=utf-8", Bytes::from(text)), headers: Vec::new() }
     }
 
-    pub(super) fn octets(content: Vec<u8>) -> Self {
-        Self { status: StatusCode::OK, shape: Shape::Body("application/octet-stream", content.into()), headers: Vec::new() }
+    pub(super) fn octets(bytes: Vec<u8>) -> Self {
+        Self { status: StatusCode::OK, content: Content::Body("application/octet-stream", bytes.into()), headers: Vec::new() }
     }
 
-    /// A file that is built into the program.
-    pub(super) fn file(content_type: &'static str, content: &'static str) -> Self {
-        Self { status: StatusCode::OK, shape: Shape::Body(content_type, Bytes::from_static(content.as_bytes())), headers: Vec::new() }
+    /// Creates a response with a static file that is embedded in the binary.
+    pub(super) fn file(content_type: &'static str, text: &'static str) -> Self {
+        Self { status: StatusCode::OK, content: Content::Body(content_type, Bytes::from_static(text.as_bytes())), headers: Vec::new() }
     }
 
-    /// Metrics.
+    /// Creates a response with Prometheus metrics.
     pub fn metrics(text: String) -> Self {
-        Self { status: StatusCode::OK, shape: Shape::Body("text/plain", Bytes::from(text)), headers: Vec::new() }
+        Self { status: StatusCode::OK, content: Content::Body("text/plain", Bytes::from(text)), headers: Vec::new() }
     }
 
-    /// A page that explains an error.
+    /// Creates an HTML page that explains an error.
     pub fn error_page(status: StatusCode, explanation: impl Into<String>) -> Self {
-        let shape = Shape::ErrorPage { phrase: None, explanation: explanation.into() };
-        Self { status, shape, headers: Vec::new() }
+        let content = Content::ErrorPage { phrase: None, explanation: explanation.into() };
+        Self { status, content, headers: Vec::new() }
     }
 
-    /// The response for an unsupported `method`. `patronictl` matches this text to detect features.
+    /// Creates the response for an unsupported `method`. `patronictl` matches this text to detect features.
     pub fn unsupported(method: &Method) -> Self {
         let phrase = Some(format!("Unsupported method ('{method}')"));
-        let shape = Shape::ErrorPage { phrase, explanation: "Server does not support this operation".to_owned() };
-        Self { status: StatusCode::NOT_IMPLEMENTED, shape, headers: Vec::new() }
+        let content = Content::ErrorPage { phrase, explanation: "Server does not support this operation".to_owned() };
+        Self { status: StatusCode::NOT_IMPLEMENTED, content, headers: Vec::new() }
     }
 
-    /// The same with one more header.
+    /// Adds a header.
     #[must_use]
     pub fn with_header(mut self, name: &'static str, value: impl Into<HeaderValue>) -> Self {
         self.headers.push((HeaderName::from_static(name), value.into()));
         self
     }
 
-    /// Credentials are missing or wrong.
+    /// Creates the 401 response for missing or wrong credentials.
     pub fn unauthorized(reason: &'static str) -> Self {
         let mut reply = Self::text(StatusCode::UNAUTHORIZED, reason);
         reply.headers.push((WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"Patroni\"")));
         reply
     }
 
-    /// The status.
+    /// Returns the status code.
     pub fn status(&self) -> StatusCode {
         self.status
     }
@@ -137,22 +137,22 @@ impl Reply {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = self.status;
         let headers = response.headers_mut();
-        if let (Some(server), false) = (&decoration.server, matches!(self.shape, Shape::StatusOnly)) {
+        if let (Some(server), false) = (&decoration.server, matches!(self.content, Content::StatusOnly)) {
             headers.insert(SERVER, server.clone());
         }
         for (name, value) in self.headers {
             headers.insert(name, value);
         }
-        match self.shape {
-            Shape::StatusOnly => {}
-            Shape::Body(content_type, body) => {
+        match self.content {
+            Content::StatusOnly => {}
+            Content::Body(content_type, body) => {
                 headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
                 for (name, value) in &decoration.extra {
                     headers.append(name, value.clone());
                 }
                 *response.body_mut() = Body::from(body);
             }
-            Shape::ErrorPage { phrase, explanation } => {
+            Content::ErrorPage { phrase, explanation } => {
                 headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/html;charset=utf-8"));
                 headers.insert(CONNECTION, HeaderValue::from_static("close"));
                 let standard = self.status.canonical_reason().unwrap_or("Error");
@@ -166,7 +166,7 @@ impl Reply {
     }
 }
 
-/// `value` for [`Reply::rendered_json`].
+/// Renders `value` for [`Reply::rendered_json`].
 pub(super) fn rendered(value: &impl serde::Serialize) -> Bytes {
     Bytes::from(python::json(&serde_json::json!(value)))
 }

@@ -10,22 +10,22 @@ use futures::task::AtomicWaker;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-/// How many connections may be open at once.
+/// The maximum number of open connections.
 pub(super) const MAX_CONNECTIONS: usize = 512;
 /// How long a new connection waits for an evicted one to close.
-const EVICTION: Duration = Duration::from_secs(1);
-/// The least time between two warnings.
-const WARN_EVERY: Duration = Duration::from_secs(60);
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// The minimum interval between two warnings.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(super) struct Room {
-    seats: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     idle: Mutex<Idle>,
 }
 
 #[derive(Debug, Default)]
 struct Idle {
-    /// By ticket, so the first has been idle longest.
+    /// The idle connections by ticket number, so the first has been idle longest.
     connections: BTreeMap<u64, Arc<Eviction>>,
     next_ticket: u64,
     warned_at: Option<Instant>,
@@ -37,39 +37,39 @@ struct Eviction {
     waker: AtomicWaker,
 }
 
-/// The place of one connection, until it is dropped.
+/// One connection's slot within the limit. Dropping it frees the slot.
 #[derive(Debug)]
 pub(super) struct Seat {
-    room: Arc<Room>,
+    limiter: Arc<Room>,
     eviction: Arc<Eviction>,
-    /// Nothing while a request is being answered.
+    /// The connection's key in `Idle::connections`, or `None` while a request is in progress.
     ticket: Mutex<Option<u64>>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Room {
     pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self { seats: Arc::new(Semaphore::new(MAX_CONNECTIONS)), idle: Mutex::default() })
+        Arc::new(Self { permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)), idle: Mutex::default() })
     }
 
-    /// A seat for a new connection; `None` if every connection is in the middle of a request.
+    /// Returns a slot for a new connection, or `None` if every connection has a request in progress.
     pub(super) async fn enter(self: Arc<Self>) -> Option<Arc<Seat>> {
-        let permit = match Arc::clone(&self.seats).try_acquire_owned() {
+        let permit = match Arc::clone(&self.permits).try_acquire_owned() {
             Ok(permit) => permit,
             Err(_) => {
                 self.evict()?;
-                tokio::time::timeout(EVICTION, Arc::clone(&self.seats).acquire_owned()).await.ok()?.ok()?
+                tokio::time::timeout(EVICTION_TIMEOUT, Arc::clone(&self.permits).acquire_owned()).await.ok()?.ok()?
             }
         };
-        let seat = Seat { room: self, eviction: Arc::default(), ticket: Mutex::default(), _permit: permit };
-        seat.set_idle(true);
-        Some(Arc::new(seat))
+        let slot = Seat { limiter: self, eviction: Arc::default(), ticket: Mutex::default(), _permit: permit };
+        slot.set_idle(true);
+        Some(Arc::new(slot))
     }
 
     fn evict(&self) -> Option<()> {
         let mut idle = locked(&self.idle);
         let oldest = idle.connections.pop_first();
-        if idle.warned_at.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
+        if idle.warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             idle.warned_at = Some(Instant::now());
             let action = if oldest.is_some() { "closing the longest idle ones" } else { "none is idle, so new ones are refused" };
             tracing::warn!("the REST API has reached its limit of {MAX_CONNECTIONS} connections: {action}");
@@ -83,7 +83,7 @@ impl Room {
 
 impl Seat {
     pub(super) fn set_idle(&self, is_idle: bool) {
-        let (mut idle, mut ticket) = (locked(&self.room.idle), locked(&self.ticket));
+        let (mut idle, mut ticket) = (locked(&self.limiter.idle), locked(&self.ticket));
         if let Some(former) = ticket.take() {
             idle.connections.remove(&former);
         }
@@ -94,7 +94,7 @@ impl Seat {
         }
     }
 
-    /// Ready once the connection must close.
+    /// Returns `Ready` once the connection has been evicted and must close.
     pub(super) fn poll_evicted(&self, cx: &Context<'_>) -> Poll<()> {
         self.eviction.waker.register(cx.waker());
         if self.eviction.is_due.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }

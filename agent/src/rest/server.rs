@@ -22,17 +22,17 @@ use crate::config::stores::RaftNode;
 use crate::config::{RestApiSettings, RestListen, RestTimeouts};
 use crate::telemetry::LogHandle;
 
-/// The largest head of a request.
+/// The maximum size of a request's line and headers, in bytes.
 const MAX_HEAD: usize = 64 * 1024;
 
 /// How long running requests may continue after their listener is replaced.
-const DRAIN_LIMIT: Duration = Duration::from_secs(30);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long running requests may continue at shutdown. PostgreSQL is stopped only afterwards.
-const GRACE: Duration = Duration::from_millis(500);
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 
-/// How long a listener that ends may keep its socket.
-const RELEASE_LIMIT: Duration = Duration::from_secs(1);
+/// How long to wait for a stopping listener to release its socket.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The REST API cannot be served.
 #[derive(Debug, thiserror::Error)]
@@ -40,9 +40,9 @@ pub enum RestError {
     /// The address cannot be used.
     #[error("Couldn't start a service on '{}:{}', please check your `restapi.listen` configuration", address.host, address.port)]
     Listen {
-        /// The address.
+        /// The configured listen address.
         address: RestListen,
-        /// The cause.
+        /// The underlying I/O error.
         #[source]
         source: std::io::Error,
     },
@@ -83,9 +83,9 @@ pub(crate) async fn serve_for(
     let watched = tls::Watched::new(settings).await;
     let acceptor = Acceptor::new(tls::config(settings).await?, timeouts);
     let app = Arc::new(App::new(handle, peers, raft, host, Live::new(settings, timeouts).await));
-    let listening = Listening::start(settings, &acceptor, &app).await?;
+    let listener = Listener::start(settings, &acceptor, &app).await?;
     let certificates = tls::watch(watched, acceptor.clone(), PERIOD);
-    Ok(RestServer { app, acceptor, running: Mutex::new(Running { settings: settings.clone(), listening, certificates }) })
+    Ok(RestServer { app, acceptor, running: Mutex::new(Running { settings: settings.clone(), listener, certificates }) })
 }
 
 /// Loads the certificates as [`serve`] would.
@@ -98,22 +98,22 @@ pub(crate) async fn check_change(current: &RestApiSettings, next: &RestApiSettin
     check_certificates(next).await?;
     let listener = socket::listen(&next.listen, next.request_queue_size).await;
     match listener.map_err(|source| RestError::Listen { address: next.listen.clone(), source }) {
-        // The server's own listener is in the way, and a reload closes it first.
+        // The server's own listener occupies the port, and a reload closes that listener first.
         Err(problem) if problem.is_in_use() && next.listen.port == current.listen.port => Ok(()),
         outcome => outcome.map(drop),
     }
 }
 
-/// Answers `/liveness`, and everything else with 503, until it is stopped or dropped.
+/// A server that returns 200 for `/liveness` and 503 for every other path, until it is stopped or dropped.
 #[derive(Debug)]
-pub(crate) struct Placeholder(Listening);
+pub(crate) struct Placeholder(Listener);
 
 impl Placeholder {
     pub(crate) async fn start(settings: &RestApiSettings, timeouts: RestTimeouts) -> Result<Self, RestError> {
-        Listening::open(settings, &Acceptor::new(tls::config(settings).await?, timeouts), None).await.map(Self)
+        Listener::open(settings, &Acceptor::new(tls::config(settings).await?, timeouts), None).await.map(Self)
     }
 
-    /// Frees the address.
+    /// Stops the server and releases its address.
     pub(crate) async fn stop(mut self) {
         self.0.stop().await;
     }
@@ -136,14 +136,14 @@ pub struct RestServer {
 #[derive(Debug)]
 struct Running {
     settings: RestApiSettings,
-    listening: Listening,
+    listener: Listener,
     certificates: Option<JoinHandle<()>>,
 }
 
 impl RestServer {
-    /// Where it listens.
+    /// Returns the address that the server listens on.
     pub async fn local_addr(&self) -> SocketAddr {
-        self.running.lock().await.listening.address
+        self.running.lock().await.listener.address
     }
 
     /// Adds the queue length of `log` to the status when it is high.
@@ -182,7 +182,7 @@ impl RestServer {
     pub async fn shutdown(&self) {
         let mut running = self.running.lock().await;
         running.stop_watching();
-        running.listening.stop().await;
+        running.listener.stop().await;
     }
 }
 
@@ -193,16 +193,16 @@ impl Running {
         }
     }
 
-    /// Moves to a new address. The new listener opens first, unless the old one blocks it.
+    /// Moves the server to a new address. The new listener opens first, unless the old one occupies that address.
     async fn move_to(&mut self, settings: &RestApiSettings, acceptor: &Acceptor, app: &Arc<App>) -> Result<(), RestError> {
-        let fresh = match Listening::start(settings, acceptor, app).await {
+        let fresh = match Listener::start(settings, acceptor, app).await {
             Err(problem) if problem.is_in_use() => {
-                self.listening.handle.graceful_shutdown(Some(DRAIN_LIMIT));
-                match start_soon(settings, acceptor, app).await {
+                self.listener.handle.graceful_shutdown(Some(DRAIN_TIMEOUT));
+                match start_with_retry(settings, acceptor, app).await {
                     Ok(fresh) => fresh,
                     Err(problem) => {
-                        match start_soon(&self.settings, acceptor, app).await {
-                            Ok(former) => self.listening = former,
+                        match start_with_retry(&self.settings, acceptor, app).await {
+                            Ok(former) => self.listener = former,
                             Err(error) => tracing::error!("The REST API has stopped: cannot reopen its listener: {}", chain(&error)),
                         }
                         return Err(problem);
@@ -211,19 +211,19 @@ impl Running {
             }
             outcome => outcome?,
         };
-        let former = std::mem::replace(&mut self.listening, fresh);
-        // It ends by itself: its connections are closed as soon as they are idle.
-        former.handle.graceful_shutdown(Some(DRAIN_LIMIT));
-        tracing::info!("The REST API now listens on {}", self.listening.address);
+        let former = std::mem::replace(&mut self.listener, fresh);
+        // The old listener's task ends by itself: its connections are closed as soon as they are idle.
+        former.handle.graceful_shutdown(Some(DRAIN_TIMEOUT));
+        tracing::info!("The REST API now listens on {}", self.listener.address);
         Ok(())
     }
 }
 
-/// Listens as soon as a listener that is ending has closed its socket.
-async fn start_soon(settings: &RestApiSettings, acceptor: &Acceptor, app: &Arc<App>) -> Result<Listening, RestError> {
-    let end = Deadline::after(RELEASE_LIMIT);
+/// Starts a listener, retrying for up to `RELEASE_TIMEOUT` while a stopping listener still holds the address.
+async fn start_with_retry(settings: &RestApiSettings, acceptor: &Acceptor, app: &Arc<App>) -> Result<Listener, RestError> {
+    let end = Deadline::after(RELEASE_TIMEOUT);
     loop {
-        match Listening::start(settings, acceptor, app).await {
+        match Listener::start(settings, acceptor, app).await {
             Err(problem) if problem.is_in_use() && !end.has_passed() => {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -232,15 +232,15 @@ async fn start_soon(settings: &RestApiSettings, acceptor: &Acceptor, app: &Arc<A
     }
 }
 
-/// One listening socket and the connections that came through it.
+/// One listening socket and the connections that it has accepted.
 #[derive(Debug)]
-struct Listening {
+struct Listener {
     address: SocketAddr,
     handle: Handle<SocketAddr>,
     task: Option<JoinHandle<()>>,
 }
 
-impl Listening {
+impl Listener {
     async fn start(settings: &RestApiSettings, acceptor: &Acceptor, app: &Arc<App>) -> Result<Self, RestError> {
         Self::open(settings, acceptor, Some(Arc::clone(app))).await
     }
@@ -255,7 +255,7 @@ impl Listening {
     }
 
     async fn stop(&mut self) {
-        self.handle.graceful_shutdown(Some(GRACE));
+        self.handle.graceful_shutdown(Some(SHUTDOWN_GRACE));
         if let Some(task) = self.task.take() {
             // A task that panicked has nothing left to stop.
             let _ = task.await;
@@ -270,7 +270,7 @@ async fn run(listener: TcpListener, acceptor: Acceptor, app: Option<Arc<App>>, h
     });
     let timer = HeadTimer(acceptor.clone());
     let mut server = axum_server::Server::<SocketAddr>::from_listener(listener).acceptor(acceptor).handle(handle);
-    // Any value enables the timeout, and the timer sets its length.
+    // Any value enables the header timeout. `HeadTimer` determines its length.
     server.http_builder().http1().timer(timer).header_read_timeout(Duration::ZERO).max_buf_size(MAX_HEAD).half_close(true);
     if let Err(error) = server.http1_only().serve(connections).await {
         tracing::error!("The REST API has stopped: {error}");

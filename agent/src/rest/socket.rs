@@ -10,15 +10,15 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use crate::config::RestListen;
 
 /// The minimum backlog. A shorter one delays clients by a second during bursts.
-const LEAST_QUEUE: u32 = 128;
+const MIN_BACKLOG: u32 = 128;
 
-/// A connection without traffic is probed after this time.
+/// The idle time before the first TCP keepalive probe, in seconds.
 const KEEPALIVE_IDLE: u32 = 3;
 
-/// A connection whose other end does not answer is given up after this time.
+/// A connection whose peer does not respond is closed after this time.
 const DEAD_AFTER: Duration = Duration::from_secs(10);
 
-/// Listens at `address`: everywhere means both address families if the machine has both, otherwise IPv4.
+/// Listens on `address`. The wildcard address means both IPv6 and IPv4 if the machine has both, and otherwise IPv4.
 pub(super) async fn listen(address: &RestListen, queue: u32) -> io::Result<TcpListener> {
     let candidates: Vec<SocketAddr> = if address.is_any() {
         let any: [IpAddr; 2] = [Ipv6Addr::UNSPECIFIED.into(), Ipv4Addr::UNSPECIFIED.into()];
@@ -45,7 +45,7 @@ fn listen_at(address: SocketAddr, dual_stack: bool, queue: u32) -> io::Result<Tc
     }
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
-    socket.listen(queue.max(LEAST_QUEUE))
+    socket.listen(queue.max(MIN_BACKLOG))
 }
 
 /// Configures an accepted connection to send without delay and to detect dead clients.

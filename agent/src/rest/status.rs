@@ -3,7 +3,7 @@
 //! ```text
 //!   Snapshot      (the engine: view, lease, settings)   ─┐
 //!   LocalState    (PostgreSQL port: state and role)     ─┼─► Facts ──► status codes, JSON, metrics
-//!   StatusReport  (PostgreSQL port: what the server said)┘
+//!   StatusReport  (PostgreSQL port: server query result) ┘
 //! ```
 //!
 //! Leadership is not part of `Facts`: a lease can expire at any time, so it is evaluated when the response is sent.
@@ -14,12 +14,12 @@ use ha_engine::decide::observation::{Monitor, StandbyMonitor};
 use ha_engine::ports::{LocalState, ServerStatus, StatusReport};
 use ha_engine::settings::SyncMode;
 
-/// How this node is listed in the synchronous state.
+/// The synchronous role of this node, as listed in the sync key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncDuty {
-    /// Commits wait for it.
+    /// A synchronous standby: commits wait for this node.
     Sync,
-    /// Commits wait for a number of nodes, of which it is one.
+    /// A quorum standby: commits wait for some number of the listed nodes, which include this one.
     Quorum,
 }
 
@@ -30,27 +30,27 @@ pub struct Facts {
     pub state: Option<ServerState>,
     /// The role that the server reported, or else the last known one.
     pub role: Role,
-    /// Maintenance mode, by the last known configuration.
+    /// Whether maintenance mode is on, according to the last known configuration.
     pub paused: bool,
     /// Whether this is a standby cluster.
     pub standby_cluster: bool,
-    /// Whether the view of the cluster can still be used.
+    /// Whether the view of the cluster is still valid.
     pub has_view: bool,
     /// Whether the leader lock has no known holder.
     pub unlocked: bool,
-    /// Whether commits wait for this replica.
+    /// The synchronous role of this replica, if commits wait for it.
     pub duty: Option<SyncDuty>,
     /// The leader's last known WAL position; 0 if unknown.
     pub leader_position: Lsn,
     /// The end of the leader's WAL, as last reported to the WAL receiver.
     pub latest_end: Lsn,
-    /// What has been replayed; 0 if unknown, or not a standby.
+    /// The replay position; 0 if unknown, or if the node is not a standby.
     pub replayed: Lsn,
-    /// What has been received; 0 if unknown, or not a standby.
+    /// The receive position; 0 if unknown, or if the node is not a standby.
     pub received: Lsn,
-    /// Whether the standby streams.
+    /// Whether the standby is streaming.
     pub streaming: bool,
-    /// Whether failsafe mode is active here.
+    /// Whether failsafe mode is active on this node.
     pub failsafe: bool,
 }
 
@@ -59,7 +59,7 @@ pub fn may_be_asked(state: ServerState) -> bool {
     matches!(state, ServerState::Running | ServerState::Restarting | ServerState::Starting | ServerState::StopFailed)
 }
 
-/// The standby part of a server report.
+/// Returns the standby part of a server report.
 pub fn standby(server: &ServerStatus) -> Option<&StandbyMonitor> {
     match &server.monitor {
         Monitor::Standby(standby) => Some(standby),
@@ -67,14 +67,14 @@ pub fn standby(server: &ServerStatus) -> Option<&StandbyMonitor> {
     }
 }
 
-/// The position that a standby shows as received: what it replayed, if it never received anything.
+/// Returns the receive position that a standby reports, which is its replay position if it has never received WAL.
 pub fn received(standby: &StandbyMonitor) -> Lsn {
     if standby.received.is_zero() { standby.replayed } else { standby.received }
 }
 
 impl Facts {
-    /// Puts the facts together. `view_is_fresh` says whether the snapshot's view can still be used, `failsafe` whether failsafe
-    /// mode is active here.
+    /// Derives the facts from the three sources. `view_is_fresh` is whether the snapshot's view is still valid, and `failsafe` is whether
+    /// failsafe mode is active on this node.
     pub fn gather(
         snapshot: &Snapshot,
         me: &dcs_core::model::MemberName,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// Shares one result among requests. The work never overlaps, and starts at most once a period, even if requests are cancelled.
+/// Shares one result among requests. Runs of the work never overlap, and start at most once per period, even if requests are cancelled.
 #[derive(Debug)]
 pub(super) struct Throttle<T> {
     period: Duration,
@@ -28,12 +28,12 @@ impl<T: Clone> Throttle<T> {
         Self { period, state: Mutex::new(State { began: now, next: now, result: None }) }
     }
 
-    /// The last result if it is younger than the period, otherwise that of `work`.
+    /// Returns the last result if it is younger than the period, and otherwise runs `work`.
     pub(super) async fn get(&self, work: impl Future<Output = T>) -> T {
         self.reuse_or_run(|state| Instant::now() < state.next, work).await
     }
 
-    /// The result of a run that started after this call.
+    /// Returns the result of a run that started after this call.
     pub(super) async fn get_fresh(&self, work: impl Future<Output = T>) -> T {
         let called = Instant::now();
         self.reuse_or_run(|state| state.began > called, work).await
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn neither_concurrent_nor_cancelled_requests_multiply_the_work() {
+    async fn concurrent_and_cancelled_requests_cause_no_extra_runs() {
         let (throttle, runs) = (Throttle::new(Duration::from_secs(1)), Cell::new(0));
         let work = async || {
             runs.set(runs.get() + 1);
@@ -68,7 +68,7 @@ mod tests {
             runs.get()
         };
         assert_eq!(futures::future::join_all((0..100).map(|_| throttle.get(work()))).await, [1; 100]);
-        // These take 4.5 s: the result is served for one, and the work then starts in each of the others.
+        // The cached result expires after 1 s. The cancelled requests then span 3.5 s and start one run per second, four in total.
         tokio::time::sleep(Duration::from_secs(1)).await;
         for _ in 0..350 {
             tokio::time::timeout(Duration::from_millis(10), throttle.get(work())).await.unwrap_err();

@@ -4,7 +4,7 @@ use ha_engine::timings::{Histogram, Timings};
 
 use super::metrics::Page;
 
-/// The histograms of a node.
+/// Renders the latency histograms of a node.
 pub(super) fn metrics_text(timings: &Timings, scope: &str, name: &str) -> String {
     let mut page = Page::new(scope, name);
     histogram(&mut page, "cycle_seconds", "Duration of the cycles of the HA loop.", &[("", &timings.cycles)]);
@@ -18,7 +18,7 @@ pub(super) fn metrics_text(timings: &Timings, scope: &str, name: &str) -> String
     page.text
 }
 
-/// One histogram, with a series for each set of labels.
+/// Writes one histogram, with a series for each set of labels.
 fn histogram(page: &mut Page, name: &str, help: &str, series: &[(&str, &Histogram)]) {
     let name = format!("quorate_{name}");
     page.head("histogram", &name, help);

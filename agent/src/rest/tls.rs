@@ -11,7 +11,7 @@ use super::connection::Acceptor;
 use crate::certificates::Changes;
 use crate::config::RestApiSettings;
 
-/// The TLS settings; `None` for plain HTTP.
+/// Returns the TLS settings, or `None` for plain HTTP.
 fn server_tls(settings: &RestApiSettings) -> Option<ServerTls> {
     if settings.tls.as_ref()?.ciphers.is_some() {
         tracing::warn!("restapi.ciphers is ignored: the cipher suites are those of TLS 1.3 and the safe ones of TLS 1.2");
@@ -19,7 +19,7 @@ fn server_tls(settings: &RestApiSettings) -> Option<ServerTls> {
     settings.to_server_tls()
 }
 
-/// Reads the certificates; `None` for plain HTTP.
+/// Loads the certificates. Returns `None` for plain HTTP.
 pub(super) async fn config(settings: &RestApiSettings) -> Result<Option<Arc<rustls::ServerConfig>>, TlsError> {
     match server_tls(settings) {
         Some(tls) => read(tls).await.map(Some),
@@ -35,8 +35,8 @@ async fn read(tls: ServerTls) -> Result<Arc<rustls::ServerConfig>, TlsError> {
     Ok(Arc::new(config))
 }
 
-/// Checks the files every `period` and serves renewed certificates. `watched` must predate the loading of the served ones, so that no
-/// change is missed.
+/// Checks the files every `period` and serves renewed certificates. `watched` must be created before the current certificates are loaded,
+/// so that no change is missed.
 pub(super) fn watch(watched: Option<Watched>, acceptor: Acceptor, period: Duration) -> Option<JoinHandle<()>> {
     let mut watched = watched?;
     Some(tokio::spawn(async move {
@@ -47,7 +47,7 @@ pub(super) fn watch(watched: Option<Watched>, acceptor: Acceptor, period: Durati
     }))
 }
 
-/// The certificate files at the last check.
+/// The state of the certificate files at the last check.
 pub(super) struct Watched {
     tls: ServerTls,
     files: Vec<PathBuf>,
@@ -55,7 +55,7 @@ pub(super) struct Watched {
 }
 
 impl Watched {
-    /// The files as they are now; `None` for plain HTTP.
+    /// Records the current state of the files. Returns `None` for plain HTTP.
     pub(super) async fn new(settings: &RestApiSettings) -> Option<Self> {
         let tls = server_tls(settings)?;
         let files: Vec<PathBuf> = tls.files().into_iter().map(PathBuf::from).collect();

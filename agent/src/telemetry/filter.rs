@@ -23,7 +23,7 @@ impl Filter {
     /// and above.
     pub(super) fn allows(&self, target: &str, level: Level) -> bool {
         let level = match level {
-            // It may be critical, which only its fields show.
+            // Assume the highest level: only the record's fields show whether it is critical.
             Level::ERROR => LogLevel::Critical,
             Level::WARN => LogLevel::Warning,
             Level::INFO => LogLevel::Info,
@@ -33,14 +33,14 @@ impl Filter {
         self.wants(target, level)
     }
 
-    /// The same for a record whose level is known exactly.
+    /// Like `allows`, for a record whose level is known exactly.
     pub(super) fn wants(&self, target: &str, level: LogLevel) -> bool {
         let component = names::component(target);
-        let wanted = self.named(&component).or_else(|| self.named(&target.replace("::", ".")));
+        let wanted = self.configured_level(&component).or_else(|| self.configured_level(&target.replace("::", ".")));
         level >= wanted.unwrap_or(if names::is_ours(&component) { self.level } else { self.level.max(LogLevel::Warning) })
     }
 
-    fn named(&self, component: &str) -> Option<LogLevel> {
+    fn configured_level(&self, component: &str) -> Option<LogLevel> {
         let mut name = component;
         loop {
             if let Some(level) = self.loggers.get(name) {
@@ -51,7 +51,7 @@ impl Filter {
         }
     }
 
-    /// The lowest level that anything is logged at.
+    /// Returns the most verbose level of any logger.
     pub(super) fn most_talkative(&self) -> LogLevel {
         self.loggers.values().copied().fold(self.level, LogLevel::min)
     }
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_exact_name_decides() {
+    fn most_specific_logger_name_wins() {
         let filter = filter(
             LogLevel::Info,
             &[("patroni", LogLevel::Warning), ("patroni.postgresql", LogLevel::Debug), ("patroni.postgresql.rewind", LogLevel::Error)],
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn libraries_are_quiet_until_they_are_named() {
+    fn libraries_log_only_warnings_unless_configured() {
         let quiet = filter(LogLevel::Debug, &[]);
         assert!(quiet.allows("ha_engine::driver", Level::DEBUG));
         assert!(!quiet.allows("h2::codec", Level::DEBUG));
@@ -90,9 +90,9 @@ mod tests {
     }
 
     #[test]
-    fn the_logger_of_the_old_api_of_etcd_counts_for_the_new_one_too() {
+    fn etcd_v2_logger_level_also_applies_to_v3() {
         let filter = filter(LogLevel::Info, &[("patroni.dcs.etcd", LogLevel::Debug), ("patroni.dcs", LogLevel::Error)]);
-        assert_eq!(filter.named("patroni.dcs.etcd3"), Some(LogLevel::Debug));
-        assert_eq!(filter.named("patroni.dcs.consul"), Some(LogLevel::Error));
+        assert_eq!(filter.configured_level("patroni.dcs.etcd3"), Some(LogLevel::Debug));
+        assert_eq!(filter.configured_level("patroni.dcs.consul"), Some(LogLevel::Error));
     }
 }

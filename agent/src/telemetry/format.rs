@@ -12,17 +12,17 @@ use crate::config::{LogField, LogFormat, LogLevel, LogSettings};
 /// Turns records into text.
 #[derive(Clone, Debug)]
 pub(super) struct Formatter {
-    shape: Shape,
+    layout: Layout,
     dateformat: Option<String>,
     zone: TimeZone,
     started: Timestamp,
-    /// Whether details are shown only if everything is logged.
+    /// Whether a record's detail is printed on separate lines only at level `DEBUG`. At other levels it is then appended to the message.
     details_at_debug: bool,
-    everything_is_logged: bool,
+    level_is_debug: bool,
 }
 
 #[derive(Clone, Debug)]
-enum Shape {
+enum Layout {
     Plain(Vec<Piece>),
     Json { fields: Vec<LogField>, static_fields: Map<String, Value> },
 }
@@ -31,40 +31,40 @@ enum Shape {
 #[derive(Clone, Debug, PartialEq)]
 enum Piece {
     Text(String),
-    /// `%(name)-8s`
+    /// A placeholder such as `%(name)-8s`.
     Value {
         name: String,
         left: bool,
         zero: bool,
         width: usize,
-        /// The most characters of a text.
+        /// The maximum number of characters of a string value.
         precision: Option<usize>,
     },
 }
 
 impl Formatter {
     pub(super) fn new(settings: &LogSettings, zone: TimeZone, started: Timestamp) -> Self {
-        let shape = match &settings.format {
-            LogFormat::Plain(text) => Shape::Plain(pieces(text)),
-            LogFormat::Json { fields, static_fields } => Shape::Json { fields: fields.clone(), static_fields: static_fields.clone() },
+        let layout = match &settings.format {
+            LogFormat::Plain(text) => Layout::Plain(pieces(text)),
+            LogFormat::Json { fields, static_fields } => Layout::Json { fields: fields.clone(), static_fields: static_fields.clone() },
         };
         Self {
-            shape,
+            layout,
             dateformat: settings.dateformat.clone(),
             zone,
             started,
             details_at_debug: settings.details_at_debug,
-            everything_is_logged: settings.level == LogLevel::Debug,
+            level_is_debug: settings.level == LogLevel::Debug,
         }
     }
 
-    /// The line or lines of `record`, with the last line ended.
+    /// Renders `record` as one or more lines, with a trailing newline.
     pub(super) fn render(&self, record: &Record) -> String {
         let mut record = record.clone();
         if self.details_at_debug
             && let Some(detail) = record.detail.take()
         {
-            if self.everything_is_logged {
+            if self.level_is_debug {
                 record.level = LogLevel::Debug;
                 record.detail = Some(detail);
             } else {
@@ -72,9 +72,9 @@ impl Formatter {
                 let _ = write!(record.message, ", DETAIL: '{detail}'");
             }
         }
-        match &self.shape {
-            Shape::Plain(pieces) => self.plain(pieces, &record),
-            Shape::Json { fields, static_fields } => self.json(fields, static_fields, &record),
+        match &self.layout {
+            Layout::Plain(pieces) => self.plain(pieces, &record),
+            Layout::Json { fields, static_fields } => self.json(fields, static_fields, &record),
         }
     }
 
@@ -121,7 +121,7 @@ impl Formatter {
         format!("{{{}}}\n", members.join(", "))
     }
 
-    /// The value behind a placeholder; `None` if there is no such placeholder.
+    /// Returns the value of the placeholder `name`, or `None` if there is no such placeholder.
     fn value(&self, name: &str, record: &Record) -> Option<Value> {
         let file_name = || record.file.rsplit('/').next().unwrap_or_default();
         let seconds = |time: Timestamp| time.as_nanosecond() as f64 / 1e9;
@@ -146,7 +146,7 @@ impl Formatter {
         })
     }
 
-    /// Local time with milliseconds, or as configured.
+    /// Formats `time` in the local time zone: with the configured date format, or by default with milliseconds.
     fn time(&self, time: Timestamp) -> String {
         let local = time.to_zoned(self.zone.clone());
         match &self.dateformat {
@@ -156,7 +156,7 @@ impl Formatter {
     }
 }
 
-/// `strftime`; what the format does not know stays as it is written.
+/// Formats `time` as `strftime` does. Unknown directives are copied unchanged.
 fn formatted(format: &str, time: &Zoned) -> String {
     let config = jiff::fmt::strtime::Config::new().lenient(true);
     let mut text = String::new();
@@ -195,7 +195,7 @@ fn pieces(format: &str) -> Vec<Piece> {
     pieces
 }
 
-/// `%(name)` with flags, width, precision and a letter.
+/// Parses a leading `%(name)` with its flags, width, precision and conversion letter. Also returns the remaining text.
 fn placeholder(text: &str) -> Option<(Piece, &str)> {
     let (name, rest) = text.strip_prefix("%(")?.split_once(')')?;
     let flags = rest.find(|c: char| !matches!(c, '-' | '+' | ' ' | '#' | '0')).unwrap_or(rest.len());
@@ -242,24 +242,24 @@ mod tests {
     }
 
     #[test]
-    fn the_default_line_has_local_time_with_milliseconds() {
+    fn default_format_has_local_time_with_milliseconds() {
         assert_eq!(render(&plain(DEFAULT_FORMAT), &record()), "2025-01-02 03:04:05,067 INFO: no action. I am (n1), a secondary\n");
     }
 
     #[test]
-    fn a_precision_shortens_a_text() {
+    fn precision_truncates_a_string() {
         assert_eq!(render(&plain("%(levelname)-2.1s|"), &record()), "I |\n");
     }
 
     #[test]
-    fn the_time_is_that_of_the_zone() {
+    fn timestamp_uses_the_given_time_zone() {
         let zone = TimeZone::fixed(jiff::tz::offset(2));
         let line = Formatter::new(&plain("%(asctime)s"), zone, Timestamp::UNIX_EPOCH).render(&record());
         assert_eq!(line, "2025-01-02 05:04:05,067\n");
     }
 
     #[test]
-    fn placeholders_may_be_padded_and_unknown_ones_are_empty() {
+    fn placeholders_are_padded_and_unknown_ones_are_empty() {
         assert_eq!(
             render(&plain("[%(levelname)-8s|%(levelno)04d|%(name)12s|%(nothing)s] 100%% %x"), &record()),
             "[INFO    |0020|  patroni.ha|] 100% %x\n"
@@ -267,14 +267,14 @@ mod tests {
     }
 
     #[test]
-    fn a_configured_time_has_no_milliseconds() {
+    fn custom_date_format_has_no_milliseconds() {
         let settings = LogSettings { dateformat: Some("%d.%m.%Y %H:%M".to_owned()), ..plain("%(asctime)s") };
         assert_eq!(render(&settings, &record()), "02.01.2025 03:04\n");
     }
 
     /// Must hold: P21-3
     #[test]
-    fn json_has_its_fields_in_order_then_the_static_ones_then_the_detail() {
+    fn json_lists_fields_then_static_fields_then_detail() {
         let field = |source: &str, key: &str| LogField { source: source.to_owned(), key: key.to_owned() };
         let static_fields = json!({"app": "x"}).as_object().expect("an object").clone();
         let settings = LogSettings {
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_detail_follows_its_line_or_is_part_of_it() {
+    fn detail_is_inline_or_separate_as_configured() {
         let mut record = record();
         (record.level, record.message, record.detail) = (LogLevel::Error, "it failed".to_owned(), Some("a\n  caused by: b".to_owned()));
         let shown = plain("%(levelname)s: %(message)s");
@@ -302,7 +302,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_format_makes_a_line_fail(format in "(%|%\\(|message|\\)|[-0-9.sd a-z]|\\PC){0,20}", date in "(%|[A-Za-z%]|\\PC){0,8}") {
+        fn arbitrary_formats_render_without_panic(format in "(%|%\\(|message|\\)|[-0-9.sd a-z]|\\PC){0,20}", date in "(%|[A-Za-z%]|\\PC){0,8}") {
             let settings = LogSettings { dateformat: Some(date), ..plain(&format!("%(asctime)s{format}")) };
             let _ = render(&settings, &record());
         }

@@ -1,7 +1,7 @@
 //! Logging: a `tracing` layer, a bounded queue and a writer thread.
 //!
 //! ```text
-//!   info!(…) ──► LogLayer ──► queue (bounded; full means lost, and counted) ──► thread ──► stderr or patroni.log
+//!   info!(…) ──► LogLayer ──► queue (bounded; overflow is dropped and counted) ──► thread ──► stderr or patroni.log
 //! ```
 //!
 //! Logging never blocks on the destination. Changes of level, format and destination apply in order with the records.
@@ -9,9 +9,9 @@
 //! # Conventions
 //!
 //! - The message is a sentence. Fields follow it as `key=value`.
-//! - The field `error` is the reason; on `error!` it is printed apart, with its causes (pass it as `&dyn Error`).
-//! - `error!(critical = true, …)` is for what ends the process.
-//! - `target: "patroni.ha"` and the like names a component outright, and then the message is printed alone.
+//! - The field `error` is the reason. With `error!` it is printed on separate lines, with its causes (pass it as `&dyn Error`).
+//! - `error!(critical = true, …)` is for errors that end the process.
+//! - A target such as `target: "patroni.ha"` names the logger explicitly. The message is then printed without its fields.
 
 use std::collections::VecDeque;
 use std::io::{self, Write as _};
@@ -33,10 +33,10 @@ use super::rolling::RollingFile;
 use super::thin::Thinner;
 use crate::config::{LogFile, LogLevel, LogSettings};
 
-/// How long a shutdown waits for the last records.
-const LAST_RECORDS: Duration = Duration::from_secs(5);
+/// How long a shutdown waits for the queued records to be written.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The queue was full, or its destination stuck, when the process wanted to end. Its exit status is then 5.
+/// The queue was full, or the destination was blocked, when the process shut down. The exit status is then 5.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the log could not be written")]
 pub struct LogStuck;
@@ -49,12 +49,12 @@ pub struct LogUnavailable {
     error: io::Error,
 }
 
-/// How full the queue is, for the status page.
+/// The state of the log queue, for the node's status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueState {
-    /// Records that wait to be written.
+    /// The number of records waiting to be written.
     pub waiting: usize,
-    /// Records that were lost because the queue was full, since that was last reported.
+    /// The number of records dropped because the queue was full, since the last warning about lost records.
     pub lost: u64,
 }
 
@@ -76,7 +76,7 @@ struct Settings {
 enum NextSink {
     Stderr,
     File(RollingFile),
-    /// The file that is open, with other limits.
+    /// The file that is already open, with new rotation limits.
     SameFile(LogFile),
     #[cfg(test)]
     Custom(Box<dyn io::Write + Send>),
@@ -90,7 +90,7 @@ struct Queue {
 
 struct Shared {
     queue: Mutex<Queue>,
-    filled: Condvar,
+    not_empty: Condvar,
     lost: AtomicU64,
     filter: RwLock<Arc<Filter>>,
 }
@@ -118,12 +118,12 @@ impl Shared {
             }
         }
         drop(queue);
-        self.filled.notify_one();
+        self.not_empty.notify_one();
     }
 
-    fn tell(&self, item: Item) {
+    fn push_control(&self, item: Item) {
         self.queue().items.push_back(item);
-        self.filled.notify_one();
+        self.not_empty.notify_one();
     }
 
     fn next(&self) -> Item {
@@ -135,7 +135,7 @@ impl Shared {
                 }
                 return item;
             }
-            queue = self.filled.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            queue = self.not_empty.wait(queue).unwrap_or_else(PoisonError::into_inner);
         }
     }
 }
@@ -152,7 +152,7 @@ pub struct Log {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
     finished: std::sync::mpsc::Receiver<()>,
-    /// The directory of the open file, to know whether new settings mean the same file.
+    /// The directory of the open log file, used to detect whether new settings refer to the same file.
     open_dir: Option<std::path::PathBuf>,
     zone: TimeZone,
     started: Timestamp,
@@ -185,7 +185,7 @@ impl Log {
         let settings = LogSettings { level, ..LogSettings::default() };
         let shared = Arc::new(Shared {
             queue: Mutex::new(Queue { items: VecDeque::new(), records: 0, capacity: capacity(&settings) }),
-            filled: Condvar::new(),
+            not_empty: Condvar::new(),
             lost: AtomicU64::new(0),
             filter: RwLock::new(Arc::new(Filter::new(&settings))),
         });
@@ -202,11 +202,11 @@ impl Log {
         Ok((Self { shared, thread: Some(thread), finished, open_dir: None, zone, started }, layer))
     }
 
-    /// Applies `settings`: levels at once, format and destination to the records from now on.
+    /// Applies `settings`. The levels change immediately, and the format and destination apply to subsequent records.
     ///
     /// # Errors
     ///
-    /// The log file could not be opened. Everything stays as it was.
+    /// The log file could not be opened. The previous settings stay active.
     pub fn apply(&mut self, settings: &LogSettings) -> Result<(), LogUnavailable> {
         let sink = match &settings.file {
             None => NextSink::Stderr,
@@ -224,7 +224,7 @@ impl Log {
         self.shared.queue().capacity = capacity(settings);
         *self.shared.filter.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(Filter::new(settings));
         tracing::callsite::rebuild_interest_cache();
-        self.shared.tell(Item::Settings(Box::new(Settings {
+        self.shared.push_control(Item::Settings(Box::new(Settings {
             formatter: Formatter::new(settings, self.zone.clone(), self.started),
             level: settings.level,
             deduplicate: settings.deduplicate_heartbeat_logs,
@@ -232,21 +232,21 @@ impl Log {
         })));
     }
 
-    /// How full the queue is.
+    /// Returns the state of the queue.
     pub fn queue_state(&self) -> QueueState {
         self.handle().queue_state()
     }
 
-    /// A cheap handle that shows how full the queue is.
+    /// Returns a cheap handle for reading the state of the queue.
     pub fn handle(&self) -> LogHandle {
         LogHandle { shared: Arc::clone(&self.shared) }
     }
 
-    /// Writes what is left and ends the thread. Blocks for a few seconds at most.
+    /// Writes the queued records and stops the writer thread. Blocks for a few seconds at most.
     ///
     /// # Errors
     ///
-    /// The queue is full or the destination is stuck: some records are lost.
+    /// The queue is full or the destination is blocked, so some records are lost.
     pub fn shutdown(mut self) -> Result<(), LogStuck> {
         {
             let queue = self.shared.queue();
@@ -254,8 +254,8 @@ impl Log {
                 return Err(LogStuck);
             }
         }
-        self.shared.tell(Item::Stop);
-        self.finished.recv_timeout(LAST_RECORDS).map_err(|_| LogStuck)?;
+        self.shared.push_control(Item::Stop);
+        self.finished.recv_timeout(FLUSH_TIMEOUT).map_err(|_| LogStuck)?;
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -263,7 +263,7 @@ impl Log {
     }
 }
 
-/// Shows how full the queue is.
+/// A handle for reading the state of the log queue.
 #[derive(Clone)]
 pub struct LogHandle {
     shared: Arc<Shared>,
@@ -276,7 +276,7 @@ impl std::fmt::Debug for LogHandle {
 }
 
 impl LogHandle {
-    /// How full the queue is.
+    /// Returns the state of the queue.
     pub fn queue_state(&self) -> QueueState {
         QueueState { waiting: self.shared.queue().records, lost: self.shared.lost.load(Ordering::Relaxed) }
     }
@@ -284,12 +284,12 @@ impl LogHandle {
 
 #[cfg(test)]
 impl LogHandle {
-    /// A handle to a log whose queue is never drained.
+    /// Returns a handle to a log whose queue is never drained.
     pub(crate) fn of_a_stuck_log(waiting: usize, lost: u64) -> Self {
         let settings = LogSettings::default();
         let shared = Shared {
             queue: Mutex::new(Queue { items: VecDeque::new(), records: waiting, capacity: capacity(&settings) }),
-            filled: Condvar::new(),
+            not_empty: Condvar::new(),
             lost: AtomicU64::new(lost),
             filter: RwLock::new(Arc::new(Filter::new(&settings))),
         };
@@ -297,7 +297,7 @@ impl LogHandle {
     }
 }
 
-/// Treats "no limit" as a limit that is never reached.
+/// Returns the capacity of the queue. A `max_queue_size` of 0 means no limit.
 fn capacity(settings: &LogSettings) -> usize {
     match settings.max_queue_size {
         0 => usize::MAX,
@@ -338,7 +338,7 @@ impl<S: Subscriber> Layer<S> for LogLayer {
     }
 }
 
-/// The thread: takes records one by one and writes them.
+/// Runs the writer thread, which takes records from the queue and writes them in order.
 fn write_records(shared: &Shared, first: Settings) {
     let mut thinner = Thinner::default();
     let Settings { mut formatter, mut level, mut deduplicate, .. } = first;
@@ -349,7 +349,7 @@ fn write_records(shared: &Shared, first: Settings) {
             Item::Settings(settings) => {
                 let next;
                 Settings { formatter, level, deduplicate, sink: next } = *settings;
-                sink.become_next(next);
+                sink.switch_to(next);
             }
             Item::Record(record) => {
                 for record in thinner.pass(*record, level, deduplicate) {
@@ -368,7 +368,7 @@ enum Sink {
 }
 
 impl Sink {
-    fn become_next(&mut self, next: NextSink) {
+    fn switch_to(&mut self, next: NextSink) {
         match (next, &mut *self) {
             (NextSink::Stderr, _) => *self = Self::Stderr,
             (NextSink::File(file), _) => *self = Self::File(file),
@@ -383,7 +383,7 @@ impl Sink {
         }
     }
 
-    /// Write errors can be reported only on stderr.
+    /// Writes `line`. If the log file cannot be written, the error and the line go to stderr.
     fn write(&mut self, line: &[u8]) {
         match self {
             Self::Stderr => {

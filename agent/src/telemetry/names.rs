@@ -1,6 +1,6 @@
-//! Component names: what people write into `log.loggers` and see as `%(name)s`, for our own modules.
+//! Maps Rust modules to component (logger) names, which operators configure in `log.loggers` and see as `%(name)s`.
 
-/// The component that a record's `target` (a module path, or a component name given outright) belongs to.
+/// Returns the component of a record's `target`, which is a module path or an explicit component name.
 pub(super) fn component(target: &str) -> String {
     if target == "patroni" || target.starts_with("patroni.") {
         return target.to_owned();
@@ -35,7 +35,7 @@ pub(super) fn component(target: &str) -> String {
     name.to_owned()
 }
 
-/// The component of `ha_engine::postgres::{group}::{module}`.
+/// Returns the component of `ha_engine::postgres::{group}::{module}`.
 fn postgres_component(group: &str, module: &str) -> &'static str {
     match (group, module) {
         ("provision", "bootstrap" | "clone" | "restored") => "patroni.postgresql.bootstrap",
@@ -55,12 +55,12 @@ fn postgres_component(group: &str, module: &str) -> &'static str {
     }
 }
 
-/// Whether records of `component` come from the loop that decides, whose routine lines are thinned.
+/// Whether `component` belongs to the HA loop, whose routine log lines are reduced on idle cycles.
 pub(super) fn is_engine(component: &str) -> bool {
     component == "patroni.ha" || component.starts_with("patroni.postgresql")
 }
 
-/// Whether `component` is one of ours. Libraries are quiet unless they are named in `log.loggers`.
+/// Whether `component` belongs to Quorate. Libraries log only warnings and errors unless they are listed in `log.loggers`.
 pub(super) fn is_ours(component: &str) -> bool {
     component == "patroni" || component.starts_with("patroni.")
 }
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modules_have_the_names_that_people_know() {
+    fn modules_map_to_patroni_logger_names() {
         for (target, name) in [
             ("ha_engine::driver::act", "patroni.ha"),
             ("ha_engine::driver::watchdog", "patroni.watchdog.base"),
@@ -96,7 +96,7 @@ mod tests {
         assert!(is_ours("patroni.api") && !is_ours("urllib3"));
     }
 
-    /// Module path and text of every source file of `package`.
+    /// Returns the module path and the text of every source file of `package`.
     fn sources(package: &str) -> Vec<(String, String)> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(package).join("src");
         let (mut folders, mut found) = (vec![root.clone()], Vec::new());
@@ -113,13 +113,13 @@ mod tests {
         found
     }
 
-    /// Operators configure these names in `log.loggers`. Each function stands for the module that defines it, wherever that is moved.
+    /// Operators configure these names in `log.loggers`. Each function identifies the module that defines it, even if the module is moved.
     #[test]
     fn moving_code_does_not_change_its_logger() {
         let sources = [sources("ha-engine"), sources("agent")].concat();
         for (logger, functions) in [
             ("patroni.__main__", "apply_log_settings secrets_of reloading builtin_stores"),
-            ("patroni.api", "set_live networks set_tls server_header evict is_off code_of done_title until_done move_to"),
+            ("patroni.api", "set_live networks set_tls server_header evict failsafe_off_reply code_of past_tense_title until_done move_to"),
             ("patroni.api", "server_tls"),
             ("patroni.config", "log_warnings_about accepted"),
             ("patroni.ctl", "parse_object flush_switchover request_pause choose_group find_cluster load_with main_with"),

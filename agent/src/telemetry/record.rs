@@ -10,12 +10,12 @@ use tracing::{Event, Level};
 use super::names;
 use crate::config::LogLevel;
 
-/// The level of records that end the process: an `error!` with the field `critical = true`.
+/// The field that marks a record as critical. `error!(critical = true, …)` is for errors that end the process.
 const CRITICAL: &str = "critical";
-/// The field whose value is the reason, and is shown apart.
+/// The field that holds the error. Its value becomes the record's detail.
 const ERROR: &str = "error";
 
-/// One event, as it waits to be written.
+/// One log event, queued for writing.
 #[derive(Clone, Debug)]
 pub(super) struct Record {
     pub(super) time: Timestamp,
@@ -32,7 +32,7 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// Converts `event`.
+    /// Converts `event` to a record.
     pub(super) fn of(event: &Event<'_>) -> Self {
         let metadata = event.metadata();
         let mut fields = Fields::default();
@@ -68,7 +68,7 @@ impl Record {
         }
     }
 
-    /// A record about the log itself.
+    /// Creates a record about the log itself.
     pub(super) fn own(level: LogLevel, message: String) -> Self {
         Self {
             time: Timestamp::now(),
@@ -132,7 +132,7 @@ impl Visit for Fields {
     }
 }
 
-/// `value`, in quotes if it would not be one word otherwise.
+/// Returns `value`, quoted if it is empty or contains whitespace, a control character, `"` or `=`.
 fn quoted(value: &str) -> String {
     let plain = !value.is_empty() && value.chars().all(|c| !c.is_whitespace() && !c.is_control() && c != '"' && c != '=');
     if plain { value.to_owned() } else { format!("{value:?}") }

@@ -32,12 +32,12 @@ impl RollingFile {
         Ok(Self { settings, path, file })
     }
 
-    /// Where it is.
+    /// Returns the directory of the log file.
     pub fn dir(&self) -> &Path {
         &self.settings.dir
     }
 
-    /// New limits for the same file.
+    /// Sets new rotation limits for the same file.
     pub fn set_limits(&mut self, settings: LogFile) {
         self.settings = settings;
     }
@@ -46,7 +46,7 @@ impl RollingFile {
     ///
     /// # Errors
     ///
-    /// The line was not written, or only in part. The file stays usable.
+    /// The line was not written, or was written only in part. The file stays usable.
     pub fn write_line(&mut self, line: &[u8]) -> io::Result<()> {
         let limit = self.settings.file_size;
         // Check each time: logrotate may have truncated the file. A pipe or terminal has no size and is never rotated.
@@ -63,7 +63,7 @@ impl RollingFile {
             rename(&self.numbered(number), &self.numbered(number + 1))?;
         }
         rename(&self.path, &self.numbered(1))?;
-        // What an earlier, larger `file_num` left behind.
+        // Remove the files left over from an earlier, larger `file_num`.
         for number in self.settings.file_num + 1.. {
             if fs::remove_file(self.numbered(number)).is_err() {
                 break;
@@ -90,7 +90,7 @@ fn open(path: &Path, mode: Option<u32>) -> io::Result<File> {
     Ok(file)
 }
 
-/// Renames, unless there is nothing to rename.
+/// Renames a file. A missing source is not an error.
 fn rename(from: &Path, to: &Path) -> io::Result<()> {
     match fs::rename(from, to) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -122,7 +122,7 @@ mod tests {
 
     /// Must hold: C3-3
     #[test]
-    fn whole_lines_move_on_and_the_oldest_file_goes() {
+    fn rotation_keeps_lines_whole_and_drops_oldest_file() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut log = RollingFile::open(settings(dir.path(), 8, 2)).expect("writable");
         for line in ["one\n", "two\n", "three\n", "four\n", "five\n"] {
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn fewer_files_remove_the_rest_at_the_next_rotation() {
+    fn lower_file_num_removes_extra_files_at_next_rotation() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut log = RollingFile::open(settings(dir.path(), 2, 4)).expect("writable");
         for line in ["a\n", "b\n", "c\n", "d\n", "e\n", "f\n"] {
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_limit_or_without_old_files_nothing_is_rotated() {
+    fn zero_file_size_or_file_num_disables_rotation() {
         for (size, number) in [(0, 4), (4, 0)] {
             let dir = tempfile::tempdir().expect("a directory");
             let mut log = RollingFile::open(settings(dir.path(), size, number)).expect("writable");
@@ -156,31 +156,32 @@ mod tests {
     }
 
     #[test]
-    fn an_old_file_is_continued_and_gets_its_mode() {
+    fn existing_file_is_appended_to_and_gets_configured_mode() {
         let dir = tempfile::tempdir().expect("a directory");
         fs::write(dir.path().join(FILE_NAME), "old\n").expect("writable");
         let mut log = RollingFile::open(settings(dir.path(), 100, 1)).expect("writable");
         log.write_line(b"new\n").expect("writable");
         assert_eq!(contents(dir.path()), named(&[("patroni.log", "old\nnew\n")]));
-        let mode = fs::metadata(dir.path().join(FILE_NAME)).expect("there").permissions().mode();
+        let mode = fs::metadata(dir.path().join(FILE_NAME)).expect("the log file exists").permissions().mode();
         assert_eq!(mode & 0o777, 0o640);
     }
 
+    /// No mode is configured, so an existing file keeps its own.
     #[test]
-    fn a_new_file_has_the_mode_that_the_umask_of_the_start_gives_and_an_old_one_keeps_its_own() {
+    fn inherited_umask_sets_mode_of_new_files_only() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join(FILE_NAME);
         let limits = || LogFile { mode: None, ..settings(dir.path(), 100, 1) };
-        let mode = || fs::metadata(&path).expect("there").permissions().mode() & 0o777;
+        let mode = || fs::metadata(&path).expect("the log file exists").permissions().mode() & 0o777;
         drop(RollingFile::open(limits()).expect("writable"));
         assert_eq!(mode(), 0o666 & !umask::inherited());
-        fs::set_permissions(&path, Permissions::from_mode(0o604)).expect("ours");
+        fs::set_permissions(&path, Permissions::from_mode(0o604)).expect("the test owns the file");
         drop(RollingFile::open(limits()).expect("writable"));
         assert_eq!(mode(), 0o604);
     }
 
     #[test]
-    fn a_file_that_somebody_has_emptied_is_not_rotated_for_what_it_had() {
+    fn externally_truncated_file_is_not_rotated_early() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut log = RollingFile::open(settings(dir.path(), 8, 2)).expect("writable");
         log.write_line(b"one\n").expect("writable");
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_to_a_device_stays() {
+    fn symlink_to_a_device_is_not_rotated() {
         let dir = tempfile::tempdir().expect("a directory");
         std::os::unix::fs::symlink("/dev/null", dir.path().join(FILE_NAME)).expect("a link");
         let mut log = RollingFile::open(LogFile { mode: None, ..settings(dir.path(), 2, 2) }).expect("writable");
@@ -200,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_directory_is_an_error() {
+    fn missing_directory_is_an_error() {
         assert!(RollingFile::open(settings(Path::new("/nonexistent"), 1, 1)).is_err());
     }
 }

@@ -7,13 +7,13 @@ use crate::config::LogLevel;
 /// Suppresses the redundant lines of idle cycles.
 #[derive(Debug, Default)]
 pub(super) struct Thinner {
-    /// `Lock owner: …`, until it is known whether the cycle was quiet.
+    /// The `Lock owner: …` record, held back until it is known whether the cycle was idle.
     held: Option<Record>,
     last_routine: Option<String>,
 }
 
 impl Thinner {
-    /// The records to print for `record`, in order. Everything, unless the level is exactly INFO.
+    /// Returns the records to print for `record`, in order. Records are suppressed only if the level is exactly `INFO`.
     pub(super) fn pass(&mut self, record: Record, level: LogLevel, deduplicate: bool) -> Vec<Record> {
         if level != LogLevel::Info {
             return vec![record];
@@ -56,20 +56,20 @@ mod tests {
     const ROUTINE: &str = "no action. I am (n1), the leader with the lock";
 
     #[test]
-    fn a_quiet_cycle_is_one_line() {
+    fn idle_cycle_logs_one_line() {
         let cycle = [engine(OWNER), engine(ROUTINE), engine(OWNER), engine(ROUTINE)];
         assert_eq!(printed(&cycle, LogLevel::Info, false), [ROUTINE, ROUTINE]);
         assert_eq!(printed(&cycle, LogLevel::Info, true), [ROUTINE]);
     }
 
     #[test]
-    fn the_owner_is_printed_when_something_happens() {
+    fn lock_owner_is_logged_when_the_cycle_acts() {
         let cycle = [engine(OWNER), engine("promoted self"), engine(OWNER), engine(ROUTINE)];
         assert_eq!(printed(&cycle, LogLevel::Info, true), [OWNER, "promoted self", ROUTINE]);
     }
 
     #[test]
-    fn other_components_do_not_break_a_quiet_cycle() {
+    fn other_components_do_not_interrupt_an_idle_cycle() {
         let mut other = engine("GET /health");
         other.name = "patroni.api".to_owned();
         let cycle = [engine(OWNER), other, engine("PAUSE: no action. I am (n1)")];
@@ -77,13 +77,13 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_held_back_at_other_levels() {
+    fn debug_level_suppresses_no_lines() {
         let cycle = [engine(OWNER), engine(ROUTINE)];
         assert_eq!(printed(&cycle, LogLevel::Debug, true), [OWNER, ROUTINE]);
     }
 
     #[test]
-    fn another_line_lets_the_next_routine_line_through() {
+    fn non_routine_line_resets_deduplication() {
         let cycle = [engine(OWNER), engine(ROUTINE), engine(OWNER), engine("x"), engine(OWNER), engine(ROUTINE)];
         assert_eq!(printed(&cycle, LogLevel::Info, true), [ROUTINE, OWNER, "x", ROUTINE]);
     }

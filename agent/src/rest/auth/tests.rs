@@ -32,13 +32,13 @@ async fn status(settings: &RestApiSettings, caller: Caller, header: Option<&str>
 }
 
 #[tokio::test]
-async fn without_any_setting_everybody_may() {
+async fn default_settings_allow_every_client() {
     assert_eq!(status(&settings(), from("203.0.113.9"), None, None).await, 200);
 }
 
 /// Must hold: C8-2
 #[tokio::test]
-async fn lists_of_addresses_networks_and_names() {
+async fn allowlist_matches_addresses_networks_and_names() {
     let list = with_list(&["10.0.0.1", "192.168.7.9/24", "172.16.0.0/255.240.0.0", "localhost", "fd00::/8"], false);
     for (address, expected) in [
         ("10.0.0.1", 200),
@@ -55,25 +55,27 @@ async fn lists_of_addresses_networks_and_names() {
 }
 
 #[tokio::test]
-async fn a_list_of_nothing_but_mistakes_lets_nobody_in() {
+async fn allowlist_with_only_invalid_entries_denies_all() {
     let list = with_list(&["10.0.0.0/99", "no such host"], false);
     assert_eq!(status(&list, from("10.0.0.1"), None, None).await, 403);
 }
 
 #[tokio::test]
-async fn members_may_if_that_is_configured() {
-    let (view, stranger) = (view("https://10.0.0.7:8008/patroni"), from("10.0.0.8"));
+async fn member_addresses_are_allowed_only_if_configured() {
+    let (view, non_member) = (view("https://10.0.0.7:8008/patroni"), from("10.0.0.8"));
     let members = with_list(&[], true);
     assert_eq!(status(&members, from("10.0.0.7"), None, Some(&view)).await, 200);
-    assert_eq!(status(&members, stranger, None, Some(&view)).await, 403);
+    assert_eq!(status(&members, non_member, None, Some(&view)).await, 403);
     assert_eq!(status(&members, from("10.0.0.7"), None, None).await, 403);
     let both = with_list(&["10.0.0.8"], true);
-    assert_eq!(status(&both, stranger, None, None).await, 200);
+    assert_eq!(status(&both, non_member, None, None).await, 200);
     assert_eq!(status(&with_list(&["10.0.0.8"], false), from("10.0.0.7"), None, Some(&view)).await, 403);
 }
 
+/// Members send failsafe requests when the store is down, so the member list may be unavailable.
+/// Must hold: case 96
 #[tokio::test]
-async fn hard_case_96_a_call_that_members_make_without_a_view_ignores_them() {
+async fn failsafe_request_ignores_allowlist_include_members() {
     let check = async |settings: &RestApiSettings, address| {
         Access::new(settings).await.check(from(address), None, Members::DoNotCount, None).await.is_ok()
     };
@@ -84,7 +86,7 @@ async fn hard_case_96_a_call_that_members_make_without_a_view_ignores_them() {
 
 /// Must hold: R1-2, R1-4
 #[tokio::test]
-async fn credentials_must_be_exact() {
+async fn credentials_must_match_exactly() {
     let auth = BasicAuth { username: "admin".to_owned(), password: Secret::new("se:cret") };
     let settings = RestApiSettings { authentication: Some(auth.clone()), ..settings() };
     let good = format!("Basic {}", BasicCredentials::from(&auth).encoded());
@@ -103,7 +105,7 @@ async fn credentials_must_be_exact() {
 
 /// Must hold: R1-2
 #[tokio::test]
-async fn the_first_failing_check_answers() {
+async fn first_failing_check_determines_the_response() {
     let tls = RestTls { certfile: "unused".into(), keyfile: None, keyfile_password: None, cafile: None, ciphers: None };
     let all = RestApiSettings {
         tls: Some(tls.clone()),

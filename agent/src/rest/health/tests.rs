@@ -10,8 +10,8 @@ fn primary() -> Facts {
     Facts { role: Role::Primary, streaming: false, received: Lsn::ZERO, replayed: Lsn::ZERO, ..replica() }
 }
 
-fn with_duty(duty: SyncDuty) -> Facts {
-    Facts { duty: Some(duty), ..replica() }
+fn with_sync_role(sync_role: SyncDuty) -> Facts {
+    Facts { duty: Some(sync_role), ..replica() }
 }
 
 fn check(target: &str, facts: &Facts, is_leader: bool, tags: &Tags) -> bool {
@@ -20,15 +20,15 @@ fn check(target: &str, facts: &Facts, is_leader: bool, tags: &Tags) -> bool {
 }
 
 #[track_caller]
-fn answers(facts: &Facts, is_leader: bool, good: &[&str], bad: &[&str]) {
-    for (targets, expected) in [(good, true), (bad, false)] {
+fn assert_checks(facts: &Facts, is_leader: bool, passing: &[&str], failing: &[&str]) {
+    for (targets, expected) in [(passing, true), (failing, false)] {
         for target in targets {
             assert_eq!(check(target, facts, is_leader, &Tags::default()), expected, "{target} {facts:?} {is_leader}");
         }
     }
 }
 
-/// The answers leader, primary, standby leader, replica.
+/// Returns the results of the leader, primary, standby leader and replica checks, in that order.
 fn basic(facts: &Facts, is_leader: bool) -> [bool; 4] {
     let basic = Basic::of(Node { facts, is_leader, tags: &Tags::default() }, None);
     [basic.leader, basic.primary, basic.standby_leader, basic.replica]
@@ -36,7 +36,7 @@ fn basic(facts: &Facts, is_leader: bool) -> [bool; 4] {
 
 /// Must hold: R2-1
 #[test]
-fn without_a_view_in_pause_the_role_decides() {
+fn paused_node_without_view_is_checked_by_role() {
     for is_leader in [false, true] {
         for standby_cluster in [false, true] {
             let lost = |role| Facts { has_view: false, paused: true, unlocked: true, role, standby_cluster, ..replica() };
@@ -50,7 +50,7 @@ fn without_a_view_in_pause_the_role_decides() {
 
 /// Must hold: R2-1
 #[test]
-fn the_leader_of_a_standby_cluster_is_not_a_primary() {
+fn standby_cluster_leader_is_not_a_primary() {
     let of = |role| Facts { standby_cluster: true, role, ..replica() };
     assert_eq!(basic(&of(Role::StandbyLeader), true), [true, false, true, false]);
     assert_eq!(basic(&of(Role::Replica), true), [true, false, true, false]);
@@ -60,7 +60,7 @@ fn the_leader_of_a_standby_cluster_is_not_a_primary() {
 }
 
 #[test]
-fn a_leader_is_a_primary_whatever_postgresql_does() {
+fn leader_counts_as_primary_in_any_server_state() {
     assert_eq!(basic(&primary(), true), [true, true, false, false]);
     for state in [None, Some(ServerState::Starting), Some(ServerState::Crashed)] {
         assert_eq!(basic(&Facts { state, ..primary() }, true), [true, true, false, false]);
@@ -70,7 +70,7 @@ fn a_leader_is_a_primary_whatever_postgresql_does() {
 }
 
 #[test]
-fn who_is_not_the_leader_is_nothing_but_a_replica() {
+fn non_leader_passes_at_most_the_replica_check() {
     assert_eq!(basic(&primary(), false), [false, false, false, false]);
     assert_eq!(basic(&replica(), false), [false, false, false, true]);
     let lost = Facts { has_view: false, unlocked: true, ..primary() };
@@ -81,7 +81,7 @@ fn who_is_not_the_leader_is_nothing_but_a_replica() {
 }
 
 #[test]
-fn a_replica_serves_reads_if_it_runs_and_is_not_excluded() {
+fn running_replica_serves_reads_unless_noloadbalance() {
     let reads = |facts: &Facts, tags: Value| {
         let Value::Object(tags) = tags else { panic!("tags are an object") };
         Basic::of(Node { facts, is_leader: false, tags: &Tags(tags) }, None).replica
@@ -99,8 +99,8 @@ fn a_replica_serves_reads_if_it_runs_and_is_not_excluded() {
 
 /// Must hold: R2-1, /primary, /leader, /read-only, /health
 #[test]
-fn every_path_on_a_leader() {
-    answers(
+fn leader_passes_only_expected_paths() {
+    assert_checks(
         &primary(),
         true,
         &[
@@ -146,8 +146,8 @@ fn every_path_on_a_leader() {
 
 /// Must hold: R2-1, /replica, /async
 #[test]
-fn every_path_on_a_replica_that_nobody_waits_for() {
-    answers(
+fn async_replica_passes_only_expected_paths() {
+    assert_checks(
         &replica(),
         false,
         &["/replica", "/xreplicax", "/read-only", "/async", "/asynchronous", "/health"],
@@ -174,9 +174,9 @@ fn every_path_on_a_replica_that_nobody_waits_for() {
 
 /// Must hold: R2-1, /sync, /read-only-sync
 #[test]
-fn every_path_on_a_synchronous_standby() {
-    answers(
-        &with_duty(SyncDuty::Sync),
+fn sync_standby_passes_only_expected_paths() {
+    assert_checks(
+        &with_sync_role(SyncDuty::Sync),
         false,
         &["/replica", "/read-only", "/sync", "/synchronous", "/read-only-sync", "/read-only-synchronous", "/health"],
         &["/primary", "/leader", "/quorum", "/async", "/asynchronous", "/read-only-quorum"],
@@ -185,9 +185,9 @@ fn every_path_on_a_synchronous_standby() {
 
 /// Must hold: R2-1, /quorum, /read-only-quorum
 #[test]
-fn every_path_on_a_quorum_standby() {
-    answers(
-        &with_duty(SyncDuty::Quorum),
+fn quorum_standby_passes_only_expected_paths() {
+    assert_checks(
+        &with_sync_role(SyncDuty::Quorum),
         false,
         &["/replica", "/read-only", "/quorum", "/read-only-quorum", "/health"],
         &["/primary", "/leader", "/sync", "/synchronous", "/async", "/asynchronous", "/read-only-sync"],
@@ -196,9 +196,9 @@ fn every_path_on_a_quorum_standby() {
 
 /// Must hold: R2-1, R2-4, /standby-leader
 #[test]
-fn every_path_on_the_leader_of_a_standby_cluster() {
+fn standby_leader_passes_only_expected_paths() {
     let facts = Facts { standby_cluster: true, role: Role::StandbyLeader, ..replica() };
-    answers(
+    assert_checks(
         &facts,
         true,
         &["/standby_leader", "/standby-leader", "/leader", "/read-only", "/health", "/read-only-sync", "/read-only-quorum"],
@@ -208,9 +208,9 @@ fn every_path_on_the_leader_of_a_standby_cluster() {
 
 /// Must hold: R2-1
 #[test]
-fn without_a_view_only_the_first_six_rules_apply() {
+fn sync_async_and_quorum_paths_fail_without_view() {
     let facts = Facts { has_view: false, unlocked: true, ..replica() };
-    answers(
+    assert_checks(
         &facts,
         false,
         &["/replica", "/read-only", "/health"],
@@ -218,20 +218,21 @@ fn without_a_view_only_the_first_six_rules_apply() {
     );
     let paused = Facts { paused: true, ..primary() };
     let lost = Facts { has_view: false, ..paused };
-    answers(&lost, false, &["/", "/primary", "/leader", "/read-only"], &["/read-only-sync", "/standby-leader"]);
+    assert_checks(&lost, false, &["/", "/primary", "/leader", "/read-only"], &["/read-only-sync", "/standby-leader"]);
 }
 
 #[test]
-fn health_needs_a_server_that_answers() {
+fn health_path_requires_a_responding_server() {
     for (state, expected) in [(Some(ServerState::Running), true), (None, false), (Some(ServerState::Starting), false)] {
         let facts = Facts { state, ..primary() };
         assert_eq!(check("/health", &facts, false, &Tags::default()), expected);
     }
 }
 
+/// The limit is given in bytes or with a unit. An invalid value means no limit.
 /// Must hold: R2-2
 #[test]
-fn a_lag_in_bytes_or_with_a_unit_excludes_who_is_further_behind() {
+fn lag_parameter_excludes_replicas_beyond_the_limit() {
     let behind = |bytes: u64| Facts { leader_position: Lsn(100 << 20), replayed: Lsn((100 << 20) - bytes), ..replica() };
     for (target, bytes, expected) in [
         ("/replica?lag=10MB", 11 << 20, false),
@@ -262,7 +263,7 @@ fn a_lag_in_bytes_or_with_a_unit_excludes_who_is_further_behind() {
 
 /// Must hold: R2-3
 #[test]
-fn tags_in_the_query_must_match_where_tags_are_checked() {
+fn query_tags_must_match_except_on_leadership_paths() {
     let Value::Object(tags) = json!({"clonefrom": true, "zone": "A b", "rank": 1, "weight": 1.4, "nothing": null, "no": false}) else {
         panic!("tags are an object")
     };
@@ -286,8 +287,8 @@ fn tags_in_the_query_must_match_where_tags_are_checked() {
             assert_eq!(check(&format!("{path}?{query}"), &replica(), false, &tags), expected, "{path}?{query}");
         }
     }
-    assert!(check("/sync?tag_rank=1", &with_duty(SyncDuty::Sync), false, &tags));
-    assert!(!check("/sync?tag_rank=2", &with_duty(SyncDuty::Sync), false, &tags));
+    assert!(check("/sync?tag_rank=1", &with_sync_role(SyncDuty::Sync), false, &tags));
+    assert!(!check("/sync?tag_rank=2", &with_sync_role(SyncDuty::Sync), false, &tags));
     assert!(check("/primary?tag_x=1", &primary(), true, &tags));
     assert!(check("/leader?tag_x=1", &primary(), true, &tags));
     assert!(!check("/read-only?tag_x=1", &primary(), true, &tags));
@@ -296,7 +297,7 @@ fn tags_in_the_query_must_match_where_tags_are_checked() {
 
 /// Must hold: R2-8
 #[test]
-fn liveness_allows_a_primary_one_ttl_and_others_two() {
+fn liveness_grace_is_one_ttl_on_primary_and_two_elsewhere() {
     let seconds = Duration::from_secs;
     let (next, ttl) = (Moment::from_origin(seconds(100)), seconds(30));
     let live = |paused, primary, now| is_live(paused, primary, next, ttl, Moment::from_origin(seconds(now)));
@@ -307,7 +308,7 @@ fn liveness_allows_a_primary_one_ttl_and_others_two() {
 
 /// Must hold: GET /readiness
 #[test]
-fn readiness_step_by_step() {
+fn readiness_requires_leadership_or_streaming_within_lag() {
     let tags = Tags::default();
     let ready = |facts: &Facts, is_leader, query: &str| {
         readiness(&Query::parse(Some(query)), Node { facts, is_leader, tags: &tags }, 1_048_576).is_ok()

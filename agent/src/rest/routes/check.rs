@@ -20,9 +20,9 @@ use crate::rest::reply::{Reply, rendered};
 use crate::rest::{backup_metrics, check_metrics};
 
 /// The timeout for reading the store.
-const STORE: Duration = Duration::from_secs(3);
+const STORE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a member that is down may delay a scrape of the metrics.
-const SCRAPE: Duration = Duration::from_millis(700);
+const SCRAPE_TIMEOUT: Duration = Duration::from_millis(700);
 
 pub(super) async fn diagnostics(app: &App, host: &Host, uri: &Uri) -> Reply {
     let work = async |depth| {
@@ -42,7 +42,8 @@ pub(super) async fn diagnostics(app: &App, host: &Host, uri: &Uri) -> Reply {
     Reply::rendered_json(StatusCode::OK, body)
 }
 
-/// The metrics of the last check, the certificates and the backups. A scrape starts the next check if it is due, and does not wait for it.
+/// Returns the metrics of the last check, the certificates and the backups. A scrape starts the next check if it is due, but does not wait
+/// for it.
 pub(super) async fn metrics(app: &App) -> String {
     let Some(host) = &app.host else { return String::new() };
     let report = host.monitoring_check.get(check_for_monitoring(app.handle.clone(), Arc::clone(&host.peers)));
@@ -54,7 +55,7 @@ pub(super) async fn metrics(app: &App) -> String {
     check_metrics::metrics_text(scope, name, report.as_deref(), &certificates) + &backups
 }
 
-/// A check that uses the engine's view instead of reading the store, and lets the members reuse their recent results.
+/// Runs a cluster check that uses the engine's view instead of reading the store, and lets the members reuse their recent results.
 async fn check_for_monitoring(handle: EngineHandle, peers: Arc<HttpPeers>) -> Report {
     let snapshot = handle.snapshot();
     let view = snapshot.fresh_view(handle.clock().now()).map(|view| ClusterView::clone(view));
@@ -70,8 +71,8 @@ async fn check_for_monitoring(handle: EngineHandle, peers: Arc<HttpPeers>) -> Re
 
 pub(super) async fn cluster(app: &App, host: &Host, uri: &Uri) -> Reply {
     let work = async {
-        // The store's error may name its servers, and this route needs no credentials.
-        let view = app.load(Deadline::after(STORE)).await.map_err(|_| format!("{} cannot read the store", app.handle.me));
+        // Hide the store's error, which may name its servers, because this route needs no credentials.
+        let view = app.load(Deadline::after(STORE_TIMEOUT)).await.map_err(|_| format!("{} cannot read the store", app.handle.me));
         let (view, scope) = (view.map(Arc::unwrap_or_clone), app.handle.snapshot().settings.scope.clone());
         let survey = Survey::take(&scope, ready(view), ready(app.handle.known_members()), |url| host.get(url)).await;
         rendered(&check::assess(&survey, Vec::new(), app.handle.clock().wall()))
@@ -84,16 +85,17 @@ pub(super) async fn cluster(app: &App, host: &Host, uri: &Uri) -> Reply {
     Reply::rendered_json(StatusCode::OK, report)
 }
 
-/// How many members could take over, if this node leads. Member keys are too old to judge the lag, so the members are polled.
+/// Returns how many members could take over, or `None` unless this node is the leader. The positions in the member keys are too old to
+/// measure the lag, so the members are polled.
 pub(super) async fn eligible_successors(app: &App) -> Option<usize> {
     let (host, snapshot) = (app.host.as_ref()?, app.handle.snapshot());
     let view = app.handle.last_view().filter(|_| snapshot.is_leader(app.handle.clock().now()))?;
     let work = async {
         let mut standbys = app.handle.known_members();
         standbys.retain(|member| member.name != app.handle.me);
-        let get = async |url: String| host.peers.request(Method::GET, &url, SCRAPE).await;
-        let answers = check::statuses(&standbys, get).await.reports();
-        forecast_from(&view, &snapshot.settings.global, &snapshot.settings.scope, &answers).eligible()
+        let get = async |url: String| host.peers.request(Method::GET, &url, SCRAPE_TIMEOUT).await;
+        let responses = check::statuses(&standbys, get).await.reports();
+        forecast_from(&view, &snapshot.settings.global, &snapshot.settings.scope, &responses).eligible()
     };
     Some(host.successors.get(work).await)
 }

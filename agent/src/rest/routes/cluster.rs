@@ -27,7 +27,7 @@ pub(super) async fn history(app: &App) -> Reply {
 
 pub(super) fn history_json(view: &ClusterView) -> Value {
     match view.history.as_ref().map(|history| &history.raw) {
-        // A line for timeline 0 reserves a number for a promotion.
+        // Omit entries for timeline 0, which only reserve a timeline ID for a promotion.
         Some(Value::Array(lines)) => lines.iter().filter(|line| line[0] != 0).cloned().collect(),
         _ => json!([]),
     }

@@ -51,7 +51,7 @@ pub(super) async fn patch(app: &App, headers: &HeaderMap, body: Body) -> Reply {
         match app.handle.dcs().replace_config(before, revision, &data, deadline).await {
             Ok(Write::Applied(_)) => {}
             Ok(Write::Refused) => {
-                // The read of the other change may have hidden it from the engine's watch.
+                // This request's read of the store may have hidden the concurrent change from the engine's watch.
                 app.handle.wake();
                 let explanation = "The configuration was changed concurrently; retry the request";
                 return Reply::error_page(StatusCode::CONFLICT, explanation);
@@ -90,7 +90,8 @@ pub(super) async fn put(app: &App, headers: &HeaderMap, body: Body) -> Reply {
     with_warnings(data)
 }
 
-/// The stored document, with its first mistakes in a `Warning` header. The body stays what Patroni's clients expect.
+/// Returns the stored document as the response, with its first five mistakes in a `Warning` header. The body is unchanged, as Patroni's
+/// clients expect.
 fn with_warnings(data: Map<String, Value>) -> Reply {
     let is_plain = |letter: &char| matches!(letter, ' '..='~') && !matches!(letter, '"' | '\\');
     let warning = |mistake: &review::Mistake| format!("299 - \"{}\"", mistake.text.chars().filter(is_plain).take(300).collect::<String>());

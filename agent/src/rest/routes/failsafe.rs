@@ -14,7 +14,7 @@ use crate::rest::app::App;
 use crate::rest::body::Presence;
 use crate::rest::reply::Reply;
 
-/// The last known failsafe members.
+/// Returns the last known failsafe members.
 pub(super) fn get(app: &App) -> Reply {
     let snapshot = app.handle.snapshot();
     match &snapshot.failsafe.map {
@@ -27,17 +27,17 @@ pub(super) fn get(app: &App) -> Reply {
 /// Handles the failsafe request of a leader that cannot reach the store.
 pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
     if !app.handle.snapshot().settings.global.failsafe_mode {
-        return is_off();
+        return failsafe_off_reply();
     }
     let request = match app.read_object(headers, body, Presence::Required).await {
         Ok(request) => request,
         Err(reply) => return reply,
     };
-    let Some(call) = call(&request) else {
+    let Some(call) = parse_call(&request) else {
         return Reply::error_page(StatusCode::BAD_REQUEST, "The body lacks `name`, `conn_url` or `api_url`");
     };
     let name = call.name.clone();
-    if headers.get(RECIPIENT).is_some_and(|meant| *meant != recipient(&app.handle.snapshot().settings.name)) {
+    if headers.get(RECIPIENT).is_some_and(|intended| *intended != recipient(&app.handle.snapshot().settings.name)) {
         tracing::warn!("rejected failsafe request from {name}: it is meant for the member that had this address before");
         return Reply::text(StatusCode::INTERNAL_SERVER_ERROR, "Another member has this address");
     }
@@ -50,7 +50,7 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
                 None => accepted,
             }
         }
-        Err(FailsafeRefusal::Off) => is_off(),
+        Err(FailsafeRefusal::Off) => failsafe_off_reply(),
         Err(refusal @ FailsafeRefusal::RunningAsLeader) => {
             tracing::warn!("rejected failsafe request from {name}: this node is a primary, may hold the leader lock, or has the same name");
             Reply::text(StatusCode::INTERNAL_SERVER_ERROR, refusal.to_string())
@@ -58,12 +58,12 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
     }
 }
 
-fn is_off() -> Reply {
+fn failsafe_off_reply() -> Reply {
     Reply::error_page(StatusCode::BAD_GATEWAY, "Failsafe mode is off")
 }
 
-/// Parses the request; `None` if a required field is missing.
-fn call(request: &Map<String, Value>) -> Option<FailsafeCall> {
+/// Parses the request. Returns `None` if a required field is missing.
+fn parse_call(request: &Map<String, Value>) -> Option<FailsafeCall> {
     let text = |key: &str| request.get(key).and_then(Value::as_str).map(str::to_owned);
     let name = text("name").filter(|name| !name.is_empty())?;
     Some(FailsafeCall {
@@ -74,7 +74,7 @@ fn call(request: &Map<String, Value>) -> Option<FailsafeCall> {
     })
 }
 
-/// The slot positions, without invalid ones.
+/// Returns the slot positions, skipping invalid ones.
 fn positions(slots: &Map<String, Value>) -> BTreeMap<String, Lsn> {
     slots.iter().filter_map(|(name, lsn)| Some((name.clone(), Lsn(lsn.as_u64()?)))).collect()
 }

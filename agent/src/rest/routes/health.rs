@@ -17,48 +17,49 @@ use crate::rest::reply::Reply;
 use crate::rest::status::standby;
 use crate::rest::{health_metrics, timing_metrics};
 
-/// 200 or 503, evaluated now: the lease may have expired during the wait for a report.
+/// Returns 200 or 503. The lease is evaluated at this point, because it may have expired during the wait for a report.
 fn code(app: &App, uri: &Uri, status: &Status) -> StatusCode {
     let (path, node) = (uri.path(), node(app, status));
     let query = Query::parse(uri.query());
     let state = status.server().and_then(standby).and_then(|standby| standby.replication_state.as_deref());
     let healthy = health::is_healthy(path, &query, node) && health::has_replication_state(path, &query, state);
-    // A standby whose WAL is gone runs, but its data never change again.
+    // A standby whose required WAL is gone keeps running, but can never catch up.
     let is_stale = !node.is_leader && !path.contains("health") && app.handle.wal_status().missing_wal.is_some();
     code_of(healthy && !is_stale && !health::cannot_serve(path, node, has_failed(app)))
 }
 
-/// A leader with stalled storage passes until it hands over. A load balancer would close sessions that have nowhere else to go.
+/// Whether the health verdict makes health checks fail. A leader with stalled storage passes until it hands over, because a load balancer
+/// would otherwise close sessions that have no other primary to connect to.
 fn has_failed(app: &App) -> bool {
     let health = app.handle.health();
     health.level() == Level::Failed && !(health.is_storage_stalled() && app.handle.primary_lease().is_some())
 }
 
-fn code_of(good: bool) -> StatusCode {
-    if good { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
+fn code_of(is_ok: bool) -> StatusCode {
+    if is_ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
 }
 
 fn node<'a>(app: &App, status: &'a Status) -> Node<'a> {
     let now = app.handle.clock().now();
     Node {
         facts: &status.facts,
-        // The lease of the newest snapshot: it may have been lost or renewed meanwhile.
+        // Use the newest snapshot: the lease may have been lost or renewed since `status` was built.
         is_leader: app.handle.snapshot().is_leader(now),
         tags: &status.snapshot.settings.tags,
     }
 }
 
-/// A health check with the status as its body.
+/// Handles a health check and returns the status as the body.
 pub(super) async fn with_body(app: &App, uri: &Uri) -> Reply {
     let status = app.cache.status(Report::Recent).await;
     Reply::rendered_json(code(app, uri, &status), status.body.clone())
 }
 
-/// A health check without a body.
+/// Handles a health check and returns no body.
 pub(super) async fn status_only(app: &App, uri: &Uri) -> Reply {
     let mut status: Arc<Status>;
     if health::is_about_leadership(uri.path()) {
-        // The lease decides, and a server that hangs must not hold up the answer.
+        // The result depends on the lease, so a hung server must not delay the response.
         status = app.cache.status(Report::None).await;
         if status.facts.paused && !status.facts.has_view {
             status = app.cache.status(Report::Recent).await;

@@ -13,17 +13,22 @@ use crate::rest::query::Query;
 use crate::rest::reply::Reply;
 
 /// The default number of entries.
-const USUAL_LIMIT: usize = 100;
+const DEFAULT_LIMIT: usize = 100;
 
 pub(super) fn get(app: &App, uri: &http::Uri) -> Reply {
-    let wanted = match Wanted::read(&Query::parse(uri.query())) {
-        Ok(wanted) => wanted,
+    let filter = match Filter::read(&Query::parse(uri.query())) {
+        Ok(filter) => filter,
         Err(problem) => return Reply::text(StatusCode::BAD_REQUEST, problem),
     };
     let snapshot = app.handle.snapshot();
     let journal = &snapshot.journal;
-    let mut entries: Vec<Value> =
-        journal.entries().rev().filter(|entry| wanted.since.is_none_or(|since| entry.last >= since)).take(wanted.limit).map(told).collect();
+    let mut entries: Vec<Value> = journal
+        .entries()
+        .rev()
+        .filter(|entry| filter.since.is_none_or(|since| entry.last >= since))
+        .take(filter.limit)
+        .map(entry_json)
+        .collect();
     entries.reverse();
     let members: Map<String, Value> =
         app.handle.known_members().into_iter().map(|member| (member.name.to_string(), member.api_url.into())).collect();
@@ -42,14 +47,14 @@ pub(super) fn get(app: &App, uri: &http::Uri) -> Reply {
 
 /// The query parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Wanted {
+struct Filter {
     /// Only entries that last occurred at or after this time.
     since: Option<Timestamp>,
     /// The maximum number of entries; the newest are kept.
     limit: usize,
 }
 
-impl Wanted {
+impl Filter {
     fn read(query: &Query) -> Result<Self, String> {
         let since = match query.get("since").map(parse_schedule) {
             None => None,
@@ -60,7 +65,7 @@ impl Wanted {
             }
         };
         let limit = match query.get("limit").map(str::parse::<usize>) {
-            None => USUAL_LIMIT,
+            None => DEFAULT_LIMIT,
             Some(Ok(limit)) => limit.min(CAPACITY),
             Some(Err(_)) => return Err("`limit` is not a number of entries".to_owned()),
         };
@@ -68,7 +73,7 @@ impl Wanted {
     }
 }
 
-fn told(entry: &Entry) -> Value {
+fn entry_json(entry: &Entry) -> Value {
     let record = &entry.record;
     let facts: Map<String, Value> = record.facts.iter().map(|fact| (fact.name.to_owned(), fact.value.clone().into())).collect();
     json!({
@@ -86,31 +91,31 @@ fn told(entry: &Entry) -> Value {
 }
 
 fn candidate(candidate: &Candidate) -> Value {
-    let mut told =
+    let mut object =
         Map::from_iter([("member".to_owned(), candidate.member.as_str().into()), ("reason".to_owned(), candidate.reason.clone().into())]);
-    told.extend(candidate.position.map(|position| ("position".to_owned(), position.to_string().into())));
-    told.extend(candidate.timeline.map(|timeline| ("timeline".to_owned(), timeline.0.into())));
-    Value::Object(told)
+    object.extend(candidate.position.map(|position| ("position".to_owned(), position.to_string().into())));
+    object.extend(candidate.timeline.map(|timeline| ("timeline".to_owned(), timeline.0.into())));
+    Value::Object(object)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Query, Wanted};
+    use super::{Filter, Query};
 
-    fn read(query: &str) -> Result<Wanted, String> {
-        Wanted::read(&Query::parse(Some(query)))
+    fn read(query: &str) -> Result<Filter, String> {
+        Filter::read(&Query::parse(Some(query)))
     }
 
     #[test]
-    fn the_newest_hundred_are_told_unless_somebody_wants_others() {
-        assert_eq!(read(""), Ok(Wanted { since: None, limit: 100 }));
+    fn limit_defaults_to_100_and_is_capped_at_capacity() {
+        assert_eq!(read(""), Ok(Filter { since: None, limit: 100 }));
         let since = Some("2030-01-01T10:00:00Z".parse().unwrap());
-        assert_eq!(read("since=2030-01-01T12:00:00%2B02:00&limit=7"), Ok(Wanted { since, limit: 7 }));
-        assert_eq!(read("limit=99999999").map(|wanted| wanted.limit), Ok(512), "there are no more");
+        assert_eq!(read("since=2030-01-01T12:00:00%2B02:00&limit=7"), Ok(Filter { since, limit: 7 }));
+        assert_eq!(read("limit=99999999").map(|filter| filter.limit), Ok(512), "the limit is capped at the journal's capacity");
     }
 
     #[test]
-    fn what_is_no_time_or_number_is_refused() {
+    fn invalid_since_or_limit_is_rejected() {
         for query in ["since=yesterday", "since=2030-01-01T12:00:00", "limit=-1", "limit=all"] {
             read(query).unwrap_err();
         }

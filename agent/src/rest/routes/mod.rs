@@ -32,16 +32,16 @@ use super::auth::{Caller, Members};
 use super::host::Host;
 use super::reply::Reply;
 
-/// Answers one request.
+/// Handles one request.
 pub(super) async fn answer(app: &App, caller: Caller, request: Request<Incoming>) -> Response {
     let started = app.handle.clock().now();
     let live = app.live();
     let (parts, body) = request.into_parts();
-    let element = first_element(parts.uri.path());
+    let segment = first_segment(parts.uri.path());
     let reply = match parts.method {
-        Method::GET => read(app, element, &parts.uri).await,
+        Method::GET => read(app, segment, &parts.uri).await,
         Method::HEAD | Method::OPTIONS => health::status_only(app, &parts.uri).await,
-        _ => match Action::find(&parts.method, element) {
+        _ => match Action::find(&parts.method, segment) {
             None => Reply::unsupported(&parts.method),
             Some(action) => {
                 let authorization = parts.headers.get(AUTHORIZATION);
@@ -67,13 +67,13 @@ pub(super) async fn answer(app: &App, caller: Caller, request: Request<Incoming>
     reply.into_response(&live.decoration)
 }
 
-fn first_element(path: &str) -> &str {
+fn first_segment(path: &str) -> &str {
     path.trim_start_matches('/').split('/').next().unwrap_or_default()
 }
 
 /// Routes read-only requests.
-async fn read(app: &App, element: &str, uri: &http::Uri) -> Reply {
-    match element {
+async fn read(app: &App, segment: &str, uri: &http::Uri) -> Reply {
+    match segment {
         "patroni" => health::patroni(app).await,
         "liveness" => health::liveness(app),
         "readiness" => health::readiness(app, uri).await,
@@ -98,7 +98,7 @@ async fn with_host<'a, F: Future<Output = Reply>>(app: &'a App, route: impl FnOn
     }
 }
 
-/// Every request that changes something, by its method and the first element of its path. All of them are subject to access control.
+/// Every modifying request, by method and first path segment. All of them are subject to access control.
 pub(super) const ACTIONS: [(&str, &str, Action); 16] = [
     ("PATCH", "config", Action::PatchConfig),
     ("PUT", "config", Action::PutConfig),
@@ -140,8 +140,8 @@ pub(super) enum Action {
 }
 
 impl Action {
-    fn find(method: &Method, element: &str) -> Option<Self> {
-        ACTIONS.iter().find(|(by, at, _)| *by == method.as_str() && *at == element).map(|(_, _, action)| *action)
+    fn find(method: &Method, segment: &str) -> Option<Self> {
+        ACTIONS.iter().find(|(verb, path, _)| *verb == method.as_str() && *path == segment).map(|(_, _, action)| *action)
     }
 
     fn members(self) -> Members {
@@ -170,7 +170,7 @@ impl Action {
             Self::Router => router::post(app, headers, body).await,
             Self::Upgrade => upgrade::post(app).await,
             Self::Validate => with_host(app, |host| validate::post(app, host, headers, body)).await,
-            // Patroni obeys only in tests on Windows.
+            // Patroni shuts down on this request only in its tests on Windows.
             Self::Sigterm => Reply::text(StatusCode::ACCEPTED, "shutdown scheduled"),
         }
     }

@@ -16,37 +16,37 @@ use crate::rest::reply::Reply;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Which {
+struct IdRequest {
     id: u64,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Piece {
+struct FileChunkRequest {
     token: String,
     offset: u64,
 }
 
 pub(super) async fn post(app: &App, host: &Host, uri: &Uri, headers: &HeaderMap, body: Body) -> Reply {
-    let route = async { answer(&host.operator, uri.path(), app.read_object(headers, body, Presence::Optional).await?.into()).await };
+    let route = async { dispatch(&host.operator, uri.path(), app.read_object(headers, body, Presence::Optional).await?.into()).await };
     route.await.unwrap_or_else(|reply| reply)
 }
 
-async fn answer(operator: &Arc<Operator>, path: &str, body: Value) -> Result<Reply, Reply> {
+async fn dispatch(operator: &Arc<Operator>, path: &str, body: Value) -> Result<Reply, Reply> {
     match path.trim_matches('/') {
         "operation/status" => respond(operator.status().await),
         "operation/progress" => respond(Ok(operator.progress().await)),
         "operation/check" => respond(operator.check(parse(body)?).await),
         "operation/start" => respond(operator.start(parse(body)?).await),
-        "operation/confirm" => respond(operator.confirm(parse::<Which>(body)?.id).await),
-        "operation/abort" => respond(operator.abort(parse::<Which>(body)?.id).await),
+        "operation/confirm" => respond(operator.confirm(parse::<IdRequest>(body)?.id).await),
+        "operation/abort" => respond(operator.abort(parse::<IdRequest>(body)?.id).await),
         "operation/backup" => respond(operator.request_backup().await),
         "operation/backups" => respond(operator.load_backup_status().await),
         "operation/catalogue" => respond(operator.repository_report().await),
         "operation/expire" => respond(operator.confirm_expiry(parse(body)?).await),
         "operation/assess" => respond(Arc::clone(operator).assess(parse(body)?).await),
         "operation/files" => {
-            let Piece { token, offset } = parse(body)?;
+            let FileChunkRequest { token, offset } = parse(body)?;
             operator.files(&token, offset).await.map(Reply::octets).map_err(refuse)
         }
         _ => Err(Reply::plain(

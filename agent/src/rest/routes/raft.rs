@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 use crate::rest::app::App;
 use crate::rest::reply::Reply;
 
-/// Timeout for the node's status. It responds immediately unless its disk hangs.
+/// Timeout for reading the node's status. The node responds immediately unless its disk hangs.
 #[cfg(feature = "raft")]
-const ANSWER: std::time::Duration = std::time::Duration::from_secs(1);
+const STATUS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
 pub(super) async fn get(app: &App) -> Reply {
     match status(app).await {
@@ -18,26 +18,26 @@ pub(super) async fn get(app: &App) -> Reply {
     }
 }
 
-/// The status of the node, if there is one.
+/// Returns the status of the Raft node, or `None` if this agent has none.
 pub(super) async fn status(app: &App) -> Option<Result<Value, String>> {
     match &app.raft {
         None => None,
         #[cfg(feature = "raft")]
         Some(node) => {
-            Some(node.status(dcs_core::Deadline::after(ANSWER)).await.map(|status| crate::format::raft_json::status_json(&status)))
+            Some(node.status(dcs_core::Deadline::after(STATUS_TIMEOUT)).await.map(|status| crate::format::raft_json::status_json(&status)))
         }
         #[cfg(not(feature = "raft"))]
         Some(node) => match *node {},
     }
 }
 
-/// What the node adds to the metrics; nothing if there is none.
+/// Returns the metrics of the Raft node, or an empty string if this agent has none.
 pub(super) async fn metrics(app: &App) -> String {
     match &app.raft {
         None => String::new(),
         #[cfg(feature = "raft")]
         Some(node) => {
-            let status = node.status(dcs_core::Deadline::after(ANSWER)).await;
+            let status = node.status(dcs_core::Deadline::after(STATUS_TIMEOUT)).await;
             let snapshot = app.handle.snapshot();
             crate::rest::raft_metrics::metrics_text(status.ok().as_ref(), &snapshot.settings.scope, app.handle.me.as_str())
         }

@@ -14,7 +14,7 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
         Err(reply) => return reply,
     };
     let wants = |keys: &[&str]| keys.iter().any(|key| request.get(*key).and_then(bool_word).unwrap_or(false));
-    // The documentation of Patroni says `from-leader`, its code `from_leader`.
+    // Patroni's documentation uses `from-leader`, and its code uses `from_leader`.
     match app.handle.reinitialize(wants(&["force"]), wants(&["from_leader", "from-leader"])).await {
         Ok(None) => Reply::text(StatusCode::OK, "reinitialize started"),
         Ok(Some(refusal)) => Reply::text(StatusCode::SERVICE_UNAVAILABLE, refusal),

@@ -26,34 +26,34 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
     if app.modes(&view).pause && request.contains_key("schedule") {
         return Reply::text(StatusCode::INTERNAL_SERVER_ERROR, "Can't schedule restart in the paused state");
     }
-    let wanted = match Wanted::parse(&request, app.handle.clock().wall()) {
-        Ok(wanted) => wanted,
+    let parsed = match ParsedRestart::parse(&request, app.handle.clock().wall()) {
+        Ok(parsed) => parsed,
         Err((status, problem)) => return Reply::text(status, problem),
     };
-    match wanted.at {
-        Some(at) => match app.handle.schedule_restart(at, wanted.filters).await {
+    match parsed.at {
+        Some(at) => match app.handle.schedule_restart(at, parsed.filters).await {
             Ok(true) => Reply::text(StatusCode::ACCEPTED, "Restart scheduled"),
             Ok(false) => Reply::text(StatusCode::CONFLICT, "Another restart is already scheduled"),
             Err(ha_engine::EngineGone) => app.engine_gone(),
         },
-        None => match app.handle.restart(wanted.request).await {
-            Ok(answer) => outcome(app, answer),
+        None => match app.handle.restart(parsed.request).await {
+            Ok(result) => outcome_reply(app, result),
             Err(ha_engine::EngineGone) => app.engine_gone(),
         },
     }
 }
 
-/// Each withheld setting adds a line.
-fn restarted(app: &App) -> String {
+/// Returns the success message, with one additional line per withheld setting.
+fn success_message(app: &App) -> String {
     let withheld = app.handle.postgres().withheld_settings();
     let lines = withheld.iter().map(|rejection| format!("\n`{}` was withheld: {}", rejection.setting, rejection.error.replace('\n', " ")));
     format!("restarted successfully{}", lines.collect::<String>())
 }
 
-fn outcome(app: &App, answer: RestartAnswer) -> Reply {
+fn outcome_reply(app: &App, result: RestartAnswer) -> Reply {
     let refused = |text: &str| Reply::text(StatusCode::SERVICE_UNAVAILABLE, text);
-    match answer {
-        RestartAnswer::Restarted => Reply::text(StatusCode::OK, restarted(app)),
+    match result {
+        RestartAnswer::Restarted => Reply::text(StatusCode::OK, success_message(app)),
         RestartAnswer::ConditionsNotMet => refused("restart conditions are not satisfied"),
         RestartAnswer::Busy(task) => refused(&format!("{task} already in progress")),
         RestartAnswer::StaysOut(reason) => refused(reason),
@@ -72,22 +72,22 @@ pub(super) async fn delete(app: &App) -> Reply {
 
 /// A parsed restart request.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Wanted {
+struct ParsedRestart {
     at: Option<ScheduledTime>,
     request: RestartRequest,
-    /// The same conditions, as they are published until the restart happens.
+    /// The conditions of `request` as JSON, which are published while the restart is scheduled.
     filters: Map<String, Value>,
 }
 
-impl Wanted {
+impl ParsedRestart {
     /// Parses the fields in body order. The first invalid one determines the error.
     fn parse(body: &Map<String, Value>, now: jiff::Timestamp) -> Result<Self, (StatusCode, String)> {
         let bad = |problem: String| (StatusCode::BAD_REQUEST, problem);
-        let mut wanted = Self::default();
+        let mut parsed = Self::default();
         for (field, value) in body {
-            let mut filter = |value: Value| drop(wanted.filters.insert(field.clone(), value));
+            let mut filter = |value: Value| drop(parsed.filters.insert(field.clone(), value));
             match field.as_str() {
-                "schedule" => wanted.at = Some(parse_time(value, "restart", now)?),
+                "schedule" => parsed.at = Some(parse_time(value, "restart", now)?),
                 "role" => {
                     let known = [Role::Primary, Role::StandbyLeader, Role::Replica].map(Role::as_str);
                     let role = value
@@ -95,11 +95,11 @@ impl Wanted {
                         .filter(|role| known.contains(role))
                         .ok_or_else(|| bad("PostgreSQL role should be either primary, standby_leader, or replica".to_owned()))?;
                     filter(role.into());
-                    wanted.request.role = Some(role.to_owned());
+                    parsed.request.role = Some(role.to_owned());
                 }
                 "postgres_version" => {
                     let version = text(value);
-                    wanted.request.postgres_version = Some(version_number(&version).map_err(bad)?);
+                    parsed.request.postgres_version = Some(version_number(&version).map_err(bad)?);
                     filter(version.into());
                 }
                 "timeout" => {
@@ -108,22 +108,22 @@ impl Wanted {
                         .filter(|seconds| *seconds > 0)
                         .ok_or_else(|| bad("Timeout should be a positive number of seconds".to_owned()))?;
                     filter(seconds.into());
-                    wanted.request.timeout = Some(Duration::from_secs(seconds));
+                    parsed.request.timeout = Some(Duration::from_secs(seconds));
                 }
                 "restart_pending" => {
-                    wanted.request.restart_pending = bool_word(value).unwrap_or(false);
-                    if wanted.request.restart_pending {
+                    parsed.request.restart_pending = bool_word(value).unwrap_or(false);
+                    if parsed.request.restart_pending {
                         filter(true.into());
                     }
                 }
                 unknown => return Err(bad(format!("Unknown filter for the scheduled restart: {unknown}"))),
             }
         }
-        Ok(wanted)
+        Ok(parsed)
     }
 }
 
-/// A version as PostgreSQL counts them: `15.2` is 150002, `9.5.3` is 90503.
+/// Converts a version to PostgreSQL's numeric form: `15.2` is 150002, `9.5.3` is 90503.
 fn version_number(text: &str) -> Result<u32, String> {
     let parts: Option<Vec<u32>> = text.split('.').map(|part| part.trim().parse().ok()).collect();
     let parts = parts.ok_or_else(|| format!("Invalid PostgreSQL version: {text}"))?;
@@ -145,34 +145,34 @@ mod tests {
 
     use super::*;
 
-    fn parse(body: &str) -> Result<Wanted, (u16, String)> {
+    fn parse(body: &str) -> Result<ParsedRestart, (u16, String)> {
         let Value::Object(body) = serde_json::from_str(body).unwrap() else { panic!("an object") };
         let now = "2030-01-01T00:00:00Z".parse().unwrap();
-        Wanted::parse(&body, now).map_err(|(status, problem)| (status.as_u16(), problem))
+        ParsedRestart::parse(&body, now).map_err(|(status, problem)| (status.as_u16(), problem))
     }
 
     #[test]
     fn every_field_becomes_a_condition() {
         let body = r#"{"role": "replica", "postgres_version": "15.2", "timeout": "5min", "restart_pending": "True",
                        "schedule": "2030-01-01T10:00:00+02:00"}"#;
-        let wanted = parse(body).unwrap();
+        let parsed = parse(body).unwrap();
         let request = RestartRequest {
             role: Some("replica".to_owned()),
             postgres_version: Some(150_002),
             timeout: Some(Duration::from_secs(300)),
             restart_pending: true,
         };
-        assert_eq!(wanted.request, request);
-        assert_eq!(wanted.at.unwrap().to_string(), "2030-01-01T10:00:00+02:00");
+        assert_eq!(parsed.request, request);
+        assert_eq!(parsed.at.unwrap().to_string(), "2030-01-01T10:00:00+02:00");
         let filters = json!({"role": "replica", "postgres_version": "15.2", "timeout": 300, "restart_pending": true});
-        assert_eq!(Value::Object(wanted.filters), filters);
+        assert_eq!(Value::Object(parsed.filters), filters);
     }
 
     #[test]
-    fn a_false_restart_pending_is_none() {
+    fn false_restart_pending_adds_no_condition() {
         for value in ["false", "\"off\"", "0", "null", "\"\""] {
-            let wanted = parse(&format!("{{\"restart_pending\": {value}}}")).unwrap();
-            assert_eq!(wanted, Wanted::default(), "{value}");
+            let parsed = parse(&format!("{{\"restart_pending\": {value}}}")).unwrap();
+            assert_eq!(parsed, ParsedRestart::default(), "{value}");
         }
         for value in ["true", "\"on\"", "1", "\"True\""] {
             assert!(parse(&format!("{{\"restart_pending\": {value}}}")).unwrap().request.restart_pending, "{value}");
@@ -181,7 +181,7 @@ mod tests {
 
     /// Must hold: POST /restart
     #[test]
-    fn the_first_bad_field_answers() {
+    fn first_invalid_field_determines_the_error() {
         let role = "PostgreSQL role should be either primary, standby_leader, or replica";
         let timeout = "Timeout should be a positive number of seconds";
         for (body, status, text) in [
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_numbers() {
+    fn versions_convert_to_numeric_form() {
         for (text, number) in [("15.2", 150_002), ("9.5.3", 90_503), ("9.3.13", 90_313), ("10.1", 100_001)] {
             assert_eq!(version_number(text), Ok(number));
         }

@@ -1,4 +1,4 @@
-//! `POST /router`: registers a router, and responds when there is news for it.
+//! `POST /router`: registers a router, and responds when the node's state changes (long polling).
 
 use std::time::Duration;
 
@@ -17,12 +17,12 @@ use crate::rest::cache;
 use crate::rest::reply::Reply;
 
 const MAX_NAME: usize = 512;
-/// How long the check of a silent replica may take with the wait for the health probes. It must fit into one `HEARTBEAT`.
-const HANG_VERDICT: Duration = Duration::from_millis(4600);
+/// Timeout for checking an unresponsive replica, including the wait for the health probes. It must fit into one `HEARTBEAT`.
+const HANG_CHECK_TIMEOUT: Duration = Duration::from_millis(4600);
 /// The time between two health checks of a replica.
 const CHECK_PERIOD: Duration = Duration::from_millis(2500);
-/// How long a router's first call waits for that check.
-const FIRST_CHECK: Duration = Duration::from_secs(1);
+/// How long a router's first request waits for the replica's health check.
+const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
     let call: Call = match app.read_object(headers, body, Presence::Required).await.map(|call| serde_json::from_value(Value::Object(call)))
@@ -48,7 +48,7 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
     let mut readable = match (call.reads, call.seen) {
         (None, _) => None,
         (Some(_), Some(seen)) => seen.readable,
-        (Some(reads), None) => Some(tokio::time::timeout(FIRST_CHECK, is_readable(app, reads)).await.unwrap_or_default()),
+        (Some(reads), None) => Some(tokio::time::timeout(FIRST_CHECK_TIMEOUT, is_readable(app, reads)).await.unwrap_or_default()),
     };
     loop {
         let notice = routers.changed();
@@ -62,17 +62,17 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body) -> Reply {
         tokio::select! {
             () = notice => {}
             Ok(()) = server.changed() => {}
-            now = readability_other_than(app, call.reads.unwrap_or_default(), readable), if call.reads.is_some() => readable = Some(now),
+            now = await_readability_change(app, call.reads.unwrap_or_default(), readable), if call.reads.is_some() => readable = Some(now),
             () = tokio::time::sleep_until(deadline.instant()) => {}
         }
     }
 }
 
-async fn readability_other_than(app: &App, reads: Reads, known: Option<bool>) -> bool {
-    // Each change of the route closes server connections, so a replica near the limit must not flap.
+async fn await_readability_change(app: &App, reads: Reads, known: Option<bool>) -> bool {
+    // Each route change closes server connections. To avoid flapping, an excluded replica must get within half the lag limit.
     let reads = Reads { max_lag: reads.max_lag.map(|limit| if known == Some(false) { limit / 2 } else { limit }) };
     loop {
-        let deadline = Deadline::after(HANG_VERDICT);
+        let deadline = Deadline::after(HANG_CHECK_TIMEOUT);
         match is_readable(app, reads).await {
             false if known == Some(true) => {
                 await_hang_verdict(app, deadline).await;
@@ -84,9 +84,10 @@ async fn readability_other_than(app: &App, reads: Reads, known: Option<bool>) ->
     }
 }
 
-/// The status query times out before the probes confirm a hang. With their verdict, the router reroutes and disconnects in one step.
+/// Waits for the health probes to confirm a hang, which takes longer than the timeout of the status query. With their verdict, the router
+/// reroutes and disconnects clients in one step.
 async fn await_hang_verdict(app: &App, deadline: Deadline) {
-    let has_timed_out = deadline.remaining() < HANG_VERDICT - FIRST_CHECK;
+    let has_timed_out = deadline.remaining() < HANG_CHECK_TIMEOUT - FIRST_CHECK_TIMEOUT;
     while has_timed_out && !deadline.has_passed() && !app.handle.health().is_unresponsive() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -106,7 +107,7 @@ async fn is_readable(app: &App, reads: Reads) -> bool {
 }
 
 fn report(app: &App, readable: Option<bool>) -> Report {
-    // The hold is read first: after its withdrawal, a state from before the stop would resume the routers too early.
+    // Read the hold first. Otherwise a withdrawn hold could be paired with a state from before the stop, and routers would resume early.
     let hold = app.handle.routers().hold();
     let millis = |until| u32::try_from(Deadline::at(until).remaining().as_millis()).unwrap_or(u32::MAX);
     let hold = hold.map(|hold| HoldRequest { id: hold.id, drain_ms: millis(hold.drain_by), remaining_ms: millis(hold.until) });

@@ -12,7 +12,7 @@ use crate::rest::reply::Reply;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Request {
-    /// Only shows that this agent has the route and accepts the client.
+    /// If true, nothing is stopped: the request only verifies that this agent has the route and accepts the client.
     #[serde(default)]
     check: bool,
 }

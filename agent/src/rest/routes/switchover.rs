@@ -1,11 +1,11 @@
 //! Switchover and failover requests.
 //!
 //! ```text
-//!   body ─► checks on a fresh view ─► are there candidates? ─► failover key ─► wake the loop ─► watch who leads
+//!   body ─► check against a fresh view ─► poll candidates ─► write failover key ─► wake the loop ─► wait for a new leader
 //! ```
 //!
-//! The checks run in a fixed order, and the first failure determines the response. The receiving node may be the one that steps down; it
-//! only watches the store.
+//! The checks run in a fixed order, and the first failure determines the response. The receiving node may be the one that steps down, but
+//! the handler only watches the store.
 
 mod watch;
 
@@ -33,18 +33,18 @@ use crate::rest::body::Presence;
 use crate::rest::reply::Reply;
 
 /// Timeout for polling the candidates.
-const POLL_LIMIT: Duration = Duration::from_secs(2);
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a refusal waits for its journal entry, which a client reads next.
-const JOURNAL_LIMIT: Duration = Duration::from_millis(500);
+/// How long the response to a rejected request waits for its journal entry, which the client reads next.
+const JOURNAL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A request is refused with this status and text.
+/// The status code and text of a response, usually one that rejects the request.
 type Refusal = (StatusCode, String);
 
 /// Why a request cannot succeed now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Obstacle {
-    /// The response, in Patroni's words.
+    /// The response text, identical to Patroni's.
     problem: String,
     /// Why each candidate cannot take over, for the journal.
     candidates: Vec<Candidate>,
@@ -80,16 +80,16 @@ impl Kind {
         }
     }
 
-    /// The past tense, for messages.
-    fn done(self) -> &'static str {
+    /// Returns the past tense, for messages.
+    fn past_tense(self) -> &'static str {
         match self {
             Self::Switchover => "switched over",
             Self::Failover => "failed over",
         }
     }
 
-    /// The same at the beginning of a sentence.
-    fn done_title(self) -> &'static str {
+    /// Returns the capitalized past tense, for the beginning of a sentence.
+    fn past_tense_title(self) -> &'static str {
         match self {
             Self::Switchover => "Switched over",
             Self::Failover => "Failed over",
@@ -107,39 +107,39 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body, kind: Kind)
         Ok(view) => view,
         Err(reply) => return reply,
     };
-    let asked = Asked::read(&body);
+    let body_fields = RequestBody::read(&body);
     tracing::info!(
         "received {} request with leader={} candidate={} scheduled_at={}",
         kind.name(),
-        shown(asked.leader.as_ref()),
-        shown(asked.candidate.as_ref()),
-        asked.scheduled_at.as_ref().map_or_else(|| "none".to_owned(), text),
+        name_or_none(body_fields.leader.as_ref()),
+        name_or_none(body_fields.candidate.as_ref()),
+        body_fields.scheduled_at.as_ref().map_or_else(|| "none".to_owned(), text),
     );
     let modes = app.modes(&view);
-    let names = (asked.leader.clone(), asked.candidate.clone());
-    let (kind, request) = match asked.check(kind, modes, app.handle.clock().wall()) {
+    let names = (body_fields.leader.clone(), body_fields.candidate.clone());
+    let (kind, request) = match body_fields.check(kind, modes, app.handle.clock().wall()) {
         Ok(checked) => checked,
         Err((status, problem)) => {
-            note_refusal(app, kind, &names, problem.clone().into()).await;
+            record_refusal(app, kind, &names, problem.clone().into()).await;
             return Reply::text(status, problem);
         }
     };
-    // A candidate overrides the site.
+    // A named candidate takes precedence over `site`.
     let site = body.get("site").filter(|site| is_set(site) && request.candidate.is_none()).map(text);
     let possible = match &site {
         Some(site) if !view.members.iter().any(|member| member.record.site() == Some(site)) => {
             Err(format!("{} is not possible: site {site} has no members", kind.name()).into())
         }
-        // The request may have waited in the socket of a frozen leader. It would now change the leader a second time.
+        // The request may have waited in the socket of a frozen leader. Executing it after the takeover would change the leader again.
         _ if kind == Kind::Failover && believed_to_lead && view.leader_name().is_some_and(|leader| *leader != app.handle.me) => {
-            Err(format!("failover is not possible: leader name does not match, {} has taken over", shown(view.leader_name())).into())
+            Err(format!("failover is not possible: leader name does not match, {} has taken over", name_or_none(view.leader_name())).into())
         }
         _ if request.scheduled_at.is_some() => Ok(()),
         _ => is_possible(app, &view, modes, kind, &request, site.as_deref()).await,
     };
     if let Err(obstacle) = possible {
         let problem = obstacle.problem.clone();
-        note_refusal(app, kind, &names, obstacle).await;
+        record_refusal(app, kind, &names, obstacle).await;
         return Reply::text(StatusCode::PRECONDITION_FAILED, problem);
     }
     let refused_before = last_refusal(app);
@@ -170,14 +170,14 @@ pub(super) async fn post(app: &App, headers: &HeaderMap, body: Body, kind: Kind)
     Reply::text(status, sentence)
 }
 
-/// The journal entry of the last switchover that this node, as the leader, called off to avoid losing commits.
+/// Returns the journal entry of the last switchover that this node, as the leader, cancelled to avoid losing commits.
 fn last_refusal(app: &App) -> Option<Entry> {
     let has_reason = |record: &Record| record.rule == Rule::RequestImpossible && record.facts.iter().any(|fact| fact.name == "reason");
     app.handle.snapshot().journal.entries().filter(|entry| has_reason(&entry.record)).max_by_key(|entry| entry.last).cloned()
 }
 
-/// Records in the journal a rejected request, which the leader never sees.
-async fn note_refusal(app: &App, kind: Kind, (leader, candidate): &(Option<MemberName>, Option<MemberName>), obstacle: Obstacle) {
+/// Records a rejected request in this node's journal, because the leader never sees it.
+async fn record_refusal(app: &App, kind: Kind, (leader, candidate): &(Option<MemberName>, Option<MemberName>), obstacle: Obstacle) {
     let what = format!("rejected a {} request: {}", kind.name(), obstacle.problem);
     let record = Record::new(Rule::RequestRefused, what).fact_if("leader", leader.as_ref()).fact_if("candidate", candidate.as_ref());
     let record = record.with_candidates(obstacle.candidates);
@@ -187,17 +187,17 @@ async fn note_refusal(app: &App, kind: Kind, (leader, candidate): &(Option<Membe
     }
     let mut snapshots = app.handle.subscribe();
     let has_record =
-        |entry: &Entry| entry.record.candidates == record.candidates && entry.last >= app.handle.clock().wall() - JOURNAL_LIMIT;
-    let _ = tokio::time::timeout(JOURNAL_LIMIT, snapshots.wait_for(|snapshot| snapshot.journal.entries().any(has_record))).await;
+        |entry: &Entry| entry.record.candidates == record.candidates && entry.last >= app.handle.clock().wall() - JOURNAL_TIMEOUT;
+    let _ = tokio::time::timeout(JOURNAL_TIMEOUT, snapshots.wait_for(|snapshot| snapshot.journal.entries().any(has_record))).await;
 }
 
 impl Outcome {
     fn sentence(&self, kind: Kind, candidate: Option<&MemberName>) -> Refusal {
         match (self, candidate) {
             (Self::Led(by), Some(candidate)) if by != candidate => {
-                (StatusCode::OK, format!("{} to \"{by}\" instead of \"{candidate}\"", kind.done_title()))
+                (StatusCode::OK, format!("{} to \"{by}\" instead of \"{candidate}\"", kind.past_tense_title()))
             }
-            (Self::Led(by), _) => (StatusCode::OK, format!("Successfully {} to \"{by}\"", kind.done())),
+            (Self::Led(by), _) => (StatusCode::OK, format!("Successfully {} to \"{by}\"", kind.past_tense())),
             (Self::Failed, _) => (StatusCode::SERVICE_UNAVAILABLE, format!("{} failed", kind.title())),
             (Self::Unknown(waited), _) => {
                 let text =
@@ -228,19 +228,19 @@ pub(super) async fn delete(app: &App) -> Reply {
     }
 }
 
-fn shown(name: Option<&MemberName>) -> &str {
+fn name_or_none(name: Option<&MemberName>) -> &str {
     name.map_or("none", MemberName::as_str)
 }
 
 /// The parsed request body.
 #[derive(Clone, Debug, PartialEq)]
-struct Asked {
+struct RequestBody {
     leader: Option<MemberName>,
     candidate: Option<MemberName>,
     scheduled_at: Option<Value>,
 }
 
-impl Asked {
+impl RequestBody {
     fn read(body: &Map<String, Value>) -> Self {
         let field = |key: &str| body.get(key).filter(|value| is_set(value));
         let name = |key: &str| field(key).map(|value| MemberName::from(text(value)));
@@ -251,7 +251,7 @@ impl Asked {
         }
     }
 
-    /// The checks that need no member status. A failover that names a leader becomes a switchover.
+    /// Runs the checks that need no member status. A failover that names a leader becomes a switchover.
     fn check(self, kind: Kind, modes: Modes, now: jiff::Timestamp) -> Result<(Kind, FailoverRequest), Refusal> {
         let bad = |problem: &str| Err((StatusCode::BAD_REQUEST, problem.to_owned()));
         match kind {
@@ -289,7 +289,7 @@ impl Asked {
 ///
 /// # Errors
 ///
-/// The rejection of the scheduled `action`.
+/// The response that rejects the scheduled `action`.
 pub(super) fn parse_time(value: &Value, action: &str, now: jiff::Timestamp) -> Result<ScheduledTime, Refusal> {
     match parse_schedule(value.as_str().unwrap_or_default()) {
         Ok(time) if time.instant() < now => Err((StatusCode::UNPROCESSABLE_ENTITY, format!("Cannot schedule {action} in the past"))),
@@ -314,7 +314,7 @@ async fn is_possible(
     site: Option<&str>,
 ) -> Result<(), Obstacle> {
     let newest = view.history.as_ref().and_then(|history| history.cluster_timeline());
-    // Like a named candidate, a site needs no synchronous standby.
+    // As with a named candidate, a request for a site is not restricted to synchronous standbys.
     let modes = if site.is_some() { Modes { synchronous_mode: SyncMode::Off, ..modes } } else { modes };
     let targets = candidates(view, modes, kind, request)?
         .into_iter()
@@ -323,37 +323,38 @@ async fn is_possible(
             let target = PeerTarget { name: member.name.clone(), api_url: member.record.api_url.clone()? };
             Some((target, &member.record.tags))
         });
-    let deadline = Deadline::after(POLL_LIMIT);
+    let deadline = Deadline::after(POLL_TIMEOUT);
     let peers = Arc::clone(&app.peers);
-    // Stop at the first good response: another member may be dead.
-    let mut asked: FuturesUnordered<_> =
-        targets.map(|(target, published)| ask(peers.as_ref(), target, published, newest, deadline)).collect();
+    // Stop at the first eligible member, so that a dead member does not delay the request.
+    let mut polls: FuturesUnordered<_> =
+        targets.map(|(target, published)| poll_candidate(peers.as_ref(), target, published, newest, deadline)).collect();
     let mut candidates = Vec::new();
-    while let Some(unfit) = asked.next().await {
-        let Some(candidate) = unfit else { return Ok(()) };
+    while let Some(rejected) = polls.next().await {
+        let Some(candidate) = rejected else { return Ok(()) };
         candidates.push(candidate);
     }
     Err(Obstacle { problem: format!("{} is not possible: no good candidates have been found", kind.name()), candidates })
 }
 
-/// Polls `target`. `None` if it could take over.
-async fn ask(
+/// Polls `target`. Returns it with the reason why it cannot take over, or `None` if it can.
+async fn poll_candidate(
     peers: &dyn ha_engine::ports::Peers,
     target: PeerTarget,
     published: &Tags,
     newest: Option<Timeline>,
     deadline: Deadline,
 ) -> Option<Candidate> {
-    let answer = peers.poll(std::slice::from_ref(&target), deadline).await.pop().map_or(PeerAnswer::Unreachable, |(_, answer)| answer);
-    let reason = objection(&answer, published, newest)?.to_owned();
+    let response =
+        peers.poll(std::slice::from_ref(&target), deadline).await.pop().map_or(PeerAnswer::Unreachable, |(_, response)| response);
+    let reason = ineligibility_reason(&response, published, newest)?.to_owned();
     Some(Candidate { member: target.name, reason, position: None, timeline: None })
 }
 
-/// Why a member that has responded with `answer` cannot take over.
-fn objection(answer: &PeerAnswer, published: &Tags, newest: Option<Timeline>) -> Option<&'static str> {
-    let PeerAnswer::Status(status) = answer else { return Some("is not reachable, or its server is not running") };
-    // A node on an old or stray timeline may report `nofailover` only so that agents that compare bare positions skip it. An explicit
-    // request uses the tag in its member key instead.
+/// Returns why the member that sent `response` cannot take over, or `None` if it can.
+fn ineligibility_reason(response: &PeerAnswer, published: &Tags, newest: Option<Timeline>) -> Option<&'static str> {
+    let PeerAnswer::Status(status) = response else { return Some("is not reachable, or its server is not running") };
+    // A node on an old or stray timeline may report `nofailover` only to be skipped by agents that compare positions without timelines.
+    // For an explicit request, the tag in its member key is used instead.
     let behind = status.timeline.zip(newest).is_some_and(|(theirs, newest)| theirs < newest);
     let tags = if behind || status.tags.0.contains_key("stray_timeline") { published } else { &status.tags };
     if tags.nofailover() {
@@ -366,7 +367,7 @@ fn objection(answer: &PeerAnswer, published: &Tags, newest: Option<Timeline>) ->
     status.watchdog_failed.then_some("is not watchdog capable")
 }
 
-/// The members eligible to become leader.
+/// Returns the members that `request` allows to become leader.
 fn candidates<'a>(view: &'a ClusterView, modes: Modes, kind: Kind, request: &FailoverRequest) -> Result<Vec<&'a Member>, String> {
     let leader = view.leader_name();
     if request.leader.is_some() && request.leader.as_ref() != leader {
@@ -374,7 +375,7 @@ fn candidates<'a>(view: &'a ClusterView, modes: Modes, kind: Kind, request: &Fai
     }
     let named_standbys = modes.synchronous_mode == SyncMode::On;
     if let Some(candidate) = &request.candidate {
-        // The leader makes any other standby synchronous first.
+        // An asynchronous standby is acceptable unless it is tagged `nosync`: the leader makes it synchronous first.
         let may_be_synchronous = view.member(candidate).is_some_and(|member| !member.record.tags.nosync());
         if kind == Kind::Switchover && named_standbys && !view.sync.lists(candidate) && !may_be_synchronous {
             return Err("candidate name does not match with sync_standby".to_owned());

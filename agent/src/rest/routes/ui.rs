@@ -38,14 +38,14 @@ const ASSETS: &[(&str, &str, &str)] = &[
     ("/ui/topology.js", SCRIPT, include_str!("../ui/topology.js")),
 ];
 
-/// The timeout for a member's journal.
-const JOURNAL: Duration = Duration::from_secs(2);
+/// Timeout for fetching a member's journal.
+const JOURNAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn get(app: &App, host: &Host, path: &str) -> Reply {
     let reply = match path {
         "/ui/state" => Reply::rendered_json(StatusCode::OK, host.state.get(async { rendered(&state(app, host).await) }).await),
         "/ui/events" => Reply::rendered_json(StatusCode::OK, host.events.get(async { rendered(&events(app, host).await) }).await),
-        // The page's links are relative.
+        // Redirect, because the page's relative links resolve correctly only from `/ui`.
         "/ui/" => Reply::status_only(StatusCode::PERMANENT_REDIRECT).with_header("location", HeaderValue::from_static("../ui")),
         _ => match ASSETS.iter().find(|(known, ..)| *known == path) {
             Some((_, content_type, content)) => Reply::file(content_type, content),
@@ -56,7 +56,7 @@ pub(super) async fn get(app: &App, host: &Host, path: &str) -> Reply {
     headers.into_iter().fold(reply, |reply, (name, value)| reply.with_header(name, HeaderValue::from_static(value)))
 }
 
-/// The cluster as this agent last loaded it, and each member's current status. It does not wait for the store.
+/// Returns the cluster as this agent last loaded it, and each member's current status. Does not wait for the store.
 async fn state(app: &App, host: &Host) -> Value {
     let members = app.handle.known_members();
     let (statuses, raft) = tokio::join!(check::statuses(&members, |url| host.get(url)), raft::status(app));
@@ -79,14 +79,15 @@ async fn state(app: &App, host: &Host) -> Value {
     })
 }
 
-/// The members whose keys have expired, each with what remains of it. Those that only Raft remembers have an address for a name.
+/// Returns the members whose keys have expired, each with a description. A member is named by its retained slot, or by its Raft address if
+/// only Raft still knows it.
 fn absent(view: &ClusterView, raft: Option<&Value>) -> Map<String, Value> {
     let listed: Vec<String> = view.members.iter().map(|member| slot_name_from_member(member.name.as_str())).collect();
     let mut absent = Map::new();
     for slot in view.status.retain_slots.iter().filter(|slot| !listed.contains(slot)) {
         absent.insert(slot.clone(), "It has left the cluster, and its slot still keeps WAL".into());
     }
-    // The slots expire after `member_slots_ttl`. Until then, a voter may be one of those members.
+    // Retained slots expire after `member_slots_ttl`. Until then, a disconnected voter may be one of those members and would appear twice.
     if !absent.is_empty() {
         return absent;
     }
@@ -108,7 +109,7 @@ fn has_member_on_host_of(view: &ClusterView, address: &str) -> bool {
 
 fn backups(status: &BackupStatus) -> Option<Value> {
     let backups = &status.backups;
-    // The page needs no credentials, so it does not get the repository's location.
+    // The page needs no credentials, so the repository's location is omitted.
     let report = status.repository.as_ref().and_then(|reading| reading.as_ref().ok());
     status.is_configured().then(|| {
         json!({
@@ -121,7 +122,7 @@ fn backups(status: &BackupStatus) -> Option<Value> {
     })
 }
 
-/// The timeline history and the members' journals.
+/// Returns the timeline history and the members' journals.
 async fn events(app: &App, host: &Host) -> Value {
     let members = app.handle.known_members();
     let journals = join_all(members.iter().map(|member| journal(host, member))).await;
@@ -134,7 +135,7 @@ async fn events(app: &App, host: &Host) -> Value {
 
 async fn journal(host: &Host, member: &PeerTarget) -> Option<(String, Value)> {
     let url = format!("{}?limit={CAPACITY}", endpoint_url(&member.api_url, "journal")?);
-    let (_, body) = tokio::time::timeout(JOURNAL, host.get(url)).await.ok()?.ok()?;
+    let (_, body) = tokio::time::timeout(JOURNAL_TIMEOUT, host.get(url)).await.ok()?.ok()?;
     let entries = bounded::parse::<Value>(&body).ok()?.get_mut("entries").filter(|entries| entries.is_array())?.take();
     Some((member.name.to_string(), entries))
 }
@@ -153,7 +154,7 @@ mod tests {
             (json!(["pg_1", "pg_2"]), json!([]), &["pg_2"]),
             (json!(["pg_1", "pg_2"]), json!([voter(2, false)]), &["pg_2"]),
             (json!(["pg_1"]), json!([voter(2, false)]), &["10.0.0.2:2222"]),
-            // Its key has not expired yet.
+            // The voter is disconnected, but its member key has not expired yet.
             (json!(["pg_1"]), json!([voter(1, false)]), &[]),
         ] {
             let status = json!({"optime": 1, "retain_slots": slots}).to_string();

@@ -1,4 +1,4 @@
-//! `POST /validate`: has this member's PostgreSQL try a dynamic configuration without installing it.
+//! `POST /validate`: tests a dynamic configuration against this member's PostgreSQL without applying it.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::rest::body::Presence;
 use crate::rest::host::Host;
 use crate::rest::reply::Reply;
 
-const LIMIT: Duration = Duration::from_secs(4);
+const PREVIEW_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(super) async fn post(app: &App, host: &Host, headers: &HeaderMap, body: Body) -> Reply {
     let document = match app.read_object(headers, body, Presence::Required).await {
@@ -28,7 +28,7 @@ pub(super) async fn post(app: &App, host: &Host, headers: &HeaderMap, body: Body
         Err(error) => return Reply::plain(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()),
     };
     let overrides = host.settings.local().overrides(&document).into_iter().map(|found| format!("{found}; {}", Override::REMEDY));
-    let found = app.handle.postgres().preview_settings(settings, Deadline::after(LIMIT)).await;
+    let found = app.handle.postgres().preview_settings(settings, Deadline::after(PREVIEW_TIMEOUT)).await;
     let faults = |fatal| found.faults.iter().filter(move |(fault, _)| (*fault == Fault::Start) == fatal).map(|(_, error)| error.clone());
     let validation = Validation {
         rejected: found.rejected.iter().filter(|rejection| rejection.is_fatal).map(rejection_text).chain(faults(true)).collect(),

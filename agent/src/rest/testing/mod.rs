@@ -1,4 +1,4 @@
-//! Test support: a REST API with an in-memory store. The test plays the engine, PostgreSQL and peers.
+//! Test support: a REST API with an in-memory store, and with fakes for the engine, PostgreSQL and the peers.
 
 pub(crate) mod postgres;
 
@@ -58,30 +58,30 @@ fn configuration() -> LocalConfig {
     LocalConfig::load(Some(&path), Environment::empty()).unwrap()
 }
 
-/// The settings of a REST API at some free port.
+/// Returns REST API settings that listen on a free port.
 pub(crate) fn settings() -> RestApiSettings {
     let (mut settings, _) = configuration().rest_api().unwrap();
     settings.listen.port = 0;
     settings
 }
 
-/// The settings of a node, with `dynamic` as dynamic configuration.
+/// Returns the effective settings of a node whose dynamic configuration is `dynamic`.
 pub(crate) fn effective(dynamic: &Value) -> Arc<EffectiveSettings> {
     let source = AgentSettings::new(configuration()).unwrap();
     source.effective(dynamic.as_object().unwrap()).unwrap()
 }
 
-/// A clock that a test moves; it also ticks by a nanosecond whenever it is read, so that no two moments are the same.
+/// A clock that the test advances. It also advances by a nanosecond on every read, so that no two readings are equal.
 #[derive(Debug, Default)]
-pub(crate) struct HandClock(Mutex<Duration>);
+pub(crate) struct ManualClock(Mutex<Duration>);
 
-impl HandClock {
+impl ManualClock {
     pub(crate) fn advance(&self, span: Duration) {
         *self.0.lock().unwrap() += span;
     }
 }
 
-impl Clock for HandClock {
+impl Clock for ManualClock {
     fn now(&self) -> Moment {
         let mut time = self.0.lock().unwrap();
         *time += Duration::from_nanos(1);
@@ -93,25 +93,25 @@ impl Clock for HandClock {
     }
 }
 
-/// Peers that answer at once, or never.
+/// Fake peers that respond immediately or never.
 #[derive(Debug, Default)]
 pub(crate) struct FakePeers {
-    answers: Mutex<HashMap<String, PeerAnswer>>,
-    waited_in_vain: AtomicBool,
+    responses: Mutex<HashMap<String, PeerAnswer>>,
+    timed_out: AtomicBool,
 }
 
 impl FakePeers {
-    pub(crate) fn answer(&self, name: &str, answer: PeerAnswer) {
-        self.answers.lock().unwrap().insert(name.to_owned(), answer);
+    pub(crate) fn answer(&self, name: &str, response: PeerAnswer) {
+        self.responses.lock().unwrap().insert(name.to_owned(), response);
     }
 
-    /// Whether a request to a silent peer ran until its timeout.
+    /// Whether a request to an unresponsive peer ran until its timeout.
     pub(crate) fn waited_in_vain(&self) -> bool {
-        self.waited_in_vain.load(Ordering::SeqCst)
+        self.timed_out.load(Ordering::SeqCst)
     }
 }
 
-/// A running replica of a normal cluster with a leader elsewhere.
+/// Returns the facts of a running replica in a normal cluster whose leader is another node.
 pub(crate) fn good_facts() -> Facts {
     Facts {
         state: Some(ServerState::Running),
@@ -145,17 +145,17 @@ pub(crate) fn good_peer() -> PeerStatus {
 #[async_trait]
 impl Peers for FakePeers {
     async fn poll(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<(MemberName, PeerAnswer)> {
-        let known = self.answers.lock().unwrap().clone();
-        let mut answers = Vec::new();
+        let known = self.responses.lock().unwrap().clone();
+        let mut responses = Vec::new();
         for target in targets {
-            let answer = known.get(target.name.as_str()).cloned();
-            if answer.is_none() {
+            let response = known.get(target.name.as_str()).cloned();
+            if response.is_none() {
                 tokio::time::sleep_until(deadline.instant()).await;
-                self.waited_in_vain.store(true, Ordering::SeqCst);
+                self.timed_out.store(true, Ordering::SeqCst);
             }
-            answers.push((target.name.clone(), answer.unwrap_or(PeerAnswer::Unreachable)));
+            responses.push((target.name.clone(), response.unwrap_or(PeerAnswer::Unreachable)));
         }
-        answers
+        responses
     }
 
     async fn ask_for_word(&self, _: &[PeerTarget], _: &FailsafeCall, _: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
@@ -167,36 +167,36 @@ impl Peers for FakePeers {
     }
 }
 
-/// What the test that plays the engine answers.
+/// The responses of the fake engine, and the commands that it has received.
 #[derive(Debug)]
 pub(crate) struct Script {
     pub(crate) restart: RestartAnswer,
     pub(crate) schedule_accepted: bool,
     pub(crate) schedule_deleted: bool,
     pub(crate) reinitialize_refusal: Option<String>,
-    /// What was asked for.
-    pub(crate) heard: Vec<String>,
-    /// What was left for the journal.
+    /// The received commands, as text.
+    pub(crate) received: Vec<String>,
+    /// The received journal records, as text.
     pub(crate) notes: Vec<String>,
 }
 
 pub(crate) struct Node {
     pub(crate) server: RestServer,
     pub(crate) address: SocketAddr,
-    pub(crate) clock: Arc<HandClock>,
+    pub(crate) clock: Arc<ManualClock>,
     pub(crate) postgres: Arc<FakePostgres>,
     pub(crate) peers: Arc<FakePeers>,
     pub(crate) script: Arc<Mutex<Script>>,
     pub(crate) snapshot: watch::Sender<Arc<Snapshot>>,
-    /// What goes wrong with this node's store.
+    /// The faults to inject into this node's store calls.
     pub(crate) plan: Plan,
-    /// The store, as this node sees it.
+    /// This node's store client.
     pub(crate) dcs: Arc<dyn Dcs>,
     store: Arc<Server>,
     client: reqwest::Client,
 }
 
-/// An answer.
+/// An HTTP response.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
@@ -223,7 +223,7 @@ fn timing() -> Timing {
 }
 
 impl Node {
-    /// A replica in an empty cluster, with plain settings.
+    /// Starts a replica in an empty cluster, with default settings.
     pub(crate) async fn start() -> Self {
         Self::with(&settings()).await
     }
@@ -232,9 +232,9 @@ impl Node {
         Self::with_raft(settings, None).await
     }
 
-    /// The same in an agent that is a node of the embedded store, or is not.
+    /// Starts a node with `settings` and, optionally, an embedded Raft node.
     pub(crate) async fn with_raft(settings: &RestApiSettings, raft: Option<RaftNode>) -> Self {
-        let clock = Arc::new(HandClock::default());
+        let clock = Arc::new(ManualClock::default());
         let as_clock: Arc<dyn Clock> = Arc::clone(&clock) as _;
         let store = Server::new(Arc::clone(&as_clock));
         let plan = Plan::new(Duration::from_millis(500));
@@ -249,10 +249,10 @@ impl Node {
             schedule_accepted: true,
             schedule_deleted: true,
             reinitialize_refusal: None,
-            heard: Vec::new(),
+            received: Vec::new(),
             notes: Vec::new(),
         }));
-        tokio::spawn(play(commands, Arc::clone(&script)));
+        tokio::spawn(run_fake_engine(commands, Arc::clone(&script)));
         let handle = EngineHandle::assemble("a".into(), mailbox, receiver, Arc::clone(&dcs), Arc::clone(&postgres) as _, as_clock);
         let peers = Arc::new(FakePeers::default());
         let server = serve(settings, handle, Arc::clone(&peers) as _, raft).await.unwrap();
@@ -261,12 +261,12 @@ impl Node {
         Self { server, address, clock, postgres, peers, script, snapshot, plan, dcs, store, client }
     }
 
-    /// The cluster as the member `name` sees it.
+    /// Returns a store client for the member `name`.
     pub(crate) fn member(&self, name: &str) -> Arc<KeyValueDcs> {
         self.store.dcs(ClusterPath::new(None, "batman"), name.into(), timing())
     }
 
-    /// Lets `name` publish itself.
+    /// Writes the member key of `name`, and returns that member's store client.
     pub(crate) async fn publish(&self, name: &str) -> Arc<KeyValueDcs> {
         let member = self.member(name);
         let record = MemberRecord {
@@ -280,25 +280,25 @@ impl Node {
         member
     }
 
-    /// Writes a key of the cluster past everything that knows what belongs there.
+    /// Writes raw bytes to a key of the cluster, bypassing encoding and validation.
     pub(crate) async fn write(&self, key: &str, value: &[u8]) {
         let key = format!("/service/batman/{key}");
         self.store.client(timing()).put(&key, value, Expect::Any, deadline()).await.unwrap();
     }
 
-    /// The cluster now.
+    /// Reads the cluster from the store.
     pub(crate) async fn load(&self) -> ClusterView {
         self.member("observer").load(deadline()).await.unwrap()
     }
 
-    /// Changes what the engine has published.
+    /// Modifies the snapshot that the engine has published.
     pub(crate) fn change(&self, change: impl FnOnce(&mut Snapshot)) {
         let mut snapshot = self.snapshot.borrow().as_ref().clone();
         change(&mut snapshot);
         self.snapshot.send_replace(Arc::new(snapshot));
     }
 
-    /// The engine loads the cluster and publishes what it saw.
+    /// Simulates an engine cycle: loads the cluster and publishes the view.
     pub(crate) async fn cycle(&self) {
         let view = Arc::new(self.load().await);
         let now = self.clock.now();
@@ -308,20 +308,20 @@ impl Node {
         });
     }
 
-    /// The engine holds the lock for another ttl.
+    /// Grants this node the leader lease for one `ttl`.
     pub(crate) fn lead(&self) {
         let now = self.clock.now();
         self.change(|snapshot| snapshot.lease = Some(LeaderLease::granted(now, snapshot.settings.global.ttl)));
     }
 
-    /// The dynamic configuration in force.
+    /// Sets the dynamic configuration that the engine has applied.
     pub(crate) fn configure(&self, dynamic: &Value) {
         let settings = effective(dynamic);
         self.change(|snapshot| snapshot.settings = settings);
     }
 
     pub(crate) fn heard(&self) -> Vec<String> {
-        std::mem::take(&mut self.script.lock().unwrap().heard)
+        std::mem::take(&mut self.script.lock().unwrap().received)
     }
 
     pub(crate) async fn get(&self, target: &str) -> Answer {
@@ -349,13 +349,13 @@ impl Node {
         Ok(Answer { status: response.status().as_u16(), headers: response.headers().clone(), body: response.text().await? })
     }
 
-    /// Sends bytes as they are and reads until the server closes.
+    /// Sends `request` verbatim, and reads until the server closes the connection.
     pub(crate) async fn raw(&self, request: &str) -> String {
         let mut stream = TcpStream::connect(self.address).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = Vec::new();
-        tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer)).await.expect("the server closes").unwrap();
-        String::from_utf8(answer).unwrap()
+        let mut response = Vec::new();
+        tokio::time::timeout(PATIENCE, stream.read_to_end(&mut response)).await.expect("the server closes").unwrap();
+        String::from_utf8(response).unwrap()
     }
 }
 
@@ -363,12 +363,12 @@ pub(crate) fn deadline() -> Deadline {
     Deadline::after(PATIENCE)
 }
 
-/// Whether the server has neither answered yet nor hung up.
+/// Whether the server has neither responded nor closed the connection.
 pub(crate) fn is_kept_waiting(stream: &TcpStream) -> bool {
     stream.try_read(&mut [0]).is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
 }
 
-fn snapshot(clock: &HandClock) -> Snapshot {
+fn snapshot(clock: &ManualClock) -> Snapshot {
     let settings = effective(&Value::Object(Map::new()));
     Snapshot {
         watchdog_failed: false,
@@ -392,32 +392,32 @@ fn snapshot(clock: &HandClock) -> Snapshot {
     }
 }
 
-/// Plays the engine's side of the mailbox.
-async fn play(mut commands: mpsc::Receiver<Command>, script: Arc<Mutex<Script>>) {
+/// Records the commands in the engine's mailbox, and responds as `script` specifies.
+async fn run_fake_engine(mut commands: mpsc::Receiver<Command>, script: Arc<Mutex<Script>>) {
     while let Some(command) = commands.recv().await {
         let mut script = script.lock().unwrap();
         // The requester may have disconnected.
         match command {
             Command::Restart(request, reply) => {
-                script.heard.push(format!("restart {request:?}"));
+                script.received.push(format!("restart {request:?}"));
                 let _ = reply.send(script.restart.clone());
             }
             Command::ScheduleRestart { at, filters, reply } => {
-                script.heard.push(format!("restart at {at} {}", Value::Object(filters)));
+                script.received.push(format!("restart at {at} {}", Value::Object(filters)));
                 let _ = reply.send(script.schedule_accepted);
             }
             Command::DeleteScheduledRestart(reply) => {
-                script.heard.push("delete restart".to_owned());
+                script.received.push("delete restart".to_owned());
                 let _ = reply.send(script.schedule_deleted);
             }
             Command::Reinitialize { force, from_leader, reply } => {
-                script.heard.push(format!("reinitialize force={force} from_leader={from_leader}"));
+                script.received.push(format!("reinitialize force={force} from_leader={from_leader}"));
                 let _ = reply.send(script.reinitialize_refusal.clone());
             }
             Command::Note(record) => script.notes.push(format!("{}: {}", record.rule.name(), record.what)),
-            Command::Wake => script.heard.push("wake".to_owned()),
-            Command::Reload(_) => script.heard.push("reload".to_owned()),
-            Command::Shutdown => script.heard.push("shutdown".to_owned()),
+            Command::Wake => script.received.push("wake".to_owned()),
+            Command::Reload(_) => script.received.push("reload".to_owned()),
+            Command::Shutdown => script.received.push("shutdown".to_owned()),
         }
     }
 }

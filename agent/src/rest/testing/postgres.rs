@@ -20,7 +20,7 @@ use ha_engine::settings::{BootstrapSettings, EffectiveSettings};
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
 
-/// Returns the configured state and report.
+/// A server that returns the configured state and report.
 #[derive(Debug)]
 pub(crate) struct FakePostgres {
     local: watch::Sender<LocalState>,
@@ -28,8 +28,8 @@ pub(crate) struct FakePostgres {
     hangs: AtomicBool,
     queries: AtomicU64,
     timeline_queries: AtomicU64,
-    /// How long it takes to answer.
-    takes: Mutex<Duration>,
+    /// The duration of each query.
+    query_duration: Mutex<Duration>,
     clock: Arc<dyn Clock>,
 }
 
@@ -49,7 +49,7 @@ impl FakePostgres {
             hangs: AtomicBool::new(false),
             queries: AtomicU64::new(0),
             timeline_queries: AtomicU64::new(0),
-            takes: Mutex::new(Duration::from_millis(10)),
+            query_duration: Mutex::new(Duration::from_millis(10)),
             clock,
         })
     }
@@ -62,12 +62,12 @@ impl FakePostgres {
         *self.server.lock().unwrap() = server;
     }
 
-    /// From now on queries take so long.
+    /// Sets the duration of subsequent queries.
     pub(crate) fn answer_after(&self, span: Duration) {
-        *self.takes.lock().unwrap() = span;
+        *self.query_duration.lock().unwrap() = span;
     }
 
-    /// From now on no query is answered.
+    /// Makes subsequent queries hang until their deadline.
     pub(crate) fn hang(&self) {
         self.hangs.store(true, Ordering::SeqCst);
     }
@@ -81,13 +81,13 @@ impl FakePostgres {
     }
 }
 
-/// A standby that has replayed everything up to `position`, and receives nothing.
+/// Returns the status of a standby that has replayed up to `position` and is not streaming.
 pub(crate) fn orphan(position: u64) -> ServerStatus {
     let monitor = StandbyMonitor { replayed: Lsn(position), ..StandbyMonitor::default() };
     ServerStatus { monitor: Monitor::Standby(monitor), ..standby(position) }
 }
 
-/// A standby that has received and replayed everything up to `position`.
+/// Returns the status of a streaming standby that has received and replayed up to `position`.
 pub(crate) fn standby(position: u64) -> ServerStatus {
     let monitor = StandbyMonitor {
         replayed: Lsn(position),
@@ -107,7 +107,7 @@ pub(crate) fn standby(position: u64) -> ServerStatus {
     }
 }
 
-/// A primary with a streaming standby.
+/// Returns the status of a primary with one streaming standby.
 pub(crate) fn primary(position: u64) -> ServerStatus {
     ServerStatus {
         monitor: Monitor::Primary(PrimaryMonitor { timeline: Timeline(2), lsn: Lsn(position) }),
@@ -133,8 +133,8 @@ impl Postgres for FakePostgres {
     async fn report(&self, _: Duration, deadline: Deadline) -> Arc<StatusReport> {
         self.queries.fetch_add(1, Ordering::SeqCst);
         let read_at = self.clock.now();
-        let takes = *self.takes.lock().unwrap();
-        tokio::time::sleep(takes).await;
+        let query_duration = *self.query_duration.lock().unwrap();
+        tokio::time::sleep(query_duration).await;
         let server = if self.hangs.load(Ordering::SeqCst) {
             tokio::time::sleep_until(deadline.instant()).await;
             None
@@ -145,149 +145,149 @@ impl Postgres for FakePostgres {
     }
 
     async fn postmaster_ended(&self) {
-        nobody_asks()
+        unexpected_call()
     }
     async fn adopt(&self, _: Deadline) -> bool {
-        nobody_asks()
+        unexpected_call()
     }
     async fn observe(&self, _: bool, _: Deadline) -> ServerObservation {
-        nobody_asks()
+        unexpected_call()
     }
     async fn control_data(&self, _: Deadline) -> Result<ControlData, OperationFailed> {
-        nobody_asks()
+        unexpected_call()
     }
     async fn history_file(&self, _: Timeline) -> Option<(Vec<HistoryLine>, jiff::Zoned)> {
-        nobody_asks()
+        unexpected_call()
     }
     async fn own_timeline(&self, _: Deadline) -> Option<Timeline> {
         self.timeline_queries.fetch_add(1, Ordering::SeqCst);
         Some(Timeline(3))
     }
     async fn can_rewind(&self) -> bool {
-        nobody_asks()
+        unexpected_call()
     }
     async fn observe_divergence(&self, _: &Upstream, _: Deadline) -> Result<DivergenceFacts, Inconclusive> {
-        nobody_asks()
+        unexpected_call()
     }
     async fn recovery_diff(&self, _: &FollowPlan, _: Deadline) -> RecoveryDiff {
-        nobody_asks()
+        unexpected_call()
     }
     async fn position_of(&self, _: &Upstream, _: Deadline) -> Option<(Timeline, Lsn)> {
-        nobody_asks()
+        unexpected_call()
     }
     async fn slot_exists_on(&self, _: &Upstream, _: &str, _: Deadline) -> Option<bool> {
-        nobody_asks()
+        unexpected_call()
     }
     fn set_role(&self, _: Role) {
-        nobody_asks()
+        unexpected_call()
     }
     fn set_state(&self, _: ServerState) {
-        nobody_asks()
+        unexpected_call()
     }
     fn call(&self, _: CallbackEvent) {
-        nobody_asks()
+        unexpected_call()
     }
     async fn apply_settings(&self, _: Arc<EffectiveSettings>, _: bool) -> bool {
-        nobody_asks()
+        unexpected_call()
     }
     async fn start(&self, _: Role, _: Option<Duration>, _: &Cancel) -> StartOutcome {
-        nobody_asks()
+        unexpected_call()
     }
     async fn start_as_primary(&self, _: Option<Duration>, _: &Cancel) -> StartOutcome {
-        nobody_asks()
+        unexpected_call()
     }
     async fn stop(&self, _: StopRequest, _: Option<mpsc::Sender<StopEvent>>) -> StopOutcome {
-        nobody_asks()
+        unexpected_call()
     }
     async fn restart(&self, _: Duration, _: &Cancel) -> StartOutcome {
-        nobody_asks()
+        unexpected_call()
     }
     async fn follow(&self, _: &FollowPlan, _: bool, _: Option<Duration>, _: &Cancel) -> StartOutcome {
-        nobody_asks()
+        unexpected_call()
     }
     async fn run_pre_promote(&self, _: &Cancel) -> bool {
-        nobody_asks()
+        unexpected_call()
     }
     async fn skip_timelines(&self, _: Timeline, _: Deadline) {}
 
     async fn promote(&self, _: Duration, _: &Cancel) -> PromoteOutcome {
-        nobody_asks()
+        unexpected_call()
     }
     async fn resume_replay(&self, _: Deadline) {
-        nobody_asks()
+        unexpected_call()
     }
     async fn checkpoint(&self, _: &Cancel) -> bool {
-        nobody_asks()
+        unexpected_call()
     }
     async fn write_wal_record(&self, _: Deadline) {
-        nobody_asks()
+        unexpected_call()
     }
     async fn nudge(&self) {
-        nobody_asks()
+        unexpected_call()
     }
     async fn end_wal_receiver(&self) {
-        nobody_asks()
+        unexpected_call()
     }
     async fn synchronous_replication(&self, _: Deadline) -> Option<SyncSample> {
-        nobody_asks()
+        unexpected_call()
     }
     async fn set_synchronous_names(&self, _: Option<&str>, _: Deadline) -> Result<Option<SyncSample>, OperationFailed> {
-        nobody_asks()
+        unexpected_call()
     }
     async fn note_bootstrap(&self, _: bool) {
-        nobody_asks()
+        unexpected_call()
     }
     async fn bootstrap(&self, _: &BootstrapSettings, _: &Cancel) -> Result<(), OperationFailed> {
-        nobody_asks()
+        unexpected_call()
     }
     async fn post_bootstrap(&self, _: &BootstrapSettings, _: &Cancel) -> Result<(), OperationFailed> {
-        nobody_asks()
+        unexpected_call()
     }
     async fn clone_from(&self, _: &CloneSource, _: &Cancel) -> Result<(), OperationFailed> {
-        nobody_asks()
+        unexpected_call()
     }
     async fn claim_data(&self) -> Result<(), OperationFailed> {
-        nobody_asks()
+        unexpected_call()
     }
     async fn rewind(&self, _: &Upstream, _: bool, _: &Cancel) -> RewindOutcome {
-        nobody_asks()
+        unexpected_call()
     }
     async fn keep_wal(&self, _: &WalToKeep, _: &Cancel) -> Result<KeptWal, OperationFailed> {
-        nobody_asks()
+        unexpected_call()
     }
     async fn single_user_recovery(&self, _: &Cancel) -> Result<(), OperationFailed> {
-        nobody_asks()
+        unexpected_call()
     }
     async fn archives_wal(&self) -> bool {
-        nobody_asks()
+        unexpected_call()
     }
     async fn archive_shutdown_checkpoint(&self, _: &Cancel) -> Result<(), OperationFailed> {
-        nobody_asks()
+        unexpected_call()
     }
     async fn remove_data_directory(&self) -> Result<(), OperationFailed> {
-        nobody_asks()
+        unexpected_call()
     }
     async fn move_data_directory_aside(&self) -> Result<(), OperationFailed> {
-        nobody_asks()
+        unexpected_call()
     }
     async fn apply_slots(&self, _: &SlotPlan, _: Deadline) -> Vec<SlotObservation> {
-        nobody_asks()
+        unexpected_call()
     }
     async fn tend_logical_slots(&self, _: &LogicalWork, _: &Cancel) -> LogicalReport {
-        nobody_asks()
+        unexpected_call()
     }
     async fn read_logical_slots(&self, _: &Upstream, _: &[LogicalSlot], _: Deadline) -> Result<Vec<SlotState>, OperationFailed> {
-        nobody_asks()
+        unexpected_call()
     }
     async fn write_logical_slots(&self, _: Vec<SlotState>) -> Result<(), OperationFailed> {
-        nobody_asks()
+        unexpected_call()
     }
     async fn enforce_feedback(&self, _: bool) -> Result<(), OperationFailed> {
-        nobody_asks()
+        unexpected_call()
     }
 }
 
-/// The REST API only reads from PostgreSQL.
-fn nobody_asks() -> ! {
-    panic!("the REST API must not do this")
+/// Panics, because the REST API must only read from PostgreSQL.
+fn unexpected_call() -> ! {
+    panic!("the REST API must not call this method")
 }

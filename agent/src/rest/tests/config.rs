@@ -1,4 +1,4 @@
-//! The dynamic configuration.
+//! Tests of `/config`, the dynamic configuration.
 
 use std::time::Duration;
 
@@ -18,14 +18,14 @@ impl Node {
     }
 
     async fn patch(&self, patch: Value) -> (u16, Value) {
-        let answer = self.send("PATCH", "/config", Some(&patch.to_string())).await;
-        (answer.status, serde_json::from_str(&answer.body).unwrap_or_default())
+        let response = self.send("PATCH", "/config", Some(&patch.to_string())).await;
+        (response.status, serde_json::from_str(&response.body).unwrap_or_default())
     }
 }
 
 /// Must hold: GET /config
 #[tokio::test]
-async fn reading_comes_from_the_view_or_the_store() {
+async fn get_uses_engine_view_until_it_expires() {
     let node = Node::start().await;
     assert_eq!(node.get("/config").await.status, 502);
     node.store(json!({"ttl": 30})).await;
@@ -40,19 +40,19 @@ async fn reading_comes_from_the_view_or_the_store() {
 
 /// Must hold: R5-1, PATCH /config
 #[tokio::test]
-async fn a_patch_changes_what_it_names_and_wakes_the_loop() {
+async fn patch_changes_named_keys_and_wakes_the_loop() {
     let node = Node::start().await;
     node.store(json!({"ttl": 30, "postgresql": {"parameters": {"max_connections": 100}}})).await;
     let (status, config) = node.patch(json!({"postgresql": {"parameters": {"max_connections": null}}, "loop_wait": 5})).await;
     let expected = json!({"ttl": 30, "postgresql": {"parameters": {}}, "loop_wait": 5});
     assert_eq!((status, &config), (200, &expected));
     assert_eq!(node.stored().await, Some(expected));
-    // Once for what it wrote, and once for what it found to be newer than the engine's view.
+    // One wake-up is for the write, and one for reading a configuration that is newer than the engine's view.
     assert_eq!(node.heard(), ["wake", "wake"]);
 }
 
 #[tokio::test]
-async fn a_patch_that_changes_nothing_writes_nothing() {
+async fn patch_without_changes_is_not_written() {
     let node = Node::start().await;
     node.store(json!({"ttl": "30", "pause": "true"})).await;
     let before = node.load().await.config.unwrap().revision;
@@ -62,7 +62,7 @@ async fn a_patch_that_changes_nothing_writes_nothing() {
 }
 
 #[tokio::test]
-async fn without_a_configuration_there_is_nothing_to_patch() {
+async fn patch_without_stored_configuration_returns_503() {
     let node = Node::start().await;
     assert_eq!(node.patch(json!({"ttl": 30})).await.0, 503);
     assert_eq!(node.stored().await, None);
@@ -70,7 +70,7 @@ async fn without_a_configuration_there_is_nothing_to_patch() {
 
 /// Must hold: R5-2
 #[tokio::test]
-async fn of_two_patches_at_once_both_are_in_or_one_is_told() {
+async fn concurrent_patches_both_apply_or_one_conflicts() {
     let node = Node::start().await;
     for round in 0..20 {
         node.store(json!({"ttl": 30})).await;
@@ -86,7 +86,7 @@ async fn of_two_patches_at_once_both_are_in_or_one_is_told() {
 
 /// Must hold: PUT /config
 #[tokio::test]
-async fn a_put_replaces_everything_unless_it_is_the_same() {
+async fn put_replaces_configuration_unless_unchanged() {
     let node = Node::start().await;
     let put = async |body: &str| node.send("PUT", "/config", Some(body)).await;
     assert_eq!(put(r#"{"ttl": 30}"#).await.said(), (200, r#"{"ttl": 30}"#));
@@ -100,7 +100,7 @@ async fn a_put_replaces_everything_unless_it_is_the_same() {
 }
 
 #[tokio::test]
-async fn a_lost_answer_of_the_store_does_not_lose_the_patch() {
+async fn patch_is_retried_after_refused_store_connection() {
     let node = Node::start().await;
     node.store(json!({"ttl": 30})).await;
     node.plan.next(Some(Call::Put), Fault::Refuse);
@@ -109,33 +109,33 @@ async fn a_lost_answer_of_the_store_does_not_lose_the_patch() {
 }
 
 #[tokio::test]
-async fn a_mistake_is_stored_and_named_in_a_warning_header() {
+async fn invalid_value_is_stored_with_a_warning_header() {
     let node = Node::start().await;
     node.store(json!({"ttl": 30})).await;
-    let sound = node.send("PATCH", "/config", Some(r#"{"ttl": 40}"#)).await;
-    assert_eq!((sound.status, sound.header("warning")), (200, None));
-    let answer = node.send("PATCH", "/config", Some(r#"{"synchronous_mode": "qo\"u\r\nrum"}"#)).await;
+    let valid = node.send("PATCH", "/config", Some(r#"{"ttl": 40}"#)).await;
+    assert_eq!((valid.status, valid.header("warning")), (200, None));
+    let response = node.send("PATCH", "/config", Some(r#"{"synchronous_mode": "qo\"u\r\nrum"}"#)).await;
     let warning = "299 - \"`synchronous_mode` is qourum, and must be on, off or quorum: synchronous replication is off\"";
-    assert_eq!((answer.status, answer.header("warning")), (200, Some(warning)));
+    assert_eq!((response.status, response.header("warning")), (200, Some(warning)));
 }
 
 #[tokio::test]
-async fn only_a_newly_invalid_backup_schedule_is_refused() {
+async fn only_newly_invalid_backup_schedule_is_rejected() {
     let node = Node::start().await;
     let before = json!({"quorate": {"backup_schedule": "nightly"}});
     for method in ["PATCH", "PUT"] {
         for (schedule, status) in [("0 25 * * *", 400), ("nightly", 200), ("0 * * * *", 200)] {
             node.store(before.clone()).await;
             let body = json!({"ttl": 40, "quorate": {"backup_schedule": schedule}});
-            let answer = node.send(method, "/config", Some(&body.to_string())).await;
+            let response = node.send(method, "/config", Some(&body.to_string())).await;
             let expected = if status == 200 { body } else { before.clone() };
-            assert_eq!((answer.status, node.stored().await), (status, Some(expected)), "{method} {schedule}");
+            assert_eq!((response.status, node.stored().await), (status, Some(expected)), "{method} {schedule}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_configuration_cannot_grow_past_the_limit_of_values() {
+async fn configuration_cannot_exceed_the_value_limit() {
     let node = Node::start().await;
     node.store(json!({"ttl": 30})).await;
     for (key, count, status) in [("a", 2_000_000, 413), ("a", 60_000, 200), ("b", 60_000, 413), ("b", 1, 200)] {

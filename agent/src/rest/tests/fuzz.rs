@@ -50,7 +50,7 @@ fn body() -> impl Strategy<Value = Map<String, Value>> {
 proptest! {
     /// Must hold: R7-3
     #[test]
-    fn health_checks_take_any_path_and_query(path in ".{0,40}", query in ".{0,60}", lag in "-?[0-9]{0,25}[a-zA-Z]{0,3}") {
+    fn health_checks_accept_any_path_and_query(path in ".{0,40}", query in ".{0,60}", lag in "-?[0-9]{0,25}[a-zA-Z]{0,3}") {
         let facts: Facts = good_facts();
         let node = Health { facts: &facts, is_leader: false, tags: &Default::default() };
         is_healthy(&path, &Query::parse(Some(&query)), node);
@@ -58,25 +58,25 @@ proptest! {
     }
 }
 
-/// How often: `PROPTEST_CASES`, as for all tests of this kind.
+/// Returns the number of iterations, which `PROPTEST_CASES` sets as for all property tests.
 fn rounds() -> u32 {
     ProptestConfig::default().cases
 }
 
 /// Must hold: R7-3
 #[tokio::test]
-async fn requests_with_any_json_are_answered() {
+async fn arbitrary_json_bodies_get_a_response() {
     let node = Node::start().await;
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     for _ in 0..rounds() {
         let body = Value::Object(body().new_tree(&mut runner).unwrap().current()).to_string();
-        for (method, element, _) in ACTIONS {
-            // Whatever the last one has made of the configuration is in force for the next.
-            let answer = node.send(method, &format!("/{element}"), Some(&body)).await;
+        for (method, segment, _) in ACTIONS {
+            // Each request sees the configuration as the previous requests have left it.
+            let response = node.send(method, &format!("/{segment}"), Some(&body)).await;
             assert!(
-                matches!(answer.status, 200 | 202 | 400 | 404 | 409 | 412 | 422 | 500 | 502 | 503)
-                    || (element, answer.status) == ("upgrade", 501),
-                "{method} {element} {body}: {answer:?}"
+                matches!(response.status, 200 | 202 | 400 | 404 | 409 | 412 | 422 | 500 | 502 | 503)
+                    || (segment, response.status) == ("upgrade", 501),
+                "{method} {segment} {body}: {response:?}"
             );
         }
         assert_eq!(node.get("/cluster").await.status, 200, "{body}");
@@ -86,7 +86,7 @@ async fn requests_with_any_json_are_answered() {
 
 /// Must hold: R7-3
 #[tokio::test]
-async fn whatever_is_in_the_store_requests_are_answered() {
+async fn requests_get_a_response_with_arbitrary_store_contents() {
     let node = Node::start().await;
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let keys =
@@ -103,17 +103,17 @@ async fn whatever_is_in_the_store_requests_are_answered() {
         }
         node.cycle().await;
         for target in ["/cluster", "/config", "/history", "/failsafe", "/patroni", "/metrics", "/sync", "/replica?lag=1"] {
-            let answer = node.get(target).await;
-            assert!(matches!(answer.status, 200 | 502 | 503), "{target}: {answer:?}");
+            let response = node.get(target).await;
+            assert!(matches!(response.status, 200 | 502 | 503), "{target}: {response:?}");
         }
         for target in ["/switchover", "/restart"] {
-            let answer = node.send("POST", target, Some(r#"{"leader": "nobody"}"#)).await;
-            assert!(matches!(answer.status, 400 | 412), "{target}: {answer:?}");
+            let response = node.send("POST", target, Some(r#"{"leader": "nobody"}"#)).await;
+            assert!(matches!(response.status, 400 | 412), "{target}: {response:?}");
         }
     }
 }
 
-/// Requests as they should be.
+/// Well-formed requests, which the test mutates.
 const REQUESTS: [&str; 5] = [
     "GET /replica?lag=10MB&tag_zone=north HTTP/1.1\r\nHost: a:8008\r\nAccept: */*\r\n\r\n",
     "OPTIONS /primary HTTP/1.0\r\n\r\n",
@@ -124,7 +124,7 @@ const REQUESTS: [&str; 5] = [
 
 /// Must hold: R7-3
 #[tokio::test]
-async fn bytes_of_any_kind_do_no_harm() {
+async fn server_survives_randomly_mutated_requests() {
     let node = Node::start().await;
     let mut random = fastrand::Rng::with_seed(20_300_101);
     for _ in 0..rounds() {
@@ -132,16 +132,16 @@ async fn bytes_of_any_kind_do_no_harm() {
         for _ in 0..random.usize(0..6) {
             let place = random.usize(0..request.len());
             let end = request.len().min(place + random.usize(0..20));
-            let instead: Vec<u8> = (0..random.usize(0..30)).map(|_| random.u8(..)).collect();
-            request.splice(place..end, instead);
+            let replacement: Vec<u8> = (0..random.usize(0..30)).map(|_| random.u8(..)).collect();
+            request.splice(place..end, replacement);
             request.push(b'\n');
         }
         let mut stream = TcpStream::connect(node.address).await.unwrap();
-        // The server may hang up before everything is sent.
+        // The server may close the connection before the whole request is sent.
         let _ = stream.write_all(&request).await;
         let _ = stream.shutdown().await;
-        let mut answer = Vec::new();
-        let _ = stream.read_to_end(&mut answer).await;
+        let mut response = Vec::new();
+        let _ = stream.read_to_end(&mut response).await;
     }
     assert_eq!(node.get("/liveness").await.status, 200);
 }

@@ -13,59 +13,60 @@ use crate::rest::testing::{Node, PATIENCE, is_kept_waiting, settings};
 
 /// Must hold: R1-1
 #[tokio::test]
-async fn a_load_balancer_of_the_old_school_gets_a_status_line() {
+async fn http_1_0_options_and_head_checks_get_no_body() {
     let node = Node::start().await;
-    let answer = node.raw("OPTIONS / HTTP/1.0\r\n\r\n").await;
-    assert!(answer.starts_with("HTTP/1.0 503 Service Unavailable\r\n"), "{answer}");
-    assert!(answer.ends_with("\r\n\r\n"), "{answer}");
+    let response = node.raw("OPTIONS / HTTP/1.0\r\n\r\n").await;
+    assert!(response.starts_with("HTTP/1.0 503 Service Unavailable\r\n"), "{response}");
+    assert!(response.ends_with("\r\n\r\n"), "{response}");
     node.lead();
     node.postgres.change(|local| local.role = dcs_core::model::Role::Primary);
-    let answer = node.raw("OPTIONS / HTTP/1.0\r\n\r\n").await;
-    assert!(answer.starts_with("HTTP/1.0 200 OK\r\n") && answer.ends_with("\r\n\r\n"), "{answer}");
-    let answer = node.raw("HEAD /primary HTTP/1.0\r\nHost: x\r\n\r\n").await;
-    assert!(answer.starts_with("HTTP/1.0 200 OK\r\n") && answer.ends_with("\r\n\r\n"), "{answer}");
+    let response = node.raw("OPTIONS / HTTP/1.0\r\n\r\n").await;
+    assert!(response.starts_with("HTTP/1.0 200 OK\r\n") && response.ends_with("\r\n\r\n"), "{response}");
+    let response = node.raw("HEAD /primary HTTP/1.0\r\nHost: x\r\n\r\n").await;
+    assert!(response.starts_with("HTTP/1.0 200 OK\r\n") && response.ends_with("\r\n\r\n"), "{response}");
 }
 
 #[tokio::test]
-async fn a_client_of_http_1_0_is_answered_and_hung_up_on() {
+async fn http_1_0_connection_closes_after_the_response() {
     let node = Node::start().await;
-    let answer = node.raw("GET /patroni HTTP/1.0\r\n\r\n").await;
-    assert!(answer.starts_with("HTTP/1.0 200 OK\r\n"), "{answer}");
-    assert!(answer.ends_with('}'), "{answer}");
+    let response = node.raw("GET /patroni HTTP/1.0\r\n\r\n").await;
+    assert!(response.starts_with("HTTP/1.0 200 OK\r\n"), "{response}");
+    assert!(response.ends_with('}'), "{response}");
     let body = "{\"foo\": 1}";
-    let answer = node.raw(&format!("POST /failover HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len())).await;
-    assert!(answer.starts_with("HTTP/1.0 400 Bad Request\r\n"), "{answer}");
-    assert!(answer.ends_with("Failover could be performed only to a specific candidate"), "{answer}");
+    let response = node.raw(&format!("POST /failover HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len())).await;
+    assert!(response.starts_with("HTTP/1.0 400 Bad Request\r\n"), "{response}");
+    assert!(response.ends_with("Failover could be performed only to a specific candidate"), "{response}");
 }
 
 #[tokio::test]
-async fn a_connection_of_http_1_1_serves_several_requests() {
+async fn http_1_1_connection_serves_several_requests() {
     let node = Node::start().await;
     let request = "GET /liveness HTTP/1.1\r\nHost: x\r\n\r\n";
     let last = "GET /liveness HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
-    let answer = node.raw(&format!("{request}{request}{last}")).await;
-    assert_eq!(answer.matches("HTTP/1.1 200 OK\r\n").count(), 3, "{answer}");
+    let response = node.raw(&format!("{request}{request}{last}")).await;
+    assert_eq!(response.matches("HTTP/1.1 200 OK\r\n").count(), 3, "{response}");
 }
 
+/// `patronictl` matches the text of this response to detect features.
 /// Must hold: R7-2
 #[tokio::test]
-async fn what_is_not_there_is_unsupported_in_the_words_that_tools_look_for() {
+async fn unknown_route_returns_501_with_patroni_text() {
     let node = Node::start().await;
     for (method, target) in
         [("POST", "/nosuch"), ("PUT", "/switchover"), ("DELETE", "/config"), ("POST", "/"), ("BREW", "/config"), ("PATCH", "/patroni")]
     {
-        let answer = node.send(method, target, None).await;
-        assert_eq!(answer.status, 501, "{method} {target}");
-        assert!(answer.body.contains("Server does not support this operation"), "{}", answer.body);
-        assert!(answer.body.contains(&format!("Unsupported method ('{method}')")), "{}", answer.body);
-        assert_eq!(answer.header("content-type"), Some("text/html;charset=utf-8"));
+        let response = node.send(method, target, None).await;
+        assert_eq!(response.status, 501, "{method} {target}");
+        assert!(response.body.contains("Server does not support this operation"), "{}", response.body);
+        assert!(response.body.contains(&format!("Unsupported method ('{method}')")), "{}", response.body);
+        assert_eq!(response.header("content-type"), Some("text/html;charset=utf-8"));
     }
-    let answer = node.raw("POST /nosuch HTTP/1.0\r\n\r\n").await;
-    assert!(answer.starts_with("HTTP/1.0 501 Unsupported method ('POST')\r\n"), "{answer}");
+    let response = node.raw("POST /nosuch HTTP/1.0\r\n\r\n").await;
+    assert!(response.starts_with("HTTP/1.0 501 Unsupported method ('POST')\r\n"), "{response}");
 }
 
 #[tokio::test]
-async fn only_the_first_element_of_the_path_chooses() {
+async fn first_path_segment_selects_the_handler() {
     let node = Node::start().await;
     assert_eq!(node.get("//cluster/x/y?z").await.status, 200);
     assert_eq!(node.get("/cluster?lag=1").await.status, 200);
@@ -75,7 +76,7 @@ async fn only_the_first_element_of_the_path_chooses() {
 
 /// Must hold: R1-2, R6-2
 #[tokio::test]
-async fn every_row_of_the_body_rules() {
+async fn required_and_optional_bodies_are_validated() {
     let node = Node::start().await;
     let request = |target: &str, rest: &str| format!("POST {target} HTTP/1.0\r\n{rest}");
     let cases: [(&str, u16, u16); 8] = [
@@ -91,24 +92,24 @@ async fn every_row_of_the_body_rules() {
     for (rest, required, optional) in cases {
         for (target, expected) in [("/switchover", required), ("/failover", required), ("/restart", optional), ("/reinitialize", optional)]
         {
-            let answer = node.raw(&request(target, rest)).await;
-            assert!(answer.starts_with(&format!("HTTP/1.0 {expected} ")), "{target} {rest:?}: {answer}");
+            let response = node.raw(&request(target, rest)).await;
+            assert!(response.starts_with(&format!("HTTP/1.0 {expected} ")), "{target} {rest:?}: {response}");
         }
     }
-    // HTTP itself knows what a length is.
-    let answer = node.raw(&request("/restart", "Content-Length: x\r\n\r\n")).await;
-    assert!(answer.contains(" 400 Bad Request\r\n"), "{answer}");
+    // The HTTP server itself rejects a `Content-Length` that is not a number.
+    let response = node.raw(&request("/restart", "Content-Length: x\r\n\r\n")).await;
+    assert!(response.contains(" 400 Bad Request\r\n"), "{response}");
     let not_utf8 = b"POST /restart HTTP/1.0\r\nContent-Length: 9\r\n\r\n{\"a\":\"\xff\"}";
     let mut stream = TcpStream::connect(node.address).await.unwrap();
     stream.write_all(not_utf8).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.0 400 "), "{answer}");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.0 400 "), "{response}");
 }
 
 /// Must hold: R6-7
 #[tokio::test]
-async fn a_bad_body_does_nothing() {
+async fn invalid_body_sends_no_command_to_the_engine() {
     let node = Node::start().await;
     assert_eq!(node.send("POST", "/reinitialize", Some("{force")).await.status, 400);
     assert_eq!(node.send("POST", "/restart", Some("[]")).await.status, 400);
@@ -120,7 +121,7 @@ fn with_password() -> RestApiSettings {
     RestApiSettings { authentication, ..settings() }
 }
 
-/// What can be read, by the first element of the path.
+/// The first path segments of `GET` requests.
 const READABLE: [&str; 17] = [
     "",
     "primary",
@@ -143,15 +144,15 @@ const READABLE: [&str; 17] = [
 
 /// Must hold: R1-2, R1-4
 #[tokio::test]
-async fn reading_is_free_and_changing_needs_the_password() {
+async fn only_modifying_requests_need_the_password() {
     let node = Node::with(&with_password()).await;
-    for element in READABLE {
-        assert_ne!(node.get(&format!("/{element}")).await.status, 401, "{element}");
+    for segment in READABLE {
+        assert_ne!(node.get(&format!("/{segment}")).await.status, 401, "{segment}");
     }
-    for (method, element, _) in ACTIONS {
-        let answer = node.send(method, &format!("/{element}"), Some("{}")).await;
-        assert_eq!(answer.said(), (401, "no auth header received"), "{method} {element}");
-        assert_eq!(answer.header("www-authenticate"), Some("Basic realm=\"Patroni\""));
+    for (method, segment, _) in ACTIONS {
+        let response = node.send(method, &format!("/{segment}"), Some("{}")).await;
+        assert_eq!(response.said(), (401, "no auth header received"), "{method} {segment}");
+        assert_eq!(response.header("www-authenticate"), Some("Basic realm=\"Patroni\""));
     }
     let key = BasicCredentials { username: "admin".to_owned(), password: Secret::new("secret") }.encoded();
     let good = node.raw(&format!("POST /reload HTTP/1.0\r\nAuthorization: Basic {key}\r\n\r\n")).await;
@@ -160,22 +161,22 @@ async fn reading_is_free_and_changing_needs_the_password() {
 }
 
 #[tokio::test]
-async fn no_method_on_any_path_changes_anything_without_the_password() {
+async fn unauthenticated_requests_change_nothing_on_any_route() {
     let node = Node::with(&with_password()).await;
-    let elements = READABLE.into_iter().chain(ACTIONS.map(|(_, element, _)| element));
+    let segments = READABLE.into_iter().chain(ACTIONS.map(|(_, segment, _)| segment));
     let body = r#"{"leader": "a", "candidate": "b", "name": "b", "conn_url": "x", "api_url": "x", "ttl": 5}"#;
-    for element in elements {
+    for segment in segments {
         for method in ["POST", "PUT", "PATCH", "DELETE", "CONNECT", "TRACE", "BREW", "post"] {
-            let known = ACTIONS.iter().any(|(by, at, _)| (*by, *at) == (method, element));
+            let known = ACTIONS.iter().any(|(action_method, action_segment, _)| (*action_method, *action_segment) == (method, segment));
             for credentials in
                 ["", "Authorization: Basic Zm9vOmJhcg==\r\n", "Authorization: Basic \r\n", "authorization: Bearer secret\r\n"]
             {
-                for path in [format!("/{element}"), format!("//{element}/x?y")] {
+                for path in [format!("/{segment}"), format!("//{segment}/x?y")] {
                     let length = body.len();
-                    let answer =
+                    let response =
                         node.raw(&format!("{method} {path} HTTP/1.0\r\n{credentials}Content-Length: {length}\r\n\r\n{body}")).await;
                     let expected = if known { "HTTP/1.0 401 " } else { "HTTP/1.0 501 " };
-                    assert!(answer.starts_with(expected), "{method} {path} {credentials}: {answer}");
+                    assert!(response.starts_with(expected), "{method} {path} {credentials}: {response}");
                 }
             }
         }
@@ -187,7 +188,7 @@ async fn no_method_on_any_path_changes_anything_without_the_password() {
 
 /// Must hold: R1-2
 #[tokio::test]
-async fn addresses_that_are_not_listed_may_not_change_anything() {
+async fn allowlist_denies_changes_from_unlisted_addresses() {
     let listed = RestApiSettings { allowlist: vec!["10.0.0.0/8".to_owned()], ..settings() };
     let node = Node::with(&listed).await;
     assert_eq!(node.send("POST", "/reload", None).await.said(), (403, "Access is denied"));
@@ -198,7 +199,7 @@ async fn addresses_that_are_not_listed_may_not_change_anything() {
 }
 
 #[tokio::test]
-async fn members_may_change_something_by_their_published_address() {
+async fn published_member_address_may_send_changes() {
     let node = Node::with(&RestApiSettings { allowlist_include_members: true, ..settings() }).await;
     assert_eq!(node.send("POST", "/reload", None).await.said(), (403, "Access is denied"));
     assert_eq!(node.send("POST", "/failsafe", None).await.status, 502);
@@ -209,7 +210,7 @@ async fn members_may_change_something_by_their_published_address() {
 }
 
 #[tokio::test]
-async fn answers_are_decorated_as_configured() {
+async fn responses_carry_the_configured_headers() {
     let extra_headers = vec![("X-Team".to_owned(), "db".to_owned()), ("bad header".to_owned(), "x".to_owned())];
     let node = Node::with(&RestApiSettings { server_tokens: ServerTokens::ProductOnly, extra_headers, ..settings() }).await;
     for (method, target, extra, server) in [
@@ -220,8 +221,8 @@ async fn answers_are_decorated_as_configured() {
         ("OPTIONS", "/", None, None),
         ("GET", "/liveness", None, None),
     ] {
-        let answer = node.send(method, target, None).await;
-        assert_eq!((answer.header("x-team"), answer.header("server")), (extra, server), "{method} {target}");
+        let response = node.send(method, target, None).await;
+        assert_eq!((response.header("x-team"), response.header("server")), (extra, server), "{method} {target}");
     }
     node.server.reload(&RestApiSettings { server_tokens: ServerTokens::Minimal, ..settings() }).await.unwrap();
     assert_eq!(node.get("/patroni").await.header("server"), Some("Patroni/4.1.6"));
@@ -231,7 +232,7 @@ async fn answers_are_decorated_as_configured() {
 
 /// Must hold: R1-5
 #[tokio::test]
-async fn slow_clients_bother_nobody() {
+async fn slow_clients_do_not_block_other_requests() {
     let node = Node::start().await;
     let mut slow = Vec::new();
     for _ in 0..100 {
@@ -240,19 +241,19 @@ async fn slow_clients_bother_nobody() {
         slow.push(stream);
     }
     assert_eq!(node.get("/liveness").await.status, 200);
-    assert!(slow.iter().all(is_kept_waiting), "it was answered before any of them");
+    assert!(slow.iter().all(is_kept_waiting), "the health check was served before any slow client");
 }
 
 /// Must hold: R1-5
 #[tokio::test]
-async fn who_does_not_finish_a_request_is_hung_up_on() {
+async fn incomplete_request_times_out_and_disconnects() {
     let node = Node::start().await;
-    let waits = ["", "GET /patr", "POST /restart HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n{"].map(async |begun| {
+    let waits = ["", "GET /patr", "POST /restart HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n{"].map(async |partial| {
         let mut stream = TcpStream::connect(node.address).await.unwrap();
-        stream.write_all(begun.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        tokio::time::timeout(PATIENCE, stream.read_to_string(&mut answer)).await.expect("the server hangs up").unwrap();
-        answer
+        stream.write_all(partial.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        tokio::time::timeout(PATIENCE, stream.read_to_string(&mut response)).await.expect("the server disconnects").unwrap();
+        response
     });
     let [silent, head, body]: [String; 3] = futures::future::join_all(waits).await.try_into().unwrap();
     assert_eq!((silent.as_str(), head.as_str()), ("", ""));
@@ -262,7 +263,7 @@ async fn who_does_not_finish_a_request_is_hung_up_on() {
 
 /// Must hold: R1-5
 #[tokio::test]
-async fn at_the_connection_limit_the_longest_idle_connection_is_closed() {
+async fn connection_limit_evicts_longest_idle_connection() {
     let node = Node::start().await;
     let mut oldest = TcpStream::connect(node.address).await.unwrap();
     assert_eq!(node.get("/patroni").await.status, 200);
@@ -271,32 +272,32 @@ async fn at_the_connection_limit_the_longest_idle_connection_is_closed() {
         open.push(TcpStream::connect(node.address).await.unwrap());
     }
     assert_eq!(node.get("/patroni").await.status, 200);
-    // Without eviction it would stay open for ten seconds, and answer.
+    // Without eviction, the oldest connection would stay open for ten seconds and serve this request.
     let _ = oldest.write_all(b"OPTIONS / HTTP/1.0\r\n\r\n").await;
-    let mut answer = Vec::new();
-    let _ = oldest.read_to_end(&mut answer).await;
-    assert_eq!(answer, b"");
+    let mut response = Vec::new();
+    let _ = oldest.read_to_end(&mut response).await;
+    assert_eq!(response, b"");
     let newest = open.last_mut().unwrap();
     newest.write_all(b"OPTIONS / HTTP/1.0\r\n\r\n").await.unwrap();
-    newest.read_to_end(&mut answer).await.unwrap();
-    assert!(answer.starts_with(b"HTTP/1.0 "), "{answer:?}");
+    newest.read_to_end(&mut response).await.unwrap();
+    assert!(response.starts_with(b"HTTP/1.0 "), "{response:?}");
 }
 
 #[tokio::test]
-async fn a_new_address_is_taken_before_the_old_one_is_left() {
+async fn reload_moves_listener_to_the_new_address() {
     let node = Node::start().await;
     let mut moved = settings();
     moved.listen.host = "localhost".to_owned();
     node.server.reload(&moved).await.unwrap();
     let address = node.server.local_addr().await;
     assert_ne!(address, node.address);
-    let answer = reqwest::get(format!("http://{address}/liveness")).await.unwrap();
-    assert_eq!(answer.status(), 200);
-    TcpStream::connect(node.address).await.expect_err("the old address is left");
+    let response = reqwest::get(format!("http://{address}/liveness")).await.unwrap();
+    assert_eq!(response.status(), 200);
+    TcpStream::connect(node.address).await.expect_err("the old listener is closed");
 }
 
 #[tokio::test]
-async fn the_same_port_on_every_address_can_be_taken_over() {
+async fn reload_moves_to_wildcard_address_on_same_port() {
     let node = Node::start().await;
     let mut everywhere = settings();
     everywhere.listen.host = "*".to_owned();
@@ -306,7 +307,7 @@ async fn the_same_port_on_every_address_can_be_taken_over() {
 }
 
 #[tokio::test]
-async fn an_address_that_cannot_be_used_leaves_the_server_where_it_was() {
+async fn reload_with_unusable_address_keeps_serving() {
     let node = Node::start().await;
     let mut elsewhere = settings();
     elsewhere.listen.host = "192.0.2.1".to_owned();
@@ -316,36 +317,37 @@ async fn an_address_that_cannot_be_used_leaves_the_server_where_it_was() {
     elsewhere.listen = crate::config::RestListen { host: "127.0.0.1".to_owned(), port: taken.address.port() };
     node.server.reload(&elsewhere).await.unwrap_err();
     let address = node.server.local_addr().await;
-    let answer = reqwest::get(format!("http://{address}/liveness")).await.unwrap();
-    assert_eq!(answer.status(), 200);
+    let response = reqwest::get(format!("http://{address}/liveness")).await.unwrap();
+    assert_eq!(response.status(), 200);
 }
 
 #[tokio::test]
-async fn a_shutdown_refuses_at_once_and_lets_running_requests_end() {
+async fn shutdown_stops_listening_without_awaiting_slow_clients() {
     let node = Node::start().await;
     let mut stream = TcpStream::connect(node.address).await.unwrap();
     stream.write_all(b"POST /reload HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n").await.unwrap();
-    let mut answer = vec![0; 12];
-    stream.read_exact(&mut answer).await.unwrap();
-    assert_eq!(answer, b"HTTP/1.1 202");
+    let mut response = vec![0; 12];
+    stream.read_exact(&mut response).await.unwrap();
+    assert_eq!(response, b"HTTP/1.1 202");
     let started = tokio::time::Instant::now();
     node.server.shutdown().await;
-    // A client has ten seconds to finish what it began: they are not waited for.
+    // The client has ten seconds to send the rest of its request, but the shutdown does not wait that long.
     assert!(started.elapsed() < Duration::from_secs(9), "{:?}", started.elapsed());
-    TcpStream::connect(node.address).await.expect_err("nobody listens any more");
+    TcpStream::connect(node.address).await.expect_err("the listener is closed");
     node.server.shutdown().await;
 }
 
+/// Requests that began before the reload keep their longer timeout, and complete.
 #[tokio::test]
-async fn the_request_timeout_ends_a_stalled_request_and_spares_one_within_its_limit() {
+async fn request_timeout_ends_only_requests_past_their_limit() {
     const HEAD: &str = "GET /liveness HTTP/1.0\r\n";
     const BODY: &str = "POST /restart HTTP/1.0\r\nContent-Length: 2\r\n\r\n{";
     let node = Node::start().await;
     node.server.reload_with(&settings(), RestTimeouts { handshake: PATIENCE, request: PATIENCE }).await.unwrap();
     let mut slow = Vec::new();
-    for (begun, rest) in [(HEAD, "\r\n"), (BODY, "}")] {
+    for (partial, rest) in [(HEAD, "\r\n"), (BODY, "}")] {
         let mut stream = TcpStream::connect(node.address).await.unwrap();
-        stream.write_all(begun.as_bytes()).await.unwrap();
+        stream.write_all(partial.as_bytes()).await.unwrap();
         slow.push((stream, rest));
     }
     assert_eq!(node.get("/liveness").await.status, 200);
@@ -356,8 +358,8 @@ async fn the_request_timeout_ends_a_stalled_request_and_spares_one_within_its_li
 
     for (mut stream, rest) in slow {
         stream.write_all(rest.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.starts_with("HTTP/1.0 200 "), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.0 200 "), "{response}");
     }
 }

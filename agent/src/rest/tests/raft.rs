@@ -1,4 +1,4 @@
-//! `/raft`, and what the embedded store adds to `/metrics`.
+//! Tests of `/raft`, and of the embedded store's metrics.
 
 use dcs_raft::status::NodeRole;
 use serde_json::{Value, json};
@@ -7,7 +7,7 @@ use crate::raft::testing::Nodes;
 use crate::rest::testing::{Node, settings};
 
 #[tokio::test]
-async fn an_agent_that_is_not_a_node_says_so() {
+async fn agent_without_raft_node_returns_404() {
     let node = Node::start().await;
     assert_eq!(node.get("/raft").await.said(), (404, "this agent is not a node of the embedded store (raft)"));
     assert!(!node.get("/metrics").await.body.contains("quorate_raft"));
@@ -17,22 +17,22 @@ async fn an_agent_that_is_not_a_node_says_so() {
 /// Must hold: quorate_raft_applied_index, quorate_raft_log_entries, quorate_raft_peer_connected
 /// Must hold: quorate_raft_peer_match_index, quorate_raft_peer_last_contact_seconds
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_that_is_a_node_shows_how_it_is() {
+async fn raft_node_reports_status_and_metrics() {
     let nodes = Nodes::start(3).await;
     // On a busy machine the leader may change between two polls; then poll again.
-    let (leader, status, answer, metrics) = loop {
+    let (leader, status, response, metrics) = loop {
         let leader = nodes.until_complete(3).await;
         let position = nodes.addresses.iter().position(|address| *address == leader).unwrap();
         let api = Node::with_raft(&settings(), Some(nodes.node(position).handle())).await;
         let status = nodes.status(position).await.unwrap();
-        let (answer, metrics) = (api.get("/raft").await, api.get("/metrics").await.body);
+        let (response, metrics) = (api.get("/raft").await, api.get("/metrics").await.body);
         if nodes.until_complete(3).await == leader && nodes.status(position).await.unwrap().term == status.term {
-            break (leader, status, answer, metrics);
+            break (leader, status, response, metrics);
         }
     };
-    assert_eq!(answer.status, 200);
-    let shown = answer.json();
-    assert_eq!(shown["id"], Value::String(status.id.to_string()), "text: no reader rounds it");
+    assert_eq!(response.status, 200);
+    let shown = response.json();
+    assert_eq!(shown["id"], Value::String(status.id.to_string()), "the ID is a string, so that no JSON parser rounds it");
     assert_eq!(shown["cluster"], Value::String(format!("{:032x}", status.cluster.0)));
     assert_eq!((&shown["role"], &shown["leader"]), (&json!("leader"), &json!(leader)));
     assert_eq!(shown["has_quorum"], json!(true));
@@ -58,13 +58,13 @@ async fn an_agent_that_is_a_node_shows_how_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_a_cluster_says_what_it_waits_for() {
+async fn raft_node_without_cluster_returns_503_with_reason() {
     let mut nodes = Nodes::prepare(3);
     nodes.start_node(0, 3).await;
     let api = Node::with_raft(&settings(), Some(nodes.node(0).handle())).await;
-    let answer = api.get("/raft").await;
-    assert_eq!(answer.status, 503);
-    assert!(answer.json()["problem"].is_string(), "{}", answer.body);
+    let response = api.get("/raft").await;
+    assert_eq!(response.status, 503);
+    assert!(response.json()["problem"].is_string(), "{}", response.body);
     let metrics = api.get("/metrics").await.body;
     assert!(metrics.contains("quorate_raft_has_quorum{scope=\"batman\",name=\"a\"} 0\n"), "{metrics}");
     assert!(!metrics.contains("quorate_raft_term"));
@@ -72,12 +72,12 @@ async fn a_node_without_a_cluster_says_what_it_waits_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_has_ended_does_not_hold_up_the_answer() {
+async fn stopped_raft_node_returns_503_without_blocking() {
     let mut nodes = Nodes::start(1).await;
     assert_eq!(nodes.status(0).await.unwrap().role, NodeRole::Leader);
     let api = Node::with_raft(&settings(), Some(nodes.node(0).handle())).await;
     nodes.stop_node(0).await;
-    let answer = api.get("/raft").await;
-    assert_eq!(answer.status, 503);
-    assert!(answer.json()["problem"].as_str().unwrap().contains("the Raft node stopped"), "{}", answer.body);
+    let response = api.get("/raft").await;
+    assert_eq!(response.status, 503);
+    assert!(response.json()["problem"].as_str().unwrap().contains("the Raft node stopped"), "{}", response.body);
 }

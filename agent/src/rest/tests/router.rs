@@ -1,11 +1,11 @@
-//! `POST /router`.
+//! Tests of `POST /router`.
 
 use serde_json::json;
 
 use crate::rest::testing::Node;
 
 #[tokio::test]
-async fn a_router_registers_and_gets_the_state_of_the_server() {
+async fn router_registers_and_receives_server_state() {
     let node = Node::start().await;
     let first = node.send("POST", "/router", Some(r#"{"name": "r"}"#)).await.json();
     assert!(first["serving"].is_boolean() && first["hold"].is_null(), "{first}");

@@ -1,4 +1,4 @@
-//! Health checks, `/patroni`, `/cluster`, `/history`, `/liveness`, `/readiness`, `/metrics`, `/failsafe`.
+//! Tests of the health checks, `/patroni`, `/cluster`, `/history`, `/liveness`, `/readiness`, `/metrics` and `/failsafe`.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -23,15 +23,15 @@ use crate::rest::testing::{Node, deadline};
 use crate::telemetry::LogHandle;
 
 impl Node {
-    /// The engine sees `b` as leader.
-    fn see_a_leader(&self) {
+    /// Makes `b` the leader in the engine's view.
+    fn set_leader_in_view(&self) {
         self.change(|snapshot| {
             let view = Arc::make_mut(snapshot.view.as_mut().unwrap());
             view.leader = Some(Leader { name: "b".into(), revision: Revision::from(1_u64), handle: None });
         });
     }
 
-    /// `GET /patroni` without what changes with every release.
+    /// Returns the body of `GET /patroni` without Quorate's version, which changes with every release.
     async fn status(&self) -> Value {
         let mut status = self.get("/patroni").await.json();
         assert_eq!(status["quorate"]["version"].take(), env!("CARGO_PKG_VERSION"));
@@ -45,14 +45,14 @@ impl Node {
 
 /// Must hold: R2-1
 #[tokio::test]
-async fn all_methods_of_a_health_check_give_the_same_code() {
+async fn health_check_code_is_the_same_for_all_methods() {
     let node = Node::start().await;
-    node.see_a_leader();
+    node.set_leader_in_view();
     for (target, code) in [("/", 503), ("/primary", 503), ("/replica", 200), ("/health", 200), ("/async", 200), ("/x", 503)] {
         for method in ["GET", "HEAD", "OPTIONS"] {
-            let answer = node.send(method, target, None).await;
-            assert_eq!(answer.status, code, "{method} {target}");
-            assert_eq!(answer.body.is_empty(), method != "GET", "{method} {target}");
+            let response = node.send(method, target, None).await;
+            assert_eq!(response.status, code, "{method} {target}");
+            assert_eq!(response.body.is_empty(), method != "GET", "{method} {target}");
         }
     }
     for target in ["/patroni", "/cluster", "/config", "/history", "/metrics", "/liveness", "/readiness", "/failsafe"] {
@@ -63,9 +63,9 @@ async fn all_methods_of_a_health_check_give_the_same_code() {
 }
 
 #[tokio::test]
-async fn a_health_check_carries_the_status_with_its_own_code() {
+async fn health_check_body_is_the_status_whatever_the_code() {
     let node = Node::start().await;
-    node.see_a_leader();
+    node.set_leader_in_view();
     let primary = node.get("/primary").await;
     let replica = node.get("/replica").await;
     assert_eq!((primary.status, replica.status), (503, 200));
@@ -76,11 +76,11 @@ async fn a_health_check_carries_the_status_with_its_own_code() {
 
 /// Must hold: R2-5
 #[tokio::test]
-async fn a_primary_is_one_only_while_its_lease_lasts() {
+async fn primary_check_passes_only_while_lease_is_valid() {
     let node = Node::start().await;
     node.postgres.change(|local| local.role = Role::Primary);
     node.postgres.say(Some(primary(2000)));
-    node.see_a_leader();
+    node.set_leader_in_view();
     assert_eq!(node.code("/primary").await, 503);
     node.lead();
     for target in ["/", "/primary", "/master", "/read-write", "/leader", "/read-only"] {
@@ -96,12 +96,12 @@ async fn a_primary_is_one_only_while_its_lease_lasts() {
 
 /// Must hold: R2-6
 #[tokio::test]
-async fn a_paused_primary_stays_one_when_the_store_is_lost() {
+async fn paused_primary_passes_primary_check_without_store() {
     let node = Node::start().await;
     node.configure(&json!({"pause": true}));
     node.postgres.change(|local| local.role = Role::Primary);
     node.postgres.say(Some(primary(2000)));
-    node.see_a_leader();
+    node.set_leader_in_view();
     assert_eq!(node.code("/primary").await, 503);
     node.clock.advance(Duration::from_secs(30));
     for method in ["GET", "OPTIONS"] {
@@ -111,9 +111,9 @@ async fn a_paused_primary_stays_one_when_the_store_is_lost() {
     assert_eq!((&status["pause"], &status["cluster_unlocked"]), (&json!(true), &json!(true)));
 }
 
-/// Releasing the lock drops the view, so in pause the role decides `/primary` until the next cycle.
+/// Releasing the lock drops the view, so in maintenance mode the result of `/primary` depends on the role until the next cycle.
 #[tokio::test]
-async fn a_former_primary_that_restarts_as_a_standby_does_not_answer_from_its_old_report() {
+async fn restart_as_standby_invalidates_cached_primary_report() {
     let node = Node::start().await;
     node.configure(&json!({"pause": true}));
     node.change(|snapshot| snapshot.view = None);
@@ -129,7 +129,7 @@ async fn a_former_primary_that_restarts_as_a_standby_does_not_answer_from_its_ol
 }
 
 #[tokio::test]
-async fn a_promoted_standby_leaves_the_replica_pool_at_once() {
+async fn promoted_standby_fails_replica_check_immediately() {
     let node = Node::start().await;
     assert_eq!(node.code("/replica").await, 200);
     node.postgres.say(Some(primary(2000)));
@@ -138,9 +138,9 @@ async fn a_promoted_standby_leaves_the_replica_pool_at_once() {
 }
 
 #[tokio::test]
-async fn a_standby_that_holds_the_lock_is_the_leader_and_not_the_primary() {
+async fn standby_holding_the_lock_is_leader_but_not_primary() {
     let node = Node::start().await;
-    node.see_a_leader();
+    node.set_leader_in_view();
     node.lead();
     for (path, status) in [("/leader", 200), ("/", 503), ("/primary", 503), ("/master", 503), ("/read-write", 503)] {
         assert_eq!((node.get(path).await.status, node.send("OPTIONS", path, None).await.status), (status, status), "{path}");
@@ -148,20 +148,20 @@ async fn a_standby_that_holds_the_lock_is_the_leader_and_not_the_primary() {
 }
 
 #[tokio::test]
-async fn a_hanging_server_does_not_hold_up_what_the_lease_decides() {
+async fn hung_server_does_not_block_leadership_checks() {
     let node = Node::start().await;
-    node.see_a_leader();
+    node.set_leader_in_view();
     node.lead();
     node.postgres.change(|local| local.role = Role::Primary);
     node.postgres.hang();
     assert_eq!(node.send("OPTIONS", "/primary", None).await.status, 200);
-    assert_eq!(node.postgres.queries(), 0, "nobody waited for it");
-    let answer = node.get("/primary").await;
-    assert_eq!((answer.status, &answer.json()["state"]), (200, &json!("unknown")));
+    assert_eq!(node.postgres.queries(), 0, "the check did not query the server");
+    let response = node.get("/primary").await;
+    assert_eq!((response.status, &response.json()["state"]), (200, &json!("unknown")));
 }
 
 #[tokio::test]
-async fn one_query_a_second_serves_all_health_checks() {
+async fn one_query_per_second_serves_all_health_checks() {
     let node = Node::start().await;
     for _ in 0..20 {
         node.get("/replica").await;
@@ -176,56 +176,57 @@ async fn one_query_a_second_serves_all_health_checks() {
 }
 
 #[tokio::test]
-async fn peers_get_positions_that_were_read_for_them() {
+async fn status_request_returns_freshly_read_positions() {
     let node = Node::start().await;
     assert_eq!(node.get("/patroni").await.json()["xlog"]["received_location"], 1000);
     node.postgres.say(Some(standby(1001)));
     assert_eq!(node.get("/patroni").await.json()["xlog"]["received_location"], 1001);
 }
 
-/// A candidate would take this standby's position as proof that no later commit was acknowledged.
+/// In a synchronous mode, a restarted standby reports position 0 until it has replayed its local WAL. A candidate would take an earlier
+/// position as proof that no later commit was acknowledged.
 /// Must hold: X26, X27
 #[tokio::test]
-async fn x26_in_a_synchronous_mode_a_restarted_standby_gives_no_vote_before_it_has_replayed_what_it_had() {
+async fn restarted_standby_withholds_position_until_wal_is_replayed() {
     let node = Node::start().await;
     let mut server = orphan(1000);
-    let Monitor::Standby(standby) = &mut server.monitor else { panic!("it is a standby") };
+    let Monitor::Standby(standby) = &mut server.monitor else { panic!("the server is a standby") };
     standby.replays_own_log = true;
     node.postgres.say(Some(server));
-    for (mode, told) in [("off", 1000), ("quorum", 0)] {
+    for (mode, reported) in [("off", 1000), ("quorum", 0)] {
         node.configure(&json!({"synchronous_mode": mode}));
         let xlog = node.status().await["xlog"].clone();
-        assert_eq!((&xlog["received_location"], &xlog["replayed_location"]), (&json!(told), &json!(told)), "{mode}");
+        assert_eq!((&xlog["received_location"], &xlog["replayed_location"]), (&json!(reported), &json!(reported)), "{mode}");
     }
     node.postgres.say(Some(orphan(1000)));
     assert_eq!(node.status().await["xlog"]["replayed_location"], 1000);
     node.change(|snapshot| snapshot.sync_applies = false);
-    assert_eq!(node.status().await["xlog"]["replayed_location"], 0, "what it had acknowledged is lost");
+    assert_eq!(node.status().await["xlog"]["replayed_location"], 0, "a standby that has lost acknowledged WAL reports no position");
 }
 
 #[tokio::test]
-async fn peers_that_ask_together_share_a_query() {
+async fn concurrent_status_requests_share_a_query() {
     let node = Node::start().await;
-    // So long that all of them come meanwhile.
+    // Make the query slow enough that all requests arrive while it runs.
     node.postgres.answer_after(Duration::from_millis(200));
-    let answers = join_all((0..50).map(|_| node.get("/patroni"))).await;
-    assert!(answers.iter().all(|answer| answer.json()["xlog"]["received_location"] == 1000));
+    let responses = join_all((0..50).map(|_| node.get("/patroni"))).await;
+    assert!(responses.iter().all(|response| response.json()["xlog"]["received_location"] == 1000));
     assert!(node.postgres.queries() < 25, "{}", node.postgres.queries());
 }
 
 #[tokio::test]
-async fn a_standby_without_a_leader_looks_up_its_timeline_for_peers() {
+async fn non_streaming_standby_queries_its_timeline_for_status() {
     let node = Node::start().await;
-    node.see_a_leader();
+    node.set_leader_in_view();
     assert_eq!(node.get("/patroni").await.json()["timeline"], 2);
     assert_eq!(node.postgres.timeline_queries(), 0);
     node.postgres.say(Some(orphan(1000)));
-    for asked in 1..3 {
+    for queries in 1..3 {
         let status = node.get("/patroni").await.json();
         assert_eq!((&status["timeline"], &status["xlog"]["received_location"]), (&json!(3), &json!(1000)));
-        assert_eq!(node.postgres.timeline_queries(), asked);
+        assert_eq!(node.postgres.timeline_queries(), queries);
     }
-    // While it is the leader's, it cannot have changed.
+    // While the cached timeline equals the leader's, it cannot have changed, so it is not queried again.
     node.change(|snapshot| {
         let record = MemberRecord { timeline: Some(Timeline(3)), ..MemberRecord::default() };
         let leader = Member { name: "b".into(), revision: Revision::from(1_u64), handle: None, record };
@@ -236,33 +237,33 @@ async fn a_standby_without_a_leader_looks_up_its_timeline_for_peers() {
 }
 
 #[tokio::test]
-async fn a_server_that_could_not_be_asked_is_asked_again_for_peers() {
+async fn status_request_retries_a_failed_query() {
     let node = Node::start().await;
     node.postgres.say(None);
     let later = async {
         tokio::time::sleep(Duration::from_millis(500)).await;
         node.postgres.say(Some(standby(1000)));
     };
-    let (answer, ()) = tokio::join!(node.get("/patroni"), later);
-    assert_eq!(answer.json()["xlog"]["received_location"], 1000);
+    let (response, ()) = tokio::join!(node.get("/patroni"), later);
+    assert_eq!(response.json()["xlog"]["received_location"], 1000);
 }
 
 #[tokio::test]
-async fn peers_are_answered_in_time_even_if_the_server_hangs() {
+async fn status_request_responds_in_time_when_server_hangs() {
     let node = Node::start().await;
     node.postgres.hang();
     let started = tokio::time::Instant::now();
-    let answers = join_all((0..5).map(|_| node.get("/patroni"))).await;
-    // Peers give up after two seconds. A busy machine may add to that, but less than if one waited after the other.
+    let responses = join_all((0..5).map(|_| node.get("/patroni"))).await;
+    // Peers time out after two seconds. A busy machine may add some delay, but less than serving the requests sequentially would.
     assert!(STATUS_LIMIT < Duration::from_secs(2) && started.elapsed() < STATUS_LIMIT * 2, "{:?}", started.elapsed());
-    assert!(answers.iter().all(|answer| answer.json()["state"] == "unknown"));
+    assert!(responses.iter().all(|response| response.json()["state"] == "unknown"));
 }
 
 /// Must hold: R2-2
 #[tokio::test]
-async fn lag_is_told_from_the_leader_as_last_loaded() {
+async fn lag_is_measured_from_last_loaded_leader_position() {
     let node = Node::start().await;
-    node.see_a_leader();
+    node.set_leader_in_view();
     node.change(|snapshot| {
         let view = Arc::make_mut(snapshot.view.as_mut().unwrap());
         view.status = Status { last_lsn: Lsn(12 << 20), ..Status::default() };
@@ -277,9 +278,9 @@ async fn lag_is_told_from_the_leader_as_last_loaded() {
 
 /// Must hold: R2-7
 #[tokio::test]
-async fn synchronous_standbys_are_found_by_the_sync_key() {
+async fn sync_key_determines_synchronous_standbys() {
     let node = Node::start().await;
-    node.see_a_leader();
+    node.set_leader_in_view();
     node.change(|snapshot| {
         let view = Arc::make_mut(snapshot.view.as_mut().unwrap());
         let record = SyncRecord { leader: Some("b".into()), standbys: vec!["A".into()], quorum: 0 };
@@ -298,15 +299,15 @@ async fn synchronous_standbys_are_found_by_the_sync_key() {
 
 /// Must hold: R3-1, GET /patroni
 #[tokio::test]
-async fn the_status_of_a_replica() {
+async fn replica_status_matches_snapshot() {
     let node = Node::start().await;
-    node.see_a_leader();
+    node.set_leader_in_view();
     insta::assert_json_snapshot!(node.status().await);
 }
 
 /// Must hold: R3-1, GET /patroni
 #[tokio::test]
-async fn the_status_of_a_primary_with_everything_there_is() {
+async fn primary_status_includes_optional_fields() {
     let node = Node::start().await;
     node.postgres.change(|local| {
         local.role = Role::Primary;
@@ -342,7 +343,7 @@ async fn the_status_of_a_primary_with_everything_there_is() {
 
 /// Must hold: R3-1, R3-2
 #[tokio::test]
-async fn the_status_of_a_stopped_server_has_no_positions() {
+async fn stopped_server_status_has_no_positions() {
     let node = Node::start().await;
     node.postgres.change(|local| {
         local.state = ServerState::Stopped;
@@ -355,7 +356,7 @@ async fn the_status_of_a_stopped_server_has_no_positions() {
 
 /// Must hold: X10
 #[tokio::test]
-async fn peers_learn_of_a_promotion_that_could_not_be_stopped() {
+async fn status_reports_promotion_after_failed_stop() {
     let node = Node::start().await;
     let reported =
         async || crate::client::peers::read_status(&node.status().await).map(|it| (it.in_recovery, it.tags.0.get("promoting").cloned()));
@@ -369,21 +370,22 @@ async fn peers_learn_of_a_promotion_that_could_not_be_stopped() {
     assert_eq!(node.code("/primary").await, 503);
 }
 
+/// Other agents must see a `nofailover` tag set at run time, so that they skip this node. Load balancers filter on configured tags only.
 #[tokio::test]
-async fn agents_that_ask_are_told_the_tag_that_makes_them_skip_this_node_and_load_balancers_are_not() {
+async fn runtime_tag_appears_in_status_but_not_in_tag_checks() {
     let node = Node::start().await;
-    node.see_a_leader();
-    let asks = "/replica?tag_nofailover=true";
-    assert_eq!((node.status().await["tags"].get("nofailover"), node.code(asks).await), (None, 503));
+    node.set_leader_in_view();
+    let tag_check = "/replica?tag_nofailover=true";
+    assert_eq!((node.status().await["tags"].get("nofailover"), node.code(tag_check).await), (None, 503));
     node.change(|snapshot| drop(snapshot.tags.0.insert("nofailover".to_owned(), json!(true))));
     let tags = &node.status().await["tags"];
     assert_eq!((&tags["nofailover"], &tags["zone"]), (&json!(true), &json!("north")));
-    assert_eq!(node.code(asks).await, 503, "a load balancer asks for what the operator has configured");
+    assert_eq!(node.code(tag_check).await, 503, "a health check matches only the configured tags");
     assert_eq!(node.code("/replica").await, 200);
 }
 
 #[tokio::test]
-async fn who_asks_is_told_that_a_watchdog_is_required_and_cannot_be_used() {
+async fn status_reports_unusable_required_watchdog() {
     let node = Node::start().await;
     assert_eq!(node.status().await.get("watchdog_failed"), None);
     node.change(|snapshot| snapshot.watchdog_failed = true);
@@ -392,11 +394,11 @@ async fn who_asks_is_told_that_a_watchdog_is_required_and_cannot_be_used() {
 
 /// Must hold: R2-4
 #[tokio::test]
-async fn in_a_standby_cluster_the_own_role_counts() {
+async fn standby_cluster_status_uses_the_local_role() {
     let node = Node::start().await;
     node.configure(&json!({"standby_cluster": {"host": "elsewhere"}}));
     node.postgres.change(|local| local.role = Role::StandbyLeader);
-    node.see_a_leader();
+    node.set_leader_in_view();
     node.lead();
     assert_eq!(node.get("/patroni").await.json()["role"], "standby_leader");
     for (target, code) in [("/", 503), ("/standby-leader", 200), ("/leader", 200), ("/read-only", 200), ("/replica", 503)] {
@@ -406,7 +408,7 @@ async fn in_a_standby_cluster_the_own_role_counts() {
 
 /// Must hold: R2-8, GET /liveness
 #[tokio::test]
-async fn liveness_follows_the_loop() {
+async fn liveness_fails_when_ha_loop_is_overdue() {
     let node = Node::start().await;
     assert_eq!(node.get("/liveness").await.said(), (200, ""));
     node.clock.advance(Duration::from_secs(41));
@@ -419,9 +421,9 @@ async fn liveness_follows_the_loop() {
 
 /// Must hold: GET /readiness
 #[tokio::test]
-async fn readiness_follows_replication() {
+async fn readiness_fails_when_replica_lags() {
     let node = Node::start().await;
-    node.see_a_leader();
+    node.set_leader_in_view();
     assert_eq!(node.get("/readiness").await.said(), (200, ""));
     node.change(|snapshot| {
         Arc::make_mut(snapshot.view.as_mut().unwrap()).status = Status { last_lsn: Lsn(3 << 20), ..Status::default() };
@@ -434,7 +436,7 @@ async fn readiness_follows_replication() {
 
 /// Must hold: GET /patroni
 #[tokio::test]
-async fn a_log_that_does_not_keep_up_is_told() {
+async fn status_reports_log_backlog_and_lost_records() {
     let node = Node::start().await;
     assert_eq!(node.get("/patroni").await.json().get("logger_queue_size"), None);
     node.server.show_log_queue(LogHandle::of_a_stuck_log(3, 7));
@@ -450,9 +452,9 @@ async fn a_log_that_does_not_keep_up_is_told() {
 /// Must hold: patroni_postgres_timeline, patroni_dcs_last_seen, patroni_pending_restart, patroni_is_paused
 /// Must hold: patroni_postgres_state, quorate_cycle_seconds, quorate_lock_renewal_seconds, quorate_takeover_seconds
 #[tokio::test]
-async fn metrics_of_a_replica_and_of_a_server_that_is_down() {
+async fn replica_and_stopped_server_metrics_match_snapshots() {
     let node = Node::start().await;
-    node.see_a_leader();
+    node.set_leader_in_view();
     let running = node.get("/metrics").await;
     assert_eq!((running.status, running.header("content-type")), (200, Some("text/plain")));
     insta::assert_snapshot!("metrics_of_a_replica", running.body);
@@ -462,7 +464,7 @@ async fn metrics_of_a_replica_and_of_a_server_that_is_down() {
 
 /// Must hold: R4-1
 #[tokio::test]
-async fn every_sample_has_a_type_and_everything_stands_in_the_ledger() {
+async fn every_metric_is_typed_and_listed_in_parity_ledger() {
     let page = Node::start().await.get("/metrics").await.body;
     let mut types = BTreeMap::new();
     for line in page.lines() {
@@ -477,9 +479,9 @@ async fn every_sample_has_a_type_and_everything_stands_in_the_ledger() {
             assert!(of_histogram || matches!(types.get(name), Some(&"gauge" | &"counter")), "{line}");
         }
     }
-    // The page that says of every request and metric which tests compare it with Patroni.
+    // The ledger lists, for every request and metric, the tests that compare it with Patroni.
     let ledger = include_str!("../../../../tests/ledger/parity-rest.md");
-    let requests = ACTIONS.map(|(method, element, _)| format!("{method} /{element}"));
+    let requests = ACTIONS.map(|(method, segment, _)| format!("{method} /{segment}"));
     for row in types.into_keys().map(str::to_owned).chain(requests) {
         assert!(ledger.contains(&format!("\n| {row} | ")), "{row}");
     }
@@ -487,7 +489,7 @@ async fn every_sample_has_a_type_and_everything_stands_in_the_ledger() {
 
 /// Must hold: GET /cluster
 #[tokio::test]
-async fn the_cluster_is_read_anew_for_everybody_who_asks() {
+async fn cluster_is_read_from_store_on_every_request() {
     let node = Node::start().await;
     let empty = json!({"members": [], "scope": "batman"});
     assert_eq!(node.get("/cluster").await.json(), empty);
@@ -500,7 +502,7 @@ async fn the_cluster_is_read_anew_for_everybody_who_asks() {
 
 /// Must hold: GET /history
 #[tokio::test]
-async fn history_leaves_out_a_reserved_timeline() {
+async fn history_omits_reserved_timeline() {
     let node = Node::start().await;
     let line = json!([1, 67_171_424, "no recovery target specified"]);
     node.dcs.set_history(&json!([[0, 0, "timeline 4 is reserved by b"], line]), deadline()).await.unwrap();
@@ -509,7 +511,7 @@ async fn history_leaves_out_a_reserved_timeline() {
 }
 
 #[tokio::test]
-async fn history_comes_from_the_view_or_the_store() {
+async fn history_uses_engine_view_until_it_expires() {
     let node = Node::start().await;
     assert_eq!(node.get("/history").await.json(), json!([]));
     let lines = json!([[1, 67_171_424, "no recovery target specified", "2030-01-01T00:00:00+00:00", "a"]]);
@@ -521,11 +523,11 @@ async fn history_comes_from_the_view_or_the_store() {
 
 /// Must hold: GET /failsafe
 #[tokio::test]
-async fn failsafe_members_are_told_as_last_loaded() {
+async fn failsafe_get_returns_last_loaded_members() {
     let node = Node::start().await;
     assert_eq!(node.code("/failsafe").await, 502);
     let members = json!({"a": "http://a:8008/patroni"});
-    // Also while the store is away.
+    // The members are also returned while the store is unavailable.
     node.change(|snapshot| (snapshot.view, snapshot.failsafe.map) = (None, Some(members.clone())));
     assert_eq!(node.get("/failsafe").await.json(), members);
     node.change(|snapshot| snapshot.failsafe.map = Some(json!([1])));
@@ -536,10 +538,10 @@ async fn failsafe_members_are_told_as_last_loaded() {
 
 /// Must hold: POST /failsafe
 #[tokio::test]
-async fn a_leader_without_the_store_gets_this_nodes_word_as_patroni_would_give_it() {
+async fn failsafe_request_is_acknowledged_as_in_patroni() {
     const CALL: &str = r#"{"name": "b", "conn_url": "postgres://b:5432/postgres", "api_url": "http://b:8008/patroni", "slots": {"b": 7}}"#;
     let node = Node::start().await;
-    assert_eq!(node.send("POST", "/failsafe", Some(CALL)).await.status, 502, "the mode is off");
+    assert_eq!(node.send("POST", "/failsafe", Some(CALL)).await.status, 502, "failsafe mode is off");
     node.configure(&json!({"failsafe_mode": true}));
     for (body, status) in [(None, 411), (Some("{}"), 400), (Some("no"), 400), (Some(r#"{"name": "b", "conn_url": "x"}"#), 400)] {
         assert_eq!(node.send("POST", "/failsafe", body).await.status, status, "{body:?}");
@@ -549,7 +551,7 @@ async fn a_leader_without_the_store_gets_this_nodes_word_as_patroni_would_give_i
 
     node.postgres.change(|local| (local.state, local.role) = (ServerState::Running, Role::Primary));
     assert_eq!(node.send("POST", "/failsafe", Some(CALL)).await.said(), (500, "Running as a leader"));
-    assert_eq!(is_active().await, None, "nothing was promised");
+    assert_eq!(is_active().await, None, "a rejected request does not activate failsafe mode");
 
     node.postgres.change(|local| (local.state, local.role) = (ServerState::Running, Role::Replica));
     let head = format!("POST /failsafe HTTP/1.0\r\ncontent-length: {}\r\nx-quorate-recipient", CALL.len());
@@ -564,14 +566,14 @@ async fn a_leader_without_the_store_gets_this_nodes_word_as_patroni_would_give_i
     assert_eq!(node.send("POST", "/failsafe", Some(CALL)).await.header("lsn"), Some("67109120"));
 
     node.clock.advance(Duration::from_secs(30));
-    assert_eq!(is_active().await, None, "a promise lasts for ttl");
+    assert_eq!(is_active().await, None, "an acknowledgement expires after ttl");
 }
 
 /// Must hold: R7-1
 #[tokio::test]
-async fn without_the_store_everything_answers_and_says_so() {
+async fn store_outage_returns_503_without_blocking_health_checks() {
     let node = Node::start().await;
-    node.see_a_leader();
+    node.set_leader_in_view();
     node.configure(&json!({"retry_timeout": 3}));
     node.clock.advance(Duration::from_secs(30));
     node.plan.set_connection(Connection::Cut);
@@ -586,22 +588,22 @@ async fn without_the_store_everything_answers_and_says_so() {
         ("DELETE", "/switchover", None),
         ("POST", "/restart", None),
     ];
-    let (started, over) = (tokio::time::Instant::now(), Cell::new(false));
+    let (started, finished) = (tokio::time::Instant::now(), Cell::new(false));
     let slow = async {
-        let answers = join_all(requests.map(|(method, target, body)| node.send(method, target, body))).await;
-        over.set(true);
-        answers
+        let responses = join_all(requests.map(|(method, target, body)| node.send(method, target, body))).await;
+        finished.set(true);
+        responses
     };
     let quick = async {
         assert_eq!(node.code("/replica").await, 200);
         assert_eq!(node.code("/async").await, 503);
         assert_eq!(node.get("/patroni").await.json()["cluster_unlocked"], true);
-        assert!(!over.get(), "health checks do not wait for the store");
+        assert!(!finished.get(), "health checks do not wait for the store");
     };
-    let (answers, ()) = tokio::join!(slow, quick);
-    assert!(started.elapsed() < Duration::from_secs(6), "nobody begins anew when `retry_timeout` is over");
-    for (answer, (method, target, _)) in answers.iter().zip(requests) {
-        assert_eq!(answer.status, 503, "{method} {target}");
-        assert!(answer.body.contains("memory"), "{method} {target}: {}", answer.body);
+    let (responses, ()) = tokio::join!(slow, quick);
+    assert!(started.elapsed() < Duration::from_secs(6), "no request retries after `retry_timeout`");
+    for (response, (method, target, _)) in responses.iter().zip(requests) {
+        assert_eq!(response.status, 503, "{method} {target}");
+        assert!(response.body.contains("memory"), "{method} {target}: {}", response.body);
     }
 }

@@ -1,4 +1,4 @@
-//! Switchover and failover, from the request to the answer.
+//! Tests of switchover and failover, from the request to the response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::config::RestTimeouts;
 use crate::rest::testing::{Node, PATIENCE, deadline, good_peer, settings};
 
-/// `a` (this node) leads; `b` and `c` are good candidates.
+/// Starts a cluster in which `a` (this node) is the leader, and `b` and `c` are eligible candidates.
 async fn cluster() -> (Node, [Arc<KeyValueDcs>; 3]) {
     let node = Node::start().await;
     let members = [node.publish("a").await, node.publish("b").await, node.publish("c").await];
@@ -33,7 +33,7 @@ async fn set_sync(node: &Node, mode: &str, standbys: &[&str]) {
     assert!(node.dcs.set_sync(&record, seen.as_ref(), deadline()).await.unwrap().is_applied());
 }
 
-/// Plays the leader that steps down, and `winner` that takes over, once the request is there.
+/// Waits for the failover key, and then simulates the handover: `leader` releases the lock and `winner` acquires it.
 async fn hand_over(node: &Node, leader: &KeyValueDcs, winner: &KeyValueDcs) {
     wait_for_request(node).await;
     leader.release_leader(None, deadline()).await.unwrap();
@@ -51,13 +51,13 @@ async fn wait_for_request(node: &Node) {
 }
 
 async fn post(node: &Node, target: &str, body: &str) -> (u16, String) {
-    let answer = node.send("POST", target, Some(body)).await;
-    (answer.status, answer.body)
+    let response = node.send("POST", target, Some(body)).await;
+    (response.status, response.body)
 }
 
 /// Must hold: R6-1, R6-2
 #[tokio::test]
-async fn bad_requests_are_refused_before_anything_is_looked_at() {
+async fn invalid_requests_are_rejected_without_writing_the_key() {
     let (node, _members) = cluster().await;
     for (target, body, status, text) in [
         ("/failover", r#"{"foo": "bar"}"#, 400, "Failover could be performed only to a specific candidate"),
@@ -71,12 +71,12 @@ async fn bad_requests_are_refused_before_anything_is_looked_at() {
         assert_eq!(post(&node, target, body).await, (status, text.to_owned()), "{body}");
     }
     assert_eq!(node.load().await.failover, None);
-    let heard = node.heard();
-    assert!(heard.iter().all(|command| command == "wake"), "nothing but having looked is told: {heard:?}");
+    let commands = node.heard();
+    assert!(commands.iter().all(|command| command == "wake"), "the engine receives only wake-ups from store reads: {commands:?}");
 }
 
 #[tokio::test]
-async fn in_maintenance_mode_only_a_named_candidate_will_do() {
+async fn paused_switchover_needs_candidate_and_no_schedule() {
     let (node, _members) = cluster().await;
     let config = json!({"pause": true});
     node.dcs.set_config(config.as_object().unwrap(), None, deadline()).await.unwrap();
@@ -88,7 +88,7 @@ async fn in_maintenance_mode_only_a_named_candidate_will_do() {
 }
 
 #[tokio::test]
-async fn in_synchronous_mode_candidates_are_the_standbys_of_the_key() {
+async fn synchronous_mode_takes_candidates_from_sync_key() {
     let (node, _members) = cluster().await;
     set_sync(&node, "on", &["b"]).await;
     let text = "candidate name does not match with sync_standby";
@@ -99,7 +99,7 @@ async fn in_synchronous_mode_candidates_are_the_standbys_of_the_key() {
 }
 
 #[tokio::test]
-async fn without_other_members_it_is_not_possible() {
+async fn switchover_without_other_members_is_rejected() {
     let node = Node::start().await;
     let a = node.publish("a").await;
     a.attempt_to_acquire_leader(deadline()).await.unwrap();
@@ -107,9 +107,10 @@ async fn without_other_members_it_is_not_possible() {
     assert_eq!(post(&node, "/switchover", r#"{"leader": "a"}"#).await, (412, text.to_owned()));
 }
 
+/// A candidate is ineligible if it is unreachable, is tagged `nofailover`, or cannot use its required watchdog.
 /// Must hold: R6-1
 #[tokio::test]
-async fn candidates_must_answer_be_allowed_and_have_their_watchdog() {
+async fn switchover_and_failover_need_an_eligible_candidate() {
     let (node, _members) = cluster().await;
     let tagged = PeerStatus { tags: Tags(json!({"nofailover": true}).as_object().unwrap().clone()), ..good_peer() };
     node.peers.answer("b", PeerAnswer::Status(tagged));
@@ -122,7 +123,7 @@ async fn candidates_must_answer_be_allowed_and_have_their_watchdog() {
 }
 
 #[tokio::test]
-async fn a_candidate_behind_the_newest_timeline_is_judged_by_its_member_key() {
+async fn candidate_on_old_timeline_is_checked_by_member_key_tags() {
     let (node, [a, b, _c]) = cluster().await;
     node.dcs.set_history(&json!([[1, 800, "no recovery target specified"]]), deadline()).await.unwrap();
     let on = |timeline| {
@@ -131,7 +132,7 @@ async fn a_candidate_behind_the_newest_timeline_is_judged_by_its_member_key() {
     };
     let body = r#"{"leader": "a", "candidate": "b"}"#;
     node.peers.answer("b", on(2));
-    assert_eq!(post(&node, "/switchover", body).await.0, 412, "there it means what it says");
+    assert_eq!(post(&node, "/switchover", body).await.0, 412, "on the newest timeline, the reported nofailover tag applies");
     node.peers.answer("b", on(1));
     let ((status, text), ()) = tokio::join!(post(&node, "/switchover", body), hand_over(&node, &a, &b));
     assert_eq!(status, 200, "{text}");
@@ -139,22 +140,22 @@ async fn a_candidate_behind_the_newest_timeline_is_judged_by_its_member_key() {
 
 /// Must hold: POST /switchover
 #[tokio::test]
-async fn a_switchover_answers_with_the_new_leader() {
+async fn switchover_response_names_the_new_leader() {
     let (node, [a, b, _c]) = cluster().await;
     let body = r#"{"leader": "a", "candidate": "b"}"#;
     let ((status, text), ()) = tokio::join!(post(&node, "/switchover", body), hand_over(&node, &a, &b));
     assert_eq!((status, text.as_str()), (200, "Successfully switched over to \"b\""));
-    // More than once: the waiting request wakes the loop for changes that the loop's own watch no longer sees.
-    let heard = node.heard();
-    assert!(!heard.is_empty() && heard.iter().all(|command| command == "wake"), "{heard:?}");
+    // There can be several wake-ups: the waiting request wakes the loop for changes that the loop's own watch no longer sees.
+    let commands = node.heard();
+    assert!(!commands.is_empty() && commands.iter().all(|command| command == "wake"), "{commands:?}");
 }
 
 #[tokio::test]
-async fn what_the_engine_sees_is_the_answer_without_another_look_at_the_store() {
+async fn engine_view_completes_request_without_reading_the_store() {
     let (node, [a, b, _c]) = cluster().await;
     let engine = async {
         wait_for_request(&node).await;
-        // From here on the request could not see by itself who leads.
+        // With the store cut off, the request can learn the new leader only from the engine's view.
         node.plan.set_connection(Connection::Cut);
         hand_over(&node, &a, &b).await;
         loop {
@@ -164,14 +165,14 @@ async fn what_the_engine_sees_is_the_answer_without_another_look_at_the_store() 
         }
     };
     let (status, text) = tokio::select! {
-        answer = post(&node, "/switchover", r#"{"leader": "a"}"#) => answer,
-        () = engine => unreachable!("an engine does not end by itself"),
+        response = post(&node, "/switchover", r#"{"leader": "a"}"#) => response,
+        () = engine => unreachable!("the simulated engine loops forever"),
     };
     assert_eq!(status, 200, "{text}");
 }
 
 #[tokio::test]
-async fn a_dead_member_does_not_delay_a_switchover_to_a_living_one() {
+async fn dead_member_does_not_delay_switchover() {
     let (node, [a, b, _c]) = cluster().await;
     let _dead = node.publish("d").await;
     let ((status, _), ()) = tokio::join!(post(&node, "/switchover", r#"{"leader": "a"}"#), hand_over(&node, &a, &b));
@@ -181,7 +182,7 @@ async fn a_dead_member_does_not_delay_a_switchover_to_a_living_one() {
 
 /// Must hold: R6-4, POST /failover
 #[tokio::test]
-async fn another_winner_than_the_candidate_is_named() {
+async fn response_names_winner_other_than_the_candidate() {
     let (node, [a, _b, c]) = cluster().await;
     let body = r#"{"candidate": "b"}"#;
     let ((status, text), ()) = tokio::join!(post(&node, "/failover", body), hand_over(&node, &a, &c));
@@ -189,7 +190,7 @@ async fn another_winner_than_the_candidate_is_named() {
 }
 
 #[tokio::test]
-async fn a_failover_without_a_leader_succeeds_with_the_first_one() {
+async fn leaderless_failover_succeeds_once_a_leader_is_elected() {
     let (node, [a, b, _c]) = cluster().await;
     a.release_leader(None, deadline()).await.unwrap();
     let winner = async {
@@ -201,7 +202,7 @@ async fn a_failover_without_a_leader_succeeds_with_the_first_one() {
 }
 
 #[tokio::test]
-async fn a_failover_that_names_the_leader_is_a_switchover() {
+async fn failover_naming_the_leader_becomes_a_switchover() {
     let (node, [a, b, _c]) = cluster().await;
     let body = r#"{"leader": "a", "candidate": "b"}"#;
     let ((status, text), ()) = tokio::join!(post(&node, "/failover", body), hand_over(&node, &a, &b));
@@ -209,7 +210,7 @@ async fn a_failover_that_names_the_leader_is_a_switchover() {
 }
 
 #[tokio::test]
-async fn the_request_timeout_does_not_limit_a_slow_switchover() {
+async fn request_timeout_does_not_limit_slow_switchover() {
     let (node, [a, b, _c]) = cluster().await;
     let limit = Duration::from_secs(1);
     node.server.reload_with(&settings(), RestTimeouts { handshake: limit, request: limit }).await.unwrap();
@@ -223,7 +224,7 @@ async fn the_request_timeout_does_not_limit_a_slow_switchover() {
 
 /// Must hold: LIV8, R6-4
 #[tokio::test]
-async fn a_request_that_the_leader_throws_away_has_failed() {
+async fn request_discarded_by_the_leader_fails() {
     let (node, [a, _b, _c]) = cluster().await;
     let refuse = async {
         wait_for_request(&node).await;
@@ -233,15 +234,16 @@ async fn a_request_that_the_leader_throws_away_has_failed() {
     assert_eq!((status, text.as_str()), (503, "Switchover failed"));
 }
 
+/// The leader's engine records the reason in the journal, so the response must wait for its next cycle.
 #[tokio::test]
-async fn the_leader_reports_a_failure_only_after_its_engine_could_record_the_reason() {
+async fn leader_reports_failure_only_after_next_engine_cycle() {
     let (node, [a, _b, _c]) = cluster().await;
     node.cycle().await;
     let mut response = std::pin::pin!(post(&node, "/switchover", r#"{"leader": "a"}"#));
     let refuse = async {
         wait_for_request(&node).await;
         a.set_failover(&FailoverRequest::default(), None, deadline()).await.unwrap();
-        // One wake-up follows the request, and one its disappearance.
+        // One wake-up follows the write of the failover key, and another follows its removal.
         let mut wakes = 0;
         while wakes < 2 {
             wakes += node.heard().len();
@@ -256,7 +258,7 @@ async fn the_leader_reports_a_failure_only_after_its_engine_could_record_the_rea
 }
 
 #[tokio::test]
-async fn errors_of_the_store_while_waiting_do_not_matter() {
+async fn store_errors_during_the_wait_are_tolerated() {
     let (node, [a, b, _c]) = cluster().await;
     let winner = async {
         wait_for_request(&node).await;
@@ -270,7 +272,7 @@ async fn errors_of_the_store_while_waiting_do_not_matter() {
 }
 
 #[tokio::test]
-async fn a_key_that_cannot_be_written_is_told() {
+async fn failed_failover_key_write_returns_503() {
     let (node, _members) = cluster().await;
     node.configure(&json!({"retry_timeout": 3}));
     for _ in 0..100 {
@@ -282,7 +284,7 @@ async fn a_key_that_cannot_be_written_is_told() {
 
 /// Must hold: R6-6, POST /switchover, DELETE /switchover
 #[tokio::test]
-async fn a_switchover_can_be_scheduled_and_cancelled() {
+async fn switchover_can_be_scheduled_and_cancelled() {
     let (node, _members) = cluster().await;
     assert_eq!(node.send("DELETE", "/switchover", None).await.said(), (404, "no switchover is scheduled"));
     let body = r#"{"leader": "x", "candidate": "y", "scheduled_at": "2030-05-06 07:08 +02"}"#;
@@ -297,7 +299,7 @@ async fn a_switchover_can_be_scheduled_and_cancelled() {
 
 /// The request has waited in the socket while this agent was frozen, and `c` has taken over.
 #[tokio::test]
-async fn thawed_leader_refuses_a_failover_from_before_its_replacement() {
+async fn replaced_leader_rejects_stale_failover_request() {
     let (node, [a, b, c]) = cluster().await;
     node.cycle().await;
     a.release_leader(None, deadline()).await.unwrap();
@@ -305,7 +307,7 @@ async fn thawed_leader_refuses_a_failover_from_before_its_replacement() {
     let (status, text) = post(&node, "/failover", r#"{"candidate": "b"}"#).await;
     assert!(status == 412 && text.contains("c has taken over") && node.load().await.failover.is_none(), "{text}");
 
-    // Once it knows the new leader, it passes a request on like any other member.
+    // Once this agent has seen the new leader, it accepts a request like any other member.
     node.cycle().await;
     let ((status, _), ()) = tokio::join!(post(&node, "/failover", r#"{"candidate": "b"}"#), hand_over(&node, &c, &b));
     assert_eq!(status, 200);

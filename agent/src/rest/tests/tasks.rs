@@ -1,4 +1,4 @@
-//! Restart, reinitialize, reload.
+//! Tests of `/restart`, `/reinitialize`, `/reload` and `/sigterm`.
 
 use ha_engine::RestartAnswer;
 use serde_json::json;
@@ -7,9 +7,9 @@ use crate::rest::testing::{Node, deadline};
 
 /// Must hold: POST /restart
 #[tokio::test]
-async fn every_outcome_of_a_restart() {
+async fn each_restart_outcome_has_its_status_and_message() {
     let node = Node::start().await;
-    for (answer, status, text) in [
+    for (outcome, status, text) in [
         (RestartAnswer::Restarted, 200, "restarted successfully"),
         (RestartAnswer::ConditionsNotMet, 503, "restart conditions are not satisfied"),
         (RestartAnswer::Busy("reinitialize".to_owned()), 503, "reinitialize already in progress"),
@@ -17,7 +17,7 @@ async fn every_outcome_of_a_restart() {
         (RestartAnswer::StillStarting, 503, "postgres is still starting"),
         (RestartAnswer::Failed, 503, "restart failed"),
     ] {
-        node.script.lock().unwrap().restart = answer;
+        node.script.lock().unwrap().restart = outcome;
         assert_eq!(node.send("POST", "/restart", None).await.said(), (status, text));
     }
     assert_eq!(node.heard().len(), 6);
@@ -25,13 +25,13 @@ async fn every_outcome_of_a_restart() {
 
 /// Must hold: POST /restart
 #[tokio::test]
-async fn the_conditions_of_a_restart_reach_the_engine() {
+async fn restart_conditions_reach_the_engine() {
     let node = Node::start().await;
     let body = r#"{"role": "replica", "postgres_version": "15.2", "timeout": "1min", "restart_pending": true}"#;
     assert_eq!(node.send("POST", "/restart", Some(body)).await.status, 200);
-    let heard = node.heard();
+    let commands = node.heard();
     for part in ["Some(\"replica\")", "Some(150002)", "Some(60s)", "restart_pending: true"] {
-        assert!(heard[0].contains(part), "{part}: {heard:?}");
+        assert!(commands[0].contains(part), "{part}: {commands:?}");
     }
     let bad = node.send("POST", "/restart", Some(r#"{"role": "boss"}"#)).await;
     assert_eq!(bad.said(), (400, "PostgreSQL role should be either primary, standby_leader, or replica"));
@@ -40,7 +40,7 @@ async fn the_conditions_of_a_restart_reach_the_engine() {
 
 /// Must hold: R6-6, POST /restart, DELETE /restart
 #[tokio::test]
-async fn a_restart_can_wait_for_its_time() {
+async fn restart_can_be_scheduled_and_cancelled() {
     let node = Node::start().await;
     let body = r#"{"schedule": "2030-05-06 07:08+02", "role": "replica"}"#;
     assert_eq!(node.send("POST", "/restart", Some(body)).await.said(), (202, "Restart scheduled"));
@@ -57,22 +57,22 @@ async fn a_restart_can_wait_for_its_time() {
 }
 
 #[tokio::test]
-async fn nothing_is_scheduled_in_maintenance_mode() {
+async fn restart_cannot_be_scheduled_in_maintenance_mode() {
     let node = Node::start().await;
     let config = json!({"pause": true});
     node.dcs.set_config(config.as_object().unwrap(), None, deadline()).await.unwrap();
     for body in [r#"{"role": "boss", "schedule": "x"}"#, r#"{"schedule": null}"#] {
-        let answer = node.send("POST", "/restart", Some(body)).await;
-        assert_eq!(answer.said(), (500, "Can't schedule restart in the paused state"));
+        let response = node.send("POST", "/restart", Some(body)).await;
+        assert_eq!(response.said(), (500, "Can't schedule restart in the paused state"));
     }
     assert_eq!(node.send("POST", "/restart", Some("{}")).await.status, 200);
 }
 
 /// Must hold: POST /reinitialize
 #[tokio::test]
-async fn reinitialize_with_its_flags_and_refusals() {
+async fn reinitialize_passes_flags_and_reports_refusals() {
     let node = Node::start().await;
-    for (body, heard) in [
+    for (body, command) in [
         (None, "reinitialize force=false from_leader=false"),
         (Some("{}"), "reinitialize force=false from_leader=false"),
         (Some(r#"{"force": true}"#), "reinitialize force=true from_leader=false"),
@@ -81,7 +81,7 @@ async fn reinitialize_with_its_flags_and_refusals() {
         (Some(r#"{"force": "maybe", "from_leader": null}"#), "reinitialize force=false from_leader=false"),
     ] {
         assert_eq!(node.send("POST", "/reinitialize", body).await.said(), (200, "reinitialize started"));
-        assert_eq!(node.heard(), [heard]);
+        assert_eq!(node.heard(), [command]);
     }
     for refusal in ["Cluster has no leader, can not reinitialize", "restart already in progress"] {
         node.script.lock().unwrap().reinitialize_refusal = Some(refusal.to_owned());
@@ -91,7 +91,7 @@ async fn reinitialize_with_its_flags_and_refusals() {
 
 /// Must hold: POST /reload, POST /sigterm
 #[tokio::test]
-async fn a_reload_is_scheduled_and_a_shutdown_is_only_said() {
+async fn reload_is_scheduled_and_sigterm_is_only_acknowledged() {
     let node = Node::start().await;
     assert_eq!(node.send("POST", "/reload", None).await.said(), (202, "reload scheduled"));
     assert_eq!(node.send("POST", "/sigterm", None).await.said(), (202, "shutdown scheduled"));

@@ -1,4 +1,4 @@
-//! HTTPS, with and without client certificates.
+//! Tests of HTTPS, with and without client certificates.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,13 +16,13 @@ use crate::rest::connection::Acceptor;
 use crate::rest::testing::{Node, PATIENCE, is_kept_waiting, settings};
 use crate::rest::tls;
 
-/// One certificate for everything, and its key.
+/// A self-signed certificate that serves as CA, server and client certificate, and its key.
 struct Files {
     cert: PathBuf,
     key: PathBuf,
 }
 
-fn lone(directory: &TempDir, name: &str) -> Files {
+fn self_signed_files(directory: &TempDir, name: &str) -> Files {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -55,22 +55,22 @@ fn client(ca: &Path, identity: Option<&Files>) -> reqwest::Client {
 
 impl Node {
     async fn https(&self, client: &reqwest::Client, method: &str, target: &str) -> Option<(u16, String)> {
-        let answer = self.send_with(client, "https", method, target, None).await.ok()?;
-        Some((answer.status, answer.body))
+        let response = self.send_with(client, "https", method, target, None).await.ok()?;
+        Some((response.status, response.body))
     }
 }
 
 #[tokio::test]
-async fn an_agent_verifies_its_peers_whenever_a_ca_is_configured() {
+async fn agent_verifies_peers_when_a_ca_is_configured() {
     let directory = TempDir::new().unwrap();
-    let (files, other) = (lone(&directory, "node"), lone(&directory, "other"));
+    let (files, other) = (self_signed_files(&directory, "node"), self_signed_files(&directory, "other"));
     let node = Node::with(&https(&files, &files.cert, VerifyClient::None)).await;
-    for (ca, insecure, answered) in
+    for (ca, insecure, succeeds) in
         [(Some(&files), false, true), (Some(&other), false, false), (Some(&other), true, true), (None, false, true)]
     {
         let ctl = CtlSettings { cacert: ca.map(|files| files.cert.clone()), insecure, ..CtlSettings::default() };
         let client = HttpClientSettings::for_peers(ctl.clone()).client().unwrap();
-        assert_eq!(node.https(&client, "GET", "/patroni").await.is_some(), answered, "{ctl:?}");
+        assert_eq!(node.https(&client, "GET", "/patroni").await.is_some(), succeeds, "{ctl:?}");
     }
 }
 
@@ -78,21 +78,21 @@ async fn an_agent_verifies_its_peers_whenever_a_ca_is_configured() {
 #[tokio::test]
 async fn optional_certificates_are_needed_only_for_changes() {
     let directory = TempDir::new().unwrap();
-    let (files, stranger) = (lone(&directory, "node"), lone(&directory, "stranger"));
+    let (files, untrusted) = (self_signed_files(&directory, "node"), self_signed_files(&directory, "stranger"));
     let node = Node::with(&https(&files, &files.cert, VerifyClient::Optional)).await;
     let (bare, known) = (client(&files.cert, None), client(&files.cert, Some(&files)));
     assert_eq!(node.https(&bare, "GET", "/patroni").await.unwrap().0, 200);
     assert_eq!(node.https(&bare, "POST", "/reload").await, Some((403, "client certificate required".to_owned())));
     assert_eq!(node.https(&known, "POST", "/reload").await, Some((202, "reload scheduled".to_owned())));
-    let unknown = client(&files.cert, Some(&stranger));
+    let unknown = client(&files.cert, Some(&untrusted));
     assert_eq!(node.https(&unknown, "GET", "/patroni").await, None);
 }
 
 /// Must hold: C9-1
 #[tokio::test]
-async fn required_certificates_are_needed_for_everything() {
+async fn required_certificates_are_needed_for_every_request() {
     let directory = TempDir::new().unwrap();
-    let files = lone(&directory, "node");
+    let files = self_signed_files(&directory, "node");
     let node = Node::with(&https(&files, &files.cert, VerifyClient::Required)).await;
     assert_eq!(node.https(&client(&files.cert, None), "GET", "/patroni").await, None);
     let known = client(&files.cert, Some(&files));
@@ -101,15 +101,15 @@ async fn required_certificates_are_needed_for_everything() {
 }
 
 #[tokio::test]
-async fn without_verification_nobody_is_asked() {
+async fn verify_client_none_needs_no_client_certificate() {
     let directory = TempDir::new().unwrap();
-    let files = lone(&directory, "node");
+    let files = self_signed_files(&directory, "node");
     let node = Node::with(&https(&files, &files.cert, VerifyClient::None)).await;
     assert_eq!(node.https(&client(&files.cert, None), "POST", "/reload").await.unwrap().0, 202);
 }
 
 #[tokio::test]
-async fn a_certificate_of_openssl_works_as_ca_server_and_client() {
+async fn openssl_certificate_works_as_ca_server_and_client() {
     let directory = TempDir::new().unwrap();
     let files = Files { cert: directory.path().join("node.crt"), key: directory.path().join("node.key") };
     let made = Command::new("openssl")
@@ -130,14 +130,14 @@ async fn a_certificate_of_openssl_works_as_ca_server_and_client() {
 
 /// Must hold: C8-1, R1-6
 #[tokio::test]
-async fn a_renewed_certificate_is_served_after_a_reload_without_losing_requests() {
+async fn reload_serves_renewed_certificate_on_same_listener() {
     let directory = TempDir::new().unwrap();
-    let old = lone(&directory, "node");
+    let old = self_signed_files(&directory, "node");
     let settings = https(&old, &old.cert, VerifyClient::None);
     let node = Node::with(&settings).await;
     let trusting_old = client(&old.cert, None);
     assert_eq!(node.https(&trusting_old, "GET", "/liveness").await.unwrap().0, 200);
-    let new = lone(&directory, "node");
+    let new = self_signed_files(&directory, "node");
     let trusting_new = client(&new.cert, None);
     assert_eq!(node.https(&trusting_new, "GET", "/liveness").await, None);
     node.server.reload(&settings).await.unwrap();
@@ -148,9 +148,9 @@ async fn a_renewed_certificate_is_served_after_a_reload_without_losing_requests(
 
 /// Must hold: R1-6
 #[tokio::test]
-async fn a_renewed_certificate_is_noticed_and_a_half_written_one_is_not_served() {
+async fn watcher_skips_partial_certificate_and_loads_renewed_one() {
     let directory = TempDir::new().unwrap();
-    let files = lone(&directory, "node");
+    let files = self_signed_files(&directory, "node");
     let settings = https(&files, &files.cert, VerifyClient::None);
     let mut watched = tls::Watched::new(&settings).await.unwrap();
     let acceptor = Acceptor::new(tls::config(&settings).await.unwrap(), RestTimeouts::default());
@@ -160,7 +160,7 @@ async fn a_renewed_certificate_is_noticed_and_a_half_written_one_is_not_served()
     assert!(watched.look(&acceptor).await, "the files have changed");
     assert!(Arc::ptr_eq(&first, &acceptor.tls().unwrap()));
     let watch = tls::watch(Some(watched), acceptor.clone(), Duration::from_millis(20)).unwrap();
-    lone(&directory, "node");
+    self_signed_files(&directory, "node");
     let renewed = async {
         while Arc::ptr_eq(&first, &acceptor.tls().unwrap()) {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -171,9 +171,9 @@ async fn a_renewed_certificate_is_noticed_and_a_half_written_one_is_not_served()
 }
 
 #[tokio::test]
-async fn a_damaged_certificate_leaves_the_former_one_in_place() {
+async fn reload_with_damaged_key_keeps_previous_certificate() {
     let directory = TempDir::new().unwrap();
-    let files = lone(&directory, "node");
+    let files = self_signed_files(&directory, "node");
     let settings = https(&files, &files.cert, VerifyClient::None);
     let node = Node::with(&settings).await;
     let trusting = client(&files.cert, None);
@@ -187,7 +187,7 @@ async fn a_damaged_certificate_leaves_the_former_one_in_place() {
 #[tokio::test]
 async fn tls_can_be_turned_on_and_off() {
     let directory = TempDir::new().unwrap();
-    let files = lone(&directory, "node");
+    let files = self_signed_files(&directory, "node");
     let node = Node::start().await;
     let trusting = client(&files.cert, None);
     node.server.reload(&https(&files, &files.cert, VerifyClient::None)).await.unwrap();
@@ -197,26 +197,26 @@ async fn tls_can_be_turned_on_and_off() {
 }
 
 #[tokio::test]
-async fn silent_clients_hold_up_nobodys_handshake() {
+async fn silent_clients_do_not_block_other_handshakes() {
     let directory = TempDir::new().unwrap();
-    let files = lone(&directory, "node");
+    let files = self_signed_files(&directory, "node");
     let node = Node::with(&https(&files, &files.cert, VerifyClient::None)).await;
     let mut silent = Vec::new();
     for _ in 0..50 {
         silent.push(TcpStream::connect(node.address).await.unwrap());
     }
     assert_eq!(node.https(&client(&files.cert, None), "GET", "/liveness").await.unwrap().0, 200);
-    assert!(silent.iter().all(is_kept_waiting), "it was answered before any of them was given up");
-    // They are hung up on when their time is over.
-    let mut answer = Vec::new();
-    let closed = tokio::time::timeout(PATIENCE, silent[0].read_to_end(&mut answer)).await;
-    assert!(closed.is_ok() && answer.is_empty());
+    assert!(silent.iter().all(is_kept_waiting), "the request was served before any silent client timed out");
+    // The server closes the silent connections after the handshake timeout.
+    let mut response = Vec::new();
+    let closed = tokio::time::timeout(PATIENCE, silent[0].read_to_end(&mut response)).await;
+    assert!(closed.is_ok() && response.is_empty());
 }
 
 #[tokio::test]
-async fn the_handshake_timeout_closes_a_silent_connection_and_spares_a_prompt_one() {
+async fn handshake_timeout_closes_only_connections_past_their_limit() {
     let directory = TempDir::new().unwrap();
-    let files = lone(&directory, "node");
+    let files = self_signed_files(&directory, "node");
     let settings = https(&files, &files.cert, VerifyClient::None);
     let node = Node::with(&settings).await;
     node.server.reload_with(&settings, RestTimeouts { handshake: PATIENCE, request: PATIENCE }).await.unwrap();
@@ -226,5 +226,5 @@ async fn the_handshake_timeout_closes_a_silent_connection_and_spares_a_prompt_on
     node.server.reload_with(&settings, RestTimeouts { handshake: Duration::from_secs(1), request: PATIENCE }).await.unwrap();
     let mut silent = TcpStream::connect(node.address).await.unwrap();
     tokio::time::timeout(PATIENCE, silent.read_to_end(&mut Vec::new())).await.expect("the server closes").unwrap();
-    assert!(is_kept_waiting(&earlier), "it is within the timeout that it began with");
+    assert!(is_kept_waiting(&earlier), "the earlier connection keeps the timeout that it started with");
 }

@@ -5,14 +5,14 @@ use tracing::{debug, error, info, warn};
 
 use super::*;
 
-/// A destination that keeps what it gets, and can be made to hang.
+/// A log destination that captures its output. Writes block while the test holds `gate`.
 #[derive(Clone, Default)]
-struct Kept {
+struct Capture {
     text: Arc<Mutex<Vec<u8>>>,
     gate: Arc<Mutex<()>>,
 }
 
-impl io::Write for Kept {
+impl io::Write for Capture {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let _open = self.gate.lock().expect("not poisoned");
         self.text.lock().expect("not poisoned").extend_from_slice(bytes);
@@ -24,7 +24,7 @@ impl io::Write for Kept {
     }
 }
 
-impl Kept {
+impl Capture {
     fn lines(&self) -> Vec<String> {
         String::from_utf8(self.text.lock().expect("not poisoned").clone()).expect("UTF-8").lines().map(str::to_owned).collect()
     }
@@ -34,14 +34,14 @@ fn plain(level: LogLevel) -> LogSettings {
     LogSettings { format: crate::config::LogFormat::Plain("%(levelname)s: %(message)s".to_owned()), level, ..LogSettings::default() }
 }
 
-/// Runs `work` with a log of its own and returns what was printed.
-fn logged(settings: &LogSettings, work: impl FnOnce(&mut Log, &Kept)) -> Vec<String> {
-    let kept = Kept::default();
+/// Runs `work` with a separate log, and returns the printed lines.
+fn logged(settings: &LogSettings, work: impl FnOnce(&mut Log, &Capture)) -> Vec<String> {
+    let capture = Capture::default();
     let (mut log, layer) = Log::start(LogLevel::Debug).expect("a thread");
-    log.apply_to(settings, NextSink::Custom(Box::new(kept.clone())));
-    tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || work(&mut log, &kept));
+    log.apply_to(settings, NextSink::Custom(Box::new(capture.clone())));
+    tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || work(&mut log, &capture));
     log.shutdown().expect("not stuck");
-    kept.lines()
+    capture.lines()
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -49,7 +49,7 @@ fn logged(settings: &LogSettings, work: impl FnOnce(&mut Log, &Kept)) -> Vec<Str
 struct Outer(#[source] io::Error);
 
 #[test]
-fn messages_fields_and_reasons_have_their_places() {
+fn messages_fields_and_errors_follow_the_conventions() {
     let lines = logged(&plain(LogLevel::Info), |_, _| {
         info!("no action. I am (n1), a secondary");
         info!(lsn = 17, peer = "n 2", "waiting");
@@ -76,7 +76,7 @@ fn messages_fields_and_reasons_have_their_places() {
 }
 
 #[test]
-fn at_the_highest_level_only_what_ends_the_process_is_logged() {
+fn critical_level_logs_only_critical_errors() {
     let lines = logged(&plain(LogLevel::Critical), |_, _| {
         error!("it failed");
         error!(critical = true, "Can't start");
@@ -86,9 +86,9 @@ fn at_the_highest_level_only_what_ends_the_process_is_logged() {
 
 #[test]
 fn levels_change_at_run_time() {
-    let lines = logged(&plain(LogLevel::Error), |log, kept| {
+    let lines = logged(&plain(LogLevel::Error), |log, capture| {
         info!("before");
-        log.apply_to(&plain(LogLevel::Info), NextSink::Custom(Box::new(kept.clone())));
+        log.apply_to(&plain(LogLevel::Info), NextSink::Custom(Box::new(capture.clone())));
         info!("after");
     });
     assert_eq!(lines, ["INFO: after"]);
@@ -96,12 +96,12 @@ fn levels_change_at_run_time() {
 
 /// Must hold: P21-4
 #[test]
-fn a_stuck_destination_never_holds_up_whoever_logs_and_losses_are_counted() {
+fn stuck_destination_drops_and_counts_records_without_blocking() {
     let settings = LogSettings { max_queue_size: 3, ..plain(LogLevel::Info) };
-    let lines = logged(&settings, |log, kept| {
-        let closed = kept.gate.lock().expect("not poisoned");
+    let lines = logged(&settings, |log, capture| {
+        let closed = capture.gate.lock().expect("not poisoned");
         info!("first");
-        // The thread takes the first record and hangs with it.
+        // The writer thread takes the first record, and blocks while writing it.
         let deadline = Instant::now() + Duration::from_secs(10);
         while log.queue_state().waiting > 0 {
             assert!(Instant::now() < deadline, "the thread did not take the record");
@@ -122,11 +122,11 @@ fn a_stuck_destination_never_holds_up_whoever_logs_and_losses_are_counted() {
 }
 
 #[test]
-fn a_full_queue_at_the_end_is_an_error() {
-    let kept = Kept::default();
+fn full_queue_at_shutdown_is_an_error() {
+    let capture = Capture::default();
     let (log, layer) = Log::start(LogLevel::Info).expect("a thread");
-    log.apply_to(&LogSettings { max_queue_size: 1, ..plain(LogLevel::Info) }, NextSink::Custom(Box::new(kept.clone())));
-    let gate = Arc::clone(&kept.gate);
+    log.apply_to(&LogSettings { max_queue_size: 1, ..plain(LogLevel::Info) }, NextSink::Custom(Box::new(capture.clone())));
+    let gate = Arc::clone(&capture.gate);
     let closed = gate.lock().expect("not poisoned");
     tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
         let deadline = Instant::now() + Duration::from_secs(10);
@@ -142,18 +142,18 @@ fn a_full_queue_at_the_end_is_an_error() {
 }
 
 #[test]
-fn the_log_moves_to_a_file_and_back() {
+fn destination_switches_to_a_file_and_back() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = LogFile { dir: dir.path().to_owned(), mode: None, file_size: 25_000_000, file_num: 4 };
-    let written = || std::fs::read_to_string(dir.path().join("patroni.log")).expect("there");
-    let lines = logged(&plain(LogLevel::Info), |log, kept| {
+    let written = || std::fs::read_to_string(dir.path().join("patroni.log")).expect("the log file exists");
+    let lines = logged(&plain(LogLevel::Info), |log, capture| {
         info!("one");
         let to_file = LogSettings { file: Some(file.clone()), ..plain(LogLevel::Info) };
         log.apply(&to_file).expect("writable");
         info!("two");
         log.apply(&LogSettings { deduplicate_heartbeat_logs: true, ..to_file }).expect("the same file");
         info!("three");
-        log.apply_to(&plain(LogLevel::Info), NextSink::Custom(Box::new(kept.clone())));
+        log.apply_to(&plain(LogLevel::Info), NextSink::Custom(Box::new(capture.clone())));
         info!("four");
     });
     assert_eq!(lines, ["INFO: one", "INFO: four"]);
@@ -161,10 +161,10 @@ fn the_log_moves_to_a_file_and_back() {
 }
 
 #[test]
-fn a_directory_that_is_not_there_is_named_and_changes_nothing() {
+fn missing_directory_is_reported_and_settings_are_kept() {
     let lines = logged(&plain(LogLevel::Info), |log, _| {
         let file = LogFile { dir: "/nonexistent".into(), mode: None, file_size: 1, file_num: 1 };
-        let error = log.apply(&LogSettings { file: Some(file), ..plain(LogLevel::Error) }).expect_err("not there");
+        let error = log.apply(&LogSettings { file: Some(file), ..plain(LogLevel::Error) }).expect_err("the directory is missing");
         assert!(error.to_string().contains("`log.dir: /nonexistent`"), "{error}");
         info!("still here");
     });
@@ -173,8 +173,8 @@ fn a_directory_that_is_not_there_is_named_and_changes_nothing() {
 
 /// Must hold: P21-1, P21-2
 #[test]
-fn a_quiet_cycle_is_one_line_and_debug_shows_both() {
-    let cycle = |_: &mut Log, _: &Kept| {
+fn idle_cycle_logs_one_line_at_info_and_two_at_debug() {
+    let cycle = |_: &mut Log, _: &Capture| {
         info!(target: "ha_engine::driver", "Lock owner: n1; I am n1");
         info!(target: "ha_engine::driver", "no action. I am (n1), the leader with the lock");
     };
@@ -183,11 +183,11 @@ fn a_quiet_cycle_is_one_line_and_debug_shows_both() {
 }
 
 #[test]
-fn many_threads_lose_nothing_while_there_is_room() {
+fn unbounded_queue_loses_no_records_from_many_threads() {
     let settings = LogSettings { max_queue_size: 0, ..plain(LogLevel::Info) };
-    let kept = Kept::default();
+    let capture = Capture::default();
     let (log, layer) = Log::start(LogLevel::Debug).expect("a thread");
-    log.apply_to(&settings, NextSink::Custom(Box::new(kept.clone())));
+    log.apply_to(&settings, NextSink::Custom(Box::new(capture.clone())));
     let subscriber = Arc::new(tracing_subscriber::registry().with(layer));
     let (done, all) = mpsc::channel();
     for _ in 0..4 {
@@ -199,5 +199,5 @@ fn many_threads_lose_nothing_while_there_is_room() {
     }
     (0..4).for_each(|_| all.recv().expect("a thread ended"));
     log.shutdown().expect("not stuck");
-    assert_eq!(kept.lines().len(), 2000);
+    assert_eq!(capture.lines().len(), 2000);
 }

@@ -13,69 +13,69 @@ fn modes(synchronous_mode: SyncMode) -> Modes {
 
 fn check(kind: Kind, modes: Modes, body: &Value) -> Result<(Kind, FailoverRequest), (u16, String)> {
     let now = "2030-01-01T00:00:00Z".parse().unwrap();
-    let asked = Asked::read(body.as_object().unwrap());
-    asked.check(kind, modes, now).map_err(|(status, problem)| (status.as_u16(), problem))
+    let body_fields = RequestBody::read(body.as_object().unwrap());
+    body_fields.check(kind, modes, now).map_err(|(status, problem)| (status.as_u16(), problem))
 }
 
 /// Must hold: R6-1
 #[test]
-fn the_first_failing_check_answers() {
-    let free = Modes::default();
+fn first_failing_check_determines_the_response() {
+    let unpaused = Modes::default();
     let (switchover, failover) = (Kind::Switchover, Kind::Failover);
     let only_to = "Failover could be performed only to a specific candidate";
     let only_from = "Switchover could be performed only from a specific leader";
     let unparsable = "Unable to parse scheduled timestamp. It should be in an unambiguous format, e.g. ISO 8601";
     for (kind, modes, body, status, text) in [
-        (failover, free, json!({"foo": "bar"}), 400, only_to),
-        (failover, free, json!({"leader": "a", "scheduled_at": "x"}), 400, only_to),
-        (failover, free, json!({"candidate": ""}), 400, only_to),
-        (switchover, free, json!({"candidate": "b"}), 400, only_from),
+        (failover, unpaused, json!({"foo": "bar"}), 400, only_to),
+        (failover, unpaused, json!({"leader": "a", "scheduled_at": "x"}), 400, only_to),
+        (failover, unpaused, json!({"candidate": ""}), 400, only_to),
+        (switchover, unpaused, json!({"candidate": "b"}), 400, only_from),
         (switchover, PAUSED, json!({"leader": null}), 400, only_from),
         (failover, PAUSED, json!({"candidate": "b", "scheduled_at": "x"}), 400, "Failover can't be scheduled"),
         (switchover, PAUSED, json!({"leader": "a", "scheduled_at": "x"}), 400, "Can't schedule switchover in the paused state"),
-        (switchover, free, json!({"leader": "a", "scheduled_at": "x"}), 422, unparsable),
-        (switchover, free, json!({"leader": "a", "scheduled_at": 5}), 422, unparsable),
+        (switchover, unpaused, json!({"leader": "a", "scheduled_at": "x"}), 422, unparsable),
+        (switchover, unpaused, json!({"leader": "a", "scheduled_at": 5}), 422, unparsable),
         (
             switchover,
-            free,
+            unpaused,
             json!({"leader": "a", "scheduled_at": "2031-01-01T00:00"}),
             400,
             "Timezone information is mandatory for the scheduled switchover",
         ),
         (
             switchover,
-            free,
+            unpaused,
             json!({"leader": "a", "candidate": "a", "scheduled_at": "2029-12-31T23:59:59Z"}),
             422,
             "Cannot schedule switchover in the past",
         ),
         (switchover, PAUSED, json!({"leader": "a"}), 400, "Switchover is possible only to a specific candidate in a paused state"),
-        (switchover, free, json!({"leader": "a", "member": "a"}), 400, "Switchover target and source are the same"),
-        (failover, free, json!({"leader": "a", "candidate": "a"}), 400, "Switchover target and source are the same"),
+        (switchover, unpaused, json!({"leader": "a", "member": "a"}), 400, "Switchover target and source are the same"),
+        (failover, unpaused, json!({"leader": "a", "candidate": "a"}), 400, "Switchover target and source are the same"),
     ] {
         assert_eq!(check(kind, modes, &body), Err((status, text.to_owned())), "{body}");
     }
 }
 
 #[test]
-fn good_requests_become_the_key() {
+fn valid_requests_convert_to_failover_key_contents() {
     let request = |leader: Option<&str>, candidate: Option<&str>| FailoverRequest {
         leader: leader.map(MemberName::from),
         candidate: candidate.map(MemberName::from),
         scheduled_at: None,
     };
-    let free = Modes::default();
-    assert_eq!(check(Kind::Switchover, free, &json!({"leader": "a"})), Ok((Kind::Switchover, request(Some("a"), None))));
+    let unpaused = Modes::default();
+    assert_eq!(check(Kind::Switchover, unpaused, &json!({"leader": "a"})), Ok((Kind::Switchover, request(Some("a"), None))));
     assert_eq!(
         check(Kind::Switchover, PAUSED, &json!({"leader": "a", "member": "b"})),
         Ok((Kind::Switchover, request(Some("a"), Some("b"))))
     );
     assert_eq!(check(Kind::Failover, PAUSED, &json!({"candidate": "b", "member": "c"})), Ok((Kind::Failover, request(None, Some("b")))));
     assert_eq!(
-        check(Kind::Failover, free, &json!({"candidate": "b", "leader": "a"})),
+        check(Kind::Failover, unpaused, &json!({"candidate": "b", "leader": "a"})),
         Ok((Kind::Switchover, request(Some("a"), Some("b"))))
     );
-    let (_, later) = check(Kind::Switchover, free, &json!({"leader": "a", "scheduled_at": "2030-01-01T00:00:01Z"})).unwrap();
+    let (_, later) = check(Kind::Switchover, unpaused, &json!({"leader": "a", "scheduled_at": "2030-01-01T00:00:01Z"})).unwrap();
     assert_eq!(later.scheduled_at.unwrap().to_string(), "2030-01-01T00:00:01+00:00");
 }
 
@@ -84,7 +84,7 @@ fn member(name: &str, api_url: Option<&str>) -> Member {
     Member { name: name.into(), revision: Revision::from(1_u64), handle: None, record }
 }
 
-/// `a` leads, `b` is in the synchronous state, `c` has no URL.
+/// Returns a view in which `a` is the leader, `b` is listed in the sync key, and `c` has no API URL.
 fn view() -> ClusterView {
     let record = SyncRecord { leader: Some("a".into()), standbys: vec!["b".into()], quorum: 0 };
     ClusterView {
@@ -95,7 +95,7 @@ fn view() -> ClusterView {
     }
 }
 
-fn found(view: &ClusterView, mode: SyncMode, kind: Kind, leader: &str, candidate: &str) -> Result<String, String> {
+fn candidate_names(view: &ClusterView, mode: SyncMode, kind: Kind, leader: &str, candidate: &str) -> Result<String, String> {
     let name = |text: &str| Some(text).filter(|text| !text.is_empty()).map(MemberName::from);
     let request = FailoverRequest { leader: name(leader), candidate: name(candidate), scheduled_at: None };
     candidates(view, modes(mode), kind, &request)
@@ -104,7 +104,7 @@ fn found(view: &ClusterView, mode: SyncMode, kind: Kind, leader: &str, candidate
 
 /// Must hold: R6-1
 #[test]
-fn candidates_by_mode() {
+fn candidates_depend_on_synchronous_mode() {
     use Kind::{Failover, Switchover};
     use SyncMode::{Off, On, Quorum};
     let mut view = view();
@@ -125,7 +125,7 @@ fn candidates_by_mode() {
         (Quorum, Switchover, "a", "c", Ok("c")),
         (Quorum, Switchover, "a", "", Ok("b")),
     ] {
-        let outcome = found(&view, mode, kind, leader, candidate);
+        let outcome = candidate_names(&view, mode, kind, leader, candidate);
         let expected = expected.map(str::to_owned).map_err(str::to_owned);
         assert_eq!(outcome, expected, "{mode:?} {kind:?} {leader} {candidate}");
     }
@@ -133,20 +133,20 @@ fn candidates_by_mode() {
 
 /// Must hold: R6-1
 #[test]
-fn without_anybody_to_take_over_it_is_not_possible() {
-    let lonely = ClusterView { members: vec![member("a", Some("http://a/patroni")), member("c", None)], ..view() };
+fn switchover_without_candidates_is_rejected() {
+    let no_candidates = ClusterView { members: vec![member("a", Some("http://a/patroni")), member("c", None)], ..view() };
     let none = "switchover is not possible: cluster does not have members except leader";
-    assert_eq!(found(&lonely, SyncMode::Off, Kind::Switchover, "a", ""), Err(none.to_owned()));
+    assert_eq!(candidate_names(&no_candidates, SyncMode::Off, Kind::Switchover, "a", ""), Err(none.to_owned()));
     let none = "switchover is not possible: can not find sync_standby";
-    assert_eq!(found(&lonely, SyncMode::On, Kind::Switchover, "a", ""), Err(none.to_owned()));
+    assert_eq!(candidate_names(&no_candidates, SyncMode::On, Kind::Switchover, "a", ""), Err(none.to_owned()));
     let leaderless = ClusterView { leader: None, ..view() };
-    assert_eq!(found(&leaderless, SyncMode::Off, Kind::Switchover, "a", "b"), Err("leader name does not match".to_owned()));
-    assert_eq!(found(&leaderless, SyncMode::Off, Kind::Failover, "", "c"), Ok("c".to_owned()));
+    assert_eq!(candidate_names(&leaderless, SyncMode::Off, Kind::Switchover, "a", "b"), Err("leader name does not match".to_owned()));
+    assert_eq!(candidate_names(&leaderless, SyncMode::Off, Kind::Failover, "", "c"), Ok("c".to_owned()));
 }
 
 /// Must hold: R6-1
 #[test]
-fn outcomes_in_words() {
+fn each_outcome_has_its_status_and_message() {
     let (b, c) = (MemberName::from("b"), MemberName::from("c"));
     let led = Outcome::Led(b.clone());
     for (outcome, kind, candidate, status, text) in [

@@ -14,13 +14,13 @@ use crate::rest::app::App;
 /// The polling interval, and how long the store may still return data from before the write.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// How long the response to a failed request waits for the engine.
-const NEXT_CYCLE: Duration = Duration::from_secs(3);
+/// How long the response to a failed request waits for the engine's next cycle.
+const NEXT_CYCLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The outcome of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// This member leads now.
+    /// This member has become the leader.
     Led(MemberName),
     /// The request is gone and the leader has not changed.
     Failed,
@@ -31,24 +31,24 @@ pub(super) enum Outcome {
 /// The state of a request in one view.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Observation {
-    /// Another member leads.
-    Led(MemberName),
-    /// The request is there, or the election is still open.
+    /// Another member is the leader.
+    NewLeader(MemberName),
+    /// The failover key still exists, or there is no leader yet.
     Pending,
-    /// The request is gone and the same member leads.
+    /// The request is gone and the leader has not changed.
     Gone,
 }
 
 /// Classifies `view`. `before` was the leader when the request was made.
-fn look(view: &ClusterView, before: Option<&MemberName>) -> Observation {
+fn classify(view: &ClusterView, before: Option<&MemberName>) -> Observation {
     match view.leader_name() {
-        Some(leader) if Some(leader) != before => Observation::Led(leader.clone()),
+        Some(leader) if Some(leader) != before => Observation::NewLeader(leader.clone()),
         Some(_) if view.failover.is_none() => Observation::Gone,
         _ => Observation::Pending,
     }
 }
 
-/// Waits until a member other than `before` leads, `before` leads without the request, or the wait times out.
+/// Waits until a member other than `before` is the leader, the request is gone while `before` is still the leader, or the wait times out.
 /// Cancel safe: it only reads.
 pub(super) async fn until_done(app: &App, before: Option<MemberName>, candidate: Option<&MemberName>) -> Outcome {
     let loop_wait = app.handle.snapshot().settings.global.loop_wait;
@@ -64,8 +64,8 @@ pub(super) async fn until_done(app: &App, before: Option<MemberName>, candidate:
         if changed {
             let snapshot = snapshots.borrow_and_update().clone();
             let view = snapshot.view.as_ref().filter(|_| snapshot.view_loaded_at.is_some_and(|at| at > written_at));
-            match view.map(|view| look(view, before.as_ref())) {
-                Some(Observation::Led(by)) => return Outcome::Led(by),
+            match view.map(|view| classify(view, before.as_ref())) {
+                Some(Observation::NewLeader(by)) => return Outcome::Led(by),
                 Some(Observation::Pending) => seen = true,
                 // Read the store again: that view may predate the write.
                 Some(Observation::Gone) if seen => next_load = Instant::now(),
@@ -85,13 +85,13 @@ pub(super) async fn until_done(app: &App, before: Option<MemberName>, candidate:
         }
         next_load = Instant::now() + PERIOD;
         match app.handle.load_view(Deadline::at(end.min(next_load + PERIOD))).await {
-            Ok(view) => match look(&view, before.as_ref()) {
-                Observation::Led(by) => return Outcome::Led(by),
+            Ok(view) => match classify(&view, before.as_ref()) {
+                Observation::NewLeader(by) => return Outcome::Led(by),
                 Observation::Pending => seen = true,
                 Observation::Gone if seen || started.elapsed() >= PERIOD => {
                     if before.as_ref() == Some(&app.handle.me) {
                         // A cycle that refuses a request clears the key before it publishes the reason.
-                        let _ = tokio::time::timeout(NEXT_CYCLE, app.next_load()).await;
+                        let _ = tokio::time::timeout(NEXT_CYCLE_TIMEOUT, app.next_load()).await;
                     }
                     return Outcome::Failed;
                 }
@@ -119,21 +119,21 @@ mod tests {
     }
 
     #[test]
-    fn somebody_else_leading_is_what_counts() {
+    fn only_a_different_leader_completes_the_request() {
         let (a, b) = (MemberName::from("a"), MemberName::from("b"));
         for pending in [false, true] {
-            assert_eq!(look(&view(Some("b"), pending), Some(&a)), Observation::Led(b.clone()));
-            assert_eq!(look(&view(Some("b"), pending), None), Observation::Led(b.clone()));
+            assert_eq!(classify(&view(Some("b"), pending), Some(&a)), Observation::NewLeader(b.clone()));
+            assert_eq!(classify(&view(Some("b"), pending), None), Observation::NewLeader(b.clone()));
         }
         for leader in [Some("a"), None] {
-            assert_eq!(look(&view(leader, true), Some(&a)), Observation::Pending);
+            assert_eq!(classify(&view(leader, true), Some(&a)), Observation::Pending);
         }
     }
 
     #[test]
-    fn a_vanished_request_has_not_failed_while_the_lock_is_free() {
+    fn removed_request_stays_pending_while_lock_is_free() {
         let a = MemberName::from("a");
-        assert_eq!(look(&view(None, false), Some(&a)), Observation::Pending);
-        assert_eq!(look(&view(Some("a"), false), Some(&a)), Observation::Gone);
+        assert_eq!(classify(&view(None, false), Some(&a)), Observation::Pending);
+        assert_eq!(classify(&view(Some("a"), false), Some(&a)), Observation::Gone);
     }
 }
