@@ -302,7 +302,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_formats_render_without_panic(format in "(%|%\\(|message|\\)|[-0-9.sd a-z]|\\PC){0,20}", date in "(%|[A-Za-z%]|\\PC){0,8}") {
+        fn rendering_never_panics(format in "(%|%\\(|message|\\)|[-0-9.sd a-z]|\\PC){0,20}", date in "(%|[A-Za-z%]|\\PC){0,8}") {
             let settings = LogSettings { dateformat: Some(date), ..plain(&format!("%(asctime)s{format}")) };
             let _ = render(&settings, &record());
         }

@@ -130,7 +130,7 @@ mod tests {
             ("patroni.postgresql", "start_begun ask_status stop_server write_small_record"),
             ("patroni.postgresql.bootstrap", "run_initdb copy_from"),
             ("patroni.postgresql.cancellable", "terminate"),
-            ("patroni.postgresql.config", "binary keep_original_conf emit adopt_settings"),
+            ("patroni.postgresql.config", "binary keep_original_conf emit plan_without_comparison"),
             ("patroni.postgresql.connection", "is_connection_problem"),
             ("patroni.postgresql.postmaster", "left_on"),
             ("patroni.postgresql.rewind", "running_position configured_value rewind_to recover_in_single_user_mode"),
