@@ -35,20 +35,20 @@ pub use crate::types::wal::{ArchiveProgress, ArchiveReport, ArchiveWork, MISSING
 
 /// The local PostgreSQL: the sole owner of the data directory and the postmaster.
 ///
-/// The caller decides which operation to run. An operation that takes a [`Cancel`] returns soon after cancellation, with its child
-/// processes gone.
+/// The caller decides which operation to run. An operation that takes a [`Cancel`] returns soon after cancellation, once its child
+/// processes have exited.
 #[async_trait]
 pub trait Postgres: Send + Sync + fmt::Debug {
     // ---- observation ---------------------------------------------------------------------------------------------
 
-    /// The cached state and role.
+    /// Returns the cached state and role.
     fn local(&self) -> LocalState;
 
     /// Subscribes to changes of state and role.
     fn subscribe(&self) -> watch::Receiver<LocalState>;
 
-    /// Completes when the current postmaster exits, or immediately if none is running. It must be prompt, because this is how a crash wakes
-    /// the loop.
+    /// Completes when the current postmaster exits, or immediately if none is running. It must complete promptly, because the HA loop
+    /// relies on it to detect a crash.
     async fn postmaster_ended(&self);
 
     /// At agent start: adopts a running postmaster, if any, and sets state and role accordingly. Returns `false` if the server's current
@@ -59,16 +59,16 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// could not be read. In the starting state it also detects a finished start, enters `running` and runs the pending callback.
     async fn observe(&self, with_slots: bool, deadline: Deadline) -> ServerObservation;
 
-    /// The status for REST responses, at most `max_age` old. Concurrent callers share one query.
+    /// Returns the status for REST responses, at most `max_age` old. Concurrent callers share one query.
     async fn report(&self, max_age: Duration, deadline: Deadline) -> Arc<StatusReport>;
 
-    /// One round of health probes; `None` if no postmaster runs. A probe that has not ended by the deadline is reported as
-    /// silent, and must not be started a second time while it runs. The default finds no fault in a running server.
+    /// Runs one round of health probes. Returns `None` if no postmaster runs. A probe that has not ended by the deadline is reported as
+    /// `Silent` (timed out), and must not be started a second time while it runs. The default finds no fault in a running server.
     async fn probe(&self, _deadline: Deadline) -> Option<Probes> {
         (self.local().state == ServerState::Running && self.local().role != Role::Promoted).then(Probes::default)
     }
 
-    /// Like [`probe`](Self::probe), for a healthy server on which the engine runs no task. The counters of progress may keep their last
+    /// Like [`probe`](Self::probe), for a healthy server on which the engine runs no task. The progress counters may keep their last
     /// values as long as every probe passes.
     async fn probe_routinely(&self, deadline: Deadline) -> Option<Probes> {
         self.probe(deadline).await
@@ -80,23 +80,23 @@ pub trait Postgres: Send + Sync + fmt::Debug {
         Diagnosis::default()
     }
 
-    /// The TLS files that the running server is configured with. `None` if it cannot be queried. The default has no files.
+    /// Returns the TLS files that the running server is configured with, or `None` if it cannot be queried. The default returns no files.
     async fn tls_files(&self, _deadline: Deadline) -> Option<TlsFiles> {
         Some(TlsFiles::default())
     }
 
-    /// Finds out whether this server would start, could be promoted, and would serve its clients. Changes nothing, and runs no configured
+    /// Checks whether this server would start, could be promoted, and would serve its clients. Changes nothing, and runs no configured
     /// command. The default reports that nothing was checked.
     async fn preflight(&self, _deadline: Deadline) -> Preflight {
         Preflight::unsupported()
     }
 
-    /// The same for `settings` that are not in effect: the values that would be rejected, and the programs that are missing.
+    /// Runs a preflight check of `settings` that are not in effect. Reports the values that would be rejected, and missing programs.
     async fn preview_settings(&self, _settings: Arc<EffectiveSettings>, _deadline: Deadline) -> Preflight {
         Preflight::unsupported()
     }
 
-    /// The configured values that are not installed because the server rejects them.
+    /// Returns the configured values that are not installed because the server rejects them.
     fn rejected_settings(&self) -> Vec<Rejection> {
         Vec::new()
     }
@@ -104,23 +104,23 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Reads the control file.
     async fn control_data(&self, deadline: Deadline) -> Result<ControlData, OperationFailed>;
 
-    /// The local history file of `timeline`, and when it was written.
+    /// Returns the local history file of `timeline`, and the time at which it was written.
     async fn history_file(&self, timeline: Timeline) -> Option<(Vec<HistoryLine>, jiff::Zoned)>;
 
-    /// The local timeline, read over the replication protocol.
+    /// Reads the local timeline over the replication protocol.
     async fn own_timeline(&self, deadline: Deadline) -> Option<Timeline>;
 
     /// Whether `pg_rewind` can work here: the program exists, and the control file shows `wal_log_hints` or checksums. Cached by file
     /// identity. Ignores `use_pg_rewind`.
     async fn can_rewind(&self) -> bool;
 
-    /// Compares histories with `leader`.
+    /// Compares the local timeline history with that of `leader`.
     async fn observe_divergence(&self, leader: &Upstream, deadline: Deadline) -> Result<DivergenceFacts, Inconclusive>;
 
-    /// What would have to change so that the server follows `plan`.
+    /// Returns the changes that are needed for the server to follow `plan`.
     async fn recovery_diff(&self, plan: &FollowPlan, deadline: Deadline) -> RecoveryDiff;
 
-    /// The WAL position and timeline of `leader`, or `None` if it does not respond or accepts no writes.
+    /// Returns the timeline and WAL position of `leader`, or `None` if it does not respond or accepts no writes.
     async fn position_of(&self, leader: &Upstream, deadline: Deadline) -> Option<(Timeline, Lsn)>;
 
     /// Whether this member's slot exists on `upstream`, so that a standby does not start too early.
@@ -131,13 +131,13 @@ pub trait Postgres: Send + Sync + fmt::Debug {
         false
     }
 
-    /// Where the WAL that this server has without a hole up to `position` begins. The default is unknown.
+    /// Returns the start of the local WAL that is contiguous up to `position`. The default returns `None` (unknown).
     async fn oldest_wal(&self, _position: Lsn) -> Option<Lsn> {
         None
     }
 
-    /// The segment with the WAL after `position`, if neither `upstream` nor the archive has it and this standby has not diverged. Without
-    /// a position, the server is a clone that is not consistent yet. The default finds none.
+    /// Returns the segment with the WAL after `position`, if neither `upstream` nor the archive has it and this standby has not diverged.
+    /// `position` is `None` for a clone that is not consistent yet. The default finds no missing segment.
     async fn missing_segment(
         &self,
         _upstream: &Upstream,
@@ -161,7 +161,7 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Runs the callback for `event` in the background.
     fn call(&self, event: CallbackEvent);
 
-    /// The configured values that are not installed, because the server would fail with them. Does not wait. The default is none.
+    /// Returns the configured values that are not installed because the server would fail with them. Never waits. The default returns none.
     fn withheld_settings(&self) -> Vec<Rejection> {
         Vec::new()
     }
@@ -172,7 +172,7 @@ pub trait Postgres: Send + Sync + fmt::Debug {
 
     // ---- running ---------------------------------------------------------------------------------------------------
 
-    /// Starts the server in `role` with the recovery settings as they are. `timeout` overrides `pg_ctl_timeout`.
+    /// Starts the server in `role` with its current recovery settings. `timeout` overrides `pg_ctl_timeout`.
     async fn start(&self, role: Role, timeout: Option<Duration>, cancel: &Cancel) -> StartOutcome;
 
     /// Starts the server as primary (no recovery settings), after a crash.
@@ -187,33 +187,34 @@ pub trait Postgres: Send + Sync + fmt::Debug {
         self.stop(request, events).await
     }
 
-    /// During [`Postgres::flush_and_stop`], once the sessions have ended: a flushed position that no commit follows. The default is unknown.
+    /// Returns a flushed WAL position after which there is no commit. It is known during [`Postgres::flush_and_stop`], once the sessions
+    /// have ended. The default returns `None` (unknown).
     async fn end_of_commits(&self) -> Option<Lsn> {
         None
     }
 
-    /// A number that changes while the checkpointer works, also during a shutdown. It is about the number of bytes that the process has
-    /// written. The default is unknown.
+    /// Returns a counter that changes while the checkpointer works, including during a shutdown. It approximates the number of bytes that
+    /// the process has written. The default returns `None` (unknown).
     async fn checkpoint_progress(&self) -> Option<u64> {
         None
     }
 
-    /// What the archiver and the WAL senders of the running server have left to do. The default is unknown.
+    /// Returns the remaining work of the running server's archiver and WAL senders. The default returns `None` (unknown).
     async fn backlog(&self, _deadline: Deadline) -> Option<Backlog> {
         None
     }
 
-    /// What the shutdown in progress has left to do. `None`, the default, if there is none or it is unknown.
+    /// Returns the remaining work of the shutdown in progress. Returns `None`, the default, if there is no shutdown or its work is unknown.
     async fn shutdown_work(&self) -> Option<ShutdownWork> {
         None
     }
 
-    /// The WAL senders for which a fast shutdown is waiting now. The default finds none.
+    /// Returns the WAL senders for which a fast shutdown is currently waiting. The default returns none.
     async fn blocking_wal_senders(&self) -> Vec<WalSender> {
         Vec::new()
     }
 
-    /// Terminates one of them.
+    /// Terminates a WAL sender that blocks a fast shutdown.
     async fn end_wal_sender(&self, _pid: i32) {}
 
     /// Kills a server that may be hung. Returns `true` once none of its processes can acknowledge a commit. A process that is
@@ -226,7 +227,7 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// can commit, and must work without a runtime. The default does nothing, which leaves the server to the lease guard and the watchdog.
     fn halt(&self) {}
 
-    /// Kills backends that have outlived their postmaster. Returns `true` if no server process of the data directory is left.
+    /// Kills backends that have outlived their postmaster. Returns `true` if no server process of the data directory remains.
     /// Leaves a running postmaster alone and returns `false`.
     async fn kill_orphans(&self, deadline: Deadline) -> bool {
         !self.observe(false, deadline).await.postmaster.is_running()
@@ -241,33 +242,33 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Stops and starts the server, keeping role and recovery settings.
     async fn restart(&self, timeout: Duration, cancel: &Cancel) -> StartOutcome;
 
-    /// The same after [`Postgres::flush_buffers`], without another checkpoint. The default runs one nevertheless.
+    /// Like `restart`, but skips the checkpoint because [`Postgres::flush_buffers`] has just run. The default still runs the checkpoint.
     async fn restart_flushed(&self, timeout: Duration, cancel: &Cancel) -> StartOutcome {
         self.restart(timeout, cancel).await
     }
 
-    /// Writes recovery settings for `plan` and makes the server follow them: reload if it runs and that suffices
-    /// (`reload_only`), restart if it runs, start otherwise.
+    /// Writes recovery settings for `plan` and applies them. A running server is reloaded if that suffices (`reload_only`), and restarted
+    /// otherwise. A stopped server is started.
     async fn follow(&self, plan: &FollowPlan, reload_only: bool, timeout: Option<Duration>, cancel: &Cancel) -> StartOutcome;
 
-    /// Runs `pre_promote`. True if there is none or it succeeded.
+    /// Runs `pre_promote`. Returns `true` if it succeeded or is not configured.
     async fn run_pre_promote(&self, cancel: &Cancel) -> bool;
 
     /// Makes the next promotion choose a timeline ID above `taken`. A failure is logged and does not prevent the promotion.
     async fn skip_timelines(&self, taken: Timeline, deadline: Deadline);
 
-    /// Requests the promotion and waits for it, at most `limit`.
+    /// Requests the promotion and waits for it, for at most `limit`.
     async fn promote(&self, limit: Duration, cancel: &Cancel) -> PromoteOutcome;
 
     /// Resumes paused WAL replay (PostgreSQL 14 and later pause after a parameter decrease).
     async fn resume_replay(&self, deadline: Deadline);
 
-    /// Ends the sessions for which WAL replay is waiting now, and returns whether there were any. The default ends none.
+    /// Terminates the sessions that currently block WAL replay, and returns whether there were any. The default terminates none.
     async fn end_replay_conflict(&self, _deadline: Deadline) -> bool {
         false
     }
 
-    /// Runs CHECKPOINT; true if the control file shows the current timeline afterwards.
+    /// Runs CHECKPOINT. Returns whether the control file shows the current timeline afterwards.
     async fn checkpoint(&self, cancel: &Cancel) -> bool;
 
     /// Runs the checkpoint that precedes a planned stop, for at most `limit`, and logs a failure. The default returns `false`, which leaves
@@ -286,36 +287,36 @@ pub trait Postgres: Send + Sync + fmt::Debug {
         self.observe(false, deadline).await.monitor.lsn()
     }
 
-    /// The streaming replication connections of this primary, or `None` if they cannot be read.
+    /// Returns the streaming replication connections of this primary, or `None` if they cannot be read.
     async fn replication_connections(&self, _deadline: Deadline) -> Option<Vec<ReplicationConnection>> {
         None
     }
 
-    /// The slots of this standby that have `failover` but are not synchronized from the primary (PostgreSQL 17 and later).
+    /// Returns the slots of this standby that have `failover` set but are not synchronized from the primary (PostgreSQL 17 and later).
     async fn leftover_failover_slots(&self, _deadline: Deadline) -> Vec<String> {
         Vec::new()
     }
 
-    /// The slots that have `failover` (PostgreSQL 17 and later). No observation lists them.
+    /// Returns the slots that have `failover` set (PostgreSQL 17 and later). Observations do not include them.
     async fn failover_slots(&self, _deadline: Deadline) -> Vec<String> {
         Vec::new()
     }
 
-    /// What [`Postgres::write_store_marker`] last wrote for this data directory.
+    /// Returns the text that [`Postgres::write_store_marker`] last wrote for this data directory.
     async fn read_store_marker(&self) -> Option<String> {
         None
     }
 
-    /// Durably keeps the engine's note about the store with the data, so that the next agent can detect a store rollback.
+    /// Durably writes the store marker to the data directory, so that the next agent can detect a store rollback.
     async fn write_store_marker(&self, _text: String) -> Result<(), OperationFailed> {
         Ok(())
     }
 
-    /// The state of this primary's standbys and synchronous replication, or `None` if it does not respond.
+    /// Returns the state of this primary's standbys and synchronous replication, or `None` if the server does not respond.
     async fn synchronous_replication(&self, deadline: Deadline) -> Option<SyncSample>;
 
-    /// Sets `synchronous_standby_names` to this text, or back to the configured value. Returns once the server has reloaded it. A primary
-    /// also returns its state from after every process has had time to reload.
+    /// Sets `synchronous_standby_names` to `text`, or restores the configured value. Returns once the server has reloaded it. On a primary
+    /// it also returns the replication state, sampled after every process has had time to reload.
     async fn set_synchronous_names(&self, text: Option<&str>, deadline: Deadline) -> Result<Option<SyncSample>, OperationFailed>;
 
     /// Sets `synchronous_standby_names` for the next [`Postgres::start_as_primary`] of a stopped server. The default returns `false`, and
@@ -327,7 +328,7 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Wakes the startup process of a standby (SIGHUP to the postmaster, without `on_reload`).
     async fn nudge(&self);
 
-    /// Ends the WAL receiver of a standby, if there is one. PostgreSQL starts another when it needs WAL.
+    /// Terminates the WAL receiver of a standby, if there is one. PostgreSQL starts another when it needs WAL.
     async fn end_wal_receiver(&self);
 
     // ---- building --------------------------------------------------------------------------------------------------
@@ -353,10 +354,10 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// cancellation stops it, because an interrupted rewind leaves unusable data.
     async fn rewind(&self, source: &Upstream, source_checkpointed: bool, cancel: &Cancel) -> RewindOutcome;
 
-    /// Saves the WAL that the next operation discards outside the data directory. The copy is complete and durable on return.
+    /// Saves the WAL that the next operation discards to a location outside the data directory. The copy is complete and durable on return.
     async fn keep_wal(&self, wal: &WalToKeep, cancel: &Cancel) -> Result<KeptWal, OperationFailed>;
 
-    /// Crash recovery in single-user mode.
+    /// Runs crash recovery in single-user mode.
     async fn single_user_recovery(&self, cancel: &Cancel) -> Result<(), OperationFailed>;
 
     /// Whether WAL is archived: `archive_mode` is on and there is an `archive_command`.
@@ -365,19 +366,19 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Runs `archive_command` for the WAL file with the shutdown checkpoint of a stopped server. The archiver skips incomplete files.
     async fn archive_shutdown_checkpoint(&self, cancel: &Cancel) -> Result<(), OperationFailed>;
 
-    /// Reports how far WAL is archived. If `work` allows it, a primary also archives what its predecessors have not, and a standby clears
-    /// the archive status that it has inherited. `None`, the default, means that the running postmaster needs none of this.
+    /// Reports how far WAL is archived. If `work` allows it, a primary also archives the WAL that earlier primaries left unarchived, and a
+    /// standby clears its inherited archive status. `None`, the default, means that the running postmaster needs no archive maintenance.
     async fn tend_archive(&self, _work: &ArchiveWork, _cancel: &Cancel) -> Result<Option<ArchiveReport>, OperationFailed> {
         Ok(None)
     }
 
-    /// After a primary has shut down with this `checkpoint`: the start of the oldest segment that it has not archived. The default, `None`,
-    /// means unknown.
+    /// Returns the start of the oldest unarchived segment of a primary that has shut down with this `checkpoint`. The default returns
+    /// `None` (unknown).
     async fn first_unarchived(&self, _checkpoint: Lsn) -> Option<Lsn> {
         None
     }
 
-    /// Removes the data directory. Used only to reinitialize or clone, or when a setting asks for it.
+    /// Removes the data directory. Used only to reinitialize or clone, or when a setting requires it.
     async fn remove_data_directory(&self) -> Result<(), OperationFailed>;
 
     /// Renames the data directory to `….failed`.
@@ -388,10 +389,10 @@ pub trait Postgres: Send + Sync + fmt::Debug {
     /// Applies a slot plan. Failures are logged and planned again in the next cycle.
     async fn apply_slots(&self, plan: &SlotPlan, deadline: Deadline) -> Vec<SlotObservation>;
 
-    /// Works on logical slots without a time limit. Cancellation takes effect between two slots. Failures are logged.
+    /// Maintains logical slots, without a time limit. Cancellation takes effect between two slots. Failures are logged.
     ///
-    /// A slot to create replaces one of that name with another database or plugin, if the new one can be created. Before it queries the
-    /// leader, a standby fetches the WAL that its slots lack.
+    /// A new slot replaces an existing slot of the same name with another database or plugin, provided that the new one can be created.
+    /// Before it queries the leader, a standby fetches the WAL that its slots lack.
     async fn tend_logical_slots(&self, work: &LogicalWork, cancel: &Cancel) -> LogicalReport;
 
     /// Reads the state of logical slots on `leader`. Missing and mismatched slots are omitted.
@@ -414,11 +415,11 @@ pub trait Postgres: Send + Sync + fmt::Debug {
 pub struct WatchdogInfo {
     /// The name that the driver reports.
     pub identity: String,
-    /// The version of its firmware; 0 if it has none.
+    /// The firmware version, or 0 if the device has none.
     pub firmware: u32,
     /// Whether its timeout can be set.
     pub can_set_timeout: bool,
-    /// Whether a clean close stops it.
+    /// Whether closing the device cleanly disarms it.
     pub can_be_disabled: bool,
 }
 
@@ -427,19 +428,19 @@ pub struct WatchdogInfo {
 #[error("{0}")]
 pub struct WatchdogError(pub String);
 
-/// A device that resets the machine unless it is fed. At most one is open.
+/// A device that resets the machine unless it is fed with keepalives. At most one device is open.
 ///
 /// The caller decides the timeout and when to feed it. A device that is not closed by [`Watchdog::close`] stays armed and fires after the
 /// process dies.
 #[async_trait]
 pub trait Watchdog: Send + Sync + fmt::Debug {
-    /// Opens the device that `settings` name; from now on it must be fed.
+    /// Opens the device that `settings` specify. From then on it must be fed.
     async fn open(&self, settings: &WatchdogSettings) -> Result<WatchdogInfo, WatchdogError>;
 
     /// Sets the timeout, in seconds.
     async fn set_timeout(&self, seconds: i64) -> Result<(), WatchdogError>;
 
-    /// The timeout that the device has, in seconds.
+    /// Returns the device's timeout, in seconds.
     async fn timeout(&self) -> Result<i64, WatchdogError>;
 
     /// Feeds the device, unless `not_after` has passed by then. Returns whether it was fed.
@@ -448,7 +449,7 @@ pub trait Watchdog: Send + Sync + fmt::Debug {
     /// Disarms the device, if it supports that, and closes it.
     async fn close(&self) -> Result<(), WatchdogError>;
 
-    /// Whether the device that `settings` name exists and may be opened.
+    /// Whether the device that `settings` specify exists and may be opened.
     async fn is_usable(&self, settings: &WatchdogSettings) -> bool;
 }
 
@@ -467,7 +468,7 @@ pub trait LeaseGuard: Send + Sync + fmt::Debug {
     /// with the next call.
     fn hold(&self, hold: Option<Hold>);
 
-    /// The stop deadline that a previous agent on this machine left armed, if any.
+    /// Returns the stop deadline that a previous agent on this machine left armed, if any.
     fn left_by_former_agent(&self) -> Option<Moment>;
 
     /// Whether a hold would be enforced now. Never blocks. Used only for reporting.
@@ -475,7 +476,7 @@ pub trait LeaseGuard: Send + Sync + fmt::Debug {
         true
     }
 
-    /// Keeps this node's failsafe promises for its next agent, until the machine restarts. Returns `false` if that agent may find
+    /// Stores this node's failsafe promises for its next agent, until the machine restarts. Returns `false` if that agent may find
     /// an earlier record instead, or if records are not supported. Never blocks.
     ///
     /// Without a record, an agent assumes for one `ttl` after its start that its predecessor has made a promise.
@@ -483,7 +484,7 @@ pub trait LeaseGuard: Send + Sync + fmt::Debug {
         false
     }
 
-    /// What an agent of this node has last passed to [`LeaseGuard::record_promises`]. Never blocks.
+    /// Returns the record that an agent of this node last passed to [`LeaseGuard::record_promises`]. Never blocks.
     fn recorded_promises(&self) -> Option<Vec<u8>> {
         None
     }
@@ -512,31 +513,32 @@ pub trait Peers: Send + Sync + fmt::Debug {
     /// arrival.
     async fn poll(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<(MemberName, PeerAnswer)>;
 
-    /// Like [`poll`](Self::poll), with the [standing](crate::EngineHandle::standing) of each member that sends one. The default reads it
-    /// from the tags, which carry neither the reason for a bar nor the branch point of a fork.
+    /// Like [`poll`](Self::poll), with the [standing](crate::EngineHandle::standing) (election status) of each member that sends one. The
+    /// default reads it from the tags, which carry neither the reason why a member is ineligible nor the point where its history forks.
     async fn reports(&self, targets: &[PeerTarget], deadline: Deadline) -> Vec<PeerReport> {
         self.poll(targets, deadline).await.into_iter().map(Into::into).collect()
     }
 
-    /// The current health verdicts of those `targets` that report one. A failed leader hands over only to a healthy member. The default
-    /// returns `None`, for "unsupported": any eligible member then suffices.
+    /// Returns the current health levels of those `targets` that report one. A failed leader hands over only to a healthy member. The
+    /// default returns `None`, for "unsupported": any eligible member then suffices.
     async fn health(&self, _targets: &[PeerTarget], _deadline: Deadline) -> Option<BTreeMap<MemberName, Level>> {
         None
     }
 
-    /// Sends `POST <api_url>/failsafe` to all targets concurrently. Succeeds only if all of them acknowledge, and returns the WAL positions
-    /// that they reported. An unreachable target is retried once within the deadline. A rejection ends the call immediately.
+    /// Runs the failsafe check: sends `POST <api_url>/failsafe` to all targets concurrently. Succeeds only if all of them acknowledge, and
+    /// returns the WAL positions that they reported. An unreachable target is retried once within the deadline. A rejection ends the call
+    /// immediately.
     async fn ask_for_word(&self, targets: &[PeerTarget], call: &FailsafeCall, deadline: Deadline) -> Option<BTreeMap<MemberName, Lsn>>;
 
     /// Receives the members after each read of the store. An implementation can resolve their host names in the background, before a call
     /// needs them. It must not block.
     fn expect(&self, _members: &[dcs_core::model::Member]) {}
 
-    /// Whether anything answers `GET /liveness` at `api_url`, with any status.
+    /// Whether `GET /liveness` at `api_url` gets a response, with any status.
     async fn is_alive(&self, api_url: &str, deadline: Deadline) -> bool;
 
-    /// The duplicate name check: whether an agent with the name of `target`, in the cluster with this scope and system identifier, runs
-    /// at its URL. Another program or member may have received that address. The default takes any response for that agent's.
+    /// Whether an agent with the name of `target`, in the cluster with this scope and system identifier, runs at the target's URL. This is
+    /// the duplicate name check. Another program or member may have taken over that address. The default treats any response as a match.
     async fn is_running(&self, target: &PeerTarget, _scope: &str, _system_id: Option<&str>, deadline: Deadline) -> bool {
         self.is_alive(&target.api_url, deadline).await
     }

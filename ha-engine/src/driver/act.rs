@@ -34,7 +34,7 @@ impl Engine {
         self.sync_monitor.watch_for(sync_watch);
         let owner = self.store.view.as_ref().and_then(|view| view.leader_name().map(ToString::to_string));
         tracing::info!("Lock owner: {}; I am {}", owner.as_deref().unwrap_or("None"), self.me);
-        // Start the task before publishing the member key, so that the key reports it. Earlier commands still run first.
+        // Start the task before publishing the member key, so that the key reports it. All other commands run before the task.
         let (first, last): (Vec<Command>, Vec<Command>) =
             commands.into_iter().partition(|command| !matches!(command, Command::TouchMember));
         let demotes = first.iter().any(|command| matches!(command, Command::Demote(_) | Command::Kill));
@@ -52,12 +52,12 @@ impl Engine {
                 tracing::warn!("skipping a write to the store: the lease of this cycle has expired");
                 continue;
             }
-            self.carry_out(command, obs).await;
+            self.execute_command(command, obs).await;
         }
         self.tasks.workers.begin(&self.postgres, chores);
         let became_primary = matches!(self.postgres.local().role, Role::Primary | Role::Promoted);
         if cancels_promotion && !demotes && became_primary && !self.is_paused() {
-            // The request had been sent before the promotion could be cancelled.
+            // The promotion request reached the server before the task was cancelled.
             self.demote(DemoteKind::ImmediateNoLock, obs).await;
         }
         if let Some(task) = task {
@@ -76,7 +76,7 @@ impl Engine {
         self.save_store_marker(&obs.server).await;
     }
 
-    async fn carry_out(&mut self, command: Command, obs: &Observation) {
+    async fn execute_command(&mut self, command: Command, obs: &Observation) {
         let (dcs, postgres) = (Arc::clone(&self.dcs), Arc::clone(&self.postgres));
         match command {
             Command::Log(severity, text) => log(severity, &text),
@@ -89,7 +89,7 @@ impl Engine {
                 self.touch_member().await;
             }
             Command::ForceRestart => {
-                // This cause makes no request of the loop.
+                // A step-down with this cause sends no requests to the loop, so one `next` completes it.
                 let mut running = self.executor().begin(Cause::InterruptRestart.into());
                 self.renewing(running.next()).await;
             }
@@ -135,9 +135,11 @@ impl Engine {
             Command::ResumeReplay => self.postgres.resume_replay(self.short_write()).await,
             Command::FollowByReload(plan) => {
                 // Abandon a slow attempt: the next cycle compares the settings again.
-                let patience = self.deadline_before_renewal(self.clock.now());
-                if let Err(late) = patience.bound("follow another node", self.postgres.follow(&plan, true, None, &Cancel::never())).await {
-                    tracing::warn!("{late}; trying again in the next cycle");
+                let deadline = self.deadline_before_renewal(self.clock.now());
+                if let Err(timed_out) =
+                    deadline.bound("follow another node", self.postgres.follow(&plan, true, None, &Cancel::never())).await
+                {
+                    tracing::warn!("{timed_out}; trying again in the next cycle");
                 }
             }
             Command::MaintainSlots(plan) => {
@@ -156,13 +158,13 @@ impl Engine {
         }
     }
 
-    /// Members older than 2.1.0 read the leader's position from a key of its own.
+    /// Whether any member is older than Patroni 2.1.0. Such members read the leader's position from a separate key.
     fn has_legacy_member(&self) -> bool {
         let Some(view) = &self.store.view else { return false };
         view.members.iter().filter_map(|member| member.record.version_parts()).any(|version| version.as_slice() < [2, 1, 0].as_slice())
     }
 
-    /// Demotions in the foreground; the graceful one is a task.
+    /// Demotes this node within the cycle. A graceful demotion runs as a background task instead.
     async fn demote(&mut self, kind: DemoteKind, obs: &Observation) {
         tracing::info!("Demoting self ({})", kind.as_str());
         let order = match kind {
@@ -174,13 +176,13 @@ impl Engine {
             tracing::error!("PostgreSQL could not be stopped; keeping the leader key until it is");
             return;
         }
-        // The view behind this decision may not show the current leader, and without the store the leader is unknown.
+        // Reload the view, because the one used for the decision may not show the current leader. Without the store, the leader is unknown.
         let view = match kind {
             DemoteKind::Offline => None,
             _ => self.dcs.load(Deadline::after(self.settings.global.retry_timeout)).await.ok(),
         };
         if view.is_some() && self.state.must_compare(obs.rewind_policy) {
-            // The data may have diverged: the next cycle compares before anything is started on it.
+            // The data may have diverged: the next cycle compares the histories before it starts the server.
             self.schedule.next_run = self.clock.now();
             self.dcs.wake();
             return;
@@ -232,8 +234,8 @@ fn log(severity: Severity, text: &str) {
 }
 
 /// Logs a failed write, which the next cycle retries.
-fn log_failure<T, E: std::error::Error>(what: &str, outcome: Result<T, E>) {
+fn log_failure<T, E: std::error::Error>(action: &str, outcome: Result<T, E>) {
     if let Err(error) = outcome {
-        tracing::error!("could not {what}: {}", dcs_core::chain(&error));
+        tracing::error!("could not {action}: {}", dcs_core::chain(&error));
     }
 }

@@ -18,41 +18,41 @@ use crate::types::observation::{StoreFailed, Upstream};
 use crate::types::server::DivergenceFacts;
 
 /// Timeout for reading the control file or a history file, or for comparing histories.
-const LOOK: std::time::Duration = std::time::Duration::from_secs(10);
+const READ_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// Timeout for writing `synchronous_standby_names` and waiting until the server has reloaded it.
-const SET_NAMES: std::time::Duration = std::time::Duration::from_secs(2);
+const SET_NAMES_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 impl Engine {
     /// Serves all requests of one step: reads concurrently, writes sequentially.
-    pub(super) async fn answer(&mut self, asks: Vec<Ask>) -> Vec<(Ask, Answer)> {
+    pub(super) async fn answer(&mut self, requests: Vec<Ask>) -> Vec<(Ask, Answer)> {
         let (dcs, postgres, peers) = (Arc::clone(&self.dcs), Arc::clone(&self.postgres), Arc::clone(&self.peers));
-        let reads = self.renewing(join_all(asks.iter().map(|ask| read(&*dcs, &*postgres, &*peers, ask)))).await;
-        let mut answers = Vec::new();
-        for (ask, read) in asks.into_iter().zip(reads) {
-            let answer = if let Some(answer) = read { answer } else { self.write(&ask).await };
-            answers.push((ask, answer));
+        let reads = self.renewing(join_all(requests.iter().map(|ask| read(&*dcs, &*postgres, &*peers, ask)))).await;
+        let mut responses = Vec::new();
+        for (ask, read) in requests.into_iter().zip(reads) {
+            let response = if let Some(response) = read { response } else { self.write(&ask).await };
+            responses.push((ask, response));
         }
-        answers
+        responses
     }
 
-    /// A standby leader compares with another cluster, which may be slow to reach. That must not cost it the lock.
-    fn for_a_look_elsewhere(&self, deadline: Deadline) -> Deadline {
+    /// Caps `deadline` at the next renewal. A standby leader compares with a remote cluster, and a slow response must not cost it the lock.
+    fn comparison_deadline(&self, deadline: Deadline) -> Deadline {
         match self.stop_at() {
             Some(_) => deadline.at_most(self.deadline_before_renewal(self.clock.now()).remaining()),
             None => deadline,
         }
     }
 
-    /// Compares the histories. If that fails, records whether `leader` refuses the comparison or is out of reach.
+    /// Compares the local history with that of `leader`. On failure, records whether `leader` refused the comparison or is unreachable.
     async fn compare_with(&mut self, leader: &Upstream) -> Option<DivergenceFacts> {
-        let deadline = self.for_a_look_elsewhere(Deadline::after(LOOK));
+        let deadline = self.comparison_deadline(Deadline::after(READ_TIMEOUT));
         let mut facts = self.postgres.observe_divergence(leader, deadline).await;
-        let probe = self.for_a_look_elsewhere(Deadline::after(PEER));
+        let probe = self.comparison_deadline(Deadline::after(PEER));
         let reachable = facts.is_err() && !leader.remote && self.postgres.accepts_connections(leader, probe).await;
         if reachable && !self.state.was_comparison_refused() {
             // The leader may have come back between the comparison and the probe.
-            facts = self.postgres.observe_divergence(leader, self.for_a_look_elsewhere(Deadline::after(LOOK))).await;
+            facts = self.postgres.observe_divergence(leader, self.comparison_deadline(Deadline::after(READ_TIMEOUT))).await;
         }
         let failure = if reachable { Compared::Refused } else { Compared::Unreachable };
         self.report(Event::Compared(&leader.name, facts.as_ref().map_err(|_| failure)));
@@ -93,19 +93,19 @@ impl Engine {
                 // releases it.
                 self.postgres.note_bootstrap(true).await;
                 let outcome = self.dcs.initialize(InitializeWrite::CreateOnly, "", self.store_deadline()).await;
-                let answer = written("claim the bootstrap", outcome.map(|write| write.is_applied()));
-                if !matches!(answer, Answer::Written(true)) {
+                let response = written("claim the bootstrap", outcome.map(|write| write.is_applied()));
+                if !matches!(response, Answer::Written(true)) {
                     // Also when the owner is unknown: two nodes that both assume ownership would create two clusters.
                     self.postgres.note_bootstrap(false).await;
                 }
-                answer
+                response
             }
             Ask::WriteFailover(request, expected) => {
                 let outcome = self.writing(dcs.set_failover(request, expected.as_ref(), self.short_write())).await;
                 written("write the failover key", outcome.map(|write| write.is_applied()))
             }
             Ask::DeleteSync(expected) => written("clear /sync", self.writing(dcs.delete_sync(expected.as_ref(), self.short_write())).await),
-            Ask::WriteSync(..) if self.has_lease_lapsed() => {
+            Ask::WriteSync(..) if self.has_lease_expired() => {
                 tracing::warn!("not writing the synchronous state: the lease of this cycle has expired");
                 Answer::SyncWritten(SyncWrite::Refused)
             }
@@ -124,10 +124,10 @@ impl Engine {
                 })
             }
             Ask::ClaimData => {
-                let deadline = self.within_lease(Deadline::after(LOOK));
+                let deadline = self.within_lease(Deadline::after(READ_TIMEOUT));
                 let claimed = match self.renewing(deadline.bound("the data directory", postgres.claim_data())).await {
                     Ok(claimed) => claimed.map_err(|error| error.to_string()),
-                    Err(late) => Err(late.to_string()),
+                    Err(timed_out) => Err(timed_out.to_string()),
                 };
                 if let Err(problem) = &claimed {
                     tracing::error!("could not remove the clone marker; the data directory still counts as a fresh copy: {problem}");
@@ -143,15 +143,15 @@ impl Engine {
         }
     }
 
-    /// Whether this cycle has outlasted its lease, as after a suspension of the machine. The lease may have been dropped already.
-    fn has_lease_lapsed(&self) -> bool {
+    /// Whether the lease has expired during this cycle, for example while the machine was suspended. A dropped lease counts as expired.
+    fn has_lease_expired(&self) -> bool {
         let latest = self.state.lease().into_iter().chain(self.store.acquired).max_by_key(|lease| lease.valid_until());
         latest.is_none_or(|lease| !lease.is_valid(self.clock.now()))
     }
 
     /// Sets `synchronous_standby_names`, or restores the configured value.
     async fn set_names(&mut self, text: Option<&str>) -> Answer {
-        let (postgres, deadline) = (Arc::clone(&self.postgres), self.within_lease(Deadline::after(SET_NAMES)));
+        let (postgres, deadline) = (Arc::clone(&self.postgres), self.within_lease(Deadline::after(SET_NAMES_TIMEOUT)));
         let set = self.renewing(postgres.set_synchronous_names(text, deadline)).await.inspect_err(|error| match text {
             Some(text) => tracing::warn!("synchronous_standby_names could not be set to '{text}': {error}"),
             None => tracing::warn!("the configured synchronous_standby_names has not taken effect yet: {error}"),
@@ -159,14 +159,14 @@ impl Engine {
         Answer::NamesSet { done: set.is_ok(), sample: set.unwrap_or_default() }
     }
 
-    /// Arms the watchdog. Its timeout starts now, so a lock that was last refreshed earlier is renewed: it would expire first.
+    /// Arms the watchdog. Its timeout starts now, so an older lease is renewed: otherwise the lock would expire before the watchdog fires.
     async fn arm_watchdog(&mut self) -> bool {
         let may_lead = self.guards.watchdog.activate(self.store_deadline()).await;
         let is_fresh = self.state.lease().is_some_and(|lease| self.guards.watchdog.is_covered_by(lease, self.clock.now()));
         match self.store.view.clone().filter(|view| view.leader_name() == Some(&self.me)) {
             Some(view) if self.guards.watchdog.is_running() && !is_fresh => match self.renew(&view).await {
                 Ok(renewal) => matches!(renewal, Renewal::Renewed(_)),
-                // A running primary is left to the fence and to the rules for a lost store.
+                // The fence and the rules for an unreachable store handle a running primary.
                 Err(StoreFailed) => self.postgres.local().role == Role::Primary,
             },
             _ => may_lead,
@@ -174,14 +174,14 @@ impl Engine {
     }
 }
 
-/// An error counts as "not written".
-fn written(what: &str, outcome: Result<bool, dcs_core::Error>) -> Answer {
-    Answer::Written(outcome.inspect_err(|error| tracing::error!("could not {what}: {}", error.chain())).unwrap_or(false))
+/// Converts the outcome of a write into a response. An error is logged and counts as "not written".
+fn written(action: &str, outcome: Result<bool, dcs_core::Error>) -> Answer {
+    Answer::Written(outcome.inspect_err(|error| tracing::error!("could not {action}: {}", error.chain())).unwrap_or(false))
 }
 
-/// `None` if `ask` changes anything.
+/// Serves a read-only request. Returns `None` if `ask` has side effects.
 async fn read(dcs: &dyn Dcs, postgres: &dyn Postgres, peers: &dyn Peers, ask: &Ask) -> Option<Answer> {
-    let deadline = Deadline::after(LOOK);
+    let deadline = Deadline::after(READ_TIMEOUT);
     Some(match ask {
         Ask::Poll(targets) => Answer::Peers(peers.reports(targets, Deadline::after(PEER)).await),
         Ask::PollWithin(targets, limit) => Answer::Peers(peers.reports(targets, Deadline::after(*limit)).await),
@@ -202,8 +202,8 @@ async fn read(dcs: &dyn Dcs, postgres: &dyn Postgres, peers: &dyn Peers, ask: &A
     })
 }
 
-/// Creates a missing `/sync` empty, and then updates it. A delayed request to create the key succeeds whenever the key has
-/// been deleted again, so it must name no node.
+/// Writes `/sync`. A missing key is first created empty and then updated. A delayed create request succeeds whenever the key has been
+/// deleted again, so that request must not list any node.
 async fn write_sync(dcs: &dyn Dcs, record: &SyncRecord, expected: Option<&Revision>, deadline: Deadline) -> Result<Write, dcs_core::Error> {
     if expected.is_some() {
         return dcs.set_sync(record, expected, deadline).await;

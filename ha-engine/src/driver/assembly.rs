@@ -33,41 +33,41 @@ use crate::types::diagnosis::Fencing;
 use crate::types::wal::WalStatus;
 
 /// Capacity of the command mailbox: more than an operator and a few tools send at once.
-const MAILBOX: usize = 64;
+const MAILBOX_CAPACITY: usize = 64;
 /// Capacity of the task event queue. The task blocks when it is full.
-const TASK_EVENTS: usize = 16;
+const TASK_EVENT_CAPACITY: usize = 16;
 
-/// The way of new settings from the store and the files to the server.
+/// Tracks new settings from the store and the local files until they are applied to the server.
 #[derive(Debug, Default)]
 pub(super) struct Configuration {
-    /// The dynamic configuration behind `settings`, and its revision.
+    /// The dynamic configuration from which `Engine::settings` is derived. `revision` is its revision in the store.
     pub(super) dynamic: Map<String, Value>,
     pub(super) revision: Option<Revision>,
-    /// The document at `revision` could not be used.
+    /// Whether the document at `revision` could not be used.
     pub(super) is_rejected: bool,
-    /// Settings have changed and are not yet applied to the server.
+    /// Whether settings have changed and are not yet applied to the server.
     pub(super) unapplied_settings: bool,
-    /// The dynamic document changed and the cache file has not been written yet.
+    /// Whether the dynamic configuration has changed and is not yet written to the cache file.
     pub(super) unsaved_dynamic: bool,
     /// The cache file write in progress.
     pub(super) saving: Option<JoinHandle<Result<(), SettingsError>>>,
-    /// The server must reload even if nothing changed.
+    /// Whether the server must reload even if nothing changed.
     pub(super) forced_reload: bool,
     /// Pending reload requests.
     pub(super) reloads: Vec<oneshot::Sender<()>>,
     /// The read of the local files in progress.
     pub(super) reading: Option<JoinHandle<Result<bool, SettingsError>>>,
-    /// The requests that wait for that read.
+    /// The reload requests that wait for `reading`.
     pub(super) reloading: Vec<oneshot::Sender<()>>,
     /// Why the last reload failed.
     pub(super) last_reload: watch::Sender<Option<ReloadError>>,
     /// Settings that are being applied in the background.
     pub(super) applying: Option<JoinHandle<bool>>,
-    /// Whether no new settings are on their way to the server. A restart waits for this.
+    /// Whether no new settings are being read or applied. A restart waits until this is true.
     pub(super) settled: watch::Sender<bool>,
-    /// When the withheld settings are tried again.
+    /// When the withheld settings are checked again.
     pub(super) next_trial: Option<Moment>,
-    /// The role whose own settings were last applied.
+    /// The role whose role-specific settings were last applied.
     pub(super) role_applied: Option<&'static str>,
 }
 
@@ -79,13 +79,13 @@ pub(super) struct StoreState {
     pub(super) last_seen: i64,
     /// Why the last request to the store failed.
     pub(super) error: Option<String>,
-    /// The store refused a request in this cycle.
+    /// Whether the store refused a request in this cycle.
     pub(super) refused: bool,
-    /// A renewal in the middle of this cycle has failed.
+    /// Whether a renewal in the middle of this cycle has failed.
     pub(super) renewal_failed: bool,
-    /// A failsafe request in the middle of this cycle has extended the lease.
+    /// Whether a failsafe request in the middle of this cycle has extended the lease.
     pub(super) is_lease_extended: bool,
-    /// The lease of a lock that was acquired in this cycle. The state gets it only with the decision.
+    /// The lease of a lock that was acquired in this cycle. `State` receives it only with the cycle's decision.
     pub(super) acquired: Option<LeaderLease>,
     pub(super) pending_release: Option<PendingRelease>,
     /// The store's rollback count at the last load.
@@ -94,7 +94,7 @@ pub(super) struct StoreState {
     pub(super) saved_marker: Option<Marker>,
 }
 
-/// The work that runs beside the loop.
+/// The work that runs concurrently with the loop.
 #[derive(Debug)]
 pub(super) struct Tasks {
     pub(super) job: Option<RunningJob>,
@@ -110,21 +110,21 @@ pub(super) struct Tasks {
     pub(super) workers: Workers,
 }
 
-/// What keeps a primary and its host from outliving the lease.
+/// The mechanisms that stop a primary, and the host's work on it, before the lease expires.
 #[derive(Debug)]
 pub(super) struct Guards {
     pub(super) fence: Fence,
     pub(super) watchdog: Keeper,
-    /// A watchdog is required and cannot be used.
+    /// Whether a watchdog is required and cannot be used.
     pub(super) watchdog_failed: bool,
     pub(super) exclusion: SharedExclusion,
     pub(super) promises: Recorder,
     pub(super) work: PrimaryWork,
-    /// The end of the last lease, after which `work` is not waited for.
+    /// The end of the last lease. A lock release waits for `work` only until then.
     pub(super) work_until: Moment,
 }
 
-/// What the handles read.
+/// The state that the engine publishes to its handles.
 #[derive(Debug)]
 pub(super) struct Published {
     pub(super) snapshot: watch::Sender<Arc<Snapshot>>,
@@ -134,10 +134,10 @@ pub(super) struct Published {
     pub(super) standing: watch::Sender<Option<Standing>>,
     pub(super) applied_config: watch::Sender<Option<Revision>>,
     pub(super) unapplied_config: watch::Sender<Option<UnappliedConfig>>,
-    /// When the content of the last successful write of the member key was taken.
+    /// When the content of the last successful member key write was collected.
     pub(super) member_key_as_of: watch::Sender<Option<Moment>>,
     pub(super) wal_status: watch::Sender<Arc<WalStatus>>,
-    /// What a planned stop is waiting for.
+    /// A description of the work that a planned stop is waiting for.
     pub(super) preparation: watch::Sender<Option<String>>,
     /// The candidate that a switchover needs as a synchronous standby.
     pub(super) switchover_candidate: watch::Sender<Option<MemberName>>,
@@ -149,7 +149,7 @@ pub(super) struct Published {
     pub(super) timings: Timings,
 }
 
-/// When the loop runs.
+/// The timing of the loop's cycles.
 #[derive(Debug)]
 pub(super) struct Schedule {
     pub(super) started_at: Moment,
@@ -159,13 +159,13 @@ pub(super) struct Schedule {
     pub(super) watch_members: bool,
 }
 
-/// The link to the task of cluster operations.
+/// The state shared with the task that runs cluster operations.
 #[derive(Debug, Default)]
 pub(super) struct Suspension {
     pub(super) gate: watch::Sender<Gate>,
-    /// A cluster operation has suspended the rules.
+    /// Whether a cluster operation has suspended the HA rules.
     pub(super) suspended: bool,
-    /// With this, the task may stop the server during a suspension.
+    /// The executor with which the operation's task may stop the server during a suspension.
     pub(super) executor: watch::Sender<Option<Executor>>,
 }
 
@@ -173,8 +173,8 @@ impl Engine {
     /// Creates an engine and its handle. Call [`Engine::start`], then [`Engine::run`].
     pub fn new(parts: Parts) -> (Self, EngineHandle) {
         let Parts { dcs, postgres, peers, watchdog, lease_guard, clock, source, settings } = parts;
-        let (commands, mailbox) = mpsc::channel(MAILBOX);
-        let (stop_sender, stops) = mpsc::channel(MAILBOX);
+        let (commands, mailbox) = mpsc::channel(MAILBOX_CAPACITY);
+        let (stop_sender, stops) = mpsc::channel(MAILBOX_CAPACITY);
         let now = clock.now();
         let published = Published::new(&settings, now);
         let site = source.site();
@@ -259,7 +259,7 @@ impl Engine {
 
 impl Tasks {
     fn new() -> Self {
-        let (sender, events) = mpsc::channel(TASK_EVENTS);
+        let (sender, events) = mpsc::channel(TASK_EVENT_CAPACITY);
         Self {
             job: None,
             next_job: 0,

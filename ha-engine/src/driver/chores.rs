@@ -1,6 +1,6 @@
-//! Runs slow routine work beside the loop: logical slots, the archive, the search for missing WAL and replay conflicts.
+//! Runs slow routine work in the background: logical slots, the archive, the search for missing WAL, and replay conflicts.
 //!
-//! Each kind has at most one task. The cycle after its end gets the result, and requests what remains.
+//! Each kind of work has at most one task. The first cycle after a task ends receives its result and requests any remaining work.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,21 +21,21 @@ use crate::types::slots::LogicalWork;
 use crate::types::wal::{ArchiveReport, MissingSegment};
 
 /// How long an agent that shuts down waits for a running `archive_command`.
-const LAST_FILE: Duration = Duration::from_secs(10);
+const ARCHIVE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The pause between two checks for replay conflicts doubles from the first to the second. One conflict often follows another.
-const AFTER_A_CONFLICT: Duration = Duration::from_millis(10);
-const BETWEEN_CONFLICTS: Duration = Duration::from_millis(200);
-/// Timeout for resolving one.
-const CONFLICT: Duration = Duration::from_secs(6);
+/// The interval between checks for replay conflicts after a conflict, since another often follows. It then doubles up to the maximum.
+const MIN_CONFLICT_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_CONFLICT_INTERVAL: Duration = Duration::from_millis(200);
+/// Timeout for resolving one replay conflict.
+const CONFLICT_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A task's result, and whether a cycle should see it immediately. `None` if the task has failed.
-type Ended<R> = Option<(R, bool)>;
+type WorkResult<R> = Option<(R, bool)>;
 
-/// One kind of work.
+/// Runs the task for one kind of work and keeps its result.
 #[derive(Debug)]
 pub(super) struct Worker<R> {
-    running: Option<(JoinHandle<Ended<R>>, CancelSource)>,
+    running: Option<(JoinHandle<WorkResult<R>>, CancelSource)>,
     /// Whether the result of the running task is outdated.
     is_abandoned: bool,
     result: Option<R>,
@@ -49,7 +49,7 @@ impl<R> Default for Worker<R> {
 
 impl<R: Send + 'static> Worker<R> {
     /// Starts `work` unless a task is running.
-    pub(super) fn begin<F: Future<Output = Ended<R>> + Send + 'static>(&mut self, work: impl FnOnce(Cancel) -> F) {
+    pub(super) fn begin<F: Future<Output = WorkResult<R>> + Send + 'static>(&mut self, work: impl FnOnce(Cancel) -> F) {
         if self.running.is_none() {
             let source = CancelSource::new();
             (self.running, self.is_abandoned) = (Some((tokio::spawn(work(source.token())), source)), false);
@@ -71,24 +71,24 @@ impl<R: Send + 'static> Worker<R> {
         (self.is_abandoned, self.result) = (true, None);
     }
 
-    /// Waits for the task, if any. Returns whether a cycle should run now. Safe to cancel.
+    /// Waits for the task, and never completes if there is none. Returns whether a cycle should run now. Cancel safe.
     async fn ended(&mut self) -> bool {
         let ended = super::joined(self.running.as_mut().map(|(running, _)| running)).await;
-        self.keep(ended)
+        self.store_result(ended)
     }
 
-    fn keep(&mut self, ended: Result<Ended<R>, JoinError>) -> bool {
+    fn store_result(&mut self, ended: Result<WorkResult<R>, JoinError>) -> bool {
         self.running = None;
         let ended = ended.inspect_err(|error| tracing::error!("background work ended unexpectedly: {error}"));
-        let Some((result, is_news)) = ended.ok().flatten().filter(|_| !self.is_abandoned) else { return false };
+        let Some((result, should_wake)) = ended.ok().flatten().filter(|_| !self.is_abandoned) else { return false };
         self.result = Some(result);
-        is_news
+        should_wake
     }
 
-    /// Takes the last result. A loop whose cycles are all late never waits, so this collects a finished task too.
+    /// Takes the last result. Also collects a finished task, because a loop whose cycles all overrun never waits for one.
     pub(super) fn take(&mut self) -> Option<R> {
         if let Some(ended) = self.running.as_mut().and_then(|(running, _)| running.now_or_never()) {
-            self.keep(ended);
+            self.store_result(ended);
         }
         self.result.take()
     }
@@ -105,7 +105,7 @@ pub(super) struct Workers {
     pub(super) slots: Worker<LogicalReport>,
     pub(super) archive: Worker<Option<ArchiveReport>>,
     pub(super) wal_probe: Worker<Option<MissingSegment>>,
-    /// Whether the server would now accept a withheld setting.
+    /// Checks whether the server would accept a withheld setting by now.
     pub(super) settings_trial: Worker<bool>,
     replay: Worker<()>,
 }
@@ -115,9 +115,9 @@ impl Workers {
         let postgres = Arc::clone(postgres);
         self.slots.begin(|cancel| async move {
             let report = postgres.tend_logical_slots(&work, &cancel).await;
-            // A new slot is published, and a broken one is copied.
-            let is_news = !(report.created.is_empty() && report.broken.is_empty());
-            Some((report, is_news))
+            // Wake the loop, so that it publishes a new slot or copies a broken one.
+            let should_wake = !(report.created.is_empty() && report.broken.is_empty());
+            Some((report, should_wake))
         });
     }
 
@@ -127,19 +127,19 @@ impl Workers {
             let postgres = Arc::clone(postgres);
             self.archive.begin(|cancel| async move {
                 let report = postgres.tend_archive(&work, &cancel).await.inspect_err(log).ok()?;
-                // The position changes all the time, and waits for the next cycle.
-                let is_news = report.as_ref().and_then(|report| report.progress.as_ref()).is_some_and(|new| {
+                // The archived position changes constantly, so a new position alone does not wake the loop.
+                let should_wake = report.as_ref().and_then(|report| report.progress.as_ref()).is_some_and(|new| {
                     work.known.is_none_or(|old| (&old.gap, old.own_since, old.handed_over) != (&new.gap, new.own_since, new.handed_over))
                 });
-                Some((report, is_news))
+                Some((report, should_wake))
             });
         }
         if let Some((upstream, position)) = chores.wal_probe {
             let postgres = Arc::clone(postgres);
             self.wal_probe.begin(|cancel| async move {
                 let segment = postgres.missing_segment(&upstream, position, &cancel).await.inspect_err(log).ok()?;
-                let is_news = segment.is_some();
-                Some((segment, is_news))
+                let should_wake = segment.is_some();
+                Some((segment, should_wake))
             });
         }
         self.replay.take();
@@ -161,24 +161,24 @@ impl Workers {
     pub(super) async fn finish(&mut self) {
         self.archive.stop();
         if self.archive.is_busy() {
-            let _ = tokio::time::timeout(LAST_FILE, self.archive.ended()).await;
+            let _ = tokio::time::timeout(ARCHIVE_SHUTDOWN_TIMEOUT, self.archive.ended()).await;
         }
     }
 
-    /// Waits until a task ends. Returns whether a cycle should run now. Safe to cancel.
+    /// Waits until a task ends. Returns whether a cycle should run now. Cancel safe.
     pub(super) async fn ended(&mut self) -> bool {
         tokio::select! {
             biased;
-            is_news = self.slots.ended() => is_news,
-            is_news = self.archive.ended() => is_news,
-            is_news = self.wal_probe.ended() => is_news,
-            is_news = self.settings_trial.ended() => is_news,
+            should_wake = self.slots.ended() => should_wake,
+            should_wake = self.archive.ended() => should_wake,
+            should_wake = self.wal_probe.ended() => should_wake,
+            should_wake = self.settings_trial.ended() => should_wake,
         }
     }
 }
 
-async fn end_replay_conflicts(postgres: Arc<dyn Postgres>, priority: ReplayPriority, cancel: Cancel) -> Ended<()> {
-    let mut pause = BETWEEN_CONFLICTS;
+async fn end_replay_conflicts(postgres: Arc<dyn Postgres>, priority: ReplayPriority, cancel: Cancel) -> WorkResult<()> {
+    let mut pause = MAX_CONFLICT_INTERVAL;
     loop {
         tokio::select! {
             biased;
@@ -186,19 +186,19 @@ async fn end_replay_conflicts(postgres: Arc<dyn Postgres>, priority: ReplayPrior
             () = tokio::time::sleep(pause) => {}
         }
         let is_due = priority == ReplayPriority::Now || postgres.local().role == Role::Promoted;
-        let had_conflict = is_due && postgres.end_replay_conflict(Deadline::after(CONFLICT)).await;
-        pause = if had_conflict { AFTER_A_CONFLICT } else { (pause * 2).min(BETWEEN_CONFLICTS) };
+        let had_conflict = is_due && postgres.end_replay_conflict(Deadline::after(CONFLICT_TIMEOUT)).await;
+        pause = if had_conflict { MIN_CONFLICT_INTERVAL } else { (pause * 2).min(MAX_CONFLICT_INTERVAL) };
     }
 }
 
 impl Engine {
     /// Starts or stops forcing `hot_standby_feedback` on. The next cycle retries after a failure.
     pub(super) async fn enforce_feedback(&mut self, on: bool) {
-        let patience = self.deadline_before_renewal(self.clock.now());
+        let deadline = self.deadline_before_renewal(self.clock.now());
         let postgres = Arc::clone(&self.postgres);
-        let outcome = match self.renewing(patience.bound("a new hot_standby_feedback", postgres.enforce_feedback(on))).await {
+        let outcome = match self.renewing(deadline.bound("a new hot_standby_feedback", postgres.enforce_feedback(on))).await {
             Ok(outcome) => outcome.map_err(|error| error.to_string()),
-            Err(late) => Err(late.to_string()),
+            Err(timed_out) => Err(timed_out.to_string()),
         };
         if let Err(error) = outcome {
             tracing::warn!("hot_standby_feedback could not be changed: {error}");

@@ -21,7 +21,7 @@ use crate::types::observation::Postmaster;
 use crate::types::restart::{RestartRequest, ScheduledRestart};
 
 /// How long the loop waits for the local configuration files to be read.
-const READING: Duration = Duration::from_secs(1);
+const CONFIG_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Engine {
     pub(super) async fn obey(&mut self, command: Command) -> Next {
@@ -40,11 +40,11 @@ impl Engine {
                 Next::Run
             }
             Command::Restart(request, reply) => {
-                if let Some((answer, reason)) = self.refuse_restart(&request).await {
+                if let Some((response, reason)) = self.restart_refusal(&request).await {
                     tracing::info!("not proceeding with the restart: {reason}");
                     self.note(Record::new(Rule::RestartRefused, format!("a restart request was refused: {reason}")));
                     // The requester may be gone.
-                    let _ = reply.send(answer);
+                    let _ = reply.send(response);
                     return Next::SleepOn;
                 }
                 let timeout = request.timeout.unwrap_or(self.settings.global.restart_timeout());
@@ -53,12 +53,12 @@ impl Engine {
                 Next::Run
             }
             Command::ScheduleRestart { at, filters, reply } => {
-                let free = self.state.scheduled_restart().is_none();
-                if !free {
+                let is_accepted = self.state.scheduled_restart().is_none();
+                if !is_accepted {
                     self.note(Record::new(Rule::RestartRefused, "another restart is already scheduled").fact("asked_for", at));
                 } else {
                     self.note(Record::new(Rule::RestartScheduled, format!("a restart is scheduled at {at}")));
-                    // A restart that began before the request does not replace it, so the postmaster on its way out is not recorded.
+                    // A restart that began before the request does not satisfy it, so the postmaster that is being stopped is not recorded.
                     let current =
                         self.server.as_ref().filter(|server| self.tasks.job.is_none() && server.since == self.postgres.local().since);
                     let postmaster_started_at = current.and_then(|server| match server.postmaster {
@@ -68,7 +68,7 @@ impl Engine {
                     self.report(Event::RestartScheduled(Some(ScheduledRestart { at, postmaster_started_at, filters })));
                     self.publish_change().await;
                 }
-                let _ = reply.send(free);
+                let _ = reply.send(is_accepted);
                 Next::Run
             }
             Command::DeleteScheduledRestart(reply) => {
@@ -94,12 +94,12 @@ impl Engine {
         }
     }
 
-    /// The answer and the reason, if the request is refused. One whose filters do not match this node is not refused as busy.
-    async fn refuse_restart(&self, request: &RestartRequest) -> Option<(RestartAnswer, String)> {
+    /// Returns the response and the reason if a restart is refused. Filters that do not match this node take precedence over "busy".
+    async fn restart_refusal(&self, request: &RestartRequest) -> Option<(RestartAnswer, String)> {
         if self.operation.suspended {
-            let answer =
+            let response =
                 if self.is_parked() { RestartAnswer::StaysOut(operation::PARKED) } else { RestartAnswer::Busy(operation::TASK.to_owned()) };
-            return Some((answer, self.published.message.clone()));
+            return Some((response, self.published.message.clone()));
         }
         // Use the published state: settings are applied after a cycle has observed the server.
         let server = self.current_server()?;
@@ -113,7 +113,7 @@ impl Engine {
         }
     }
 
-    /// The version of the running server, e.g. 150018, or `None` if it does not respond.
+    /// Returns the version of the running server, e.g. 150018, or `None` if it does not respond.
     pub(super) async fn server_version(&self) -> Option<u32> {
         let report = self.postgres.report(Duration::from_secs(1), self.short_write()).await;
         report.server.as_ref().map(|server| server.server_version)
@@ -163,15 +163,15 @@ impl Engine {
         }
         let is_first = self.config.revision.replace(revision.clone()).is_none();
         self.config.is_rejected = false;
-        self.report_mistakes(document, is_first);
-        // After an unusable document, whose modes were applied, even the previous document is a change.
+        self.report_config_problems(document, is_first);
+        // The modes of an unusable document are applied, so returning from it to the previous document is a change too.
         if *document == self.config.dynamic && *document == self.settings.global.document {
             return;
         }
         match self.source.effective(document) {
             Ok(settings) => {
                 self.config.dynamic.clone_from(document);
-                self.take_settings(settings);
+                self.adopt_settings(settings);
                 self.config.unsaved_dynamic = true;
             }
             Err(error) => {
@@ -182,7 +182,7 @@ impl Engine {
         }
     }
 
-    fn take_settings(&mut self, settings: Arc<EffectiveSettings>) {
+    fn adopt_settings(&mut self, settings: Arc<EffectiveSettings>) {
         self.report(Event::TtlChanging(settings.global.ttl));
         if self.state.lease().is_some() {
             self.guard_lease();
@@ -195,13 +195,13 @@ impl Engine {
         self.config.settled.send_replace(false);
     }
 
-    /// Logs and journals the mistakes that `document` adds to the dynamic configuration.
-    fn report_mistakes(&mut self, document: &Map<String, Value>, is_first: bool) {
+    /// Logs and journals the problems in `document` that the current dynamic configuration does not have.
+    fn report_config_problems(&mut self, document: &Map<String, Value>, is_first: bool) {
         let known = if is_first { Vec::new() } else { self.source.review(&self.settings.global.document) };
-        for mistake in self.source.review(document).into_iter().filter(|mistake| !known.contains(mistake)) {
-            let what = format!("dynamic configuration: {mistake}");
-            tracing::warn!("{what}");
-            self.note(Record::new(Rule::RequestRefused, what));
+        for problem in self.source.review(document).into_iter().filter(|problem| !known.contains(problem)) {
+            let message = format!("dynamic configuration: {problem}");
+            tracing::warn!("{message}");
+            self.note(Record::new(Rule::RequestRefused, message));
         }
     }
 
@@ -224,9 +224,9 @@ impl Engine {
         self.config.settled.send_replace(self.config.applying.is_none() && self.config.reading.is_none());
         self.save_dynamic().await;
         if self.config.reading.is_none() {
-            for asked in self.config.reloading.drain(..) {
-                // The requester need not wait.
-                let _ = asked.send(());
+            for reply in self.config.reloading.drain(..) {
+                // The requester may have stopped waiting.
+                let _ = reply.send(());
             }
         }
     }
@@ -234,7 +234,7 @@ impl Engine {
     /// Reloads the local files if requested. The file system may hang, so a slow read continues in the background and a later cycle takes
     /// its result.
     async fn reload_local(&mut self) {
-        if self.config.reading.as_ref().is_some_and(|former| !former.is_finished()) {
+        if self.config.reading.as_ref().is_some_and(|previous| !previous.is_finished()) {
             return;
         }
         let mut reading = match self.config.reading.take() {
@@ -246,8 +246,8 @@ impl Engine {
             Some(finished) => finished,
             None => return,
         };
-        let patience = self.deadline_before_renewal(self.clock.now()).at_most(READING);
-        let Ok(read) = patience.bound("the local configuration", &mut reading).await else {
+        let deadline = self.deadline_before_renewal(self.clock.now()).at_most(CONFIG_READ_TIMEOUT);
+        let Ok(read) = deadline.bound("the local configuration", &mut reading).await else {
             tracing::warn!("reading the local configuration is slow; continuing in the background");
             self.config.reading = Some(reading);
             return;
@@ -262,7 +262,7 @@ impl Engine {
         self.config.forced_reload = true;
     }
 
-    /// Runs `work` beside the loop.
+    /// Runs `work` in the background, on a blocking thread if the settings source may block.
     fn spawn_with_source<T: Send + 'static>(&self, work: impl FnOnce(&dyn SettingsSource) -> T + Send + 'static) -> JoinHandle<T> {
         let source = Arc::clone(&self.source);
         if source.may_block() {
@@ -279,27 +279,27 @@ impl Engine {
         let settings = self.source.take_local(&self.config.dynamic)?;
         let document = &self.settings.global.document;
         let settings = if *document == self.config.dynamic { settings } else { with_modes_of(&settings, document) };
-        self.take_settings(settings);
+        self.adopt_settings(settings);
         Ok(())
     }
 
-    /// Writes the document to the cache file. The loop waits for a slow disk only as long as the next renewal allows.
+    /// Writes the dynamic configuration to the cache file. The loop waits for a slow disk only as long as the next renewal allows.
     pub(super) async fn save_dynamic(&mut self) {
-        if self.config.saving.as_ref().is_some_and(|former| !former.is_finished()) {
+        if self.config.saving.as_ref().is_some_and(|previous| !previous.is_finished()) {
             return;
         }
         let mut saving = match self.config.saving.take() {
             Some(finished) => finished,
             None if !self.config.unsaved_dynamic || self.operation.suspended || self.postgres.local().role == Role::Uninitialized => return,
             None => {
-                // A newer document sets it again.
+                // Clear the flag before the write. A newer document sets it again.
                 self.config.unsaved_dynamic = false;
                 let document = self.config.dynamic.clone();
                 self.spawn_with_source(move |source| source.store_dynamic_cache(&document))
             }
         };
-        let patience = self.deadline_before_renewal(self.clock.now());
-        match patience.bound("the configuration cache", &mut saving).await {
+        let deadline = self.deadline_before_renewal(self.clock.now());
+        match deadline.bound("the configuration cache", &mut saving).await {
             Ok(Ok(Ok(()))) => return,
             Ok(Ok(Err(error))) => tracing::error!("Exception when saving file: {error}"),
             Ok(Err(error)) => tracing::error!("the writer of the configuration cache ended unexpectedly: {error}"),
@@ -312,11 +312,11 @@ impl Engine {
     }
 }
 
-/// `settings` with the readable modes of an otherwise unusable document, most importantly `pause`.
+/// Returns `settings` with the modes that can be read from an otherwise unusable `document`, most importantly `pause`.
 fn with_modes_of(settings: &EffectiveSettings, document: &Map<String, Value>) -> Arc<EffectiveSettings> {
-    let former = &settings.global;
+    let previous = &settings.global;
     // The local file may have overridden these.
-    let (lease_guard, keep_divergent_wal) = (former.lease_guard, former.keep_divergent_wal.clone());
-    let global = GlobalConfig { lease_guard, keep_divergent_wal, ..former.with_modes_of(document) };
+    let (lease_guard, keep_divergent_wal) = (previous.lease_guard, previous.keep_divergent_wal.clone());
+    let global = GlobalConfig { lease_guard, keep_divergent_wal, ..previous.with_modes_of(document) };
     Arc::new(EffectiveSettings { global, ..settings.clone() })
 }

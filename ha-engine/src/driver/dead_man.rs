@@ -1,6 +1,6 @@
 //! Stops the primary when the engine ends without a shutdown: its task is dropped, its own stop fails, or the process exits.
 //!
-//! The fence is a task and ends with the runtime, so this uses neither. A killed or frozen process needs the lease guard.
+//! The fence is a task and ends with the runtime, so this module depends on neither. A killed or frozen process needs the lease guard.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, mpsc};
@@ -13,13 +13,13 @@ use super::Engine;
 use super::handle::Snapshot;
 use crate::ports::{Fencing, LeaseGuard, Postgres};
 
-/// The longest wait for a halt. A hung disk must not keep the process from exiting.
-const LIMIT: Duration = Duration::from_secs(5);
+/// Timeout for a halt. A hung disk must not keep the process from exiting.
+const HALT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The engines that are running in this process.
 static RUNNING: Mutex<Vec<Arc<Node>>> = Mutex::new(Vec::new());
 /// The process that installed the hooks. A forked child inherits them, and must leave the server alone.
-static PROCESS: AtomicU32 = AtomicU32::new(0);
+static OWNER_PID: AtomicU32 = AtomicU32::new(0);
 
 #[derive(Debug)]
 struct Node {
@@ -47,7 +47,7 @@ impl Switch {
         Self(node)
     }
 
-    /// The engine has ended in order, and has decided about the server itself.
+    /// Disarms the switch. The engine has exited cleanly, and has stopped the server or deliberately left it running.
     pub(super) fn release(&self) {
         running().retain(|node| !Arc::ptr_eq(node, &self.0));
     }
@@ -55,7 +55,7 @@ impl Switch {
 
 impl Drop for Switch {
     fn drop(&mut self) {
-        // Released only afterwards, because another thread may exit the process meanwhile.
+        // Release the switch only after the halt, because another thread may exit the process meanwhile.
         halt(|node| Arc::ptr_eq(node, &self.0));
         self.release();
     }
@@ -65,13 +65,13 @@ fn running() -> MutexGuard<'static, Vec<Arc<Node>>> {
     RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Covers the exits that run no destructors.
+/// Installs hooks for the exits that run no destructors: `process::exit` and an aborting panic.
 fn install_hooks() {
     extern "C" fn at_exit() {
         halt(|_| true);
     }
 
-    PROCESS.store(std::process::id(), Ordering::Relaxed);
+    OWNER_PID.store(std::process::id(), Ordering::Relaxed);
     #[expect(unsafe_code, reason = "the standard library has no exit handlers; this one takes no arguments and is never unloaded")]
     if unsafe { nix::libc::atexit(at_exit) } != 0 {
         tracing::warn!("cannot install an exit handler: `process::exit` will not stop the primary");
@@ -88,14 +88,14 @@ fn install_hooks() {
 
 /// Halts the primaries among the `selected` nodes.
 fn halt(selected: impl Fn(&Arc<Node>) -> bool) {
-    if PROCESS.load(Ordering::Relaxed) != std::process::id() {
+    if OWNER_PID.load(Ordering::Relaxed) != std::process::id() {
         return;
     }
     let nodes: Vec<_> = running().iter().filter(|node| selected(node) && node.may_accept_writes()).cloned().collect();
     let (done, all_done) = mpsc::channel::<()>();
     for node in nodes {
         let (halting, done) = (Arc::clone(&node), done.clone());
-        // This thread may have lost its thread-local values, or have panicked while it held a lock.
+        // Use a new thread: the current one may have lost its thread-local values, or have panicked while it held a lock.
         let thread = std::thread::Builder::new().name("halt".to_owned()).spawn(move || {
             halting.postgres.halt();
             tracing::error!("the agent ended without a shutdown: stopping PostgreSQL before another node can be promoted");
@@ -106,7 +106,7 @@ fn halt(selected: impl Fn(&Arc<Node>) -> bool) {
         }
     }
     drop(done);
-    let _ = all_done.recv_timeout(LIMIT);
+    let _ = all_done.recv_timeout(HALT_TIMEOUT);
 }
 
 impl Node {

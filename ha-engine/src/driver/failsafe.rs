@@ -23,13 +23,13 @@ use crate::decide::state::failsafe::{Appeal, Extension};
 use crate::types::exclusion::{Exclusion, FailsafeCall, Promise, Request, Settled, Wanted};
 
 /// Time reserved at the end of a lease for the failsafe check if the store fails: two requests of two seconds each.
-const FOR_THE_OTHERS: Duration = Duration::from_secs(4);
+const FAILSAFE_CHECK_RESERVE: Duration = Duration::from_secs(4);
 
-/// The part of that time reserved for a clean shutdown.
-const FOR_THE_STOP: Duration = Duration::from_secs(2);
+/// The part of `FAILSAFE_CHECK_RESERVE` that is reserved for a clean shutdown.
+const SHUTDOWN_RESERVE: Duration = Duration::from_secs(2);
 
 /// How long the members may take to acknowledge before the store is tried again. Running agents respond in milliseconds.
-const PROMPT_RESPONSE: Duration = Duration::from_millis(300);
+const PROMPT_ACK_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Makes acknowledging a failsafe request and acquiring the leader lock mutually exclusive. The loop shares it with the request handlers,
 /// which must respond while the loop waits for the store. The mutex is held only briefly.
@@ -43,7 +43,7 @@ impl SharedExclusion {
     }
 }
 
-/// How a finished lock acquisition affects failsafe requests.
+/// Returns how a finished lock acquisition affects failsafe requests.
 pub(super) fn settled_by_acquisition(outcome: &Result<Acquisition, Error>) -> Settled {
     match outcome {
         Ok(Acquisition::Won(lease)) => Settled::Ours(*lease),
@@ -53,34 +53,34 @@ pub(super) fn settled_by_acquisition(outcome: &Result<Acquisition, Error>) -> Se
 }
 
 impl Engine {
-    /// The failsafe acknowledgement that currently binds this node.
+    /// Returns the promise that currently binds this node, made by acknowledging a failsafe request.
     pub(super) fn promise(&self) -> Option<Promise> {
         self.guards.exclusion.lock().promise(self.settings.global.ttl, self.clock.now()).cloned()
     }
 
-    /// Permission to request the lock from the store.
+    /// Obtains permission to request the lock from the store. Returns the promise that forbids it, if any.
     pub(super) fn begin(&self, wanted: Wanted) -> Result<Request, Promise> {
         self.guards.exclusion.lock().begin(wanted, self.settings.global.ttl, self.clock.now())
     }
 
-    /// The leader's deadline for store calls. In failsafe mode it leaves time to contact all other members.
+    /// Returns the leader's deadline for store calls. In failsafe mode it leaves time to contact all other members.
     pub(super) fn store_must_answer_by(&self) -> Option<Moment> {
         let stop_at = self.stop_at()?;
-        // A check without other members must end in time too. Their keys expire on a slow store.
+        // Time is reserved even if the failsafe map lists no other member, because member keys expire when the store is slow.
         if !self.settings.global.failsafe_mode || self.state.failsafe().targets(&self.me).is_none() {
             return Some(stop_at);
         }
-        // With a short lease the store gets half, or up to two thirds for an election of its own.
+        // With a short lease the store gets half of the remaining time, or up to two thirds so that it can elect its own leader.
         let left = stop_at.saturating_since(self.schedule.cycle_started);
-        Some(stop_at.saturating_sub(FOR_THE_OTHERS.min(left.saturating_sub(STORE_ELECTION).clamp(left / 3, left / 2))))
+        Some(stop_at.saturating_sub(FAILSAFE_CHECK_RESERVE.min(left.saturating_sub(STORE_ELECTION).clamp(left / 3, left / 2))))
     }
 
     /// Sends a failsafe request to all other members, waiting at most until this server must be stopped.
     ///
-    /// The store's time was cut short for this request. If a member rejects it or is slow, the store gets the rest of `retry_timeout`:
-    /// one failed host can both start an election in the store and leave a member silent.
+    /// The store's deadline was shortened to leave time for this request. If a member rejects it or is slow, the store gets the rest of
+    /// `retry_timeout`: one failed host can both trigger an election in the store and make a member unreachable.
     pub(super) async fn ask_for_word(&mut self, appeal: &Appeal) -> Answer {
-        self.appeal(appeal, self.schedule.cycle_started + self.settings.global.retry_timeout).await
+        self.send_failsafe_request(appeal, self.schedule.cycle_started + self.settings.global.retry_timeout).await
     }
 
     /// Sends a failsafe request after a renewal has failed in the middle of other work. Returns whether the lease was extended.
@@ -90,7 +90,9 @@ impl Engine {
             return false;
         };
         let before = self.state.lease();
-        if let Answer::Word(Some(extension)) = self.appeal(&appeal, self.clock.now() + self.settings.global.retry_timeout).await {
+        if let Answer::Word(Some(extension)) =
+            self.send_failsafe_request(&appeal, self.clock.now() + self.settings.global.retry_timeout).await
+        {
             tracing::warn!("the store is slow: continuing as the leader because failsafe mode is enabled and all members are accessible");
             self.store.is_lease_extended = true;
             self.report(Event::FailsafeAcknowledged(extension));
@@ -100,15 +102,15 @@ impl Engine {
         self.state.lease() != before
     }
 
-    /// Until `store_until`, the store is tried again if a member does not acknowledge promptly.
-    async fn appeal(&mut self, appeal: &Appeal, store_until: Moment) -> Answer {
+    /// Sends a failsafe request. If a member does not acknowledge promptly, also retries the store until `store_until`.
+    async fn send_failsafe_request(&mut self, appeal: &Appeal, store_until: Moment) -> Answer {
         let known = self.state.lease();
         let started = self.clock.now();
         // A primary without a lease, such as a manually promoted one, may be a second primary while it waits.
         let budget = known.map_or(PEER.min(self.settings.global.retry_timeout), |lease| {
             let left = Fence::stop_at(lease).saturating_since(started);
             // After a rejection, leave time for a clean shutdown that ships all WAL to the standbys.
-            left.saturating_sub(FOR_THE_STOP.min(left / 4))
+            left.saturating_sub(SHUTDOWN_RESERVE.min(left / 4))
         });
         let call = FailsafeCall {
             name: self.me.clone(),
@@ -119,11 +121,11 @@ impl Engine {
         let deadline = Deadline::after(budget);
         let peers = Arc::clone(&self.peers);
         let request = deadline.bound("the failsafe check", peers.ask_for_word(&appeal.targets, &call, deadline));
-        let mut request = pin!(maybe_done(request.map(|asked| asked.ok().flatten())));
-        let _ = timeout(PROMPT_RESPONSE, request.as_mut()).await;
+        let mut request = pin!(maybe_done(request.map(|result| result.ok().flatten())));
+        let _ = timeout(PROMPT_ACK_TIMEOUT, request.as_mut()).await;
 
         let is_acknowledged = request.as_mut().output_mut().is_some_and(|positions| positions.is_some());
-        if !is_acknowledged && self.renew_beside(request.as_mut(), store_until, deadline).await {
+        if !is_acknowledged && self.renew_concurrently(request.as_mut(), store_until, deadline).await {
             return Answer::Word(None);
         }
         request.as_mut().await;
@@ -135,15 +137,15 @@ impl Engine {
         Answer::Word(Some(Extension { lease: LeaderLease::granted(started, self.settings.global.ttl), positions }))
     }
 
-    /// Tries to renew the lock by `until`, while `request` goes on. Returns whether it was renewed.
-    async fn renew_beside(&mut self, request: impl Future<Output = ()>, until: Moment, deadline: Deadline) -> bool {
+    /// Tries to renew the lock by `until`, while `request` continues. Returns whether the lock was renewed.
+    async fn renew_concurrently(&mut self, request: impl Future<Output = ()>, until: Moment, deadline: Deadline) -> bool {
         let left = until.saturating_since(self.clock.now());
         if left.is_zero() || self.stop_at().is_none() {
             return false;
         }
         let deadline = deadline.at_most(left);
         let mut renewal = pin!(self.try_to_renew(deadline, |_| deadline));
-        // The renewal is never dropped, because its outcome must be settled.
+        // The renewal is never cancelled, because its outcome must be recorded in the failsafe exclusion.
         let attempt = tokio::select! {
             biased;
             attempt = &mut renewal => attempt,
@@ -154,7 +156,7 @@ impl Engine {
 
     /// Writes the map of members that receive failsafe requests.
     pub(super) async fn write_failsafe(&mut self, map: Map<String, Value>) {
-        // The lease may outlast the lock now. A new member has promised nothing, so it must not be admitted to elections.
+        // The extended lease may outlast the lock. A new member has made no promise, so it must not be admitted to elections.
         if self.store.is_lease_extended {
             return;
         }

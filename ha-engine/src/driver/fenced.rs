@@ -14,9 +14,9 @@ use crate::types::observation::{DataDir, Monitor, Postmaster, ServerObservation}
 use crate::types::server::{StopEvent, StopOutcome};
 
 /// How long killed backends may take to exit.
-const KILL_ORPHANS: Duration = Duration::from_secs(2);
+const KILL_ORPHANS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// No local process can commit, or maintenance mode has suspended fencing.
+/// Proof that no local process can commit, or that maintenance mode has suspended fencing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fenced(());
 
@@ -25,7 +25,7 @@ impl Fenced {
         matches!(outcome, StopOutcome::Stopped(_)).then_some(Self(()))
     }
 
-    /// Both events follow the exit of the last client backend.
+    /// Returns the proof for a stop event. Both events occur after the last client backend has exited.
     pub(super) fn by_event(event: StopEvent) -> Self {
         match event {
             StopEvent::BackendsGone | StopEvent::ShutDown(_) => Self(()),
@@ -62,6 +62,6 @@ impl Engine {
         if role != Role::Promoted && accepts_no_writes(server) {
             return Some(Fenced(()));
         }
-        self.postgres.kill_orphans(Deadline::after(KILL_ORPHANS)).await.then_some(Fenced(()))
+        self.postgres.kill_orphans(Deadline::after(KILL_ORPHANS_TIMEOUT)).await.then_some(Fenced(()))
     }
 }

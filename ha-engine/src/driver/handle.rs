@@ -46,7 +46,7 @@ pub struct Snapshot {
     pub settings: Arc<EffectiveSettings>,
     /// The lease during which this node may act as the leader.
     pub lease: Option<LeaderLease>,
-    /// Failsafe mode: the map as last known, and whether this node leads without the store.
+    /// The failsafe state: the last known member map, and whether this node leads without the store.
     pub failsafe: FailsafeMemory,
     /// The last known local WAL position.
     pub last_wal_lsn: Option<Lsn>,
@@ -55,7 +55,7 @@ pub struct Snapshot {
     pub tags: Tags,
     /// The last observation of the server.
     pub server: Option<Arc<ServerObservation>>,
-    /// The running task.
+    /// The name of the running task.
     pub task: Option<String>,
     /// The scheduled restart.
     pub scheduled_restart: Option<ScheduledRestart>,
@@ -65,7 +65,7 @@ pub struct Snapshot {
     pub message: String,
     /// The last known local timeline.
     pub timeline: Option<dcs_core::model::Timeline>,
-    /// A watchdog is required and cannot be used: this node must not be promoted.
+    /// Whether a watchdog is required and cannot be used. This node must then not be promoted.
     pub watchdog_failed: bool,
     /// Whether this node's entry in `/sync` refers to the data that it has now.
     pub sync_applies: bool,
@@ -76,7 +76,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// The view, if it is still valid at `now`.
+    /// Returns the view if it is still valid at `now`.
     pub fn fresh_view(&self, now: Moment) -> Option<&Arc<ClusterView>> {
         let loaded = self.view_loaded_at?;
         self.view.as_ref().filter(|_| now < loaded + self.settings.global.ttl)
@@ -92,14 +92,14 @@ impl Snapshot {
         self.settings.global.pause
     }
 
-    /// Whether this standby may report its position. In a synchronous mode other members count it as a vote that nothing later was
-    /// acknowledged here. It is withheld while the server may have more WAL than it has replayed, or less than this
-    /// node has acknowledged.
+    /// Whether this standby may report its WAL position. In a synchronous mode, other members count that position as a vote: it asserts
+    /// that this node has acknowledged no later WAL. The position is withheld while the server may have more WAL than it has replayed, or
+    /// less than this node has acknowledged.
     pub fn may_vote(&self, standby: &StandbyMonitor) -> bool {
         self.settings.global.synchronous_mode == SyncMode::Off || (self.sync_applies && !standby.replays_own_log)
     }
 
-    /// The tags to report beside the query result `monitor`: [`tags`](Self::tags), plus `promoting` on a standby that has accepted a
+    /// Returns the tags to report with the query result `monitor`: [`tags`](Self::tags), plus `promoting` on a standby that has accepted a
     /// promotion request. `role` is the current [`LocalState::role`], because a hung HA loop publishes no new snapshot.
     pub fn tags_for_peers(&self, role: Role, monitor: Option<&Monitor>) -> Tags {
         let mut tags = self.tags.clone();
@@ -130,7 +130,7 @@ pub enum RestartAnswer {
     ConditionsNotMet,
     /// `<task> already in progress`
     Busy(String),
-    /// PostgreSQL must not be started on this data directory. Holds the reason and the remedy.
+    /// PostgreSQL must not be started on this data directory. Contains the reason and the remedy.
     StaysOut(&'static str),
     /// `postgres is still starting`
     StillStarting,
@@ -179,7 +179,7 @@ pub enum Command {
 #[error("the agent is shutting down")]
 pub struct EngineGone;
 
-/// A cheap handle to the engine.
+/// A handle to the engine that is cheap to clone.
 ///
 /// The engine shuts down gracefully when its last handle is dropped. Dropping the future of a request does not withdraw a command that has
 /// been sent.
@@ -255,43 +255,44 @@ impl EngineHandle {
         }
     }
 
-    /// The routers that hold clients during a planned stop of this primary.
+    /// Returns the routers that hold clients during a planned stop of this primary.
     #[doc(hidden)]
     pub fn routers(&self) -> &Routers {
         &self.routers
     }
 
-    /// The revision of the last dynamic configuration that the engine has finished applying. The local state shows its pending restarts.
+    /// Returns the revision of the last dynamic configuration that the engine has finished applying. The local state shows any restart
+    /// that this revision still needs.
     pub fn applied_config(&self) -> Option<dcs_core::model::Revision> {
         self.applied_config.borrow().clone()
     }
 
-    /// This node's site, if it has one.
+    /// Returns this node's site, if it has one.
     pub fn site(&self) -> Option<&str> {
         self.site.as_deref()
     }
 
-    /// The current verdict on the local PostgreSQL. It does not depend on the loop or on the store.
+    /// Returns the current health of the local PostgreSQL. It does not depend on the loop or on the store.
     pub fn health(&self) -> Health {
         self.health.borrow().clone()
     }
 
-    /// The members as last loaded, also while the store is down.
+    /// Returns the members as last loaded, even while the store is down.
     pub fn known_members(&self) -> Vec<PeerTarget> {
         self.last_view().as_deref().map(crate::decide::forecast::targets).unwrap_or_default()
     }
 
-    /// The cluster as last loaded, however long ago.
+    /// Returns the last loaded view of the cluster, regardless of its age.
     pub fn last_view(&self) -> Option<Arc<ClusterView>> {
         self.last_view.borrow().clone()
     }
 
-    /// What would stop this node's primary if the agent hung or died, as of the last cycle.
+    /// Returns the mechanisms that would stop this node's primary if the agent hung or died, as of the last cycle.
     pub fn fencing(&self) -> Fencing {
         *self.fencing.borrow()
     }
 
-    /// The state of the archive, of this standby's supply of WAL and of the logical slots, as of the last cycle.
+    /// Returns the state of the archive, of this standby's WAL supply and of the logical slots, as of the last cycle.
     pub fn wal_status(&self) -> Arc<WalStatus> {
         Arc::clone(&self.wal_status.borrow())
     }
@@ -307,7 +308,7 @@ impl EngineHandle {
         self.diagnose_towards(&all, deadline).await
     }
 
-    /// The same, with logins to `members` only. Each login briefly takes one of that member's WAL senders.
+    /// Like `diagnose`, but logs in only to `members`. Each login briefly occupies one of that member's WAL senders.
     pub async fn diagnose_towards(&self, members: &[MemberName], deadline: Deadline) -> Diagnosis {
         let view = self.last_view().unwrap_or_default();
         let others =
@@ -315,17 +316,17 @@ impl EngineHandle {
         self.postgres.diagnose(&others.filter_map(crate::decide::upstream::of_member).collect::<Vec<_>>(), deadline).await
     }
 
-    /// The current snapshot.
+    /// Returns the current snapshot.
     pub fn snapshot(&self) -> Arc<Snapshot> {
         Arc::clone(&self.snapshot.borrow())
     }
 
-    /// A receiver that is notified when the snapshot changes.
+    /// Returns a receiver that is notified when the snapshot changes.
     pub fn subscribe(&self) -> watch::Receiver<Arc<Snapshot>> {
         self.snapshot.clone()
     }
 
-    /// The store, for requests that need a fresh view or write a key.
+    /// Returns the store, for requests that need a fresh view or write a key.
     pub fn dcs(&self) -> &Arc<dyn Dcs> {
         &self.dcs
     }
@@ -340,7 +341,7 @@ impl EngineHandle {
         self.dcs.load(deadline).await.inspect(|view| self.wake_if_changed(view))
     }
 
-    /// Call it after any other read of the engine's store.
+    /// Wakes the engine if `view` has a new leader, failover key or configuration. Call it after any other read of the engine's store.
     #[doc(hidden)]
     pub fn wake_if_changed(&self, view: &ClusterView) {
         let differs = |known: &ClusterView| {
@@ -351,35 +352,35 @@ impl EngineHandle {
         }
     }
 
-    /// The local PostgreSQL, for its live state and status reports. Requests that change it go through commands.
+    /// Returns the local PostgreSQL, for its live state and status reports. Use commands to change the server.
     pub fn postgres(&self) -> &Arc<dyn Postgres> {
         &self.postgres
     }
 
-    /// The clock against which leases are measured.
+    /// Returns the clock against which leases are measured.
     pub fn clock(&self) -> &Arc<dyn Clock> {
         &self.clock
     }
 
-    /// The lease, if the local PostgreSQL is the primary at this moment. Its end is an upper bound only: a switchover or a crash
+    /// Returns the lease if the local PostgreSQL is currently the primary. Its end is an upper bound only: a switchover or a crash
     /// releases the lock earlier, and another node can then be the primary while this lease is still valid. Run work that must not
     /// overlap through [`EngineHandle::while_primary`].
     ///
-    /// `None` on every other node, while a promotion is under way, and for a primary that maintenance mode keeps going
-    /// without the lock.
+    /// Returns `None` on every other node, while a promotion is in progress, and for a primary that runs without the lock in maintenance
+    /// mode.
     pub fn primary_lease(&self) -> Option<LeaderLease> {
         let local = self.postgres.local();
         let lease = self.snapshot().lease.filter(|lease| lease.is_valid(self.clock.now()))?;
         (local.role == Role::Primary && local.state == ServerState::Running).then_some(lease)
     }
 
-    /// This node's response to a peer's state request (see [`Peers::poll`](crate::ports::Peers::poll)). The agent serves it as `GET
-    /// /patroni`.
+    /// Returns this node's response to a peer's state request (see [`Peers::poll`](crate::ports::Peers::poll)). The agent serves it as
+    /// `GET /patroni`.
     pub async fn answer_peer(&self, deadline: Deadline) -> PeerAnswer {
         self.report_to_peer(deadline).await.answer()
     }
 
-    /// The same response for [`Peers::reports`](crate::ports::Peers::reports).
+    /// Like `answer_peer`, but returns the response for [`Peers::reports`](crate::ports::Peers::reports).
     pub async fn report_to_peer(&self, deadline: Deadline) -> PeerReport {
         let report = self.postgres.report(Duration::ZERO, deadline).await;
         let snapshot = self.snapshot();
@@ -405,7 +406,7 @@ impl EngineHandle {
             .with_failsafe(self.failsafe_is_active())
     }
 
-    /// The standing in that response. `None` until the engine has started.
+    /// Returns the standing (election status) that this node reports to its peers, or `None` until the engine has started.
     pub fn standing(&self) -> Option<Standing> {
         // A promotion request cannot be withdrawn, and a hung HA loop publishes no new standing.
         let promoting = (self.postgres.local().role == Role::Promoted).then_some(Reason::Primary);
@@ -482,42 +483,42 @@ impl EngineHandle {
     ///
     /// The engine has exited.
     pub async fn restart(&self, request: RestartRequest) -> Result<RestartAnswer, EngineGone> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.send(Command::Restart(request, reply)).await?;
-        answer.await.map_err(|_| EngineGone)
+        response.await.map_err(|_| EngineGone)
     }
 
-    /// Schedules a restart; `false` if there is one already.
+    /// Schedules a restart. Returns `false` if one is already scheduled.
     ///
     /// # Errors
     ///
     /// The engine has exited.
     pub async fn schedule_restart(&self, at: ScheduledTime, filters: Map<String, Value>) -> Result<bool, EngineGone> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.send(Command::ScheduleRestart { at, filters, reply }).await?;
-        answer.await.map_err(|_| EngineGone)
+        response.await.map_err(|_| EngineGone)
     }
 
-    /// Cancels the scheduled restart; `false` if there was none.
+    /// Cancels the scheduled restart. Returns `false` if there was none.
     ///
     /// # Errors
     ///
     /// The engine has exited.
     pub async fn delete_scheduled_restart(&self) -> Result<bool, EngineGone> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.send(Command::DeleteScheduledRestart(reply)).await?;
-        answer.await.map_err(|_| EngineGone)
+        response.await.map_err(|_| EngineGone)
     }
 
-    /// Reloads the local configuration. Returns when the reload has finished or failed; [`EngineHandle::try_reload`] tells which.
+    /// Reloads the local configuration. Returns when the reload has finished or failed. [`EngineHandle::try_reload`] also reports failures.
     ///
     /// # Errors
     ///
     /// The engine has exited.
     pub async fn reload(&self) -> Result<(), EngineGone> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.send(Command::Reload(reply)).await?;
-        answer.await.map_err(|_| EngineGone)
+        response.await.map_err(|_| EngineGone)
     }
 
     /// Reinitializes this node. Returns the reason if the request is refused.
@@ -526,9 +527,9 @@ impl EngineHandle {
     ///
     /// The engine has exited.
     pub async fn reinitialize(&self, force: bool, from_leader: bool) -> Result<Option<String>, EngineGone> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.send(Command::Reinitialize { force, from_leader, reply }).await?;
-        answer.await.map_err(|_| EngineGone)
+        response.await.map_err(|_| EngineGone)
     }
 }
 

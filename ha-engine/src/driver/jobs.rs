@@ -1,6 +1,6 @@
 //! Runs long tasks in the background: one at a time, cancellable, reporting events to the loop.
 //!
-//! A task operates on PostgreSQL and contacts peers, but never writes the lock. It asks the loop to release the lock, so a release can
+//! A task operates on PostgreSQL and contacts peers, but never writes the lock. It requests the release from the loop, so a release can
 //! never race with a renewal.
 
 mod confirm;
@@ -35,7 +35,7 @@ use crate::types::observation::{RunningTask, TaskKind};
 use crate::types::server::{RewindOutcome, StartOutcome};
 
 /// How long an exiting agent waits for a rewind to finish.
-const FINISH_REWIND: Duration = Duration::from_secs(60);
+const FINISH_REWIND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The task that is running.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ pub(super) struct RunningJob {
     ended: watch::Receiver<bool>,
     /// The reply channel of a restart request.
     reply: Option<oneshot::Sender<RestartAnswer>>,
-    /// The requests that wait for this task. Only [`Task::Stop`] has any.
+    /// The reply channels of the stop requests that wait for this task. Only [`Task::Stop`] has any.
     stop_replies: Vec<StopReply>,
     /// Why the task failed, for the journal.
     cause: Option<String>,
@@ -70,9 +70,9 @@ impl RunningJob {
 /// An event that a task sends to the loop.
 #[derive(Debug)]
 pub(super) enum TaskEvent {
-    /// `pre_promote` took so long that the election may be outdated. The reply follows the next cycle, which may cancel the task.
+    /// `pre_promote` took so long that the election may be outdated. The loop replies after the next cycle, which may cancel the task.
     ConfirmElection(oneshot::Sender<()>),
-    /// `pre_promote` has ended; whether it succeeded.
+    /// `pre_promote` has ended. Contains whether it succeeded.
     PrePromote(bool),
     StepDown(Request),
     /// A switchover is aborted for this reason. The reply is whether this node may run as the primary.
@@ -81,7 +81,7 @@ pub(super) enum TaskEvent {
     LeaveDuty(oneshot::Sender<bool>),
     /// A journal record.
     Note(Record),
-    /// The WAL that a rewind to this node discards has been reported, and saved if configured.
+    /// The WAL that a rewind to the named node discards has been reported, and saved if configured.
     WalAccountedFor(String),
     /// The data directory is a new copy, whether or not the server will start.
     Cloned,
@@ -113,7 +113,7 @@ pub(super) struct Tools {
 }
 
 impl Engine {
-    /// Starts a task; `false` if another one is still running.
+    /// Starts a task. Returns `false` if another one is still running.
     pub(super) fn start_task(&mut self, task: Task, reply: Option<oneshot::Sender<RestartAnswer>>) -> bool {
         if let Some(job) = &self.tasks.job {
             tracing::info!("Failed to run {}, {} is already in progress", task.name(), job.name);
@@ -195,21 +195,21 @@ impl Engine {
     /// Cancels the running task and waits for it, on a leader at most until the server must be stopped. Returns `false` on timeout. The
     /// task then still counts as running, because two tasks would corrupt the data directory.
     ///
-    /// An interrupted rewind leaves unusable data. An exiting agent therefore waits for a while, then leaves the rewind running for the
-    /// next agent.
+    /// An interrupted rewind leaves unusable data. An exiting agent therefore waits up to `FINISH_REWIND_TIMEOUT`, then leaves the rewind
+    /// running for the next agent.
     pub(super) async fn cancel_task(&mut self) -> bool {
         let Some(job) = &self.tasks.job else { return true };
         let number = job.number;
-        let patient = self.shutting_down && job.kind == TaskKind::Rewind;
-        if patient {
-            tracing::info!("waiting up to {} seconds for this task to finish: {}", FINISH_REWIND.as_secs(), job.name);
+        let waits_for_rewind = self.shutting_down && job.kind == TaskKind::Rewind;
+        if waits_for_rewind {
+            tracing::info!("waiting up to {} seconds for this task to finish: {}", FINISH_REWIND_TIMEOUT.as_secs(), job.name);
             job.cancel.wind_down();
         } else {
             tracing::warn!("Cancelling long running task {}", job.name);
             job.cancel.cancel();
         }
         let limit = match self.stop_at() {
-            _ if patient => FINISH_REWIND,
+            _ if waits_for_rewind => FINISH_REWIND_TIMEOUT,
             Some(stop_at) => stop_at.saturating_since(self.clock.now()),
             None => self.settings.global.retry_timeout,
         };
@@ -219,15 +219,15 @@ impl Engine {
             tokio::select! {
                 biased;
                 // The task may be blocked on sending events. Drain them without granting its requests.
-                Some((sender, event)) = self.tasks.events.recv() => {
-                    if sender == number && matches!(event, TaskEvent::Ended(_)) {
+                Some((job_number, event)) = self.tasks.events.recv() => {
+                    if job_number == number && matches!(event, TaskEvent::Ended(_)) {
                         break true;
                     }
                 }
                 // A closed channel means that the runtime has dropped the task.
                 _ = ended.wait_for(|ended| *ended) => break true,
                 // A second shutdown request ends the wait.
-                Some(command) = self.mailbox.recv(), if patient => {
+                Some(command) = self.mailbox.recv(), if waits_for_rewind => {
                     if matches!(command, Command::Shutdown) {
                         break false;
                     }
@@ -238,29 +238,29 @@ impl Engine {
         if has_ended {
             self.finish_job(RestartAnswer::Failed);
         } else if let Some(job) = &self.tasks.job {
-            let what = if patient {
+            let status = if waits_for_rewind {
                 "continues without this agent; the next agent waits for it to finish"
             } else {
                 "was cancelled and has not stopped yet"
             };
-            tracing::warn!("{} {what}", job.name);
+            tracing::warn!("{} {status}", job.name);
         }
         has_ended
     }
 
-    fn finish_job(&mut self, answer: RestartAnswer) {
+    fn finish_job(&mut self, response: RestartAnswer) {
         self.off_duty = false;
         if let Some(reply) = self.tasks.job.take().and_then(|job| job.reply) {
             // The requester may be gone.
-            let _ = reply.send(answer);
+            let _ = reply.send(response);
         }
     }
 
-    /// After a cycle: lets a promotion that waited for it continue.
+    /// Resumes a promotion that waits for a cycle to confirm the election. Called after each cycle.
     pub(super) fn confirm_election(&mut self) {
         // Without the store or the server's position, the cycle has not compared this node with the others.
         let has_compared = self.store.view.is_some() && self.prober.health().stuck.is_zero();
-        // Once the lease has lapsed, the task ends without a promotion.
+        // Once the lease has expired, the task is resumed anyway and ends without a promotion.
         if !has_compared && self.state.leads(self.clock.now()) {
             return;
         }
@@ -282,9 +282,9 @@ impl Engine {
         self.tasks.job.as_ref().is_some_and(|job| matches!(job.kind, TaskKind::Promote { .. }))
     }
 
-    /// A reply fails only if the task has been cancelled meanwhile.
-    pub(super) async fn on_task_event(&mut self, sender: u64, event: TaskEvent) -> Next {
-        let Some(job) = self.tasks.job.as_mut().filter(|job| job.number == sender) else {
+    /// Handles an event from a task. Sending a reply fails only if the task has been cancelled meanwhile.
+    pub(super) async fn on_task_event(&mut self, job_number: u64, event: TaskEvent) -> Next {
+        let Some(job) = self.tasks.job.as_mut().filter(|job| job.number == job_number) else {
             tracing::debug!(?event, "ignoring an event from a finished task");
             return Next::SleepOn;
         };
@@ -303,9 +303,9 @@ impl Engine {
             TaskEvent::WalAccountedFor(source) => self.report(Event::WalAccountedFor(source)),
             TaskEvent::AbortSwitchover(request, reason, reply) => _ = reply.send(self.abort_switchover(&request, &reason).await),
             TaskEvent::StepDown(request) => {
-                let is_news = matches!(request, Request::Lease(..) | Request::ArchiverStopped(_));
+                let changes_member_key = matches!(request, Request::Lease(..) | Request::ArchiverStopped(_));
                 self.serve_step_down(request).await;
-                if is_news {
+                if changes_member_key {
                     self.touch_member().await;
                 }
             }
@@ -331,7 +331,7 @@ impl Engine {
                 self.report(Event::TaskEnded(&result));
                 self.note(record.fact_if("code", result.code()));
                 self.store.saved_marker.take_if(|_| result.has_replaced_data());
-                self.settle_rewind_failure(&result).await;
+                self.handle_rewind_failure(&result).await;
                 self.publish();
                 for reply in stop_replies {
                     let _ = reply.send(stopped.clone());
@@ -342,8 +342,8 @@ impl Engine {
         Next::SleepOn
     }
 
-    /// After a failed rewind, reinitializes the node if a setting asks for that.
-    async fn settle_rewind_failure(&mut self, result: &TaskResult) {
+    /// Removes the data directory after a failed rewind, if a setting requires that. The node is then reinitialized.
+    async fn handle_rewind_failure(&mut self, result: &TaskResult) {
         let (TaskResult::Rewind(RewindOutcome::Failed), Some(key)) = (result, removal_setting(&self.settings.postgresql)) else {
             return;
         };

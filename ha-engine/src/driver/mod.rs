@@ -67,8 +67,8 @@ use crate::types::observation::ServerObservation;
 use crate::types::server::LocalState;
 
 /// Timeout for a write that the next cycle retries.
-const SHORT_WRITE: Duration = Duration::from_secs(2);
-/// How long a store may need to replace its own leader and renew the lock. A short lease reserves this time first.
+const SHORT_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a store may need to elect its own new leader and then renew the lock. With a short lease, this time is reserved first.
 const STORE_ELECTION: Duration = Duration::from_secs(2);
 
 /// The dependencies of an engine.
@@ -86,7 +86,7 @@ pub struct Parts {
     pub lease_guard: Arc<dyn LeaseGuard>,
     /// The clocks.
     pub clock: Arc<dyn Clock>,
-    /// Where settings come from.
+    /// The source of the settings.
     pub source: Arc<dyn SettingsSource>,
     /// The initial settings.
     pub settings: Arc<EffectiveSettings>,
@@ -97,11 +97,11 @@ pub struct Parts {
 pub enum Ended {
     /// It shut down gracefully on request.
     Shutdown,
-    /// It cannot continue. Holds the message for the operator.
+    /// It cannot continue. Contains the message for the operator.
     Fatal(String),
 }
 
-/// The engine. [`Engine::run`] is the task that owns it.
+/// The HA engine. The task that runs [`Engine::run`] owns it.
 #[derive(Debug)]
 pub struct Engine {
     me: MemberName,
@@ -119,11 +119,11 @@ pub struct Engine {
     prober: Prober,
     routers: Routers,
     mailbox: mpsc::Receiver<Command>,
-    /// Requests to stop PostgreSQL. [`Command`] is public and cannot grow.
+    /// Requests to stop PostgreSQL. They have their own channel, because a new variant of the public [`Command`] would break the API.
     stops: mpsc::Receiver<StopReply>,
     exit: Option<ExitReason>,
     shutting_down: bool,
-    /// This node is about to stop and must not be a synchronous standby.
+    /// Whether this node is about to stop and must not be a synchronous standby.
     off_duty: bool,
     config: Configuration,
     store: StoreState,
@@ -136,11 +136,11 @@ pub struct Engine {
 
 impl Engine {
     /// Waits for the store, checks that no running member has this node's name, and adopts a running PostgreSQL. Start the REST API
-    /// afterwards, or it would answer the duplicate name check itself.
+    /// afterwards, or the duplicate name check would find this agent itself.
     ///
     /// # Errors
     ///
-    /// The agent must not run. The error is the message for the operator.
+    /// Returns a message for the operator if the agent must not run.
     pub async fn start(&mut self) -> Result<(), String> {
         match self.start_up().await {
             Some(fatal) => Err(fatal),
@@ -159,19 +159,19 @@ impl Engine {
     /// Outside maintenance mode, dropping the future or exiting the process [halts](Postgres::halt) a primary. That blocks the thread until
     /// its sessions have ended, at most five seconds. The lock then expires. A standby keeps running.
     pub fn run(mut self) -> impl Future<Output = Ended> + Send {
-        // Armed at once, because a runtime that shuts down may never poll the future.
+        // Arm the switch immediately, because a runtime that shuts down may never poll the future.
         let switch = dead_man::Switch::arm(&self);
         async move {
-            let (ended, is_in_order) = self.run_cycles().await;
+            let (ended, is_clean_exit) = self.run_cycles().await;
             // A runtime that shuts down can cancel the stop and still poll this future to its end.
-            if is_in_order {
+            if is_clean_exit {
                 switch.release();
             }
             ended
         }
     }
 
-    /// Also returns `false` if PostgreSQL had to be stopped and was not.
+    /// Runs cycles until the engine ends. Returns the reason, and `false` if PostgreSQL had to be stopped and was not.
     async fn run_cycles(&mut self) -> (Ended, bool) {
         while !self.shutting_down {
             self.cycle().await;
@@ -179,8 +179,8 @@ impl Engine {
             self.published.timings.cycles.add(self.clock.now().saturating_since(self.schedule.cycle_started));
             if let Some(exit) = self.exit.take() {
                 tracing::error!(critical = true, "{}", exit.message);
-                let is_in_order = self.leave(&exit).await;
-                return (Ended::Fatal(exit.message), is_in_order);
+                let is_clean_exit = self.leave(&exit).await;
+                return (Ended::Fatal(exit.message), is_clean_exit);
             }
             self.confirm_election();
             self.apply_changed_settings().await;
@@ -210,7 +210,7 @@ impl Engine {
     }
 
     fn short_write(&self) -> Deadline {
-        Deadline::after(SHORT_WRITE.min(self.settings.global.retry_timeout))
+        Deadline::after(SHORT_WRITE_TIMEOUT.min(self.settings.global.retry_timeout))
     }
 
     /// Reports `event` to the rules, and passes a changed lease to running work immediately.
@@ -237,7 +237,7 @@ impl Engine {
         if is_late {
             tracing::warn!("Loop time exceeded, rescheduling immediately.");
             // Slow cycles must not starve queued commands and events.
-            self.hear_what_waits().await;
+            self.drain_pending_events().await;
             return;
         }
         self.guard_lease();
@@ -256,7 +256,7 @@ impl Engine {
     }
 
     /// Handles everything that is already queued, without waiting.
-    async fn hear_what_waits(&mut self) {
+    async fn drain_pending_events(&mut self) {
         if let Some(ended) = self.tasks.checkpoint.as_mut().and_then(|checkpoint| checkpoint.now_or_never()) {
             self.tasks.checkpoint = None;
             self.on_checkpoint(ended.unwrap_or(false));
@@ -286,7 +286,7 @@ impl Engine {
         if self.schedule.next_run <= now {
             return Next::PeriodOver;
         }
-        // A short grant, or the drift allowance of a long one, can take up the time that `loop_wait` leaves for a renewal.
+        // With a short lease, or the drift allowance of a long one, the renewal can be due before `loop_wait` has passed.
         let renew_at = if self.store.renewal_failed { Some(now) } else { self.renewal_due() };
         let timer = self
             .schedule
@@ -301,13 +301,13 @@ impl Engine {
             interest.members = MemberInterest::Any;
         }
         let server_runs = self.server.as_ref().is_some_and(|server| server.postmaster.is_running());
-        // After a store refusal or in a suspension the server was not observed, so its exit would wake the loop repeatedly.
+        // After a store refusal or during a suspension the server was not observed, so its exit would wake the loop repeatedly.
         let watch_postmaster = server_runs && self.tasks.job.is_none() && !self.store.refused && !self.operation.suspended;
         let dcs = Arc::clone(&self.dcs);
         let postgres = Arc::clone(&self.postgres);
         tokio::select! {
             biased;
-            // Task events come first: a decision made without them would rest on stale state.
+            // Task events come first: a decision made without them would be based on stale state.
             Some((job, event)) = self.tasks.events.recv() => self.on_task_event(job, event).await,
             command = self.mailbox.recv() => match command {
                 Some(command) => self.obey(command).await,
@@ -327,7 +327,7 @@ impl Engine {
                 // Newer settings may be waiting.
                 Next::Run
             }
-            is_news = self.tasks.workers.ended() => if is_news { Next::Run } else { Next::SleepOn },
+            should_wake = self.tasks.workers.ended() => if should_wake { Next::Run } else { Next::SleepOn },
             () = postgres.postmaster_ended(), if watch_postmaster => Next::Run,
             () = self.sync_monitor.has_seen_something() => Next::Run,
             () = self.prober.has_failed(), if !self.store.refused => Next::Run,
@@ -344,7 +344,7 @@ impl Engine {
     }
 }
 
-/// What follows a wake-up.
+/// The loop's next step after a wake-up.
 enum Next {
     /// Run a cycle now.
     Run,
@@ -354,7 +354,7 @@ enum Next {
     SleepOn,
 }
 
-/// Waits for background work, if any. Safe to cancel.
+/// Waits for the result of `work`. Never completes if `work` is `None`. Cancel safe.
 async fn joined<T>(work: Option<&mut tokio::task::JoinHandle<T>>) -> Result<T, tokio::task::JoinError> {
     if let Some(work) = work { work.await } else { std::future::pending().await }
 }

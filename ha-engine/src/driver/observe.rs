@@ -18,16 +18,16 @@ use crate::settings::{EffectiveSettings, Membership, ReplicaMethod, SyncMode};
 use crate::types::observation::{DataDir, Monitor, Observation, Postmaster, RewindPolicy, StoreFailed};
 
 /// Timeout for observing the server: twice its statement timeout, plus a margin.
-const OBSERVE_SERVER: Duration = Duration::from_secs(6);
-/// The minimum for that timeout, however late the cycle is. A healthy server responds in milliseconds.
-const OBSERVE_AT_LEAST: Duration = Duration::from_secs(1);
+const OBSERVE_TIMEOUT: Duration = Duration::from_secs(6);
+/// The minimum timeout for observing the server, however late the cycle is. A healthy server responds in milliseconds.
+const MIN_OBSERVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay after the store refuses a request.
-const AFTER_A_REFUSAL: Duration = Duration::from_secs(1);
-/// A load and a renewal that take longer suggest lost packets.
+const REFUSAL_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The store counts as slow if a load and a renewal take longer than this, which suggests packet loss.
 const SLOW_STORE: Duration = Duration::from_secs(1);
 
-/// More rounds of requests than any cycle needs. Exceeding it indicates a bug in a rule.
-const MOST_ROUNDS: usize = 32;
+/// The maximum number of request rounds per cycle. No cycle needs this many, so exceeding it indicates a bug in a rule.
+const MAX_ROUNDS: usize = 32;
 
 impl Engine {
     /// Makes and executes one HA decision.
@@ -36,16 +36,17 @@ impl Engine {
         self.schedule.cycle_started = started;
         (self.store.refused, self.store.renewal_failed, self.store.is_lease_extended) = (false, false, false);
         if self.guards.fence.has_fired() {
-            let what = "PostgreSQL was stopped: the leader lock could not be renewed before its lease was about to expire";
-            self.note(Record::new(Rule::DemoteLeaseEnded, what));
+            let message = "PostgreSQL was stopped: the leader lock could not be renewed before its lease was about to expire";
+            self.note(Record::new(Rule::DemoteLeaseEnded, message));
         }
-        let mut answers = Answers::default();
-        let mut view = self.load_and_renew(started, &mut answers).await;
+        let mut responses = Answers::default();
+        let mut view = self.load_and_renew(started, &mut responses).await;
         // The store may have rolled back between the load and the renewal.
-        if matches!(answers.get(&Ask::RenewLock), Some(Answer::Renewal(Ok(Renewal::Lost)))) && self.dcs.rollbacks() != self.store.rollbacks
+        if matches!(responses.get(&Ask::RenewLock), Some(Answer::Renewal(Ok(Renewal::Lost))))
+            && self.dcs.rollbacks() != self.store.rollbacks
         {
-            answers = Answers::default();
-            view = self.load_and_renew(started, &mut answers).await;
+            responses = Answers::default();
+            view = self.load_and_renew(started, &mut responses).await;
         }
         if view.is_err() || self.clock.now() > started + SLOW_STORE {
             self.report(Event::StoreWasSlow);
@@ -53,11 +54,11 @@ impl Engine {
         if let Ok(view) = &view {
             self.guards.exclusion.lock().discharge(started, |promise| decide::failsafe::is_discharged(promise, &self.state, view));
         }
-        if self.asks_again_soon() {
+        if self.schedule_retry_after_refusal() {
             return;
         }
         if self.is_suspended() {
-            let is_renewed = matches!(answers.get(&Ask::RenewLock), Some(Answer::Renewal(Ok(Renewal::Renewed(_)))));
+            let is_renewed = matches!(responses.get(&Ask::RenewLock), Some(Answer::Renewal(Ok(Renewal::Renewed(_)))));
             let lock = match view {
                 Err(StoreFailed) => LockStatus::Unknown,
                 Ok(_) if is_renewed && self.lock_is_mine() => LockStatus::Renewed,
@@ -66,16 +67,16 @@ impl Engine {
             return self.cycle_suspended(lock).await;
         }
         let mut input = self.observe(view).await;
-        for _ in 0..=MOST_ROUNDS {
+        for _ in 0..=MAX_ROUNDS {
             let now = Now { moment: self.clock.now(), wall: self.clock.wall() };
             input.store_error.clone_from(&self.store.error);
-            match decide::step(&input, &self.settings.global, &self.state, now, &answers) {
+            match decide::step(&input, &self.settings.global, &self.state, now, &responses) {
                 Ok(decision) => return self.act(decision, &input.obs).await,
-                Err(asks) => {
-                    let is_failsafe_check = asks.iter().any(|ask| matches!(ask, Ask::Word(_)));
+                Err(requests) => {
+                    let is_failsafe_check = requests.iter().any(|ask| matches!(ask, Ask::Word(_)));
                     let before = self.state.lease();
-                    self.answer(asks).await.into_iter().for_each(|(ask, answer)| answers.add(ask, answer));
-                    // The observation of a lost store is outdated then, and the next cycle starts at once.
+                    self.answer(requests).await.into_iter().for_each(|(ask, answer)| responses.add(ask, answer));
+                    // The lock was renewed during the failsafe check, so the observed store failure is outdated. Start a new cycle now.
                     if is_failsafe_check && self.state.lease().is_some_and(|lease| Some(lease) != before) {
                         tracing::info!("the store responds again, and the leader lock is renewed");
                         self.schedule.wake_at = Some(self.clock.now());
@@ -84,12 +85,12 @@ impl Engine {
                 }
             }
         }
-        tracing::error!("Unexpected exception raised, please report it as a BUG: no decision after {MOST_ROUNDS} rounds of requests");
+        tracing::error!("Unexpected exception raised, please report it as a BUG: no decision after {MAX_ROUNDS} rounds of requests");
         self.schedule.wake_at = None;
     }
 
     /// Loads the view and renews the lock if the view names this node. Nothing slow may run between the two.
-    async fn load_and_renew(&mut self, started: Moment, answers: &mut Answers) -> Result<Arc<ClusterView>, StoreFailed> {
+    async fn load_and_renew(&mut self, started: Moment, responses: &mut Answers) -> Result<Arc<ClusterView>, StoreFailed> {
         self.complete_release().await?;
         let view = self.load_view(started).await;
         self.time_takeover();
@@ -97,7 +98,7 @@ impl Engine {
         if view.leader_name() == Some(&self.me) && self.promise().is_none() {
             let before = self.state.lease();
             let renewal = self.renew(&view).await;
-            answers.add(Ask::RenewLock, Answer::Renewal(renewal));
+            responses.add(Ask::RenewLock, Answer::Renewal(renewal));
             // A store that cannot renew the lock counts as lost, even if the load has just succeeded.
             let is_renewed = matches!(renewal?, Renewal::Renewed(_));
             // Without an unbroken lease, other nodes may have led between the load and the renewal.
@@ -108,14 +109,14 @@ impl Engine {
         Ok(view)
     }
 
-    /// The time by which a primary that holds the lock must be stopped, or `None` without a lease.
+    /// Returns the time by which a primary that holds the lock must be stopped, or `None` without a lease.
     pub(super) fn stop_at(&self) -> Option<Moment> {
         let now = self.clock.now();
         // An expired lease sets no limit: the fence has acted, and the store must be queried again.
         self.state.lease().filter(|lease| now < Fence::stop_at(*lease)).map(Fence::stop_at)
     }
 
-    /// What is left of `retry_timeout`, and, for a leader, of the time before its lease ends.
+    /// Returns the deadline for a store call: `retry_timeout`, capped for a leader by the time that its lease leaves for store calls.
     pub(super) fn store_deadline(&self) -> Deadline {
         let retry_timeout = self.settings.global.retry_timeout;
         let budget = match self.store_must_answer_by() {
@@ -125,7 +126,7 @@ impl Engine {
         Deadline::after(budget)
     }
 
-    /// `deadline`, capped for a leader at the time its server must be stopped. A busy loop can neither renew the lock nor demote cleanly.
+    /// Caps `deadline` for a leader at the time its server must be stopped. A busy loop can neither renew the lock nor demote cleanly.
     pub(super) fn within_lease(&self, deadline: Deadline) -> Deadline {
         match self.stop_at() {
             Some(stop_at) => deadline.at_most(stop_at.saturating_since(self.clock.now())),
@@ -133,7 +134,8 @@ impl Engine {
         }
     }
 
-    /// The deadline for a leader's work before a renewal: `min(start + R, limit − min(R, (limit − start)/2))`.
+    /// Returns the deadline for a leader's work before a renewal: `min(start + R, limit − min(R, (limit − start)/2))`, where `R` is
+    /// `retry_timeout` and `limit` is the leader's deadline for store calls.
     pub(super) fn deadline_before_renewal(&self, started: Moment) -> Deadline {
         let retry_timeout = self.settings.global.retry_timeout;
         let budget = match self.store_must_answer_by() {
@@ -152,25 +154,26 @@ impl Engine {
         loaded.map_err(|error| self.store_failed(&error))
     }
 
-    /// Whether to change nothing and retry soon: the store has refused a request, and the lease is valid for long enough.
+    /// Schedules an early retry if the store has refused a request and the lease is valid for long enough. Returns whether it did; the
+    /// cycle then changes nothing.
     ///
     /// Store clients retry transient errors themselves, but return a refusal immediately. A refusal can be temporary too: it may come from
     /// a proxy or a starting server, or a reload between two cycles may bring a new password.
-    fn asks_again_soon(&mut self) -> bool {
+    fn schedule_retry_after_refusal(&mut self) -> bool {
         let now = self.clock.now();
         let left = self.store_must_answer_by().map(|limit| limit.saturating_since(now)).unwrap_or_default();
-        let again = self.store.refused && left > self.settings.global.retry_timeout;
-        if again {
+        let should_retry = self.store.refused && left > self.settings.global.retry_timeout;
+        if should_retry {
             tracing::info!("retrying the store request: the lease on the leader lock is still valid");
-            self.schedule.wake_at = Some(now + AFTER_A_REFUSAL);
+            self.schedule.wake_at = Some(now + REFUSAL_RETRY_DELAY);
         }
-        again
+        should_retry
     }
 
     /// Adopts a freshly loaded view. Its configuration applies from this cycle on.
     pub(super) fn take_view(&mut self, view: ClusterView) -> Arc<ClusterView> {
         let view = Arc::new(view);
-        self.report_damages(&view);
+        self.report_damaged_keys(&view);
         self.peers.expect(&view.members);
         self.guards.work.see(self.dcs.announcement());
         self.store.view_loaded_at = Some(self.clock.now());
@@ -178,7 +181,7 @@ impl Engine {
         self.store.view = Some(Arc::clone(&view));
         self.published.last_view.send_replace(Some(Arc::clone(&view)));
         if self.operation.suspended {
-            // The rules would take the keys of other data for a store rollback.
+            // Do not report the view: the rules would mistake keys that describe other data for a store rollback.
             self.take_config(&view);
             self.guards.exclusion.lock().see(view.leader_name() == Some(&self.me), self.settings.global.ttl, self.clock.now());
             return view;
@@ -193,8 +196,8 @@ impl Engine {
         view
     }
 
-    /// Damaged values are reported when they appear, not in every cycle.
-    fn report_damages(&self, view: &ClusterView) {
+    /// Logs each damaged store value when it first appears, not in every cycle.
+    fn report_damaged_keys(&self, view: &ClusterView) {
         let known = self.store.view.as_ref().map(|view| view.damages.as_slice()).unwrap_or_default();
         for damage in view.damages.iter().filter(|damage| !known.contains(damage)) {
             tracing::warn!("the value of `{}` in the store is damaged: {}", damage.key, damage.problem);
@@ -232,7 +235,7 @@ impl Engine {
 
         let primary = matches!(self.postgres.local().role, Role::Primary | Role::Promoted);
         match self.state.lease() {
-            // Whatever the role is now: a promotion or a start may make it a primary while the loop is busy.
+            // Arm the fence regardless of the role: a promotion or a start may produce a primary while the loop is busy.
             Some(lease) if !self.is_paused() => {
                 let view = self.store.view.as_deref().or(self.state.last_locked_view());
                 let after_outage = self.state.was_recently_cut_off(&self.settings.global, self.clock.now());
@@ -251,16 +254,16 @@ impl Engine {
     }
 
     async fn observe(&mut self, view: Result<Arc<ClusterView>, StoreFailed>) -> Input {
-        // Slots are not managed while the store is lost, unless the primary may continue.
+        // Slots are not managed while the store is unreachable, unless failsafe mode lets the primary continue.
         let with_slots = view.is_ok() || self.settings.global.failsafe_mode;
-        let mut deadline = self.within_lease(Deadline::after(OBSERVE_SERVER));
+        let mut deadline = self.within_lease(Deadline::after(OBSERVE_TIMEOUT));
         if let Some(limit) = self.store_must_answer_by() {
             // An unhealthy server must not use up the time for the failsafe check.
-            deadline = deadline.at_most(limit.saturating_since(self.clock.now()).max(OBSERVE_AT_LEAST));
+            deadline = deadline.at_most(limit.saturating_since(self.clock.now()).max(MIN_OBSERVE_TIMEOUT));
         }
-        if self.prober.health().stuck >= OBSERVE_AT_LEAST * 2 {
-            // Waiting for a server that hangs would only delay the hand-over.
-            deadline = deadline.at_most(OBSERVE_AT_LEAST);
+        if self.prober.health().stuck >= MIN_OBSERVE_TIMEOUT * 2 {
+            // Waiting for a hung server would only delay the handover.
+            deadline = deadline.at_most(MIN_OBSERVE_TIMEOUT);
         }
         let postgres = Arc::clone(&self.postgres);
         let mut server = self.renewing(postgres.observe(with_slots, deadline)).await;
@@ -285,7 +288,7 @@ impl Engine {
         }
         let has_no_cluster =
             view.as_ref().is_ok_and(|view| view.initialize.is_none() && view.is_unlocked()) && !server.postmaster.is_running();
-        // Without an answer, any number of members may be about to register.
+        // If the store does not respond, assume that any number of members may be about to register.
         let store_hosts = if has_no_cluster { self.dcs.hosts(self.short_write()).await.unwrap_or(usize::MAX) } else { 0 };
         let settings_pending = !*self.config.settled.borrow();
         let leftover_slots = match &server.monitor {
@@ -364,7 +367,7 @@ impl Engine {
             Ok(Membership::Unrecorded) => return None,
             Ok(Membership::Recorded(file)) => return Some(file),
             Ok(Membership::VolumeMissing(reason)) => reason,
-            Err(late) => late.to_string(),
+            Err(timed_out) => timed_out.to_string(),
         };
         *data_dir = DataDir::Inaccessible(reason);
         None

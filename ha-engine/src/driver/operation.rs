@@ -1,4 +1,4 @@
-//! Suspends the HA rules while a [cluster operation](crate::operation) exchanges the data.
+//! Suspends the HA rules while a [cluster operation](crate::operation) replaces the data.
 //!
 //! A suspended engine renews its lock, publishes its member key and stops a primary without the lock. It starts and promotes nothing. The
 //! operation's record arrives in the same read as the lock, so no node can hold an election between a shutdown and its commit or rollback.
@@ -15,13 +15,13 @@ use crate::decide::events::Event;
 use crate::types::observation::TaskKind;
 use crate::types::operation::{FORMER_DATA, Record};
 
-/// What the status and the refusals call a suspension.
+/// The task name that status output and refusal messages show during a suspension.
 pub(super) const TASK: &str = "a cluster operation";
 
-/// Why a parked node does not start.
+/// The reason why a parked node does not start PostgreSQL.
 pub(super) const PARKED: &str = "the data predate the last upgrade or restore: PostgreSQL stays stopped until `quoratectl reinit`";
 
-/// What a cycle has learned about this node's lock.
+/// The status of this node's lock, as found by a cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LockStatus {
     Renewed,
@@ -30,26 +30,26 @@ pub(super) enum LockStatus {
     Unknown,
 }
 
-/// What the engine and the operation's task tell each other.
+/// The state that the engine and the operation's task share.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Gate {
-    /// From the task: the last cutover that the data reflect. Without a task, the engine ignores operations.
+    /// Set by the task: the last cutover that the data reflect. Without a task this is `None`, and the engine ignores operations.
     pub(crate) applied: Option<u64>,
-    /// From the task: it needs the server to itself.
+    /// Set by the task: whether it needs exclusive control of the server.
     pub(crate) is_wanted: bool,
-    /// From the task: the data are not the cluster's.
+    /// Set by the task: whether this node is parked, because its data are not the cluster's current data.
     pub(crate) is_parked: bool,
-    /// From the task: it cannot make the data startable.
+    /// Set by the task: whether it is unable to make the data startable.
     pub(crate) is_stuck: bool,
-    /// From the task, until the engine resumes: how it has stopped the server.
+    /// Set by the task until the engine resumes: the state in which its step-down has left the server.
     pub(crate) stopped: Option<StepDown>,
-    /// From the task, until the engine resumes: what the engine remembers is about other data.
+    /// Set by the task until the engine resumes: whether the data were replaced, which makes the engine's state outdated.
     pub(crate) has_new_data: bool,
-    /// From the engine: it is suspended, and none of its work is running.
+    /// Set by the engine: whether it is suspended and none of its work is running.
     pub(crate) is_granted: bool,
-    /// From the engine: an operator has asked to reinitialize this parked node.
+    /// Set by the engine: whether an operator has requested the reinitialization of this parked node.
     pub(crate) reinitialize: bool,
-    /// From the engine: the record as last loaded.
+    /// Set by the engine: the operation record as last loaded.
     pub(crate) record: Record,
 }
 
@@ -59,7 +59,7 @@ impl Gate {
     }
 }
 
-/// Changes `gate`, and notifies the other side of a difference.
+/// Applies `change` to `gate`, and notifies the other side if the value has changed. Returns whether it has.
 pub(crate) fn change_gate(gate: &watch::Sender<Gate>, change: impl FnOnce(&mut Gate)) -> bool {
     gate.send_if_modified(|gate| {
         let before = gate.clone();
@@ -72,17 +72,17 @@ impl Engine {
     /// Reads the store, and adopts the view and the operation record.
     pub(super) async fn load(&mut self, deadline: Deadline) -> Result<Arc<ClusterView>, Error> {
         let (view, key) = self.dcs.load_with_operation(deadline).await?;
-        self.take_record(&key, &view);
+        self.adopt_record(&key, &view);
         Ok(self.take_view(view))
     }
 
-    fn take_record(&mut self, key: &OperationKey, view: &ClusterView) {
+    fn adopt_record(&mut self, key: &OperationKey, view: &ClusterView) {
         // No operation can advance on an unreadable record, so it must not stop failovers.
         change_gate(&self.operation.gate, |gate| gate.record = Record::read(key, view).unwrap_or_default());
         self.is_suspended();
     }
 
-    /// Only [`Engine::cycle_suspended`] ends a suspension.
+    /// Whether the HA rules are suspended. Starts a suspension if the gate requires one; only [`Engine::cycle_suspended`] ends it.
     pub(super) fn is_suspended(&mut self) -> bool {
         self.operation.suspended |= self.operation.gate.borrow().suspends();
         self.operation.suspended
@@ -92,7 +92,7 @@ impl Engine {
         self.operation.gate.borrow().is_parked
     }
 
-    /// A parked member needs no replication slot, which would keep WAL forever.
+    /// Marks a parked member in its member key, so that it gets no replication slot. Such a slot would retain WAL forever.
     pub(super) fn mark_if_parked(&self, record: &mut MemberRecord) {
         if self.is_parked() {
             record.other.insert(FORMER_DATA.to_owned(), true.into());
@@ -109,7 +109,7 @@ impl Engine {
         None
     }
 
-    /// Replaces a cycle's decision.
+    /// Runs in place of a cycle's decision during a suspension.
     pub(super) async fn cycle_suspended(&mut self, lock: LockStatus) {
         self.schedule.wake_at = None;
         self.sync_monitor.watch_for(None);
@@ -161,17 +161,17 @@ impl Engine {
             LockStatus::Unknown | LockStatus::NotHeld => step_down::Event::LockLost,
         };
         if self.continue_step_down(stopped, event).await == StepDown::Released {
-            self.give_up_role();
+            self.mark_demoted();
         }
     }
 
-    fn give_up_role(&self) {
+    fn mark_demoted(&self) {
         if matches!(self.postgres.local().role, Role::Primary | Role::Promoted) {
             self.postgres.set_role(Role::Demoted);
         }
     }
 
-    /// Returns the server to the rules, which start it in the next cycle.
+    /// Returns control of the server to the HA rules, which start it in the next cycle.
     fn resume(&mut self, has_new_data: bool) {
         self.operation.executor.send_replace(None);
         if has_new_data {
@@ -186,7 +186,7 @@ impl Engine {
         if self.stop_at().is_some() {
             self.report(Event::HoldEnded);
         } else {
-            self.give_up_role();
+            self.mark_demoted();
         }
     }
 }

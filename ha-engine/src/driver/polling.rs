@@ -10,8 +10,9 @@ use crate::types::observation::PeerTarget;
 
 /// Timeout for a peer's response.
 pub(super) const PEER: Duration = Duration::from_secs(2);
-/// The pause between two polls of a member doubles from the first to the second. Clients wait for the last phase of a handover.
-const FIRST_INTERVAL: Duration = Duration::from_millis(4);
+/// The initial interval between polls of a member, which then doubles up to the maximum. It is short because clients are blocked during the
+/// last phase of a handover.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(4);
 pub(super) const INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct Polling<'a> {
@@ -24,13 +25,13 @@ impl<'a> Polling<'a> {
         let repeat = move |target: &'a [PeerTarget]| {
             stream::unfold(Duration::ZERO, move |pause| async move {
                 tokio::time::sleep(pause).await;
-                Some((peers.reports(target, Deadline::after(PEER)).await, (pause * 2).clamp(FIRST_INTERVAL, INTERVAL)))
+                Some((peers.reports(target, Deadline::after(PEER)).await, (pause * 2).clamp(MIN_POLL_INTERVAL, INTERVAL)))
             })
         };
         Self { polls: targets.chunks(1).map(|target| repeat(target).boxed()).collect(), latest: Vec::new() }
     }
 
-    /// Waits for a response, and returns the latest of each member. Safe to cancel.
+    /// Waits for a response, and returns the latest report of each member. Cancel safe.
     pub(super) async fn next(&mut self) -> &[PeerReport] {
         if self.polls.is_empty() {
             tokio::time::sleep(INTERVAL).await;

@@ -17,17 +17,17 @@ use crate::health::{Evidence, Health, Level, PERIOD, Stage};
 use crate::ports::Postgres;
 use crate::types::server::LocalState;
 
-/// How long one round waits for its probes.
-const ROUND: Duration = Duration::from_secs(1);
+/// Timeout for one round of probes.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The task's handle. It ends when this is dropped.
+/// The handle of the probe task. The task ends when the handle is dropped.
 #[derive(Debug)]
 pub(super) struct Prober {
     health: watch::Receiver<Health>,
     crashes: mpsc::Sender<()>,
-    /// The level that the log and the journal show.
+    /// The health level last reported to the log and the journal.
     reported: Level,
-    /// The evidence that they show.
+    /// The summary of the evidence last reported there.
     summary: String,
     /// Whether the loop knows that new sessions fail.
     fails_logins: bool,
@@ -50,10 +50,10 @@ impl Prober {
         self.health.borrow().clone()
     }
 
-    /// Completes when the server has failed, and the loop has not acted on that yet. Safe to cancel.
+    /// Completes when the server has failed, and the loop has not acted on that yet. Cancel safe.
     pub(super) async fn has_failed(&self) {
-        let is_news = |health: &Health| health.is_failed() || (health.fails_logins && !self.fails_logins);
-        if self.reported == Level::Failed || self.subscribe().wait_for(is_news).await.is_err() {
+        let should_wake = |health: &Health| health.is_failed() || (health.fails_logins && !self.fails_logins);
+        if self.reported == Level::Failed || self.subscribe().wait_for(should_wake).await.is_err() {
             std::future::pending().await
         }
     }
@@ -70,18 +70,18 @@ async fn probe(
     loop {
         let next_round = tokio::time::sleep(PERIOD);
         let LocalState { role, state, .. } = *changes.borrow_and_update();
-        // The rules judge a task, a start and a promotion by the server's progress.
+        // During a task, a start or a promotion, the rules need the server's progress counters, so routine probes do not suffice.
         let is_settled = state == ServerState::Running && role != Role::Promoted && snapshot.borrow().task.is_none();
         let is_routine = is_settled && verdicts.borrow().level == Level::Healthy;
-        let deadline = Deadline::after(ROUND);
+        let deadline = Deadline::after(ROUND_TIMEOUT);
         let probes = if is_routine { postgres.probe_routinely(deadline).await } else { postgres.probe(deadline).await };
         evidence.add(probes, role, clock.now());
         let verdict = evidence.verdict(&snapshot.borrow().settings.global.health());
         // Subscribers wait for a failure. Waking the loop for each healthy round would double the cost of an idle agent.
         verdicts.send_if_modified(|last| {
-            let is_news = last.level != Level::Healthy || verdict.level != Level::Healthy || verdict.is_unresponsive();
+            let should_wake = last.level != Level::Healthy || verdict.level != Level::Healthy || verdict.is_unresponsive();
             *last = verdict;
-            is_news
+            should_wake
         });
         tokio::select! {
             biased;
@@ -96,7 +96,7 @@ async fn probe(
 }
 
 impl Engine {
-    /// Counts the death of a primary's postmaster, which is about to enter `state`.
+    /// Counts a crash if a primary is about to enter `state` because its postmaster has died.
     pub(super) fn count_crash(&self, state: ServerState) {
         let local = self.postgres.local();
         if state == ServerState::Crashed && local.state != state && local.role == Role::Primary {
@@ -111,20 +111,20 @@ impl Engine {
         let verdicts = if self.lock_is_mine() && (health.is_failed() || health.storage_stalled || health.fails_logins) {
             let others = self.store.view.iter().flat_map(|view| &view.members).filter(|member| member.name != self.me);
             let targets: Vec<_> = others.filter_map(target).collect();
-            let answers = self.renewing(peers.health(&targets, self.within_lease(Deadline::after(PERIOD)))).await;
-            // An agent that does not answer may be stalled too.
-            answers.map(|answers| targets.into_iter().map(|target| (target.name, Level::Degraded)).chain(answers).collect())
+            let responses = self.renewing(peers.health(&targets, self.within_lease(Deadline::after(PERIOD)))).await;
+            // An agent that does not respond may be stalled too.
+            responses.map(|responses| targets.into_iter().map(|target| (target.name, Level::Degraded)).chain(responses).collect())
         } else {
             Some(BTreeMap::new())
         };
         self.report(Event::PeersProbed(verdicts));
     }
 
-    /// Returns the current verdict, and reports a change of it.
+    /// Returns the current health verdict, and logs and journals it if it has changed.
     pub(super) fn report_health(&mut self) -> Health {
         let health = self.prober.health();
         self.prober.fails_logins = health.fails_logins;
-        // Every start and stop is "degraded" for a moment, and has its own records. A shutdown that waits is worth a warning.
+        // Every start and stop is briefly "degraded" and has its own journal records. Only a shutdown that is blocked gets a warning.
         let shutdown_waits = health.stage() == Some(Stage::Stopping) && health.idle >= PERIOD;
         let is_routine = health.level == Level::Degraded && health.stage() != Some(Stage::Ready) && !shutdown_waits;
         let before = self.prober.reported;
@@ -132,16 +132,16 @@ impl Engine {
         if has_changed && (!is_routine || before == Level::Failed) {
             self.prober.summary = health.summary();
             self.prober.reported = if is_routine { Level::Healthy } else { health.level };
-            let what = match health.level {
+            let message = match health.level {
                 Level::Healthy => "health: PostgreSQL is healthy again".to_owned(),
                 level => format!("health: {} ({})", level.as_str(), health.summary()),
             };
             if health.level == Level::Healthy {
-                tracing::info!("{what}")
+                tracing::info!("{message}")
             } else {
-                tracing::warn!("{what}")
+                tracing::warn!("{message}")
             }
-            self.note(Record::new(Rule::Effect, what).fact("health", health.level.as_str()));
+            self.note(Record::new(Rule::Effect, message).fact("health", health.level.as_str()));
         }
         health
     }

@@ -27,7 +27,7 @@ impl Engine {
                 api_url: &self.settings.api_url,
                 conn_url: &local.conn_url,
                 proxy_url: local.proxy_url.as_deref(),
-                tags: &self.tags_in_force(),
+                tags: &self.effective_tags(),
                 task: self.tasks.job.as_ref().map(|job| job.describe().kind),
                 leads: self.state.leads(now),
                 paused: self.is_paused(),
@@ -44,12 +44,12 @@ impl Engine {
         true
     }
 
-    /// The configured tags, plus those that announce leaving the synchronous set.
-    fn tags_in_force(&self) -> Tags {
+    /// Returns the configured tags, plus those that announce that this node is leaving the synchronous set.
+    fn effective_tags(&self) -> Tags {
         if self.off_duty { handoff::off_duty(&self.settings.tags) } else { self.settings.tags.clone() }
     }
 
-    /// The last observation with what has changed locally since.
+    /// Returns the last observation of the server, updated with its current local state.
     pub(super) fn current_server(&self) -> Option<ServerObservation> {
         let local = self.postgres.local();
         let mut server = self.server.as_deref()?.clone();
@@ -60,7 +60,7 @@ impl Engine {
         Some(server)
     }
 
-    /// The timeline of this node if it is a primary. Its member key omits the timeline while a task runs.
+    /// Returns the timeline of this node if it is a primary. Its member key omits the timeline while a task runs.
     pub(super) fn timeline_as_primary(&self) -> Option<Timeline> {
         self.state.timeline_as_primary(&self.me, self.server.as_deref()?)
     }
@@ -71,11 +71,12 @@ impl Engine {
             .send_replace(Fencing { lease_guard: self.guards.fence.is_guarded(), watchdog: self.guards.watchdog.is_running() });
     }
 
-    /// Only for the end of a cycle. Within one, a leader publishes its snapshot between reading a revision and marking it unapplied.
+    /// Publishes whether the current configuration revision is applied. Call it only at the end of a cycle: within one, a leader publishes
+    /// its snapshot between reading a revision and marking it unapplied.
     pub(super) fn publish_applied_config(&self) {
         let is_applying = self.config.unapplied_settings || self.config.applying.is_some();
         let is_rejected = self.config.is_rejected;
-        // A kept standby defers new settings for hours, so a client must learn that instead of waiting.
+        // A standby that is kept back during an upgrade defers new settings for hours. Report that, so that a client does not wait.
         let is_deferred = is_applying && self.operation.suspended;
         let unapplied = self.config.revision.clone().filter(|_| is_rejected || is_deferred);
         self.published.unapplied_config.send_replace(unapplied.map(|revision| UnappliedConfig { revision, is_rejected }));
@@ -101,7 +102,7 @@ impl Engine {
             lease: self.state.lease(),
             failsafe: self.state.failsafe().clone(),
             last_wal_lsn: self.state.last_wal_lsn(),
-            tags: standing.to_tags(self.tags_in_force(), self.state.misleads_by_position()),
+            tags: standing.to_tags(self.effective_tags(), self.state.misleads_by_position()),
             server,
             task: self
                 .tasks
@@ -121,7 +122,7 @@ impl Engine {
         }));
     }
 
-    /// A state or role that changes inside a task is published at once.
+    /// Publishes the snapshot and the member key immediately, for example after a task has changed the server's state or role.
     pub(super) async fn publish_change(&mut self) {
         self.guard_lease();
         self.time_takeover();

@@ -8,11 +8,11 @@ use tokio::task::JoinError;
 
 use super::Engine;
 
-/// The time between two trials of withheld settings, and the limit of each.
-const TRIAL_PERIOD: Duration = Duration::from_secs(15);
+/// The interval between checks of withheld settings, and the timeout of each check.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 impl Engine {
-    /// Tries withheld settings in the background, and has them applied once the server accepts them. A missing file may have arrived.
+    /// Rechecks withheld settings in the background, and applies them once the server accepts them. A missing file may have been added.
     pub(super) fn retry_withheld_settings(&mut self) {
         let is_accepted = self.tasks.workers.settings_trial.take() == Some(true);
         let withheld = self.postgres.withheld_settings();
@@ -23,13 +23,13 @@ impl Engine {
         }
         self.config.unapplied_settings |= is_accepted;
         let now = self.clock.now();
-        if now < *self.config.next_trial.get_or_insert(now + TRIAL_PERIOD) {
+        if now < *self.config.next_trial.get_or_insert(now + RECHECK_INTERVAL) {
             return;
         }
-        self.config.next_trial = Some(now + TRIAL_PERIOD);
+        self.config.next_trial = Some(now + RECHECK_INTERVAL);
         let (postgres, settings) = (Arc::clone(&self.postgres), Arc::clone(&self.settings));
         self.tasks.workers.settings_trial.begin(|_| async move {
-            let rejected = postgres.preview_settings(settings, Deadline::after(TRIAL_PERIOD)).await.rejected;
+            let rejected = postgres.preview_settings(settings, Deadline::after(RECHECK_INTERVAL)).await.rejected;
             let is_accepted = withheld.iter().any(|old| rejected.iter().all(|new| new.setting != old.setting));
             Some((is_accepted, is_accepted))
         });
@@ -38,17 +38,17 @@ impl Engine {
     /// Applies new settings to the server. A leader waits only as long as the next renewal allows, and the rest continues in the
     /// background. It is never cancelled, because the port would treat half-applied settings as applied.
     ///
-    /// Returns `false` if an earlier attempt is still running (the loop wakes when it ends), or if the server could not take the settings
-    /// yet.
+    /// Returns `false` if an earlier attempt is still running (the loop wakes when it ends), or if the settings could not be applied to the
+    /// server yet.
     pub(super) async fn apply_settings_in_time(&mut self, force_reload: bool) -> bool {
-        if self.config.applying.as_ref().is_some_and(|former| !former.is_finished()) {
+        if self.config.applying.as_ref().is_some_and(|previous| !previous.is_finished()) {
             tracing::info!("deferring new settings until the previous ones are applied");
             return false;
         }
         let (postgres, settings) = (Arc::clone(&self.postgres), Arc::clone(&self.settings));
-        let patience = self.deadline_before_renewal(self.clock.now());
+        let deadline = self.deadline_before_renewal(self.clock.now());
         let mut applying = tokio::spawn(async move { postgres.apply_settings(settings, force_reload).await });
-        match self.renewing(patience.bound("new settings", &mut applying)).await {
+        match self.renewing(deadline.bound("new settings", &mut applying)).await {
             Ok(ended) => self.settings_are_applied(ended),
             Err(_) => {
                 tracing::warn!("applying new settings is slow; continuing in the background");

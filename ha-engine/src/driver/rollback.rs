@@ -18,11 +18,11 @@ use crate::decide::state::rollback::Marker;
 use crate::decide::target;
 use crate::types::observation::{ServerObservation, StoreFailed};
 
-/// How long reading the store marker may take at startup.
-const READ_MARKER: Duration = Duration::from_secs(10);
+/// Timeout for reading the store marker at startup.
+const READ_MARKER_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Engine {
-    /// After a rollback, a primary with an unexpired lease replaces the restored lock with its own. Returns the view to decide on.
+    /// Replaces the restored lock after a store rollback, if this node is a primary with an unexpired lease. Returns the view to decide on.
     pub(super) async fn reclaim_lock(&mut self, view: Arc<ClusterView>) -> Result<Arc<ClusterView>, StoreFailed> {
         let is_lost = rollback::has_lost_lock(&self.state, self.postgres.local().role, &view, &self.me);
         self.report(Event::ReclaimAttempted);
@@ -30,9 +30,9 @@ impl Engine {
             return Ok(view);
         }
         let holder: Vec<_> = view.leader_member().and_then(target).into_iter().collect();
-        let answers = self.peers.reports(&holder, self.store_deadline().at_most(PEER)).await;
+        let reports = self.peers.reports(&holder, self.store_deadline().at_most(PEER)).await;
         let own = self.server.as_ref().and_then(|server| rollback::primary_timeline(&server.monitor));
-        if !rollback::may_reclaim(own, &view, &answers) {
+        if !rollback::may_reclaim(own, &view, &reports) {
             return Ok(view);
         }
         if let Some(stale) = &view.leader {
@@ -50,7 +50,7 @@ impl Engine {
     }
 
     pub(super) async fn load_store_marker(&mut self) {
-        let read = Deadline::after(READ_MARKER).bound("read the store marker", self.postgres.read_store_marker()).await;
+        let read = Deadline::after(READ_MARKER_TIMEOUT).bound("read the store marker", self.postgres.read_store_marker()).await;
         let marker = match read.map(|text| text.map(|text| Marker::parse(&text))) {
             Ok(None) => Marker::default(),
             Ok(Some(Some(marker))) => marker,
@@ -65,11 +65,12 @@ impl Engine {
 
     /// Saves a change of this node's eligibility before a task can start the server. New addresses do not delay the task.
     pub(super) async fn save_marker_before_task(&mut self, server: &ServerObservation) {
-        let (saved, due) = (self.store.saved_marker.clone().unwrap_or_default(), self.state.marker(&self.settings.api_url));
-        let is_changed =
-            saved.stray != due.stray || saved.witness.rolled_back != due.witness.rolled_back || saved.keeps_wal != due.keeps_wal;
-        // The next agent would take this node's promotion for an operator's.
-        let has_stale_follower = saved.follower.is_some() && due.follower.is_none();
+        let (saved, current) = (self.store.saved_marker.clone().unwrap_or_default(), self.state.marker(&self.settings.api_url));
+        let is_changed = saved.stray != current.stray
+            || saved.witness.rolled_back != current.witness.rolled_back
+            || saved.keeps_wal != current.keeps_wal;
+        // With a stale follower entry, the next agent would mistake this node's promotion for a manual one.
+        let has_stale_follower = saved.follower.is_some() && current.follower.is_none();
         if is_changed || has_stale_follower {
             self.save_store_marker(server).await;
         }
@@ -97,7 +98,7 @@ impl Engine {
         match self.renewing(deadline.bound("write the store marker", write)).await {
             Ok(Ok(())) => self.store.saved_marker = Some(marker),
             Ok(Err(error)) => tracing::warn!("{error}"),
-            Err(late) => tracing::warn!("{late}"),
+            Err(timed_out) => tracing::warn!("{timed_out}"),
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::decide::role::handover::{self, SlowExit};
 use crate::decide::state::action::{AtExit, ExitReason};
 
 impl Engine {
-    /// Exits, and first stops PostgreSQL if the reason requires it. Returns `false` if that stop has failed.
+    /// Prepares the exit after a fatal error, and stops PostgreSQL if the reason requires it. Returns `false` if that stop has failed.
     pub(super) async fn leave(&mut self, exit: &ExitReason) -> bool {
         match exit.postgres {
             AtExit::GoesOn => {
@@ -56,7 +56,7 @@ impl Engine {
         true
     }
 
-    /// No cycle runs any more, so this renews the lock and watches the server's health during the step-down.
+    /// Stops the server before the agent exits. No more cycles run, so this renews the lock and monitors the server's health meanwhile.
     async fn stop_for_exit(&mut self, holds_lock: bool) -> StepDown {
         let mut running = self.executor().begin(Order { holds_lock, ..Cause::Shutdown.into() });
         let view = self.store.view.clone();
@@ -88,7 +88,7 @@ impl Engine {
                         running.signal(Event::LockLost).await;
                     }
                 }
-                // Other requesters get `EngineGone`.
+                // Other commands are dropped, so their senders get `EngineGone`.
                 Some(command) = self.mailbox.recv() => {
                     if matches!(command, Command::Shutdown) && renews {
                         tracing::warn!("received a second shutdown request: no longer renewing the leader lock");
@@ -103,7 +103,7 @@ impl Engine {
                     let Some(event) = self.escalate(running.state(), holds_lock, waited).await else { continue };
                     let needs_kill = holds_lock && matches!(event, Event::LockLost);
                     if needs_kill && !self.kill_and_release().await {
-                        // The attempt itself causes the next verdict.
+                        // The failed kill itself triggers the next health verdict, so delay the retry.
                         retry_at = self.clock.now() + self.settings.global.loop_wait;
                         continue;
                     }
@@ -114,7 +114,7 @@ impl Engine {
         }
     }
 
-    /// The event that ends a shutdown which makes no progress. Before [`Event::LockLost`], a lock holder must kill its server.
+    /// Returns the event that ends a stalled shutdown, if one is due. Before [`Event::LockLost`], a lock holder must kill its server.
     async fn escalate(&mut self, state: StepDown, holds_lock: bool, waited: Duration) -> Option<Event> {
         let (StepDown::Stopping { end, .. } | StepDown::AwaitingSuccessor { end, .. }) = state else { return None };
         let has_sessions = matches!(state, StepDown::Stopping { proof: None, .. });
@@ -154,7 +154,7 @@ impl Engine {
         stopped.has_stopped()
     }
 
-    /// Also publishes that this node is empty, because no other node bootstraps beside a member with data.
+    /// Moves the data directory aside and publishes that this node is empty, because no node bootstraps while another member has data.
     pub(super) async fn move_data_aside(&mut self) {
         if let Err(error) = self.postgres.move_data_directory_aside().await {
             tracing::error!("could not move the data directory aside: {error}");

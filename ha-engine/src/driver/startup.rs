@@ -16,15 +16,15 @@ use crate::types::server::StopHook;
 use crate::types::sync_names::PLACEHOLDER;
 
 /// The initial backoff between attempts to read the store.
-const FIRST_RETRY: Duration = Duration::from_millis(200);
-/// The maximum of that backoff, which doubles after each attempt.
-const LAST_RETRY: Duration = Duration::from_secs(5);
+const MIN_BACKOFF: Duration = Duration::from_millis(200);
+/// The maximum backoff. The backoff doubles after each attempt.
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// Timeout for the duplicate name check.
-const NAMESAKE: Duration = Duration::from_secs(3);
+const DUPLICATE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for finding a running postmaster.
-const ADOPT: Duration = Duration::from_secs(10);
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for reading the role of a server that is already running.
-const LOOK: Duration = Duration::from_secs(2);
+const OBSERVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Engine {
     /// Waits for the store, checks for a duplicate member name and adopts a running server. Returns the fatal error, if any.
@@ -33,13 +33,13 @@ impl Engine {
             return Some(format!("the name '{PLACEHOLDER}' is reserved for strict synchronous mode: set another `name`"));
         }
         self.load_store_marker().await;
-        let mut pause = FIRST_RETRY;
+        let mut pause = MIN_BACKOFF;
         let lease = self.guards.fence.left_by_former_agent();
         let mut must_stop_at =
             abandoned::must_stop_at(&self.settings.global, self.source.has_dynamic_cache(), lease, self.schedule.started_at);
         let view = loop {
             let deadline = Deadline::after(self.settings.global.retry_timeout);
-            let left = must_stop_at.map(|at| at.saturating_since(self.clock.now()).max(FIRST_RETRY));
+            let left = must_stop_at.map(|at| at.saturating_since(self.clock.now()).max(MIN_BACKOFF));
             match self.load(left.map_or(deadline, |left| deadline.at_most(left))).await {
                 Ok(view) => break view,
                 Err(error) => tracing::warn!("Can not get cluster from dcs, waiting on {}: {}", self.dcs.store_name(), error.chain()),
@@ -48,19 +48,19 @@ impl Engine {
                 must_stop_at = None;
             }
             let jitter = Duration::from_millis(fastrand::u64(0..100));
-            let rest = must_stop_at.map_or(pause, |at| pause.min(at.saturating_since(self.clock.now()).max(FIRST_RETRY)));
-            if self.stopped_while_waiting(rest + jitter).await {
+            let delay = must_stop_at.map_or(pause, |at| pause.min(at.saturating_since(self.clock.now()).max(MIN_BACKOFF)));
+            if self.sleep_or_shutdown(delay + jitter).await {
                 self.shutting_down = true;
                 return None;
             }
-            pause = (pause * 2).min(LAST_RETRY);
+            pause = (pause * 2).min(MAX_BACKOFF);
         };
         if let Some(api_url) = view.member(&self.me).and_then(|member| member.record.api_url.clone())
             && self.has_duplicate(api_url, view.system_id()).await
         {
             return Some(format!("Can't start; there is already a node named '{}' running", self.me));
         }
-        // A former member must not be locked out. The election ends when it sees that member's key.
+        // Refuse a scope that an election uses, unless this node is a former member. The election ends when it sees that member's key.
         if !view.is_database()
             && !self.source.has_dynamic_cache()
             && let Some(announced) = self.dcs.announcement().filter(|announced| view.leader_name() == Some(&announced.leader))
@@ -84,7 +84,7 @@ impl Engine {
         self.postgres.apply_settings(std::sync::Arc::clone(&self.settings), false).await;
         self.config.unapplied_settings = false;
         // The loop applies any remaining settings.
-        self.config.forced_reload = !self.postgres.adopt(Deadline::after(ADOPT)).await;
+        self.config.forced_reload = !self.postgres.adopt(Deadline::after(ADOPT_TIMEOUT)).await;
         self.schedule.next_run = self.clock.now();
         None
     }
@@ -92,11 +92,13 @@ impl Engine {
     /// Whether another agent with this node's identity runs at `api_url`.
     async fn has_duplicate(&self, api_url: String, system_id: Option<SystemId>) -> bool {
         let target = PeerTarget { name: self.me.clone(), api_url };
-        self.peers.is_running(&target, &self.settings.scope, system_id.as_ref().map(SystemId::as_str), Deadline::after(NAMESAKE)).await
+        self.peers
+            .is_running(&target, &self.settings.scope, system_id.as_ref().map(SystemId::as_str), Deadline::after(DUPLICATE_CHECK_TIMEOUT))
+            .await
     }
 
-    /// Waits, and returns `true` if a shutdown was requested meanwhile.
-    async fn stopped_while_waiting(&mut self, pause: Duration) -> bool {
+    /// Sleeps for `pause`. Returns `true` early if a shutdown is requested.
+    async fn sleep_or_shutdown(&mut self, pause: Duration) -> bool {
         let until = tokio::time::Instant::now() + pause;
         loop {
             tokio::select! {
@@ -114,11 +116,11 @@ impl Engine {
     /// Stops a running primary whose leader lock cannot be confirmed. It continues as a readable standby without an upstream. Returns
     /// `false` if it could not be stopped.
     async fn stop_abandoned_primary(&mut self) -> bool {
-        let look = async {
-            self.postgres.adopt(Deadline::after(LOOK)).await;
-            self.postgres.observe(false, Deadline::after(LOOK)).await
+        let observe_server = async {
+            self.postgres.adopt(Deadline::after(OBSERVE_TIMEOUT)).await;
+            self.postgres.observe(false, Deadline::after(OBSERVE_TIMEOUT)).await
         };
-        let (server, is_duplicate) = tokio::join!(look, self.has_duplicate(self.settings.api_url.clone(), None));
+        let (server, is_duplicate) = tokio::join!(observe_server, self.has_duplicate(self.settings.api_url.clone(), None));
         // For an unresponsive server, the data directory determines the role.
         if !server.is_or_becomes_primary() {
             // A dead postmaster may have left backends.

@@ -11,44 +11,44 @@ use crate::cancel::Cancel;
 use crate::decide::sync::handoff::{self, Data};
 use crate::settings::{GlobalConfig, SyncMode};
 
-/// The longest wait for one change; a watch may miss something.
-const LOOK_AGAIN: Duration = Duration::from_secs(2);
+/// The longest wait before the view is loaded again, because a watch may miss a change.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The minimum time that a leader gets to release a standby. With a short `loop_wait` it can easily be busy for two periods.
-const SHORTEST_PATIENCE: Duration = Duration::from_secs(5);
+const MIN_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a leader has to release a standby.
-fn patience(global: &GlobalConfig) -> Duration {
-    (global.loop_wait * 2).max(SHORTEST_PATIENCE)
+/// Returns how long the leader may take to release a standby from the synchronous set.
+fn release_timeout(global: &GlobalConfig) -> Duration {
+    (global.loop_wait * 2).max(MIN_RELEASE_TIMEOUT)
 }
 
 /// Waits at most `limit` until the leader no longer counts `me` as synchronous. A store error ends the wait.
 async fn wait_for_release(dcs: &dyn Dcs, me: &MemberName, limit: Duration, cancel: &Cancel) {
     let deadline = Deadline::after(limit);
-    let mut told = false;
+    let mut has_logged = false;
     while !deadline.has_passed() && !cancel.is_cancelled() {
         match dcs.load(deadline).await {
             Ok(view) if handoff::has_duty(&view, me) => {}
             _ => return,
         }
-        if !std::mem::replace(&mut told, true) {
+        if !std::mem::replace(&mut has_logged, true) {
             tracing::info!("Waiting for primary to release us from synchronous standby");
         }
         let interest = Interest { sync: true, ..Interest::FOLLOWER };
         tokio::select! {
             biased;
             () = cancel.cancelled() => {}
-            _ = dcs.wait(interest, deadline.remaining().min(LOOK_AGAIN)) => {}
+            _ = dcs.wait(interest, deadline.remaining().min(POLL_INTERVAL)) => {}
         }
     }
 }
 
-fn unpublished() {
+fn log_publish_failure() {
     tracing::warn!("Updating member state failed, skipping synchronous standby disable");
 }
 
 impl Tools {
-    /// Before a task stops a standby: asks the leader to release it, and waits.
+    /// Leaves the synchronous set before a task stops this standby: announces that in the member key, and waits for the leader.
     pub(super) async fn leave_sync_duty(&self, data: Data) {
         let global = &self.settings.global;
         let should_announce = |view| handoff::should_announce(global, &self.settings.tags, view, &self.me);
@@ -63,9 +63,9 @@ impl Tools {
             return;
         }
         if self.request(TaskEvent::LeaveDuty).await != Some(true) {
-            return unpublished();
+            return log_publish_failure();
         }
-        wait_for_release(&*self.dcs, &self.me, patience(global), &self.cancel).await;
+        wait_for_release(&*self.dcs, &self.me, release_timeout(global), &self.cancel).await;
     }
 
     /// Whether this node and the leader may hold the only copies of some commits. Also true if that is unknown.
@@ -80,7 +80,7 @@ impl Engine {
     /// Leaves the synchronous set before the agent exits.
     pub(super) async fn leave_sync_duty(&mut self) {
         let global = &self.settings.global;
-        let limit = patience(global);
+        let limit = release_timeout(global);
         if !handoff::should_announce(global, &self.settings.tags, self.store.view.as_deref(), &self.me) {
             return;
         }
@@ -93,7 +93,7 @@ impl Engine {
         }
         self.off_duty = true;
         if !self.touch_member().await {
-            return unpublished();
+            return log_publish_failure();
         }
         wait_for_release(&*self.dcs, &self.me, limit, &Cancel::never()).await;
     }

@@ -1,7 +1,7 @@
 //! Polls the standbys between the cycles of a leader in synchronous mode.
 //!
-//! The polls are cheap and frequent, so they run in a separate task. It wakes the loop only for changes that the last decision asked it to
-//! watch.
+//! The polls are cheap and frequent, so they run in a separate task. The task wakes the loop only for the changes that the last decision
+//! selected.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,12 +14,12 @@ use crate::decide::state::walsenders::Waits;
 use crate::ports::Postgres;
 
 /// Timeout for one poll.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The task's handle. It ends when this is dropped.
+/// The handle of the polling task. The task ends when the handle is dropped.
 #[derive(Debug)]
 pub(super) struct SyncMonitor {
-    orders: watch::Sender<Option<SyncWatch>>,
+    requests: watch::Sender<Option<SyncWatch>>,
     wakes: mpsc::Receiver<()>,
     waits: watch::Receiver<Waits>,
 }
@@ -27,27 +27,27 @@ pub(super) struct SyncMonitor {
 impl SyncMonitor {
     /// Starts the task with nothing to watch.
     pub(super) fn start(clock: Arc<dyn Clock>, postgres: Arc<dyn Postgres>) -> Self {
-        let orders = watch::Sender::new(None);
+        let requests = watch::Sender::new(None);
         let (sender, wakes) = mpsc::channel(1);
-        let (seen, waits) = watch::channel(Waits::default());
+        let (waits_sender, waits) = watch::channel(Waits::default());
         // Detached: the task ends when its sender is dropped.
-        drop(tokio::spawn(look_out(clock, postgres, orders.subscribe(), sender, seen)));
-        Self { orders, wakes, waits }
+        drop(tokio::spawn(poll_standbys(clock, postgres, requests.subscribe(), sender, waits_sender)));
+        Self { requests, wakes, waits }
     }
 
-    /// How long commits have waited for each standby, if there was a poll since the last decision.
+    /// Returns how long commits have waited for each standby, if there was a poll since the last decision.
     pub(super) fn take_waits(&mut self) -> Option<Waits> {
         let waits = self.waits.borrow_and_update();
         waits.has_changed().then(|| waits.clone())
     }
 
-    /// Sets what to watch for, and discards observations from before the decision.
-    pub(super) fn watch_for(&mut self, order: Option<SyncWatch>) {
+    /// Sets the changes to watch for, and discards observations from before the decision.
+    pub(super) fn watch_for(&mut self, request: Option<SyncWatch>) {
         while self.wakes.try_recv().is_ok() {}
         self.waits.mark_unchanged();
-        self.orders.send_if_modified(|current| {
-            let changes = order.is_some() || current.is_some();
-            *current = order;
+        self.requests.send_if_modified(|current| {
+            let changes = request.is_some() || current.is_some();
+            *current = request;
             changes
         });
     }
@@ -56,7 +56,7 @@ impl SyncMonitor {
     ///
     /// # Cancel safety
     ///
-    /// Nothing is lost by dropping it.
+    /// Dropping the future loses no notification.
     pub(super) async fn has_seen_something(&mut self) {
         if self.wakes.recv().await.is_none() {
             std::future::pending().await
@@ -64,22 +64,22 @@ impl SyncMonitor {
     }
 }
 
-async fn look_out(
+async fn poll_standbys(
     clock: Arc<dyn Clock>,
     postgres: Arc<dyn Postgres>,
-    mut orders: watch::Receiver<Option<SyncWatch>>,
+    mut requests: watch::Receiver<Option<SyncWatch>>,
     wakes: mpsc::Sender<()>,
     waits: watch::Sender<Waits>,
 ) {
-    while orders.changed().await.is_ok() {
-        let Some(mut order) = orders.borrow_and_update().clone() else { continue };
-        // A new order ends the pause. It stays unseen for the outer loop.
-        while tokio::time::timeout(order.pause(clock.now()), orders.clone().changed()).await.is_err() {
-            // Never interrupted: dropping a statement closes its connection.
-            let Some(sample) = postgres.synchronous_replication(Deadline::after(LOOK)).await else { continue };
-            let is_news = order.look(&sample, clock.now());
-            waits.send_replace(order.waits.clone());
-            if is_news {
+    while requests.changed().await.is_ok() {
+        let Some(mut request) = requests.borrow_and_update().clone() else { continue };
+        // A new request ends the pause. It is awaited on a clone of the receiver, so the outer loop still sees it as new.
+        while tokio::time::timeout(request.pause(clock.now()), requests.clone().changed()).await.is_err() {
+            // The query is never interrupted, because dropping a statement closes its connection.
+            let Some(sample) = postgres.synchronous_replication(Deadline::after(POLL_TIMEOUT)).await else { continue };
+            let should_wake = request.look(&sample, clock.now());
+            waits.send_replace(request.waits.clone());
+            if should_wake {
                 // One observation triggers one decision. If the channel is full, the previous notification is still pending.
                 let _ = wakes.try_send(());
                 break;

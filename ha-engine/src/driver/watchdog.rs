@@ -17,36 +17,36 @@ use crate::types::observation::WatchdogObservation;
 use crate::types::severity::Severity;
 
 /// Capacity of the request queue. Keepalives that do not fit are dropped, because the device is hanging anyway.
-const ORDERS: usize = 16;
+const QUEUE_CAPACITY: usize = 16;
 /// How long the loop waits for a close or a usability check.
-const ANSWER: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-enum Order {
+enum Request {
     Activate(oneshot::Sender<bool>),
     Feed(LeaderLease),
     Disable(oneshot::Sender<()>),
-    Look(oneshot::Sender<bool>),
+    CheckUsable(oneshot::Sender<bool>),
 }
 
-/// The loop's handle. The task ends with the last handle, and leaves an open device open.
+/// The loop's handle to the watchdog task. The task ends when the last handle is dropped, and does not close an open device.
 #[derive(Clone, Debug)]
 pub(super) struct Keeper {
-    orders: mpsc::Sender<Order>,
+    requests: mpsc::Sender<Request>,
     plan: Arc<watch::Sender<WatchdogPlan>>,
     running: watch::Receiver<bool>,
-    /// When the renewal behind the last keepalive was sent.
+    /// When the renewal that triggered the last keepalive was sent.
     fed_for: Moment,
 }
 
 impl Keeper {
     /// Starts the task, with no device open.
     pub(super) fn start(clock: Arc<dyn Clock>, device: Arc<dyn Watchdog>, settings: &EffectiveSettings) -> Self {
-        let (orders, received) = mpsc::channel(ORDERS);
+        let (requests, received) = mpsc::channel(QUEUE_CAPACITY);
         let (plan, plans) = watch::channel(plan_of(settings));
         let running = watch::Sender::new(false);
-        let keeper = Self { orders, plan: Arc::new(plan), running: running.subscribe(), fed_for: Moment::ZERO };
+        let keeper = Self { requests, plan: Arc::new(plan), running: running.subscribe(), fed_for: Moment::ZERO };
         let wanted = plan_of(settings);
-        let task = Task { clock, device, wanted, active: None, given_up: None, running, said: Vec::new() };
+        let task = Task { clock, device, wanted, active: None, failed_plan: None, running, last_logged: Vec::new() };
         // Detached: the task ends when its senders are dropped.
         drop(tokio::spawn(task.run(received, plans)));
         keeper
@@ -69,13 +69,13 @@ impl Keeper {
 
     /// Arms the device. Returns whether it is armed or this node may lead without it.
     pub(super) async fn activate(&self, deadline: Deadline) -> bool {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let required = self.plan.borrow().settings.mode == WatchdogMode::Required;
-        let asked = async { self.orders.send(Order::Activate(reply)).await.is_ok() && answer.await.unwrap_or(false) };
-        match deadline.bound("arm the watchdog", asked).await {
+        let round_trip = async { self.requests.send(Request::Activate(reply)).await.is_ok() && response.await.unwrap_or(false) };
+        match deadline.bound("arm the watchdog", round_trip).await {
             Ok(armed) => armed,
-            Err(late) => {
-                tracing::warn!("{late}");
+            Err(timed_out) => {
+                tracing::warn!("{timed_out}");
                 !required
             }
         }
@@ -92,7 +92,7 @@ impl Keeper {
             return;
         }
         self.fed_for = lease.sent_at();
-        if self.orders.try_send(Order::Feed(lease)).is_err() {
+        if self.requests.try_send(Request::Feed(lease)).is_err() {
             tracing::warn!("the watchdog device is not responding: cannot send a keepalive");
         }
     }
@@ -102,10 +102,10 @@ impl Keeper {
         if !self.is_running() {
             return;
         }
-        let (reply, answer) = oneshot::channel();
-        let asked = async { self.orders.send(Order::Disable(reply)).await.is_ok() && answer.await.is_ok() };
-        if let Err(late) = Deadline::after(ANSWER).bound("close the watchdog", asked).await {
-            tracing::warn!("{late}");
+        let (reply, response) = oneshot::channel();
+        let round_trip = async { self.requests.send(Request::Disable(reply)).await.is_ok() && response.await.is_ok() };
+        if let Err(timed_out) = Deadline::after(RESPONSE_TIMEOUT).bound("close the watchdog", round_trip).await {
+            tracing::warn!("{timed_out}");
         }
     }
 
@@ -116,12 +116,12 @@ impl Keeper {
         if self.is_running() {
             return self.plan.borrow().slack() >= 0;
         }
-        let (reply, answer) = oneshot::channel();
-        let asked = async { self.orders.send(Order::Look(reply)).await.is_ok() && answer.await.unwrap_or(false) };
-        Deadline::after(ANSWER).bound("check the watchdog", asked).await.unwrap_or(false)
+        let (reply, response) = oneshot::channel();
+        let round_trip = async { self.requests.send(Request::CheckUsable(reply)).await.is_ok() && response.await.unwrap_or(false) };
+        Deadline::after(RESPONSE_TIMEOUT).bound("check the watchdog", round_trip).await.unwrap_or(false)
     }
 
-    /// The watchdog's state, for a decision.
+    /// Returns the watchdog's state, for a decision.
     pub(super) async fn observe(&self) -> WatchdogObservation {
         let wanted = self.plan.borrow().settings.mode != WatchdogMode::Off;
         WatchdogObservation { wanted, running: self.is_running(), usable: self.is_usable().await }
@@ -134,7 +134,7 @@ fn plan_of(settings: &EffectiveSettings) -> WatchdogPlan {
 
 /// A device that is open.
 struct Active {
-    /// The plan that it was armed by.
+    /// The plan with which the device was armed.
     plan: WatchdogPlan,
     info: WatchdogInfo,
 }
@@ -151,36 +151,36 @@ struct Task {
     wanted: WatchdogPlan,
     active: Option<Active>,
     /// The plan that failed. It is retried when the plan changes, or after `ttl` if the watchdog is required.
-    given_up: Option<(WatchdogPlan, Moment)>,
+    failed_plan: Option<(WatchdogPlan, Moment)>,
     running: watch::Sender<bool>,
-    /// What was logged about the last attempt, to avoid repeating it.
-    said: Vec<(Severity, String)>,
+    /// The lines logged about the last attempt, kept to avoid repeating them.
+    last_logged: Vec<(Severity, String)>,
 }
 
 impl Task {
-    async fn run(mut self, mut orders: mpsc::Receiver<Order>, mut plans: watch::Receiver<WatchdogPlan>) {
+    async fn run(mut self, mut requests: mpsc::Receiver<Request>, mut plans: watch::Receiver<WatchdogPlan>) {
         loop {
-            let order = tokio::select! {
+            let request = tokio::select! {
                 biased;
                 Ok(()) = plans.changed() => {
                     self.wanted = plans.borrow_and_update().clone();
-                    self.given_up = None;
+                    self.failed_plan = None;
                     if self.wanted.settings.mode == WatchdogMode::Off {
                         self.disable().await;
                     }
                     continue;
                 }
-                order = orders.recv() => order,
+                request = requests.recv() => request,
             };
             // The requester may have stopped waiting.
-            match order {
-                Some(Order::Activate(reply)) => drop(reply.send(self.activate().await)),
-                Some(Order::Feed(lease)) => self.feed(lease).await,
-                Some(Order::Disable(reply)) => {
+            match request {
+                Some(Request::Activate(reply)) => drop(reply.send(self.activate().await)),
+                Some(Request::Feed(lease)) => self.feed(lease).await,
+                Some(Request::Disable(reply)) => {
                     self.disable().await;
                     let _ = reply.send(());
                 }
-                Some(Order::Look(reply)) => drop(reply.send(self.is_usable().await)),
+                Some(Request::CheckUsable(reply)) => drop(reply.send(self.is_usable().await)),
                 None => return,
             }
         }
@@ -192,15 +192,15 @@ impl Task {
     }
 
     /// Whether another attempt would fail like the last one.
-    fn is_hopeless(&self) -> bool {
+    fn would_fail_again(&self) -> bool {
         let settings = &self.wanted.settings;
         let is_due = |at: Moment| settings.mode == WatchdogMode::Required && self.clock.now() >= at + self.wanted.ttl;
         settings.driver == WatchdogDriver::Unknown
-            || self.given_up.as_ref().is_some_and(|(plan, at)| plan.settings.is_same_device_as(settings) && !is_due(*at))
+            || self.failed_plan.as_ref().is_some_and(|(plan, at)| plan.settings.is_same_device_as(settings) && !is_due(*at))
     }
 
     async fn is_usable(&self) -> bool {
-        self.wanted.slack() >= 0 && !self.is_hopeless() && self.device.is_usable(&self.wanted.settings).await
+        self.wanted.slack() >= 0 && !self.would_fail_again() && self.device.is_usable(&self.wanted.settings).await
     }
 
     async fn activate(&mut self) -> bool {
@@ -211,15 +211,15 @@ impl Task {
         let mut opened = None;
         let attempt = if plan.slack() < 0 {
             Attempt::TooTight
-        } else if self.is_hopeless() {
+        } else if self.would_fail_again() {
             Attempt::NoDevice
         } else {
             self.attempt(&plan, &mut opened).await
         };
         let Verdict { keep, may_lead, lines } = judge(&plan, &attempt);
-        if self.said != lines {
-            lines.iter().for_each(|(severity, line)| say(*severity, line));
-            self.said = lines;
+        if self.last_logged != lines {
+            lines.iter().for_each(|(severity, line)| log(*severity, line));
+            self.last_logged = lines;
         }
         if let Some(info) = opened {
             let active = Active { plan: plan.clone(), info };
@@ -231,10 +231,10 @@ impl Task {
         if keep || matches!(attempt, Attempt::TooTight | Attempt::NoDevice) {
             return may_lead;
         }
-        // A missing device bars the node by itself. A backoff would exclude its WAL from an election after the device is back.
+        // A missing device already makes the node ineligible. A backoff would exclude its WAL from an election after the device is back.
         let is_missing = plan.settings.mode == WatchdogMode::Required && !self.device.is_usable(&plan.settings).await;
         if !is_missing {
-            self.given_up = Some((plan, self.clock.now()));
+            self.failed_plan = Some((plan, self.clock.now()));
         }
         may_lead
     }
@@ -264,30 +264,30 @@ impl Task {
         }
     }
 
-    /// Fed only if the device then fires before the lease ends.
+    /// Feeds the device, but only if it would then fire before the lease ends.
     async fn feed(&mut self, lease: LeaderLease) {
         let Some(active) = &self.active else { return };
         // Use the plan that takes effect with this keepalive.
-        let patience = if self.wanted.settings.mode == WatchdogMode::Off { active.plan.patience() } else { self.wanted.patience() };
-        match self.device.keepalive(lease.sent_at() + patience).await {
+        let margin = if self.wanted.settings.mode == WatchdogMode::Off { active.plan.patience() } else { self.wanted.patience() };
+        match self.device.keepalive(lease.sent_at() + margin).await {
             Ok(true) => {}
             Ok(false) => {
                 let took = self.clock.now().saturating_since(lease.sent_at()).as_millis();
                 tracing::warn!(
                     "skipping the watchdog keepalive: the leader lock was renewed {took} ms ago, more than the safety margin of {} ms",
-                    patience.as_millis()
+                    margin.as_millis()
                 );
                 return;
             }
             Err(error) => tracing::error!("Error while sending keepalive: {error}"),
         }
         if active.plan != self.wanted {
-            self.follow_plan().await;
+            self.apply_plan().await;
         }
     }
 
     /// Applies a changed plan.
-    async fn follow_plan(&mut self) {
+    async fn apply_plan(&mut self) {
         let wanted = self.wanted.clone();
         let Some(active) = &mut self.active else { return };
         if !active.plan.settings.is_same_device_as(&wanted.settings) {
@@ -326,7 +326,7 @@ impl Task {
         let Some(active) = &self.active else { return };
         if !active.info.can_be_disabled {
             // Leave more time for cleanup.
-            let fed = self.device.keepalive(self.clock.now() + ANSWER).await;
+            let fed = self.device.keepalive(self.clock.now() + RESPONSE_TIMEOUT).await;
             let timeout = self.device.timeout().await.unwrap_or_else(|_| active.plan.timeout());
             tracing::warn!(
                 "Watchdog implementation can't be disabled. System will reboot after {timeout} seconds when watchdog times out."
@@ -337,14 +337,14 @@ impl Task {
         }
         match self.device.close().await {
             Ok(()) => self.set_active(None),
-            // It is still open, and still fires.
+            // The device is still open and will still fire.
             Err(error) => tracing::error!("Error while disabling watchdog: {error}"),
         }
     }
 }
 
-/// Logs here, so that the line carries this module's logger name.
-fn say(severity: Severity, text: &str) {
+/// Logs from this module, so that the line carries this module's logger name.
+fn log(severity: Severity, text: &str) {
     match severity {
         Severity::Debug => tracing::debug!("{text}"),
         Severity::Info => tracing::info!("{text}"),

@@ -13,10 +13,10 @@ use crate::types::exclusion::Term;
 use crate::types::promise_record::{self, PROMISE_RECORD, PromiseRecord};
 use crate::types::server::ControlData;
 
-/// How long reading the control file may take.
-const READ_CONTROL_FILE: Duration = Duration::from_secs(2);
+/// Timeout for reading the control file.
+const CONTROL_FILE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The loop shares it with the request handlers. It does nothing before the engine has started.
+/// Stores the promise record. The loop shares it with the request handlers. It does nothing before the engine has started.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Recorder(Arc<Mutex<Option<Recording>>>);
 
@@ -42,7 +42,7 @@ impl Recorder {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records a promise before it is sent. Returns `false` if the next agent could overlook it, so that it must not be sent.
+    /// Records a promise before it is sent. Returns `false` if the next agent could miss the promise, which must then not be sent.
     pub(in crate::driver) fn add(&self, term: Term) -> bool {
         let mut recording = self.lock();
         let Some(recording) = recording.as_mut() else { return true };
@@ -52,7 +52,7 @@ impl Recorder {
 }
 
 impl Engine {
-    /// At startup: continues the record of the previous agent. Without a complete one, that agent may have made a promise just now.
+    /// Adopts the previous agent's record at startup. Without a complete record, assumes that the previous agent has just made a promise.
     pub(in crate::driver) async fn take_over_promises(&mut self, view: &ClusterView) {
         let (guard, key) = (self.guards.fence.lease_guard(), view.member(&self.me));
         let mut found = guard.recorded_promises().and_then(|bytes| PromiseRecord::parse(&bytes, self.schedule.started_at));
@@ -76,7 +76,7 @@ impl Engine {
         }
     }
 
-    /// Before the agent exits: lets the record outlast the member key.
+    /// Records the stopped server's fingerprint before the agent exits, so that the record stays valid after the member key expires.
     pub(in crate::driver) async fn record_stopped_server(&self) {
         if !self.guards.promises.lock().as_ref().is_some_and(|recording| recording.is_stored) {
             return;
@@ -89,7 +89,7 @@ impl Engine {
     }
 
     async fn control_file(&self) -> Option<ControlData> {
-        let deadline = Deadline::after(READ_CONTROL_FILE);
+        let deadline = Deadline::after(CONTROL_FILE_TIMEOUT);
         deadline.bound("read the control file", self.postgres.control_data(deadline)).await.ok()?.ok()
     }
 }

@@ -1,4 +1,4 @@
-//! Fencing tokens for work on the primary. They use the same counter in the store as those of an election.
+//! Fencing tokens for work on the primary. They use the same counter in the store as the tokens of an election.
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use dcs_core::{Deadline, Error};
 use super::EngineHandle;
 use super::primary_work::NotPrimary;
 
-/// The pause between two attempts to take a token.
-const RETRY: Duration = Duration::from_millis(200);
+/// The interval between attempts to obtain a token.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Why [`EngineHandle::while_primary_with_token`] did not finish its work.
 #[derive(Debug, thiserror::Error)]
@@ -24,8 +24,8 @@ pub enum WorkError {
 }
 
 impl EngineHandle {
-    /// Like [`EngineHandle::while_primary`], and passes `work` a fencing token. All work of one leadership gets the same token, and each
-    /// later leadership of the cluster gets a higher one. The first call in a leadership waits for the store.
+    /// Like [`EngineHandle::while_primary`], but also passes `work` a fencing token. All work in one leadership term gets the same token,
+    /// and each later term of the cluster gets a higher one. The first call in a term waits for the store.
     ///
     /// # Errors
     ///
@@ -44,17 +44,17 @@ impl EngineHandle {
             match self.take_token().await {
                 Ok(Some(token)) => *last = Some((leadership, token)),
                 Err(error) if error.is_permanent() => return Err(error),
-                Ok(None) | Err(_) => tokio::time::sleep(RETRY).await,
+                Ok(None) | Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         }
     }
 
-    /// The token follows one that was read together with this node's lock, and the store refuses it if a successor has taken it. So a node
-    /// that stalls here cannot outbid its successor.
+    /// Claims the next token after one that was read while this node held the lock. The store refuses the claim if a successor has taken
+    /// that token, so a node that stalls here cannot obtain a higher token than its successor.
     async fn take_token(&self) -> Result<Option<u64>, Error> {
         let deadline = Deadline::after(self.snapshot().settings.global.retry_timeout);
         self.load_view(deadline).await?;
-        // Read before the lock: a concurrent load can replace it with a successor's.
+        // Read the token before checking the lock: a concurrent load can replace it with a successor's token.
         let token = self.work.see(self.dcs.announcement()).saturating_add(1);
         if self.load_view(deadline).await?.leader_name() != Some(&self.me) {
             return Ok(None);

@@ -12,7 +12,7 @@ use super::{EngineGone, EngineHandle};
 use crate::driver::Fence;
 
 /// How often a clock without an alarm is read. Timers do not advance while the machine is suspended.
-const CHECK: Duration = Duration::from_millis(50);
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// This node is not, or is no longer, the primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, thiserror::Error)]
@@ -23,11 +23,11 @@ pub struct NotPrimary;
 /// Links the engine with the work that [`EngineHandle::while_primary`] runs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PrimaryWork {
-    /// Changes when a leadership ends. Each piece of work holds one receiver.
+    /// A counter that advances when a leadership term ends. Each piece of work holds one receiver.
     leadership: watch::Sender<u64>,
-    /// The leadership that last took a fencing token, and that token.
+    /// The last leadership term that obtained a fencing token, and that token.
     pub(super) token: Arc<Mutex<Option<(u64, u64)>>>,
-    /// The highest token that this node has seen. It survives a store that is restored or wiped.
+    /// The highest token that this node has seen. It is kept when the store is restored or wiped.
     highest: Arc<AtomicU64>,
 }
 
@@ -37,7 +37,7 @@ impl PrimaryWork {
         self.leadership.send_modify(|leadership| *leadership += 1);
     }
 
-    /// Notes the token of `announcement`, and returns the highest so far.
+    /// Records the token of `announcement`, and returns the highest token seen so far.
     pub(crate) fn see(&self, announcement: Option<Announcement>) -> u64 {
         let token = announcement.map_or(0, |announcement| announcement.token);
         self.highest.fetch_max(token, Ordering::Relaxed).max(token)
@@ -58,19 +58,18 @@ impl PrimaryWork {
 }
 
 impl EngineHandle {
-    /// Runs `work` while the local PostgreSQL is the primary, and drops it as soon as that ends: when PostgreSQL stops or restarts, when
-    /// the lock is lost, or a second before the lease runs out.
+    /// Runs `work` while the local PostgreSQL is the primary. Drops it as soon as PostgreSQL stops or restarts, when the lock is lost, or
+    /// a second before the lease expires.
     ///
     /// **The engine releases the lock only after `work` has been dropped**, so it does not overlap with work on the next primary, unless
-    /// the lock is deleted from the store. Work that
-    /// blocks its thread cannot be dropped; the engine then waits for the end of its lease and no longer. Tasks that `work` has spawned
-    /// are its own to end.
+    /// the lock is deleted from the store. Work that blocks its thread cannot be dropped; the engine then waits until its lease ends, and
+    /// no longer. `work` is responsible for ending the tasks that it has spawned.
     ///
     /// # Errors
     ///
-    /// This node is not the primary now, or ceased to be it before `work` had finished.
+    /// This node is not the primary, or stopped being the primary before `work` had finished.
     pub async fn while_primary<T>(&self, work: impl Future<Output = T>) -> Result<T, NotPrimary> {
-        // Registered before the first check, and dropped after `work`.
+        // The receiver is created before the first check, and dropped after `work`.
         let mut cancelled = self.work.leadership.subscribe();
         let mut work = std::pin::pin!(work);
         // The check comes before every poll, so work that was starved does not resume after the lease.
@@ -105,7 +104,7 @@ impl EngineHandle {
             snapshots.mark_unchanged();
             states.mark_unchanged();
             let Some(until) = self.work_until() else { return };
-            let due = self.clock.alarm(until).unwrap_or_else(|| Box::pin(tokio::time::sleep(CHECK)));
+            let due = self.clock.alarm(until).unwrap_or_else(|| Box::pin(tokio::time::sleep(CLOCK_POLL_INTERVAL)));
             tokio::select! {
                 biased;
                 Ok(()) = snapshots.changed() => {}
@@ -120,7 +119,7 @@ impl EngineHandle {
         self.work_until().is_some()
     }
 
-    /// When work must end, or `None` if none may run now.
+    /// Returns the time at which work must end, or `None` if no work may run now.
     fn work_until(&self) -> Option<Moment> {
         let until = Fence::stop_at(self.primary_lease()?);
         (!self.mailbox.is_closed() && self.clock.now() < until).then_some(until)

@@ -12,11 +12,11 @@ use crate::driver::step_down::{Consumers, Destination, Preparer, Status};
 use crate::routers::Drained;
 use crate::settings::GlobalConfig;
 
-/// A checkpointer that is idle for this long may hang, and the shutdown deals with that.
-const STALLED_CHECKPOINT: Duration = Duration::from_secs(4);
+/// A checkpointer that makes no progress for this long may be hung. The preparation stops waiting, and the shutdown handles the hang.
+const CHECKPOINT_STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl EngineHandle {
-    /// What a planned stop of this server is waiting for, once that has taken a few seconds. The server still serves meanwhile.
+    /// Describes the work that a planned stop is waiting for, once that has taken a few seconds. The server still serves clients meanwhile.
     pub fn stop_preparation(&self) -> Option<String> {
         self.preparation.borrow().clone()
     }
@@ -57,12 +57,12 @@ impl EngineHandle {
             destination: Destination::Successors(others.map(|member| member.name.clone()).collect()),
             view: Some(Arc::clone(&view)),
         };
-        let mut preparer = Preparer::new(consumers, Demands { awaits_archiver: true, may_refuse: false }, STALLED_CHECKPOINT);
+        let mut preparer = Preparer::new(consumers, Demands { awaits_archiver: true, may_refuse: false }, CHECKPOINT_STALL_TIMEOUT);
         let mut status = Status::new(self.preparation.clone());
         match self.postgres.local().role {
-            // These demands refuse nothing.
+            // With `may_refuse: false`, the preparation cannot fail.
             Role::Primary | Role::StandbyLeader => drop(preparer.run(&mut status).await),
-            // Commits wait for this standby until it is back.
+            // This standby stays in the synchronous set, so commits wait until it is back.
             Role::Replica if handoff::has_duty(&view, &self.me) && handoff::stays_listed(global, &view, &self.me) => {
                 preparer.flush(&mut status).await;
             }

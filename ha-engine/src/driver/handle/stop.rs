@@ -9,10 +9,10 @@ use super::EngineHandle;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StopError {
-    /// Nothing has changed.
+    /// The request was refused, and nothing has changed.
     #[error("{0}")]
     Refused(String),
-    /// The server may be running or not.
+    /// The shutdown failed. The server may or may not be running.
     #[error("{0}")]
     Failed(String),
 }

@@ -1,7 +1,7 @@
 //! The last check before a task discards data.
 //!
-//! A decision rests on observations of a running server, made at different times and possibly against an earlier leader. The task therefore
-//! checks again with the server stopped.
+//! A decision is based on observations of a running server, made at different times and possibly against an earlier leader. The task
+//! therefore checks again with the server stopped.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use crate::types::observation::{DataDir, Upstream};
 use crate::types::server::RewindOutcome;
 
 /// Timeout for inspecting the data directory.
-const OBSERVE: Duration = Duration::from_secs(10);
+const OBSERVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Tools {
-    /// Stops the server and compares its history with the leader's again. An error is the result with which the task must end.
+    /// Stops the server and compares its history with the leader's again. On `Err`, the task must end with the contained result.
     pub(super) async fn confirm_divergence(&self, leader: Option<&Upstream>, repair: Discard) -> Result<(), TaskResult> {
         let not_yet = |reason: String| {
             tracing::info!("{reason}");
@@ -30,7 +30,7 @@ impl Tools {
             return not_yet("Can not run pg_rewind because postgres is still running".to_owned());
         }
         // The control file of an interrupted rewind describes neither history.
-        if self.postgres.observe(false, Deadline::after(OBSERVE)).await.is_half_rewound() {
+        if self.postgres.observe(false, Deadline::after(OBSERVE_TIMEOUT)).await.is_half_rewound() {
             return Ok(());
         }
         let Some(leader) = leader else { return not_yet("there is no leader to compare with".to_owned()) };
@@ -49,7 +49,7 @@ impl Tools {
         Err(TaskResult::Unconfirmed)
     }
 
-    /// Leaves the synchronous set. An error ends the task, because this node may hold the only copy of some commits.
+    /// Leaves the synchronous set. Returns `Err`, which ends the task, if this node may hold the only copy of some commits.
     pub(super) async fn confirm_dispensable(&self) -> Result<(), TaskResult> {
         self.leave_sync_duty(Data::Discarded).await;
         // A leader that does not release this standby may be down. Then only this node can take over without data loss.
@@ -61,8 +61,8 @@ impl Tools {
         Ok(())
     }
 
-    /// The result of a rewind from `source` that changed nothing. It counts as failed, which removes the data directory, only if a
-    /// setting requests that and the checks for a reinitialization pass. The rewind may have failed because the leader did.
+    /// Returns the result of a rewind from `source` that changed nothing. It counts as failed, which removes the data directory, only if a
+    /// setting requests that and the checks for a reinitialization pass. The rewind may have failed only because the leader failed.
     pub(super) async fn after_refused_rewind(&self, source: &Upstream) -> TaskResult {
         let retry = TaskResult::Rewind(RewindOutcome::Refused(source.name.clone()));
         if removal_setting(&self.settings.postgresql).is_none() || self.confirm_dispensable().await.is_err() {
@@ -78,7 +78,7 @@ impl Tools {
 
     /// Whether the data directory still holds no cluster. A volume may have been mounted since the decision.
     pub(super) async fn is_still_empty(&self) -> bool {
-        let found = self.postgres.observe(false, Deadline::after(OBSERVE)).await.data_dir;
+        let found = self.postgres.observe(false, Deadline::after(OBSERVE_TIMEOUT)).await.data_dir;
         let empty = matches!(found, DataDir::Empty | DataDir::HalfCopy);
         if !empty {
             tracing::warn!("not cloning: the data directory is no longer empty");

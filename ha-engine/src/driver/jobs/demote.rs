@@ -14,12 +14,12 @@ use crate::routers::Drained;
 use crate::types::server::FollowPlan;
 
 /// How long the old primary waits for a new leader before it starts as a standby without an upstream.
-const WAIT_FOR_LEADER: Duration = Duration::from_secs(5);
-/// How long the old primary may postpone its start for the sake of a promotion.
-const WAIT_FOR_PROMOTION: Duration = Duration::from_millis(500);
+const NEW_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the old primary may delay its start so that it does not slow down the successor's promotion.
+const PROMOTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Tools {
-    /// The loop continues to renew the lock meanwhile.
+    /// Runs a step-down in this task. The loop continues to renew the lock meanwhile.
     pub(super) async fn step_down(&self, order: Order) -> Outcome {
         let mut running = self.executor.begin(order);
         loop {
@@ -30,14 +30,14 @@ impl Tools {
         }
     }
 
-    /// Has the routers drain before a planned stop. They hold their clients until the result is dropped and a primary accepts writes.
+    /// Drains the routers before a planned stop. They hold their clients until the result is dropped and a primary accepts writes.
     pub(super) async fn drain_routers(&self) -> Option<Drained> {
         let drained = self.executor.drain(&self.cancel).await?;
         self.tell(TaskEvent::Note(Record::new(Rule::Effect, drained.to_string()))).await;
         Some(drained)
     }
 
-    /// The same for a task that may find a primary, whose stop must not wait.
+    /// Like `drain_routers`, but does nothing on a primary, whose stop must not be delayed.
     pub(super) async fn drain_standby(&self) -> Option<Drained> {
         if self.postgres.local().role == Role::Primary { None } else { self.drain_routers().await }
     }
@@ -60,7 +60,7 @@ impl Tools {
         } else if let Err(error) = self.postgres.archive_shutdown_checkpoint(&self.cancel).await {
             tracing::error!("Failed to archive WAL file with the shutdown checkpoint: {error}");
         }
-        if self.has_left(remote).await {
+        if self.needs_rewind(remote).await {
             // Do not start on a history that the remote cluster does not share: the next cycle rewinds it.
             return true;
         }
@@ -73,9 +73,10 @@ impl Tools {
     }
 
     /// Whether the local data is known to have diverged from the remote member, and can be rewound.
-    async fn has_left(&self, remote: &FollowPlan) -> bool {
+    async fn needs_rewind(&self, remote: &FollowPlan) -> bool {
         let Some(upstream) = remote.upstream.as_ref().filter(|_| self.settings.postgresql.use_pg_rewind) else { return false };
-        let compared = async { self.postgres.observe_divergence(upstream, self.budget()).await.inspect_err(|why| tracing::info!("{why}")) };
+        let compared =
+            async { self.postgres.observe_divergence(upstream, self.budget()).await.inspect_err(|reason| tracing::info!("{reason}")) };
         self.postgres.can_rewind().await && compared.await.is_ok_and(|facts| verdict(&facts) == Verdict::Need)
     }
 
@@ -86,11 +87,12 @@ impl Tools {
     /// Waits briefly until the next leader is promoted and has run its checkpoint, unless its commits may need this node. A standby that
     /// connects earlier fetches the current WAL segment once per timeline, while clients wait for that server.
     pub(super) async fn yield_to_promotion(&self) {
-        let (global, deadline) = (&self.settings.global, Deadline::after(WAIT_FOR_PROMOTION));
+        let (global, deadline) = (&self.settings.global, Deadline::after(PROMOTION_TIMEOUT));
         while !deadline.has_passed() && !self.cancel.is_cancelled() {
             let Ok(view) = self.dcs.load(self.budget()).await else { return };
             let leader = view.leader_member().filter(|leader| leader.name != self.me).map(|leader| &leader.record);
-            let is_promoted = leader.is_some_and(|it| it.role() == Some(Role::Primary) && it.checkpoint_after_promote != Some(false));
+            let is_promoted =
+                leader.is_some_and(|record| record.role() == Some(Role::Primary) && record.checkpoint_after_promote != Some(false));
             if is_promoted || may_be_needed_for_commits(&view.members, global, &self.me) {
                 return;
             }
@@ -100,12 +102,12 @@ impl Tools {
 
     /// Starts as a standby of the new leader, or without an upstream if no leader appears in time.
     pub(super) async fn follow_next_leader(&self) {
-        let deadline = Deadline::after(WAIT_FOR_LEADER);
+        let deadline = Deadline::after(NEW_LEADER_TIMEOUT);
         let mut plan = plan_nobody();
         while !self.cancel.is_cancelled() {
             if let Ok(view) = self.dcs.load(self.budget()).await {
                 plan = Follower::of(&self.settings).plan(&view);
-                // The successor has cleared the request and lost the lock again. This node must stand in the next election.
+                // The successor has cleared the request and lost the lock again. This node must take part in the next election.
                 let has_request = view.failover.as_ref().is_some_and(|key| !key.request.is_empty());
                 if view.is_unlocked() && !has_request && self.settings.global.standby_cluster.is_none() {
                     break;

@@ -10,13 +10,13 @@ use crate::decide::{Verdict, parted_at, thrown_away, upstream, verdict};
 use crate::types::observation::Upstream;
 use crate::types::server::{DivergenceFacts, Inconclusive, StopOutcome, StopRequest, WalToKeep};
 
-/// How long comparing with the leader may take.
-const COMPARE: Duration = Duration::from_secs(10);
+/// Timeout for comparing histories with the leader.
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Tools {
-    /// Reports how much WAL `deed` discards, and saves it if configured. Returns `false` if saving failed: the WAL must then not be
+    /// Reports how much WAL `operation` discards, and saves it if configured. Returns `false` if saving failed: the WAL must then not be
     /// discarded.
-    pub(super) async fn account_for_wal(&self, deed: &str, source: Option<&Upstream>) -> bool {
+    pub(super) async fn account_for_wal(&self, operation: &str, source: Option<&Upstream>) -> bool {
         let keep = self.settings.global.keep_divergent_wal.clone();
         if keep.is_some() && !self.stop_cleanly().await {
             return false;
@@ -31,38 +31,39 @@ impl Tools {
             Ok(facts) => parted_at(facts).map(|lsn| (facts.local_timeline, lsn)),
             Err(_) => None,
         };
-        let what = in_words(deed, &compared);
+        let message = describe_discarded_wal(operation, &compared);
         let record = match &compared {
-            Ok(facts) => Record::new(Rule::WalGivenUp, what.clone())
+            Ok(facts) => Record::new(Rule::WalGivenUp, message.clone())
                 .fact("my_timeline", facts.local_timeline)
                 .fact_if("from", parted_at(facts))
-                .fact("up_to", end(facts))
+                .fact("up_to", last_known_lsn(facts))
                 .fact_if("bytes", thrown_away(facts)),
-            Err(_) => Record::new(Rule::WalGivenUp, what.clone()),
+            Err(_) => Record::new(Rule::WalGivenUp, message.clone()),
         };
         let Some(directory) = keep else {
-            tracing::warn!("{what}; it is not kept, because quorate.keep_divergent_wal is not set");
+            tracing::warn!("{message}; it is not kept, because quorate.keep_divergent_wal is not set");
             self.tell(TaskEvent::Note(record.fact("kept", "no"))).await;
             return true;
         };
-        match self.postgres.keep_wal(&WalToKeep { directory, since, note: what.clone() }, &self.cancel).await {
+        match self.postgres.keep_wal(&WalToKeep { directory, since, note: message.clone() }, &self.cancel).await {
             Ok(kept) => {
                 let place = kept.directory.display();
-                tracing::warn!("{what}; a copy of it is in {place} ({} segments)", kept.segments);
+                tracing::warn!("{message}; a copy of it is in {place} ({} segments)", kept.segments);
                 self.tell(TaskEvent::Note(record.fact("kept", place).fact("segments", kept.segments))).await;
                 true
             }
             Err(error) => {
-                let what = format!("{what}; the operation is skipped because that WAL could not be saved to quorate.keep_divergent_wal");
-                tracing::error!("{what}: {error}");
-                self.tell(TaskEvent::Note(Record::new(Rule::WalNotKept, what).fact("error", error))).await;
+                let message =
+                    format!("{message}; the operation is skipped because that WAL could not be saved to quorate.keep_divergent_wal");
+                tracing::error!("{message}: {error}");
+                self.tell(TaskEvent::Note(Record::new(Rule::WalNotKept, message).fact("error", error))).await;
                 false
             }
         }
     }
 
     pub(super) async fn compare_with(&self, leader: &Upstream) -> Result<DivergenceFacts, Inconclusive> {
-        self.postgres.observe_divergence(leader, Deadline::after(COMPARE)).await
+        self.postgres.observe_divergence(leader, Deadline::after(COMPARE_TIMEOUT)).await
     }
 
     pub(super) async fn leader(&self) -> Option<Upstream> {
@@ -70,7 +71,7 @@ impl Tools {
         view.leader_member().filter(|leader| leader.name != self.me).and_then(upstream::of_member)
     }
 
-    /// A fast shutdown, after which the control file is current and no WAL is recycled. Returns whether the server has stopped.
+    /// Runs a fast shutdown, after which the control file is current and no WAL is recycled. Returns whether the server has stopped.
     pub(super) async fn stop_cleanly(&self) -> bool {
         let request = StopRequest::fast(None);
         let stopped = self.postgres.stop(request, None).await != StopOutcome::Failed;
@@ -81,20 +82,20 @@ impl Tools {
     }
 }
 
-/// The last local position that is known.
-fn end(facts: &DivergenceFacts) -> dcs_core::model::Lsn {
+/// Returns the highest known local WAL position.
+fn last_known_lsn(facts: &DivergenceFacts) -> dcs_core::model::Lsn {
     facts.checkpoint_end.unwrap_or(facts.local_lsn).max(facts.local_lsn)
 }
 
-fn in_words(deed: &str, compared: &Result<DivergenceFacts, Inconclusive>) -> String {
+fn describe_discarded_wal(operation: &str, compared: &Result<DivergenceFacts, Inconclusive>) -> String {
     let facts = match compared {
         Ok(facts) => facts,
-        Err(reason) => return format!("{deed} may discard WAL that no other node has; the amount is unknown ({reason})"),
+        Err(reason) => return format!("{operation} may discard WAL that no other node has; the amount is unknown ({reason})"),
     };
-    let (timeline, end) = (facts.local_timeline, end(facts));
+    let (timeline, end) = (facts.local_timeline, last_known_lsn(facts));
     match (parted_at(facts), thrown_away(facts)) {
-        (Some(from), Some(bytes)) => format!("{deed} discards {bytes} bytes of WAL on timeline {timeline}: from {from} up to {end}"),
-        _ => format!("{deed} discards the WAL of timeline {timeline}, which the leader never had, up to {end}"),
+        (Some(from), Some(bytes)) => format!("{operation} discards {bytes} bytes of WAL on timeline {timeline}: from {from} up to {end}"),
+        _ => format!("{operation} discards the WAL of timeline {timeline}, which the leader never had, up to {end}"),
     }
 }
 
@@ -105,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_given_up_is_told_with_both_ends() {
+    fn discarded_wal_message_shows_lsn_range() {
         let line = |timeline, lsn| HistoryLine { timeline, lsn: Lsn(lsn), reason: String::new(), timestamp: None, new_leader: None };
         let facts = DivergenceFacts {
             local_timeline: Timeline(1),
@@ -116,11 +117,11 @@ mod tests {
             leader_history: Some(vec![line(1, 900)]),
             namesake: None,
         };
-        let told = in_words("rewinding to b", &Ok(facts.clone()));
-        assert_eq!(told, "rewinding to b discards 300 bytes of WAL on timeline 1: from 0/384 up to 0/4B0");
+        let message = describe_discarded_wal("rewinding to b", &Ok(facts.clone()));
+        assert_eq!(message, "rewinding to b discards 300 bytes of WAL on timeline 1: from 0/384 up to 0/4B0");
         let unknown = DivergenceFacts { local_timeline: Timeline(3), ..facts };
         assert_eq!(
-            in_words("rewinding to b", &Ok(unknown)),
+            describe_discarded_wal("rewinding to b", &Ok(unknown)),
             "rewinding to b discards the WAL of timeline 3, which the leader never had, up to 0/4B0"
         );
     }

@@ -11,13 +11,13 @@ use crate::types::server::{StopOutcome, StopRequest};
 use crate::types::slots::LogicalSlot;
 
 /// Timeout for reading the leader's slots.
-const READ: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Tools {
     /// Copies `slots` and returns the names of those for which the server was restarted. The server is stopped only after the leader's
     /// slots have been read.
     pub(super) async fn copy_logical_slots(&self, leader: &Upstream, slots: &[LogicalSlot]) -> Vec<String> {
-        let states = match self.postgres.read_logical_slots(leader, slots, Deadline::after(READ)).await {
+        let states = match self.postgres.read_logical_slots(leader, slots, Deadline::after(READ_TIMEOUT)).await {
             Ok(states) => states,
             Err(error) => {
                 tracing::error!("Failed to copy logical slots from the {} via postgresql connection: {error}", leader.name);

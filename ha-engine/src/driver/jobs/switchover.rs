@@ -11,8 +11,8 @@ use crate::decide::journal::{Record, Rule};
 use crate::driver::Engine;
 use crate::driver::step_down::{Cause, Order, StepDown};
 
-/// The pause after the store has failed.
-const RETRY: Duration = Duration::from_millis(500);
+/// The interval between attempts to reach the store.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Tools {
     pub(super) async fn hand_over(&self, request: &FailoverRequest) -> TaskResult {
@@ -26,13 +26,13 @@ impl Tools {
                 TaskResult::SwitchoverAborted
             }
             StepDown::HoldingLock { .. } => self.resume(request, obstacle.unwrap_or("the primary did not shut down cleanly")).await,
-            // The server may have WAL that its successor lacks. The next cycle compares them before it starts anything.
+            // The server may have WAL that its successor lacks. The next cycle compares their histories before it starts the server.
             StepDown::Released if cause == Cause::Switchover && !outcome.is_clean && !self.settings.global.pause => {
                 TaskResult::Demote(true)
             }
             StepDown::Released => {
                 // A start in recovery would empty the unlogged tables, and this node may have to lead again.
-                if cause == Cause::Switchover && outcome.is_release_pending && self.store_returns_within_lease().await {
+                if cause == Cause::Switchover && outcome.is_release_pending && self.wait_for_store().await {
                     return TaskResult::Demote(true);
                 }
                 if cause == Cause::Switchover {
@@ -48,14 +48,15 @@ impl Tools {
         }
     }
 
-    /// Waits until the store responds, for at most as long as the lock can last. In maintenance mode no later cycle would start the server.
-    async fn store_returns_within_lease(&self) -> bool {
+    /// Waits for at most `ttl` until the store responds, and returns whether it did. Returns `false` immediately in maintenance mode, where
+    /// no later cycle would start the server.
+    async fn wait_for_store(&self) -> bool {
         let deadline = Deadline::after(self.settings.global.ttl);
         while !self.settings.global.pause && !deadline.has_passed() && !self.cancel.is_cancelled() {
             if self.dcs.load(deadline.at_most(self.settings.global.retry_timeout)).await.is_ok() {
                 return true;
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
         false
     }
@@ -81,9 +82,9 @@ impl Engine {
     /// Reports why a switchover was aborted and clears its request. Returns whether the lock is renewed and the watchdog is armed.
     pub(super) async fn abort_switchover(&mut self, request: &FailoverRequest, reason: &str) -> bool {
         let action = if request.leader.is_some() { "switchover" } else { "failover" };
-        let what = format!("{action} is not possible: {reason}");
-        tracing::warn!("{what}");
-        self.note(Record::new(Rule::RequestImpossible, what).fact("reason", reason));
+        let message = format!("{action} is not possible: {reason}");
+        tracing::warn!("{message}");
+        self.note(Record::new(Rule::RequestImpossible, message).fact("reason", reason));
         let Ok(view) = self.load_view(self.clock.now()).await else { return self.is_paused() };
         if !self.lock_is_mine() || !matches!(self.renew(&view).await, Ok(Renewal::Renewed(_))) {
             return false;

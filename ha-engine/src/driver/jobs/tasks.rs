@@ -25,30 +25,31 @@ use crate::types::server::{
 use crate::types::sync_names::PLACEHOLDER;
 
 /// How long a new standby waits for its slot on the upstream before it starts anyway.
-const WAIT_FOR_SLOT: Duration = Duration::from_secs(5);
-/// How often it checks for the slot.
-const LOOK_FOR_SLOT: Duration = Duration::from_millis(100);
+const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a new standby checks for its slot.
+const SLOT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a new primary may take to switch WAL segments for its logical consumers.
-const SKIP_WAL: Duration = Duration::from_secs(2);
-/// Longer than the replay before any promotion. The health checks detect one that hangs.
-const ANY_REPLAY: Duration = Duration::from_secs(365 * 86_400);
+const WAL_SWITCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// A promotion timeout that is longer than any WAL replay. The health checks detect a replay that hangs.
+const UNLIMITED_REPLAY: Duration = Duration::from_secs(365 * 86_400);
 /// How long a restart waits for a slow reload.
-const WAIT_FOR_SETTINGS: Duration = Duration::from_secs(60);
-/// After a `pre_promote` that takes longer, an asynchronous cluster polls its members again.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(60);
+/// If `pre_promote` takes longer than this, an asynchronous cluster polls its members again before the promotion.
 const SLOW_PRE_PROMOTE: Duration = Duration::from_secs(1);
 
-/// The same for the cycle that won the election, which a slow store can prolong. It allows for a poll that times out.
+/// Like `SLOW_PRE_PROMOTE`, but measured from the start of the cycle that won the election, which a slow store can prolong. It allows for
+/// a peer poll that times out.
 const SLOW_ELECTION: Duration = Duration::from_secs(4);
 
 impl Tools {
-    /// A task that panics fails like any other. In a host that unwinds, the engine would otherwise wait for it forever.
+    /// Runs `task`, and treats a panic as an ordinary failure. In a host that unwinds, the engine would otherwise wait for it forever.
     pub(super) async fn run_to_end(&self, task: Task) -> TaskResult {
-        let failure = failure_of(&task);
+        let failure = failure_result(&task);
         if let Ok(result) = AssertUnwindSafe(self.run(task)).catch_unwind().await {
             return result;
         }
-        self.succeeded(Err(OperationFailed("the task panicked".to_owned()))).await;
-        // Only the task would have left its transitional state. The next observation corrects this one if the server runs.
+        self.report_outcome(Err(OperationFailed("the task panicked".to_owned()))).await;
+        // Only the task would have cleared its transitional state. If the server is running, the next observation corrects `Stopped`.
         let state = self.postgres.local().state;
         if state != ServerState::Running && !state.is_starting() {
             self.postgres.set_state(ServerState::Stopped);
@@ -59,7 +60,7 @@ impl Tools {
     async fn run(&self, task: Task) -> TaskResult {
         match task {
             Task::Bootstrap => {
-                TaskResult::Bootstrap(self.succeeded(self.postgres.bootstrap(&self.how_to_bootstrap(), &self.cancel).await).await)
+                TaskResult::Bootstrap(self.report_outcome(self.postgres.bootstrap(&self.bootstrap_settings(), &self.cancel).await).await)
             }
             Task::BootstrapStandbyLeader { source, follow } => {
                 let name = match &source.node {
@@ -69,7 +70,7 @@ impl Tools {
                 TaskResult::StandbyBootstrap(self.clone_node(&name, source, &follow).await)
             }
             Task::PostBootstrap => {
-                let outcome = self.postgres.post_bootstrap(&self.how_to_bootstrap(), &self.cancel).await;
+                let outcome = self.postgres.post_bootstrap(&self.bootstrap_settings(), &self.cancel).await;
                 // The error quotes the arguments of `post_init`, which may be secrets, so it stays out of the journal.
                 TaskResult::PostBootstrap(outcome.inspect_err(|error| tracing::error!("{error}")).is_ok())
             }
@@ -109,7 +110,9 @@ impl Tools {
                 TaskResult::Start(self.postgres.start_as_primary(timeout, &self.while_leading()).await)
             }
             Task::ResumePrimary => TaskResult::Start(self.postgres.start_as_primary(None, &self.while_leading()).await),
-            Task::CrashRecovery => TaskResult::CrashRecovery(self.succeeded(self.postgres.single_user_recovery(&self.cancel).await).await),
+            Task::CrashRecovery => {
+                TaskResult::CrashRecovery(self.report_outcome(self.postgres.single_user_recovery(&self.cancel).await).await)
+            }
             Task::Rewind { source, checkpointed, accounted_for } => {
                 if let Err(result) = self.confirm_divergence(Some(&source), Discard::Rewind).await {
                     return result;
@@ -130,12 +133,12 @@ impl Tools {
             }
             Task::Follow { plan, .. } => TaskResult::Start(self.follow(&plan).await),
             Task::Promote { taken } => TaskResult::Promote(self.promote(taken).await),
-            Task::Restart { .. } if self.would_start_without_the_lock() => {
+            Task::Restart { .. } if self.would_start_primary_without_lock() => {
                 tracing::warn!("not restarting: it would come up as a primary, and the leader lock was not confirmed in time");
                 TaskResult::Start(StartOutcome::Failed)
             }
             Task::Restart { timeout } => TaskResult::Start(self.restart(timeout).await),
-            Task::Stop => TaskResult::Stop(self.succeeded(self.stop().await).await),
+            Task::Stop => TaskResult::Stop(self.report_outcome(self.stop().await).await),
             Task::DemoteCluster { remote, leads } => TaskResult::Demote(self.demote_cluster(&remote, leads).await),
             Task::Demote { request, .. } => self.hand_over(&request).await,
             Task::CopyLogicalSlots { leader, slots } => TaskResult::CopySlots(self.copy_logical_slots(&leader, &slots).await),
@@ -149,29 +152,29 @@ impl Tools {
 
     /// Sends an event to the loop and waits for its reply.
     pub(in crate::driver) async fn request<T>(&self, event: impl FnOnce(oneshot::Sender<T>) -> TaskEvent) -> Option<T> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.tell(event(reply)).await;
-        answer.await.ok()
+        response.await.ok()
     }
 
-    /// Whether the lease on the lock is valid for long enough to act on it. In pause no lease is needed.
+    /// Whether the lease on the lock is valid for long enough to act on it. In maintenance mode no lease is needed.
     pub(super) fn may_be_primary(&self) -> bool {
         let lease = *self.lease.borrow();
         self.settings.global.pause || lease.is_some_and(|lease| self.clock.now() < Fence::stop_at(lease))
     }
 
-    /// Cancels a start as the primary, or a promotion, whose lease ends before it takes effect.
+    /// Returns a token that cancels a start as the primary, or a promotion, if the lease ends before the operation takes effect.
     pub(super) fn while_leading(&self) -> Cancel {
         let tools = self.clone();
         self.cancel.or_when(move || !tools.may_be_primary())
     }
 
     /// Whether starting the server would bring up a primary without the lock, typically after the fence has stopped it.
-    fn would_start_without_the_lock(&self) -> bool {
+    fn would_start_primary_without_lock(&self) -> bool {
         matches!(self.postgres.local().role, Role::Primary | Role::Promoted | Role::Demoted) && !self.may_be_primary()
     }
 
-    /// In maintenance mode a restart starts a former primary, whose synchronous standbys a new agent does not know.
+    /// Presets `synchronous_standby_names` for a former primary that is restarted in maintenance mode. A new agent does not know the value.
     async fn preset_names_of_former_primary(&self) {
         let global = &self.settings.global;
         if global.synchronous_mode == SyncMode::Off {
@@ -206,7 +209,7 @@ impl Tools {
             self.preset_names_of_former_primary().await;
         }
         let tools = self.clone();
-        let cancel = self.cancel.or_when(move || tools.would_start_without_the_lock());
+        let cancel = self.cancel.or_when(move || tools.would_start_primary_without_lock());
         let holds_lock = self.postgres.local().role == Role::Primary;
         match self.step_down(Order { holds_lock, cancel, ..Cause::Restart(timeout).into() }).await.state {
             StepDown::Restarted(outcome) => outcome,
@@ -214,7 +217,7 @@ impl Tools {
         }
     }
 
-    /// A standby stays in the synchronous set, because `/sync` must still say which members have every commit.
+    /// Stops the server on request. A standby stays in the synchronous set, because `/sync` must still list the members with every commit.
     async fn stop(&self) -> Result<(), OperationFailed> {
         let local = self.postgres.local();
         let is_running_primary = local.role == Role::Primary && local.state == ServerState::Running;
@@ -229,7 +232,7 @@ impl Tools {
         Ok(())
     }
 
-    /// Reads the data directory of a former leader, which a restart would start as a primary.
+    /// Returns why a former leader must not be restarted, based on its data directory. A restart would start it as a primary.
     async fn obstacle_to_restart(&self) -> Option<&'static str> {
         if !matches!(self.postgres.local().role, Role::Promoted | Role::Demoted) {
             return None;
@@ -240,23 +243,23 @@ impl Tools {
         unfinished_promotion(&data_dir, control.as_ref().map(|control| control.cluster_state.as_str()))
     }
 
-    /// Waits for settings that were changed before a restart, which is usually requested for their sake.
+    /// Waits until pending settings are applied, because a restart is usually requested to activate them.
     async fn wait_for_settings(&self) {
         let mut settled = self.settled.clone();
         tokio::select! {
             biased;
             _ = settled.wait_for(|settled| *settled) => {}
             () = self.cancel.cancelled() => {}
-            () = tokio::time::sleep(WAIT_FOR_SETTINGS) => tracing::warn!("restarting although new settings are still being applied"),
+            () = tokio::time::sleep(SETTINGS_TIMEOUT) => tracing::warn!("restarting although new settings are still being applied"),
         }
     }
 
-    fn how_to_bootstrap(&self) -> BootstrapSettings {
+    fn bootstrap_settings(&self) -> BootstrapSettings {
         self.settings.bootstrap.clone().unwrap_or_default()
     }
 
-    /// Reports a failure to the log and the journal.
-    async fn succeeded(&self, outcome: Result<(), OperationFailed>) -> bool {
+    /// Reports a failure to the log and the journal. Returns whether `outcome` is a success.
+    async fn report_outcome(&self, outcome: Result<(), OperationFailed>) -> bool {
         let Err(error) = outcome else { return true };
         tracing::error!("{error}");
         self.tell(TaskEvent::Failing(error.to_string())).await;
@@ -279,26 +282,26 @@ impl Tools {
         self.postgres.follow(follow, false, None, &self.cancel).await != StartOutcome::Failed
     }
 
-    /// A standby whose slot is not there yet would fail its first connection and then wait five seconds.
+    /// Waits until this node's slot exists on the upstream. Without it, the standby's first connection fails and it waits five seconds.
     async fn wait_for_slot(&self, plan: &FollowPlan) {
         let (Some(upstream), Some(slot)) = (&plan.upstream, &plan.slot) else {
             return;
         };
-        let deadline = Deadline::after(WAIT_FOR_SLOT);
-        let mut told = false;
+        let deadline = Deadline::after(SLOT_TIMEOUT);
+        let mut has_logged = false;
         while !deadline.has_passed() && !self.cancel.is_cancelled() {
             if self.postgres.slot_exists_on(upstream, slot, deadline).await != Some(false) {
                 return;
             }
-            if !told {
-                told = true;
+            if !has_logged {
+                has_logged = true;
                 tracing::info!("waiting for replication slot {slot} on {}", upstream.name);
             }
-            tokio::time::sleep(LOOK_FOR_SLOT).await;
+            tokio::time::sleep(SLOT_POLL_INTERVAL).await;
         }
     }
 
-    /// Starts or restarts the server as a standby. One that was promoted since the decision has a timeline that was never compared.
+    /// Starts or restarts the server as a standby. Fails if it was promoted since the decision, because its timeline was never compared.
     async fn follow(&self, plan: &FollowPlan) -> StartOutcome {
         let monitor = async || match self.postgres.local().state {
             ServerState::Running => self.postgres.observe(false, self.budget()).await.monitor,
@@ -310,7 +313,7 @@ impl Tools {
             other => (None, other),
         };
         if matches!(seen, Monitor::Primary(_)) {
-            self.succeeded(Err(OperationFailed("not restarting as a standby: the server has been promoted".to_owned()))).await;
+            self.report_outcome(Err(OperationFailed("not restarting as a standby: the server has been promoted".to_owned()))).await;
             return StartOutcome::Failed;
         }
         self.postgres.follow(plan, false, None, &self.cancel).await
@@ -343,12 +346,12 @@ impl Tools {
             return PromoteOutcome::Cancelled;
         }
         // The loop can finish a slow promotion, but only this task skips WAL afterwards.
-        let limit = if self.may_trail_consumers { ANY_REPLAY } else { self.settings.global.loop_wait };
+        let limit = if self.may_trail_consumers { UNLIMITED_REPLAY } else { self.settings.global.loop_wait };
         let outcome = self.postgres.promote(limit, &self.while_leading()).await;
         if outcome == PromoteOutcome::Promoted && self.may_trail_consumers {
-            // A consumer skips the commits before the position that it reached on the old timeline. Leave a whole segment of positions
-            // unused, for the WAL that it received after the last published position.
-            let deadline = Deadline::after(SKIP_WAL);
+            // A logical consumer skips the commits before the position that it reached on the old timeline. Leave a whole segment of
+            // positions unused, to cover the WAL that the consumer received after the last published position.
+            let deadline = Deadline::after(WAL_SWITCH_TIMEOUT);
             for _ in 0..2 {
                 self.postgres.write_wal_marker(true, deadline).await;
             }
@@ -357,7 +360,7 @@ impl Tools {
     }
 }
 
-fn failure_of(task: &Task) -> TaskResult {
+fn failure_result(task: &Task) -> TaskResult {
     match task {
         Task::Bootstrap => TaskResult::Bootstrap(false),
         Task::BootstrapStandbyLeader { .. } => TaskResult::StandbyBootstrap(false),
@@ -368,7 +371,7 @@ fn failure_of(task: &Task) -> TaskResult {
         }
         Task::Stop => TaskResult::Stop(false),
         Task::CrashRecovery => TaskResult::CrashRecovery(false),
-        // A failed rewind may remove the data directory.
+        // Not `RewindOutcome::Failed`, which may cause the data directory to be removed.
         Task::Rewind { .. } => TaskResult::Rewind(RewindOutcome::NotYet("it did not finish".to_owned())),
         Task::Promote { .. } => TaskResult::Promote(PromoteOutcome::Failed),
         Task::Demote { .. } | Task::DemoteCluster { .. } => TaskResult::Demote(false),

@@ -1,4 +1,4 @@
-//! Finds out what the receiver of a WAL sender would lose in a stop.
+//! Determines whether the receiver of a WAL sender would lose data when the server stops.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub(crate) enum Destination {
     Successors(Vec<MemberName>),
     /// On a server whose slots are unknown.
     Unknown,
-    /// It does not matter, because the caller verifies the consumers itself.
+    /// The destination does not matter, because the caller verifies the consumers itself.
     Verified,
 }
 
@@ -40,14 +40,14 @@ impl Consumers {
         if may_serve_member(sender, self.view.as_deref()) {
             return Exposure::Member;
         }
-        // With this setting the operator prefers a prompt stop.
+        // By setting `primary_stop_timeout`, the operator has chosen a prompt stop.
         if self.settings.global.stop_timeout().is_some() {
             return Exposure::Resumable;
         }
         let Some(slot) = &sender.slot else { return Exposure::Resumable };
         let survives = match &self.destination {
             Destination::Verified => true,
-            // A base backup streams through a temporary physical slot, and fails with an error.
+            // A base backup streams through a temporary physical slot. It fails with an error, so nothing is lost silently.
             _ if sender.is_temporary => !sender.is_logical,
             Destination::Here => true,
             Destination::Unknown => false,
@@ -81,6 +81,6 @@ pub(super) fn may_serve_member(sender: &WalSender, view: Option<&ClusterView>) -
     if view.members.iter().any(|member| member.name.same_as_standby(&sender.application_name)) {
         return true;
     }
-    // The key of a member whose agent is down has expired.
+    // A member whose agent is down has no member key, but its slot is still retained.
     view.status.retain_slots.contains(&slot_name_from_member(&sender.application_name))
 }

@@ -1,4 +1,4 @@
-//! Executes the machine's commands, and turns their results into its events.
+//! Executes the state machine's commands, and turns their results into its events.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,13 +25,13 @@ use crate::routers::Drained;
 use crate::types::server::{StopEvent, StopOutcome, StopRequest};
 
 /// The capacity of each queue. A step-down has only a few events.
-const QUEUE: usize = 8;
+const QUEUE_CAPACITY: usize = 8;
 
-/// The time limit of optional work after the shutdown.
-const BRIEFLY: Duration = Duration::from_millis(1500);
+/// Timeout for finding the first unarchived segment after the shutdown, which is optional.
+const ARCHIVE_REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// How long the checkpoint before a stop may make no progress. The shutdown then meets the health checks, which handle a hang.
-const STALLED_CHECKPOINT: Duration = Duration::from_secs(60);
+/// How long the checkpoint before a stop may make no progress. The shutdown then begins anyway, and the health checks handle a hang.
+const CHECKPOINT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A step-down in progress. It advances while [`Running::next`] is polled, and a shutdown that has begun continues meanwhile.
 pub(crate) struct Running {
@@ -48,7 +48,7 @@ pub(crate) enum Progress {
 }
 
 impl Running {
-    /// Safe to cancel. It must not be called again after [`Progress::Ended`].
+    /// Returns the next request, or the outcome. Cancel safe. Must not be called again after [`Progress::Ended`].
     pub(crate) async fn next(&mut self) -> Progress {
         let outcome = match self.outcome.take() {
             Some(outcome) => outcome,
@@ -79,9 +79,9 @@ impl Running {
 impl Executor {
     pub(crate) fn begin(&self, order: Order) -> Running {
         let policy = Policy::of(order.cause, &self.settings.global);
-        let (to_loop, requests) = mpsc::channel(QUEUE);
-        let (signals, from_loop) = mpsc::channel(QUEUE);
-        let (stage_sender, stages) = mpsc::channel(QUEUE);
+        let (to_loop, requests) = mpsc::channel(QUEUE_CAPACITY);
+        let (signals, from_loop) = mpsc::channel(QUEUE_CAPACITY);
+        let (stage_sender, stages) = mpsc::channel(QUEUE_CAPACITY);
         let (published, state) = watch::channel(StepDown::Preparing);
         let run = Run {
             executor: self.clone(),
@@ -113,7 +113,7 @@ impl Executor {
             view: None,
             destination: Destination::Here,
         };
-        let mut preparer = Preparer::new(consumers, Demands { awaits_archiver: false, may_refuse: false }, STALLED_CHECKPOINT);
+        let mut preparer = Preparer::new(consumers, Demands { awaits_archiver: false, may_refuse: false }, CHECKPOINT_STALL_TIMEOUT);
         let mut status = Status::new(self.preparation.clone());
         tokio::select! {
             biased;
@@ -122,7 +122,7 @@ impl Executor {
         }
     }
 
-    /// Has the routers hold or move this server's clients. Returns `None` if there is nothing to drain, or on cancellation.
+    /// Makes the routers hold or move this server's clients. Returns `None` if there is nothing to drain, or on cancellation.
     pub(crate) async fn drain(&self, cancel: &Cancel) -> Option<Drained> {
         let config = &self.settings.global;
         tokio::select! {
@@ -141,7 +141,7 @@ struct Run {
     outcome: Outcome,
     published: watch::Sender<StepDown>,
     to_loop: mpsc::Sender<Request>,
-    /// The loop and the watchers send through this to `from_loop`.
+    /// The sender for `from_loop`, used by the loop and the watchers.
     signals: mpsc::Sender<Event>,
     from_loop: mpsc::Receiver<Event>,
     findings: watch::Sender<Findings>,
@@ -193,15 +193,15 @@ impl Run {
         }
     }
 
-    /// Tells the successor which WAL is left to archive.
+    /// Reports which WAL is left to archive, for the successor.
     async fn report_archive(&mut self, checkpoint: Lsn) {
-        if let Ok(Some(next)) = tokio::time::timeout(BRIEFLY, self.executor.postgres.first_unarchived(checkpoint)).await {
+        if let Ok(Some(next)) = tokio::time::timeout(ARCHIVE_REPORT_TIMEOUT, self.executor.postgres.first_unarchived(checkpoint)).await {
             // The receiver outlives this future.
             let _ = self.to_loop.send(Request::ArchiverStopped(next)).await;
         }
     }
 
-    /// The next inventory would otherwise drop the undeclared slots before their consumers have reconnected.
+    /// Reports the slots that were in use. The next slot inventory would otherwise drop undeclared ones before their consumers reconnect.
     async fn keep_slots(&mut self) {
         let slots = self.findings.borrow().slots_in_use.clone();
         if !slots.is_empty() {
@@ -212,7 +212,7 @@ impl Run {
 
     async fn next_event(&mut self) -> Event {
         tokio::select! {
-            // The stages of a shutdown come before its end.
+            // The stages of a shutdown must be handled before its end.
             biased;
             Some(event) = self.from_loop.recv() => event,
             Some(stage) = self.stages.recv() => match stage {
@@ -228,7 +228,7 @@ impl Run {
         }
     }
 
-    /// Returns the resulting event of a command that runs before the stop.
+    /// Executes `command`. Returns its resulting event if that is known immediately, as for the commands that run before the stop.
     async fn execute(&mut self, command: Command) -> Option<Event> {
         match command {
             Command::Prepare => return Some(self.prepare().await),
@@ -291,7 +291,7 @@ impl Run {
         if self.outcome.obstacle.is_none() { Event::Prepared } else { Event::NoSuccessor }
     }
 
-    /// The error is the reason for a refusal.
+    /// Does the slow part of the preparation. Returns the reason if the step-down must be refused.
     async fn do_slow_work(&mut self) -> Result<(), String> {
         let is_handover = self.policy.preparation == Preparation::Handover;
         let mut status = Status::new(self.executor.preparation.clone());
@@ -308,9 +308,10 @@ impl Run {
 
     async fn reduce_backlog(&mut self, status: &mut Status) -> Result<(), String> {
         let is_switchover = self.order.request.leader.is_some();
-        // A manual failover is the way past a switchover that waits.
+        // A manual failover does not wait for the archiver, so that an operator can use it when a switchover is blocked.
         let awaits_archiver = is_switchover || self.order.cause != Cause::Failover;
-        let mut preparer = Preparer::new(self.consumers(), Demands { awaits_archiver, may_refuse: is_switchover }, STALLED_CHECKPOINT);
+        let mut preparer =
+            Preparer::new(self.consumers(), Demands { awaits_archiver, may_refuse: is_switchover }, CHECKPOINT_STALL_TIMEOUT);
         let prepared = tokio::time::timeout(self.policy.timeout.unwrap_or(Duration::MAX), preparer.run(status)).await;
         self.has_flushed = preparer.has_flushed;
         self.findings.send_modify(|findings| findings.slots_in_use = preparer.slots_in_use);

@@ -34,7 +34,7 @@ impl Engine {
 
     pub(in crate::driver) async fn serve_step_down(&mut self, request: Request) {
         match request {
-            Request::Note(what) => self.note(Record::new(Rule::Effect, what)),
+            Request::Note(message) => self.note(Record::new(Rule::Effect, message)),
             Request::ArchiverStopped(next) => self.report(events::Event::ArchiverStopped(next)),
             Request::KeepSlots(slots) => self.report(events::Event::ConsumersDisconnected(slots)),
             Request::Lease(command, reply) => {
@@ -79,7 +79,7 @@ impl Engine {
     /// Kills a server that may be hung. Returns whether the lock was released.
     pub(in crate::driver) async fn kill_and_release(&mut self) -> bool {
         if self.interrupt_task() {
-            // The task may be blocked on the server, or launching a postmaster. Only a kill after its end is a proof.
+            // The task may be blocked on the server, or be launching a postmaster. Only a kill after the task has ended proves fencing.
             let limit = Policy::of(Cause::Hang, &self.settings.global).timeout.unwrap_or_default();
             self.postgres.fence(Deadline::after(limit)).await;
             self.cancel_task().await;
@@ -122,7 +122,7 @@ impl Engine {
         self.publish();
     }
 
-    /// The release stays pending until the store confirms it.
+    /// Sends the release to the store. The release stays pending until the store confirms it.
     async fn send_release(&mut self, last_lsn: Option<Lsn>) -> Result<(), Error> {
         self.store.pending_release = Some(PendingRelease { last_lsn });
         let was_held = self.dcs.release_leader(last_lsn, Deadline::after(self.settings.global.retry_timeout)).await?;
@@ -144,7 +144,7 @@ impl Engine {
 
     // ---- without a stop ----------------------------------------------------------------------------------------------
 
-    /// Before a decision takes effect: kills orphaned backends, and disarms the fence of a node that has no lease and cannot commit.
+    /// Kills orphaned backends, and disarms the fence of a node that has no lease and cannot commit. Runs before a decision takes effect.
     pub(in crate::driver) async fn settle_fence(&self, server: &ServerObservation) {
         let primary = matches!(self.postgres.local().role, Role::Primary | Role::Promoted);
         let disarm = self.guards.fence.may_be_armed() && self.state.lease().is_none() && !primary;
@@ -170,7 +170,8 @@ impl Engine {
         }
     }
 
-    /// For an agent that exits and leaves the server alone. Outside maintenance mode, a server that may commit keeps its guards.
+    /// Disarms the guards of an agent that exits without stopping the server. Outside maintenance mode, a server that may commit
+    /// keeps its guards.
     pub(in crate::driver) async fn disarm_for_exit(&self) {
         let proof = match &self.server {
             Some(server) => self.confirm_fenced(server).await,

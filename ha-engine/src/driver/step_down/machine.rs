@@ -1,11 +1,11 @@
-//! The order of a step-down. Pure.
+//! The state machine of a step-down. It has no side effects.
 //!
 //! ```text
 //!   Preparing ─► Draining ─► Stopping ─► AwaitingSuccessor ─► Exiting ─► Released
 //!       └───────────┴► Refused   └► Failed                       └► HoldingLock ─► Released
 //! ```
 //!
-//! A cause skips the states that it does not need. Every command that gives up a guard carries the [`Fenced`] proof.
+//! A step-down skips the states that its cause does not need. Every command that disarms a guard carries the [`Fenced`] proof.
 
 use dcs_core::model::Lsn;
 
@@ -17,7 +17,7 @@ use crate::types::server::{ShutdownPosition, StartOutcome};
 pub(crate) enum StepDown {
     Preparing,
     Draining,
-    /// There is a proof once the sessions have ended, and an `end` once the shutdown checkpoint is written.
+    /// `proof` is set once the sessions have ended, and `end` once the shutdown checkpoint is written.
     Stopping {
         proof: Option<Fenced>,
         end: Option<ShutdownPosition>,
@@ -27,9 +27,9 @@ pub(crate) enum StepDown {
         end: Option<ShutdownPosition>,
         has_exited: bool,
     },
-    /// The fate of the lock is decided, and the postmaster is still there.
+    /// It is decided whether the lock is kept, released or lost, and the postmaster has not exited yet.
     Exiting(Fate),
-    /// The server has stopped, and the node still has whatever lease it had.
+    /// The server has stopped, and the node still has its lease, if it had one.
     HoldingLock {
         proof: Fenced,
     },
@@ -70,7 +70,7 @@ pub(crate) enum Event {
     Cancelled,
     SessionsEnded(Fenced),
     Checkpointed(Fenced, ShutdownPosition),
-    /// With the end of the WAL, if a primary has shut down cleanly.
+    /// The postmaster has exited. Contains the end of the WAL if a primary has shut down cleanly.
     Exited(Fenced, Option<ShutdownPosition>),
     StopFailed,
     Restarted(StartOutcome),
@@ -90,21 +90,22 @@ pub(super) enum Command {
     Prepare,
     Drain,
     Stop,
-    /// Makes the shutdown in progress immediate.
+    /// Turns the shutdown in progress into an immediate shutdown.
     Abort,
     /// Results in [`Event::SuccessorReady`] or [`Event::NoSuccessor`], for a successor that has the WAL up to this end.
     FindSuccessor(Option<ShutdownPosition>),
-    /// Lets the standbys that have the WAL up to this end win the election. Without one, the control file may show an earlier clean shutdown.
+    /// Lists the standbys that have the WAL up to this end in `/sync`, so that they can win the election. With `None`, the end is taken
+    /// from the control file if that shows an earlier clean shutdown.
     Certify(Option<ShutdownPosition>),
     Demote,
     DisarmWatchdog(Fenced),
     Lease(LeaseCommand),
 }
 
-/// Only the loop executes these, so that they cannot race with a renewal. Both disarm the fence.
+/// Commands that only the loop executes, so that they cannot race with a renewal. Both disarm the fence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseCommand {
-    /// With the position for `/status`.
+    /// Releases the lock. Contains the position for `/status`.
     Release(Fenced, Option<Lsn>),
     Drop(Fenced),
 }
@@ -127,7 +128,7 @@ pub(super) fn next(state: StepDown, policy: &Policy, event: Event) -> Transition
     }
 }
 
-/// The server stops only if the next step can follow at once.
+/// Handles the states before the stop. The server stops only if the next step can follow immediately.
 fn before_stop(state: StepDown, policy: &Policy, event: Event) -> Transition {
     let stop = (StepDown::Stopping { proof: None, end: None }, vec![Command::Stop]);
     match (state, event) {
@@ -181,7 +182,7 @@ fn awaiting_successor(proof: Fenced, end: Option<ShutdownPosition>, has_exited: 
     }
 }
 
-/// A stopped server needs no policy.
+/// Handles an event in `HoldingLock`. The server has already stopped, so no policy is needed.
 pub(super) fn holding(proof: Fenced, event: Event) -> Transition {
     let disarm = Command::DisarmWatchdog(proof);
     match event {
@@ -206,13 +207,13 @@ fn release_to_successor(proof: Fenced, end: Option<ShutdownPosition>, has_exited
 
 fn release_after_exit(proof: Fenced, end: Option<ShutdownPosition>, policy: &Policy) -> Transition {
     let (state, mut commands) = exited(Fate::Released, proof, policy);
-    // Only an exiting agent stops its server whatever state that is in.
+    // Only an exiting agent runs a step-down regardless of the server's state, so its server may have stopped earlier.
     let may_have_stopped_earlier = policy.then == Then::MayResume;
     if end.is_some() || may_have_stopped_earlier {
         commands.push(Command::Certify(end));
     }
     if end.is_some() && policy.then != Then::Standby {
-        // The role in the member key tells the others that this primary will not resume.
+        // The role in the member key shows the other members that this primary will not resume.
         commands.push(Command::Demote);
     }
     commands.push(release(proof, end, policy));

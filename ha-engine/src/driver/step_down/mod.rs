@@ -1,8 +1,8 @@
-//! The one way to stop a primary. A standby takes it too for a restart, a requested stop, an exit or a cluster operation.
+//! The single code path that stops a primary. A standby uses it too for a restart, a requested stop, an exit or a cluster operation.
 //!
-//! The [`policy`] table says how the server stops for each cause, and the pure [`machine`] orders the stop, the watchdog, the fence and the
-//! lock. The [`executor`] carries out its commands, and passes those for the lease to the loop, which executes them in [`lease`].
-//! Slow work is done beforehand in [`prepare`], and [`stalls`] ends what holds up the shutdown without progress.
+//! The [`policy`] table defines how the server stops for each cause. The pure state [`machine`] sequences the stop, the watchdog, the fence
+//! and the lock. The [`executor`] runs the machine's commands, and passes lease commands to the loop, which executes them in [`lease`].
+//! Slow work is done beforehand in [`prepare`], and [`stalls`] terminates processes that block the shutdown without making progress.
 //!
 //! The fence, the lease guard and the dead man's switch stop a primary by themselves, because they must work without the loop.
 
@@ -39,16 +39,16 @@ use crate::routers::{Drained, Routers};
 use crate::settings::EffectiveSettings;
 use crate::types::server::StopHook;
 
-/// One step-down.
+/// The parameters of one step-down.
 #[derive(Debug)]
 pub(crate) struct Order {
     pub(crate) cause: Cause,
     pub(crate) holds_lock: bool,
-    /// Applies to a fast shutdown.
+    /// The stop hook, which applies only to a fast shutdown.
     pub(crate) hook: StopHook,
-    /// Restricts the successors.
+    /// The failover request, which restricts the choice of successors.
     pub(crate) request: FailoverRequest,
-    /// Ends the preparation and the wait for a successor, but no shutdown that has begun.
+    /// Cancels the preparation and the wait for a successor, but not a shutdown that has begun.
     pub(crate) cancel: Cancel,
 }
 
@@ -71,14 +71,14 @@ pub(crate) struct Outcome {
     held: Option<Drained>,
 }
 
-/// What the executor needs from the loop.
+/// A request from the executor to the loop.
 #[derive(Debug)]
 pub(crate) enum Request {
     /// The reply is `false` if the outcome of a release is unknown.
     Lease(LeaseCommand, oneshot::Sender<bool>),
     /// A line for the journal.
     Note(String),
-    /// The primary has archived its WAL up to here.
+    /// The primary has archived its WAL up to this position.
     ArchiverStopped(Lsn),
     /// The consumers of these slots will reconnect to this server.
     KeepSlots(BTreeSet<String>),
@@ -103,7 +103,7 @@ pub(crate) struct Executor {
 }
 
 impl Executor {
-    /// The last view that the loop has loaded.
+    /// Returns the last view that the loop has loaded.
     pub(super) fn last_view(&self) -> Option<Arc<ClusterView>> {
         self.last_view.borrow().clone()
     }

@@ -1,4 +1,4 @@
-//! How the server stops for each cause.
+//! Defines how the server stops for each cause.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ pub(crate) enum Cause {
     Switchover,
     /// A manual failover, or the switchover of a standby leader.
     Failover,
-    /// With the time limit of the start.
+    /// A restart. Contains the timeout of the start.
     Restart(Duration),
     /// An operator stops the server in maintenance mode. The next cycle releases the lock.
     Stop,
@@ -18,9 +18,9 @@ pub(crate) enum Cause {
     Shutdown,
     /// The cluster becomes a standby cluster.
     StandbyCluster,
-    /// The same with WAL archiving. The remote cluster may depend on the archive alone, so the archiver must finish.
+    /// Like `StandbyCluster`, with WAL archiving. The remote cluster may depend on the archive alone, so the archiver must finish.
     ArchivedStandbyCluster,
-    /// An upgrade or a restore. It holds the routers' clients itself, because that outlasts the stop.
+    /// An upgrade or a restore. The operation holds the routers' clients itself, because the hold must outlast the stop.
     Operation,
     LostStore,
     /// A starting agent finds a primary, and cannot reach the store.
@@ -29,9 +29,9 @@ pub(crate) enum Cause {
     /// The lock holder must not lead, or takes too long to start.
     Unfit,
     Hang,
-    /// The caller needs the sessions gone, and decides about the lock afterwards.
+    /// The caller needs the sessions terminated, and decides about the lock afterwards.
     Interrupt,
-    /// The shutdown of a restart hangs. That restart continues.
+    /// The shutdown phase of a restart hangs. The restart continues after this stop.
     InterruptRestart,
 }
 
@@ -40,7 +40,7 @@ pub(super) enum Preparation {
     Nothing,
     /// The server writes its buffers, the archiver and the consumers catch up, and the routers drain and hold their clients.
     CatchUp,
-    /// In addition, a successor must be able to take over at once.
+    /// Like `CatchUp`, and a successor must also be able to take over immediately.
     Handover,
 }
 
@@ -54,7 +54,7 @@ pub(super) enum Mode {
     Kill,
 }
 
-/// When the shutdown escalates.
+/// The timeout after which the shutdown escalates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Limit {
     Never,
@@ -64,49 +64,49 @@ pub(super) enum Limit {
     Seconds(u64),
 }
 
-/// When a fast shutdown becomes immediate, apart from its [`Limit`].
+/// The condition, besides its [`Limit`], under which a fast shutdown becomes immediate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Abort {
     Never,
-    /// Only a hung archiver is left. The data are shut down cleanly by then.
+    /// Only a hung archiver is left. The shutdown checkpoint is already written.
     StalledArchiver,
-    /// Nothing progresses.
+    /// No part of the shutdown makes progress.
     StalledShutdown,
     /// Only the checkpoint is left, and a successor has been promoted. That checkpoint would fork the history, and remove WAL that
     /// `pg_rewind` needs.
     OnceReplaced,
 }
 
-/// Which WAL senders can be terminated if they hold up the shutdown.
+/// Which WAL senders may be terminated if they block the shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Senders {
     Spared,
-    /// A physical one may feed the cluster that takes over.
+    /// Only logical senders. A physical one may feed the cluster that takes over.
     Logical,
     NonMembers,
 }
 
-/// What becomes of the leader lock.
+/// What happens to the leader lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lock {
-    /// It goes only to a successor that has all WAL, and the leader waits for one.
+    /// The lock is released only for a successor that has all WAL, and the leader waits for one.
     HandOver,
-    /// It goes to such a successor if there is one by the end of the shutdown.
+    /// The lock is released if a successor has all WAL by the end of the shutdown.
     Offer,
-    /// It is released for such a successor, and at the end of the shutdown in any case. An exiting agent may release it earlier.
+    /// The lock is released once a successor has all WAL, or else at the end of the shutdown. An exiting agent may release it earlier.
     Release,
-    /// It is gone or cannot be released, so the node only drops its lease.
+    /// The lock is lost or cannot be released, so the node only drops its lease.
     Forget,
     Keep,
 }
 
-/// What the stopped server becomes.
+/// The role of the server after the stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Then {
     Standby,
-    /// It keeps its role, and may resume as the primary while the lease is unbroken.
+    /// The server keeps its role, and may resume as the primary while the lease is unbroken.
     MayResume,
-    /// It is expected to resume, so the watchdog stays armed. Some devices cannot be disarmed.
+    /// The server is expected to resume, so the watchdog stays armed. Some devices cannot be disarmed.
     Resumes,
 }
 
@@ -163,7 +163,7 @@ impl Policy {
         Self { preparation, mode, timeout, abort, senders, lock, then }
     }
 
-    /// The policy of a node that has no lock to give away.
+    /// Returns this policy for a node that does not hold the lock.
     pub(super) fn without_lock(self) -> Self {
         let lock = if self.lock == Lock::Keep { Lock::Keep } else { Lock::Forget };
         Self { preparation: Preparation::Nothing, lock, ..self }

@@ -1,7 +1,7 @@
-//! Does the slow part of a planned stop while the server still serves.
+//! Does the slow part of a planned stop while the server still serves clients.
 //!
 //! ```text
-//!   CHECKPOINT ─► the archiver and the consumers catch up ─► again, while that leaves less for the shutdown
+//!   CHECKPOINT ─► the archiver and the consumers catch up ─► repeat while that shortens the shutdown
 //! ```
 
 use std::collections::BTreeSet;
@@ -16,19 +16,20 @@ use super::consumers::Consumers;
 use crate::decide::operator::catch_up::{self, CatchUp, Demands, Step};
 use crate::stall::Stall;
 
-/// Work that ends within this time is neither shown nor repeated.
+/// Work that ends within this time is neither reported nor repeated.
 pub(super) const QUICK: Duration = Duration::from_secs(2);
-/// A server that dirties buffers as fast as it writes them gains nothing from more rounds.
-const MOST_ROUNDS: usize = 4;
-/// The pause between two samples doubles from the first to the second.
-const FIRST_POLL: Duration = Duration::from_millis(20);
-const POLL: Duration = Duration::from_millis(500);
-/// The limit of one sample, and how many may fail in a row.
-const SAMPLE: Duration = Duration::from_secs(3);
-const MOST_FAILURES: usize = 2;
+/// The maximum number of rounds. A server that dirties buffers as fast as it writes them gains nothing from more.
+const MAX_ROUNDS: usize = 4;
+/// The initial interval between two samples, which then doubles up to the maximum.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout for one sample of the backlog.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The number of consecutive failed samples after which the preparation stops waiting.
+const MAX_FAILURES: usize = 2;
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Publishes what a slow preparation waits for, until it is dropped.
+/// Publishes a description of the work that a slow preparation waits for, and clears it when dropped.
 #[derive(Debug)]
 pub(crate) struct Status {
     published: watch::Sender<Option<String>>,
@@ -46,15 +47,15 @@ impl Status {
         self.began.elapsed() >= QUICK
     }
 
-    pub(super) fn show(&mut self, what: String) {
+    pub(super) fn show(&mut self, message: String) {
         if !self.is_slow() {
             return;
         }
         if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             self.logged_at = Some(Instant::now());
-            tracing::info!("preparing to stop PostgreSQL: {what}");
+            tracing::info!("preparing to stop PostgreSQL: {message}");
         }
-        self.published.send_replace(Some(what));
+        self.published.send_replace(Some(message));
     }
 }
 
@@ -66,7 +67,7 @@ impl Drop for Status {
     }
 }
 
-/// One preparation. Its futures are safe to cancel; a checkpoint then continues in the server.
+/// The state of one preparation. Its futures are cancel safe; a checkpoint then continues in the server.
 #[derive(Debug)]
 pub(crate) struct Preparer {
     consumers: Consumers,
@@ -87,10 +88,10 @@ impl Preparer {
         Self { consumers, demands, stall_limit, catch_up, began: Instant::now(), has_flushed: false, slots_in_use: BTreeSet::new() }
     }
 
-    /// The error is the reason why the stop must be refused.
+    /// Runs the preparation. Returns the reason if the stop must be refused.
     pub(crate) async fn run(&mut self, status: &mut Status) -> Result<(), String> {
         let mut previous = Duration::MAX;
-        for _ in 0..MOST_ROUNDS {
+        for _ in 0..MAX_ROUNDS {
             let began = Instant::now();
             if !self.flush(status).await {
                 return self.catch_up(status).await;
@@ -108,7 +109,7 @@ impl Preparer {
         Ok(())
     }
 
-    /// Runs a checkpoint or a restartpoint. Returns `false` if it has stalled, or the port leaves it to the stop.
+    /// Runs a checkpoint or a restartpoint. Returns `false` if it has stalled, or if the port leaves the checkpoint to the stop.
     pub(crate) async fn flush(&mut self, status: &mut Status) -> bool {
         let postgres = &self.consumers.postgres;
         let mut checkpoint = pin!(postgres.flush_buffers(None));
@@ -116,12 +117,12 @@ impl Preparer {
         let mut first = None;
         self.has_flushed = true;
         loop {
-            if let Ok(has_flushed) = timeout(POLL, &mut checkpoint).await {
+            if let Ok(has_flushed) = timeout(MAX_POLL_INTERVAL, &mut checkpoint).await {
                 self.has_flushed = has_flushed;
                 return has_flushed;
             }
             let reading = postgres.checkpoint_progress().await;
-            // A port that reports no progress proves no stall.
+            // If the port cannot measure progress, a stall cannot be detected.
             if reading.is_some() && stall.has_stalled(reading) {
                 tracing::warn!("the checkpoint has made no progress for {} s: no longer waiting for it", self.stall_limit.as_secs());
                 return false;
@@ -134,10 +135,10 @@ impl Preparer {
 
     async fn catch_up(&mut self, status: &mut Status) -> Result<(), String> {
         self.catch_up.resume();
-        let mut pause = FIRST_POLL;
+        let mut pause = MIN_POLL_INTERVAL;
         let mut failures = 0;
-        while failures < MOST_FAILURES {
-            let Some(backlog) = self.consumers.postgres.backlog(Deadline::after(SAMPLE)).await else {
+        while failures < MAX_FAILURES {
+            let Some(backlog) = self.consumers.postgres.backlog(Deadline::after(SAMPLE_TIMEOUT)).await else {
                 failures += 1;
                 continue;
             };
@@ -151,17 +152,17 @@ impl Preparer {
             match self.catch_up.next(&backlog, self.demands, self.began.elapsed()) {
                 Step::Proceed => return Ok(()),
                 Step::Refuse(reason) => return Err(reason),
-                Step::Wait(what) => status.show(what),
+                Step::Wait(message) => status.show(message),
             }
             sleep(pause).await;
-            pause = (pause * 2).min(POLL);
+            pause = (pause * 2).min(MAX_POLL_INTERVAL);
         }
         // The shutdown itself then waits for the consumers.
         Ok(())
     }
 }
 
-/// Whether another round would leave clearly less work for the outage than one that `took` so long.
+/// Whether another round would clearly shorten the outage: the last round `took` a while, but much less than the `previous` one.
 pub(super) fn is_worth_repeating(took: Duration, previous: Duration) -> bool {
     took >= QUICK && took < previous / 4 * 3
 }

@@ -1,7 +1,7 @@
-//! Watches a fast shutdown, and ends what holds it up without making progress.
+//! Monitors a fast shutdown, and terminates processes that block it without making progress.
 //!
 //! PostgreSQL waits until every receiver has confirmed the end of the WAL, and until the archiver has tried every file. A consumer that
-//! confirms only the changes that it has received never does, and an `archive_command` can hang.
+//! confirms only the changes that it has received never confirms the end of the WAL, and an `archive_command` can hang.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,27 +21,27 @@ use crate::stall::Stall;
 use crate::types::backlog::ShutdownWork;
 use crate::types::server::{SenderProgress, WalSender};
 
-/// How long a WAL sender may hold up the shutdown without progress, if its receiver can resume later.
-const GRACE: Duration = Duration::from_secs(5);
-/// How long a switchover holds the writes for a consumer at risk that had caught up before the stop.
-const LAST_CHANGES: Duration = Duration::from_secs(12);
-/// How long the archiver may hold up the shutdown without progress. The next primary archives the rest instead.
-const ARCHIVER: Duration = Duration::from_secs(30);
+/// How long a WAL sender may block the shutdown without progress, if its receiver can resume later.
+const SENDER_STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a switchover blocks writes while it waits for an at-risk consumer that had caught up before the stop.
+const AT_RISK_CONSUMER_TIMEOUT: Duration = Duration::from_secs(12);
+/// How long the archiver may block the shutdown without progress. The next primary archives the rest instead.
+const ARCHIVER_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the shutdown of a cluster operation may make no progress at all.
-const SHUTDOWN: Duration = Duration::from_secs(90);
-const POLL: Duration = Duration::from_millis(250);
-const SLOW_POLL: Duration = Duration::from_secs(1);
+const SHUTDOWN_STALL_TIMEOUT: Duration = Duration::from_secs(90);
+const SENDER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a step-down has learned about the consumers.
+/// The information about consumers that a step-down has collected.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Findings {
     /// The logical slots that were in use.
     pub(super) slots_in_use: BTreeSet<String>,
-    /// Why the lock must stay here, where the slot of a disconnected consumer is.
+    /// The reason why this node must keep the lock: a disconnected consumer has its slot only here.
     pub(super) obstacle: Option<String>,
 }
 
-/// For how long a WAL sender has held up the shutdown.
+/// How long a WAL sender has blocked the shutdown.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Blocking {
     pub(super) in_total: Duration,
@@ -58,21 +58,21 @@ pub(super) fn must_end(sender: &WalSender, exposure: Exposure, blocking: Blockin
     if policy.timeout.is_some_and(|timeout| blocking.in_total >= timeout / 2) {
         return true;
     }
-    // A physical receiver that has read what it could finds the rest on the successor.
+    // A physical receiver can fetch the remaining WAL from the successor.
     if exposure == Exposure::Resumable || !sender.is_logical {
-        return blocking.without_progress >= GRACE;
+        return blocking.without_progress >= SENDER_STALL_TIMEOUT;
     }
     if policy.lock == Lock::HandOver {
-        // The switchover is undone. The agent must act before `wal_sender_timeout` does, whose effect looks like a completed transfer. A
-        // receiver is asked to reply after half of that time.
-        let before_timeout = sender.timeout.map_or(Duration::MAX, |timeout| (timeout / 2).saturating_sub(POLL * 2));
-        return blocking.in_total >= LAST_CHANGES.min(before_timeout);
+        // Terminating the sender aborts the switchover. The agent must act before `wal_sender_timeout` does, because that timeout looks
+        // like a completed transfer. PostgreSQL requests a reply from the receiver after half of that time.
+        let before_timeout = sender.timeout.map_or(Duration::MAX, |timeout| (timeout / 2).saturating_sub(SENDER_POLL_INTERVAL * 2));
+        return blocking.in_total >= AT_RISK_CONSUMER_TIMEOUT.min(before_timeout);
     }
-    // A subscriber inside a large transaction shows no progress, so it gets as long as PostgreSQL gives a silent receiver.
+    // A subscriber inside a large transaction shows no progress, so it gets the full `wal_sender_timeout`.
     sender.timeout.is_some_and(|timeout| blocking.without_progress >= timeout)
 }
 
-struct Watched {
+struct WatchedSender {
     exposure: Exposure,
     since: Instant,
     progress: Stall<SenderProgress>,
@@ -87,12 +87,12 @@ pub(super) async fn end_blocking_senders(
     to_loop: mpsc::Sender<Request>,
 ) {
     let postgres = &consumers.postgres;
-    let mut watched: BTreeMap<i32, Watched> = BTreeMap::new();
+    let mut watched: BTreeMap<i32, WatchedSender> = BTreeMap::new();
     let mut checkpoint = postgres.checkpoint_progress().await;
     loop {
-        sleep(POLL).await;
+        sleep(SENDER_POLL_INTERVAL).await;
         let senders = postgres.blocking_wal_senders().await;
-        // The senders are asked to finish only after an earlier checkpoint has ended.
+        // PostgreSQL signals the senders to finish only after an earlier checkpoint has ended.
         let reading = postgres.checkpoint_progress().await;
         let awaits_checkpoint = std::mem::replace(&mut checkpoint, reading) != reading;
         watched.retain(|pid, known| senders.iter().any(|sender| sender.pid == *pid) && (known.is_terminated || !awaits_checkpoint));
@@ -103,7 +103,7 @@ pub(super) async fn end_blocking_senders(
                     findings.send_modify(|findings| findings.slots_in_use.extend(sender.slot.clone().filter(|_| sender.is_logical)));
                     let since = Instant::now();
                     let exposure = consumers.exposure(sender).await;
-                    entry.insert(Watched { exposure, since, progress: Stall::new(GRACE), is_terminated: false })
+                    entry.insert(WatchedSender { exposure, since, progress: Stall::new(SENDER_STALL_TIMEOUT), is_terminated: false })
                 }
             };
             let blocking =
@@ -114,13 +114,13 @@ pub(super) async fn end_blocking_senders(
                     let obstacle = catch_up::refusal(sender, "has not confirmed the last changes");
                     findings.send_modify(|findings| findings.obstacle = Some(obstacle));
                 }
-                let what = format!("terminated {sender}, which held up the shutdown for {} s", blocking.in_total.as_secs());
-                tracing::warn!("{what}");
+                let message = format!("terminated {sender}, which held up the shutdown for {} s", blocking.in_total.as_secs());
+                tracing::warn!("{message}");
                 // The step-down may have ended.
-                let _ = to_loop.send(Request::Note(what)).await;
+                let _ = to_loop.send(Request::Note(message)).await;
             }
             if known.is_terminated {
-                // A sender with a full socket blocks again on its last error message, until the next signal.
+                // Repeat the signal: a sender with a full socket blocks again while it writes its last error message.
                 postgres.end_wal_sender(sender.pid).await;
             }
         }
@@ -136,12 +136,12 @@ pub(super) fn is_only_checkpoint_left(state: StepDown, work: ShutdownWork) -> bo
     state == StepDown::Exiting(Fate::Released) && !work.is_checkpointed
 }
 
-/// Tells a hung archiver from a slow one. Ending a command in the middle of a copy would leave a truncated file in the archive.
+/// Distinguishes a hung archiver from a slow one. Killing a command in the middle of a copy would leave a truncated file in the archive.
 pub(super) struct ArchiverWatch(Stall<(usize, u64)>);
 
 impl ArchiverWatch {
     pub(super) const fn new() -> Self {
-        Self(Stall::new(ARCHIVER))
+        Self(Stall::new(ARCHIVER_STALL_TIMEOUT))
     }
 
     /// Whether only the archiver is left, and it has neither finished a file nor written data for too long.
@@ -158,9 +158,9 @@ impl Executor {
     /// Sends [`Event::Dispensable`] once the rest of the shutdown is not worth waiting for.
     pub(super) async fn abort_when(self, abort: Abort, state: watch::Receiver<StepDown>, signals: mpsc::Sender<Event>) {
         let mut archiver = ArchiverWatch::new();
-        let mut shutdown = Stall::new(SHUTDOWN);
+        let mut shutdown = Stall::new(SHUTDOWN_STALL_TIMEOUT);
         loop {
-            sleep(SLOW_POLL).await;
+            sleep(SHUTDOWN_POLL_INTERVAL).await;
             let Some(work) = self.postgres.shutdown_work().await else { continue };
             let state = *state.borrow();
             let is_due = match abort {
@@ -175,12 +175,12 @@ impl Executor {
             if !is_due || (abort == Abort::OnceReplaced && !self.has_been_replaced().await) {
                 continue;
             }
-            let why = match abort {
+            let reason = match abort {
                 Abort::OnceReplaced => "another member is the primary now, and the shutdown checkpoint would only diverge from its history",
                 Abort::StalledArchiver => "the shutdown checkpoint is written, and the archiver makes no progress",
                 Abort::StalledShutdown | Abort::Never => "the shutdown makes no progress",
             };
-            tracing::warn!("stopping PostgreSQL immediately: {why}");
+            tracing::warn!("stopping PostgreSQL immediately: {reason}");
             // The step-down may have ended.
             let _ = signals.send(Event::Dispensable).await;
             return;

@@ -28,9 +28,9 @@ use crate::types::sync_sample::SyncSample;
 
 const WITHDRAWN: &str = "its request was withdrawn or replaced";
 /// The head start of the standbys that `/sync` lists, after the sessions have ended.
-const LISTED_FIRST: Duration = Duration::from_millis(500);
+const LISTED_HEAD_START: Duration = Duration::from_millis(500);
 
-/// Each error is the reason why no member can take over.
+/// The search for a successor. Each error that its methods return is the reason why no member can take over.
 #[derive(Clone)]
 pub(super) struct Search {
     node: Executor,
@@ -51,18 +51,19 @@ impl Search {
         self.successors().candidates
     }
 
-    /// Waits until a candidate could take over at once, while the leader still serves. The result must outlive the preparation.
+    /// Waits until a candidate could take over immediately, while the leader still serves clients. The caller must keep the result until
+    /// the preparation ends.
     pub(super) async fn before_stop(&mut self, status: &mut Status) -> Result<Option<ExtraStandby>, String> {
         if self.view.failsafe.is_some() {
             self.await_promises().await?;
         }
-        // A manual failover may lose commits.
+        // A manual failover may lose commits, so only a switchover checks the candidate.
         let mut extra = None;
         if self.request.leader.is_some() {
             self.probe(status).await?;
             extra = self.make_candidate_synchronous(status).await?;
         }
-        // On an idle primary, a standby is listed without having received anything new.
+        // Probe again: on an idle primary, a standby is listed without having received any new WAL.
         if extra.is_some() {
             self.probe(status).await?;
         }
@@ -70,7 +71,7 @@ impl Search {
         Ok(extra)
     }
 
-    /// Checks again after a long preparation, which has outdated the decision to step down.
+    /// Checks the request and the candidate again, because the decision to step down is outdated after a long preparation.
     pub(super) async fn confirm(&mut self, status: &mut Status) -> Result<(), String> {
         self.check_request().await?;
         if self.view.failsafe.is_some() {
@@ -105,7 +106,7 @@ impl Search {
 
     async fn await_promises(&mut self) -> Result<(), String> {
         let began = self.node.clock.now();
-        self.pass(Phase::Promises, began, None).await?;
+        self.run_phase(Phase::Promises, began, None).await?;
         if self.node.clock.now() < began + PEER {
             return Ok(());
         }
@@ -136,13 +137,13 @@ impl Search {
             // A standby leader that no longer streams from the remote cluster may have the only copy of its WAL.
             return match self.node.postgres.observe(false, self.budget()).await.monitor {
                 Monitor::Standby(own) if !own.is_streaming() => {
-                    self.pass(Phase::Receive(own.received.max(own.replayed)), began, Some(status)).await
+                    self.run_phase(Phase::Receive(own.received.max(own.replayed)), began, Some(status)).await
                 }
                 _ => Ok(()),
             };
         }
         let limit = switchover::time_limit(global);
-        // Commits are about to wait for an unlisted candidate.
+        // Commits are about to wait for a candidate that is not synchronous yet, so it must be close behind.
         let acceptable = if self.successors().unlisted.is_some() { QUICK } else { limit };
         let mut previous = Duration::MAX;
         loop {
@@ -151,9 +152,9 @@ impl Search {
                 return self.await_candidate_without_session(began, status).await;
             };
             self.marker = marker;
-            self.pass(Phase::Receive(self.marker), began, Some(status)).await?;
-            self.pass(Phase::Replay(self.marker), began, Some(status)).await?;
-            // The candidate is now as far behind as this round has taken.
+            self.run_phase(Phase::Receive(self.marker), began, Some(status)).await?;
+            self.run_phase(Phase::Replay(self.marker), began, Some(status)).await?;
+            // The candidate now lags by the duration of this round.
             let took = self.node.clock.now().saturating_since(began);
             if took <= acceptable && !is_worth_repeating(took, previous) {
                 return Ok(());
@@ -165,15 +166,15 @@ impl Search {
         }
     }
 
-    /// A server that fails every login may have left the agent no session. The last published position then stands in for the marker.
-    /// The lock still goes only to a candidate that has the shutdown checkpoint.
+    /// Waits for the candidate when no WAL marker can be written. If every login fails, the agent may have no session, and the last
+    /// published position replaces the marker. The lock still goes only to a candidate that has the shutdown checkpoint.
     async fn await_candidate_without_session(&mut self, began: Moment, status: &mut Status) -> Result<(), String> {
         let probes = self.node.postgres.probe(self.budget()).await;
         if probes.is_none_or(|probes| probes.login_error.is_none()) {
             return Err("the primary cannot write WAL".to_owned());
         }
         self.marker = self.view.status.last_lsn;
-        self.pass(Phase::Receive(self.marker), began, Some(status)).await
+        self.run_phase(Phase::Receive(self.marker), began, Some(status)).await
     }
 
     /// Waits until a candidate has the WAL up to `end`, and would take the lock.
@@ -184,23 +185,23 @@ impl Search {
         state: watch::Receiver<StepDown>,
     ) -> Result<(), String> {
         match end {
-            None => self.pass(Phase::Terminated(self.marker), self.node.clock.now(), None).await,
+            None => self.run_phase(Phase::Terminated(self.marker), self.node.clock.now(), None).await,
             Some(end) if lock == Lock::HandOver => self.await_candidate(end).await,
             Some(end) => self.await_successor(end.checkpoint_end, state).await,
         }
     }
 
-    /// Waits until the candidate of a switchover has the shutdown checkpoint. A listing that has failed is repeated once. The primary must
+    /// Waits until the candidate of a switchover has the shutdown checkpoint. A failed write of `/sync` is repeated once. The primary must
     /// not resume after that, because the write may still arrive.
     async fn await_candidate(mut self, end: ShutdownPosition) -> Result<(), String> {
-        self.pass(Phase::Final(end), self.node.clock.now(), None).await?;
+        self.run_phase(Phase::Final(end), self.node.clock.now(), None).await?;
         if self.successors().unlisted.is_some() && self.reload().await.is_ok() && self.successors().unlisted.is_some() {
-            let _ = self.pass(Phase::Final(end), self.node.clock.now(), None).await;
+            let _ = self.run_phase(Phase::Final(end), self.node.clock.now(), None).await;
         }
         Ok(())
     }
 
-    /// For an exiting primary whose shutdown is slow: sends [`Event::Yield`] once a successor has flushed every commit.
+    /// Sends [`Event::Yield`] once a successor has flushed every commit, if the shutdown of an exiting primary is slow.
     pub(super) async fn yield_before_checkpoint(self, mut state: watch::Receiver<StepDown>, signals: mpsc::Sender<Event>) {
         if state.wait_for(|state| matches!(state, StepDown::Stopping { proof: Some(_), .. })).await.is_err() {
             return;
@@ -216,10 +217,11 @@ impl Search {
         let _ = signals.send(Event::Yield(None)).await;
     }
 
-    /// Waits for a successor with the WAL up to `goal`. A dead standby can hold up the shutdown, so the others are listed meanwhile.
+    /// Waits for a successor with the WAL up to `goal`. A dead standby can block the shutdown, so the other standbys are added to
+    /// `/sync` meanwhile.
     async fn await_successor(mut self, goal: Lsn, state: watch::Receiver<StepDown>) -> Result<(), String> {
         let list_others = async {
-            sleep(LISTED_FIRST).await;
+            sleep(LISTED_HEAD_START).await;
             self.clone().list_complete_standbys(goal).await
         };
         tokio::select! {
@@ -227,7 +229,7 @@ impl Search {
             found = self.poll_until_exit(goal, state.clone()) => return found,
             true = list_others => {}
         }
-        // Without the new key, this still waits for the standbys that were listed before.
+        // If the reload fails, the poll still waits for the standbys that were listed before.
         let _ = self.reload().await;
         self.poll_until_exit(goal, state).await
     }
@@ -248,8 +250,8 @@ impl Search {
         }
     }
 
-    /// Runs one phase.
-    async fn pass(&self, phase: Phase, began: Moment, mut status: Option<&mut Status>) -> Result<(), String> {
+    /// Polls the members until `phase` is complete or the switchover is aborted.
+    async fn run_phase(&self, phase: Phase, began: Moment, mut status: Option<&mut Status>) -> Result<(), String> {
         let successors = self.successors();
         let mut polling = Polling::new(&*self.node.peers, &successors.targets);
         let mut has_switched = false;
@@ -301,7 +303,7 @@ impl Search {
         Successors::admitting(election, &self.node.me, self.node.timeline, self.requested_site().as_deref())
     }
 
-    /// The site that a switchover asks for. A candidate overrides it.
+    /// Returns the site that a switchover requests, or `None` if it names a candidate.
     fn requested_site(&self) -> Option<String> {
         if self.request.leader.is_none() || self.request.candidate.is_some() {
             return None;

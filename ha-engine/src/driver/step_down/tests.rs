@@ -42,8 +42,8 @@ fn policy(cause: Cause, is_synchronous: bool) -> Policy {
     Policy::of(cause, &GlobalConfig::from_document(document.as_object().unwrap()).unwrap().0)
 }
 
-/// The state and all commands after `events`, which follow a successful preparation.
-fn after(policy: &Policy, events: &[Event]) -> (StepDown, Vec<Command>) {
+/// Runs a successful preparation and then `events`. Returns the final state and all commands.
+fn run_events(policy: &Policy, events: &[Event]) -> (StepDown, Vec<Command>) {
     let mut state = StepDown::Preparing;
     let mut all = Vec::new();
     for event in [Event::Requested, Event::Prepared, Event::Drained].iter().chain(events) {
@@ -62,7 +62,7 @@ fn is_release(command: &Command) -> bool {
 ///
 /// Must hold: SAF2, X19
 #[test]
-fn no_event_order_gives_up_a_guard_early() {
+fn no_event_order_disarms_guards_early() {
     let proofs =
         [Event::SessionsEnded(proof()), Event::Checkpointed(proof(), END), Event::Exited(proof(), Some(END)), Event::Exited(proof(), None)];
     let others =
@@ -72,7 +72,7 @@ fn no_event_order_gives_up_a_guard_early() {
         let policy = policy(cause, true);
         for number in 0..alphabet.len().pow(4) {
             let events = [0, 1, 2, 3].map(|digit| alphabet[number / alphabet.len().pow(digit) % alphabet.len()]);
-            let (state, commands) = after(&policy, &events);
+            let (state, commands) = run_events(&policy, &events);
             let lease_commands = commands.iter().filter(|command| matches!(command, Command::Lease(_))).count();
             assert!(lease_commands <= 1 && (state != StepDown::Released || lease_commands == 1), "{cause:?} {events:?}");
             if events[0] == Event::StopFailed || !events.iter().any(|event| proofs.contains(event)) {
@@ -88,35 +88,36 @@ fn no_event_order_gives_up_a_guard_early() {
 }
 
 #[test]
-fn a_refused_or_cancelled_handover_stops_nothing() {
+fn refused_or_cancelled_handover_does_not_stop_server() {
     let policy = policy(Cause::Switchover, false);
     assert_eq!(next(StepDown::Preparing, &policy, Event::NoSuccessor), (StepDown::Refused, Vec::new()));
     assert_eq!(next(StepDown::Draining, &policy, Event::Cancelled), (StepDown::Refused, Vec::new()));
 }
 
 #[test]
-fn only_a_synchronous_switchover_completes_after_a_kill() {
+fn switchover_completes_after_kill_only_if_synchronous() {
     let holding = StepDown::HoldingLock { proof: proof() };
     for (is_synchronous, search, expected) in
         [(true, Event::SuccessorReady, StepDown::Released), (true, Event::NoSuccessor, holding), (false, Event::SuccessorReady, holding)]
     {
-        assert_eq!(after(&policy(Cause::Switchover, is_synchronous), &[Event::Exited(proof(), None), search]).0, expected);
+        assert_eq!(run_events(&policy(Cause::Switchover, is_synchronous), &[Event::Exited(proof(), None), search]).0, expected);
     }
 }
 
+/// A cluster operation has stopped the server, and the node still holds the lock.
 #[test]
-fn a_failed_renewal_in_a_hold_disarms_only_the_watchdog() {
+fn failed_renewal_after_stop_disarms_only_watchdog() {
     let policy = policy(Cause::Operation, false);
-    let (state, commands) = after(&policy, &[Event::SessionsEnded(proof()), Event::Exited(proof(), Some(END))]);
+    let (state, commands) = run_events(&policy, &[Event::SessionsEnded(proof()), Event::Exited(proof(), Some(END))]);
     assert_eq!(commands, [Command::Stop]);
     assert_eq!(next(state, &policy, Event::StoreUnreachable), (state, vec![Command::DisarmWatchdog(proof())]));
 }
 
 #[test]
-fn a_member_keeps_its_wal_sender() {
+fn wal_sender_of_member_is_not_terminated() {
     let mut view = ClusterView { members: vec![crate::decide::tests::member("b")], ..ClusterView::default() };
     view.status.retain_slots = vec!["node_c".to_owned()];
-    for (cause, name, is_logical, is_ended) in [
+    for (cause, name, is_logical, is_terminated) in [
         (Cause::Switchover, "B", false, false),
         (Cause::Switchover, "node-c", false, false),
         (Cause::Switchover, "b", true, true),
@@ -126,9 +127,9 @@ fn a_member_keeps_its_wal_sender() {
     ] {
         let sender = WalSender { application_name: name.to_owned(), is_logical, ..WalSender::default() };
         let exposure = if may_serve_member(&sender, Some(&view)) { Exposure::Member } else { Exposure::Resumable };
-        assert_eq!(must_end(&sender, exposure, blocking(5, 5), &policy(cause, false)), is_ended, "{cause:?} {name}");
+        assert_eq!(must_end(&sender, exposure, blocking(5, 5), &policy(cause, false)), is_terminated, "{cause:?} {name}");
     }
-    assert!(may_serve_member(&WalSender::default(), None), "without a view, it may be a member");
+    assert!(may_serve_member(&WalSender::default(), None), "without a view, any physical sender may serve a member");
 }
 
 fn blocking(in_total: u64, without_progress: u64) -> Blocking {
@@ -136,10 +137,10 @@ fn blocking(in_total: u64, without_progress: u64) -> Blocking {
 }
 
 #[test]
-fn a_wal_sender_ends_by_its_progress_and_exposure() {
+fn wal_sender_timeout_depends_on_progress_and_exposure() {
     use Exposure::{AtRisk, Resumable};
     let restart = Cause::Restart(Duration::ZERO);
-    for (cause, has_stop_timeout, exposure, sender_timeout, blocking, is_ended) in [
+    for (cause, has_stop_timeout, exposure, sender_timeout, blocking, is_terminated) in [
         (restart, false, Resumable, 60, blocking(600, 4), false),
         (restart, false, Resumable, 60, blocking(600, 5), true),
         (Cause::Switchover, true, Resumable, 60, blocking(3, 0), false),
@@ -155,13 +156,13 @@ fn a_wal_sender_ends_by_its_progress_and_exposure() {
         let sender = WalSender { is_logical: true, timeout, ..WalSender::default() };
         assert_eq!(
             must_end(&sender, exposure, blocking, &policy(cause, has_stop_timeout)),
-            is_ended,
+            is_terminated,
             "{cause:?} {exposure:?} {blocking:?}"
         );
     }
 }
 
-/// The second at which the archiver counts as hung, within ten minutes.
+/// Returns the second at which the archiver counts as hung, or `None` if it does not within ten minutes.
 async fn hung_after(work_at: impl Fn(usize) -> ShutdownWork) -> Option<usize> {
     let mut watch = ArchiverWatch::new();
     for second in 0..600 {
@@ -174,7 +175,7 @@ async fn hung_after(work_at: impl Fn(usize) -> ShutdownWork) -> Option<usize> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_an_archiver_without_progress_is_ended() {
+async fn archiver_counts_as_hung_only_without_progress() {
     let hung = ShutdownWork { is_checkpointed: true, unarchived: Some(100), ..ShutdownWork::default() };
     assert_eq!(hung_after(|_| hung).await, Some(30));
     assert_eq!(hung_after(|second| ShutdownWork { unarchived: Some(100 - second / 25), ..hung }).await, None);
@@ -185,7 +186,7 @@ async fn only_an_archiver_without_progress_is_ended() {
 }
 
 #[test]
-fn a_replaced_primary_finishes_its_consumers_and_its_archive() {
+fn replaced_primary_waits_for_consumers_and_archiver() {
     let released = StepDown::Exiting(Fate::Released);
     let idle = ShutdownWork { unarchived: Some(0), ..ShutdownWork::default() };
     assert!(is_only_checkpoint_left(released, idle));

@@ -16,10 +16,10 @@ use crate::driver::step_down::prepare::Status;
 use crate::driver::step_down::{Cause, Executor};
 use crate::settings::SyncMode;
 
-/// How long the release of the lock waits for a listing.
-const LISTING: Duration = Duration::from_millis(1500);
+/// How long the release of the lock waits for standbys to be added to `/sync`.
+const LISTING_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Has the loop keep a candidate synchronous, until it is dropped.
+/// Makes the loop keep a candidate in the synchronous set until this value is dropped.
 #[derive(Debug)]
 pub(in crate::driver::step_down) struct ExtraStandby(watch::Sender<Option<MemberName>>);
 
@@ -30,7 +30,7 @@ impl Drop for ExtraStandby {
 }
 
 impl Search {
-    /// In mode `on`, waits until the loop has listed a candidate that streams from this primary.
+    /// Waits until the loop has added a candidate to `/sync`. Applies only in synchronous mode `on`, if it streams from this primary.
     pub(super) async fn make_candidate_synchronous(&mut self, status: &mut Status) -> Result<Option<ExtraStandby>, String> {
         let Some(name) = self.successors().unlisted else { return Ok(None) };
         if self.node.settings.global.synchronous_mode != SyncMode::On {
@@ -57,12 +57,13 @@ impl Search {
         Ok(Some(extra))
     }
 
-    /// Like [`Self::list_complete_standbys`], within a short time. After a failure, the election uses the key as it is.
+    /// Like [`Self::list_complete_standbys`], with a short timeout. After a failure, the election uses `/sync` unchanged.
     pub(in crate::driver::step_down) async fn list_before_release(self, end: Lsn) {
-        let _ = timeout(LISTING, self.list_complete_standbys(end)).await;
+        let _ = timeout(LISTING_TIMEOUT, self.list_complete_standbys(end)).await;
     }
 
-    /// Lists the standbys that have replayed up to `end`, if no other member would take the lock. Returns whether it has tried to.
+    /// Adds the standbys that have replayed up to `end` to `/sync`, if no other member would take the lock. Returns whether it attempted
+    /// the write.
     pub(super) async fn list_complete_standbys(mut self, end: Lsn) -> bool {
         if self.node.settings.global.synchronous_mode == SyncMode::Off || self.reload().await.is_err() {
             return false;
@@ -101,16 +102,16 @@ impl Search {
 }
 
 impl Executor {
-    /// Before the release of the lock by a node whose server had already stopped: lists the standbys that have its shutdown checkpoint.
+    /// Adds the standbys that have the shutdown checkpoint to `/sync`, before a node whose server had already stopped releases the lock.
     ///
-    /// In maintenance mode an operator may start the primary again, and its commits would not wait for those standbys.
+    /// Does nothing in maintenance mode: an operator may start the primary again, and its commits would not wait for those standbys.
     pub(in crate::driver::step_down) async fn list_after_earlier_stop(mut self) {
         let global = &self.settings.global;
         if global.synchronous_mode == SyncMode::Off || global.pause {
             return;
         }
         let Some(view) = self.last_view() else { return };
-        let Ok(control) = self.postgres.control_data(Deadline::after(LISTING)).await else { return };
+        let Ok(control) = self.postgres.control_data(Deadline::after(LISTING_TIMEOUT)).await else { return };
         let Some(end) = switchover::end_of_stopped_primary(&control, &view) else { return };
         self.timeline = control.checkpoint_timeline;
         Search::new(self, &Cause::Shutdown.into()).list_before_release(end).await;
