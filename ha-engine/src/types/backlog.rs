@@ -4,7 +4,7 @@ use dcs_core::model::Lsn;
 
 use super::server::WalSender;
 
-/// What a running server has not shipped yet.
+/// The WAL that a running server has not sent or archived yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Backlog {
@@ -18,7 +18,7 @@ pub struct Backlog {
     pub is_archiver_failing: bool,
 }
 
-/// What is left of a shutdown in progress, apart from the checkpoint.
+/// The remaining work of a shutdown in progress, apart from the checkpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ShutdownWork {
@@ -26,10 +26,10 @@ pub struct ShutdownWork {
     pub is_checkpointed: bool,
     /// The number of files that wait for the archiver. `None` if no archiver runs.
     pub unarchived: Option<usize>,
-    /// Changes while the running `archive_command` writes data.
+    /// A counter that changes while the running `archive_command` writes data.
     pub archiver_output: u64,
     /// Whether a WAL sender still runs.
     pub has_senders: bool,
-    /// Whether one of them may be logical.
+    /// Whether one of the running WAL senders may be logical.
     pub has_logical_senders: bool,
 }

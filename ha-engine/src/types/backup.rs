@@ -13,29 +13,29 @@ use serde::{Deserialize, Serialize};
 pub struct Backups {
     /// The last successful backup.
     pub last_success: Option<Backup>,
-    /// The last backup that has ended, if it has failed.
+    /// The last completed backup, if it failed.
     pub failure: Option<Backup>,
     /// The backup in progress, or an interrupted one that the next primary repeats.
     pub running: Option<Backup>,
-    /// An operator waits for the end of a backup with at least this ID.
+    /// The lowest ID of a backup that satisfies an operator's pending request.
     pub(crate) requested: Option<u64>,
     /// A backup that stays due until one succeeds, although its cause may no longer be visible.
     pub(crate) owed: Option<Owed>,
     pub(crate) last_id: u64,
-    /// The failures since the last success.
+    /// The number of failures since the last success.
     pub(crate) failures: u32,
-    /// The interruptions since the last backup that has ended.
+    /// The number of interruptions since the last completed backup.
     pub(crate) interruptions: u32,
-    /// The last rehearsal of a restore that has passed or failed.
+    /// The last restore rehearsal that passed or failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rehearsal: Option<Rehearsal>,
     /// The Unix time from which the next scheduled rehearsal is counted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) rehearsals_since_ms: Option<i64>,
-    /// Why the last expiry has failed.
+    /// The error of the last expiry run, if it failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expiry_error: Option<String>,
-    /// The longest retention that a member has had among its own pgBackRest options, in days, until an operator confirms a shorter one.
+    /// The longest retention, in days, that any member has had in its own pgBackRest options, until an operator confirms a shorter one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) member_retention: Option<u32>,
 }
@@ -44,13 +44,13 @@ pub struct Backups {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[non_exhaustive]
 pub struct Rehearsal {
-    /// The Unix time of its end.
+    /// The Unix time at which the rehearsal ended.
     pub ended_ms: i64,
-    /// Why it failed.
+    /// The error, if the rehearsal failed.
     pub error: Option<String>,
 }
 
-/// What the repository shows of a finished backup.
+/// The repository's information about a finished backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Taken {
     pub(crate) label: Option<String>,
@@ -62,13 +62,13 @@ impl Backups {
         *self == Self::default()
     }
 
-    /// The backup that has ended the request `id`, if one has.
+    /// Returns the completed backup that satisfies the request `id`, if there is one.
     #[doc(hidden)]
     pub fn result_of(&self, id: u64) -> Option<&Backup> {
         self.last_success.iter().chain(&self.failure).find(|backup| backup.id >= id)
     }
 
-    /// Asks for a backup that begins after now, and returns its lowest ID.
+    /// Requests a new backup, and returns the lowest ID that satisfies the request.
     pub(crate) fn request(&mut self) -> u64 {
         *self.requested.insert(self.last_id.saturating_add(1))
     }
@@ -99,7 +99,7 @@ impl Backups {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Owed {
     pub(crate) reason: BackupReason,
-    /// A Unix time.
+    /// The Unix time since which the backup is due.
     pub(crate) since_ms: i64,
 }
 
@@ -107,22 +107,22 @@ pub(crate) struct Owed {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[non_exhaustive]
 pub struct Backup {
-    /// Higher than that of any earlier backup in the store.
+    /// The ID, which is higher than that of any earlier backup in the store.
     pub id: u64,
-    /// The primary that ran it.
+    /// The primary that ran the backup.
     pub member: String,
-    /// Why it was taken.
+    /// The reason for the backup.
     pub reason: BackupReason,
-    /// The Unix time of its start.
+    /// The Unix time at which the backup started.
     pub started_ms: i64,
-    /// The Unix time of its end.
+    /// The Unix time at which the backup ended.
     pub ended_ms: Option<i64>,
-    /// Why it failed.
+    /// The error, if the backup failed.
     pub error: Option<String>,
-    /// Its name in the repository of `quorate.backup`.
+    /// The backup's label in the repository of `quorate.backup`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<String>,
-    /// The damaged pages that it has found in the database. Repeating it would not help, so it does not count as failed.
+    /// The damaged pages that the backup found in the database. Repeating the backup would not help, so it does not count as failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<String>,
     #[serde(default)]
@@ -130,39 +130,39 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// When it began.
+    /// Returns the start time.
     pub fn started(&self) -> Timestamp {
         Timestamp::from_millisecond(self.started_ms).unwrap_or_default()
     }
 
-    /// When it ended.
+    /// Returns the end time, if the backup has ended.
     pub fn ended(&self) -> Option<Timestamp> {
         Timestamp::from_millisecond(self.ended_ms?).ok()
     }
 
-    /// How long it took; zero until it has ended.
+    /// Returns the duration, or zero if the backup has not ended.
     pub fn duration(&self) -> Duration {
         let milliseconds = self.ended_ms.map_or(0, |ended| ended.saturating_sub(self.started_ms));
         Duration::from_millis(u64::try_from(milliseconds).unwrap_or_default())
     }
 }
 
-/// Why a backup is taken.
+/// The reason for a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum BackupReason {
     /// The store records no successful backup.
     First,
-    /// A time of `quorate.backup_schedule` has passed.
+    /// A time in `quorate.backup_schedule` has passed.
     Schedule,
     /// An upgrade or a restore has replaced the data, or an upgrade was rolled back after its hook may have run.
     NewData,
     /// No earlier backup can be recovered past a gap in the archive.
     ArchiveGap,
-    /// The repository lacks the last backup, or has it damaged.
+    /// The last backup is missing from the repository, or is damaged.
     Replacement = 5,
-    /// An operator has asked for it. It also stands for the reasons of later versions.
+    /// An operator has requested the backup. Reasons that only later versions know also deserialize to this.
     #[serde(other)]
     Request = 4,
 }
@@ -180,7 +180,7 @@ impl fmt::Display for BackupReason {
     }
 }
 
-/// The data that a backup is of.
+/// Identifies the data that a backup contains.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Subject {
     pub(crate) system_id: Option<String>,

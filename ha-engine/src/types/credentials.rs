@@ -4,47 +4,47 @@ use dcs_core::options::hide_in_urls;
 
 const HIDDEN: &str = "***";
 
-/// A name that contains one of these introduces a secret.
+/// A name that contains one of these words denotes a secret.
 const SECRET_WORDS: [&str; 7] = ["passw", "passphrase", "secret", "token", "credential", "signature", "authorization"];
 
-/// So does a name whose last part is one of these, as in `--repo1-cipher-pass` or `AZURE_ACCOUNT_KEY`.
+/// A name whose last part is one of these also denotes a secret, as in `--repo1-cipher-pass` or `AZURE_ACCOUNT_KEY`.
 const SECRET_ENDINGS: [&str; 6] = ["pass", "pwd", "key", "apikey", "accountkey", "sig"];
 
-/// A shorter value of a variable would match ordinary words.
-const SHORTEST_VARIABLE: usize = 6;
+/// The minimum length of an environment variable's value that is redacted. A shorter value would match ordinary words.
+const MIN_SECRET_LENGTH: usize = 6;
 
-/// `text` without the credentials in URLs, and without the values of options that name a secret.
+/// Returns `text` without the credentials in URLs, and without the values of options that name a secret.
 pub fn without_credentials(text: &str) -> String {
     hide_values(&hide_in_urls(text))
 }
 
-/// A program's `output` without credentials, also those among its environment `variables`.
+/// Returns a program's `output` without credentials, including the secret values among its environment `variables`.
 pub(crate) fn redact(output: &str, variables: impl Iterator<Item = (String, String)>) -> String {
     let mut text = output.to_owned();
     for (name, value) in variables {
         let is_path = value.starts_with('/');
-        if names_secret(&name) && value.len() >= SHORTEST_VARIABLE && !is_path {
+        if is_secret_name(&name) && value.len() >= MIN_SECRET_LENGTH && !is_path {
             text = text.replace(&value, HIDDEN);
         }
     }
     without_credentials(&text)
 }
 
-fn names_secret(name: &str) -> bool {
+fn is_secret_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let ending = name.rsplit(['-', '_']).next().unwrap_or_default();
     SECRET_WORDS.iter().any(|word| name.contains(word)) || SECRET_ENDINGS.contains(&ending)
 }
 
-fn is_in_name(letter: char) -> bool {
-    letter.is_ascii_alphanumeric() || matches!(letter, '_' | '-')
+fn is_name_char(character: char) -> bool {
+    character.is_ascii_alphanumeric() || matches!(character, '_' | '-')
 }
 
 fn hide_values(text: &str) -> String {
     let mut kept = String::new();
     let mut rest = text;
-    while let Some(start) = rest.find(is_in_name) {
-        let end = rest[start..].find(|letter| !is_in_name(letter)).map_or(rest.len(), |length| start + length);
+    while let Some(start) = rest.find(is_name_char) {
+        let end = rest[start..].find(|character| !is_name_char(character)).map_or(rest.len(), |length| start + length);
         let name = &rest[start..end];
         kept.push_str(&rest[..end]);
         rest = &rest[end..];
@@ -57,9 +57,9 @@ fn hide_values(text: &str) -> String {
     kept + rest
 }
 
-/// The end of `rest` that begins with the value of `name`, if that is a secret.
+/// Returns the suffix of `rest` that begins with the value of `name`, if `name` denotes a secret.
 fn secret_after<'a>(name: &str, rest: &'a str) -> Option<&'a str> {
-    if !names_secret(name) {
+    if !is_secret_name(name) {
         return None;
     }
     // In prose, as in "the key: it is damaged", a colon introduces no value.
@@ -79,18 +79,18 @@ fn secret_after<'a>(name: &str, rest: &'a str) -> Option<&'a str> {
 
 fn after_value(value: &str) -> &str {
     let Some(quote) = value.chars().next().filter(|first| matches!(first, '"' | '\'')) else {
-        return value.trim_start_matches(|letter: char| !letter.is_whitespace());
+        return value.trim_start_matches(|character: char| !character.is_whitespace());
     };
-    let mut letters = value[1..].chars();
-    while let Some(letter) = letters.next() {
-        if letter == quote {
+    let mut characters = value[1..].chars();
+    while let Some(character) = characters.next() {
+        if character == quote {
             break;
         }
-        if letter == '\\' {
-            letters.next();
+        if character == '\\' {
+            characters.next();
         }
     }
-    letters.as_str()
+    characters.as_str()
 }
 
 #[cfg(test)]
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_errors_stay() {
+    fn ordinary_errors_are_unchanged() {
         for text in [
             r#"password authentication failed for user "postgres""#,
             "fe_sendauth: no password supplied; see /srv/pgpass",
@@ -133,7 +133,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_password_is_removed_after_any_text(before in "[^'\"]{0,40}") {
+        fn password_is_removed_after_any_prefix(before in "[^'\"]{0,40}") {
             let found = redacted(&format!("{before} x password=hunter2"));
             prop_assert!(!found.contains("hunter2"), "{found}");
         }

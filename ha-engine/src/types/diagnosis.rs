@@ -1,4 +1,4 @@
-//! What a server and its node show about their readiness for a failover.
+//! Diagnostics on whether a server and its node are ready for a failover.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use std::path::PathBuf;
 pub struct Diagnosis {
     /// The members that refused a replication login or did not respond, with the error.
     pub replication_logins: Vec<(String, String)>,
-    /// The same for the rewind user, including missing privileges. Not tried without `use_pg_rewind`.
+    /// The members that refused the rewind user, lack its privileges or did not respond, with the error. Checked only with `use_pg_rewind`.
     pub rewind_logins: Vec<(String, String)>,
     /// The members that had no free connection for a rewind, with the error.
     pub connection_limits: Vec<(String, String)>,
@@ -16,7 +16,7 @@ pub struct Diagnosis {
     pub volumes: Vec<Space>,
     /// The replication slots that have no consumer and keep more WAL than `max_wal_size`, with that amount in bytes.
     pub hoarding_slots: Vec<(String, u64)>,
-    /// The replication slots whose WAL is gone.
+    /// The replication slots whose WAL has been removed.
     pub lost_slots: Vec<String>,
     /// The WAL file that the archiver failed on, if it has not succeeded since.
     pub unarchived: Option<String>,
@@ -24,7 +24,7 @@ pub struct Diagnosis {
     pub local_commit: Option<String>,
     /// The certificate that the server presents to clients.
     pub certificate: Option<PathBuf>,
-    /// Why the local server could not be queried, or has admitted no new session.
+    /// The reason why the local server could not be queried, or accepted no new session.
     pub query_error: Option<String>,
     /// The oldest of a primary's prepared transactions that are over a minute old, or date from before its start.
     pub prepared_transactions: Vec<PreparedTransaction>,
@@ -38,15 +38,15 @@ pub struct Diagnosis {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PreparedTransaction {
-    /// Its identifier, as an SQL literal.
+    /// The transaction identifier, as an SQL literal.
     pub literal: String,
-    /// The database in which it can be ended.
+    /// The database in which the transaction can be committed or rolled back.
     pub database: String,
-    /// When it was prepared.
+    /// The time at which the transaction was prepared.
     pub prepared: jiff::Timestamp,
 }
 
-/// The files that a server reads for TLS at its start and at each reload. It has none if `ssl` is off.
+/// The files that a server reads for TLS at startup and at each reload. Empty if `ssl` is off.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TlsFiles {
@@ -56,11 +56,11 @@ pub struct TlsFiles {
     pub others: Vec<PathBuf>,
 }
 
-/// A file system.
+/// The disk usage of a file system.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Space {
-    /// A directory on it.
+    /// A directory on the file system.
     pub path: PathBuf,
     /// The bytes in use.
     pub used: u64,
@@ -68,12 +68,12 @@ pub struct Space {
     pub available: u64,
 }
 
-/// What would stop this node's primary if the agent hung or died.
+/// The mechanisms that would stop this node's primary if the agent hung or died.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Fencing {
-    /// The lease guard is running and armed.
+    /// Whether the lease guard is running and armed.
     pub lease_guard: bool,
-    /// The watchdog is armed.
+    /// Whether the watchdog is armed.
     pub watchdog: bool,
 }

@@ -1,9 +1,9 @@
 //! Mutual exclusion between making a failsafe promise and taking the leader lock (rule X20).
 //!
-//! A leader without the store continues if every other member promises to stay out of elections for one lease. Its request can
-//! arrive at any time, even while this node waits for the store, and needs an immediate answer. One value therefore holds both
-//! states, and each operation on it is atomic. Failsafe requests are refused from before a lock request is sent until the lock is
-//! certainly not ours. No lock request is sent while a promise holds.
+//! A leader that cannot reach the store continues if every other member promises to stay out of elections for one lease. Its request can
+//! arrive at any time, even while this node waits for the store, and needs an immediate response. One value therefore holds both
+//! states, and each operation on it is atomic. Failsafe requests are refused from before a lock request is sent until this node
+//! certainly does not hold the lock. No lock request is sent while a promise is in force.
 //!
 //! ```text
 //!            answer ── refused while a claim stands ──► promise, for ttl
@@ -11,8 +11,8 @@
 //!               see ── what a view shows ends a claim, or begins one
 //! ```
 //!
-//! Failsafe mode relies on the result: while a promise holds, this node has no lease and cannot get one. A delayed lock request
-//! that succeeds at the store does not make it the leader.
+//! Failsafe mode relies on the result: while a promise is in force, this node has no lease and cannot get one. A delayed lock request
+//! that succeeds at the store does not make this node the leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use dcs_core::{LeaderLease, Moment};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Term {
     pub(crate) made_at: Moment,
-    /// The end, by the `ttl` that was known then.
+    /// The end of the promise, according to the `ttl` that was known when it was made.
     pub(crate) until: Moment,
 }
 
@@ -40,7 +40,7 @@ impl Term {
         now < self.until.max(self.made_at + ttl)
     }
 
-    /// A term that lasts as long as both. `self` begins last.
+    /// Returns a term that lasts until both `self` and `earlier` have ended. `self` must be the one that began last.
     pub(crate) fn covering(self, earlier: Option<Self>) -> Self {
         Self { until: earlier.map_or(self.until, |earlier| earlier.until.max(self.until)), ..self }
     }
@@ -49,17 +49,17 @@ impl Term {
 /// The body of a failsafe request from a leader that cannot reach the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailsafeCall {
-    /// The leader.
+    /// The leader's name.
     pub name: MemberName,
-    /// How its server is reached.
+    /// The connection URL of the leader's server.
     pub conn_url: String,
-    /// How its agent is reached.
+    /// The REST URL of the leader's agent.
     pub api_url: String,
-    /// The positions of its slots, and its own position under its slot name. `None` if it could not read them.
+    /// The positions of the leader's slots, and its own position under its slot name. `None` if it could not read them.
     pub slots: Option<BTreeMap<String, Lsn>>,
 }
 
-/// A promise to a leader without the store that this node stays out of elections.
+/// A promise that this node stays out of elections, made to a leader that cannot reach the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Promise {
     /// The request that was acknowledged.
@@ -68,7 +68,7 @@ pub struct Promise {
 }
 
 impl Promise {
-    /// Whether it binds this node at `now`. A larger `ttl` extends it, because the leader may have known that value already. A
+    /// Whether the promise binds this node at `now`. A larger `ttl` extends it, because the leader may have known that value already. A
     /// smaller one does not shorten it, because the leader may not know of the change.
     pub fn is_in_force(&self, ttl: Duration, now: Moment) -> bool {
         self.term.is_in_force(ttl, now)
@@ -80,11 +80,11 @@ impl Promise {
 pub enum Wanted {
     /// Acquire a free lock.
     New,
-    /// Renew the lock that the last view showed as ours.
+    /// Renew the lock that this node held in the last view.
     Again,
 }
 
-/// A lock request in flight, from [`Exclusion::begin`] to [`Exclusion::settle`]. If dropped, it stays in flight for ever.
+/// A lock request in flight, from [`Exclusion::begin`] to [`Exclusion::settle`]. If dropped, it stays in flight permanently.
 #[derive(Debug)]
 #[must_use = "as long as it is not settled, every other leader is refused"]
 pub struct Request(Wanted);
@@ -92,9 +92,9 @@ pub struct Request(Wanted);
 /// The outcome of a lock request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Settled {
-    /// The lock is ours.
+    /// This node holds the lock.
     Ours(LeaderLease),
-    /// The lock is not ours.
+    /// This node does not hold the lock.
     NotOurs,
     /// The outcome is unknown.
     Unknown,
@@ -107,11 +107,11 @@ pub struct Claimed;
 /// This node's claim to the lock, or its failsafe promise.
 #[derive(Clone, Debug, Default)]
 pub struct Exclusion {
-    /// A request is under way.
+    /// Whether a lock request is in flight.
     under_way: bool,
-    /// A request for a new lock may have succeeded; only a view can tell.
+    /// Whether a request for a new lock has an unknown outcome. Only a later view resolves it.
     unsettled: bool,
-    /// Until then the lock counts as ours, unless a view shows that it is not.
+    /// The time until which this node assumes that it holds the lock, unless a view shows otherwise.
     ours_until: Option<Moment>,
     promise: Option<Promise>,
 }
@@ -122,12 +122,12 @@ impl Exclusion {
         self.under_way || self.unsettled || self.ours_until.is_some_and(|until| now < until)
     }
 
-    /// The promise that binds this node at `now`.
+    /// Returns the promise that binds this node at `now`, if any.
     pub fn promise(&self, ttl: Duration, now: Moment) -> Option<&Promise> {
         self.promise.as_ref().filter(|promise| promise.is_in_force(ttl, now))
     }
 
-    /// Answers a failsafe request with a promise.
+    /// Responds to a failsafe request by making a promise.
     ///
     /// # Errors
     ///
@@ -165,7 +165,7 @@ impl Exclusion {
         }
     }
 
-    /// Records whether a view, loaded after all earlier requests, shows the lock as ours.
+    /// Records whether a view, loaded after all earlier requests, shows this node as the lock holder.
     pub fn see(&mut self, is_ours: bool, ttl: Duration, now: Moment) {
         self.unsettled = false;
         self.ours_until = is_ours.then(|| self.ours_until.filter(|until| now < *until).unwrap_or(now + ttl));

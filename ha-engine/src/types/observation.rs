@@ -11,7 +11,7 @@ use dcs_core::model::{ClusterView, Lsn, MemberName, PendingRestart, Role, Server
 use super::exclusion::Promise;
 use super::sync_sample::SyncSample;
 
-/// Parameters that wait for a restart, by name.
+/// The parameters that need a restart to take effect, by name.
 pub type PendingRestarts = BTreeMap<String, PendingRestart>;
 
 /// The state of the node and the cluster, observed in one cycle.
@@ -21,15 +21,15 @@ pub struct Observation {
     pub me: MemberName,
     /// The name of the cluster.
     pub scope: String,
-    /// When the cycle began.
+    /// The time at which the cycle began.
     pub cycle_started: Moment,
     /// The tags of this node.
     pub tags: Tags,
     /// The REST URL of this node.
     pub api_url: String,
-    /// The cluster as just loaded, or the store's failure.
+    /// The cluster view that was just loaded, or the store's failure.
     pub view: Result<Arc<ClusterView>, StoreFailed>,
-    /// When the agent started. Earlier failsafe promises are forgotten.
+    /// The time at which the agent started. It does not remember failsafe promises from before then.
     pub started_at: Moment,
     /// The failsafe promise in force, if any.
     pub promise: Option<Promise>,
@@ -37,17 +37,17 @@ pub struct Observation {
     pub server: ServerObservation,
     /// The watchdog.
     pub watchdog: WatchdogObservation,
-    /// What a primary shows of its standbys; read only in synchronous mode.
+    /// A primary's view of its standbys. Read only in the synchronous modes.
     pub synchronous: Option<SyncSample>,
     /// The result of logical slot work from an earlier cycle. It is reported once.
     pub slot_report: Option<LogicalReport>,
     /// The version of the running server, e.g. 150018; read only while a restart is scheduled.
     pub server_version: Option<u32>,
-    /// The long task that is running.
+    /// The background task that is running, if any.
     pub task: Option<RunningTask>,
     /// Whether this node has a `bootstrap` section.
     pub may_bootstrap: bool,
-    /// What the configuration allows about divergence.
+    /// The configured ways to repair a diverged data directory.
     pub rewind_policy: RewindPolicy,
     /// Whether replication slots are used.
     pub use_slots: bool,
@@ -58,9 +58,9 @@ pub struct Observation {
 /// The watchdog at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatchdogObservation {
-    /// Whether the configuration asks for a watchdog.
+    /// Whether the configuration enables a watchdog.
     pub wanted: bool,
-    /// Whether it is armed.
+    /// Whether the watchdog is armed.
     pub running: bool,
     /// False if a watchdog is required but unusable, so that this node must not lead.
     pub usable: bool,
@@ -70,17 +70,17 @@ pub struct WatchdogObservation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreFailed;
 
-/// What may be done with a data directory that has diverged.
+/// The permitted ways to repair a data directory that has diverged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RewindPolicy {
-    /// `use_pg_rewind`, the program is there, and the control file allows it.
+    /// Whether `use_pg_rewind` is on, `pg_rewind` is installed, and the control file allows a rewind.
     pub can_rewind: bool,
-    /// Reinitialize a node that cannot be rewound (`remove_data_directory_on_diverged_timelines`).
+    /// Whether to reinitialize a node that cannot be rewound (`remove_data_directory_on_diverged_timelines`).
     pub rebuild_diverged: bool,
 }
 
 impl RewindPolicy {
-    /// Whether knowing about a divergence would change anything.
+    /// Whether the agent could repair a divergence if it found one.
     pub fn can_act(self) -> bool {
         self.can_rewind || self.rebuild_diverged
     }
@@ -89,20 +89,20 @@ impl RewindPolicy {
 /// A long task that runs in the background.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunningTask {
-    /// Its name, as operators see it.
+    /// The task's name, as shown to operators.
     pub name: String,
-    /// Its kind.
+    /// The kind of task.
     pub kind: TaskKind,
-    /// When it was started.
+    /// The time at which the task started.
     pub since: Moment,
 }
 
 /// The kinds of task that the rules distinguish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TaskKind {
-    /// Promotion; whether its `pre_promote` part is still running.
+    /// A promotion.
     Promote {
-        /// `pre_promote` has not ended yet.
+        /// Whether `pre_promote` is still running.
         pre_promote_pending: bool,
     },
     /// Single-user crash recovery.
@@ -111,9 +111,9 @@ pub enum TaskKind {
     Restart,
     /// Starting a crashed primary.
     StartAfterFailure,
-    /// A rewind, which must not be left half done.
+    /// A rewind, which must not be left incomplete.
     Rewind,
-    /// A demotion: it stops the server anyway.
+    /// A demotion, which stops the server in any case.
     Demote,
     /// Anything else.
     Other,
@@ -122,13 +122,13 @@ pub enum TaskKind {
 /// The local server at one moment.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ServerObservation {
-    /// State as known to the agent.
+    /// The state as known to the agent.
     pub state: ServerState,
-    /// Role as known to the agent.
+    /// The role as known to the agent.
     pub role: Role,
-    /// When the state was entered.
+    /// The time at which the server entered `state`.
     pub since: Moment,
-    /// Whether a postmaster of this data directory runs.
+    /// The postmaster of this data directory, if one runs.
     pub postmaster: Postmaster,
     /// The data directory.
     pub data_dir: DataDir,
@@ -140,11 +140,11 @@ pub struct ServerObservation {
     pub system_id: Option<SystemId>,
     /// The result of this cycle's monitoring query.
     pub monitor: Monitor,
-    /// The slots; none if they were not asked for or could not be read.
+    /// The replication slots. `None` if they were not queried or could not be read.
     pub slots: Option<Vec<SlotObservation>>,
-    /// e.g. 150000; none without a readable `PG_VERSION`.
+    /// The major version, e.g. 150000. `None` without a readable `PG_VERSION`.
     pub major_version: Option<u32>,
-    /// Parameters that wait for a restart.
+    /// The parameters that need a restart to take effect.
     pub pending_restart: PendingRestarts,
 }
 
@@ -153,22 +153,22 @@ pub struct ServerObservation {
 pub enum Postmaster {
     /// Not running.
     None,
-    /// Running since this many seconds after the epoch.
+    /// A postmaster is running.
     Running {
-        /// The process.
+        /// The process ID.
         pid: i32,
-        /// Start time, seconds since the epoch.
+        /// The start time, in seconds since the epoch.
         started_at: i64,
     },
-    /// A single-user server holds the directory, or a program that copies or rewinds it for an agent that was killed.
+    /// A single-user server is using the directory, or a copy or rewind program that a killed agent left running.
     SingleUser {
-        /// The process.
+        /// The process ID.
         pid: i32,
     },
 }
 
 impl Postmaster {
-    /// Whether something runs on the data directory.
+    /// Whether any process runs on the data directory.
     pub fn is_running(self) -> bool {
         self != Self::None
     }
@@ -177,19 +177,19 @@ impl Postmaster {
 /// The data directory at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DataDir {
-    /// Missing, or only dot-files and `lost+found`.
+    /// The directory is missing, or contains only dot-files and `lost+found`.
     Empty,
-    /// It cannot be read, for this reason.
+    /// The directory cannot be read, for this reason.
     Inaccessible(String),
     /// An incomplete base backup, on which no server can start.
     HalfCopy,
-    /// There is a cluster in it.
+    /// The directory contains a database cluster.
     Present {
-        /// `standby.signal` or `recovery.signal` exists.
+        /// Whether `standby.signal` or `recovery.signal` exists.
         recovery_file: bool,
-        /// `backup_label` exists, and does not belong to a backup in progress on this server.
+        /// Whether `backup_label` exists and does not belong to a backup in progress on this server.
         backup_label: bool,
-        /// An interrupted rewind has left it in an inconsistent state.
+        /// Whether an interrupted rewind has left the directory in an inconsistent state.
         half_rewound: bool,
     },
 }
@@ -197,9 +197,9 @@ pub enum DataDir {
 /// The result of the monitoring query.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Monitor {
-    /// Not asked: the server does not run or is starting.
+    /// The query was not run, because the server is stopped or starting.
     NotAsked,
-    /// It failed twice, or was cancelled by the statement timeout.
+    /// The query failed twice, or was cancelled by the statement timeout.
     Failed,
     /// A writable server.
     Primary(PrimaryMonitor),
@@ -210,22 +210,22 @@ pub enum Monitor {
 /// A writable server's positions.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PrimaryMonitor {
-    /// Its timeline.
+    /// The current timeline.
     pub timeline: Timeline,
-    /// Flushed position.
+    /// The flushed position.
     pub lsn: Lsn,
 }
 
 /// A standby's positions.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StandbyMonitor {
-    /// Replayed position.
+    /// The replayed position.
     pub replayed: Lsn,
     /// The larger of received and written position; 0 if nothing was received.
     pub received: Lsn,
     /// The flushed position; 0 if nothing was received.
     pub flushed: Lsn,
-    /// Whether it is still replaying the WAL that it had at startup, whose end is unknown.
+    /// Whether the standby is still replaying the WAL that it had at startup, whose end is unknown.
     pub replays_own_log: bool,
     /// Whether replay is paused.
     pub replay_paused: bool,
@@ -233,7 +233,7 @@ pub struct StandbyMonitor {
     pub received_timeline: Option<Timeline>,
     /// The timeline of the control file's checkpoint (standby leaders).
     pub control_timeline: Option<Timeline>,
-    /// `streaming`, `in archive recovery` or nothing.
+    /// `streaming`, `in archive recovery` or `None`.
     pub replication_state: Option<String>,
 }
 
@@ -253,7 +253,7 @@ impl StandbyMonitor {
 }
 
 impl Monitor {
-    /// The node's own position: flushed on a primary, the larger of received and replayed on a standby.
+    /// Returns the node's own position: the flushed one on a primary, and the larger of received and replayed on a standby.
     pub fn lsn(&self) -> Option<Lsn> {
         match self {
             Self::Primary(primary) => Some(primary.lsn),
@@ -273,12 +273,12 @@ impl ServerObservation {
         }
     }
 
-    /// Whether an interrupted rewind has left the data.
+    /// Whether an interrupted rewind has left the data directory inconsistent.
     pub fn is_half_rewound(&self) -> bool {
         matches!(self.data_dir, DataDir::Present { half_rewound: true, .. })
     }
 
-    /// Whether the server may acknowledge writes, or may be about to: a primary, or a promotion under way.
+    /// Whether the server may acknowledge writes, or may be about to: it is a primary, or its promotion is in progress.
     pub fn is_or_becomes_primary(&self) -> bool {
         self.is_primary() || (self.postmaster.is_running() && self.role == Role::Promoted)
     }
@@ -287,25 +287,25 @@ impl ServerObservation {
 /// One replication slot as seen on this server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotObservation {
-    /// Its name.
+    /// The slot's name.
     pub name: String,
-    /// `physical` or `logical`.
+    /// Whether the slot is logical rather than physical.
     pub logical: bool,
-    /// Its database, for logical slots.
+    /// The database of a logical slot.
     pub database: Option<String>,
-    /// Its plugin, for logical slots.
+    /// The output plugin of a logical slot.
     pub plugin: Option<String>,
     /// Whether a consumer is connected.
     pub active: bool,
-    /// The oldest transaction whose rows it keeps from vacuum.
+    /// The oldest transaction whose rows the slot protects from vacuum.
     pub xmin: Option<TransactionId>,
-    /// The oldest transaction whose catalog rows it keeps from vacuum.
+    /// The oldest transaction whose catalog rows the slot protects from vacuum.
     pub catalog_xmin: Option<TransactionId>,
-    /// The oldest WAL it keeps.
+    /// The oldest WAL position that the slot retains.
     pub restart_lsn: Option<Lsn>,
-    /// What its consumer confirmed, for logical slots.
+    /// The position that the consumer of a logical slot has confirmed.
     pub confirmed_flush_lsn: Option<Lsn>,
-    /// `wal_status` is `lost`: it is of no use any more.
+    /// Whether `wal_status` is `lost`, which makes the slot unusable.
     pub lost: bool,
 }
 
@@ -339,35 +339,35 @@ impl fmt::Display for TransactionId {
 pub struct Upstream {
     /// The member's name; `remote_member:…` for a remote node.
     pub name: String,
-    /// Host or hosts.
+    /// The host, or a list of hosts.
     pub host: String,
-    /// Port; none for a remote member configured without one.
+    /// The port. `None` for a remote member configured without one.
     pub port: Option<u16>,
-    /// Database for SQL connections.
+    /// The database for SQL connections.
     pub dbname: Option<String>,
-    /// Whether it is outside this cluster.
+    /// Whether the server is outside this cluster.
     pub remote: bool,
 }
 
-/// A member to ask for its state.
+/// A member to poll for its state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PeerTarget {
-    /// The member.
+    /// The member's name.
     pub name: MemberName,
-    /// Its published URL.
+    /// The member's published REST URL.
     pub api_url: String,
 }
 
-/// The result of polling a member.
+/// A member's response to a poll.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PeerAnswer {
-    /// It answered with a usable document.
+    /// The member responded with a valid status.
     Status(PeerStatus),
-    /// It did not answer, or the answer was invalid.
+    /// The member did not respond, or its response was invalid.
     Unreachable,
 }
 
-/// A member's `GET /patroni`, as far as the race needs it.
+/// The parts of a member's `GET /patroni` response that an election needs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PeerStatus {
     /// Whether the server is in recovery.
@@ -378,9 +378,9 @@ pub struct PeerStatus {
     pub timeline: Option<Timeline>,
     /// The tags.
     pub tags: Tags,
-    /// The watchdog is required and cannot be used.
+    /// Whether a watchdog is required and cannot be used.
     pub watchdog_failed: bool,
-    /// Its cluster, if reported.
+    /// The name of the member's cluster, if reported.
     pub scope: Option<String>,
     /// The system identifier, if reported.
     pub system_id: Option<String>,
@@ -390,8 +390,8 @@ pub struct PeerStatus {
 pub(crate) const PROMOTING: &str = "promoting";
 
 impl PeerStatus {
-    /// Whether it comes from this cluster: a reused address may answer for another one. A standby cluster shares the system identifier of
-    /// its source but has another scope.
+    /// Whether the status comes from this cluster. A reused address may belong to another cluster. A standby cluster shares the system
+    /// identifier of its source but has another scope.
     pub(crate) fn is_of(&self, scope: &str, system_id: Option<&SystemId>) -> bool {
         let has_our_data = self.system_id.as_ref().zip(system_id).is_none_or(|(theirs, ours)| theirs == ours.as_str());
         has_our_data && self.scope.as_ref().is_none_or(|theirs| theirs == scope)
@@ -403,20 +403,20 @@ impl PeerStatus {
 pub struct LogicalReport {
     /// Slots that were created.
     pub created: Vec<String>,
-    /// Slots that were moved forward.
+    /// Slots that were advanced.
     pub advanced: Vec<String>,
-    /// Slots that cannot be moved forward any more: their WAL is gone, or they were invalidated.
+    /// Slots that can no longer be advanced, because their WAL was removed or they were invalidated.
     pub broken: Vec<String>,
-    /// The slots that were found on the leader, if it answered.
+    /// The slots that were found on the leader, if it responded.
     pub leader: Option<LeaderSlots>,
 }
 
 /// The requested slots on the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaderSlots {
-    /// The physical slot that was asked for.
+    /// The physical slot that was queried.
     pub physical: String,
-    /// The oldest transaction whose catalog rows each one keeps, if it keeps any.
+    /// The `catalog_xmin` of each slot: the oldest transaction whose catalog rows it retains, if any.
     pub catalog_xmins: BTreeMap<String, Option<TransactionId>>,
     /// Whether this node's server sends feedback.
     pub sends_feedback: bool,

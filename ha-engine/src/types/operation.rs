@@ -14,18 +14,18 @@ use super::credentials::without_credentials;
 
 const FORMAT: u32 = 1;
 
-/// The field of a member key that says that the member stays stopped, because its data predate the last cutover.
+/// The member key field that shows that the member stays stopped, because its data predate the last cutover.
 pub const FORMER_DATA: &str = "former_data";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(into = "Stored")]
 pub(crate) struct Record {
-    /// The current or the last one.
+    /// The current or last operation.
     pub(crate) operation: Option<Operation>,
-    /// That of the last operation that was committed.
+    /// The cutover of the last committed operation.
     pub(crate) cutover: Option<Cutover>,
     pub(crate) backups: Backups,
-    /// If `operation` is a rehearsal: the last other one.
+    /// The last operation that was not a rehearsal, while `operation` is a rehearsal.
     before_rehearsal: Option<Operation>,
 }
 
@@ -58,7 +58,7 @@ impl From<Record> for Stored {
 }
 
 impl Record {
-    /// Omits a cutover that `view` has outlived, as after a manual upgrade.
+    /// Parses `key`. Omits a cutover that no longer matches the system identifier in `view`, as after a manual upgrade.
     pub(crate) fn read(key: &OperationKey, view: &ClusterView) -> Result<Self, String> {
         let text = key.text.trim_start_matches('\u{feff}').trim();
         let mut record: Self = match serde_json::from_str(text) {
@@ -91,21 +91,22 @@ impl Record {
                 self.backups.rehearsal = Some(Rehearsal { ended_ms: now.as_millisecond(), error: None });
             }
         }
-        // The upgrade hook switches the archive forth and back. pgBackRest then takes every earlier backup for one of another version.
+        // The upgrade hook switches the archive to the new version and back. pgBackRest then attributes earlier backups to another version.
         let may_have_switched_archive = operation.request.is_upgrade() && former_phase == Phase::Installing;
         if may_have_switched_archive && operation.phase == Phase::RolledBack && self.backups.last_success.is_some() {
             self.backups.owe(BackupReason::NewData, now);
         }
     }
 
-    /// Notes that a step of the operation `id` has failed, if that is a running rehearsal. An abort or a change of primary is no result.
+    /// Records that a step of the operation `id` has failed, if that is a running rehearsal. An abort or a change of primary does not count
+    /// as a result.
     pub(crate) fn note_failed_rehearsal(&mut self, id: u64, now: jiff::Timestamp, error: &str) {
         if self.active().is_some_and(|operation| operation.id == id && operation.request.is_rehearsal()) {
             self.backups.rehearsal = Some(Rehearsal { ended_ms: now.as_millisecond(), error: Some(error.to_owned()) });
         }
     }
 
-    /// The operation, unless it has ended.
+    /// Returns the operation, unless it has ended.
     pub(crate) fn active(&self) -> Option<&Operation> {
         self.operation.as_ref().filter(|operation| !operation.phase.has_ended())
     }
@@ -116,41 +117,43 @@ impl Record {
             || self.cutover_after(applied).is_some()
     }
 
-    /// The cutover, if it is later than `applied`. A store that was restored from a snapshot can show an earlier one.
+    /// Returns the cutover, if it is later than `applied`. A store that was restored from a snapshot can show an earlier one.
     pub(crate) fn cutover_after(&self, applied: u64) -> Option<&Cutover> {
         self.cutover.as_ref().filter(|cutover| cutover.id > applied)
     }
 }
 
-/// A major upgrade, a restore or its rehearsal, and how far it has come.
+/// A major upgrade, a restore or a restore rehearsal, with its progress.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[non_exhaustive]
 pub struct Operation {
-    /// Higher than that of any earlier operation, and usually the Unix time of the request.
+    /// The ID. It is higher than that of any earlier operation, and is usually the Unix time of the request.
     pub id: u64,
-    /// What was asked.
+    /// The operator's request.
     pub request: Request,
-    /// How far it has come.
+    /// The current phase.
     pub phase: Phase,
-    /// The member that makes the new data.
+    /// The member that produces the new data.
     pub coordinator: String,
-    /// What the checks have found, and what has happened since.
+    /// The findings of the checks, and notes on later events.
     pub assessment: Assessment,
-    /// Why it was rolled back.
+    /// The reason for the rollback, if there was one.
     pub error: Option<String>,
-    /// How long the primary was out of service, if its agent has run throughout.
+    /// The primary's downtime, if its agent ran throughout.
     pub held_ms: Option<u64>,
-    /// The Unix time at which it ended. Quorate 0.1.1 does not record that.
+    /// The Unix time at which the operation ended. Quorate 0.1.1 does not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_ms: Option<i64>,
-    /// Whether a client has seen it end. Until then the same request resumes it, unless it is a restore whose members have finished.
+    /// Whether a client has seen the operation end. Until then the same request resumes it, unless it is a restore whose members have
+    /// finished.
     pub acknowledged: bool,
-    /// Includes the coordinator.
+    /// The progress of each member, including the coordinator.
     pub(crate) members: BTreeMap<String, Progress>,
-    /// Where the old primary has stopped.
+    /// The control data of the old primary after its shutdown.
     pub(crate) shutdown: Option<Identity>,
     pub(crate) bundle: Option<Digest>,
-    /// If unlogged tables are meant to keep their rows: the primary's timeline. Every start in recovery ends with a promotion.
+    /// The primary's timeline, if unlogged tables should keep their rows. Every start in recovery ends with a promotion, which changes the
+    /// timeline.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) unlogged_timeline: Option<u32>,
     #[serde(default, skip_serializing_if = "CatchUp::is_empty")]
@@ -158,7 +161,7 @@ pub struct Operation {
 }
 
 impl Operation {
-    /// The current or last operation in `key`.
+    /// Returns the current or last operation in `key`.
     ///
     /// # Errors
     ///
@@ -167,15 +170,16 @@ impl Operation {
         Ok(Record::read(key, &ClusterView::default())?.operation)
     }
 
-    /// The members that take part, each with whether it has finished its own work and cleaned up.
+    /// Returns the participating members, each with whether it has finished its own work and cleaned up.
     pub fn members(&self) -> impl Iterator<Item = (&str, bool)> {
         self.members.iter().map(|(name, progress)| (name.as_str(), *progress == Progress::Finished))
     }
 
-    /// When it ended, in words such as `at 2026-12-18 14:04:05 UTC`.
+    /// Returns the end time as a phrase such as `at 2026-12-18 14:04:05 UTC`.
     pub fn when_ended(&self) -> String {
-        let (word, ms) = self.ended_ms.map_or(("after", i64::try_from(self.id).unwrap_or_default().saturating_mul(1000)), |ms| ("at", ms));
-        format!("{word} {}", jiff::Timestamp::from_millisecond(ms).unwrap_or_default().strftime("%Y-%m-%d %H:%M:%S UTC"))
+        let (preposition, ms) =
+            self.ended_ms.map_or(("after", i64::try_from(self.id).unwrap_or_default().saturating_mul(1000)), |ms| ("at", ms));
+        format!("{preposition} {}", jiff::Timestamp::from_millisecond(ms).unwrap_or_default().strftime("%Y-%m-%d %H:%M:%S UTC"))
     }
 
     /// Whether unlogged tables have lost rows that the operation should have kept. `None` until the primary has published its timeline.
@@ -217,7 +221,7 @@ impl Operation {
 
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let doing = match (self.phase, &self.request) {
+        let activity = match (self.phase, &self.request) {
             (Phase::Preparing, Request::Upgrade { .. }) => "checking the members and rehearsing",
             (Phase::Preparing, Request::Restore { .. } | Request::Rehearse {}) => "restoring beside the current data",
             (Phase::Preparing, _) => "checking the members",
@@ -233,7 +237,7 @@ impl fmt::Display for Operation {
             (Phase::Done, _) => "done",
             (Phase::RolledBack, _) => "rolled back",
         };
-        write!(f, "{}: {doing}", self.request)
+        write!(f, "{}: {activity}", self.request)
     }
 }
 
@@ -242,19 +246,19 @@ impl fmt::Display for Operation {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Phase {
-    /// Every member checks itself, and the coordinator rehearses or restores. The cluster serves.
+    /// Every member runs its checks, and the coordinator rehearses or restores. The cluster still serves clients.
     Preparing,
     /// The operation waits for its confirmation.
     Ready,
-    /// The members write their buffers, the readers of the WAL catch up, and the coordinator checks the cluster again.
+    /// The members flush their buffers, the WAL consumers catch up, and the coordinator checks the cluster again.
     Confirmed,
     /// Routers hold the clients, and the primary stops. Elections are suspended until [`Phase::Starting`].
     Stopping,
     /// The primary runs `pg_upgrade`, and the standbys stop.
     Converting,
-    /// The members put the new data in place.
+    /// The members install the new data.
     Installing,
-    /// The new data are the cluster's. The operation can no longer be aborted.
+    /// The cluster has switched to the new data. The operation can no longer be aborted.
     Committed,
     /// The store describes the new data, and a primary starts on them.
     Starting,
@@ -273,19 +277,20 @@ impl Phase {
     }
 }
 
-/// What a member has done.
+/// A member's progress in an operation.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Progress {
     Pending,
     Prepared,
     Drained,
-    /// With the SHA-256 of the token that it presents for the new files. Only a writer of the store can therefore fetch them.
+    /// The member has stopped. Holds the SHA-256 of the token that it presents to fetch the new files, so that only a client with write
+    /// access to the store can fetch them.
     Stopped(String),
     Linked,
-    /// It has not stopped at the primary's shutdown checkpoint, and must be cloned.
+    /// The member did not stop at the primary's shutdown checkpoint, and must be cloned.
     Behind(String),
-    /// One of its steps has failed, and it must be cloned.
+    /// One of the member's steps has failed, and it must be cloned.
     Failed(String),
     Finished,
 }
@@ -299,13 +304,13 @@ impl Progress {
     }
 }
 
-/// The rounds in which the standbys write their buffers before the hold. Quorate 0.1.2 ignores this, and drops it from the record.
+/// The rounds in which the standbys flush their buffers before clients are held. Quorate 0.1.2 ignores this, and drops it from the record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct CatchUp {
     pub(crate) round: u32,
     /// The primary's checkpoint for this round.
     pub(crate) checkpoint: u64,
-    /// The last round of each standby that takes part.
+    /// The last round that each participating standby has finished.
     pub(crate) finished: BTreeMap<String, u32>,
 }
 
@@ -319,11 +324,11 @@ impl CatchUp {
     }
 }
 
-/// What a control file says.
+/// The identifying fields of a control file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Identity {
     pub(crate) system_id: String,
-    /// Such as 18.
+    /// The major version, such as 18.
     pub(crate) major: u32,
     pub(crate) timeline: u32,
     pub(crate) checkpoint: u64,
@@ -336,21 +341,21 @@ pub(crate) struct Digest {
     pub(crate) sha256: String,
 }
 
-/// A change of the cluster's data. It stays in the store, for members that return later.
+/// A replacement of the cluster's data. It stays in the store, for members that return later.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Cutover {
     pub(crate) id: u64,
     pub(crate) former_system_id: String,
     pub(crate) former_major: u32,
     pub(crate) data: Identity,
-    /// A member without an entry keeps its data, and stays stopped until it is reinitialized.
+    /// The outcome for each member. A member without an entry keeps its data, and stays stopped until it is reinitialized.
     pub(crate) fates: BTreeMap<String, Fate>,
     /// The last restores of this system, oldest first.
     pub(crate) restores: Vec<Restored>,
 }
 
 impl Cutover {
-    /// The restore that has left the timeline on which the cluster was at the Unix time `ms`.
+    /// Returns the first restore after the Unix time `ms`. That restore left the timeline that the cluster was on at `ms`.
     pub(crate) fn restore_after(&self, ms: i64) -> Option<Restored> {
         self.restores.iter().copied().find(|restored| ms < restored.at_ms)
     }
@@ -361,9 +366,9 @@ pub(crate) struct Restored {
     /// The Unix time of the commit.
     pub(crate) at_ms: i64,
     pub(crate) former_timeline: u32,
-    /// Where the new timeline begins.
+    /// The position at which the new timeline begins.
     pub(crate) switch_lsn: u64,
-    /// A record that follows all commits of the former timeline. Quorate 0.1.1 does not record it.
+    /// The position of a record that follows all commits of the former timeline. Quorate 0.1.1 does not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) former_end_lsn: Option<u64>,
 }
@@ -371,12 +376,12 @@ pub(crate) struct Restored {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Fate {
-    /// It has the new data.
+    /// The member has the new data.
     Installed,
-    /// It is cloned, and removes its data. If it has room, it does that only once the clone is complete.
+    /// The member is cloned, and removes its old data. If it has enough space, it does so only once the clone is complete.
     Discarded,
-    /// It renames its data, and is cloned.
+    /// The member renames its old data, and is cloned.
     SetAside,
-    /// It stays stopped as the way back.
+    /// The member stays stopped on the old data, so that the cluster can return to it.
     Kept,
 }

@@ -1,4 +1,4 @@
-//! The fields of a control file that determine how pages and WAL are read. Two servers may exchange single files only if these are equal.
+//! The fields of a control file that determine how pages and WAL are read. Two servers may exchange files only if these are equal.
 
 use std::collections::BTreeMap;
 
@@ -36,9 +36,9 @@ pub struct PageFormat {
 }
 
 impl PageFormat {
-    /// Returns the rows for [`Self::of_rows`].
+    /// The query whose rows [`Self::of_rows`] reads.
     pub(crate) const QUERY: &str = "SELECT key, value FROM pg_control_init() c, json_each_text(to_json(c))";
-    /// The same for a server on which an operator has revoked that function.
+    /// The fallback query for a server on which an operator has revoked access to `pg_control_init()`.
     pub(crate) const CHECKSUM_QUERY: &str = "SELECT 'data_page_checksum_version', (current_setting('data_checksums') = 'on')::int";
 
     pub(crate) fn of_control(control: &ControlData) -> Self {
@@ -65,7 +65,7 @@ impl PageFormat {
         Self { fields: rows.filter_map(field).collect() }
     }
 
-    /// How this differs from the format of the server `name`. Only the fields that both have count.
+    /// Describes how this format differs from `other`, the format of the server `name`. Only the fields that both have are compared.
     pub fn difference(&self, other: &Self, name: &str) -> Option<String> {
         let describe = |(label, own): (&String, &String)| {
             let theirs = other.fields.get(label).filter(|theirs| *theirs != own)?;
@@ -75,7 +75,8 @@ impl PageFormat {
         (!found.is_empty()).then(|| found.join(", and "))
     }
 
-    /// Why `pg_rewind` must not copy from `source`. It installs the source's control file, so a source without checksums only turns them off.
+    /// Returns the reason why `pg_rewind` must not copy from `source`, if any. It installs the source's control file, so a source without
+    /// checksums only turns them off.
     pub(crate) fn rewind_obstacle(&self, source: &Self, name: &str) -> Option<String> {
         let mut relevant = source.clone();
         relevant.fields.retain(|label, value| !(label == CHECKSUMS && value == "0"));
@@ -103,8 +104,9 @@ mod tests {
         PageFormat::of_rows(rows.into_iter())
     }
 
+    /// The format of a stopped server comes from `pg_controldata`, and that of a running one from a query.
     #[test]
-    fn a_stopped_and_a_running_server_differ_only_in_their_format() {
+    fn comparison_reports_only_format_fields() {
         assert_eq!(stopped(1).difference(&running("1", "true"), "a"), None);
         assert!(stopped(1).difference(&running("1", "false"), "a").unwrap().contains("signedness"));
         let difference = stopped(0).difference(&stopped(1), "a").unwrap();
@@ -112,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rewind_may_turn_checksums_off_but_not_on() {
+    fn rewind_may_turn_checksums_off_but_not_on() {
         assert!(stopped(0).rewind_obstacle(&running("1", "true"), "a").is_some());
         assert_eq!(stopped(1).rewind_obstacle(&running("0", "true"), "a"), None);
         assert_eq!(stopped(1).rewind_obstacle(&running("1", "true"), "a"), None);

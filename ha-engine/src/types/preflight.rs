@@ -1,4 +1,4 @@
-//! Whether a server would start, could be promoted, and would serve as another does.
+//! Preflight results: whether a server would start, could be promoted, and would offer clients the same service as another.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,17 +11,17 @@ pub(crate) const WITHHELD_SETTINGS: &str = "withheld_settings";
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Preflight {
-    /// What is wrong, in PostgreSQL's words if it has any.
+    /// The problems found, with PostgreSQL's message if there is one.
     pub faults: Vec<(Fault, String)>,
-    /// What could not be checked, and why.
+    /// The checks that could not be run, each with the reason.
     pub unchecked: Vec<String>,
     /// The configured values that are not installed.
     pub rejected: Vec<Rejection>,
     /// The configured parameters that the server accepts although [the catalog](crate::postgres::catalog) lacks them.
     pub uncatalogued: Vec<String>,
-    /// What a successor should have in common with the primary; `None` unless the server was queried.
+    /// The properties that a successor should share with the primary. `None` unless the server was queried.
     pub service: Option<Service>,
-    /// The indexes that were built under other rules than the server has now.
+    /// The indexes that were built under different rules than the server currently uses.
     pub rebuilds: Vec<Rebuild>,
 }
 
@@ -29,9 +29,9 @@ pub struct Preflight {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rebuild {
-    /// What has changed the rules.
+    /// The kind of change that requires the rebuild.
     pub kind: RebuildKind,
-    /// Which indexes, and why.
+    /// A description of the affected indexes and the reason.
     pub cause: String,
     /// The commands, and where to run them.
     pub remedy: String,
@@ -41,9 +41,9 @@ pub struct Rebuild {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RebuildKind {
-    /// A major upgrade has changed a rule of PostgreSQL.
+    /// A major upgrade has changed one of PostgreSQL's rules.
     Upgrade,
-    /// The system provides another version of a collation than the recorded one.
+    /// The system provides a different version of a collation than the recorded one.
     Collation,
 }
 
@@ -59,11 +59,11 @@ impl Preflight {
 pub enum Fault {
     /// The server would not start.
     Start,
-    /// It ignores reloads, or the agent cannot write its configuration.
+    /// The server ignores reloads, or the agent cannot write its configuration.
     Reload,
-    /// It could not be promoted.
+    /// The server could not be promoted.
     Promotion,
-    /// As a standby, it would exit when it loses its upstream.
+    /// As a standby, the server would exit when it loses its upstream.
     Recovery,
     /// Another configured program cannot run.
     Program,
@@ -71,11 +71,11 @@ pub enum Fault {
     Sessions,
     /// WAL waits for the archiver.
     Archive,
-    /// Debian's tools take the node for a cluster of another version, and would delete its files with that.
+    /// Debian's tools mistake the node for a cluster of another version, and would delete its files together with that cluster.
     StaleCluster,
 }
 
-/// A configured value that the server does not accept. The last working one stays in effect.
+/// A configured value that the server does not accept. The last working value stays in effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rejection {
@@ -83,15 +83,15 @@ pub struct Rejection {
     pub setting: String,
     /// The error.
     pub error: String,
-    /// Whether the server would have failed with it. Otherwise the agent would have left it out.
+    /// Whether the server would have failed with this value. Otherwise the agent would have omitted it.
     pub is_fatal: bool,
 }
 
-/// What clients get from a server.
+/// The properties of a server that affect its clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Service {
-    /// `None` if the rules depend on the role.
+    /// The client authentication rules. `None` if they depend on the role.
     pub hba: Option<Vec<HbaRule>>,
     /// The version that the system provides of each collation in use.
     pub collations: BTreeMap<String, String>,
@@ -101,13 +101,13 @@ pub struct Service {
     pub preloaded: BTreeSet<String>,
     /// Whether `archive_mode` is on.
     pub archives: bool,
-    /// Whether it would have neither `archive_command` nor `archive_library` as a primary.
+    /// Whether the server would have neither `archive_command` nor `archive_library` as a primary.
     pub lacks_archive_command: bool,
-    /// Whether it would run with `default_transaction_read_only` as a primary.
+    /// Whether the server would run with `default_transaction_read_only` as a primary.
     pub is_read_only: bool,
     /// Whether `ssl` is on.
     pub has_tls: bool,
-    /// The format of its files.
+    /// The format of the server's files.
     pub page_format: PageFormat,
 }
 
@@ -115,14 +115,14 @@ pub struct Service {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HbaRule {
-    /// Its line in the file.
+    /// The rule's line number in the file.
     pub line: u32,
     /// The rule with only those options that restrict the user. Others may contain passwords.
     pub text: String,
-    /// Its address, if that is one host.
+    /// The rule's address, if it is a single host.
     pub host: Option<String>,
-    /// Whether it applies only to physical replication.
+    /// Whether the rule applies only to physical replication.
     pub is_for_replication: bool,
-    /// Whether its method is `reject`.
+    /// Whether the rule's method is `reject`.
     pub rejects: bool,
 }

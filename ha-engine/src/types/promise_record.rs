@@ -1,7 +1,7 @@
 //! The record in which an agent passes its failsafe promises to the next agent of the node.
 //!
-//! Patroni and earlier releases make promises without updating it. A record therefore counts only with evidence that no such agent has
-//! run since: the member key still has the record's ID, or the server is still as the last agent stopped it.
+//! Patroni and earlier releases make promises without updating the record. It is therefore trusted only with evidence that no such agent
+//! has run since: the member key still has the record's ID, or the server is unchanged since the last agent stopped it.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use dcs_core::model::Member;
 use super::exclusion::Term;
 use super::server::ControlData;
 
-/// The field of the member key that has the ID of the record.
+/// The member key field that holds the record's ID.
 pub(crate) const PROMISE_RECORD: &str = "promise_record";
 
 const MAGIC: [u8; 8] = *b"QPROMIS1";
@@ -19,9 +19,9 @@ const LENGTH: usize = 48;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PromiseRecord {
-    /// It stays the same for as long as every agent of the node has kept the record.
+    /// The record's ID. It stays the same for as long as every agent of the node has maintained the record.
     pub(crate) id: u64,
-    /// `None`: no promise has been made.
+    /// The period of the last promise. `None` if no promise has been made.
     pub(crate) term: Option<Term>,
     /// The [fingerprint] of the server that an exiting agent has stopped.
     pub(crate) stopped_server: Option<u64>,
@@ -52,7 +52,7 @@ impl PromiseRecord {
         bytes
     }
 
-    /// Returns `None` for a damaged record, and for one from another clock, which shows a promise after `now`.
+    /// Returns `None` for a damaged record, and for one whose promise was made after `now`, which means that it used another clock.
     pub(crate) fn parse(bytes: &[u8], now: Moment) -> Option<Self> {
         let (fields, []) = bytes.as_chunks::<8>() else { return None };
         let [magic, id, made_at, until, stopped_server, sum] = <[[u8; 8]; 6]>::try_from(fields).ok()?.map(u64::from_le_bytes);
@@ -93,22 +93,22 @@ mod tests {
         let fields = [0x2a, 1_000_000_000, 5_000_000_000, 7, 0x84b5_5835].map(u64::to_le_bytes);
         let bytes = [b"QPROMIS1", fields.as_flattened()].concat();
         assert_eq!((PromiseRecord::parse(&bytes, at(1)), record.to_bytes().as_slice()), (Some(record), bytes.as_slice()));
-        assert_eq!(PromiseRecord::parse(&bytes, at(0)), None, "another clock has written it");
+        assert_eq!(PromiseRecord::parse(&bytes, at(0)), None, "the record was written under another clock");
         assert_eq!(PromiseRecord::parse(&RECORD.to_bytes(), at(0)), Some(RECORD));
     }
 
     proptest! {
         #[test]
-        fn damaged_record_is_refused(place in 0..LENGTH, bit in 0..8_u32) {
+        fn damaged_record_is_refused(index in 0..LENGTH, bit in 0..8_u32) {
             let mut bytes = RECORD.to_bytes();
-            prop_assert_eq!(PromiseRecord::parse(&bytes[..place], at(9)), None);
-            bytes[place] ^= 1_u8 << bit;
+            prop_assert_eq!(PromiseRecord::parse(&bytes[..index], at(9)), None);
+            bytes[index] ^= 1_u8 << bit;
             prop_assert_eq!(PromiseRecord::parse(&bytes, at(9)), None);
         }
     }
 
     #[test]
-    fn record_is_complete_only_with_evidence_that_no_other_agent_has_run() {
+    fn record_is_complete_only_if_no_other_agent_has_run() {
         let key = |id: Option<&str>| {
             let mut record = MemberRecord { api_url: Some("http://a".to_owned()), ..MemberRecord::default() };
             record.other.extend(id.map(|id| (PROMISE_RECORD.to_owned(), id.into())));
@@ -127,8 +127,8 @@ mod tests {
             }
         };
         let (stopped, running) = (control("shut down in recovery", "10:00"), control("in archive recovery", "10:00"));
-        for (what, key, at_exit, now, is_complete) in [
-            ("its own key", key(Some("000000000000002a")), &running, &running, true),
+        for (case, key, at_exit, now, is_complete) in [
+            ("the key has the record's ID", key(Some("000000000000002a")), &running, &running, true),
             ("the key of an agent on another host", key(Some("0000000000000001")), &stopped, &stopped, false),
             ("Patroni's key", key(None), &stopped, &stopped, false),
             ("an untouched server", None, &stopped, &stopped, true),
@@ -136,7 +136,7 @@ mod tests {
             ("a server that any agent can adopt", None, &running, &running, false),
         ] {
             let record = PromiseRecord { stopped_server: fingerprint(at_exit), ..RECORD };
-            assert_eq!(record.is_complete(key.as_ref(), Some(now)), is_complete, "{what}");
+            assert_eq!(record.is_complete(key.as_ref(), Some(now)), is_complete, "{case}");
         }
     }
 }

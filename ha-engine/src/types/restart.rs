@@ -8,29 +8,29 @@ use serde_json::{Map, Value};
 /// The conditions and the timeout of a restart.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RestartRequest {
-    /// Only if the node has this role.
+    /// Restart only if the node has this role.
     pub role: Option<String>,
-    /// Only if the running server is older than this.
+    /// Restart only if the running server is older than this version.
     pub postgres_version: Option<u32>,
-    /// How long the start may take; `quorate.restart_timeout` or `primary_start_timeout` if absent.
+    /// The timeout for the start. Defaults to `quorate.restart_timeout` or `primary_start_timeout`.
     pub timeout: Option<Duration>,
-    /// Only if a restart is pending.
+    /// Restart only if a restart is pending.
     pub restart_pending: bool,
 }
 
 /// A restart scheduled for later.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ScheduledRestart {
-    /// When.
+    /// The scheduled time.
     pub at: ScheduledTime,
-    /// Start time of the postmaster when it was scheduled, seconds since the epoch: a restart in between cancels it.
+    /// The postmaster's start time when the restart was scheduled, in seconds since the epoch. Any earlier restart cancels this one.
     pub postmaster_started_at: Option<i64>,
     /// The conditions, as requested: `role`, `postgres_version`, `timeout`, `restart_pending`.
     pub filters: Map<String, Value>,
 }
 
 impl ScheduledRestart {
-    /// The conditions as a request. They were checked when the restart was scheduled.
+    /// Returns the conditions as a request. They were validated when the restart was scheduled.
     pub(crate) fn request(&self) -> RestartRequest {
         let filters = &self.filters;
         RestartRequest {
@@ -42,7 +42,7 @@ impl ScheduledRestart {
     }
 }
 
-/// Parses a version as PostgreSQL's number: `15.2` is 150002, `9.5.3` is 90503. It must accept every form that a request may use,
+/// Parses a version into PostgreSQL's numeric form: `15.2` is 150002, `9.5.3` is 90503. It must accept every form that a request may use,
 /// because a dropped condition would cause an unwanted restart.
 pub fn version_number(text: &str) -> Option<u32> {
     let parts: Vec<u32> = text.split('.').map(|part| part.trim().parse().ok()).collect::<Option<_>>()?;

@@ -9,59 +9,59 @@ use dcs_core::{Deadline, Moment};
 use super::observation::{Monitor, PendingRestarts, Upstream};
 use crate::settings::ReplicaMethod;
 
-/// The agent's cached state of the local server. Changes are published at once.
+/// The agent's cached state of the local server. Changes are published immediately.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LocalState {
-    /// What it is doing.
+    /// The server's state.
     pub state: ServerState,
-    /// What it is in the cluster.
+    /// The server's role in the cluster.
     pub role: Role,
-    /// When `state` was entered.
+    /// The time at which the server entered `state`.
     pub since: Moment,
-    /// Parameters that wait for a restart.
+    /// The parameters that need a restart to take effect.
     pub pending_restart: PendingRestarts,
-    /// How others reach the server, as published: `postgres://HOST:PORT/DATABASE`.
+    /// The published connection URL of the server: `postgres://HOST:PORT/DATABASE`.
     pub conn_url: String,
-    /// How others reach the pooler, as published.
+    /// The published connection URL of the pooler.
     pub proxy_url: Option<String>,
 }
 
-/// How a server is stopped.
+/// The shutdown mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopMode {
-    /// Clients are disconnected, a shutdown checkpoint is written.
+    /// Clients are disconnected, and a shutdown checkpoint is written.
     Fast,
-    /// Everything ends at once; the next start recovers from the log.
+    /// All processes exit immediately, and the next start runs crash recovery.
     Immediate,
 }
 
-/// A stop in detail.
+/// The parameters of a shutdown.
 #[derive(Clone, Debug)]
 pub struct StopRequest {
-    /// The signal.
+    /// The shutdown mode, which determines the signal.
     pub mode: StopMode,
     /// Whether a CHECKPOINT is run before the signal, to make the shutdown checkpoint short.
     pub checkpoint_first: bool,
-    /// Whether `before_stop` runs; bounded by this deadline if there is one.
+    /// Whether `before_stop` runs, and its deadline if it has one.
     pub hook: StopHook,
-    /// After this time a stop turns into an immediate one, and after the same time again into SIGKILL. None: wait for ever.
+    /// The time after which the stop escalates to an immediate one, and after the same time again to SIGKILL. `None` waits indefinitely.
     pub timeout: Option<Duration>,
     /// Whether the stop is part of a restart, which skips `on_stop` and the states `stopping` and `stopped`.
     pub part_of_restart: bool,
 }
 
 impl StopRequest {
-    /// An immediate shutdown without checkpoint or hook.
+    /// Returns an immediate shutdown without checkpoint or hook.
     pub(crate) const fn immediate(timeout: Duration) -> Self {
         Self { mode: StopMode::Immediate, checkpoint_first: false, hook: StopHook::Skip, timeout: Some(timeout), part_of_restart: false }
     }
 
-    /// A fast shutdown after `before_stop`.
+    /// Returns a fast shutdown after `before_stop`.
     pub(crate) const fn fast(timeout: Option<Duration>) -> Self {
         Self { checkpoint_first: false, ..Self::graceful(timeout) }
     }
 
-    /// A fast shutdown after a checkpoint and `before_stop`.
+    /// Returns a fast shutdown after a checkpoint and `before_stop`.
     pub(crate) const fn graceful(timeout: Option<Duration>) -> Self {
         Self { mode: StopMode::Fast, checkpoint_first: true, hook: StopHook::Run, timeout, part_of_restart: false }
     }
@@ -70,11 +70,11 @@ impl StopRequest {
 /// Whether the operator's `before_stop` command runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopHook {
-    /// It runs, however long it takes.
+    /// The command runs without a time limit.
     Run,
-    /// It runs, but is killed at this deadline.
+    /// The command runs, but is killed at this deadline.
     RunUntil(Deadline),
-    /// It does not run: nothing may precede the stop signal of an immediate stop.
+    /// The command does not run, because nothing may delay the signal of an immediate stop.
     Skip,
 }
 
@@ -82,44 +82,44 @@ pub enum StopHook {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WalSender {
-    /// Its process.
+    /// The process ID.
     pub pid: i32,
-    /// The name that its receiver has given.
+    /// The receiver's `application_name`.
     pub application_name: String,
-    /// Where its receiver runs, unless that uses a Unix socket.
+    /// The receiver's address. `None` for a Unix socket.
     pub address: Option<String>,
-    /// Its replication slot.
+    /// The replication slot in use.
     pub slot: Option<String>,
-    /// Whether it sends decoded changes.
+    /// Whether the sender streams logically decoded changes.
     pub is_logical: bool,
-    /// Whether it had not sent all WAL.
+    /// Whether the sender still had WAL to send.
     pub(crate) has_backlog: bool,
-    /// Whether its slot ends with the connection.
+    /// Whether the slot is dropped when the connection ends.
     pub(crate) is_temporary: bool,
-    /// Whether its slot has `failover` (PostgreSQL 17 and later).
+    /// Whether the slot has `failover` set (PostgreSQL 17 and later).
     pub(crate) is_failover: bool,
     pub(crate) sent: Lsn,
-    /// What its receiver has confirmed as durable.
+    /// The position that the receiver has confirmed as durable.
     pub(crate) confirmed: Lsn,
-    /// Changes with each reply of its receiver.
+    /// A value that changes with each reply from the receiver.
     pub(crate) last_reply: Option<String>,
     /// `wal_sender_timeout`, unless that is off.
     pub(crate) timeout: Option<Duration>,
-    /// Known only during a shutdown.
+    /// The sender's progress, which is known only during a shutdown.
     pub(crate) progress: SenderProgress,
 }
 
-/// Changes while a WAL sender sends WAL or decoded changes.
+/// Values that change while a WAL sender sends WAL or decoded changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SenderProgress {
-    /// The newest WAL segment that it was seen to read.
+    /// The newest WAL segment that the sender was seen to read.
     pub(crate) segment: Option<String>,
-    /// The rounded amount of data that its receiver has not taken from a TCP connection.
+    /// The rounded amount of data that is queued on the TCP connection and that the receiver has not read.
     pub(crate) queued: u64,
 }
 
 impl WalSender {
-    /// Names its receiver for an operator.
+    /// Describes the receiver for an operator.
     pub(crate) fn receiver(&self) -> String {
         match &self.slot {
             Some(slot) => format!("the consumer of slot {slot}"),
@@ -144,59 +144,59 @@ impl std::fmt::Display for WalSender {
 /// The stages of a shutdown, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopEvent {
-    /// All client backends are gone: nothing can be acknowledged any more.
+    /// All client backends have exited, so no further commit can be acknowledged.
     BackendsGone,
-    /// The control file says `shut down`; the postmaster may still be shipping WAL.
+    /// The control file shows `shut down`. The postmaster may still be shipping WAL.
     ShutDown(ShutdownPosition),
 }
 
-/// Where a cleanly stopped primary ended.
+/// The final WAL positions of a cleanly stopped primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShutdownPosition {
-    /// Location of the shutdown checkpoint.
+    /// The location of the shutdown checkpoint.
     pub checkpoint: Lsn,
-    /// End of the shutdown checkpoint record: what a candidate must have flushed. The checkpoint's location if the end
-    /// could not be read.
+    /// The end of the shutdown checkpoint record, which a candidate must have flushed. The checkpoint's location if the end could not be
+    /// read.
     pub checkpoint_end: Lsn,
-    /// What goes to `/status`: the position of the WAL switch right before the checkpoint, if there is one, otherwise the
+    /// The position that is published in `/status`: that of the WAL switch right before the checkpoint if there is one, otherwise the
     /// checkpoint's location.
     pub final_lsn: Lsn,
 }
 
-/// How a stop ended.
+/// The result of a stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopOutcome {
-    /// The postmaster and all its backends are gone; where it ended, if it was a primary that stopped cleanly.
+    /// The postmaster and all its backends have exited. Holds the final position of a primary that stopped cleanly.
     Stopped(Option<ShutdownPosition>),
-    /// The postmaster or a backend is still there.
+    /// The postmaster or a backend is still running.
     Failed,
 }
 
-/// How a start ended.
+/// The result of a start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartOutcome {
     /// The server accepts connections.
     Running,
-    /// The time is over and the server is still starting.
+    /// The timeout has expired, and the server is still starting.
     StillStarting,
-    /// The postmaster ended, or could not be launched.
+    /// The postmaster exited, or could not be launched.
     Failed,
 }
 
 /// The recovery configuration of a standby or a read-only start.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FollowPlan {
-    /// The node to stream from; none: recovery from local WAL and `restore_command` only.
+    /// The node to stream from. With `None`, recovery uses only local WAL and `restore_command`.
     pub upstream: Option<Upstream>,
-    /// The slot on the upstream; none: no slot.
+    /// The replication slot on the upstream, if any.
     pub slot: Option<String>,
     /// `replica` or `standby_leader`.
     pub role: Role,
-    /// Recovery settings that win over the configured ones, for example those of a standby cluster.
+    /// Recovery settings that override the configured ones, for example those of a standby cluster.
     pub overrides: Vec<(String, String)>,
 }
 
-/// What it takes to apply a [`FollowPlan`].
+/// The action that is needed to apply a [`FollowPlan`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecoveryDiff {
     /// The plan is in effect already.
@@ -207,10 +207,10 @@ pub enum RecoveryDiff {
     Restart,
 }
 
-/// Where a copy of the data comes from.
+/// The source of a copy of the data directory.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CloneSource {
-    /// The node; none: only methods that need no node.
+    /// The source node. With `None`, only methods that need no node are tried.
     pub node: Option<Upstream>,
     /// The methods to try, in order.
     pub methods: Vec<ReplicaMethod>,
@@ -218,7 +218,7 @@ pub struct CloneSource {
     pub fast_checkpoint: bool,
 }
 
-/// What two servers' histories look like, for the divergence check.
+/// The timelines and histories of the local server and the leader, for the divergence check.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DivergenceFacts {
     /// The local timeline.
@@ -227,13 +227,13 @@ pub struct DivergenceFacts {
     pub local_lsn: Lsn,
     /// Whether the local server is (or was stopped) in recovery.
     pub local_in_recovery: bool,
-    /// End of the local shutdown checkpoint record, for a former primary; none if it could not be read.
+    /// The end of the local shutdown checkpoint record, for a former primary. `None` if it could not be read.
     pub checkpoint_end: Option<Lsn>,
     /// The leader's timeline.
     pub leader_timeline: Timeline,
-    /// The leader's history; none if the server has none for its timeline.
+    /// The leader's history. `None` if the server has no history file for its timeline.
     pub leader_history: Option<Vec<HistoryLine>>,
-    /// The leader is or was on a different timeline that has the number of the local one, or of an ancestor of the local one.
+    /// A timeline ID collision: the leader is or was on a different timeline with the ID of the local one, or of one of its ancestors.
     pub namesake: Option<TimelineCollision>,
 }
 
@@ -246,7 +246,7 @@ pub enum TimelineCollision {
     BeganOtherwise,
 }
 
-/// Why two servers could not be compared now.
+/// The reason why two servers could not be compared.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Inconclusive(pub String);
@@ -262,45 +262,45 @@ pub struct WalToKeep {
     pub note: String,
 }
 
-/// A copy of WAL.
+/// A saved copy of WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeptWal {
-    /// Where it is.
+    /// The directory that contains the copy.
     pub directory: PathBuf,
-    /// How many segments it has.
+    /// The number of segments in the copy.
     pub segments: usize,
 }
 
-/// How a rewind ended.
+/// The result of a rewind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RewindOutcome {
-    /// The data directory is a copy that can follow the source.
+    /// The data directory was rewound and can follow the source.
     Done,
-    /// Not possible now, for this reason. It may be retried.
+    /// The rewind is currently impossible, for this reason. It may be retried.
     NotYet(String),
     /// The named source was healthy, and `pg_rewind` failed before it changed anything. An operator may fix the cause.
     Refused(String),
-    /// The source was healthy and the rewind failed, or the local control file is damaged: it will not work.
+    /// The source was healthy and the rewind failed, or the local control file is damaged. A retry will not help.
     Failed,
 }
 
-/// How a promotion ended.
+/// The result of a promotion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PromoteOutcome {
     /// The server is in production.
     Promoted,
-    /// The request was accepted and the server was still in recovery when the time was over.
+    /// The request was accepted, but the server was still in recovery when the timeout expired.
     Requested,
     /// The request was not accepted.
     Failed,
-    /// Cancelled before the request.
+    /// The promotion was cancelled before the request was sent.
     Cancelled,
 }
 
-/// What `pg_controldata` says, as far as it is used.
+/// The output of `pg_controldata`, with the fields that the agent uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControlData {
-    /// All lines, label and value, in order.
+    /// All lines as label and value, in order.
     pub lines: Vec<(String, String)>,
     /// `Database cluster state`.
     pub cluster_state: String,
@@ -312,7 +312,7 @@ pub struct ControlData {
     pub minimum_recovery_end: Lsn,
     /// `Min recovery ending loc's timeline`.
     pub minimum_recovery_timeline: Option<Timeline>,
-    /// Whether `pg_rewind` could work on this data: `wal_log_hints` or checksums.
+    /// Whether `pg_rewind` could work on this data, which requires `wal_log_hints` or checksums.
     pub rewindable: bool,
 }
 
@@ -321,24 +321,24 @@ pub struct ControlData {
 #[error("{0}")]
 pub struct OperationFailed(pub String);
 
-/// A logical slot as it is on disk.
+/// The on-disk state of a logical slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotState {
-    /// Its name.
+    /// The slot's name.
     pub name: String,
-    /// Its state file.
+    /// The contents of the slot's state file.
     pub content: Vec<u8>,
 }
 
-/// A streaming WAL sender, with the details that tell a member from another receiver that uses its name.
+/// A streaming WAL sender, with the details that distinguish a member from another receiver that uses its name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplicationConnection {
-    /// The WAL sender's process.
+    /// The WAL sender's process ID.
     pub pid: i32,
-    /// The name that the receiver has given.
+    /// The receiver's `application_name`.
     pub application_name: String,
-    /// The client's address; nothing for a Unix socket.
+    /// The client's address. `None` for a Unix socket.
     pub address: Option<String>,
     /// The replication slot in use.
     pub slot: Option<String>,
@@ -364,24 +364,24 @@ pub enum CallbackEvent {
 /// The server status for `GET /patroni` and the health checks. It is at most a second old.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StatusReport {
-    /// When it was read.
+    /// The time at which the status was read.
     pub read_at: Moment,
     /// The query result. `None` if the server could not be queried.
     pub server: Option<ServerStatus>,
 }
 
-/// The answer of a server to the status query.
+/// The result of the status query.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ServerStatus {
-    /// `YYYY-MM-DD HH:MM:SS.ffffff+HH:MM`.
+    /// The postmaster's start time, as `YYYY-MM-DD HH:MM:SS.ffffff+HH:MM`.
     pub postmaster_start_time: String,
-    /// The same, seconds since the epoch.
+    /// The postmaster's start time, in seconds since the epoch.
     pub postmaster_start_epoch: f64,
-    /// e.g. 150020.
+    /// The server version, e.g. 150020.
     pub server_version: u32,
-    /// Recovery or not, positions, timeline.
+    /// The recovery state, the WAL positions and the timeline.
     pub monitor: Monitor,
-    /// Timestamp of the last replayed transaction, as text and seconds since the epoch; a standby's.
+    /// The timestamp of a standby's last replayed transaction, as text and in seconds since the epoch.
     pub replayed_timestamp: Option<(String, f64)>,
     /// The latest end LSN reported to the WAL receiver.
     pub latest_end_lsn: Option<Lsn>,

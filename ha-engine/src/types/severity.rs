@@ -1,6 +1,6 @@
 //! Log levels of the messages that decisions return.
 
-/// How important a log line is.
+/// The level of a log message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Severity {
     /// For tracing a decision.

@@ -8,22 +8,22 @@ use super::severity::Severity;
 /// A slot to drop.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotDrop {
-    /// Its name.
+    /// The slot's name.
     pub name: String,
     /// The log level of the reason.
     pub severity: Severity,
-    /// Why.
+    /// The reason for dropping the slot.
     pub reason: String,
 }
 
 /// Slot changes to apply within the cycle, in the order of the fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SlotPlan {
-    /// Slots to drop; active ones cannot be dropped and are tried again.
+    /// Slots to drop. An active slot cannot be dropped, and is retried later.
     pub drop: Vec<SlotDrop>,
-    /// Physical slots to create, with WAL reserved at once; not those that could not be dropped before.
+    /// Physical slots to create, with WAL reserved immediately. A slot whose drop has just failed is skipped.
     pub create: Vec<String>,
-    /// Physical slots to move forward.
+    /// Physical slots to advance.
     pub advance: Vec<(String, Lsn)>,
 }
 
@@ -41,9 +41,9 @@ impl SlotPlan {
 /// A logical slot as it is configured.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogicalSlot {
-    /// Its name.
+    /// The slot's name.
     pub name: String,
-    /// The database whose changes it is about.
+    /// The database whose changes the slot decodes.
     pub database: String,
     /// The output plugin.
     pub plugin: String,
@@ -54,7 +54,7 @@ pub struct LogicalSlot {
 pub struct LogicalWork {
     /// Slots to create or replace, on a primary.
     pub create: Vec<LogicalSlot>,
-    /// Slots to move forward, on a standby.
+    /// Slots to advance, on a standby.
     pub advance: Vec<(LogicalSlot, Lsn)>,
     /// The slots to query on the leader.
     pub look: Option<LeaderLook>,
@@ -74,6 +74,6 @@ pub struct LeaderLook {
     pub leader: Upstream,
     /// The physical slot that carries this node's feedback.
     pub physical: String,
-    /// The logical slots whose state there is not known yet.
+    /// The logical slots whose state on the leader is not known yet.
     pub logical: Vec<String>,
 }

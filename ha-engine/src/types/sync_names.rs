@@ -5,69 +5,69 @@ use std::fmt;
 
 use dcs_core::model::MemberName;
 
-/// A set of standbys. Names compare without regard to case, as PostgreSQL compares them, and keep their spelling.
+/// A set of standby names. Names are compared case-insensitively, as in PostgreSQL, and keep their spelling.
 #[derive(Clone, Debug, Default)]
 pub struct Names(BTreeMap<String, MemberName>);
 
 impl Names {
-    /// Whether `name` is in it.
+    /// Whether the set contains `name`.
     pub fn contains(&self, name: &str) -> bool {
         self.0.contains_key(&name.to_lowercase())
     }
 
-    /// Adds `name`; one that is there keeps its spelling.
+    /// Adds `name`. A name that is already present keeps its spelling.
     pub fn insert(&mut self, name: MemberName) {
         self.0.entry(name.as_str().to_lowercase()).or_insert(name);
     }
 
-    /// How many there are.
+    /// Returns the number of names.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none.
+    /// Whether the set is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The names in case-insensitive order.
+    /// Returns the names in case-insensitive order.
     pub fn iter(&self) -> impl Iterator<Item = &MemberName> {
         self.0.values()
     }
 
-    /// The names in case-sensitive order, as in `/sync`.
+    /// Returns the names in case-sensitive order, as in `/sync`.
     pub fn sorted(&self) -> Vec<MemberName> {
         let mut names: Vec<MemberName> = self.0.values().cloned().collect();
         names.sort();
         names
     }
 
-    /// The names in either set.
+    /// Returns the names that are in either set.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         self.iter().chain(other.iter()).cloned().collect()
     }
 
-    /// The names in both sets.
+    /// Returns the names that are in both sets.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
         self.filtered(|key| other.0.contains_key(key))
     }
 
-    /// Those that `other` does not have.
+    /// Returns the names that are not in `other`.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
         self.filtered(|key| !other.0.contains_key(key))
     }
 
-    /// The set without `name`.
+    /// Returns the set without `name`.
     #[must_use]
     pub fn without(&self, name: &str) -> Self {
-        let gone = name.to_lowercase();
-        self.filtered(|key| *key != gone)
+        let removed = name.to_lowercase();
+        self.filtered(|key| *key != removed)
     }
 
-    /// The set with `name`.
+    /// Returns the set with `name` added.
     #[must_use]
     pub fn with(&self, name: &MemberName) -> Self {
         let mut names = self.clone();
@@ -75,7 +75,7 @@ impl Names {
         names
     }
 
-    /// Whether all of them are in `other`.
+    /// Whether every name is also in `other`.
     pub fn is_subset(&self, other: &Self) -> bool {
         self.0.keys().all(|key| other.0.contains_key(key))
     }
@@ -84,7 +84,7 @@ impl Names {
         Self(self.0.iter().filter(|(key, _)| keep(key)).map(|(key, name)| (key.clone(), name.clone())).collect())
     }
 
-    /// `['a', 'b']`, as Patroni logs lists.
+    /// Formats the set as `['a', 'b']`, the way Patroni logs lists.
     pub fn as_list(&self) -> String {
         let names: Vec<String> = self.sorted().iter().map(|name| format!("'{name}'")).collect();
         format!("[{}]", names.join(", "))
@@ -107,7 +107,7 @@ impl FromIterator<MemberName> for Names {
     }
 }
 
-/// `a, b`.
+/// Formats the set as `a, b`.
 impl fmt::Display for Names {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names: Vec<String> = self.sorted().iter().map(ToString::to_string).collect();
@@ -115,26 +115,26 @@ impl fmt::Display for Names {
     }
 }
 
-/// How `synchronous_standby_names` chooses.
+/// The method by which `synchronous_standby_names` chooses standbys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Kind {
     /// The value is empty, so commits do not wait.
     #[default]
     Off,
-    /// The first `number` that are connected.
+    /// Commits wait for the first `number` standbys that are connected (`FIRST`).
     Priority,
-    /// Any `number`.
+    /// Commits wait for any `number` standbys (`ANY`).
     Quorum,
 }
 
 /// A parsed `synchronous_standby_names`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StandbyNames {
-    /// How it chooses.
+    /// The method of choosing standbys.
     pub kind: Kind,
-    /// How many it waits for.
+    /// The number of standbys that a commit waits for.
     pub number: usize,
-    /// The names; `*` is not among them.
+    /// The listed names, excluding `*`.
     pub names: Names,
     /// Whether `*` is listed, which matches any standby.
     pub everybody: bool,
@@ -144,9 +144,9 @@ pub struct StandbyNames {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("Unparsable synchronous_standby_names value '{text}': {problem}")]
 pub struct Unparsable {
-    /// The text.
+    /// The invalid value.
     pub text: String,
-    /// What is wrong with it.
+    /// The syntax error.
     pub problem: &'static str,
 }
 
@@ -166,8 +166,8 @@ enum Token {
 fn tokens(text: &str) -> Result<Vec<Token>, &'static str> {
     let mut tokens = Vec::new();
     let mut rest = text.chars().peekable();
-    while let Some(letter) = rest.next() {
-        tokens.push(match letter {
+    while let Some(character) = rest.next() {
+        tokens.push(match character {
             ' ' | '\t' | '\n' | '\r' | '\u{b}' | '\u{c}' => continue,
             ',' => Token::Comma,
             '(' => Token::Open,
@@ -179,23 +179,23 @@ fn tokens(text: &str) -> Result<Vec<Token>, &'static str> {
                     match rest.next() {
                         Some('"') if rest.next_if_eq(&'"').is_some() => name.push('"'),
                         Some('"') => break,
-                        Some(letter) => name.push(letter),
+                        Some(character) => name.push(character),
                         None => return Err("unterminated quoted name"),
                     }
                 }
                 Token::Quoted(name)
             }
             '0'..='9' => {
-                let mut number = letter.to_string();
+                let mut number = character.to_string();
                 while let Some(digit) = rest.next_if(char::is_ascii_digit) {
                     number.push(digit);
                 }
                 Token::Number(number.parse().map_err(|_| "a number that is too large")?)
             }
-            letter if is_name_start(letter) => {
-                let mut name = letter.to_string();
-                while let Some(letter) = rest.next_if(|letter| is_name_part(*letter)) {
-                    name.push(letter);
+            character if is_name_start(character) => {
+                let mut name = character.to_string();
+                while let Some(character) = rest.next_if(|character| is_name_part(*character)) {
+                    name.push(character);
                 }
                 Token::Word(name)
             }
@@ -205,12 +205,12 @@ fn tokens(text: &str) -> Result<Vec<Token>, &'static str> {
     Ok(tokens)
 }
 
-fn is_name_start(letter: char) -> bool {
-    letter.is_ascii_alphabetic() || letter == '_' || !letter.is_ascii()
+fn is_name_start(character: char) -> bool {
+    character.is_ascii_alphabetic() || character == '_' || !character.is_ascii()
 }
 
-fn is_name_part(letter: char) -> bool {
-    is_name_start(letter) || letter.is_ascii_digit() || letter == '$'
+fn is_name_part(character: char) -> bool {
+    is_name_start(character) || character.is_ascii_digit() || character == '$'
 }
 
 impl StandbyNames {
@@ -230,30 +230,30 @@ impl StandbyNames {
             [Token::Number(number), Token::Open, list @ .., Token::Close] => (Kind::Priority, *number, list),
             list => (Kind::Priority, 1, list),
         };
-        let mut read = Self { kind, number, ..Self::default() };
+        let mut parsed = Self { kind, number, ..Self::default() };
         if list.len().is_multiple_of(2) {
             return Err(failed("a name is missing"));
         }
-        for (at, token) in list.iter().enumerate() {
+        for (index, token) in list.iter().enumerate() {
             match token {
-                Token::Comma if at % 2 == 1 => {}
-                _ if at % 2 == 1 => return Err(failed("a comma is missing")),
-                Token::Star => read.everybody = true,
-                // PostgreSQL compares the name with `*` after it has taken the quotes off.
-                Token::Quoted(name) if name == "*" => read.everybody = true,
-                Token::Word(name) | Token::Quoted(name) => read.names.insert(MemberName::from(name.as_str())),
+                Token::Comma if index % 2 == 1 => {}
+                _ if index % 2 == 1 => return Err(failed("a comma is missing")),
+                Token::Star => parsed.everybody = true,
+                // PostgreSQL compares the name with `*` after it has removed the quotes.
+                Token::Quoted(name) if name == "*" => parsed.everybody = true,
+                Token::Word(name) | Token::Quoted(name) => parsed.names.insert(MemberName::from(name.as_str())),
                 _ => return Err(failed("a name is missing")),
             }
         }
-        Ok(read)
+        Ok(parsed)
     }
 
-    /// The names that can be relied on. Empty if `*` is listed, because any standby may then acknowledge.
+    /// Returns the standbys that commits are known to wait for. Empty if `*` is listed, because any standby may then acknowledge.
     pub fn named(&self) -> Names {
         if self.everybody { Names::default() } else { self.names.without(PLACEHOLDER) }
     }
 
-    /// How many of [`Self::named`] a commit waits for.
+    /// Returns how many of [`Self::named`] a commit waits for.
     pub fn number_of_named(&self) -> usize {
         self.number.min(self.named().len())
     }
@@ -262,24 +262,24 @@ impl StandbyNames {
 /// The wildcard that matches any standby.
 pub const EVERYBODY: &str = "*";
 
-/// What strict mode waits for while there is no standby. Unlike `*`, no WAL receiver has this name by accident.
+/// The name that strict mode waits for while there is no standby. Unlike `*`, it matches no WAL receiver by accident.
 pub(crate) const PLACEHOLDER: &str = "__patroni_strict_sync_replica_placeholder__";
 
-/// A name as it is written: quoted if it would be read as something else.
-fn written(name: &str) -> String {
-    let mut letters = name.chars();
-    let plain = letters.next().is_some_and(|first| first.is_ascii_alphabetic() || first == '_')
-        && letters.all(|letter| letter.is_ascii_alphanumeric() || letter == '_' || letter == '$')
+/// Returns `name`, quoted if PostgreSQL would otherwise parse it differently.
+fn quote_if_needed(name: &str) -> String {
+    let mut characters = name.chars();
+    let plain = characters.next().is_some_and(|first| first.is_ascii_alphabetic() || first == '_')
+        && characters.all(|character| character.is_ascii_alphanumeric() || character == '_' || character == '$')
         && !["first", "any"].iter().any(|word| name.eq_ignore_ascii_case(word));
     if plain { name.to_owned() } else { format!("\"{}\"", name.replace('"', "\"\"")) }
 }
 
 fn list(names: &Names) -> String {
-    let names: Vec<String> = names.sorted().iter().map(|name| written(name.as_str())).collect();
+    let names: Vec<String> = names.sorted().iter().map(|name| quote_if_needed(name.as_str())).collect();
     names.join(",")
 }
 
-/// The text that makes commits wait for all of `names`.
+/// Returns the value that makes commits wait for all of `names`.
 pub fn all_of(names: &Names) -> String {
     match names.len() {
         0 | 1 => list(names),
@@ -287,7 +287,7 @@ pub fn all_of(names: &Names) -> String {
     }
 }
 
-/// The value that makes commits wait for any `number` of `names`, or for a placeholder if `names` is empty.
+/// Returns the value that makes commits wait for any `number` of `names`, or for a placeholder if `names` is empty.
 pub fn any_of(number: usize, names: &Names) -> String {
     match (number, names.is_empty()) {
         (0, _) => String::new(),
@@ -301,14 +301,14 @@ mod tests {
     use super::*;
     use crate::decide::sync::testing::names;
 
-    fn read(text: &str) -> Option<(Kind, usize, String, bool)> {
-        let read = StandbyNames::parse(text).ok()?;
-        Some((read.kind, read.number, read.names.to_string(), read.everybody))
+    fn parse_fields(text: &str) -> Option<(Kind, usize, String, bool)> {
+        let parsed = StandbyNames::parse(text).ok()?;
+        Some((parsed.kind, parsed.number, parsed.names.to_string(), parsed.everybody))
     }
 
     /// Must hold: P17-7
     #[test]
-    fn every_form_of_the_text_is_read() {
+    fn every_syntax_form_is_parsed_or_rejected() {
         let cases = [
             ("", Some((Kind::Off, 0, "", false))),
             ("  \t", Some((Kind::Off, 0, "", false))),
@@ -339,20 +339,20 @@ mod tests {
         ];
         for (text, expected) in cases {
             let expected = expected.map(|(kind, number, names, everybody)| (kind, number, names.to_owned(), everybody));
-            assert_eq!(read(text), expected, "{text}");
+            assert_eq!(parse_fields(text), expected, "{text}");
         }
     }
 
     /// Must hold: P17-7
     #[test]
-    fn what_cannot_be_read_is_named() {
-        let error = StandbyNames::parse("a,").expect_err("it ends with a comma");
+    fn parse_error_quotes_invalid_value() {
+        let error = StandbyNames::parse("a,").expect_err("the value ends with a comma");
         assert!(error.to_string().starts_with("Unparsable synchronous_standby_names value 'a,': "), "{error}");
     }
 
     /// Must hold: P17-1, P17-2
     #[test]
-    fn every_situation_has_its_text() {
+    fn all_of_and_any_of_format_expected_values() {
         let cases = [
             (all_of(&names("")), ""),
             (all_of(&names("a")), "a"),
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn names_compare_without_regard_to_case_and_keep_their_spelling() {
+    fn names_ignore_case_and_keep_spelling() {
         let mut set = names("Alpha beta");
         set.insert(MemberName::from("ALPHA"));
         assert_eq!((set.len(), set.to_string().as_str()), (2, "Alpha, beta"));
@@ -383,12 +383,12 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn what_is_written_is_read_again(list in proptest::collection::btree_set("[ -~äß]{1,8}", 0..5), number in 0_usize..4) {
+        fn formatted_value_round_trips(list in proptest::collection::btree_set("[ -~äß]{1,8}", 0..5), number in 0_usize..4) {
             let set: Names = list.iter().filter(|name| *name != "*").map(|name| MemberName::from(name.as_str())).collect();
-            let all = StandbyNames::parse(&all_of(&set)).expect("ours");
+            let all = StandbyNames::parse(&all_of(&set)).expect("a valid value");
             proptest::prop_assert_eq!(&all.names, &set);
             proptest::prop_assert_eq!(all.number, set.len());
-            let any = StandbyNames::parse(&any_of(number, &set)).expect("ours");
+            let any = StandbyNames::parse(&any_of(number, &set)).expect("a valid value");
             if number > 0 {
                 proptest::prop_assert_eq!((any.kind, any.number, &any.named(), any.everybody), (Kind::Quorum, number, &set, false));
             } else {
@@ -397,7 +397,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_makes_the_reader_fail_badly(text in "[ -~\"(),*äß]{0,40}") {
+        fn parser_never_panics(text in "[ -~\"(),*äß]{0,40}") {
             let _ = StandbyNames::parse(&text);
         }
     }

@@ -2,12 +2,12 @@
 
 use dcs_core::model::Lsn;
 
-/// Which position of a standby counts for a commit (`synchronous_commit`).
+/// The standby position that a commit waits for (`synchronous_commit`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CommitLevel {
     /// `remote_write`: written, not necessarily flushed.
     Write,
-    /// `on`, and everything that does not wait for standbys at all.
+    /// `on`, and every value that does not wait for standbys.
     #[default]
     Flush,
     /// `remote_apply`: replayed.
@@ -15,7 +15,7 @@ pub enum CommitLevel {
 }
 
 impl CommitLevel {
-    /// The level that a value of `synchronous_commit` means.
+    /// Returns the level for a value of `synchronous_commit`.
     pub fn of_setting(value: &str) -> Self {
         match value {
             "remote_write" => Self::Write,
@@ -41,8 +41,8 @@ pub enum SyncWord {
 
 impl SyncWord {
     /// Parses `sync_state`. An unknown value counts as `async`.
-    pub fn of_column(word: &str) -> Self {
-        match word {
+    pub fn of_column(value: &str) -> Self {
+        match value {
             "sync" => Self::Sync,
             "quorum" => Self::Quorum,
             "potential" => Self::Potential,
@@ -54,20 +54,20 @@ impl SyncWord {
 /// A standby that streams from this server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Walsender {
-    /// Its name: the member's, if it is one of ours.
+    /// The standby's `application_name`. For a member, this is the member name.
     pub application_name: String,
-    /// Its `sync_state`.
+    /// The standby's `sync_state`.
     pub sync: SyncWord,
-    /// What it has written; nothing before its first report.
+    /// The position that the standby has written. `None` before its first report.
     pub written: Option<Lsn>,
-    /// What it has flushed.
+    /// The position that the standby has flushed.
     pub flushed: Option<Lsn>,
-    /// What it has replayed.
+    /// The position that the standby has replayed.
     pub replayed: Option<Lsn>,
 }
 
 impl Walsender {
-    /// The position that counts for commits at `level`.
+    /// Returns the position that commits wait for at `level`.
     pub fn position(&self, level: CommitLevel) -> Option<Lsn> {
         match level {
             CommitLevel::Write => self.written,
@@ -80,7 +80,7 @@ impl Walsender {
 /// The synchronous replication state of a primary, read by one statement.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SyncSample {
-    /// The commit level of sessions that set none of their own.
+    /// The commit level of sessions that do not set their own.
     pub level: CommitLevel,
     /// `synchronous_standby_names`, as the server shows it.
     pub names: String,
@@ -95,7 +95,7 @@ pub struct SyncSample {
 }
 
 impl SyncSample {
-    /// The WAL sender called `name`, ignoring case. An old connection may linger beside a new one, so this picks the highest
+    /// Returns the WAL sender called `name`, ignoring case. An old connection may linger beside a new one, so this picks the highest
     /// `sync_state` and position.
     pub fn walsender(&self, name: &str) -> Option<&Walsender> {
         self.walsenders

@@ -15,12 +15,12 @@ pub(crate) const ARCHIVE_SLOT: &str = "quorate_archive";
 /// The slot that PostgreSQL 19 maintains for subscriptions with `retain_dead_tuples`. No session can drop or advance it.
 pub(crate) const CONFLICT_SLOT: &str = "pg_conflict_detection";
 
-/// Whether `name` is that of a WAL segment.
+/// Whether `name` is the file name of a WAL segment.
 pub(crate) fn is_segment(name: &str) -> bool {
     name.len() == 24 && name.bytes().all(|byte| byte.is_ascii_digit() || (b'A'..=b'F').contains(&byte))
 }
 
-/// How far the cluster's WAL is archived.
+/// The progress of archiving the cluster's WAL.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ArchiveProgress {
@@ -28,9 +28,9 @@ pub struct ArchiveProgress {
     pub next: Lsn,
     /// WAL before `next` that the archive lacks, and that no later backup makes unnecessary.
     pub gap: Option<Range<Lsn>>,
-    /// This node has written all WAL from this timeline on. `None` on a node that follows another.
+    /// The first timeline from which this node has written all WAL itself. `None` on a node that follows another.
     pub own_since: Option<Timeline>,
-    /// Whether this node has dealt with the WAL from before `own_since`.
+    /// Whether this node has finished handling the WAL from before `own_since`.
     pub handed_over: bool,
 }
 
@@ -44,7 +44,7 @@ pub struct ArchiveWork {
     pub flushed: Option<Lsn>,
     /// The progress as last reported by this node or by its leader.
     pub known: Option<ArchiveProgress>,
-    /// Whether a failover has promoted this node. Without a known progress, the work then looks for the end of the archive.
+    /// Whether a failover has promoted this node. If the progress is unknown, the work then searches for the end of the archive.
     pub after_failover: bool,
     /// Whether a known backlog may be archived. Otherwise the work only reports it.
     pub may_archive: bool,
@@ -56,9 +56,9 @@ pub struct ArchiveWork {
 pub struct ArchiveReport {
     /// The new progress, on a primary.
     pub progress: Option<ArchiveProgress>,
-    /// The number of files that wait for the agent.
+    /// The number of files that the agent still has to archive.
     pub pending: usize,
-    /// `max_replication_slots`, less the slots that the agent does not see.
+    /// `max_replication_slots`, minus the slots that the agent does not see.
     pub slot_capacity: usize,
 }
 
@@ -68,7 +68,7 @@ pub struct ArchiveReport {
 pub struct MissingSegment {
     /// The file's name.
     pub name: String,
-    /// Whether `restore_command` finds no later file either, so that the archive may only be down.
+    /// Whether `restore_command` finds no later file either, so that the archive may merely be unavailable.
     pub archive_is_silent: bool,
 }
 
@@ -76,7 +76,7 @@ pub struct MissingSegment {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum SlotCondition {
-    /// It can.
+    /// The slot can deliver every change.
     Usable,
     /// A standby has not yet verified that the primary keeps the catalog rows that the slot needs.
     Unproven,
@@ -91,7 +91,7 @@ pub enum SlotCondition {
 impl SlotCondition {
     pub(crate) const ALL: [Self; 5] = [Self::Usable, Self::Unproven, Self::MissingWal, Self::Missing, Self::Lost];
 
-    /// The word in the member key.
+    /// Returns the value that is published in the member key.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Usable => "usable",
@@ -102,7 +102,7 @@ impl SlotCondition {
         }
     }
 
-    /// A predicate for a sentence about the slot.
+    /// Returns a phrase that follows the slot's name in a message.
     pub const fn description(self) -> &'static str {
         match self {
             Self::Usable => "is usable",
@@ -119,7 +119,7 @@ impl SlotCondition {
     }
 }
 
-/// What keeps this node's WAL from reaching the archive, the node itself or a logical consumer.
+/// The problems that keep WAL from reaching the archive, this node or a logical consumer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WalStatus {
@@ -129,7 +129,7 @@ pub struct WalStatus {
     pub archive_gap: Option<Range<Lsn>>,
     /// On a primary: the number of files from before its promotion that are not archived yet.
     pub archive_pending: usize,
-    /// Whether an attempt to archive them has failed.
+    /// Whether an attempt to archive the pending files has failed.
     pub archive_failing: bool,
     /// On a standby: the segment that it needs next, which neither its upstream nor the archive has.
     pub missing_wal: Option<String>,

@@ -1,4 +1,4 @@
-//! Reads a time that ends with the name or the abbreviation of a time zone, and shows how it was understood.
+//! Parses a time that ends with the name or abbreviation of a time zone, and formats the result so that the user can verify it.
 
 use std::collections::BTreeSet;
 
@@ -8,10 +8,10 @@ use jiff::civil::DateTime;
 use jiff::tz::{self, AmbiguousOffset, Offset, TimeZone};
 use jiff::{SignedDuration, Timestamp};
 
-/// People write `PST` in summer too, so an abbreviation has every meaning that it has within this span of the time.
-const ALL_SEASONS: SignedDuration = SignedDuration::from_hours(366 * 24);
+/// Users write `PST` in summer too, so an abbreviation stands for every offset that it has within this span around the time.
+const ABBREVIATION_WINDOW: SignedDuration = SignedDuration::from_hours(366 * 24);
 
-/// A local time, and the word that names its zone.
+/// A local time with the name or abbreviation of its zone.
 #[derive(Clone, Debug)]
 pub struct ZonedTime {
     local: DateTime,
@@ -19,7 +19,7 @@ pub struct ZonedTime {
 }
 
 impl ZonedTime {
-    /// `None` if `text` has another form, such as one with an offset.
+    /// Parses `text`. Returns `None` if it has another form, such as one with an offset.
     pub fn parse(text: &str) -> Option<Self> {
         if parse_schedule(text) != Err(ScheduleError::NotParsable) {
             return None;
@@ -29,40 +29,40 @@ impl ZonedTime {
         Some(Self { local, zone: zone.to_owned() })
     }
 
-    /// The time with its offset. `log_timezone` is PostgreSQL's parameter, which decides an abbreviation that it uses at that time.
-    /// Reads the system's time zone database.
+    /// Returns the time with its offset. `log_timezone` is PostgreSQL's parameter: if that zone uses the abbreviation at that time, it
+    /// determines the offset. Reads the system's time zone database.
     ///
     /// # Errors
     ///
-    /// The message for a zone that is unknown or has several meanings. It asks for an offset.
+    /// The message for a zone that is unknown or ambiguous. It asks for an offset.
     pub fn resolve(&self, log_timezone: Option<&str>) -> Result<ScheduledTime, String> {
         let offset = match log_timezone.and_then(|name| self.offset_in(name)) {
             Some(offset) => offset,
-            None => self.only_meaning(log_timezone)?,
+            None => self.unambiguous_offset(log_timezone)?,
         };
         offset.to_timestamp(self.local).map(|instant| ScheduledTime::new(instant, offset)).map_err(|error| error.to_string())
     }
 
-    fn only_meaning(&self, log_timezone: Option<&str>) -> Result<Offset, String> {
+    fn unambiguous_offset(&self, log_timezone: Option<&str>) -> Result<Offset, String> {
         let Self { local, zone } = self;
         // `CET` is also the name of a zone with daylight saving time. PostgreSQL means the abbreviation.
-        let abbreviated = if zone.contains('/') { Vec::new() } else { Vec::from_iter(self.meanings_as_abbreviation()) };
+        let abbreviated = if zone.contains('/') { Vec::new() } else { Vec::from_iter(self.offsets_of_abbreviation()) };
         let unused = log_timezone.filter(|_| !abbreviated.is_empty()).map(|name| format!(", and `log_timezone` ({name}) does not use it"));
-        let meanings = match tz::db().get(zone) {
+        let offsets = match tz::db().get(zone) {
             Ok(named) if abbreviated.is_empty() => offsets_at(&named, *local),
             _ => abbreviated,
         };
-        match meanings[..] {
+        match offsets[..] {
             [] => Err(format!("`{zone}` is not a time zone at that time; give an offset such as `+01`, or a zone such as `Europe/Berlin`")),
             [offset] => Ok(offset),
             _ => {
-                let choices = Vec::from_iter(meanings.iter().map(|offset| format!("`{}{offset}`", local.strftime("%Y-%m-%d %H:%M:%S%.f"))));
+                let choices = Vec::from_iter(offsets.iter().map(|offset| format!("`{}{offset}`", local.strftime("%Y-%m-%d %H:%M:%S%.f"))));
                 Err(format!("`{zone}` is ambiguous at that time{}; give an offset: {}", unused.unwrap_or_default(), choices.join(" or ")))
             }
         }
     }
 
-    /// The offset of the zone `name`, if it has this abbreviation at this time.
+    /// Returns the offset of the zone `name`, if that zone uses this abbreviation at this time.
     fn offset_in(&self, name: &str) -> Option<Offset> {
         let zone = tz::db().get(name).or_else(|_| TimeZone::posix(name)).ok()?;
         let has_abbreviation = |offset: &Offset| {
@@ -75,11 +75,11 @@ impl ZonedTime {
         }
     }
 
-    fn meanings_as_abbreviation(&self) -> BTreeSet<Offset> {
+    fn offsets_of_abbreviation(&self) -> BTreeSet<Offset> {
         let mut found = BTreeSet::new();
         let Ok(middle) = Offset::UTC.to_timestamp(self.local) else { return found };
-        let start = middle.checked_sub(ALL_SEASONS).unwrap_or(Timestamp::MIN);
-        let end = middle.checked_add(ALL_SEASONS).unwrap_or(Timestamp::MAX);
+        let start = middle.checked_sub(ABBREVIATION_WINDOW).unwrap_or(Timestamp::MIN);
+        let end = middle.checked_add(ABBREVIATION_WINDOW).unwrap_or(Timestamp::MAX);
         for name in tz::db().available() {
             let Ok(zone) = tz::db().get(name.as_str()) else { continue };
             let changes = zone.following(start).map(|change| change.timestamp()).take_while(|at| *at <= end);
@@ -93,7 +93,7 @@ impl ZonedTime {
     }
 }
 
-/// When the clocks change, a local time occurs twice or not at all.
+/// Returns the offsets that `local` can have in `zone`. When the clocks change, a local time occurs twice or not at all.
 fn offsets_at(zone: &TimeZone, local: DateTime) -> Vec<Offset> {
     match zone.to_ambiguous_timestamp(local).offset() {
         AmbiguousOffset::Unambiguous { offset } => vec![offset],
@@ -102,7 +102,7 @@ fn offsets_at(zone: &TimeZone, local: DateTime) -> Vec<Offset> {
     }
 }
 
-/// `time` in UTC and relative to `now`, as in `2026-07-03 22:30:00 UTC, 3 h 12 min ago`.
+/// Formats `time` in UTC and relative to `now`, as in `2026-07-03 22:30:00 UTC, 3 h 12 min ago`.
 pub fn in_utc_with_age(time: Timestamp, now: Timestamp) -> String {
     const MINUTE: u64 = 60;
     const HOUR: u64 = 60 * MINUTE;
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn an_abbreviation_needs_one_meaning_or_the_log_timezone() {
+    fn abbreviation_resolves_if_unique_or_used_by_log_timezone() {
         for (text, log_timezone, utc) in [
             ("2026-07-03 14:30 PDT", None, "21:30"),
             ("2026-01-03 14:30 PDT", None, "21:30"),
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn any_other_abbreviation_is_refused_with_offsets_that_can_be_pasted() {
+    fn ambiguous_zone_is_rejected_with_suggested_offsets() {
         for (text, log_timezone, offered) in [
             ("2026-07-03 14:30 PST", None, "2026-07-03 14:30:00-08"),
             ("2026-01-03 14:30 PST", Some("UTC"), "2026-01-03 14:30:00-08"),
@@ -160,13 +160,14 @@ mod tests {
             assert!(error.contains("give an offset") && error.contains(&format!("`{offered}`")), "{error}");
             assert!(parse_schedule(offered).is_ok());
         }
-        // No guess is offered, because it would be pasted.
+        // An unknown zone gets no suggestion, because the user would paste a wrong guess.
         let unknown = resolve("2026-07-03 14:30 UTC+1", None).unwrap_err();
         assert!(unknown.contains("give an offset") && !unknown.contains("14:30"), "{unknown}");
     }
 
+    /// `parse_schedule` handles offsets, `UTC` and local times.
     #[test]
-    fn offsets_and_local_times_are_left_to_the_other_parser() {
+    fn time_without_zone_name_is_not_parsed() {
         for text in [
             "2026-07-03 14:30 UTC",
             "2026-07-03 14:30 -08",
@@ -181,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn the_age_has_two_units_and_a_direction() {
+    fn age_is_formatted_with_two_units_and_direction() {
         let now: Timestamp = "2026-07-03T22:30:00Z".parse().unwrap();
         for (time, shown) in [
             ("2026-07-03T22:29:58.5Z", "2026-07-03 22:29:58.5 UTC, 1 s ago"),

@@ -15,7 +15,7 @@ use crate::decide::sync::electorate::Electorate;
 use crate::types::observation::Monitor;
 
 /// How long an asynchronous election waits for a last leader that has more WAL.
-const LAST_LEADER: Duration = Duration::from_secs(10);
+const LAST_LEADER_WAIT: Duration = Duration::from_secs(10);
 
 /// Records when this standby's position last changed.
 pub(crate) fn note_advance(c: &mut Cycle<'_>) {
@@ -26,7 +26,7 @@ pub(crate) fn note_advance(c: &mut Cycle<'_>) {
     };
 }
 
-/// Why this standby stays out of the election for now. `is_requested`: an operator wants another leader.
+/// Returns the reasons why this standby delays its candidacy. `is_requested` is set if an operator has requested another leader.
 pub(super) fn delays(c: &Cycle<'_>, is_requested: bool) -> Vec<Reason> {
     let mut delays = Vec::new();
     // Nodes on shared storage recover together, and one with more WAL may still report its failure.
@@ -53,19 +53,19 @@ pub(super) fn delays(c: &Cycle<'_>, is_requested: bool) -> Vec<Reason> {
     delays
 }
 
-/// In asynchronous mode, the last leader may have the only copy of its last commits. If this node provably lacks some, that leader gets a
-/// moment to come up as a standby. A leader whose host has failed has no member key, or one that shows it running.
+/// In asynchronous mode, the last leader may have the only copy of its last commits. If this node provably lacks some, it waits briefly for
+/// that leader to start as a standby. It does not wait for a failed host, whose member key is missing or still shows a running server.
 fn awaits_last_leader(c: &Cycle<'_>) -> bool {
-    if c.free_for() >= LAST_LEADER.min(c.cfg.ttl) || Electorate::of(&c.view, c.cfg).is_some() || c.cfg.standby_cluster.is_some() {
+    if c.free_for() >= LAST_LEADER_WAIT.min(c.cfg.ttl) || Electorate::of(&c.view, c.cfg).is_some() || c.cfg.standby_cluster.is_some() {
         return false;
     }
     if c.obs.server.monitor.lsn().is_none_or(|own| own >= c.view.status.last_lsn) {
         return false;
     }
-    c.view.members.iter().any(|member| member.name != *c.me() && has_led_last(c, member) && may_be_returning(member))
+    c.view.members.iter().any(|member| member.name != *c.me() && was_last_leader(c, member) && may_be_returning(member))
 }
 
-fn has_led_last(c: &Cycle<'_>, member: &Member) -> bool {
+fn was_last_leader(c: &Cycle<'_>, member: &Member) -> bool {
     matches!(member.record.role(), Some(Role::Primary | Role::Demoted)) || history::last_timeline_of(c, &member.name).is_some()
 }
 
@@ -74,7 +74,7 @@ fn may_be_returning(member: &Member) -> bool {
     !member.record.tags.nofailover() && states.iter().any(|state| member.record.state.as_deref() == Some(state.as_str()))
 }
 
-/// `primary_race_backoff`: a primary that has lost only the store gets one `loop_wait`, and longer while it still sends WAL.
+/// Applies `primary_race_backoff`: a primary that has lost only the store gets one `loop_wait`, and longer while it still sends WAL.
 fn awaits_primary(c: &Cycle<'_>) -> bool {
     if c.cfg.standby_cluster.is_some() || c.free_for() >= c.cfg.primary_race_backoff() {
         return false;

@@ -1,4 +1,4 @@
-//! Where a standby gets WAL while it cannot take the free lock.
+//! Chooses the upstream of a standby that cannot take the free lock.
 
 use super::elect::Verdict;
 use super::facts::{Election, Node};
@@ -28,7 +28,7 @@ fn may_choose_upstream(c: &Cycle<'_>) -> bool {
     !c.paused() && c.cfg.standby_cluster.is_none() && !c.obs.tags.nostream() && !super::rollback::is_suspected(c)
 }
 
-/// The server of `source`, if this node may stream from it.
+/// Returns `source` as an upstream, if this node may stream from it.
 pub(super) fn upstream_of(c: &Cycle<'_>, source: &Node, me: &Node) -> Option<Upstream> {
     if !may_choose_upstream(c) || shared_timeline::is_in_doubt(c, &source.name, me.timeline) {
         return None;
@@ -46,7 +46,7 @@ fn may_last_leader_commit(c: &Cycle<'_>, election: &Election<'_>, why: Reason) -
     election.delays.contains(&why) && matches!(&c.obs.server.monitor, Monitor::Standby(standby) if standby.is_streaming())
 }
 
-/// The most advanced standby, if it will not take the lock. With its WAL, `me` can win without a loss.
+/// Returns the most advanced standby, if that standby will not take the lock. With its WAL, `me` can win without losing commits.
 fn wal_source<'e>(election: &'e Election<'_>, me: &Node) -> Option<&'e Node> {
     let best = election.nodes.iter().max_by_key(|node| election.rank(node))?;
     if best.position <= me.position || !best.shares_timeline_with(me) || best.has(Reason::Primary) {

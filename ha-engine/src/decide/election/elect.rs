@@ -1,11 +1,11 @@
-//! The election. It asks four questions about a node:
+//! The election rules. They check four things about a node:
 //!
 //! 1. Can another node still write?
 //! 2. Does this node have the required history?
 //! 3. Can it serve?
 //! 4. Is another node preferred?
 //!
-//! The answers that concern the node alone come first, because no node may defer to one that they bar.
+//! The checks that depend on the node alone run first, because no node may defer to a node that they bar.
 
 use dcs_core::model::MemberName;
 
@@ -16,19 +16,19 @@ use super::policy::Policy;
 use crate::decide::peers::is_listed_as_primary;
 use crate::decide::state::reason::Reason;
 
-/// What a node does about a free lock. If several nodes take it, the store decides.
+/// A node's decision about a free lock. If several nodes try to take it, the store decides the winner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Take,
-    /// It leaves the lock to this member, which is not barred.
+    /// The node leaves the lock to this member, which is not barred.
     Defer(Reason, MemberName),
-    /// It waits for time to pass, or for this member.
+    /// The node waits for a delay to end, or for this member.
     Wait(Reason, Option<MemberName>),
     Barred(Reason),
 }
 
 impl Verdict {
-    /// Why the node does not take the lock, and the member concerned.
+    /// Returns the reason why the node does not take the lock, and the member involved.
     pub(crate) fn refusal(&self) -> Option<(Reason, Option<&MemberName>)> {
         match self {
             Self::Take => None,
@@ -39,11 +39,11 @@ impl Verdict {
     }
 }
 
-/// Whether the second node keeps the first from taking the lock.
+/// A rule that returns whether the second node prevents the first from taking the lock.
 type Obstacle<'a> = fn(&Election<'a>, &Node, &Node) -> bool;
 
 impl<'a> Election<'a> {
-    /// The verdict on `node`, given the other nodes.
+    /// Returns the verdict for `node`, given the other nodes.
     pub(crate) fn elect(&self, node: &Node) -> Verdict {
         if let Some(why) = self.bar(node) {
             return Verdict::Barred(why);
@@ -75,7 +75,7 @@ impl<'a> Election<'a> {
         Verdict::Take
     }
 
-    /// The first of `rules` that is not waived and that another member meets.
+    /// Returns the reason of the first of `rules` that is not waived and that matches another member, together with that member.
     fn first_obstacle(&self, node: &Node, rules: &[(Reason, Obstacle<'a>)]) -> Option<(Reason, &Node)> {
         for &(why, rule) in rules {
             if self.waives(node, why) {
@@ -102,8 +102,8 @@ impl<'a> Election<'a> {
         other.has(Reason::Primary)
     }
 
-    /// Whether only the lock of the last leader may have been deleted. A voter that misses this election could continue to acknowledge
-    /// that leader's commits.
+    /// Whether `other` is the last leader and may still hold its lease, because only its lock was deleted. A voter that misses this
+    /// election could continue to acknowledge that leader's commits.
     fn may_have_lease(&self, _: &Node, other: &Node) -> bool {
         if !self.counts_votes() || !self.is_recent {
             return false;
@@ -120,7 +120,7 @@ impl<'a> Election<'a> {
 
     // ---- does this node have the required history? -------------------------------------------------------------------
 
-    /// A member that may have commits which `node` lacks, although `node` does not defer to it.
+    /// Returns a member that may have commits which `node` lacks, although `node` does not defer to it.
     fn possible_holder_of_commits(&self, node: &Node) -> Option<(Reason, &Node)> {
         if self.after_rollback
             && let Some((why, other)) = self.ahead_of(node)
@@ -128,7 +128,7 @@ impl<'a> Election<'a> {
         {
             return Some((why, other));
         }
-        // Without the store's keys, every position must be known, including that of `node`.
+        // After a rollback the store's keys are unreliable, so every position must be known, including that of `node`.
         if self.policy(node) == Policy::Rollback
             && !self.waives(node, Reason::RollbackSilent)
             && let Some(silent) = self.nodes.iter().find(|other| other.position.is_zero())
@@ -161,7 +161,7 @@ impl<'a> Election<'a> {
     fn is_worth_waiting_for(&self, other: &Node) -> bool {
         let is_synchronous = self.electorate.is_some();
         let bar = self.bar(other);
-        // The last leader lags while it replays its own WAL. Lag does not prove that a listed node has no acknowledged commit.
+        // The last leader lags while it replays its own WAL. A listed node that lags may still hold an acknowledged commit.
         if bar == Some(Reason::Lag) {
             let may_wait = self.is_recent || is_synchronous;
             return may_wait && self.competes(other);
@@ -169,7 +169,7 @@ impl<'a> Election<'a> {
         if !is_synchronous || !self.is_recent {
             return false;
         }
-        // It may be about to report a store rollback.
+        // `other` may be about to report a store rollback.
         !self.is_listed(other) || bar == Some(Reason::NoFailover)
     }
 
@@ -186,7 +186,7 @@ impl<'a> Election<'a> {
         self.awaits_positions && self.bar(other) == Some(Reason::NoPosition)
     }
 
-    /// A fork that has just started reports its branch point after its next cycle with the store. It may then turn out to be ahead.
+    /// A fork that has just started reports its branch point only after its next cycle with the store, and may then turn out to be ahead.
     fn has_yet_to_find_branch_point(&self, node: &Node, other: &Node) -> bool {
         if self.electorate.is_some() || other.counted().is_some() {
             return false;
@@ -198,7 +198,7 @@ impl<'a> Election<'a> {
         waits && node.counted().is_some_and(|own| own < other.position) && self.is_rival(other)
     }
 
-    /// Any member that is a primary or has WAL which `node` lacks, whether or not it may lead.
+    /// Returns a member that is a primary or has WAL which `node` lacks, even if that member is not eligible.
     pub(crate) fn ahead_of(&self, node: &Node) -> Option<(Reason, &Node)> {
         let other = self.find(node, Self::is_primary_or_ahead)?;
         if other.has(Reason::Primary) {
@@ -225,7 +225,7 @@ impl<'a> Election<'a> {
         *leader != node.name && self.view.member(leader).is_some()
     }
 
-    /// Why `node` gives a failed member with more WAL time to recover, if it still does.
+    /// Returns the reason why `node` still waits for a failed member with more WAL to recover, if it does.
     fn reason_to_await_recovery(&self, node: &Node) -> Option<Reason> {
         // A fork would discard every commit since its branch point, so it waits one `ttl`.
         if node.is_forked() {
@@ -242,7 +242,7 @@ impl<'a> Election<'a> {
 
     // ---- is another node preferred? ----------------------------------------------------------------------------------
 
-    /// The member to which `node` leaves the lock.
+    /// Returns the member to which `node` defers, with the reason.
     fn preferred_member(&self, node: &Node) -> Option<(Reason, &Node)> {
         self.first_obstacle(
             node,
@@ -283,14 +283,14 @@ impl<'a> Election<'a> {
         self.view.member(&node.name).is_some() && !self.is_cut_off(node)
     }
 
-    /// A member that may lead and has more of the leader's WAL than `node`.
+    /// Returns an eligible member that has more of the leader's WAL than `node`.
     pub(crate) fn rival_ahead_of(&self, node: &Node) -> Option<&Node> {
         self.find(node, Self::is_rival_with_more_wal)
     }
 
     fn is_rival_with_more_wal(&self, node: &Node, other: &Node) -> bool {
-        // The leader in `/sync` has every commit, and without a quorum so has each listed standby. WAL that only the other node has on their
-        // timeline was never acknowledged.
+        // The leader in `/sync` has every commit, and so has each listed standby if the quorum is zero. WAL that only `other` has on their
+        // common timeline was never acknowledged.
         let needs_no_vote = self.electorate.is_some() && (self.quorum() == 0 || self.wrote_sync(node));
         let has_every_commit = needs_no_vote && self.is_listed(node) && node.shares_timeline_with(other);
         if has_every_commit && self.is_cut_off(other) && !self.awaits_catch_up {
@@ -303,7 +303,7 @@ impl<'a> Election<'a> {
         self.is_cut_off(other) && self.is_rival_with_more_wal(node, other)
     }
 
-    /// Whether `node` cannot take the lock, although the store works.
+    /// Whether `node` cannot reach the store, and so cannot take the lock, although the store is available.
     fn is_cut_off(&self, node: &Node) -> bool {
         node.lacks_store && !self.awaits_reconnections
     }
@@ -334,7 +334,7 @@ impl<'a> Election<'a> {
         if self.is_named(node) {
             return false;
         }
-        // No preference returns the lock to the member that has just given it up.
+        // Site and priority preferences never return the lock to the member that has just released it.
         let has_led = self.former_leader.as_ref() == Some(&other.name) || self.steps_down(other);
         if has_led || other.priority <= 0 {
             return false;
@@ -346,7 +346,7 @@ impl<'a> Election<'a> {
         self.competes(node) && self.bar(node).is_none()
     }
 
-    /// Whether others give way to the WAL of `node`.
+    /// Whether other nodes defer to `node` if it has more WAL.
     fn competes(&self, node: &Node) -> bool {
         // The extra WAL of the leader in `/sync` was never acknowledged.
         if !self.is_listed(node) || self.wrote_sync(node) {
@@ -355,7 +355,8 @@ impl<'a> Election<'a> {
         if !self.steps_down(node) {
             return true;
         }
-        // The leader of a switchover has one `ttl` to take the lock back, which a Patroni agent never does. It cannot while it lacks the store.
+        // The leader of a switchover has one `ttl` to take the lock back, which a Patroni agent never does. The limit does not apply while
+        // that leader cannot reach the store.
         let may_have_only_copy = self.electorate.is_none() && self.cfg.standby_cluster.is_none();
         may_have_only_copy && (self.is_recent || node.lacks_store)
     }

@@ -1,4 +1,4 @@
-//! What excludes a node from an election, whatever the other nodes report.
+//! The rules that exclude a node from an election, regardless of what the other nodes report.
 
 use std::cmp::Ordering;
 
@@ -12,17 +12,17 @@ use crate::decide::state::rollback::cluster_timeline;
 use crate::settings::SyncMode;
 
 impl Election<'_> {
-    /// The first objection to `node` that its policy does not waive.
+    /// Returns the reason why `node` is ineligible: the first objection that its policy does not waive.
     pub(crate) fn bar(&self, node: &Node) -> Option<Reason> {
         let mut objections = node.objections.clone();
-        objections.extend(self.objection_of_maintenance(node));
+        objections.extend(self.maintenance_objection(node));
         if self.cfg.synchronous_mode != SyncMode::Off && self.view.sync.damaged {
             objections.push(Reason::SyncDamaged);
         }
         if self.is_outside_failsafe(node) {
             objections.push(Reason::NotInFailsafe);
         }
-        objections.extend(self.objection_of_sync_key(node));
+        objections.extend(self.sync_key_objection(node));
         let needs_final_wal = self.is_handover && !self.steps_down(node);
         if needs_final_wal && !self.has_final_wal(node) {
             objections.push(Reason::LacksFinalWal);
@@ -32,7 +32,7 @@ impl Election<'_> {
     }
 
     /// In maintenance mode, only a named candidate may take the lock.
-    fn objection_of_maintenance(&self, node: &Node) -> Option<Reason> {
+    fn maintenance_objection(&self, node: &Node) -> Option<Reason> {
         if !self.cfg.pause || self.is_named(node) {
             return None;
         }
@@ -43,7 +43,7 @@ impl Election<'_> {
         })
     }
 
-    fn objection_of_sync_key(&self, node: &Node) -> Option<Reason> {
+    fn sync_key_objection(&self, node: &Node) -> Option<Reason> {
         if self.is_listed(node) || self.may_win_by_votes(node) {
             return None;
         }
@@ -61,7 +61,7 @@ impl Election<'_> {
         node.timeline <= Some(published(self.view))
     }
 
-    /// What `maximum_lag_on_failover` and `check_timeline` hold against `node`.
+    /// Returns the objection to `node` that follows from `maximum_lag_on_failover` or `check_timeline`, if any.
     pub(crate) fn staleness(&self, node: &Node) -> Option<Reason> {
         if exceeds_lag(self.cfg, self.lag(node)) && !self.is_exempt_from_lag_limit(node) {
             return Some(Reason::Lag);
@@ -78,8 +78,8 @@ impl Election<'_> {
         None
     }
 
-    /// The default limit bounds the loss of commits. `/sync` and the votes admit only a node with every acknowledged commit, so the WAL that
-    /// it lacks was promised to no client.
+    /// The default lag limit exists to bound the loss of commits. `/sync` and the votes admit only a node with every acknowledged commit,
+    /// so the WAL that such a node lacks was never acknowledged to a client.
     fn is_exempt_from_lag_limit(&self, node: &Node) -> bool {
         if !node.lag_exempt || node.is_forked() {
             return false;
@@ -95,7 +95,7 @@ impl Election<'_> {
 
     /// Whether `node` has the last WAL of the leader of a switchover.
     fn has_final_wal(&self, node: &Node) -> bool {
-        // The remote cluster has it.
+        // In a standby cluster, the final WAL is available from the remote cluster.
         if self.cfg.standby_cluster.is_some() {
             return true;
         }
@@ -122,7 +122,7 @@ impl Election<'_> {
         }
     }
 
-    /// The leader of a switchover may have failed instead of handing over.
+    /// Whether the switchover was a clean handover to `node`. The leader may have failed instead of handing over.
     fn is_handed_over_to(&self, node: &Node) -> bool {
         if self.quorum() != 0 {
             return false;
@@ -141,7 +141,7 @@ impl Election<'_> {
         reasons.iter().copied().find(|why| !self.waives(node, *why))
     }
 
-    /// Whether a request lets `node` take the lock without a comparison.
+    /// Whether a request lets `node` take the lock without comparing its WAL position with the other nodes'.
     pub(crate) fn is_appointed(&self, node: &Node) -> bool {
         matches!(self.policy(node), Policy::Switchover | Policy::Manual)
     }

@@ -1,4 +1,4 @@
-//! The facts of one election.
+//! The inputs of one election.
 
 use dcs_core::model::{ClusterView, FailoverRequest, Lsn, MemberName, SystemId, Timeline};
 
@@ -17,22 +17,22 @@ pub(crate) fn exceeds_lag(cfg: &GlobalConfig, bytes: u64) -> bool {
     i64::try_from(bytes).unwrap_or(i64::MAX) > cfg.maximum_lag_on_failover
 }
 
-/// A member as an election sees it.
+/// A member's state in an election.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     pub(crate) name: MemberName,
-    /// Zero if it is unknown or withheld.
+    /// The WAL position. Zero if it is unknown or withheld.
     pub(crate) position: Lsn,
     pub(crate) timeline: Option<Timeline>,
     pub(crate) history: History,
-    /// How much its site is preferred.
+    /// The preference rank of the member's site. Higher is better.
     pub(crate) site: u8,
     pub(crate) priority: i64,
-    /// Whether it has no member key, or reports that it cannot reach the store.
+    /// Whether the member has no member key, or reports that it cannot reach the store.
     pub(crate) lacks_store: bool,
     pub(crate) lag_exempt: bool,
     pub(crate) withheld_settings: usize,
-    /// What its own answer and its member key hold against it.
+    /// The reasons for ineligibility that follow from the member's own response and its member key.
     pub(crate) objections: Vec<Reason>,
 }
 
@@ -51,7 +51,7 @@ impl Node {
         self.timeline.is_some() && self.timeline == other.timeline && is_within_history(self) && is_within_history(other)
     }
 
-    /// How much of the leader's WAL it has. `None` for a fork whose branch point is unknown.
+    /// Returns the position up to which the node has the leader's WAL. `None` for a fork whose branch point is unknown.
     pub(crate) fn counted(&self) -> Option<Lsn> {
         match self.history {
             History::Shared { upto } => Some(upto),
@@ -70,21 +70,21 @@ pub(crate) struct Election<'a> {
     pub(crate) system_id: Option<SystemId>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) lineage: Lineage,
-    /// The nodes that `/sync` allows to win. `None`: any node.
+    /// The nodes that `/sync` allows to win. `None` allows any node.
     pub(crate) electorate: Option<Electorate>,
     pub(crate) sites: SiteState,
-    /// Empty in an automatic failover.
+    /// The operator's request. Empty in an automatic failover.
     pub(crate) request: FailoverRequest,
     /// The last leader, whose priority is ignored.
     pub(crate) former_leader: Option<MemberName>,
-    /// Its last known position.
+    /// The last known WAL position of the last leader.
     pub(crate) last_lsn: Lsn,
     /// The timeline on which the leader of a switchover was last a primary.
     pub(crate) final_timeline: Option<Timeline>,
-    /// Whether that leader has stepped down and may still take the lock back.
+    /// Whether the leader of a switchover has stepped down and may still take the lock back.
     pub(crate) is_handover: bool,
-    /// Whether it has instead lost the lock without publishing its stop. Its last published position may then be outdated, and it may still run
-    /// in failsafe mode.
+    /// Whether the leader of a switchover has lost the lock without publishing its stop. Its last published position may then be outdated,
+    /// and it may still run in failsafe mode.
     pub(crate) leader_has_failed: bool,
     /// Whether the lock has been free for less than one `ttl`.
     pub(crate) is_recent: bool,
@@ -92,15 +92,16 @@ pub(crate) struct Election<'a> {
     pub(crate) is_first_round: bool,
     /// Whether a leader may be running in failsafe mode.
     pub(crate) failsafe: bool,
-    /// Whether the store was rolled back, so that a winner must be level with every member.
+    /// Whether the store was rolled back, so that a winner must have at least as much WAL as every member.
     pub(crate) after_rollback: bool,
     /// Whether standbys may still withhold their positions, because synchronous mode has just been turned off.
     pub(crate) awaits_positions: bool,
-    /// Whether members may lack the store only because an outage has just ended.
+    /// Whether a store outage has just ended, so that members may not have reconnected yet.
     pub(crate) awaits_reconnections: bool,
-    /// Whether a node still waits for a better outcome that no commit depends on. That ends soon, because the others may wait for it in turn.
+    /// Whether a node still waits for a better outcome that no commit depends on. This wait is short, because the other nodes may in turn
+    /// be waiting for this one.
     pub(crate) awaits_catch_up: bool,
-    /// Whether standbys can still fetch WAL from each other. A prediction takes the positions as they are.
+    /// Whether standbys can still fetch WAL from each other. A forecast treats the positions as fixed.
     pub(crate) positions_can_change: bool,
     /// Whether the node that hands over will vote for its successor.
     pub(crate) leader_votes: bool,
@@ -109,7 +110,7 @@ pub(crate) struct Election<'a> {
 }
 
 impl<'a> Election<'a> {
-    /// An automatic failover without nodes, as far as the store describes it.
+    /// Creates an automatic failover with no nodes, from the contents of the store.
     pub(crate) fn new(view: &'a ClusterView, cfg: &'a GlobalConfig, scope: &'a str) -> Self {
         Self {
             view,
@@ -148,7 +149,7 @@ impl<'a> Election<'a> {
         }
     }
 
-    /// The candidate of a switchover, if `/sync` does not let it win.
+    /// Returns the candidate of a switchover, if `/sync` does not allow it to win.
     pub(crate) fn unlisted_candidate(&self) -> Option<&MemberName> {
         let (Some(_), Some(candidate), Some(electorate)) = (&self.request.leader, &self.request.candidate, &self.electorate) else {
             return None;
@@ -156,7 +157,7 @@ impl<'a> Election<'a> {
         (!electorate.includes(candidate)).then_some(candidate)
     }
 
-    /// Assumes that the leader will list that candidate when it has caught up. Returns it, unless it is tagged `nosync`.
+    /// Assumes that the leader lists the unlisted candidate once it has caught up. Returns the candidate, unless it is tagged `nosync`.
     pub(crate) fn admit_candidate(&mut self) -> Option<MemberName> {
         let member = self.view.member(self.unlisted_candidate()?).filter(|member| !member.record.tags.nosync())?;
         self.electorate = self.electorate.take().map(|electorate| electorate.with_only(&member.name));
@@ -164,7 +165,7 @@ impl<'a> Election<'a> {
         Some(member.name.clone())
     }
 
-    /// Classifies a member's response.
+    /// Builds a node from a member's response.
     pub(crate) fn node(&self, report: &PeerReport) -> Node {
         // The timelines of a standby cluster are the remote cluster's, once its last primary has stepped down.
         let has_timelines = self.cfg.standby_cluster.is_none() || self.lineage.ceiling.is_some();
@@ -205,7 +206,7 @@ impl<'a> Election<'a> {
             objections.push(Reason::NoFailover);
         }
         match (report.standing.barred, timeline) {
-            // An agent that sends no standing also reports `nofailover` on an old timeline, so that Patroni does not defer to its LSN.
+            // An agent that sends no `Standing` also reports `nofailover` on an old timeline, so that Patroni does not defer to its LSN.
             (Some(Reason::Withdrawn), Some(timeline)) if timeline < published(self.view) => {}
             (barred, _) => objections.extend(barred),
         }

@@ -1,9 +1,9 @@
 //! Before it takes the lock, the winner of a synchronous election streams the WAL of a standby that is further ahead.
 //!
-//! In an automatic failover, no commit has waited for that WAL. Without it, however, the new timeline would begin behind that standby. It would need a rewind, and the
-//! new primary could have no synchronous standby meanwhile.
+//! In an automatic failover, no commit has waited for that WAL. Without it, however, the new timeline would begin behind that standby. The
+//! standby would then need a rewind, and the new primary could be left without a synchronous standby in the meantime.
 //!
-//! The winner holds no lock while it fetches, so its failure delays no other node. It then repeats the election.
+//! The winner holds no lock while it fetches, so its failure delays no other node. After the fetch, it repeats the election.
 
 use std::time::Duration;
 
@@ -16,12 +16,13 @@ use crate::decide::state::memory::{Fetch, Fetching};
 use crate::decide::state::reason::Reason;
 use crate::types::observation::Monitor;
 
-/// The limit of the whole fetch, and of the time without progress.
-const LIMIT: Duration = Duration::from_secs(5);
-const NO_PROGRESS: Duration = Duration::from_secs(2);
-const CHECK_AGAIN: Duration = Duration::from_millis(50);
-/// The promotion must replay what was fetched, and no time limit can shorten that.
-const MOST_BYTES: u64 = 64 << 20;
+/// The time limit for the whole fetch.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time limit for a fetch that makes no progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The most WAL that is fetched. The promotion must replay all of it, and no timeout can shorten that replay.
+const MAX_FETCH_BYTES: u64 = 64 << 20;
 
 /// Starts the fetch for `me`, which has won `election`. Returns the source, if there is one.
 pub(super) fn begin(c: &mut Cycle<'_>, election: &Election<'_>, me: &Node) -> Option<MemberName> {
@@ -37,8 +38,8 @@ pub(super) fn begin(c: &mut Cycle<'_>, election: &Election<'_>, me: &Node) -> Op
     Some(source.name.clone())
 }
 
-/// An operator who names a candidate chooses its history. One who names a quorum standby, however, expects to keep the commits that only
-/// other voters have acknowledged.
+/// Whether the winner `me` should fetch WAL. An operator who names a candidate accepts that candidate's history. If the candidate is a
+/// quorum standby, however, the operator expects to keep the commits that only other voters have acknowledged.
 pub(super) fn is_wanted(election: &Election<'_>, me: &Node) -> bool {
     if election.electorate.is_none() {
         return false;
@@ -48,19 +49,19 @@ pub(super) fn is_wanted(election: &Election<'_>, me: &Node) -> bool {
 
 fn has_wal_for(source: &Node, me: &Node) -> bool {
     let lead = source.position.saturating_sub(me.position);
-    (1..=MOST_BYTES).contains(&lead) && source.shares_timeline_with(me) && !source.has(Reason::Primary)
+    (1..=MAX_FETCH_BYTES).contains(&lead) && source.shares_timeline_with(me) && !source.has(Reason::Primary)
 }
 
-/// Whether a fetch is still under way. It ends at its goal or at a limit.
+/// Advances the fetch, and returns whether it is still in progress. It ends at its target position or on a timeout.
 pub(crate) fn continues(c: &mut Cycle<'_>) -> bool {
     let Fetch::Running(mut fetching) = c.state.replication.fetch.clone() else { return false };
-    // The observation is as old as the cycle.
+    // The observation was taken at the start of the cycle.
     let now = c.obs.cycle_started;
     if progress(c) > fetching.progress {
         (fetching.progress, fetching.advanced_at) = (progress(c), now);
     }
     let is_complete = c.obs.server.monitor.lsn() >= Some(fetching.goal);
-    let is_overdue = now >= fetching.began_at + LIMIT || now >= fetching.advanced_at + NO_PROGRESS;
+    let is_overdue = now >= fetching.began_at + FETCH_TIMEOUT || now >= fetching.advanced_at + STALL_TIMEOUT;
     if is_overdue && !is_complete {
         c.warn(format!("could not fetch the WAL of {} in time: that member may need a rewind", fetching.source.name));
     }
@@ -75,10 +76,10 @@ pub(crate) fn continues(c: &mut Cycle<'_>) -> bool {
 fn keep_streaming(c: &mut Cycle<'_>, fetching: Fetching) {
     c.interim_upstream = Some(InterimUpstream::Standby(fetching.source.clone()));
     c.state.replication.fetch = Fetch::Running(fetching);
-    c.wake_at(c.now.moment + CHECK_AGAIN);
+    c.wake_at(c.now.moment + POLL_INTERVAL);
 }
 
-/// Replay counts too, because a standby connects to a new upstream only after it has replayed its own WAL.
+/// Returns a measure of progress. It includes replay, because a standby connects to a new upstream only after replaying its own WAL.
 fn progress(c: &Cycle<'_>) -> u64 {
     match &c.obs.server.monitor {
         Monitor::Standby(standby) => standby.received.max(standby.replayed).0.saturating_add(standby.replayed.0),

@@ -31,7 +31,7 @@ fn last_line(view: &ClusterView) -> Option<&HistoryLine> {
     view.history.as_ref()?.lines.last()
 }
 
-/// The leader in `/sync`, unless it is this node.
+/// Returns the leader in `/sync`, unless it is this node.
 pub(super) fn other_sync_leader<'a>(c: &'a Cycle<'_>) -> Option<&'a MemberName> {
     c.view.sync.record.leader.as_ref().filter(|leader| !leader.same_as_standby(c.me().as_str()))
 }
@@ -80,7 +80,7 @@ fn stored_line<'a>(stored: Option<&'a History>, line: &HistoryLine) -> Option<&'
     stored?.lines.iter().find(|known| known.timeline == line.timeline && known.lsn == line.lsn)
 }
 
-/// The highest timeline in the store. A node that has never received it would reuse its ID, and neither a standby nor
+/// Returns the highest timeline in the store. A node that has never received that timeline would reuse its ID, and neither a standby nor
 /// `pg_rewind` could distinguish the two.
 pub(crate) fn highest_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     let views = c.state.cluster.last_locked_view.iter().chain([&c.view]);
@@ -88,30 +88,29 @@ pub(crate) fn highest_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     of_members.chain(stated_timeline(&c.view)).chain(c.state.rollback.witness.timeline).max()
 }
 
-/// The highest timeline that this agent has ever seen in the store or in an answer. A member stops reporting its timeline when its
-/// server stops, and `/history` can be damaged or rolled back.
+/// Returns the highest timeline that this agent has ever seen in the store or in a member's response. A member stops reporting its timeline
+/// when its server stops, and `/history` can be damaged or rolled back.
 pub(crate) fn highest_seen(c: &Cycle<'_>) -> Option<Timeline> {
     let mut highest = highest_timeline(c).max(c.state.timelines.highest_seen);
     highest = highest.max(reserved_by_another(c));
-    for (_, timeline) in answered_timelines(c) {
+    for (_, timeline) in reported_timelines(c) {
         highest = highest.max(Some(timeline));
     }
     highest
 }
 
-/// The timeline that another node has reserved for its promotion. That node may have begun it and accepted writes.
+/// Returns the timeline that another node has reserved for its promotion. That node may have begun it and accepted writes.
 pub(crate) fn reserved_by_another(c: &Cycle<'_>) -> Option<Timeline> {
     reservation(c.view.history.as_ref()).filter(|(_, node)| *c.me() != *node).map(|(timeline, _)| timeline)
 }
 
-fn answered_timelines<'a>(c: &'a Cycle<'_>) -> impl Iterator<Item = (&'a MemberName, Timeline)> {
+fn reported_timelines<'a>(c: &'a Cycle<'_>) -> impl Iterator<Item = (&'a MemberName, Timeline)> {
     c.answers.polled().filter_map(|report| Some((&report.name, peers::status(c, report)?.timeline?)))
 }
 
-/// Remembers the timeline number that another node takes if it is promoted with the lock that it holds. It may fail before it
-/// can publish that number.
+/// Records the timeline ID that another lock holder will use when it is promoted. That node may fail before it can publish the ID.
 pub(crate) fn note_pending_promotion(c: &mut Cycle<'_>) {
-    // Without a history, only the first primary can tell that the leader in `/sync` is a later one.
+    // Without `/history`, only the first primary can detect that the leader in `/sync` is a later leader.
     let is_first_primary = c.role() == Role::Primary && last_line(&c.view).is_none();
     if is_first_primary && let Some(successor) = other_sync_leader(c).cloned() {
         c.state.timelines.pending_promotion.get_or_insert((successor, Timeline(2)));
@@ -135,19 +134,21 @@ pub(crate) fn note_pending_promotion(c: &mut Cycle<'_>) {
     }
 }
 
-/// What a promotion must skip.
+/// The timeline IDs that a promotion must skip.
 pub(crate) enum Skip {
-    /// All numbers up to this one.
+    /// All IDs up to and including this one.
     Upto(Option<Timeline>),
     /// The store does not show the reservation yet.
     Unpublished,
 }
 
-/// Other nodes cannot guess a number that was reached by skipping. Their next timeline could be the same or a lower one, and
-/// this node would then look newer than its successor. So it reserves such a number in `/history` before it promotes.
+/// Reserves this node's next timeline ID in `/history` where necessary, and returns the IDs that the promotion must skip.
 ///
-/// In asynchronous mode it reserves every number, because no `/sync` shows that a leader which fails at once may have taken the next one.
-/// In the synchronous modes it reserves those that the others cannot infer from `/sync`.
+/// Other nodes cannot infer an ID that was reached by skipping. Their next timeline could be the same or a lower one, and this node would
+/// then appear newer than its successor. Such an ID is therefore reserved before the promotion.
+///
+/// In asynchronous mode every ID is reserved, because no `/sync` shows that a leader which fails immediately may have used the next one.
+/// In the synchronous modes, the IDs that the other nodes cannot infer from `/sync` are reserved.
 pub(crate) fn reserve(c: &mut Cycle<'_>) -> Skip {
     let history = c.view.history.as_ref();
     let own = c.view.member(c.me()).and_then(|me| me.record.timeline).max(c.state.timelines.own).unwrap_or(Timeline(1));
@@ -163,7 +164,7 @@ pub(crate) fn reserve(c: &mut Cycle<'_>) -> Skip {
     let is_damaged = history.is_some_and(|history| history.cluster_timeline().is_none());
     let is_synchronous = c.cfg.synchronous_mode != SyncMode::Off;
     let is_hidden = is_synchronous && !is_inferred_from_sync_key(c, own);
-    // Without a history, an agent that has just started infers nothing.
+    // Without `/history`, an agent that has just started cannot infer the timeline.
     let is_first = last_line(&c.view).is_none();
     let reserves_next = is_hidden || ((!is_synchronous || is_first) && !is_damaged);
     let Some(last) = skipped.or(reserves_next.then_some(expected)) else { return Skip::Upto(taken) };
@@ -172,14 +173,14 @@ pub(crate) fn reserve(c: &mut Cycle<'_>) -> Skip {
     entries.retain(|entry| entry[0] != 0);
     entries.insert(0, json!([0, 0, format!("timeline {}{RESERVED}{}", next(last), c.me())]));
     c.push(Command::WriteHistory(Value::Array(entries)));
-    // The other reservations are worth no delay.
+    // The other reservations do not justify delaying the promotion.
     let must_be_published = skipped.is_some() || is_hidden;
     // In maintenance mode a later cycle would not promote.
     if must_be_published && !c.paused() { Skip::Unpublished } else { Skip::Upto(taken) }
 }
 
-/// Whether [`timeline_of_silent_sync_leader`] gives the other nodes the timeline that follows `own`, once `/sync` names this node. It does
-/// not if this node has begun the last published timeline, or is beyond it.
+/// Whether the other nodes can infer the timeline after `own` with [`timeline_of_silent_sync_leader`], once `/sync` names this node. They
+/// cannot if this node began the last published timeline, or is beyond it.
 fn is_inferred_from_sync_key(c: &Cycle<'_>, own: Timeline) -> bool {
     if own > published(&c.view) {
         return false;
@@ -203,36 +204,36 @@ pub(crate) fn note_pause(c: &mut Cycle<'_>) {
     }
 }
 
-/// The last timeline in `/history`, if `leader` began it.
+/// Returns the last timeline in `/history`, if `leader` began it.
 pub(crate) fn published_by(c: &Cycle<'_>, leader: &MemberName) -> Option<Timeline> {
     last_line(&c.view).filter(|last| last.new_leader.as_deref() == Some(leader.as_str())).map(successor)
 }
 
-/// The timeline of the leader, if its member key shows a primary. Right after a promotion, the key can have the new role with the
+/// Returns the leader's timeline, if its member key shows a primary. Right after a promotion, the key can combine the new role with the
 /// standby's positions and timeline.
 pub(crate) fn primarys_timeline(view: &ClusterView) -> Option<Timeline> {
     view.leader_member().filter(|leader| leader.record.role() == Some(Role::Primary) && leader.record.replay_lsn.is_none())?.record.timeline
 }
 
-/// The timeline on which `leader` was last a primary.
+/// Returns the timeline on which `leader` was last a primary.
 pub(crate) fn last_timeline_of(c: &Cycle<'_>, leader: &MemberName) -> Option<Timeline> {
     seen_as_primary(c, leader).max(published_by(c, leader))
 }
 
-/// The timeline of `member`, if it is the last primary that this agent has seen.
+/// Returns the timeline of `member`, if it is the last primary that this agent has seen.
 fn seen_as_primary(c: &Cycle<'_>, member: &MemberName) -> Option<Timeline> {
     let (name, timeline) = c.state.timelines.last_primary.as_ref()?;
     (name == member).then_some(*timeline)
 }
 
-/// The last timeline in `/history`, if another node began it. After `pg_upgrade` the last leader itself is back on the first timeline.
+/// Returns the last timeline in `/history`, if another node began it. After `pg_upgrade` the last leader itself is back on timeline 1.
 pub(crate) fn published_by_another(c: &Cycle<'_>) -> Option<Timeline> {
     let last = last_line(&c.view)?;
     let leader = last.new_leader.as_deref()?;
     (*c.me() != leader).then_some(successor(last))
 }
 
-/// The timeline that `elected`, the leader in `/sync`, may have begun without publishing it, if `/history` still ends with this node.
+/// Returns the timeline that `elected`, the leader in `/sync`, may have begun without publishing it, if `/history` ends with this node.
 pub(crate) fn unpublished_timeline(c: &Cycle<'_>, elected: &MemberName) -> Outcome<Option<Timeline>> {
     let published = match last_line(&c.view) {
         Some(last) if last.new_leader.as_deref() != Some(c.me().as_str()) => return Ok(None),
@@ -242,12 +243,12 @@ pub(crate) fn unpublished_timeline(c: &Cycle<'_>, elected: &MemberName) -> Outco
     Ok(c.poll(&targets)?.iter().find_map(|report| peers::status(c, report)?.timeline).or(Some(next(published))))
 }
 
-/// The last timeline that `/history` shows.
+/// Returns the last timeline in `/history`.
 pub(crate) fn published(view: &ClusterView) -> Timeline {
     last_line(view).map_or(Timeline(1), successor)
 }
 
-/// The timeline that a standby should end up on. `None` if the store has never had a leader, or only the remote cluster knows.
+/// Returns the timeline that a standby should reach. `None` if the store has never had a leader, or if only the remote cluster knows it.
 pub(crate) fn of_cluster(c: &Cycle<'_>) -> Option<Timeline> {
     if c.cfg.standby_cluster.is_some() {
         return if c.lock_is_mine() { None } else { c.state.timelines.leader };
@@ -258,7 +259,7 @@ pub(crate) fn of_cluster(c: &Cycle<'_>) -> Option<Timeline> {
     if c.view.status.last_lsn.is_zero() { None } else { Some(published(&c.view)) }
 }
 
-/// The highest timeline number that another node has used, or was elected to begin and has not published.
+/// Returns the highest timeline ID that another node has used, or was elected to begin and has not published.
 fn taken_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     let pending = match &c.state.timelines.pending_promotion {
         Some((member, timeline)) if is_silent(c, member) => Some(*timeline),
@@ -267,8 +268,8 @@ fn taken_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     highest_seen(c).max(pending).max(timeline_of_silent_sync_leader(c)).max(timeline_of_unseen_leader(c))
 }
 
-/// In asynchronous mode, a leader that fails just after its promotion leaves no trace in the store. If this agent has missed the store for
-/// as long as a lock lasts, any silent member may have begun the next timeline.
+/// In asynchronous mode, a leader that fails just after its promotion leaves no trace in the store. If this agent could not reach the store
+/// for at least one `ttl`, any unresponsive member may have begun the next timeline.
 fn timeline_of_unseen_leader(c: &Cycle<'_>) -> Option<Timeline> {
     let has_silent_member = c.answers.polled().any(|report| report.status.is_none());
     if c.cfg.synchronous_mode != SyncMode::Off || !c.state.cluster.has_missed_a_term || !has_silent_member {
@@ -297,7 +298,7 @@ fn timeline_of_silent_sync_leader(c: &Cycle<'_>) -> Option<Timeline> {
 
 /// Whether `member` is another node that has not reported its timeline in this cycle.
 fn is_silent(c: &Cycle<'_>, member: &MemberName) -> bool {
-    member != c.me() && answered_timelines(c).all(|(name, _)| name != member)
+    member != c.me() && reported_timelines(c).all(|(name, _)| name != member)
 }
 
 const fn next(timeline: Timeline) -> Timeline {
@@ -336,13 +337,13 @@ mod tests {
 
     use super::*;
 
-    fn line(timeline: u32, lsn: u64, told: Option<(&str, &str)>) -> HistoryLine {
+    fn line(timeline: u32, lsn: u64, promotion: Option<(&str, &str)>) -> HistoryLine {
         HistoryLine {
             timeline,
             lsn: Lsn(lsn),
             reason: "no recovery target specified".to_owned(),
-            timestamp: told.map(|(time, _)| time.to_owned()),
-            new_leader: told.map(|(_, leader)| leader.to_owned()),
+            timestamp: promotion.map(|(time, _)| time.to_owned()),
+            new_leader: promotion.map(|(_, leader)| leader.to_owned()),
         }
     }
 
@@ -352,7 +353,7 @@ mod tests {
 
     /// Must hold: P18-1
     #[test]
-    fn the_newest_line_gets_time_and_leader_and_older_ones_keep_theirs() {
+    fn rebuild_sets_time_and_leader_only_on_newest_line() {
         let before = stored(vec![line(1, 10, Some(("then", "a")))]);
         let value = rebuild(&[line(1, 10, None), line(2, 20, None)], "now", Some(&before), Timeline(3), "b", 0);
         assert_eq!(
@@ -361,8 +362,9 @@ mod tests {
         );
     }
 
+    /// The abandoned timeline began at the same switch point as the new one.
     #[test]
-    fn the_leader_of_an_abandoned_timeline_with_the_same_switch_point_is_replaced() {
+    fn rebuild_replaces_leader_of_abandoned_timeline() {
         let before = stored(vec![line(1, 10, Some(("then", "a")))]);
         let value = rebuild(&[line(1, 10, None)], "now", Some(&before), Timeline(3), "b", 0);
         assert_eq!(value, json!([[1, 10, "no recovery target specified; continues on timeline 3", "now", "b"]]));
@@ -370,7 +372,7 @@ mod tests {
 
     /// Must hold: P18-2
     #[test]
-    fn only_as_many_lines_as_configured_are_kept() {
+    fn rebuild_keeps_configured_number_of_lines() {
         let after_a_skip = rebuild(&[line(1, 10, None)], "now", None, Timeline(3), "b", 0);
         assert_eq!(after_a_skip, json!([[1, 10, "no recovery target specified; continues on timeline 3", "now", "b"]]));
         let value = rebuild(&[line(1, 10, None), line(2, 20, None)], "now", None, Timeline(3), "b", 1);
@@ -378,13 +380,13 @@ mod tests {
     }
 
     #[test]
-    fn a_history_is_complete_when_its_last_line_is_for_the_timeline_before() {
+    fn history_is_complete_if_it_leads_to_current_timeline() {
         let complete = stored(vec![line(1, 10, Some(("then", "a")))]);
         assert!(is_complete(Some(&complete), Timeline(2)));
         assert!(!is_complete(Some(&complete), Timeline(3)));
         let skipped = HistoryLine { reason: "any; continues on timeline 3".to_owned(), ..line(1, 10, Some(("then", "a"))) };
         assert!(is_complete(Some(&stored(vec![skipped])), Timeline(3)));
-        assert!(!is_complete(Some(&stored(vec![line(1, 10, None)])), Timeline(2)), "old agents wrote less");
+        assert!(!is_complete(Some(&stored(vec![line(1, 10, None)])), Timeline(2)), "older agents wrote no time and no leader");
         assert!(is_complete(None, Timeline(1)), "a missing key stays missing on the first timeline");
         assert!(!is_complete(None, Timeline(2)));
     }

@@ -1,4 +1,4 @@
-//! A node that already leads its PostgreSQL cluster takes a free lock without a comparison, unless it has missed a failover.
+//! A node that already leads its PostgreSQL cluster takes a free lock without comparing positions, unless it has missed a failover.
 
 use dcs_core::model::{DynamicConfig, MemberName, Role, Timeline};
 
@@ -32,8 +32,8 @@ pub(crate) fn is_incumbent(c: &Cycle<'_>) -> Outcome<bool> {
 
 /// Whether the incumbent takes the free lock.
 pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
-    let obeys = c.paused() && !c.obs.tags.nofailover();
-    if obeys && let Some(key) = c.failover() {
+    let obeys_requests = c.paused() && !c.obs.tags.nofailover();
+    if obeys_requests && let Some(key) = c.failover() {
         let request = key.request.clone();
         match &request.candidate {
             Some(candidate) if candidate == c.me() && request.leader.is_none() => return Ok(true),
@@ -52,27 +52,27 @@ pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
     if c.obs.server.state.is_starting() {
         return refuse(c, Reason::Starting.record(None));
     }
-    if may_be_a_revoked_promotion(c) {
+    if may_be_undoing_manual_promotion(c) {
         return refuse(c, Reason::NoTimeline.record(None));
     }
     is_current(c)
 }
 
 /// Whether a manually promoted primary fails queries in maintenance mode. The operator may be shutting it down to undo a mistake, and
-/// the lock would discard the former leader's later commits.
-fn may_be_a_revoked_promotion(c: &Cycle<'_>) -> bool {
+/// taking the lock would discard the former leader's later commits.
+fn may_be_undoing_manual_promotion(c: &Cycle<'_>) -> bool {
     let is_manual = c.is_primary() && c.state.replication.was_paused_standby;
     c.paused() && is_manual && primary_timeline(&c.obs.server.monitor).is_none()
 }
 
-/// Whether no node is known to have led since this primary. The others would be rewound to it, and lose that node's commits.
+/// Whether no other node is known to have led since this primary. Otherwise a rewind to this primary would lose that node's commits.
 pub(crate) fn is_current(c: &mut Cycle<'_>) -> Outcome<bool> {
     if c.view.system_id().is_some_and(|id| c.obs.server.system_id.as_ref() != Some(&id)) {
         return refuse(c, Reason::ForeignData.record(None));
     }
     let successor = successor(c)?;
     let reserved = history::reserved_by_another(c);
-    // In maintenance mode `/sync` may name the predecessor of a manually promoted primary, so only the timelines tell.
+    // In maintenance mode `/sync` may name the predecessor of a manually promoted primary, so only the timelines are compared.
     let newest = match &successor {
         _ if !c.paused() => stated_timeline(&c.view).max(reserved),
         Some(successor) => history::highest_timeline(c).max(reserved).max(history::unpublished_timeline(c, successor)?),
@@ -98,7 +98,7 @@ pub(crate) fn is_current(c: &mut Cycle<'_>) -> Outcome<bool> {
     }
 }
 
-/// The timeline of this primary. If it fails queries, as in a shutdown or under overload, the result is a lower bound.
+/// Returns the timeline of this primary. If the server fails queries, as in a shutdown or under overload, the result is a lower bound.
 fn own_timeline(c: &Cycle<'_>) -> Outcome<Option<Timeline>> {
     let reported = primary_timeline(&c.obs.server.monitor);
     // In maintenance mode a refusal stops no server, so the node can wait for the real value.
@@ -112,7 +112,7 @@ fn own_timeline(c: &Cycle<'_>) -> Outcome<Option<Timeline>> {
     Ok(checkpointed.max(c.state.timeline_as_primary(c.me(), &c.obs.server)))
 }
 
-/// The leader in `/sync`, unless it is this node under its current or a former name.
+/// Returns the leader in `/sync`, unless it is this node under its current or a former name.
 fn successor(c: &Cycle<'_>) -> Outcome<Option<MemberName>> {
     let Some(electorate) = Electorate::of(&c.view, c.cfg) else {
         return Ok(None);
@@ -142,7 +142,7 @@ fn is_former_name(c: &Cycle<'_>, leader: &MemberName) -> Outcome<bool> {
     if c.state.cluster.led_as.as_ref() == Some(leader) {
         return Ok(true);
     }
-    // An earlier release has recorded no name. A successor's synchronous standbys would be on its timeline.
+    // Earlier releases did not record the name. If there were a successor, its synchronous standbys would be on its timeline.
     are_standbys_on_own_timeline(c)
 }
 

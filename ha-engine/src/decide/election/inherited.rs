@@ -1,4 +1,4 @@
-//! Checks a lock that names this node but that this process did not win: a former agent left it, or a store rollback restored it.
+//! Checks a lock that names this node but that this process did not acquire: a previous agent left it, or a store rollback restored it.
 
 use std::sync::Arc;
 
@@ -16,12 +16,12 @@ use crate::types::observation::Monitor;
 /// Returns a status line if the lock is released or the check has to wait.
 pub(crate) fn check(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     let was_revived = c.state.lock.revived_at.is_some();
-    // The view of the cycle that revived the lock may be older than the lapse, so the next cycle checks again.
+    // The cycle that revived the lock may have read the store before the lease expired, so the next cycle checks again.
     let has_later_view = c.state.lock.revived_at.is_some_and(|at| at < c.obs.cycle_started);
     if has_later_view {
         c.state.lock.revived_at = None;
     }
-    // Nothing fences a primary whose lease lapses in maintenance mode, which may have ended since. Another node may have led meanwhile.
+    // A primary whose lease expires in maintenance mode is not fenced, and that mode may have ended since. Another node may have led.
     if was_revived && c.is_primary() && !incumbent::is_current(c)? {
         c.demote(DemoteKind::Immediate);
         return Ok(Some(c.noted(Rule::DemoteNoLock, "demoting self because i am not the healthiest node")));
@@ -54,7 +54,7 @@ pub(crate) fn check(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     Ok(Some(line))
 }
 
-/// Why this standby must stand in a new election.
+/// Returns the reason why this standby must release the lock and take part in a new election, if any.
 fn objection(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     let view = Arc::clone(&c.view);
     let mut election = race::facts(c, &view);
@@ -77,7 +77,7 @@ fn may_have_missed_a_leader(c: &Cycle<'_>) -> bool {
     history::published_by(c, c.me()).is_none()
 }
 
-/// After a store rollback: a member on a later timeline than this primary.
+/// Returns a member that is on a later timeline than this primary, if a store rollback is suspected.
 pub(crate) fn successor_before_rollback<'a>(c: &Cycle<'a>) -> Outcome<Option<&'a PeerReport>> {
     let Some(own) = rollback::primary_timeline(&c.obs.server.monitor).filter(|_| rollback::is_suspected(c)) else {
         return Ok(None);

@@ -7,26 +7,26 @@ use dcs_core::model::{ClusterView, HistoryLine, Lsn, MemberName, Timeline};
 use super::history::published;
 use crate::decide::state::standing::Fork;
 
-/// How a node's WAL relates to that history.
+/// How a node's WAL relates to the history of the last elected leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum History {
-    /// It is on the leader's timeline or on an ancestor, whose WAL counts up to the switch point.
+    /// The node is on the leader's timeline or on an ancestor. An ancestor's WAL counts up to the switch point.
     Shared { upto: Lsn },
-    /// It counts only up to the branch point, whatever its timeline ID.
+    /// The node is on a fork. Its WAL counts only up to the branch point, regardless of its timeline ID.
     Forked(Fork),
-    /// It may come from a leader that the store does not show, so it ranks first.
+    /// The node's WAL may come from a leader that the store does not show, so it ranks first.
     Unknown,
 }
 
-/// What is known of the leader's history. The default knows nothing, as after a store rollback.
+/// The known part of the leader's history. The default is empty, as after a store rollback.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lineage {
     current: Option<Timeline>,
-    /// Where each ancestor ended.
+    /// The switch point at which each ancestor timeline ended.
     switches: BTreeMap<u32, Lsn>,
     /// The members that were seen on a higher timeline than a running leader.
     forked: BTreeMap<MemberName, Timeline>,
-    /// The lock holder's own timeline, if it is the one that classifies. No leader has a higher one.
+    /// The lock holder's own timeline, if the lock holder runs the classification. No leader has a higher one.
     pub(crate) ceiling: Option<Timeline>,
 }
 
@@ -36,17 +36,17 @@ impl Lineage {
         Self { current: Some(published(view)), switches, forked, ceiling: None }
     }
 
-    /// `fork` is what the node reports of itself.
+    /// Classifies the WAL of a node. `fork` is the fork that the node itself reports.
     pub(crate) fn classify(&self, name: &MemberName, timeline: Option<Timeline>, position: Lsn, fork: Option<Fork>) -> History {
         let Some(current) = self.current else {
             // Any other evidence of a fork comes from the store.
             return match fork {
-                Some(fork) if fork.is_manual => History::Forked(self.placed(fork)),
+                Some(fork) if fork.is_manual => History::Forked(self.resolve_origin(fork)),
                 _ => History::Unknown,
             };
         };
         match (fork, timeline) {
-            (Some(fork), _) => History::Forked(self.placed(fork)),
+            (Some(fork), _) => History::Forked(self.resolve_origin(fork)),
             (None, None) => History::Unknown,
             (None, Some(timeline)) if timeline == current => History::Shared { upto: position },
             (None, Some(timeline)) if timeline > current && !self.is_bypassed(name, timeline) => History::Unknown,
@@ -57,8 +57,8 @@ impl Lineage {
         }
     }
 
-    /// A fork that has left a timeline which the store does not show counts up to its origin. Any other fork has its origin removed.
-    fn placed(&self, fork: Fork) -> Fork {
+    /// If `fork` left a timeline that the store does not show, its origin becomes its branch point. Otherwise its origin is removed.
+    fn resolve_origin(&self, fork: Fork) -> Fork {
         match fork.origin {
             Some((timeline, position)) if Some(timeline) > self.current => Fork { at: Some(position), ..fork },
             _ => Fork { origin: None, ..fork },
@@ -75,16 +75,16 @@ impl Lineage {
         file.iter().any(|line| self.switches.get(&line.timeline).is_some_and(|switch| *switch != line.lsn))
     }
 
-    /// Where the timeline with this history `file` has left the last published one.
+    /// Returns the position at which the timeline with this history `file` left the last published timeline.
     pub(crate) fn end_of_published_timeline(&self, file: &[HistoryLine]) -> Option<Lsn> {
         file.iter().find(|line| self.current == Some(Timeline(line.timeline))).map(|line| line.lsn)
     }
 
-    /// Where the timeline with this history `file` leaves the leader's history, if that is known.
+    /// Returns the position at which the timeline with this history `file` leaves the leader's history, if it is known.
     pub(crate) fn branch_point(&self, file: &[HistoryLine]) -> Option<Lsn> {
         let mut common = None;
         for line in file {
-            // The timeline in between may be that of a leader which has failed before it could publish it, and has acknowledged commits.
+            // The intermediate timeline may belong to a leader that acknowledged commits and failed before publishing that timeline.
             let passes_unpublished_timeline = self.current == Some(Timeline(line.timeline)) && file.last() != Some(line);
             if passes_unpublished_timeline {
                 return None;

@@ -1,7 +1,7 @@
-//! Leader election: who may take the lock, and which timeline the winner starts.
+//! Leader election: which node may take the lock, and which timeline the winner starts.
 //!
-//! `elect` gives the verdict on a node, from its `eligibility`, `rank` and `votes`. `race` gathers the facts for a free lock,
-//! `successors` those for a handover, and [`forecast`](super::forecast) those for `quoratectl check`.
+//! `elect` computes the verdict for a node from its `eligibility`, `rank` and `votes`. `race` collects the inputs when the lock is free,
+//! `successors` collects them for a handover, and [`forecast`](super::forecast) for `quoratectl check`.
 
 pub(super) mod backoff;
 mod catch_up;

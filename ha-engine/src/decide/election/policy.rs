@@ -1,22 +1,22 @@
-//! What each kind of election may waive.
+//! The objections that each kind of election waives.
 
 use crate::decide::state::reason::Reason::{self, *};
 
 /// The rules that apply to one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Policy {
-    /// It waives nothing.
+    /// An automatic failover, which waives nothing.
     Failover,
     /// The named candidate of a switchover, if it has the leader's final WAL and needs no votes.
     Switchover,
     /// The named candidate of a manual failover.
     Manual,
-    /// A failover in a synchronous mode after a store rollback. The answers of all members replace the store's keys.
+    /// A failover in a synchronous mode after a store rollback. The responses of all members replace the store's keys.
     Rollback,
 }
 
 impl Policy {
-    /// Whether the node may take the lock despite `reason`. Maintenance mode adds its own column.
+    /// Whether the node may take the lock despite `reason`. Maintenance mode also waives the reasons in the `pause` column.
     pub(crate) const fn waives(self, paused: bool, reason: Reason) -> bool {
         #[rustfmt::skip]
         let [switchover, manual, rollback, pause] = match reason {

@@ -1,4 +1,4 @@
-//! The race for a free lock: gathers the facts, polls the members, and asks the election for this standby's verdict.
+//! The race for a free lock: collects the inputs, polls the members, and computes this standby's verdict.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,23 +22,23 @@ use crate::decide::{failsafe, publication};
 use crate::settings::SyncMode;
 use crate::types::observation::{Monitor, PeerAnswer, PeerStatus, PeerTarget};
 
-/// How long a poll waits after a clean handover, when no member can have more WAL. A node that would defer to another waits twice as long.
-const BRIEFLY: Duration = Duration::from_millis(400);
+/// The poll timeout after a clean handover, when no member can have more WAL. A node that would defer to another waits twice as long.
+const SHORT_POLL_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// How long a poll waits for a leader whose lease has expired, if `ttl` is so low that the members must share a local network.
-const FOR_EXPIRED_LEADER: Duration = Duration::from_millis(250);
+/// The poll timeout for a leader whose lease has expired, used if `ttl` is so low that the members must share a local network.
+const EXPIRED_LEADER_POLL_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How long standbys get to fetch WAL from each other, if no synchronous commit depends on it.
-const CATCH_UP: Duration = Duration::from_secs(10);
+/// How long standbys may take to fetch WAL from each other, if no synchronous commit depends on it.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// By this time, a winner that does not defer to the candidate has taken the lock, even if its poll has timed out.
-const WINNER_HAS_ACTED: Duration = Duration::from_secs(5);
+/// The time within which a winner that does not defer to the candidate takes the lock, even if its poll times out.
+const MAX_WINNER_DELAY: Duration = Duration::from_secs(5);
 
 /// Whether this standby takes the free lock.
 pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
     let view = Arc::clone(&c.view);
     let mut election = facts(c, &view);
-    let (me, verdict) = hold(c, &mut election)?;
+    let (me, verdict) = run_election(c, &mut election)?;
     c.state.timelines.misleads_by_position = election.misleads(&me);
     if verdict == Verdict::Take
         && let Some(source) = fetch::begin(c, &election, &me)
@@ -56,16 +56,17 @@ pub(crate) fn wins(c: &mut Cycle<'_>) -> Outcome<bool> {
     if c.stored_request().is_some_and(|key| key.request.leader.is_some() && key.request.candidate.as_ref() == Some(c.me())) {
         c.wake_at(c.now.moment + RACE_AGAIN);
         let is_ordinary_failover = election.request.is_empty() || election.leader_has_failed;
-        let is_out = matches!(verdict, Verdict::Defer(..) | Verdict::Barred(Reason::NotSynchronous | Reason::Recloned | Reason::Lag));
-        let has_lost = is_ordinary_failover && is_out;
-        if (has_lost && c.free_for() >= WINNER_HAS_ACTED) || !c.is_in_first_ttl() {
+        let is_eliminated =
+            matches!(verdict, Verdict::Defer(..) | Verdict::Barred(Reason::NotSynchronous | Reason::Recloned | Reason::Lag));
+        let has_lost = is_ordinary_failover && is_eliminated;
+        if (has_lost && c.free_for() >= MAX_WINNER_DELAY) || !c.is_in_first_ttl() {
             withdraw_switchover(c)?;
         }
     }
     Ok(false)
 }
 
-/// Patroni's agents defer to the candidate for as long as the request stands, even if it is not due.
+/// Removes the switchover request. Patroni's agents defer to the candidate for as long as the request exists, even if it is not due.
 fn withdraw_switchover(c: &mut Cycle<'_>) -> Outcome<()> {
     if c.paused() {
         return Ok(());
@@ -84,11 +85,11 @@ fn withdraw_switchover(c: &mut Cycle<'_>) -> Outcome<()> {
     c.clean_failover(true)
 }
 
-/// Polls no more members, and for no longer, than the verdict needs.
-fn hold(c: &mut Cycle<'_>, election: &mut Election<'_>) -> Outcome<(Node, Verdict)> {
+/// Returns this node and its verdict. Polls only as many members, and only for as long, as the verdict requires.
+fn run_election(c: &mut Cycle<'_>, election: &mut Election<'_>) -> Outcome<(Node, Verdict)> {
     let mut me = own_node(c, election, None);
     match election.elect(&me) {
-        // These depend on the timeline or on the other members.
+        // These verdicts can change once the timeline and the other members' responses are known.
         Verdict::Take | Verdict::Barred(Reason::Lag | Reason::NoTimeline | Reason::LacksFinalWal) | Verdict::Wait(Reason::NoQuorum, _) => {}
         refusal => return Ok((me, refusal)),
     }
@@ -105,13 +106,13 @@ fn hold(c: &mut Cycle<'_>, election: &mut Election<'_>) -> Outcome<(Node, Verdic
             return Ok((me, verdict));
         }
     } else if is_clean_handover(election) {
-        let limit = if may_defer_by_preference(election, &me) { BRIEFLY * 2 } else { BRIEFLY };
+        let limit = if may_defer_by_preference(election, &me) { SHORT_POLL_TIMEOUT * 2 } else { SHORT_POLL_TIMEOUT };
         let (me, verdict) = poll_and_elect(c, election, &members, Ask::PollWithin(members.clone(), limit))?;
         if !matches!(verdict, Verdict::Wait(..)) {
             return Ok((me, verdict));
         }
-    } else if let Some(leader) = dispensable_leader(c, election) {
-        let poll = Ask::PollWithin(members.clone(), FOR_EXPIRED_LEADER);
+    } else if let Some(leader) = fenced_leader(c, election) {
+        let poll = Ask::PollWithin(members.clone(), EXPIRED_LEADER_POLL_TIMEOUT);
         let (me, verdict) = poll_and_elect(c, election, &members, poll.clone())?;
         let reports = c.reports(poll)?;
         let has_responded = |name: &MemberName| reports.iter().any(|report| report.name == *name && report.status.is_some());
@@ -126,21 +127,21 @@ fn hold(c: &mut Cycle<'_>, election: &mut Election<'_>) -> Outcome<(Node, Verdic
 
 fn poll_and_elect(c: &mut Cycle<'_>, election: &mut Election<'_>, members: &[PeerTarget], poll: Ask) -> Outcome<(Node, Verdict)> {
     let departed = departed_targets(c, election, members);
-    let brief_poll = Ask::PollWithin(departed.clone(), BRIEFLY);
+    let brief_poll = Ask::PollWithin(departed.clone(), SHORT_POLL_TIMEOUT);
     let mut asks = vec![Ask::OwnTimeline];
     asks.extend((!members.is_empty()).then(|| poll.clone()));
     asks.extend((!departed.is_empty()).then(|| brief_poll.clone()));
     c.need_all(&asks)?;
     let reports = c.reports(poll)?;
     let me = classified(c, election)?;
-    count(c, election, &me, reports);
+    add_reports(c, election, &me, reports);
     election.add(c.reports(brief_poll)?);
     let verdict = election.elect(&me);
     Ok((me, verdict))
 }
 
-/// The standbys whose keys expired under the last leader. One that has only lost the store may have more WAL than `members`, and an
-/// asynchronous failover fetches it. They count for one `ttl`, so that a node whose WAL cannot be fetched does not block the failover.
+/// Returns the standbys whose keys expired under the last leader. One that has only lost the store may have more WAL than `members`, and an
+/// asynchronous failover fetches that WAL. They count for one `ttl`, so that a node whose WAL cannot be fetched cannot block the failover.
 fn departed_targets(c: &Cycle<'_>, election: &Election<'_>, members: &[PeerTarget]) -> Vec<PeerTarget> {
     let is_automatic_failover = election.request.is_empty() || election.leader_has_failed;
     if c.cfg.synchronous_mode != SyncMode::Off || !is_automatic_failover || !election.is_recent {
@@ -157,10 +158,10 @@ fn departed_targets(c: &Cycle<'_>, election: &Election<'_>, members: &[PeerTarge
     targets
 }
 
-/// The last leader, if the election need not wait for its silent host. Its member key is gone, so its lease has ended and it is fenced,
-/// and a synchronous standby has all its commits. Any failsafe promise to it still binds the members that gave one.
-fn dispensable_leader(c: &Cycle<'_>, election: &Election<'_>) -> Option<MemberName> {
-    // The election before a fetch has just waited for that host.
+/// Returns the last leader, if the election need not wait for its unresponsive host. Its member key is gone, so its lease has ended and it
+/// is fenced, and a synchronous standby has all its commits. A member that made a failsafe promise to it is still bound by that promise.
+fn fenced_leader(c: &Cycle<'_>, election: &Election<'_>) -> Option<MemberName> {
+    // If a fetch has ended, the election that preceded it has already waited for that host.
     let may_be_brief = c.cfg.has_low_ttl() || c.state.replication.fetch == Fetch::Ended;
     if !may_be_brief || election.electorate.is_none() || election.after_rollback || !election.request.is_empty() {
         return None;
@@ -191,16 +192,16 @@ fn may_defer_by_preference(election: &Election<'_>, me: &Node) -> bool {
     false
 }
 
-/// The facts that need no poll.
+/// Builds the election from the inputs that need no poll.
 pub(super) fn facts<'a>(c: &Cycle<'a>, view: &'a ClusterView) -> Election<'a> {
     let mut election = Election::new(view, c.cfg, &c.obs.scope);
     election.system_id.clone_from(&c.obs.server.system_id);
     election.lineage = Lineage::of(view, c.state.timelines.forked_members.clone());
     election.is_recent = c.is_in_first_ttl();
-    // The cycle's start counts, because a poll can take longer than the round.
+    // Measured at the start of the cycle, because a poll can take longer than the first round.
     election.is_first_round = c.state.lock.free_since.is_some_and(|since| c.obs.cycle_started < since + RACE_AGAIN);
     election.positions_can_change = true;
-    election.awaits_catch_up = c.free_for() < CATCH_UP + c.cfg.primary_race_backoff();
+    election.awaits_catch_up = c.free_for() < CATCH_UP_TIMEOUT + c.cfg.primary_race_backoff();
     election.awaits_reconnections =
         c.state.cluster.store_reached_at.is_none_or(|at| c.now.moment < at + c.cfg.loop_wait + c.cfg.retry_timeout);
     if election.electorate.is_none() {
@@ -248,7 +249,7 @@ fn may_be_synchronous_elsewhere(c: &Cycle<'_>) -> bool {
     c.free_for() < one_cycle || c.state.replication.last_synchronous_at.is_some_and(|at| c.now.moment < at + one_cycle)
 }
 
-/// The stored request, or an empty one if the election ignores it.
+/// Returns the stored request, or an empty one if the election ignores it.
 fn applicable_request(c: &Cycle<'_>, view: &ClusterView) -> FailoverRequest {
     let Some(key) = c.failover() else {
         return FailoverRequest::default();
@@ -274,7 +275,7 @@ fn was_succeeded(c: &Cycle<'_>, view: &ClusterView, leader: &MemberName) -> bool
     last.failover == view.failover && holder != leader
 }
 
-/// This node, with the objections that only it knows.
+/// Returns this member as a node, including the objections that only its own agent knows.
 fn own_node(c: &Cycle<'_>, election: &Election<'_>, timeline: Option<Timeline>) -> Node {
     let standing = publication::standing(&c.state, Some(&c.obs.server), &c.obs.tags, c.cfg, c.now.moment);
     let status = PeerStatus {
@@ -294,7 +295,7 @@ fn own_node(c: &Cycle<'_>, election: &Election<'_>, timeline: Option<Timeline>) 
     if may_have_missed_synchronous_mode(c) {
         me.objections.push(Reason::ConfigMissing);
     }
-    // Its timeline may be the newest, but the last leader has acknowledged commits on another one.
+    // This node's timeline may be the newest, but the last leader has acknowledged commits on another one.
     let after_rollback = if c.cfg.synchronous_mode == SyncMode::Off { c.state.rollback.is_open() } else { election.after_rollback };
     if c.state.rollback.keeps_wal && after_rollback {
         me.objections.push(Reason::RollbackDiverged);
@@ -310,7 +311,7 @@ fn may_have_missed_synchronous_mode(c: &Cycle<'_>) -> bool {
     !c.view.sync.is_empty() || c.view.sync.damaged
 }
 
-/// This node with its timeline and history.
+/// Returns this member as a node, with its timeline and its classified history.
 pub(super) fn classified(c: &mut Cycle<'_>, election: &Election<'_>) -> Outcome<Node> {
     let (Answer::OwnTimeline(Some(replayed)), Monitor::Standby(standby)) = (c.need(Ask::OwnTimeline)?, &c.obs.server.monitor) else {
         return Ok(own_node(c, election, None));
@@ -320,7 +321,7 @@ pub(super) fn classified(c: &mut Cycle<'_>, election: &Election<'_>) -> Outcome<
     Ok(own_node(c, election, Some(timeline)))
 }
 
-/// The members to poll. Those that cannot win are included, because one of them may be a primary.
+/// Returns the members to poll. Those that cannot win are included, because one of them may be a primary.
 fn targets(c: &Cycle<'_>, election: &Election<'_>, me: &Node) -> Vec<PeerTarget> {
     let mut members = peers::known_members(c);
     let mut remembered = members.clone();
@@ -363,15 +364,15 @@ fn must_poll(c: &Cycle<'_>, election: &Election<'_>, me: &Node, member: &Member)
     if election.request.leader.as_ref() != Some(&member.name) {
         return true;
     }
-    // The leader of a switchover is polled once it runs as a standby. If it has lost the store, no key shows that.
-    // One that is still being promoted has handed nothing over.
+    // The leader of a switchover is polled once it runs as a standby. If it has lost the store, its key cannot show that.
+    // A leader that is still being promoted has not handed over, so it is polled too.
     election.leader_has_failed || matches!(member.record.role(), Some(Role::Replica | Role::Promoted))
 }
 
 /// Adds this node and the members' responses to the election.
-fn count(c: &Cycle<'_>, election: &mut Election<'_>, me: &Node, reports: &[PeerReport]) {
+fn add_reports(c: &Cycle<'_>, election: &mut Election<'_>, me: &Node, reports: &[PeerReport]) {
     election.failsafe = failsafe::applies(c, reports);
-    // A leader that has stepped down held the lock until now, so it relies on no promise.
+    // A leader that has stepped down held the lock until now, so it does not rely on a failsafe promise.
     let stepped_down = election.request.leader.as_ref().filter(|_| !election.leader_has_failed);
     if failsafe::may_have_promised(c, reports, stepped_down) {
         election.delays.push(Reason::ForgottenPromise);
@@ -392,7 +393,7 @@ fn count(c: &Cycle<'_>, election: &mut Election<'_>, me: &Node, reports: &[PeerR
     election.nodes.retain(|node| !(node.has(Reason::Unreachable) && rollback::is_empty(c, &node.name)));
 }
 
-/// Before a delayed promotion: a member that the election would now prefer for its WAL.
+/// Returns a member that the election would now prefer because it has more WAL. Called before a delayed promotion.
 pub(crate) fn member_with_more_wal(c: &mut Cycle<'_>) -> Outcome<Option<MemberName>> {
     let view = Arc::clone(&c.view);
     // Maintenance mode may have begun since the election, and would bar every rival.
@@ -407,6 +408,6 @@ pub(crate) fn member_with_more_wal(c: &mut Cycle<'_>) -> Outcome<Option<MemberNa
     // A member without a key is usually the failed leader, which must not delay the promotion much.
     let (registered, absent): (Vec<_>, Vec<_>) = others.partition(|target| view.member(&target.name).is_some());
     election.nodes.push(me.clone());
-    election.add(c.poll(&registered)?.iter().chain(c.reports(Ask::PollWithin(absent, BRIEFLY))?));
+    election.add(c.poll(&registered)?.iter().chain(c.reports(Ask::PollWithin(absent, SHORT_POLL_TIMEOUT))?));
     Ok(election.rival_ahead_of(&me).map(|rival| rival.name.clone()))
 }

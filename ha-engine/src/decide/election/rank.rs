@@ -1,4 +1,4 @@
-//! Orders the nodes of an election by their WAL. Each node has one rank, so no nodes can defer to each other in a circle.
+//! Orders the nodes of an election by their WAL. Each node has one rank, so nodes cannot defer to each other in a cycle.
 
 use dcs_core::model::{Lsn, Timeline};
 
@@ -6,7 +6,7 @@ use super::facts::{Election, Node};
 use super::history::published;
 use super::lineage::History;
 
-/// Greater is further ahead. The fields are compared in order.
+/// A node's sort key: a greater rank is further ahead. The fields are compared in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
     /// A timeline that the store does not show may have the commits of a later leader.
@@ -29,8 +29,8 @@ impl Election<'_> {
         Rank { unpublished_timeline, timeline: unpublished_timeline.or(Some(published(self.view))), ..reported }
     }
 
-    /// A node without a timeline counts as being on the newest one on which it outranks no eligible node with more WAL. `None` stands
-    /// for the published timeline.
+    /// Returns the timeline to assume for a node that reports none: the newest one on which it outranks no eligible node with more WAL.
+    /// `None` stands for the published timeline.
     fn assumed_timeline(&self, node: &Node) -> Option<Timeline> {
         if node.position.is_zero() {
             return None;
@@ -45,7 +45,7 @@ impl Election<'_> {
         assumed
     }
 
-    /// Whether `other` may have commits that `node` lacks. An assumed timeline is no evidence against that.
+    /// Whether `other` may have commits that `node` lacks. Assumed timelines are ignored, because they cannot rule that out.
     pub(super) fn may_have_more_wal(&self, other: &Node, node: &Node) -> bool {
         if lacks_timeline(other) || lacks_timeline(node) {
             return other.counted() > node.counted();

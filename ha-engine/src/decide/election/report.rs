@@ -1,4 +1,4 @@
-//! Writes verdicts to the journal, and to the log in Patroni's words.
+//! Writes verdicts to the journal, and to the log with Patroni's wording.
 
 use std::cmp::Ordering;
 
@@ -11,7 +11,7 @@ use crate::decide::journal::Candidate;
 use crate::decide::state::reason::Reason;
 use crate::decide::state::rollback::cluster_timeline;
 
-/// The name of the action, in lower case and for the start of a sentence.
+/// Returns the name of the action, in lower case and capitalized.
 pub(crate) fn action(request: &FailoverRequest) -> (&'static str, &'static str) {
     match (&request.leader, &request.candidate) {
         (Some(_), _) => ("switchover", "Switchover"),
@@ -54,7 +54,7 @@ pub(super) fn verdict(c: &mut Cycle<'_>, election: &Election<'_>, me: &Node, ver
 }
 
 fn log(c: &mut Cycle<'_>, election: &Election<'_>, me: &Node, why: Reason, other: &Node) {
-    const OUT: &str = "not taking part in the leader race";
+    const NOT_IN_RACE: &str = "not taking part in the leader race";
     let name = &other.name;
     let text = why.text(Some(name));
     match why {
@@ -76,19 +76,21 @@ fn log(c: &mut Cycle<'_>, election: &Election<'_>, me: &Node, why: Reason, other
         }),
         Reason::PromotionFailed => c.info("backoff: skip leader race after pre_promote script failure and releasing the lock voluntarily"),
         Reason::PromotionCrashed | Reason::PromotionStalled => c.info(format!("backoff: skip leader race because {text}")),
-        Reason::NotSynchronous => c.info(format!("{OUT}: {name} is not listed in the /sync key")),
+        Reason::NotSynchronous => c.info(format!("{NOT_IN_RACE}: {name} is not listed in the /sync key")),
         Reason::Recloned => c.info("this node was re-cloned after the /sync key listed it, and may lack acknowledged commits"),
-        Reason::NotInFailsafe if c.cfg.failsafe_mode => c.info(format!("{OUT}: {name} is not listed in the /failsafe key")),
-        Reason::NotInFailsafe | Reason::SyncDamaged => c.warn(format!("{OUT}: {text}; if the leader is down, run a manual failover")),
-        Reason::ConfigMissing => c.warn(format!("{OUT}: {text}; restore it with PUT /config, or name a leader with a failover")),
+        Reason::NotInFailsafe if c.cfg.failsafe_mode => c.info(format!("{NOT_IN_RACE}: {name} is not listed in the /failsafe key")),
+        Reason::NotInFailsafe | Reason::SyncDamaged => {
+            c.warn(format!("{NOT_IN_RACE}: {text}; if the leader is down, run a manual failover"))
+        }
+        Reason::ConfigMissing => c.warn(format!("{NOT_IN_RACE}: {text}; restore it with PUT /config, or name a leader with a failover")),
         Reason::RollbackSilent | Reason::RollbackTimeline | Reason::RollbackBehind | Reason::RollbackDiverged => {
             c.warn(format!("not taking the leader lock after a store rollback: {text}. A manual failover overrides this"));
         }
-        _ => c.info(format!("{OUT}: {text}")),
+        _ => c.info(format!("{NOT_IN_RACE}: {text}")),
     }
 }
 
-/// Why a member cannot take over, to follow its name.
+/// Returns the reason why a member cannot take over, as a phrase that follows its name.
 pub(super) fn limitation(why: Reason) -> String {
     match why {
         Reason::Unreachable => "is not reachable".to_owned(),

@@ -1,11 +1,10 @@
 //! Rules for a store that was rolled back: restored from a backup, wiped or rebuilt.
 //!
-//! Such a store can name a former leader, list former synchronous standbys and lack the latest timelines. A node learns of it
-//! from the store client, or because `/history` is older than what the node has seen before. Until a primary has confirmed
-//! its lock:
+//! Such a store can name a former leader, list former synchronous standbys and lack the latest timelines. A node detects the rollback
+//! through the store client, or because `/history` is older than what the node has seen before. Until a primary has confirmed its lock:
 //!
 //! - no standby takes a free lock while the former leader's lease may still run;
-//! - in the synchronous modes, an election needs an answer from every member that is known or named in `/sync`;
+//! - in the synchronous modes, an election needs a response from every member that is known or named in `/sync`;
 //! - no node is rewound or reinitialized automatically.
 
 use dcs_core::Moment;
@@ -36,7 +35,7 @@ pub(crate) fn has_lost_lock(state: &State, role: Role, view: &ClusterView, me: &
 }
 
 /// Whether a primary on timeline `own`, whose lease is unexpired, may take the lock in a rolled-back `view`. `holder` is the
-/// answer of the member that the lock names. The primary yields if there is any sign of a later promotion.
+/// response of the member that the lock names. The primary yields if there is any sign of a later promotion.
 pub(crate) fn may_reclaim(own: Option<Timeline>, view: &ClusterView, holder: &[PeerReport]) -> bool {
     let Some(own) = own else { return false };
     if stated_timeline(view) > Some(own) {
@@ -52,13 +51,13 @@ pub(crate) fn may_reclaim(own: Option<Timeline>, view: &ClusterView, holder: &[P
     true
 }
 
-/// Whether this node or any member has seen a rollback that no leader has resolved. A member's answer shows that before its key does.
+/// Whether this node or any member has seen a rollback that no leader has resolved. A member's response shows that before its key does.
 pub(crate) fn is_suspected(c: &Cycle<'_>) -> bool {
     if c.cfg.standby_cluster.is_some() {
         return false;
     }
-    let answered = c.answers.polled().filter(|report| peers::status(c, report).is_some());
-    c.state.rollback.is_open() || is_announced(&c.view, Some(c.me()), answered)
+    let responses = c.answers.polled().filter(|report| peers::status(c, report).is_some());
+    c.state.rollback.is_open() || is_announced(&c.view, Some(c.me()), responses)
 }
 
 /// Whether a member other than `except` announces a rollback in its key or in its report.
@@ -77,13 +76,13 @@ pub(crate) fn former_lease_may_run(c: &Cycle<'_>) -> bool {
     lease_until.is_some_and(|until| c.now.moment < until) && former_leader.as_ref() != Some(c.me())
 }
 
-/// Whether a member has no data, and so no commit to contribute. A restored member key, which may say so wrongly, expires within one `ttl`.
+/// Whether a member has no data, and therefore no commits. A restored member key may report that wrongly, but expires within one `ttl`.
 pub(super) fn is_empty(c: &Cycle<'_>, name: &MemberName) -> bool {
     let may_be_restored = c.is_in_first_ttl() || c.state.rollback.detected_at.is_some_and(|at| c.now.moment < at + c.cfg.ttl);
     !may_be_restored && c.view.member(name).is_some_and(|member| member.record.other.contains_key(EMPTY_DATA))
 }
 
-/// The candidate of a restored failover request clears it, so that no member defers to this node and the operator can repeat it.
+/// Clears a restored failover request that names this node, so that no member defers to this node and the operator can repeat the request.
 pub(crate) fn withdraw_restored_failover(c: &mut Cycle<'_>) -> Outcome<()> {
     if c.restored_request().is_some_and(|request| request.leader.is_none() && request.candidate.as_ref() == Some(c.me())) {
         c.warned(
@@ -95,7 +94,7 @@ pub(crate) fn withdraw_restored_failover(c: &mut Cycle<'_>) -> Outcome<()> {
     Ok(())
 }
 
-/// The primary holds a checked lock. It resolves a rollback once it has replaced the restored `/sync` and `/history`.
+/// Updates the rollback state of a primary with a verified lock. Resolves a rollback once the restored `/sync` and `/history` are replaced.
 pub(crate) fn witness_as_leader(c: &mut Cycle<'_>) {
     let Some(own) = primary_timeline(&c.obs.server.monitor) else { return };
     let stored = stored_timeline(&c.view);
@@ -107,13 +106,13 @@ pub(crate) fn witness_as_leader(c: &mut Cycle<'_>) {
     if history_is_current && sync_is_current {
         rollback.resolve(stored);
     } else if rollback.is_open() {
-        // The next view shows what was written.
+        // The next read of the store will show these writes.
         c.wake_at(c.now.moment + PREPARE_AGAIN);
     }
 }
 
-/// A standby notes the timeline that it streams on. After a reported rollback, it first needs a lock holder that is a live
-/// primary, has repaired the store, and is either the leader from before or on this node's timeline.
+/// Records the timeline on which this standby streams. After a reported rollback, this first requires a lock holder that is a live primary,
+/// has repaired the store, and either led before the rollback or is on this node's timeline.
 pub(crate) fn witness_as_follower(c: &mut Cycle<'_>) -> Outcome<()> {
     if c.cfg.standby_cluster.is_some() {
         return Ok(());
@@ -144,7 +143,7 @@ pub(crate) fn witness_as_follower(c: &mut Cycle<'_>) -> Outcome<()> {
     Ok(())
 }
 
-/// The timeline on which this standby receives WAL, unless a divergence check is pending.
+/// Returns the timeline on which this standby receives WAL, unless a divergence check is pending.
 fn streamed_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     let Monitor::Standby(standby) = &c.obs.server.monitor else { return None };
     if standby.replication_state.is_none() || c.state.repair.rewind.is_open() {
@@ -153,14 +152,14 @@ fn streamed_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     standby.received_timeline.or(c.state.timelines.cached_own)
 }
 
-/// Without a reported rollback: remembers the stored timeline once this standby follows the leader on it.
-fn witness_timeline(c: &mut Cycle<'_>, leaders: Option<Timeline>) {
+/// Records the stored timeline once this standby follows the leader on it. Used while no rollback is reported.
+fn witness_timeline(c: &mut Cycle<'_>, leader_timeline: Option<Timeline>) {
     let streams_on = streamed_timeline(c);
     let stored = stored_timeline(&c.view);
     let rollback = &mut c.state.rollback;
-    let follows_leader = streams_on.is_some() && streams_on == leaders;
+    let follows_leader = streams_on.is_some() && streams_on == leader_timeline;
     let is_current = follows_leader && streams_on >= stored;
-    // The operator has replaced the data with those of a leader on an older timeline.
+    // The operator has replaced the data directory with a copy from a leader on an older timeline.
     if is_current && streams_on < rollback.witness.timeline {
         return rollback.resolve(stored);
     }
@@ -170,7 +169,7 @@ fn witness_timeline(c: &mut Cycle<'_>, leaders: Option<Timeline>) {
     rollback.resolve(if is_current && stored.is_some() { stored } else { rollback.witness.timeline });
 }
 
-/// The leader announces a rollback until it has repaired the store.
+/// Whether `leader` has repaired the store. A leader announces the rollback until it has.
 fn has_repaired_store(c: &Cycle<'_>, leader: &Member, detected_at: Moment) -> bool {
     if leader.record.tags.0.contains_key(ROLLBACK_TAG) {
         return false;
@@ -189,7 +188,7 @@ mod tests {
     use crate::decide::state::wal;
 
     #[test]
-    fn a_store_marker_is_read_back_and_a_damaged_one_is_refused() {
+    fn store_marker_round_trips_and_damaged_one_is_rejected() {
         let witness = Witness { timeline: Some(Timeline(7)), rolled_back: true };
         let stray = Stray { lacks_commits: true, unelected_timeline: Some(Timeline(8)), is_manual: true };
         let marker = Marker {
@@ -227,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_marker_in_the_released_format_is_read() {
+    fn store_marker_in_the_released_format_is_parsed() {
         let text =
             r#"{"timeline":7,"rolled_back":true,"writer":"http://a","members":{"b":"http://b"},"stray":true,"unelected_timeline":8}"#;
         let expected = Marker {

@@ -18,19 +18,19 @@ use crate::settings::SyncMode;
 use crate::types::observation::{DataDir, Monitor, STREAMING, ServerObservation};
 use crate::types::server::ControlData;
 
-/// The timeline of another member that holds the lock as a primary.
-fn leaders_timeline(c: &Cycle<'_>) -> Option<Timeline> {
+/// Returns the timeline of another member that holds the lock as a primary.
+fn other_leader_timeline(c: &Cycle<'_>) -> Option<Timeline> {
     if c.lock_is_mine() { None } else { history::primarys_timeline(&c.view) }
 }
 
-/// The members that are on a higher timeline than the primary and do not stream. `None` without a primary. This also finds the forks of
-/// Patroni members, which report none.
+/// Returns the members that are on a higher timeline than the primary and are not streaming, or `None` if there is no primary. This also
+/// finds the forks of Patroni members, which do not report them.
 pub(crate) fn forked_members(view: &ClusterView) -> Option<BTreeMap<MemberName, Timeline>> {
-    let leaders = history::primarys_timeline(view)?;
+    let leader_timeline = history::primarys_timeline(view)?;
     let mut forked = BTreeMap::new();
     for member in &view.members {
         let Some(timeline) = member.record.timeline else { continue };
-        if timeline > leaders && member.record.replication_state.as_deref() != Some(STREAMING) {
+        if timeline > leader_timeline && member.record.replication_state.as_deref() != Some(STREAMING) {
             forked.insert(member.name.clone(), timeline);
         }
     }
@@ -40,7 +40,7 @@ pub(crate) fn forked_members(view: &ClusterView) -> Option<BTreeMap<MemberName, 
 /// Whether this node streams the leader's WAL. A cascading standby can also stream a fork.
 fn follows_leader(c: &Cycle<'_>) -> bool {
     let Monitor::Standby(own) = &c.obs.server.monitor else { return false };
-    let may_stream_fork = c.obs.tags.replicatefrom().is_some() && own.received_timeline > leaders_timeline(c);
+    let may_stream_fork = c.obs.tags.replicatefrom().is_some() && own.received_timeline > other_leader_timeline(c);
     own.is_streaming() && !may_stream_fork
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn classify(c: &mut Cycle<'_>, own: Timeline) -> Outcome<()> {
     if c.state.timelines.stray.is_manual {
         c.state.timelines.manual.timeline.get_or_insert(own);
     }
-    // The store does not show the leader's history then.
+    // After a rollback the store does not show the leader's history.
     if rollback::is_suspected(c) {
         if let Some(fork) = c.state.timelines.stray.fork().filter(|fork| fork.is_manual) {
             c.state.timelines.fork = Some(Fork { origin: origin(c, history_file(c, own)?), ..fork });
@@ -64,18 +64,18 @@ pub(crate) fn classify(c: &mut Cycle<'_>, own: Timeline) -> Outcome<()> {
     }
     c.state.timelines.is_superseded = own < history::published(&c.view);
     let file = history_file(c, own)?;
-    // This node must report every fork that it takes itself for. Otherwise it and a node that knows less would defer to each other.
+    // This node must report every fork that it detects in itself. Otherwise it and a node that knows less would defer to each other.
     let lineage = Lineage::of(&c.view, c.state.timelines.forked_members.clone());
     let by_id = lineage.classify(c.me(), Some(own), Default::default(), None);
-    if let Some(leaders) = leaders_timeline(c) {
-        let is_published = c.view.leader_name().and_then(|leader| history::published_by(c, leader)) == Some(leaders);
-        let is_on_leaders_timeline = is_published && own == leaders;
-        if is_on_leaders_timeline && follows_through_archive(c) {
+    if let Some(leader_timeline) = other_leader_timeline(c) {
+        let is_published = c.view.leader_name().and_then(|leader| history::published_by(c, leader)) == Some(leader_timeline);
+        let is_on_leader_timeline = is_published && own == leader_timeline;
+        if is_on_leader_timeline && follows_through_archive(c) {
             c.state.timelines.stray.lacks_commits = false;
         }
         let shares_id = is_published && matches!(by_id, History::Shared { .. });
         let collides = shares_id && lineage.contradicts(file);
-        if collides || leaders < own {
+        if collides || leader_timeline < own {
             c.state.timelines.stray.lacks_commits = true;
         }
     }
@@ -90,7 +90,7 @@ pub(crate) fn classify(c: &mut Cycle<'_>, own: Timeline) -> Outcome<()> {
         at = at.or(lineage.end_of_published_timeline(file));
     }
     c.state.timelines.fork = Some(Fork { at, origin: origin(c, file), ..fork });
-    c.state.timelines.is_unsucceeded = at.is_some() && is_unsucceeded(c, own, file);
+    c.state.timelines.is_unsucceeded = at.is_some() && has_no_published_successor(c, own, file);
     Ok(())
 }
 
@@ -98,7 +98,7 @@ fn history_file<'a>(c: &Cycle<'a>, timeline: Timeline) -> Outcome<&'a [HistoryLi
     Ok(if let Answer::HistoryFile(Some((lines, _))) = c.need(Ask::HistoryFile(timeline))? { lines } else { &[] })
 }
 
-/// See [`Fork::origin`]. Only the history file shows it: the standby may have switched timelines since an agent last saw it.
+/// Returns [`Fork::origin`]. Only the history file shows it, because the standby may have switched timelines since an agent last saw it.
 fn origin(c: &Cycle<'_>, file: &[HistoryLine]) -> Option<(Timeline, Lsn)> {
     let manual = c.state.timelines.manual;
     if !c.state.timelines.stray.is_manual || manual.has_left_fork {
@@ -111,7 +111,7 @@ fn origin(c: &Cycle<'_>, file: &[HistoryLine]) -> Option<(Timeline, Lsn)> {
 
 /// Whether `/sync` lists this node, and its timeline `own` continues the last one that any leader has published. That is the state of
 /// a winner that failed just after its promotion, if the next winner failed before its own.
-fn is_unsucceeded(c: &Cycle<'_>, own: Timeline, file: &[HistoryLine]) -> bool {
+fn has_no_published_successor(c: &Cycle<'_>, own: Timeline, file: &[HistoryLine]) -> bool {
     let stray = c.state.timelines.stray;
     if stray.is_manual || stray.unelected_timeline != Some(own) || !c.view.is_unlocked() {
         return false;
@@ -129,8 +129,8 @@ fn follows_through_archive(c: &Cycle<'_>) -> bool {
     c.obs.tags.nostream()
 }
 
-/// Discards the former agent's record of a standby if the store shows that this node was elected last. The record is stale if Patroni has
-/// run the node since, or if the agent could not remove it before a promotion.
+/// Discards the previous agent's record that this node was a standby, if the store shows that it was elected last. The record is stale if
+/// Patroni has run the node since, or if the agent could not remove it before a promotion.
 pub(crate) fn check_follower_record(c: &mut Cycle<'_>) {
     if c.state.timelines.inherited_follower.is_none() {
         return;
@@ -158,7 +158,7 @@ fn is_last_elected(c: &Cycle<'_>) -> bool {
     }
 }
 
-/// Notices that an operator has promoted this standby. That needs no store, so it also holds during an outage and after a rollback.
+/// Detects that an operator has promoted this standby. This needs no store, so it also works during an outage and after a rollback.
 pub(crate) fn note_manual_promotion(c: &mut Cycle<'_>) {
     if c.state.lock.lease.is_some() {
         c.state.timelines.is_follower = false;
@@ -179,8 +179,8 @@ pub(crate) fn note_manual_promotion(c: &mut Cycle<'_>) {
     }
 }
 
-/// The store has failed after this primary requested the free lock, so it may have become the leader. In asynchronous mode its commits
-/// must then count in the next election.
+/// Handles a store failure after this primary requested the free lock. The request may have succeeded, so in asynchronous mode the
+/// primary's commits must count in the next election.
 pub(crate) fn note_unconfirmed_lock_request(c: &mut Cycle<'_>) {
     let may_have_won = matches!(c.answer(&Ask::AcquireLock), Some(Answer::Acquisition(Ok(Acquisition::Won(_)) | Err(_))));
     if may_have_won && c.is_primary() && c.cfg.synchronous_mode == SyncMode::Off {
@@ -200,7 +200,7 @@ pub(crate) fn adopt_timeline(c: &mut Cycle<'_>) {
     (c.state.timelines.stray, c.state.timelines.fork, c.state.timelines.is_follower) = Default::default();
 }
 
-/// `timeline` is the one that the promotion began, if the server has reported it.
+/// Records a manual promotion. `timeline` is the one that the promotion began, if the server has reported it.
 fn mark_as_manual(state: &mut State, timeline: Option<Timeline>) {
     if state.timelines.stray.is_manual {
         return;
@@ -209,16 +209,16 @@ fn mark_as_manual(state: &mut State, timeline: Option<Timeline>) {
     state.timelines.stray.is_manual = true;
 }
 
-/// Notices the manual promotion of a server that a new agent has stopped before its first cycle.
+/// Detects the manual promotion of a server that a new agent has stopped before its first cycle.
 pub(crate) fn note_abandoned_primary(state: &mut State) {
     if state.timelines.is_follower {
         mark_as_manual(state, None);
     }
 }
 
-/// The same for a server that no cycle saw as a primary, because it crashed or was stopped.
+/// Detects the manual promotion of a server that no cycle saw as a primary, because it crashed or was stopped.
 pub(crate) fn note_unseen_manual_promotion(state: &mut State, server: &ServerObservation, control: &ControlData) {
-    // A copy has the control file of its source.
+    // A copied data directory has the control file of its source.
     let is_own_control_file =
         matches!(server.data_dir, DataDir::Present { recovery_file: false, backup_label: false, half_rewound: false });
     if !is_own_control_file || server.copied {
@@ -239,7 +239,7 @@ pub(crate) fn note_unseen_manual_promotion(state: &mut State, server: &ServerObs
 }
 
 /// Tracks a timeline that this node began without becoming its published leader, usually by a manual promotion. If another node leads on
-/// the same or a lower timeline ID, this node looks as advanced but lacks that leader's commits.
+/// the same or a lower timeline ID, this node appears equally advanced but lacks that leader's commits.
 pub(crate) fn note_own_timeline(c: &mut Cycle<'_>) {
     if let Some(forked) = forked_members(&c.view) {
         c.state.timelines.forked_members = forked;
@@ -252,7 +252,7 @@ pub(crate) fn note_own_timeline(c: &mut Cycle<'_>) {
             c.state.timelines.stray.is_manual = false;
         }
     }
-    // After a rollback the lock may name a leader of the past.
+    // After a rollback the lock may name an earlier leader.
     if is_last_leader(c) || rollback::is_suspected(c) {
         return forget_own_timeline(c);
     }
@@ -261,8 +261,8 @@ pub(crate) fn note_own_timeline(c: &mut Cycle<'_>) {
         if history::other_sync_leader(c).is_some() && own.timeline > history::published(&c.view) {
             c.state.timelines.stray.unelected_timeline = Some(own.timeline);
         }
-        if let Some(leaders) = leaders_timeline(c) {
-            c.state.timelines.stray.lacks_commits = leaders < own.timeline;
+        if let Some(leader_timeline) = other_leader_timeline(c) {
+            c.state.timelines.stray.lacks_commits = leader_timeline < own.timeline;
         }
     }
     if let Some(own) = c.state.timelines.stray.unelected_timeline
@@ -279,13 +279,13 @@ fn forget_own_timeline(c: &mut Cycle<'_>) {
 }
 
 fn receives_other_timeline(c: &Cycle<'_>) -> bool {
-    match (&c.obs.server.monitor, leaders_timeline(c)) {
-        (Monitor::Standby(own), Some(leaders)) => own.received_timeline != Some(leaders),
+    match (&c.obs.server.monitor, other_leader_timeline(c)) {
+        (Monitor::Standby(own), Some(leader_timeline)) => own.received_timeline != Some(leader_timeline),
         _ => false,
     }
 }
 
-/// A later lock holder that never wrote `/sync` has no synchronous commit.
+/// Whether this node is the current or the last leader. A later lock holder that never wrote `/sync` has no synchronous commit.
 fn is_last_leader(c: &Cycle<'_>) -> bool {
     if !c.view.is_unlocked() {
         return c.lock_is_mine() && lock_adopts_timeline(c);
@@ -298,8 +298,8 @@ fn is_bypassed(c: &Cycle<'_>, own: Timeline) -> bool {
     if history::published(&c.view) == own {
         return true;
     }
-    match leaders_timeline(c) {
-        Some(leaders) => leaders <= own,
+    match other_leader_timeline(c) {
+        Some(leader_timeline) => leader_timeline <= own,
         // A lock holder may commit before it publishes its timeline.
         None => !c.view.is_unlocked() && !c.paused(),
     }

@@ -24,12 +24,12 @@ pub(crate) struct Successors<'a> {
     pub(crate) candidates: Vec<MemberName>,
     /// The members to poll: the candidates and the voters.
     pub(crate) targets: Vec<PeerTarget>,
-    /// The candidate, if it can win only after the leader has listed it in `/sync`.
+    /// The requested candidate, if it can win only after the leader has listed it in `/sync`.
     pub(crate) unlisted: Option<MemberName>,
 }
 
 impl<'a> Successors<'a> {
-    /// The successors of `me`, a primary on `timeline`. `site` is the one that a request without a candidate asks for.
+    /// Finds the successors of `me`, a primary on `timeline`. `site` is the target site of a request that names no candidate.
     pub(crate) fn of(mut election: Election<'a>, me: &MemberName, timeline: Option<Timeline>, site: Option<&str>) -> Self {
         let request = &election.request;
         // A manual failover may lose commits.
@@ -68,13 +68,14 @@ impl<'a> Successors<'a> {
         Self { election, candidates, targets, unlisted: None }
     }
 
-    /// The same for a leader that can list the candidate of its switchover.
+    /// Like `of`, for a leader that can add the candidate of its switchover to `/sync`.
     pub(crate) fn admitting(mut election: Election<'a>, me: &MemberName, timeline: Option<Timeline>, site: Option<&str>) -> Self {
         let unlisted = election.admit_candidate();
         Self { unlisted, ..Self::of(election, me, timeline, site) }
     }
 
-    /// The verdict on each candidate. It must have the leader's WAL up to `goal`, or else be within `maximum_lag_on_failover`.
+    /// Returns the verdict for each candidate. A candidate needs the leader's WAL up to `goal`. Without a `goal`, its lag must be within
+    /// `maximum_lag_on_failover`.
     fn verdicts(&self, reports: &[PeerReport], goal: Option<Lsn>) -> Vec<(Node, Verdict)> {
         let mut election = self.election.clone();
         election.add(reports);
@@ -87,7 +88,7 @@ impl<'a> Successors<'a> {
         verdicts
     }
 
-    /// The candidates that have the leader's WAL up to `goal` and would take the lock.
+    /// Returns the candidates that have the leader's WAL up to `goal` and would take the lock.
     pub(crate) fn ready(&self, reports: &[PeerReport], goal: Lsn) -> Vec<MemberName> {
         let mut ready = Vec::new();
         for (node, verdict) in self.verdicts(reports, Some(goal)) {
@@ -114,7 +115,7 @@ fn verdict_after_handover(election: &Election<'_>, node: &Node, goal: Option<Lsn
     election.elect(&Node { position: Lsn(u64::MAX), timeline, history: History::Unknown, ..node.clone() })
 }
 
-/// Why the WAL of `node` is not enough for a handover.
+/// Returns the reason why `node` has too little WAL for a handover, if any.
 fn shortfall(election: &Election<'_>, node: &Node, goal: Option<Lsn>) -> Option<Reason> {
     let needs_all_wal = goal.is_some() || election.request.leader.is_some();
     if needs_all_wal && node.is_forked() {
@@ -124,7 +125,7 @@ fn shortfall(election: &Election<'_>, node: &Node, goal: Option<Lsn>) -> Option<
         let is_on_other_timeline = matches!((node.timeline, election.lineage.ceiling), (Some(theirs), Some(own)) if theirs != own);
         return (node.position < goal || is_on_other_timeline).then_some(Reason::LacksFinalWal);
     }
-    // The operator has chosen the history.
+    // In a manual failover the operator accepts the candidate's history.
     if election.policy(node) == Policy::Manual {
         return election.staleness(&Node { history: History::Unknown, ..node.clone() });
     }
@@ -136,8 +137,8 @@ pub(crate) fn failover_is_possible(c: &mut Cycle<'_>, request: Option<&FailoverR
     Ok(!eligible(c, request, None)?.is_empty())
 }
 
-/// The members that could take over; none unless one would win. `unpromoted` is the `/sync` that applies if this node has failed to be
-/// promoted. It then votes in that election.
+/// Returns the members that could take over, or none if no member would win. `unpromoted` is the `/sync` record that applies if this node's
+/// promotion has failed. This node then votes in that election.
 pub(crate) fn eligible(c: &mut Cycle<'_>, request: Option<&FailoverRequest>, unpromoted: Option<SyncRecord>) -> Outcome<Vec<MemberName>> {
     let mut view: Arc<ClusterView> = Arc::clone(&c.view);
     let mut votes = false;

@@ -1,4 +1,5 @@
-//! Votes in quorum mode. At most `quorum` listed nodes lack an acknowledged commit, so a node that is level with more of them has it.
+//! Votes in quorum mode. At most `quorum` listed nodes lack an acknowledged commit, so a node that has at least as much WAL as `quorum + 1`
+//! of them has every such commit.
 
 use super::facts::{Election, Node};
 use super::history::published;
@@ -7,8 +8,8 @@ use crate::decide::sync::electorate::Electorate;
 
 impl Election<'_> {
     pub(super) fn has_quorum(&self, node: &Node) -> bool {
-        // The last leader has all its own commits. Patroni writes `/sync` after a promotion, so on an older timeline it may lack a
-        // successor's.
+        // The last leader has all its own commits. Patroni writes `/sync` after a promotion, so a leader on an older timeline may lack the
+        // commits of a successor.
         if self.wrote_sync(node) && self.is_on_newest_timeline(node) {
             return true;
         }
@@ -31,12 +32,12 @@ impl Election<'_> {
         node.timeline.is_none() || node.timeline >= newest
     }
 
-    /// Whether `voter` shows that it has acknowledged nothing that `node` lacks.
+    /// Whether the position of `voter` proves that it has acknowledged nothing that `node` lacks.
     pub(crate) fn votes_for(&self, voter: &Node, node: &Node) -> bool {
         if !self.counts_votes() || !self.is_listed(voter) {
             return false;
         }
-        // Its position is evidence whether or not it may lead.
+        // A voter need not be eligible, but its position must be known.
         if voter.position.is_zero() {
             return false;
         }

@@ -1,4 +1,4 @@
-//! Tells standbys that are about to return from those that are gone.
+//! Distinguishes standbys that are about to return from those that are gone.
 
 use dcs_core::model::{MemberName, Role, ServerState, SyncRecord};
 
@@ -6,7 +6,7 @@ use crate::decide::cycle::Cycle;
 use crate::decide::state::member_key::is_listed_as_stopped;
 use crate::types::sync_sample::SyncSample;
 
-/// Before a promotion: whether another node in `/sync` may connect soon. If none will, waiting for it only delays the first commit.
+/// Whether another node in `/sync` may connect soon after the promotion. If none will, waiting for one only delays the first commit.
 pub(super) fn expects_voter(c: &Cycle<'_>) -> bool {
     // The former primary is restarting as a standby.
     if c.state.lock.in_switchover {
@@ -23,7 +23,7 @@ fn may_connect(c: &Cycle<'_>, name: &MemberName) -> bool {
     let Some(member) = c.view.member(name) else {
         return false;
     };
-    // The key of a failed node can outlast it.
+    // The member key of a failed node can outlive the node.
     if c.answers.polled().any(|report| report.name == *name) {
         return member.record.state.as_deref() == Some(ServerState::Starting.as_str());
     }

@@ -1,7 +1,8 @@
-//! Lets a switchover go to a standby that `/sync` does not list.
+//! Allows a switchover to a standby that `/sync` does not list.
 //!
-//! In mode `on`, the leader makes the candidate synchronous beside the present standbys, once it has caught up. After a refusal it returns
-//! to those. A candidate that does not stream from the leader is instead listed when it has replayed the shutdown checkpoint.
+//! In mode `on`, the leader makes the candidate synchronous in addition to the current standbys, once it has caught up. If the switchover
+//! is refused, the leader returns to those standbys. A candidate that does not stream from the leader is instead listed once it has
+//! replayed the shutdown checkpoint.
 
 use dcs_core::model::{Member, MemberName};
 
@@ -18,7 +19,7 @@ pub(crate) struct Extra {
     is_wanted: bool,
 }
 
-/// Why `name` must not be listed in `/sync`, as a clause about it.
+/// Returns the reason why `name` must not be listed in `/sync`, as a phrase that follows the name.
 pub(crate) fn obstacle(c: &Cycle<'_>, name: &MemberName) -> Option<&'static str> {
     if c.view.member(name).is_some_and(|member| member.record.tags.nosync()) {
         return Some("is tagged nosync");
@@ -32,7 +33,7 @@ pub(crate) fn obstacle(c: &Cycle<'_>, name: &MemberName) -> Option<&'static str>
     }
 }
 
-/// The extra standby of this pass.
+/// Returns the extra standby for this pass, if any.
 pub(super) fn extra(c: &mut Cycle<'_>, sample: &SyncSample) -> Option<Extra> {
     let known = &mut c.state.replication.extra_standby;
     if let Some(name) = &c.input.switchover_candidate {
@@ -44,7 +45,7 @@ pub(super) fn extra(c: &mut Cycle<'_>, sample: &SyncSample) -> Option<Extra> {
     known.clone().map(|name| Extra { name, is_wanted: false })
 }
 
-/// The standbys that should be synchronous. The `extra` one displaces none of the others.
+/// Returns the standbys that should be synchronous. The `extra` standby displaces none of the others.
 pub(super) fn active(sample: &SyncSample, choice: &Choice<'_>, extra: Option<&Extra>) -> Names {
     let Some(extra) = extra else { return eligible::active(sample, choice) };
     let others: Vec<Member> = choice.members.iter().filter(|member| member.name != extra.name).cloned().collect();

@@ -1,6 +1,6 @@
 //! Handles a node that was re-cloned after `/sync` listed it.
 //!
-//! `/sync` lists names, and vouches for the data that a node had when it was listed. A re-cloned node has only its source's data.
+//! `/sync` lists names, but a listing applies to the data that a node had when it was listed. A re-cloned node has only its source's data.
 //! The leader may fail before it removes the name, or never notice. The listing is therefore ignored until the node has flushed a
 //! position that the leader reported after the clone:
 //!
@@ -19,19 +19,20 @@ use crate::decide::upstream;
 use crate::settings::SyncMode;
 use crate::types::observation::Monitor;
 
-/// How soon a clone that is catching up is checked again.
-const AGAIN: Duration = Duration::from_secs(1);
+/// The interval at which a clone that is catching up is checked.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Determines whether this node's listing in `/sync` applies to its data. Runs before every election.
 pub(in crate::decide) fn settle(c: &mut Cycle<'_>) -> Outcome<()> {
-    c.state.replication.sync_applies = !c.obs.server.copied || (has_everything(c)? && c.written(Ask::ClaimData)?);
+    c.state.replication.sync_applies = !c.obs.server.copied || (has_all_commits(c)? && c.written(Ask::ClaimData)?);
     if c.state.replication.sync_applies {
         c.state.replication.copy_goal = None;
     }
     Ok(())
 }
 
-/// Data that is no clone needs no store for that. A new agent that has lost the store would otherwise withhold its position.
+/// Marks the listing as applicable if the data is not a clone, which needs no store. A new agent that cannot reach the store would
+/// otherwise withhold its position.
 pub(in crate::decide) fn settle_without_store(c: &mut Cycle<'_>) {
     let is_running_standby = c.obs.task.is_none() && matches!(c.obs.server.monitor, Monitor::Standby(_));
     if is_running_standby && !c.obs.server.copied {
@@ -40,7 +41,7 @@ pub(in crate::decide) fn settle_without_store(c: &mut Cycle<'_>) {
 }
 
 /// Whether the clone has every acknowledged commit.
-fn has_everything(c: &mut Cycle<'_>) -> Outcome<bool> {
+fn has_all_commits(c: &mut Cycle<'_>) -> Outcome<bool> {
     // No node is listed, and any later listing is proven with the current data.
     if c.view.sync.is_empty() && !c.view.sync.damaged {
         return Ok(true);
@@ -53,14 +54,14 @@ fn has_everything(c: &mut Cycle<'_>) -> Outcome<bool> {
         return Ok(false);
     }
     let Some(goal) = goal(c)? else { return Ok(false) };
-    let has_come = c.timeline_of(standby)? == Some(goal.timeline) && standby.flushed.max(standby.replayed) >= goal.position;
-    if !has_come && standby.is_streaming() {
-        c.wake_at(c.now.moment + AGAIN);
+    let has_caught_up = c.timeline_of(standby)? == Some(goal.timeline) && standby.flushed.max(standby.replayed) >= goal.position;
+    if !has_caught_up && standby.is_streaming() {
+        c.wake_at(c.now.moment + RECHECK_INTERVAL);
     }
-    Ok(has_come)
+    Ok(has_caught_up)
 }
 
-/// The position that the clone must reach. It is read from the leader again after a restart or a newer timeline.
+/// Returns the position that the clone must reach. It is read from the leader again after a restart or on a newer timeline.
 fn goal(c: &mut Cycle<'_>) -> Outcome<Option<Goal>> {
     let (server, newest) = (c.obs.server.postmaster, c.state.timelines.leader);
     let known = c.state.replication.copy_goal.filter(|goal| goal.server == server && newest.is_none_or(|newest| newest <= goal.timeline));

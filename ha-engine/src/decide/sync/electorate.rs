@@ -14,7 +14,7 @@ pub(crate) struct Electorate {
 }
 
 impl Electorate {
-    /// The electorate. `None` if synchronous mode is off or `/sync` is empty.
+    /// Returns the electorate, or `None` if synchronous mode is off or `/sync` is empty.
     pub(crate) fn of(view: &ClusterView, cfg: &GlobalConfig) -> Option<Self> {
         let active = cfg.synchronous_mode != SyncMode::Off && !view.sync.is_empty();
         // A stored quorum applies in any mode: until a leader rewrites the key, not every listed node has every acknowledged commit.
@@ -27,7 +27,7 @@ impl Electorate {
         Self { without: Some(name.clone()), ..self }
     }
 
-    /// The electorate once `name` is known to have every acknowledged commit, and needs no votes.
+    /// Returns the electorate that applies once `name` is known to have every acknowledged commit, and needs no votes.
     pub(crate) fn with_only(mut self, name: &MemberName) -> Self {
         (self.sync.record.standbys, self.sync.record.quorum) = (vec![name.clone()], 0);
         self
@@ -43,7 +43,7 @@ impl Electorate {
         self.without.as_ref() != Some(name) && self.sync.lists_or_leads(name)
     }
 
-    /// The leader that wrote the key.
+    /// Returns the leader that wrote the key.
     pub(crate) fn leader(&self) -> Option<&MemberName> {
         self.sync.record.leader.as_ref()
     }
@@ -53,7 +53,7 @@ impl Electorate {
         self.without.as_ref() != Some(name) && self.leader().is_some_and(|leader| leader.same_as_standby(name.as_str()))
     }
 
-    /// How many others a winner must have seen; 0 where votes are not counted.
+    /// Returns the number of votes that a winner needs from other nodes, or 0 if votes are not counted.
     pub(crate) fn quorum(&self) -> i64 {
         if self.quorum { i64::try_from(self.sync.record.quorum).unwrap_or(i64::MAX) } else { 0 }
     }

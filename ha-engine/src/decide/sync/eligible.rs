@@ -9,14 +9,14 @@ use crate::settings::{GlobalConfig, SyncMode};
 use crate::types::sync_names::{EVERYBODY, Names};
 use crate::types::sync_sample::{SyncSample, SyncWord};
 
-/// The inputs of the choice besides the server sample.
+/// The inputs for choosing the standbys, apart from the server sample.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Choice<'a> {
     pub(crate) members: &'a [Member],
     pub(crate) me: &'a MemberName,
     /// Named standbys or a quorum.
     pub(crate) mode: SyncMode,
-    /// The wanted number.
+    /// The configured number of synchronous standbys.
     pub(crate) count: usize,
     /// The lag limit in bytes. 0 or less disables it.
     pub(crate) maximum_lag: i64,
@@ -33,7 +33,7 @@ struct Candidate<'a> {
     withheld_settings: usize,
 }
 
-/// The other members that are running and not tagged `nosync`.
+/// Returns the members that may be synchronous: those other than `me` that are running and not tagged `nosync`.
 pub(crate) fn may_have_duty<'a>(members: &'a [Member], me: &MemberName) -> impl Iterator<Item = &'a Member> {
     let me = me.clone();
     // PostgreSQL reads the name `*` as any standby, quoted or not.
@@ -57,9 +57,9 @@ pub(crate) fn may_be_needed_for_commits(members: &[Member], global: &GlobalConfi
     }
 }
 
-/// Whether `member` should stream from a cascade that starts at this primary. A cycle starts nowhere.
-fn should_cascade(able: &[&Member], sample: &SyncSample, member: &Member) -> bool {
-    let find = |name: &str| able.iter().copied().find(|member| member.name.same_as_standby(name));
+/// Whether `member` should stream from a cascade that starts at this primary. `false` if the `replicatefrom` tags form a cycle.
+fn should_cascade(eligible: &[&Member], sample: &SyncSample, member: &Member) -> bool {
+    let find = |name: &str| eligible.iter().copied().find(|member| member.name.same_as_standby(name));
     let mut seen = BTreeSet::new();
     let mut upstream = member.record.tags.replicatefrom().and_then(find);
     let mut top = None;
@@ -77,16 +77,16 @@ fn should_cascade(able: &[&Member], sample: &SyncSample, member: &Member) -> boo
     top.is_some_and(|top| sample.walsender(top.name.as_str()).is_some_and(|sender| sender.position(sample.level).is_some()))
 }
 
-/// The standbys that should be synchronous now, in the order of preference.
+/// Returns the standbys that should be synchronous, in order of preference.
 pub(crate) fn active(sample: &SyncSample, choice: &Choice<'_>) -> Names {
-    let able: Vec<&Member> = may_have_duty(choice.members, choice.me).collect();
-    let mut candidates: Vec<Candidate<'_>> = able
+    let eligible: Vec<&Member> = may_have_duty(choice.members, choice.me).collect();
+    let mut candidates: Vec<Candidate<'_>> = eligible
         .iter()
         .copied()
         .filter_map(|member| {
             let sender = sample.walsender(member.name.as_str())?;
             let position = sender.position(sample.level)?;
-            (!should_cascade(&able, sample, member)).then(|| Candidate {
+            (!should_cascade(&eligible, sample, member)).then(|| Candidate {
                 name: &member.name,
                 priority: member.record.tags.sync_priority(),
                 sync: sender.sync,
@@ -103,12 +103,12 @@ pub(crate) fn active(sample: &SyncSample, choice: &Choice<'_>) -> Names {
         _ => None,
     };
     let reference = furthest.unwrap_or(sample.flushed);
-    let in_time = |candidate: &Candidate<'_>| {
+    let is_within_lag_limit = |candidate: &Candidate<'_>| {
         let lag = i64::try_from(reference.saturating_sub(candidate.position)).unwrap_or(i64::MAX);
         choice.maximum_lag <= 0 || lag <= choice.maximum_lag
     };
     let mut chosen = Names::default();
-    for candidate in candidates.iter().filter(|candidate| in_time(candidate)) {
+    for candidate in candidates.iter().filter(|candidate| is_within_lag_limit(candidate)) {
         let wanted = match choice.mode {
             SyncMode::Quorum => choice.count > 0 && (!candidate.nofailover || chosen.len() < choice.count),
             SyncMode::On | SyncMode::Off => chosen.len() < choice.count,
@@ -149,8 +149,9 @@ mod tests {
 
     use SyncWord::{Async, Sync};
 
+    /// It is not needed if another standby can be synchronous.
     #[test]
-    fn the_former_primary_is_needed_unless_another_standby_can_be_synchronous() {
+    fn former_primary_is_needed_without_spare_sync_standby() {
         let on = json!({"synchronous_mode": true});
         for (document, tags, needed) in [
             (&json!({}), json!({"nosync": true}), false),
@@ -171,19 +172,19 @@ mod tests {
     }
 
     #[test]
-    fn the_current_one_is_kept_although_another_is_slightly_ahead() {
+    fn current_sync_standby_is_kept_if_another_is_ahead() {
         let members = [member("a"), member("b"), member("c")];
         let sample = streaming(&[("b", Sync, 900), ("c", Async, 950)]);
         assert_eq!(choose(&members, &sample, SyncMode::On, 1, -1), "b");
         let sample = streaming(&[("b", Async, 900), ("c", Async, 950)]);
-        assert_eq!(choose(&members, &sample, SyncMode::On, 1, -1), "c", "without a current one the position decides");
+        assert_eq!(choose(&members, &sample, SyncMode::On, 1, -1), "c", "without a current synchronous standby, the position decides");
         assert_eq!(choose(&members, &sample, SyncMode::On, 2, -1), "b, c");
         assert_eq!(choose(&members, &sample, SyncMode::On, 0, -1), "");
     }
 
     /// Must hold: P17-4
     #[test]
-    fn priority_comes_before_everything_and_nofailover_last() {
+    fn sync_priority_ranks_first_and_nofailover_last() {
         let sample = streaming(&[("b", Sync, 900), ("c", Async, 100)]);
         let members = [member("b"), tagged("c", json!({"sync_priority": 2}))];
         assert_eq!(choose(&members, &sample, SyncMode::On, 1, -1), "c");
@@ -192,9 +193,9 @@ mod tests {
     }
 
     #[test]
-    fn who_may_not_or_cannot_is_left_out() {
+    fn ineligible_members_are_not_chosen() {
         let sample = streaming(&[("a", Async, 900), ("b", Async, 900), ("stranger", Async, 900)]);
-        for (what, b) in [
+        for (case, b) in [
             ("nosync", tagged("b", json!({"nosync": true}))),
             ("sync_priority 0", tagged("b", json!({"sync_priority": 0}))),
             ("not running", {
@@ -203,18 +204,19 @@ mod tests {
                 b
             }),
         ] {
-            assert_eq!(choose(&[member("a"), b], &sample, SyncMode::On, 2, -1), "", "{what}");
+            assert_eq!(choose(&[member("a"), b], &sample, SyncMode::On, 2, -1), "", "{case}");
         }
         let mut unreported = sample.clone();
         unreported.walsenders[1].flushed = None;
-        assert_eq!(choose(&[member("b")], &unreported, SyncMode::On, 1, -1), "", "it has not reported yet");
-        assert_eq!(choose(&[member("B")], &sample, SyncMode::On, 1, -1), "B", "names compare without regard to case");
-        assert_eq!(choose(&[member("A")], &sample, SyncMode::On, 1, -1), "", "a walsender with my own name is not mine to choose");
+        assert_eq!(choose(&[member("b")], &unreported, SyncMode::On, 1, -1), "", "the standby has not reported a position yet");
+        assert_eq!(choose(&[member("B")], &sample, SyncMode::On, 1, -1), "B", "names are compared case-insensitively");
+        assert_eq!(choose(&[member("A")], &sample, SyncMode::On, 1, -1), "", "a walsender with the primary's own name is not chosen");
     }
 
+    /// Quorum mode chooses every other eligible standby.
     /// Must hold: P17-2
     #[test]
-    fn a_quorum_takes_all_and_those_that_may_not_promote_only_to_make_up_the_number() {
+    fn quorum_adds_nofailover_standbys_only_to_reach_count() {
         let sample = streaming(&[("b", Async, 900), ("c", Async, 800), ("d", Async, 700)]);
         let members = [member("b"), member("c"), tagged("d", json!({"nofailover": true}))];
         assert_eq!(choose(&members, &sample, SyncMode::Quorum, 1, -1), "b, c");
@@ -224,18 +226,18 @@ mod tests {
 
     /// Must hold: P17-5
     #[test]
-    fn who_lags_too_much_is_left_out() {
+    fn standby_over_lag_limit_is_not_chosen() {
         let members = [member("b"), member("c")];
         let sample = streaming(&[("b", Sync, 100), ("c", Async, 900)]);
         assert_eq!(choose(&members, &sample, SyncMode::On, 1, 500), "c");
-        assert_eq!(choose(&members, &sample, SyncMode::On, 1, 800), "b", "just within");
-        assert_eq!(choose(&members, &sample, SyncMode::On, 1, 0), "b", "no test");
+        assert_eq!(choose(&members, &sample, SyncMode::On, 1, 800), "b", "the lag equals the limit");
+        assert_eq!(choose(&members, &sample, SyncMode::On, 1, 0), "b", "0 disables the limit");
         let alone = streaming(&[("b", Sync, 100)]);
-        assert_eq!(choose(&members, &alone, SyncMode::On, 1, 500), "", "one alone is compared with this server");
+        assert_eq!(choose(&members, &alone, SyncMode::On, 1, 500), "", "a single standby is compared with the primary");
     }
 
     #[test]
-    fn the_commit_level_says_which_position_counts() {
+    fn commit_level_selects_compared_position() {
         let members = [member("b"), member("c")];
         let mut sample = streaming(&[("b", Async, 900), ("c", Async, 800)]);
         (sample.walsenders[0].written, sample.walsenders[0].replayed) = (Some(Lsn(900)), Some(Lsn(10)));
@@ -247,22 +249,22 @@ mod tests {
     }
 
     #[test]
-    fn who_should_stream_from_another_standby_is_not_chosen() {
+    fn cascading_standby_is_not_chosen() {
         let sample = streaming(&[("b", Async, 900), ("c", Async, 950)]);
         let cascading = |from: &str| [member("b"), tagged("c", json!({"replicatefrom": from}))];
         assert_eq!(choose(&cascading("b"), &sample, SyncMode::On, 2, -1), "b");
-        assert_eq!(choose(&cascading("nobody"), &sample, SyncMode::On, 2, -1), "b, c", "its upstream is no member: it streams from here");
+        assert_eq!(choose(&cascading("nobody"), &sample, SyncMode::On, 2, -1), "b, c", "the upstream of c is not a member");
         let lone = streaming(&[("c", Async, 950)]);
-        assert_eq!(choose(&cascading("b"), &lone, SyncMode::On, 2, -1), "c", "the chain's top does not stream from here");
-        let circle = [tagged("b", json!({"replicatefrom": "c"})), tagged("c", json!({"replicatefrom": "b"}))];
-        assert_eq!(choose(&circle, &sample, SyncMode::On, 2, -1), "b, c", "a circle must not hang anything");
+        assert_eq!(choose(&cascading("b"), &lone, SyncMode::On, 2, -1), "c", "the upstream of c does not stream from the primary");
+        let cycle = [tagged("b", json!({"replicatefrom": "c"})), tagged("c", json!({"replicatefrom": "b"}))];
+        assert_eq!(choose(&cycle, &sample, SyncMode::On, 2, -1), "b, c", "a cycle of replicatefrom tags is ignored");
         let chain = [member("b"), tagged("c", json!({"replicatefrom": "b"})), tagged("d", json!({"replicatefrom": "c"}))];
         let all = streaming(&[("b", Async, 900), ("d", Async, 950)]);
         assert_eq!(choose(&chain, &all, SyncMode::On, 3, -1), "b");
     }
 
     #[test]
-    fn of_two_connections_with_one_name_the_better_one_counts() {
+    fn better_of_two_connections_with_same_name_is_used() {
         let sample = streaming(&[("b", Async, 100), ("b", Sync, 900), ("c", Async, 950)]);
         assert_eq!(choose(&[member("b"), member("c")], &sample, SyncMode::On, 1, 500), "b");
         assert_eq!(

@@ -1,8 +1,8 @@
 //! Delays the checkpoint after a promotion until commits wait for a standby.
 //!
-//! Only the checkpointer turns the waiting of commits on or off, and it reloads nothing during an immediate checkpoint. One that is
-//! requested too early leaves the cluster without a synchronous standby until it ends, or makes commits wait for voters that never come.
-//! Rewinds need that checkpoint, so the delay lasts only while a standby is expected.
+//! Only the checkpointer turns the waiting of commits on or off, and it does not reload the configuration during an immediate checkpoint.
+//! A checkpoint that is requested too early leaves the cluster without a synchronous standby until it ends, or makes commits wait for
+//! voters that never connect. Rewinds need that checkpoint, so the delay lasts only while a standby is expected.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use crate::decide::state::sync_watch::SyncWatch;
 use crate::settings::SyncMode;
 use crate::types::sync_names::StandbyNames;
 
-/// What a standby may need to connect, besides a cycle of its agent. PostgreSQL retries every 5 s by default, however low `ttl` is.
-const RECONNECTION: Duration = Duration::from_secs(10);
+/// The time a standby may need to connect, on top of one cycle of its agent. PostgreSQL retries every 5 s by default, regardless of `ttl`.
+const RECONNECT_TIME: Duration = Duration::from_secs(10);
 
 /// Whether the checkpoint must wait. Runs after this cycle's changes to the synchronous standbys.
 pub(crate) fn is_delayed(c: &mut Cycle<'_>) -> bool {
@@ -30,7 +30,7 @@ pub(crate) fn is_delayed(c: &mut Cycle<'_>) -> bool {
     if expected.is_empty() && has_no_names {
         return false;
     }
-    // A standby connects only after it has replayed its backlog, so its progress restarts the time.
+    // A standby connects only after it has replayed its backlog, so its replay progress restarts the timeout.
     let is_connected = |member: &Member| c.sync_watch.as_ref().is_some_and(|watch| watch.streaming.contains(member.name.as_str()));
     let positions = expected.into_iter().filter(|member| !is_connected(member)).filter_map(|member| member.record.replay_lsn);
     let replayed = positions.fold(0_u64, |sum, position| sum.saturating_add(position.0));
@@ -38,7 +38,7 @@ pub(crate) fn is_delayed(c: &mut Cycle<'_>) -> bool {
     if replayed > *furthest {
         (*furthest, *since) = (replayed, c.now.moment);
     }
-    let until = *since + c.cfg.loop_wait + c.cfg.retry_timeout + RECONNECTION;
+    let until = *since + c.cfg.loop_wait + c.cfg.retry_timeout + RECONNECT_TIME;
     if c.now.moment >= until {
         return false;
     }

@@ -11,7 +11,7 @@ use dcs_core::model::{ClusterView, Member, MemberName, Tags};
 use super::eligible::may_have_duty;
 use crate::settings::{GlobalConfig, SyncMode};
 
-/// What becomes of a standby's data after the stop.
+/// Whether a standby's data survives the stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Data {
     Kept,
@@ -24,8 +24,8 @@ pub(crate) fn should_announce(cfg: &GlobalConfig, tags: &Tags, view: Option<&Clu
     cfg.synchronous_mode != SyncMode::Off && !tags.nosync() && !leads
 }
 
-/// Whether `me` stays listed during a stop that keeps its data. In strict mode without a replacement, commits wait either way. They then
-/// wait for this node, so it returns with all of them and can take over if the primary has failed meanwhile.
+/// Whether `me` stays listed during a stop that keeps its data. In strict mode without a replacement, commits wait either way. If they
+/// wait for this node, it returns with every acknowledged commit and can take over if the primary has failed in the meantime.
 pub(crate) fn stays_listed(cfg: &GlobalConfig, view: &ClusterView, me: &MemberName) -> bool {
     if !cfg.synchronous_mode_strict {
         return false;
@@ -34,21 +34,21 @@ pub(crate) fn stays_listed(cfg: &GlobalConfig, view: &ClusterView, me: &MemberNa
     !may_have_duty(&view.members, me).any(may_replace)
 }
 
-/// Whether commits still wait for `me`: the current leader lists it.
+/// Whether commits still wait for `me`, because the current leader lists it in `/sync`.
 pub(crate) fn has_duty(view: &ClusterView, me: &MemberName) -> bool {
-    let of_this_leader = match (view.leader_name(), &view.sync.record.leader) {
+    let is_from_current_leader = match (view.leader_name(), &view.sync.record.leader) {
         (Some(leader), Some(listed)) => listed.same_as_standby(leader.as_str()),
         _ => false,
     };
-    of_this_leader && view.sync.lists(me)
+    is_from_current_leader && view.sync.lists(me)
 }
 
-/// Whether `me` may have commits that only a leader also has. A failed leader does not release its standbys.
+/// Whether `me` may have commits that exist elsewhere only on a leader. A failed leader does not remove its standbys from `/sync`.
 pub(crate) fn may_be_needed(view: &ClusterView, me: &MemberName) -> bool {
     view.sync.damaged || view.sync.lists_or_leads(me)
 }
 
-/// The tags of a node that is leaving the synchronous set.
+/// Returns the tags of a node that is leaving the synchronous set.
 pub(crate) fn off_duty(tags: &Tags) -> Tags {
     let mut tags = tags.clone();
     tags.0.insert("nosync".to_owned(), true.into());
@@ -77,27 +77,28 @@ mod tests {
         }
     }
 
+    /// Only a standby of the current leader waits to be removed from `/sync`, but every listed node may hold needed commits.
     #[test]
-    fn only_the_standby_of_the_present_leader_waits_and_whoever_is_listed_may_be_needed() {
+    fn sync_key_decides_whether_node_is_synchronous_or_needed() {
         let me = MemberName::from("b");
         let mut damaged = view(Some("a"), None, &[]);
         damaged.sync.damaged = true;
-        for (what, view, waits, needed) in [
+        for (case, view, waits, needed) in [
             ("listed", view(Some("a"), Some("a"), &["B"]), true, true),
             ("not listed", view(Some("a"), Some("a"), &["c"]), false, false),
             ("listed by a former leader", view(Some("c"), Some("a"), &["b"]), false, true),
-            ("nobody leads", view(None, Some("a"), &["b"]), false, true),
+            ("no leader", view(None, Some("a"), &["b"]), false, true),
             ("the former leader", view(Some("c"), Some("b"), &["c"]), false, true),
-            ("not in use", view(Some("a"), None, &["b"]), false, false),
+            ("/sync is not in use", view(Some("a"), None, &["b"]), false, false),
             ("damaged", damaged, false, true),
         ] {
-            assert_eq!((has_duty(&view, &me), may_be_needed(&view, &me)), (waits, needed), "{what}");
+            assert_eq!((has_duty(&view, &me), may_be_needed(&view, &me)), (waits, needed), "{case}");
         }
     }
 
     /// Must hold: G4
     #[test]
-    fn only_standbys_that_could_be_synchronous_announce_it() {
+    fn only_potential_sync_standbys_announce_planned_stop() {
         let (on, off) = (global(json!({"synchronous_mode": true})), global(json!({})));
         let (me, led) = (MemberName::from("b"), view(Some("a"), None, &[]));
         let nosync = Tags(json!({"nosync": true}).as_object().cloned().unwrap_or_default());

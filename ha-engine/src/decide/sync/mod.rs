@@ -1,7 +1,7 @@
 //! Synchronous modes: commits wait for standbys, and only a node with every acknowledged commit may be promoted.
 //!
-//! `synchronous_standby_names` sets the standbys that commits wait for. `/sync` sets the nodes that may win an election. The leader
-//! changes one at a time, in an order that keeps every possible winner complete even if the agent dies between two steps:
+//! `synchronous_standby_names` sets the standbys that commits wait for. `/sync` sets the nodes that may win an election. The leader changes
+//! one at a time, in an order that leaves every possible winner with all acknowledged commits, even if the agent dies between two steps:
 //!
 //! ```text
 //!   sample ─► proven ─► eligible ─► on_mode | quorum ─► one move ─► sample …
@@ -24,7 +24,7 @@
 //!    agent first writes back the value that it has read, so that the store rejects a delayed write. A missing key is first created empty.
 //! 6. **Stale elections.** A result is valid only while `/sync` is unchanged. Otherwise the winner releases the lock, unless an operator
 //!    has named it and no other node has been promoted since. A primary does not take a free lock while `/sync` names another leader.
-//! 7. **Replaced data.** A listing vouches for the data that the node had at the time, so a clone counts as unlisted (`copies`).
+//! 7. **Replaced data.** A listing applies only to the data that the node had at the time, so a clone counts as unlisted (`copies`).
 
 mod absences;
 pub(crate) mod candidate;
@@ -66,8 +66,8 @@ use crate::types::sync_names::{self, Kind, Names, StandbyNames};
 use crate::types::sync_sample::{SyncSample, SyncWord};
 pub use crate::types::{sync_names as names, sync_sample as sample};
 
-/// The limit of changes in one pass. Three reach the goal, and a mode change needs a few more. The next cycle does any rest.
-const MOST_CHANGES: u32 = 12;
+/// The maximum number of changes in one pass. Three reach the goal, and a mode change needs a few more. The next cycle makes any others.
+const MAX_CHANGES: u32 = 12;
 
 /// The configured synchronous replication settings.
 #[derive(Clone, Copy, Debug)]
@@ -93,23 +93,23 @@ impl Wanted {
     }
 }
 
-/// `/sync`, the server sample, and what is known about the standbys.
+/// The inputs of one step: `/sync`, the server sample, and the known state of the standbys.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scene<'a> {
     /// This node, the primary.
     pub(crate) me: &'a MemberName,
     pub(crate) members: &'a [Member],
     pub(crate) wanted: Wanted,
-    /// What `/sync` says.
+    /// The contents of `/sync`.
     pub(crate) record: &'a SyncRecord,
-    /// What the server shows.
+    /// The server's current replication state.
     pub(crate) sample: &'a SyncSample,
-    /// What was proven before.
+    /// The proof state before this step.
     pub(crate) proof: &'a Proof,
     pub(crate) extra: Option<&'a candidate::Extra>,
 }
 
-/// What comes next in a pass.
+/// The next action of a pass.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Next {
     /// No change. The proof of these standbys is pending.
@@ -120,19 +120,19 @@ pub(crate) enum Next {
     Set(String, Vec<(Severity, String)>),
 }
 
-/// The result of evaluating a scene.
+/// The result of evaluating one step.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Move {
-    /// What is proven now.
+    /// The updated proof state.
     pub(crate) proof: Proof,
-    /// A barrier was taken: idle standbys need a WAL record to reach it.
+    /// Whether a new barrier was set. Idle standbys need a WAL record to reach it.
     pub(crate) record_needed: bool,
     pub(crate) next: Next,
-    /// Strict mode has no eligible standby, so commits wait.
+    /// Whether strict mode has no eligible standby, so that commits wait.
     pub(crate) none_eligible: bool,
 }
 
-/// The next move. `retention` is [`Retention::of`] the mode.
+/// Returns the next step. `retention` is [`Retention::of`] the mode.
 pub(crate) fn next_move(scene: &Scene<'_>, names: &StandbyNames, retention: Retention) -> Move {
     let Scene { me, members, wanted, record, sample, .. } = *scene;
     let listed: Names = record.standbys.iter().cloned().collect();
@@ -185,42 +185,42 @@ fn quorum_step(scene: &Scene<'_>, names: &StandbyNames, active: &Names, proof: &
     match transition {
         quorum::Transition::Goal => {
             // With no standbys, the value may still reflect an earlier setting of strict mode.
-            let nobody = promotion::names_of_nobody(SyncMode::Quorum, wanted.strict);
-            let differs = active.is_empty() && StandbyNames::parse(&nobody).as_ref() != Ok(names);
+            let without_standbys = promotion::names_of_nobody(SyncMode::Quorum, wanted.strict);
+            let differs = active.is_empty() && StandbyNames::parse(&without_standbys).as_ref() != Ok(names);
             if differs { set_quorum_names(wanted, 0, active) } else { Next::Stop(Names::default()) }
         }
         quorum::Transition::Wait(awaited) => Next::Stop(awaited),
         quorum::Transition::Sync { number, names } => set_quorum_names(wanted, number, &names),
         quorum::Transition::Quorum { quorum, voters } => {
-            let said = format!("Setting leader to {me}, quorum to {quorum} of {} ({voters})", voters.len());
-            Next::Write(record_of(me, quorum, &voters), Some((Severity::Info, said)), None)
+            let message = format!("Setting leader to {me}, quorum to {quorum} of {} ({voters})", voters.len());
+            Next::Write(record_of(me, quorum, &voters), Some((Severity::Info, message)), None)
         }
     }
 }
 
 fn set_quorum_names(wanted: Wanted, number: usize, names: &Names) -> Next {
-    let least = usize::from(wanted.strict);
-    let mut said = vec![(Severity::Info, format!("Setting synchronous replication to {number} of {} ({names})", names.len()))];
-    if number < least {
+    let minimum = usize::from(wanted.strict);
+    let mut messages = vec![(Severity::Info, format!("Setting synchronous replication to {number} of {} ({names})", names.len()))];
+    if number < minimum {
         let line =
-            format!("Replication factor {} requested, but {number} synchronous standbys available. Commits will be delayed.", least + 1);
-        said.push((Severity::Warning, line));
+            format!("Replication factor {} requested, but {number} synchronous standbys available. Commits will be delayed.", minimum + 1);
+        messages.push((Severity::Warning, line));
     }
-    Next::Set(sync_names::any_of(number.max(least), names), said)
+    Next::Set(sync_names::any_of(number.max(minimum), names), messages)
 }
 
 /// Records a change of `/sync` in the journal.
 fn note_record(c: &mut Cycle<'_>, before: &SyncRecord, after: &SyncRecord) {
-    let who = if after.standbys.is_empty() { "none".to_owned() } else { after.standbys.join(", ") };
-    let what = format!("standbys eligible for automatic failover: {who}");
-    c.note(Record::new(Rule::SyncKey, what).fact("quorum", after.quorum).fact("before", before.standbys.join(",")));
+    let standby_list = if after.standbys.is_empty() { "none".to_owned() } else { after.standbys.join(", ") };
+    let message = format!("standbys eligible for automatic failover: {standby_list}");
+    c.note(Record::new(Rule::SyncKey, message).fact("quorum", after.quorum).fact("before", before.standbys.join(",")));
 }
 
 fn record_of(me: &MemberName, quorum: usize, standbys: &Names) -> SyncRecord {
     SyncRecord { leader: Some(me.clone()), standbys: standbys.sorted(), quorum: u64::try_from(quorum).unwrap_or(u64::MAX) }
 }
 
-/// A pass under way.
+/// The state of a pass in progress.
 struct Pass {
     record: SyncRecord,
     revision: Option<Revision>,
@@ -235,7 +235,7 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
     }
     let held = if is_unannounced(c) { hold_commits(c)? } else { None };
     let Some(sample) = c.obs.synchronous.clone() else {
-        // Change nothing while the server does not answer.
+        // Change nothing while the server does not respond.
         return Ok(());
     };
     receivers::check(c, &sample)?;
@@ -244,7 +244,7 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
     let since = *c.state.sync.primary_since.get_or_insert(c.now.moment);
     let mut pass = Pass { record: c.view.sync.record.clone(), revision: c.view.sync.revision.clone(), sample: held.unwrap_or(sample) };
     if !c.state.sync.decides_names {
-        // Take over the current value unchanged until the first change.
+        // Adopt the current value, and keep it until the first change.
         let text = pass.sample.names.clone();
         c.state.sync.decides_names = matches!(c.need(Ask::SetSynchronousNames { step: 0, text })?, Answer::NamesSet { done: true, .. });
     }
@@ -254,12 +254,12 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Outcome<()> {
         || absences::awaits_member_keys(c, &pass.record, &pass.sample);
     let awaited = if waits { Names::default() } else { run(c, &mut pass)? };
     protection::report(c, &pass.record, &pass.sample, since);
-    look_out(c, pass, awaited);
+    set_sync_watch(c, pass, awaited);
     Ok(())
 }
 
-/// Whether `/sync` still lets other nodes win, because this primary was promoted manually. Until that ends, it must not publish its
-/// timeline or position: if it failed then, `/sync` would exclude it from the election, and `maximum_lag_on_failover` all other nodes.
+/// Whether `/sync` still lets other nodes win, because this primary was promoted manually. Until then it must not publish its timeline or
+/// position. If it failed, `/sync` would exclude it from the election, and `maximum_lag_on_failover` would exclude all other nodes.
 pub(super) fn is_unannounced(c: &Cycle<'_>) -> bool {
     let names_another = c.view.sync.record.leader.as_ref().is_some_and(|leader| !leader.same_as_standby(c.me().as_str()));
     let is_unelected = names_another && !c.state.sync.confirmed && !c.state.rollback.sync_is_stale;
@@ -316,7 +316,7 @@ fn release_commits(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<bool> {
     Ok(true)
 }
 
-/// Writes `/sync`. `None` if the write was refused or its outcome is unknown.
+/// Writes `/sync` and returns the new revision, or `None` if the write was refused or its outcome is unknown.
 fn write_key(c: &mut Cycle<'_>, record: &SyncRecord, expected: Option<&Revision>) -> Outcome<Option<Revision>> {
     match c.need(Ask::WriteSync(record.clone(), expected.cloned()))? {
         Answer::SyncWritten(SyncWrite::Applied(revision)) => {
@@ -369,15 +369,15 @@ pub(super) fn turn_off(c: &mut Cycle<'_>) -> Outcome<bool> {
 /// The result of preparing a promotion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Prepared {
-    /// Everything is in place.
+    /// `/sync` and `synchronous_standby_names` are ready for the promotion.
     Done,
     /// `/sync` may have changed since the election, so another node may be the right winner.
     Outdated,
-    /// Something is not in place yet.
+    /// A step of the preparation has not taken effect yet.
     NotYet,
 }
 
-/// Writes `record` over what the preparation of a promotion has left in `/sync`. Returns whether that is known to be done.
+/// Restores `record` in `/sync`, undoing the preparation of a promotion. Returns whether the write is known to have succeeded.
 pub(super) fn put_back(c: &mut Cycle<'_>, record: &SyncRecord) -> Outcome<bool> {
     let (before, expected) = (c.view.sync.record.clone(), c.view.sync.revision.clone());
     let written = write_key(c, record, expected.as_ref())?.is_some();
@@ -387,9 +387,11 @@ pub(super) fn put_back(c: &mut Cycle<'_>, record: &SyncRecord) -> Outcome<bool> 
     Ok(written)
 }
 
-/// Writes `/sync` and `synchronous_standby_names` before a promotion. `overdue`: earlier attempts to set the latter never took effect.
+/// Writes `/sync` and `synchronous_standby_names` before a promotion. `overdue` is set if earlier attempts to set the latter never took
+/// effect.
 pub(super) fn prepare_promotion(c: &mut Cycle<'_>, overdue: bool) -> Outcome<Prepared> {
-    // A winner has every commit, and a named candidate need not. Record that before `/sync` lets this node win alone.
+    // An elected node has every commit, and a named candidate is not required to. Mark the cloned data as valid before `/sync` lets this
+    // node win alone.
     if !c.state.replication.sync_applies && c.obs.server.copied {
         c.state.replication.sync_applies = c.written(Ask::ClaimData)?;
         if !c.state.replication.sync_applies {
@@ -407,7 +409,7 @@ pub(super) fn prepare_promotion(c: &mut Cycle<'_>, overdue: bool) -> Outcome<Pre
     let mode = if starts_alone && !c.cfg.synchronous_mode_strict { SyncMode::On } else { mode };
     let promotion::Preparation { record, names } = promotion::prepare(c.me(), &c.view.sync.record, mode, c.cfg.synchronous_mode_strict);
     let names = promotion::until_confirmed(second_site::for_promotion(c, names), mode);
-    // Also what is there already is written: so it is known to be what this node was elected by.
+    // The record is written even if it is unchanged: the compare-and-set proves that `/sync` has not changed since the election.
     let expected = c.view.sync.revision.clone();
     if write_key(c, &record, expected.as_ref())?.is_none() {
         return Ok(Prepared::Outdated);
@@ -421,7 +423,7 @@ pub(super) fn prepare_promotion(c: &mut Cycle<'_>, overdue: bool) -> Outcome<Pre
     Ok(prepared(done))
 }
 
-/// Before a stopped primary starts as one: makes its commits wait for the standbys in `/sync`. Returns `false` if that is not possible.
+/// Makes the commits of a stopped primary wait for the standbys in `/sync` once it restarts. Returns `false` if that is not possible.
 pub(super) fn prepare_restart(c: &mut Cycle<'_>) -> Outcome<bool> {
     if c.role() == Role::Primary && c.state.may_restart_primary(c.cfg) && c.state.sync.decides_names {
         return Ok(true);
@@ -438,7 +440,7 @@ pub(super) fn prepare_restart(c: &mut Cycle<'_>) -> Outcome<bool> {
     if !record.leader.as_ref().is_some_and(|leader| leader.same_as_standby(c.me().as_str())) {
         return Ok(false);
     }
-    // A delayed write of the previous agent could list another standby. It is refused after this one.
+    // A delayed write of the previous agent could list another standby. After this write, the store rejects it.
     if write_key(c, &record, stored.revision.as_ref())?.is_none() {
         return Err(Interrupt::StoreFailed);
     }
@@ -459,19 +461,19 @@ pub(super) fn begin(c: &mut Cycle<'_>) -> Outcome<()> {
     Ok(())
 }
 
-/// Whether there are voters and none has connected yet. `mine`: `/sync` names this node as the leader.
-fn awaits_voters(mode: SyncMode, mine: bool, names: &StandbyNames, sample: &SyncSample) -> bool {
+/// Whether there are voters and none has connected yet. `is_sync_leader` is set if `/sync` names this node as the leader.
+fn awaits_voters(mode: SyncMode, is_sync_leader: bool, names: &StandbyNames, sample: &SyncSample) -> bool {
     let named = names.named();
-    let nobody_streams = named.iter().all(|name| sample.walsender(name.as_str()).is_none());
-    mode == SyncMode::Quorum && mine && !named.is_empty() && nobody_streams
+    let none_streams = named.iter().all(|name| sample.walsender(name.as_str()).is_none());
+    mode == SyncMode::Quorum && is_sync_leader && !named.is_empty() && none_streams
 }
 
-/// Voters need time to connect after a promotion. An earlier pass would remove them all.
+/// Whether the pass waits for the voters, which need time to connect after a promotion. An earlier pass would remove them all.
 fn waits_for_reconnection(c: &mut Cycle<'_>, pass: &Pass, since: Moment) -> bool {
     let Ok(names) = StandbyNames::parse(&pass.sample.names) else { return false };
     let until = since + c.cfg.loop_wait;
-    let mine = pass.record.leader.as_ref().is_some_and(|leader| leader.same_as_standby(c.me().as_str()));
-    let waits = c.now.moment < until && awaits_voters(c.cfg.synchronous_mode, mine, &names, &pass.sample);
+    let is_sync_leader = pass.record.leader.as_ref().is_some_and(|leader| leader.same_as_standby(c.me().as_str()));
+    let waits = c.now.moment < until && awaits_voters(c.cfg.synchronous_mode, is_sync_leader, &names, &pass.sample);
     if waits {
         c.wake_at(until);
     }
@@ -481,11 +483,11 @@ fn waits_for_reconnection(c: &mut Cycle<'_>, pass: &Pass, since: Moment) -> bool
 /// Applies changes one at a time until none is left, or until the next cycle is due. Returns the standbys whose proof is pending.
 fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
     let wanted = Wanted::of(c.cfg);
-    // On a slow store, the load and the renewal alone can take a short `loop_wait` in every cycle.
+    // On a slow store, loading the cluster and renewing the lock can use up a short `loop_wait` in every cycle.
     let until = c.obs.cycle_started + c.cfg.loop_wait.max(c.cfg.retry_timeout);
     let members = receivers::members(c);
     let extra = candidate::extra(c, &pass.sample).filter(|_| wanted.mode == SyncMode::On);
-    for step in 1..=MOST_CHANGES {
+    for step in 1..=MAX_CHANGES {
         pass.sample.walsenders.retain(|sender| !c.state.receivers.distrusted.contains(&sender.application_name));
         pass.sample.walsenders.retain(|sender| !c.state.stalls.bars(&sender.application_name));
         let names = StandbyNames::parse(&pass.sample.names).unwrap_or_else(|unparsable| {
@@ -547,8 +549,8 @@ fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
                     return Ok(names.named());
                 };
                 c.state.replication.pending_names = None;
-                let what = format!("synchronous_standby_names is '{}' now", sample.names);
-                c.note(Record::new(Rule::SyncNames, what).fact("before", &pass.sample.names));
+                let message = format!("synchronous_standby_names is '{}' now", sample.names);
+                c.note(Record::new(Rule::SyncNames, message).fact("before", &pass.sample.names));
                 pass.sample = sample.clone();
             }
         }
@@ -557,7 +559,7 @@ fn run(c: &mut Cycle<'_>, pass: &mut Pass) -> Outcome<Names> {
 }
 
 /// Sets the conditions that trigger an early cycle.
-fn look_out(c: &mut Cycle<'_>, pass: Pass, awaited: Names) {
+fn set_sync_watch(c: &mut Cycle<'_>, pass: Pass, awaited: Names) {
     let able = stalls::able(c);
     let streaming = able.iter().filter(|name| pass.sample.walsender(name.as_str()).is_some()).cloned().collect();
     c.sync_watch = Some(SyncWatch {

@@ -16,13 +16,13 @@ use crate::types::sync_names::{self, Kind, Names, PLACEHOLDER, StandbyNames};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct State<'a> {
     pub(crate) me: &'a MemberName,
-    /// What `/sync` says.
+    /// The contents of `/sync`.
     pub(crate) record: &'a SyncRecord,
     /// `synchronous_standby_names` in the server.
     pub(crate) names: &'a StandbyNames,
     /// The standbys that should be synchronous.
     pub(crate) active: &'a Names,
-    /// Those of them that are, and hold every acknowledged commit.
+    /// The active standbys that are synchronous and hold every acknowledged commit.
     pub(crate) confirmed: &'a Names,
     /// Whether commits wait even if no standby is available.
     pub(crate) strict: bool,
@@ -33,7 +33,7 @@ pub(crate) struct State<'a> {
 pub(crate) enum Step {
     /// No change is needed.
     Done,
-    /// These have to be proven first.
+    /// These standbys must be proven first.
     Wait(Names),
     /// Write `/sync` with these standbys.
     Write {
@@ -51,37 +51,37 @@ pub(crate) enum Step {
     },
 }
 
-/// The next step.
+/// Returns the next step.
 pub(crate) fn next(state: &State<'_>) -> Step {
     let State { me, record, names, active, confirmed, strict } = *state;
     let none = Names::default();
     match &record.leader {
         None => return Step::Write { standbys: none, before: None, after: Some("Enabled synchronous replication".to_owned()) },
         Some(leader) if !leader.same_as_standby(me.as_str()) => {
-            let said = format!(
+            let message = format!(
                 "Inconsistent state of /sync key detected, leader = {leader} doesn't match {me}, updating synchronous replication key"
             );
-            return Step::Write { standbys: none, before: Some((Severity::Warning, said)), after: None };
+            return Step::Write { standbys: none, before: Some((Severity::Warning, message)), after: None };
         }
         Some(_) => {}
     }
     let listed: Names = record.standbys.iter().cloned().collect();
     if *active == listed && listed != *confirmed {
-        let said = format!(
+        let message = format!(
             "Inconsistent state between synchronous_standby_names = {} and /sync = {} key detected, updating synchronous replication key...",
             names.named().as_list(),
             listed.as_list()
         );
-        return Step::Write { standbys: confirmed.clone(), before: Some((Severity::Warning, said)), after: None };
+        return Step::Write { standbys: confirmed.clone(), before: Some((Severity::Warning, message)), after: None };
     }
     // Remove unconfirmed standbys, and a quorum left by quorum mode.
     if !listed.is_subset(confirmed) || record.quorum != 0 {
         let standbys = listed.intersection(confirmed);
-        let said = format!("Updating synchronous privilege temporarily from {} to {}", listed.as_list(), standbys.as_list());
-        return Step::Write { standbys, before: Some((Severity::Info, said)), after: None };
+        let message = format!("Updating synchronous privilege temporarily from {} to {}", listed.as_list(), standbys.as_list());
+        return Step::Write { standbys, before: Some((Severity::Info, message)), after: None };
     }
-    let waits_for_nobody = active.is_empty() && strict;
-    let (wanted, text) = if waits_for_nobody {
+    let needs_placeholder = active.is_empty() && strict;
+    let (wanted, text) = if needs_placeholder {
         (StandbyNames { kind: Kind::Priority, number: 1, names: none.with(&PLACEHOLDER.into()), everybody: false }, PLACEHOLDER.to_owned())
     } else if active.is_empty() {
         (StandbyNames::default(), String::new())
@@ -91,16 +91,16 @@ pub(crate) fn next(state: &State<'_>) -> Step {
     };
     if *names != wanted {
         let mut before = Vec::new();
-        if waits_for_nobody {
+        if needs_placeholder {
             before.push((Severity::Warning, "No standbys available!".to_owned()));
         }
-        let shown = wanted.names.as_list();
-        before.push((Severity::Info, format!("Assigning synchronous standby status to {shown}")));
+        let name_list = wanted.names.as_list();
+        before.push((Severity::Info, format!("Assigning synchronous standby status to {name_list}")));
         return Step::SetNames { text, before };
     }
     if !confirmed.is_empty() && *confirmed != listed {
-        let said = format!("Synchronous standby status assigned to {}", confirmed.as_list());
-        return Step::Write { standbys: confirmed.clone(), before: None, after: Some(said) };
+        let message = format!("Synchronous standby status assigned to {}", confirmed.as_list());
+        return Step::Write { standbys: confirmed.clone(), before: None, after: Some(message) };
     }
     if active == confirmed { Step::Done } else { Step::Wait(active.difference(confirmed)) }
 }
@@ -115,14 +115,14 @@ mod tests {
         let (leader, standbys) = sync.split_once('/').expect("leader/standbys");
         let record =
             SyncRecord { leader: (leader != "-").then(|| MemberName::from(leader)), standbys: letters(standbys).sorted(), quorum: 0 };
-        shown(&record, text, active, confirmed, strict)
+        format_step(&record, text, active, confirmed, strict)
     }
 
-    fn shown(record: &SyncRecord, text: &str, active: &str, confirmed: &str, strict: bool) -> String {
+    fn format_step(record: &SyncRecord, text: &str, active: &str, confirmed: &str, strict: bool) -> String {
         let state = State {
             me: &MemberName::from("a"),
             record,
-            names: &StandbyNames::parse(text).expect("usable"),
+            names: &StandbyNames::parse(text).expect("a valid setting"),
             active: &letters(active),
             confirmed: &letters(confirmed),
             strict,
@@ -137,38 +137,38 @@ mod tests {
 
     /// Must hold: case 66, case 67, P17-3
     #[test]
-    fn every_situation_has_its_step() {
+    fn next_step_matches_table() {
         let cases = [
             ("not enabled yet", "-/-", "", "b", "-", "write "),
-            ("somebody else's", "x/bc", "", "b", "-", "write "),
-            ("alone", "a/-", "", "-", "-", "done"),
-            ("a standby has come", "a/-", "", "b", "-", "set b"),
-            ("it is not proven yet", "a/-", "b", "b", "-", "wait b"),
-            ("it is proven", "a/-", "b", "b", "b", "write b"),
-            ("all is well", "a/b", "b", "b", "b", "done"),
-            ("a second one has come", "a/b", "b", "bc", "b", "set 2 (b,c)"),
-            ("the second one is not proven yet", "a/b", "2 (b,c)", "bc", "b", "wait c"),
-            ("both are", "a/b", "2 (b,c)", "bc", "bc", "write b, c"),
-            ("one was lost: /sync first", "a/bc", "2 (b,c)", "c", "c", "write c"),
-            ("then the text", "a/c", "2 (b,c)", "c", "c", "set c"),
+            ("/sync names another leader", "x/bc", "", "b", "-", "write "),
+            ("no standby", "a/-", "", "-", "-", "done"),
+            ("a standby has connected", "a/-", "", "b", "-", "set b"),
+            ("the standby is not proven yet", "a/-", "b", "b", "-", "wait b"),
+            ("the standby is proven", "a/-", "b", "b", "b", "write b"),
+            ("steady state", "a/b", "b", "b", "b", "done"),
+            ("a second standby has connected", "a/b", "b", "bc", "b", "set 2 (b,c)"),
+            ("the second standby is not proven yet", "a/b", "2 (b,c)", "bc", "b", "wait c"),
+            ("both standbys are proven", "a/b", "2 (b,c)", "bc", "bc", "write b, c"),
+            ("one standby was lost: /sync first", "a/bc", "2 (b,c)", "c", "c", "write c"),
+            ("one standby was lost: then the setting", "a/c", "2 (b,c)", "c", "c", "set c"),
             ("replaced: /sync first", "a/b", "b", "c", "-", "write "),
-            ("replaced: then the text", "a/-", "b", "c", "-", "set c"),
-            ("the last one was lost", "a/b", "b", "-", "-", "write "),
-            ("then nobody is waited for", "a/-", "b", "-", "-", "set "),
-            ("the text was reset by hand", "a/b", "", "b", "-", "write "),
-            ("/sync was edited by hand", "a/bx", "b", "b", "b", "write b"),
-            ("the text names more than is listed and streams", "a/b", "2 (b,c)", "b", "b", "set b"),
-            ("the text is of the other kind", "a/-", "ANY 1 (b)", "b", "-", "set b"),
+            ("replaced: then the setting", "a/-", "b", "c", "-", "set c"),
+            ("the last standby was lost: /sync first", "a/b", "b", "-", "-", "write "),
+            ("the last standby was lost: then the setting", "a/-", "b", "-", "-", "set "),
+            ("the setting was reset manually", "a/b", "", "b", "-", "write "),
+            ("/sync was edited manually", "a/bx", "b", "b", "b", "write b"),
+            ("the setting names an unlisted, disconnected standby", "a/b", "2 (b,c)", "b", "b", "set b"),
+            ("the setting has the quorum form", "a/-", "ANY 1 (b)", "b", "-", "set b"),
             ("two of three are proven", "a/-", "3 (b,c,d)", "bcd", "bc", "write b, c"),
-            ("and then the third", "a/bc", "3 (b,c,d)", "bcd", "bc", "wait d"),
+            ("the third standby is not proven yet", "a/bc", "3 (b,c,d)", "bcd", "bc", "wait d"),
         ];
-        for (what, sync, text, active, confirmed, expected) in cases {
-            assert_eq!(step(sync, text, active, confirmed, false), expected, "{what}");
+        for (case, sync, text, active, confirmed, expected) in cases {
+            assert_eq!(step(sync, text, active, confirmed, false), expected, "{case}");
         }
     }
 
     #[test]
-    fn strict_mode_without_a_standby_waits_for_the_placeholder() {
+    fn strict_mode_without_standby_sets_placeholder() {
         assert_eq!(step("a/b", "b", "-", "-", true), "write ", "/sync first");
         assert_eq!(step("a/-", "b", "-", "-", true), format!("set {PLACEHOLDER}"));
         assert_eq!(step("a/-", PLACEHOLDER, "-", "-", true), "done");
@@ -177,20 +177,22 @@ mod tests {
     }
 
     #[test]
-    fn what_quorum_mode_left_in_the_key_goes_first() {
+    fn leftover_quorum_is_removed_from_sync_key_first() {
         let record = SyncRecord { leader: Some(MemberName::from("a")), standbys: letters("bc").sorted(), quorum: 1 };
-        assert_eq!(shown(&record, "ANY 1 (b,c)", "b", "-", false), "write ");
-        assert_eq!(shown(&record, "2 (b,c)", "bc", "bc", false), "write b, c");
+        assert_eq!(format_step(&record, "ANY 1 (b,c)", "b", "-", false), "write ");
+        assert_eq!(format_step(&record, "2 (b,c)", "bc", "bc", false), "write b, c");
     }
 
     #[test]
-    fn operators_find_the_lines_they_know() {
+    fn shrinking_sync_key_logs_patroni_message() {
         let record = SyncRecord { leader: Some(MemberName::from("a")), standbys: letters("bc").sorted(), quorum: 0 };
         let me = MemberName::from("a");
-        let names = StandbyNames::parse("2 (b,c)").expect("usable");
+        let names = StandbyNames::parse("2 (b,c)").expect("a valid setting");
         let (active, confirmed) = (letters("c"), letters("c"));
         let state = State { me: &me, record: &record, names: &names, active: &active, confirmed: &confirmed, strict: false };
-        let Step::Write { before: Some((Severity::Info, said)), .. } = next(&state) else { panic!("it shrinks /sync") };
-        assert_eq!(said, "Updating synchronous privilege temporarily from ['b', 'c'] to ['c']");
+        let Step::Write { before: Some((Severity::Info, message)), .. } = next(&state) else {
+            panic!("expected a write that shrinks /sync")
+        };
+        assert_eq!(message, "Updating synchronous privilege temporarily from ['b', 'c'] to ['c']");
     }
 }

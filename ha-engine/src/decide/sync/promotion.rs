@@ -9,16 +9,16 @@ use super::quorum::{quorum_of, voters_with};
 use crate::settings::SyncMode;
 use crate::types::sync_names::{self, Names, PLACEHOLDER, StandbyNames};
 
-/// What is written, in this order, before PostgreSQL is asked to promote.
+/// The values that are written, in this order, before PostgreSQL is asked to promote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Preparation {
     /// `/sync`. It is written even if unchanged, to verify that the election is still valid. A refusal stops the promotion.
     pub(crate) record: SyncRecord,
-    /// The `synchronous_standby_names` of the first commit.
+    /// The `synchronous_standby_names` that applies to the first commit.
     pub(crate) names: String,
 }
 
-/// `synchronous_standby_names` while there is no synchronous standby.
+/// Returns the `synchronous_standby_names` to use while there is no synchronous standby.
 pub(crate) fn names_of_nobody(mode: SyncMode, strict: bool) -> String {
     match mode {
         SyncMode::On if strict => PLACEHOLDER.to_owned(),
@@ -27,13 +27,13 @@ pub(crate) fn names_of_nobody(mode: SyncMode, strict: bool) -> String {
     }
 }
 
-/// What `me` prepares in a synchronous mode. `stored` is what `/sync` says.
+/// Returns the values that `me` writes before its promotion in a synchronous mode. `stored` is the current `/sync` record.
 pub(crate) fn prepare(me: &MemberName, stored: &SyncRecord, mode: SyncMode, strict: bool) -> Preparation {
-    let nobody = names_of_nobody(mode, strict);
+    let without_standbys = names_of_nobody(mode, strict);
     // Strict mode keeps waiting for the former members of the key, which have every acknowledged commit.
     let former = stored.standbys.iter().chain(&stored.leader).cloned().collect::<Names>().without(me.as_str());
     // Standbys become synchronous as they connect.
-    let alone = Preparation { record: SyncRecord { leader: Some(me.clone()), ..SyncRecord::default() }, names: nobody };
+    let alone = Preparation { record: SyncRecord { leader: Some(me.clone()), ..SyncRecord::default() }, names: without_standbys };
     // PostgreSQL would read a former leader's name `*` as any standby.
     if former.contains(sync_names::EVERYBODY) {
         return alone;
@@ -60,10 +60,10 @@ pub(crate) fn prepare(me: &MemberName, stored: &SyncRecord, mode: SyncMode, stri
     Preparation { record, names: text }
 }
 
-/// What a server runs with during its promotion, if `names` follows afterwards.
+/// Returns the `synchronous_standby_names` to use during the promotion, if `names` is set afterwards.
 ///
-/// The promotion may complete beside the next leader, while a named standby still streams from this server. No standby has the
-/// placeholder's name, so the server then acknowledges nothing. A node that starts alone does not wait.
+/// The promotion may complete after the next leader has taken over, while a named standby still streams from this server. No standby has
+/// the placeholder's name, so the server then acknowledges no commit. A node that starts without standbys does not wait.
 pub(super) fn until_confirmed(names: String, mode: SyncMode) -> String {
     let starts_alone = names.is_empty();
     if starts_alone { names } else { names_of_nobody(mode, true) }
@@ -74,7 +74,7 @@ pub(super) fn holds_commits(text: &str) -> bool {
     StandbyNames::parse(text).is_ok_and(|names| names.names.contains(PLACEHOLDER) && names.named().is_empty())
 }
 
-/// `synchronous_standby_names` under which `stored`, whose leader is `me`, stays true.
+/// Returns a `synchronous_standby_names` that upholds the guarantee of `stored`, a `/sync` record whose leader is `me`.
 pub(crate) fn names_for_restart(me: &MemberName, stored: &SyncRecord, mode: SyncMode, strict: bool) -> String {
     if stored.standbys.is_empty() {
         return names_of_nobody(mode, strict);
@@ -95,7 +95,7 @@ mod tests {
         SyncRecord { leader: (leader != "-").then(|| MemberName::from(leader)), standbys: letters(standbys).sorted(), quorum }
     }
 
-    /// The record as `leader/quorum/standbys`, and the text.
+    /// Returns the prepared record as `leader/quorum/standbys`, and the prepared `synchronous_standby_names`.
     fn prepared(me: &str, record: &SyncRecord, mode: SyncMode, strict: bool) -> (String, String) {
         let Preparation { record, names } = prepare(&MemberName::from(me), record, mode, strict);
         let standbys: Vec<String> = record.standbys.iter().map(ToString::to_string).collect();
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn every_mode_has_its_preparation() {
+    fn preparation_matches_table_for_every_mode() {
         use SyncMode::{On, Quorum};
         let cases = [
             ("on", "b", stored("a", 0, "bc"), On, false, "b/0/", ""),
@@ -122,27 +122,27 @@ mod tests {
                 "b/0/",
                 "ANY 1 (__patroni_strict_sync_replica_placeholder__)",
             ),
-            ("a voter", "b", stored("a", 1, "bc"), Quorum, false, "b/1/ac", "ANY 1 (a,c)"),
-            ("everybody was needed to win", "b", stored("a", 2, "bc"), Quorum, false, "b/2/ac", ""),
-            ("everybody was needed to win, strict", "b", stored("a", 2, "bc"), Quorum, true, "b/2/ac", "ANY 1 (a,c)"),
-            ("the leader again", "a", stored("A", 1, "bc"), Quorum, false, "A/1/bc", "ANY 1 (b,c)"),
-            ("no voter", "d", stored("a", 1, "bc"), Quorum, false, "d/1/abc", "ANY 2 (a,b,c)"),
-            ("alone before", "b", stored("a", 0, ""), Quorum, false, "b/0/a", "ANY 1 (a)"),
+            ("a voter wins", "b", stored("a", 1, "bc"), Quorum, false, "b/1/ac", "ANY 1 (a,c)"),
+            ("all votes were needed", "b", stored("a", 2, "bc"), Quorum, false, "b/2/ac", ""),
+            ("all votes were needed, strict", "b", stored("a", 2, "bc"), Quorum, true, "b/2/ac", "ANY 1 (a,c)"),
+            ("the leader wins again", "a", stored("A", 1, "bc"), Quorum, false, "A/1/bc", "ANY 1 (b,c)"),
+            ("a non-voter wins", "d", stored("a", 1, "bc"), Quorum, false, "d/1/abc", "ANY 2 (a,b,c)"),
+            ("the former leader had no voters", "b", stored("a", 0, ""), Quorum, false, "b/0/a", "ANY 1 (a)"),
         ];
-        for (what, me, record, mode, strict, expected, names) in cases {
-            assert_eq!(prepared(me, &record, mode, strict), (expected.to_owned(), names.to_owned()), "{what}");
+        for (case, me, record, mode, strict, expected, names) in cases {
+            assert_eq!(prepared(me, &record, mode, strict), (expected.to_owned(), names.to_owned()), "{case}");
         }
     }
 
     #[test]
-    fn what_is_prepared_is_safe() {
+    fn prepared_quorums_overlap() {
         for (me, leader, voters) in [("b", "a", "bcd"), ("e", "a", "bcd"), ("a", "a", "bcd"), ("b", "a", "b"), ("b", "a", "")] {
             for quorum in 0..6 {
                 let before = stored(leader, quorum, voters);
                 let Preparation { record: after, names } = prepare(&MemberName::from(me), &before, SyncMode::Quorum, false);
-                let names = StandbyNames::parse(&names).expect("ours");
+                let names = StandbyNames::parse(&names).expect("a valid setting");
                 let voters: Names = after.standbys.iter().cloned().collect();
-                let quorum = usize::try_from(after.quorum).expect("small");
+                let quorum = usize::try_from(after.quorum).expect("the quorum fits in usize");
                 assert!(is_safe(quorum, &voters, names.number_of_named(), &names.named()), "{after:?} {names:?}");
             }
         }

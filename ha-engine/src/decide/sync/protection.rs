@@ -9,7 +9,8 @@ use crate::decide::state::memory::Protection;
 use crate::types::sync_names::StandbyNames;
 use crate::types::sync_sample::SyncSample;
 
-/// Runs after each pass. `primary_since` is when this server was first seen as the primary.
+/// Logs when commits stop or resume waiting for a standby. Runs after each pass. `primary_since` is when this server was first seen as
+/// the primary.
 pub(super) fn report(c: &mut Cycle<'_>, record: &SyncRecord, sample: &SyncSample, primary_since: Moment) {
     let before = c.state.replication.protection;
     if c.cfg.synchronous_node_count == 0 {
@@ -27,8 +28,8 @@ pub(super) fn report(c: &mut Cycle<'_>, record: &SyncRecord, sample: &SyncSample
     let is_unexpected = before == Protection::Standbys || c.obs.cycle_started >= primary_since + c.cfg.ttl;
     let was_reported = before == Protection::Alone { is_reported: true };
     if is_unexpected && !was_reported {
-        let what = "no synchronous standby is available: new commits exist only on this primary, and there is no automatic failover";
-        c.warned(Rule::SyncRefused, what);
+        let message = "no synchronous standby is available: new commits exist only on this primary, and there is no automatic failover";
+        c.warned(Rule::SyncRefused, message);
     }
     c.state.replication.protection = Protection::Alone { is_reported: is_unexpected || was_reported };
 }
@@ -37,6 +38,6 @@ fn do_commits_wait(before: Protection, record: &SyncRecord, sample: &SyncSample)
     if StandbyNames::parse(&sample.names).is_ok_and(|names| names.names.is_empty() && !names.everybody) {
         return false;
     }
-    // The first names take effect only when the checkpointer has loaded them.
+    // The first non-empty setting takes effect only when the checkpointer has loaded it.
     before == Protection::Standbys || sample.settled || !record.standbys.is_empty()
 }

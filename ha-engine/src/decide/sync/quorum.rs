@@ -15,19 +15,19 @@ use crate::types::sync_names::Names;
 /// The current state.
 #[derive(Clone, Debug)]
 pub(crate) struct State<'a> {
-    /// How many others a winner must have seen (`/sync`).
+    /// The number of votes that a winner needs from other nodes (`/sync`).
     pub(crate) quorum: usize,
-    /// The voters beside the leader (`/sync`).
+    /// The voters other than the leader (`/sync`).
     pub(crate) voters: &'a Names,
-    /// How many of `names` a commit waits for.
+    /// The number of standbys in `names` that a commit waits for.
     pub(crate) number: usize,
     /// The names in `synchronous_standby_names`.
     pub(crate) names: &'a Names,
     /// The standbys that should be synchronous.
     pub(crate) active: &'a Names,
-    /// The wanted number.
+    /// The configured number of synchronous standbys.
     pub(crate) count: usize,
-    /// The standbys proven since the last change of the text.
+    /// The standbys proven since the last change of `synchronous_standby_names`.
     pub(crate) proven: &'a Names,
 }
 
@@ -36,15 +36,15 @@ pub(crate) struct State<'a> {
 pub(crate) enum Transition {
     /// No change is needed.
     Goal,
-    /// More standbys must be proven first; these would do.
+    /// More standbys must be proven first. Proving these is sufficient.
     Wait(Names),
-    /// Wait for `number` of `names` from now on.
+    /// Set `synchronous_standby_names` to wait for `number` of `names`.
     Sync { number: usize, names: Names },
     /// Write `/sync`, with this node as the leader.
     Quorum { quorum: usize, voters: Names },
 }
 
-/// Whether every winning set of (q, V) meets every acknowledging set of (n, S).
+/// Whether every winning set of (q, V) overlaps every acknowledging set of (n, S).
 pub(crate) fn is_safe(quorum: usize, voters: &Names, number: usize, names: &Names) -> bool {
     if voters.is_empty() || quorum >= voters.len() {
         return true;
@@ -66,18 +66,18 @@ pub(crate) fn take_over(me: &MemberName, record: &SyncRecord, number: usize, nam
     })
 }
 
-/// The quorum in `/sync`, capped at a value that no cluster can reach.
+/// Returns the quorum in `/sync`, capped at a value that no cluster can reach.
 pub(crate) fn quorum_of(record: &SyncRecord) -> usize {
-    const BEYOND_REACH: u64 = 1_000_000;
-    usize::try_from(record.quorum.min(BEYOND_REACH)).unwrap_or_default()
+    const MAX_QUORUM: u64 = 1_000_000;
+    usize::try_from(record.quorum.min(MAX_QUORUM)).unwrap_or_default()
 }
 
-/// The voters after `me` takes the place of `leader`: with them the winning sets stay what they were.
+/// Returns the voters after `me` replaces `leader`. They leave the winning sets unchanged.
 pub(crate) fn voters_with(me: &MemberName, leader: &MemberName, record: &SyncRecord) -> Names {
     record.standbys.iter().cloned().collect::<Names>().without(me.as_str()).with(leader)
 }
 
-/// The next change towards the goal: every active standby is in `synchronous_standby_names` and votes.
+/// Returns the next change towards the goal, in which every active standby is in `synchronous_standby_names` and votes.
 pub(crate) fn next(state: &State<'_>) -> Transition {
     let State { quorum, voters, names, active, count, proven, .. } = *state;
     let number = state.number.min(names.len());
@@ -133,8 +133,8 @@ mod tests {
     }
 
     #[test]
-    fn each_state_in_the_table_has_its_next_transition() {
-        // q,V | n,S | A | w | F | next
+    fn next_transition_matches_table() {
+        // quorum,voters | number,names | active | count | proven | next
         let cases = [
             ("0,-", "0,-", "b", 1, "-", "Y(1,b)"),
             ("0,-", "1,b", "b", 1, "-", "wait"),
@@ -161,16 +161,16 @@ mod tests {
             ("1,bc", "1,c", "c", 1, "c", "Q(0,c)"),
             ("0,bc", "2,bc", "bc", 2, "bc", "goal"),
         ];
-        for (at, (sync, text, active, count, proven, expected)) in cases.into_iter().enumerate() {
+        for (index, (sync, text, active, count, proven, expected)) in cases.into_iter().enumerate() {
             let ((quorum, voters), (number, names)) = (pair(sync), pair(text));
             let (active, proven) = (letters(active), letters(proven));
             let state = State { quorum, voters: &voters, number, names: &names, active: &active, count, proven: &proven };
-            assert_eq!(short(&next(&state)), expected, "vector {}: {state:?}", at + 1);
+            assert_eq!(short(&next(&state)), expected, "vector {}: {state:?}", index + 1);
         }
     }
 
     #[test]
-    fn a_new_leader_takes_the_key_over_without_changing_who_can_win() {
+    fn takeover_of_sync_key_keeps_winning_sets() {
         let record = |leader: &str, quorum, voters: &str| SyncRecord {
             leader: Some(MemberName::from(leader)),
             standbys: letters(voters).sorted(),
@@ -182,10 +182,10 @@ mod tests {
             take_over(&me, record, number, &names).as_ref().map(short)
         };
         assert_eq!(taken(&record("a", 1, "bc"), "1,ac").as_deref(), Some("Q(1,ac)"));
-        assert_eq!(taken(&record("a", 1, "bc"), "0,-").as_deref(), Some("Y(1,ac)"), "nobody was waited for");
-        assert_eq!(taken(&record("B", 1, "ac"), "0,-"), None, "it is mine already");
+        assert_eq!(taken(&record("a", 1, "bc"), "0,-").as_deref(), Some("Y(1,ac)"), "commits waited for no standby");
+        assert_eq!(taken(&record("B", 1, "ac"), "0,-"), None, "the key already names this node");
         assert_eq!(taken(&record("a", 0, "-"), "0,-").as_deref(), Some("Y(1,a)"), "only a could have won");
-        assert_eq!(taken(&record("a", 9, "bc"), "0,-").as_deref(), Some("Q(9,ac)"), "nobody can win anyway");
+        assert_eq!(taken(&record("a", 9, "bc"), "0,-").as_deref(), Some("Q(9,ac)"), "no node can reach the quorum");
     }
 
     fn subset() -> impl Strategy<Value = Names> {
@@ -193,18 +193,18 @@ mod tests {
             "bcdef"
                 .chars()
                 .enumerate()
-                .filter(|(at, _)| bits & (1 << at) != 0)
+                .filter(|(index, _)| bits & (1 << index) != 0)
                 .map(|(_, name)| MemberName::from(name.to_string()))
                 .collect()
         })
     }
 
-    /// All subsets of `names` with `size` members.
+    /// Returns all subsets of `names` with `size` members.
     fn subsets(names: &Names, size: usize) -> Vec<Names> {
         let all: Vec<&MemberName> = names.iter().collect();
         (0_u32..1 << all.len())
             .filter(|bits| bits.count_ones() as usize == size)
-            .map(|bits| all.iter().enumerate().filter(|(at, _)| bits & (1 << at) != 0).map(|(_, name)| (*name).clone()).collect())
+            .map(|bits| all.iter().enumerate().filter(|(index, _)| bits & (1 << index) != 0).map(|(_, name)| (*name).clone()).collect())
             .collect()
     }
 
@@ -213,12 +213,12 @@ mod tests {
 
         /// Must hold: SAF8
         #[test]
-        fn safe_means_that_every_winner_meets_every_acknowledgement(
+        fn safe_state_has_overlapping_winning_and_acknowledging_sets(
             quorum in 0_usize..4, voters in subset(), number in 0_usize..4, names in subset(),
         ) {
             let number = number.min(names.len());
             if is_safe(quorum, &voters, number, &names) && !voters.is_empty() && number > 0 {
-                // The old leader has everything, so only sets without it can be dangerous.
+                // The former leader has every commit, so only sets without it can be unsafe.
                 for winning in subsets(&voters, quorum + 1) {
                     for acknowledging in subsets(&names, number) {
                         prop_assert!(!winning.intersection(&acknowledging).is_empty(), "{winning} and {acknowledging}");
@@ -227,18 +227,18 @@ mod tests {
             }
         }
 
-        /// Must hold: LIV7, X4
+        /// Must hold: LIV7, X4, case 77
         #[test]
-        fn hard_case_77_every_state_leads_to_the_goal_safely_and_soon(
+        fn every_state_safely_reaches_goal_in_three_changes(
             quorum in 0_usize..6, voters in subset(), number in 0_usize..5, names in subset(), active in subset(), count in 1_usize..4,
-            has_everything in subset(),
+            up_to_date in subset(),
         ) {
             let (mut quorum, mut voters, mut number, mut names) = (quorum, voters, number.min(names.len()), names);
             let mut was_safe = is_safe(quorum, &voters, number, &names);
             let mut proven = Names::default();
             let mut changes = 0;
-            // Some have everything already, the others when they are waited for.
-            let mut known = has_everything;
+            // Some standbys have every commit already. The others catch up when the leader waits for them.
+            let mut known = up_to_date;
             loop {
                 let state = State { quorum, voters: &voters, number, names: &names, active: &active, count, proven: &proven };
                 match next(&state) {
@@ -250,22 +250,22 @@ mod tests {
                         continue;
                     }
                     Transition::Sync { number: n, names: s } => {
-                        prop_assert!((number, &names) != (n, &s), "a change that changes nothing");
+                        prop_assert!((number, &names) != (n, &s), "the transition has no effect");
                         proven = s.intersection(&known);
                         (number, names) = (n, s);
                     }
                     Transition::Quorum { quorum: q, voters: v } => {
-                        prop_assert!((quorum, &voters) != (q, &v), "a change that changes nothing");
-                        // A winner that was none before: with fewer votes, or one of those that were no voters.
+                        prop_assert!((quorum, &voters) != (q, &v), "the transition has no effect");
+                        // The change allows a new winner if it needs fewer votes or adds voters.
                         let lowers = q < quorum + v.difference(&voters).len();
                         let unproven = v.difference(&proven).len();
-                        prop_assert!(v.is_empty() || !lowers || unproven <= q, "{unproven} of {v} may lack something, and q={q}");
+                        prop_assert!(v.is_empty() || !lowers || unproven <= q, "{unproven} of {v} may lack a commit, and q={q}");
                         (quorum, voters) = (q, v);
                     }
                 }
                 changes += 1;
                 let safe = is_safe(quorum, &voters, number, &names);
-                prop_assert!(safe || !was_safe, "left safety: q={quorum} V={voters} n={number} S={names}");
+                prop_assert!(safe || !was_safe, "a safe state became unsafe: q={quorum} V={voters} n={number} S={names}");
                 was_safe = safe;
                 prop_assert!(changes <= 3, "{changes} changes");
             }

@@ -20,35 +20,40 @@ use crate::types::server::ReplicationConnection;
 use crate::types::sync_names::Names;
 use crate::types::sync_sample::SyncSample;
 
-/// Finds the names that an outside receiver uses, and reports each once.
+/// Finds the member names that a foreign WAL receiver uses, and reports each one once.
 pub(super) fn check(c: &mut Cycle<'_>, sample: &SyncSample) -> Outcome<()> {
-    judge_connections(c)?;
+    find_foreign_connections(c)?;
     report_unusable_names(c);
     let known = c.view.members.iter().map(|member| &member.name).chain(&c.view.sync.record.standbys);
     let names: BTreeSet<MemberName> = known.filter(|name| *name != c.me()).cloned().collect();
     let before = std::mem::take(&mut c.state.receivers.distrusted);
     for name in names {
         let Receivers { connections, foreign, .. } = &c.state.receivers;
-        let judged = using(connections, &name).find_map(|connection| Some((connection, *foreign.get(&connection.pid)?)));
-        let Some(why) = doubt(sample, name.as_str()).or(judged.map(|(_, why)| why)) else { continue };
-        let addresses: Vec<&str> = using(connections, &name).map(|connection| connection.address.as_deref().unwrap_or("local")).collect();
+        let foreign_connection =
+            connections_named(connections, &name).find_map(|connection| Some((connection, *foreign.get(&connection.pid)?)));
+        let Some(why) = doubt(sample, name.as_str()).or(foreign_connection.map(|(_, why)| why)) else { continue };
+        let addresses: Vec<&str> =
+            connections_named(connections, &name).map(|connection| connection.address.as_deref().unwrap_or("local")).collect();
         let addresses = addresses.join(", ");
         if !before.contains(name.as_str()) {
-            let what = format!("{name} cannot be a synchronous standby: {why}");
-            c.warn(format!("{what} (connected from: {addresses}). Give the other WAL receiver an application_name of its own"));
-            c.note(Record::new(Rule::SyncRefused, what).fact("addresses", addresses));
+            let message = format!("{name} cannot be a synchronous standby: {why}");
+            c.warn(format!("{message} (connected from: {addresses}). Give the other WAL receiver an application_name of its own"));
+            c.note(Record::new(Rule::SyncRefused, message).fact("addresses", addresses));
         }
         c.state.receivers.distrusted.insert(name);
     }
     Ok(())
 }
 
-fn using<'a>(connections: &'a [ReplicationConnection], name: &'a MemberName) -> impl Iterator<Item = &'a ReplicationConnection> {
+fn connections_named<'a>(
+    connections: &'a [ReplicationConnection],
+    name: &'a MemberName,
+) -> impl Iterator<Item = &'a ReplicationConnection> {
     connections.iter().filter(|connection| name.same_as_standby(&connection.application_name))
 }
 
-/// Checks each connection's slot, and asks the member for its position where the slot does not settle it.
-fn judge_connections(c: &mut Cycle<'_>) -> Outcome<()> {
+/// Checks the slot of each connection, and polls the member for its position if the slot is inconclusive.
+fn find_foreign_connections(c: &mut Cycle<'_>) -> Outcome<()> {
     let connections = c.state.receivers.connections.clone();
     let mut foreign = c.state.receivers.foreign.clone();
     foreign.retain(|pid, _| connections.iter().any(|connection| connection.pid == *pid));
@@ -56,8 +61,8 @@ fn judge_connections(c: &mut Cycle<'_>) -> Outcome<()> {
     for member in c.view.members.iter().filter(|member| member.name != *c.me()) {
         let slot = slot_name_from_member(member.name.as_str());
         let has_slot = |connection: &ReplicationConnection| connection.slot.as_ref() == Some(&slot);
-        let slot_in_use = using(&connections, &member.name).any(has_slot);
-        for connection in using(&connections, &member.name) {
+        let slot_in_use = connections_named(&connections, &member.name).any(has_slot);
+        for connection in connections_named(&connections, &member.name) {
             if !has_slot(connection) && (slot_in_use || connection.slot.is_some()) {
                 foreign.insert(connection.pid, "the connection does not use the member's replication slot");
             } else if !has_slot(connection) || member.record.replication_state.as_deref() != Some(STREAMING) {
@@ -65,7 +70,7 @@ fn judge_connections(c: &mut Cycle<'_>) -> Outcome<()> {
             }
         }
     }
-    // The member key is older than the sample, so it can only vouch for a connection.
+    // The member key is older than the sample, so it can confirm a connection but never refute one.
     unverified.retain(|(member, connection)| !foreign.contains_key(&connection.pid) && member.record.xlog_location < connection.flushed);
     let mut targets: Vec<_> = unverified.iter().filter_map(|(member, _)| target(member)).collect();
     targets.dedup();
@@ -80,7 +85,7 @@ fn judge_connections(c: &mut Cycle<'_>) -> Outcome<()> {
     Ok(())
 }
 
-/// Reports each member once whose name PostgreSQL shortens or escapes in `application_name`, so that it never matches.
+/// Reports, once each, the members whose names PostgreSQL truncates or escapes in `application_name`, so that they never match.
 fn report_unusable_names(c: &mut Cycle<'_>) {
     let unusable: Names = c
         .view
@@ -90,13 +95,13 @@ fn report_unusable_names(c: &mut Cycle<'_>) {
         .filter(|name| !fits_application_name(name.as_str()) && name != c.me())
         .collect();
     for name in unusable.difference(&c.state.receivers.unusable).iter() {
-        let what = format!("{name} cannot be a synchronous standby: PostgreSQL needs a `name` of at most 63 printable ASCII characters");
-        c.warned(Rule::SyncRefused, what);
+        let message = format!("{name} cannot be a synchronous standby: PostgreSQL needs a `name` of at most 63 printable ASCII characters");
+        c.warned(Rule::SyncRefused, message);
     }
     c.state.receivers.unusable = unusable;
 }
 
-/// The members, with every name that is distrusted or barred for its site as a member that is tagged `nosync`.
+/// Returns the members. Every name that is distrusted or barred because of its site appears as a member tagged `nosync`.
 pub(super) fn members(c: &Cycle<'_>) -> Vec<Member> {
     let distrusted = c.state.receivers.distrusted.union(&second_site::barred(c));
     let record = MemberRecord { tags: handoff::off_duty(&Default::default()), ..MemberRecord::default() };
@@ -110,7 +115,7 @@ pub(super) fn members(c: &Cycle<'_>) -> Vec<Member> {
         .collect()
 }
 
-/// Records why members are not chosen, where their own keys do not show it.
+/// Records why members are not chosen, if their own keys do not show the reason.
 pub(super) fn note_exclusions(c: &mut Cycle<'_>) {
     let known = c.view.members.iter().map(|member| &member.name).chain(&c.view.sync.record.standbys);
     let stalled: Names = known.filter(|name| c.state.stalls.bars(name.as_str())).cloned().collect();

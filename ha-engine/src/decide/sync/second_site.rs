@@ -1,4 +1,4 @@
-//! `quorate.sync_second_site`: only members of another site acknowledge commits, so the loss of one site loses none.
+//! `quorate.sync_second_site`: only members of another site acknowledge commits, so losing one site loses no commit.
 
 use dcs_core::model::MemberName;
 
@@ -17,15 +17,15 @@ fn has_remote_standby(c: &Cycle<'_>) -> bool {
         .any(|member| c.state.sites.is_remote(&member.name) && streams(member.name.as_str()) && !is_barred(member.name.as_str()))
 }
 
-/// The members and listed standbys that must not be synchronous: those in this node's site or in an unknown one. Outside strict mode they may
-/// stand in for a missing second site, because the alternative is no synchronous standby at all.
+/// Returns the members and listed standbys that must not be synchronous: those in this node's site or in an unknown one. Outside strict
+/// mode they may replace a missing second site, because the alternative is no synchronous standby at all.
 pub(super) fn barred(c: &Cycle<'_>) -> Names {
     let applies = c.cfg.needs_second_site() && (c.cfg.synchronous_mode_strict || has_remote_standby(c));
     let known = c.view.members.iter().map(|member| &member.name).chain(&c.view.sync.record.standbys);
     known.filter(|name| applies && *name != c.me() && !c.state.sites.is_remote(name)).cloned().collect()
 }
 
-/// Reports, once, why the topology cannot satisfy the rule.
+/// Reports, once, why the topology cannot satisfy `quorate.sync_second_site`.
 pub(super) fn report(c: &mut Cycle<'_>) {
     let is_remote = |name: &MemberName| c.state.sites.is_remote(name);
     let problem = match c.cfg.synchronous_mode {
@@ -42,8 +42,8 @@ pub(super) fn report(c: &mut Cycle<'_>) {
     if let Some(problem) = problem.filter(|_| c.state.sites.reported != problem) {
         let waits = c.cfg.synchronous_mode != SyncMode::Off && c.cfg.synchronous_mode_strict;
         let effect = if waits { "commits wait" } else { "commits are acknowledged without a second site" };
-        let what = format!("quorate.sync_second_site cannot be satisfied: {problem}; {effect}");
-        c.warned(Rule::SyncRefused, what);
+        let message = format!("quorate.sync_second_site cannot be satisfied: {problem}; {effect}");
+        c.warned(Rule::SyncRefused, message);
     }
     c.state.sites.reported = problem;
 }
@@ -53,10 +53,10 @@ pub(super) fn report(c: &mut Cycle<'_>) {
 pub(super) fn for_promotion(c: &Cycle<'_>, text: String) -> String {
     let names = StandbyNames::parse(&text).unwrap_or_default();
     let named = names.named();
-    let near = named.iter().filter(|name| !c.state.sites.is_remote(name)).count();
+    let local = named.iter().filter(|name| !c.state.sites.is_remote(name)).count();
     match names.number_of_named() {
-        number if !c.cfg.needs_second_site() || number == 0 || number > near => text,
-        _ if near < named.len() => sync_names::any_of(near + 1, &named),
+        number if !c.cfg.needs_second_site() || number == 0 || number > local => text,
+        _ if local < named.len() => sync_names::any_of(local + 1, &named),
         _ if c.cfg.synchronous_mode_strict => names_of_nobody(c.cfg.synchronous_mode, true),
         _ => text,
     }

@@ -13,16 +13,16 @@ use crate::decide::journal::Rule;
 use crate::types::sync_names::Names;
 use crate::types::sync_sample::SyncSample;
 
-/// The members that may be synchronous and have not stalled.
+/// Returns the members that may be synchronous and have not stalled.
 pub(super) fn able(c: &Cycle<'_>) -> Names {
     let members = super::receivers::members(c);
     eligible::may_have_duty(&members, c.me()).map(|member| member.name.clone()).filter(|name| !c.state.stalls.bars(name.as_str())).collect()
 }
 
-/// How long commits wait for a stalled standby that has no replacement. Strict mode waits in any case.
+/// Returns how long commits wait for a stalled standby that has no replacement. In strict mode there is no limit.
 ///
-/// The time in which this primary was cut off itself does not count. TCP's backoff can double that time before the standbys get WAL again,
-/// and an empty `/sync` would prevent a failover.
+/// Time during which this primary itself was cut off does not count. TCP's backoff can double that time before the standbys receive WAL
+/// again, and an empty `/sync` would prevent a failover.
 pub(super) fn limit_without_replacement(c: &mut Cycle<'_>) -> Option<Duration> {
     let policy = c.cfg.health();
     if !policy.detects_hangs || c.cfg.synchronous_mode_strict {
@@ -32,23 +32,24 @@ pub(super) fn limit_without_replacement(c: &mut Cycle<'_>) -> Option<Duration> {
         && c.obs.cycle_started < cut_off_at + policy.hang_timeout
     {
         c.wake_at(cut_off_at + policy.hang_timeout);
-        // The store may always be slow.
+        // The limit stays finite, because the store may be permanently slow.
         return Some(policy.hang_timeout * 2 + c.cfg.retry_timeout);
     }
     Some(policy.hang_timeout)
 }
 
-/// Bars the standbys that have stalled, and admits those that have caught up.
+/// Bars the standbys that have stalled, and readmits those that have caught up.
 pub(super) fn check(c: &mut Cycle<'_>, sample: &SyncSample) {
     let is_behind = |name: &str, goal: Lsn| sample.walsender(name).is_some_and(|sender| sender.position(sample.level) < Some(goal));
     c.state.stalls.barred.retain(|name, goal| is_behind(name, *goal));
-    // The sample is as old as the cycle, however long the decision takes.
+    // The sample was taken at the start of the cycle, however long the decision takes.
     c.state.stalls.waits.see(sample, c.obs.cycle_started);
     let limit = limit_without_replacement(c);
     let stalled = c.state.stalls.waits.stalled(sample, &able(c), limit, c.obs.cycle_started);
     for name in stalled.iter() {
-        let what = format!("{name} cannot be a synchronous standby until it has caught up: it stopped acknowledging while commits waited");
-        c.warned(Rule::SyncRefused, what);
+        let message =
+            format!("{name} cannot be a synchronous standby until it has caught up: it stopped acknowledging while commits waited");
+        c.warned(Rule::SyncRefused, message);
         c.state.stalls.barred.insert(name.as_str().to_lowercase(), sample.flushed);
     }
 }
@@ -62,7 +63,7 @@ mod tests {
     use dcs_core::Moment;
 
     #[test]
-    fn a_standby_stalls_only_if_commits_wait_and_it_makes_no_progress() {
+    fn stall_requires_waiting_commits_and_no_progress() {
         // The positions of `b` and `c` in each second, for a primary that is at 100.
         type Positions = fn(u64) -> [u64; 2];
         let cases: [(&str, bool, Positions, u64, &str); 7] = [
@@ -71,10 +72,10 @@ mod tests {
             ("slow", true, |second| [50 + second, 100], 20, ""),
             ("no commit waits", false, |_| [50, 100], 20, ""),
             ("no replacement", true, |_| [50, 50], 9, ""),
-            ("the other is stalled further on", true, |_| [50, 60], 9, ""),
+            ("the other standby is stalled at a later position", true, |_| [50, 60], 9, ""),
             ("no replacement for too long", true, |_| [50, 50], 10, "bc"),
         ];
-        for (what, commits_wait, positions, seconds, expected) in cases {
+        for (case, commits_wait, positions, seconds, expected) in cases {
             let (mut waits, mut stalled) = (Waits::default(), Names::default());
             for second in 0..=seconds {
                 let sender = |(name, at): (&str, u64)| {
@@ -87,12 +88,12 @@ mod tests {
                 waits.see(&sample, now);
                 stalled = waits.stalled(&sample, &letters("bc"), Some(Duration::from_secs(10)), now);
             }
-            assert_eq!(stalled, letters(expected), "{what}");
+            assert_eq!(stalled, letters(expected), "{case}");
         }
     }
 
     #[test]
-    fn a_replay_conflict_under_remote_apply_is_no_stall() {
+    fn replay_conflict_under_remote_apply_is_not_a_stall() {
         for (flushed, expected) in [(100, ""), (50, "b")] {
             let (at, replayed) = (Some(Lsn(flushed)), Some(Lsn(50)));
             let walsenders = vec![Walsender { application_name: "b".to_owned(), sync: SyncWord::Sync, written: at, flushed: at, replayed }];

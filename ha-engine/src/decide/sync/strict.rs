@@ -10,12 +10,12 @@ use crate::settings::SyncMode;
 use crate::types::severity::Severity;
 use crate::types::sync_names::{self, Names, PLACEHOLDER, StandbyNames};
 
-/// The next step if the listed standbys are kept. Nothing if the usual transitions apply.
+/// Returns the next step if the listed standbys are kept, or `None` if the usual transitions apply.
 pub(super) fn keep_listed(scene: &Scene<'_>, names: &StandbyNames, active: &Names) -> Option<Next> {
     let Scene { me, members, wanted, record, .. } = *scene;
     let listed = record.standbys.iter().cloned().collect::<Names>().without(me.as_str());
     let leads = record.leader.as_ref().is_some_and(|leader| leader.same_as_standby(me.as_str()));
-    // A standby that asks to be released, before a reinitialization for example, must leave `/sync`.
+    // A standby that has tagged itself `nosync`, for example before a reinitialization, must leave `/sync`.
     let leaves = members.iter().any(|member| member.record.tags.nosync() && listed.contains(member.name.as_str()));
     if !wanted.strict || !active.is_empty() || !leads || listed.is_empty() || leaves {
         return None;

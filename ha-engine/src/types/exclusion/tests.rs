@@ -6,42 +6,42 @@
 
 use super::*;
 
-/// In moments of the model.
+/// The lock's TTL, in the model's time units.
 const TTL: u64 = 60;
-/// How long before its lease ends a primary is stopped.
-const GUARD: u64 = 2;
+/// The time before the end of its lease at which a primary is stopped.
+const FENCING_MARGIN: u64 = 2;
 const NODES: usize = 3;
 const SEEDS: u64 = 1500;
 const STEPS: usize = 1000;
 
-fn span(units: u64) -> Duration {
+fn duration(units: u64) -> Duration {
     Duration::from_millis(units)
 }
 
 fn moment(time: u64) -> Moment {
-    Moment::from_origin(span(1_000_000 + time))
+    Moment::from_origin(duration(1_000_000 + time))
 }
 
 fn call(from: usize) -> FailsafeCall {
     FailsafeCall { name: format!("n{from}").as_str().into(), conn_url: String::new(), api_url: String::new(), slots: None }
 }
 
-/// A rule that is left out, to see that the model notices.
+/// A safety rule that is deliberately violated, to check that the model detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Broken {
-    Nothing,
-    /// Promises although a request for the lock is under way.
-    AnswersWhileAsking,
-    /// Promises although the lock is its own, and not yet a primary.
-    AnswersWhileHolding,
-    /// Asks for the lock although it has promised not to.
-    AsksAlthoughPromised,
-    /// Ends its promise early.
-    ForgetsEarly,
-    /// Starts the failsafe lease at the last acknowledgement instead of the request.
-    CountsFromTheAnswers,
-    /// Goes on when most agree.
-    ContentWithMost,
+enum Defect {
+    None,
+    /// The node makes a promise while its lock request is in flight.
+    PromisesDuringLockRequest,
+    /// The node makes a promise while it holds the lock but is not a primary yet.
+    PromisesWhileHoldingLock,
+    /// The node requests the lock although it has promised not to.
+    RequestsLockDespitePromise,
+    /// The node ends its promise early.
+    EndsPromiseEarly,
+    /// The leader starts the failsafe lease at the last acknowledgement instead of at the request.
+    StartsLeaseAtLastResponse,
+    /// The leader continues if only a majority acknowledges.
+    AcceptsMajority,
 }
 
 #[derive(Debug, Default)]
@@ -51,49 +51,49 @@ struct Node {
     /// The lease from failsafe acknowledgements.
     extension: Option<LeaderLease>,
     primary: bool,
-    /// The request under way, its number, and when it was sent.
+    /// The lock request in flight, its number, and the time at which it was sent.
     request: Option<(Request, u64, u64)>,
-    /// The poll under way: its number, when it began, who has agreed.
+    /// The failsafe poll in flight: its number, its start time, and the nodes that have acknowledged.
     poll: Option<(u64, u64, [bool; NODES])>,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Message {
-    /// To the store: make the lock the sender's.
-    Ask {
+    /// A request to the store to acquire or renew the lock.
+    LockRequest {
         node: usize,
         number: u64,
         wanted: Wanted,
     },
-    /// From the store.
-    Told {
+    /// The store's response.
+    LockResponse {
         node: usize,
         number: u64,
         won: bool,
     },
-    /// From a leader without the store.
-    Appeal {
+    /// A failsafe request from a leader that cannot reach the store.
+    FailsafeRequest {
         from: usize,
         to: usize,
         number: u64,
     },
-    Word {
+    FailsafeResponse {
         from: usize,
         to: usize,
         number: u64,
-        given: bool,
+        promised: bool,
     },
 }
 
 struct Model {
-    broken: Broken,
+    defect: Defect,
     /// Whether the lock may vanish before it expires.
     vanishing: bool,
     overlap: bool,
     rng: fastrand::Rng,
     time: u64,
     nodes: [Node; NODES],
-    /// Who holds the lock, and until when.
+    /// The lock holder and the lock's expiry time.
     lock: Option<(usize, u64)>,
     messages: Vec<Message>,
     counter: u64,
@@ -103,10 +103,10 @@ struct Model {
 }
 
 impl Model {
-    fn new(seed: u64, broken: Broken, vanishing: bool) -> Self {
+    fn new(seed: u64, defect: Defect, vanishing: bool) -> Self {
         let rng = fastrand::Rng::with_seed(seed);
         Self {
-            broken,
+            defect,
             vanishing,
             overlap: false,
             rng,
@@ -140,19 +140,19 @@ impl Model {
     }
 
     fn ttl(&self) -> Duration {
-        span(if self.broken == Broken::ForgetsEarly { TTL / 2 } else { TTL })
+        duration(if self.defect == Defect::EndsPromiseEarly { TTL / 2 } else { TTL })
     }
 
-    /// A node reads the store, and does what follows from that.
+    /// Makes `node` read the store and act on the result.
     fn load(&mut self, node: usize) {
         if self.nodes[node].request.is_some() {
             return;
         }
         let (owner, now, ttl, number) = (self.owner(), moment(self.time), self.ttl(), self.next());
-        let broken = self.broken;
+        let defect = self.defect;
         let me = &mut self.nodes[node];
         me.exclusion.see(owner == Some(node), ttl, now);
-        if broken == Broken::ForgetsEarly
+        if defect == Defect::EndsPromiseEarly
             && let Some(promise) = &mut me.exclusion.promise
         {
             promise.term.until = promise.term.until.min(promise.term.made_at + ttl);
@@ -161,30 +161,30 @@ impl Model {
             None => Wanted::New,
             Some(owner) if owner == node => Wanted::Again,
             Some(_) => {
-                // The lock is elsewhere: what was a primary is stopped.
+                // Another node holds the lock, so this node is demoted.
                 me.primary = false;
                 me.lease = None;
                 return;
             }
         };
-        if broken == Broken::AsksAlthoughPromised {
+        if defect == Defect::RequestsLockDespitePromise {
             me.exclusion.promise = None;
         }
         if let Ok(request) = me.exclusion.begin(wanted, ttl, now) {
             me.request = Some((request, number, self.time));
-            self.messages.push(Message::Ask { node, number, wanted });
-            self.history.push(format!("{} n{node} asks for the lock", self.time));
+            self.messages.push(Message::LockRequest { node, number, wanted });
+            self.history.push(format!("{} n{node} requests the lock", self.time));
         }
     }
 
-    fn give_up_request(&mut self, node: usize) {
+    fn time_out_request(&mut self, node: usize) {
         if let Some((request, ..)) = self.nodes[node].request.take() {
             self.nodes[node].exclusion.settle(request, Settled::Unknown);
-            self.history.push(format!("{} n{node} gives its request up", self.time));
+            self.history.push(format!("{} the lock request of n{node} times out", self.time));
         }
     }
 
-    fn appeal(&mut self, node: usize) {
+    fn send_failsafe_requests(&mut self, node: usize) {
         let number = self.next();
         let me = &mut self.nodes[node];
         if !me.primary || me.request.is_some() || me.poll.is_some() {
@@ -193,15 +193,15 @@ impl Model {
         let mut agreed = [false; NODES];
         agreed[node] = true;
         me.poll = Some((number, self.time, agreed));
-        self.history.push(format!("{} n{node} asks everybody", self.time));
-        self.messages.extend((0..NODES).filter(|to| *to != node).map(|to| Message::Appeal { from: node, to, number }));
+        self.history.push(format!("{} n{node} sends failsafe requests", self.time));
+        self.messages.extend((0..NODES).filter(|to| *to != node).map(|to| Message::FailsafeRequest { from: node, to, number }));
     }
 
     fn deliver(&mut self, message: Message) {
         let now = moment(self.time);
         let ttl = self.ttl();
         match message {
-            Message::Ask { node, number, wanted } => {
+            Message::LockRequest { node, number, wanted } => {
                 let won = match self.owner() {
                     Some(owner) => owner == node,
                     None => wanted == Wanted::New || self.lock.is_none_or(|(owner, _)| owner == node),
@@ -209,13 +209,13 @@ impl Model {
                 if won {
                     self.lock = Some((node, self.time + TTL));
                 }
-                self.history.push(format!("{} the store hears n{node}: {won}", self.time));
-                self.messages.push(Message::Told { node, number, won });
+                self.history.push(format!("{} the store receives the request of n{node}: {won}", self.time));
+                self.messages.push(Message::LockResponse { node, number, won });
             }
-            Message::Told { node, number, won } => {
+            Message::LockResponse { node, number, won } => {
                 let me = &mut self.nodes[node];
-                let Some((_, _, sent_at)) = me.request.as_ref().filter(|(_, asked, _)| *asked == number) else { return };
-                let lease = LeaderLease::granted(moment(*sent_at), span(TTL));
+                let Some((_, _, sent_at)) = me.request.as_ref().filter(|(_, pending, _)| *pending == number) else { return };
+                let lease = LeaderLease::granted(moment(*sent_at), duration(TTL));
                 let Some((request, ..)) = me.request.take() else { return };
                 if !won {
                     me.exclusion.settle(request, Settled::NotOurs);
@@ -229,51 +229,51 @@ impl Model {
                     me.exclusion.settle(request, Settled::Unknown);
                 }
             }
-            Message::Appeal { from, to, number } => {
-                let broken = self.broken;
+            Message::FailsafeRequest { from, to, number } => {
+                let defect = self.defect;
                 let me = &mut self.nodes[to];
-                if (broken == Broken::AnswersWhileAsking && me.exclusion.under_way) || broken == Broken::AnswersWhileHolding {
-                    let (under_way, ours_until) = (me.exclusion.under_way, me.exclusion.ours_until);
-                    if broken == Broken::AnswersWhileAsking {
+                if (defect == Defect::PromisesDuringLockRequest && me.exclusion.under_way) || defect == Defect::PromisesWhileHoldingLock {
+                    let (was_in_flight, ours_until) = (me.exclusion.under_way, me.exclusion.ours_until);
+                    if defect == Defect::PromisesDuringLockRequest {
                         me.exclusion.under_way = false;
                     } else {
                         me.exclusion.ours_until = None;
                     }
-                    let given = !me.primary && me.exclusion.answer(call(from), ttl, now).is_ok();
-                    (me.exclusion.under_way, me.exclusion.ours_until) = (under_way, ours_until);
-                    self.messages.push(Message::Word { from: to, to: from, number, given });
+                    let promised = !me.primary && me.exclusion.answer(call(from), ttl, now).is_ok();
+                    (me.exclusion.under_way, me.exclusion.ours_until) = (was_in_flight, ours_until);
+                    self.messages.push(Message::FailsafeResponse { from: to, to: from, number, promised });
                     return;
                 }
-                let given = !me.primary && me.exclusion.answer(call(from), ttl, now).is_ok();
-                self.history.push(format!("{} n{to} answers n{from}: {given}", self.time));
-                self.messages.push(Message::Word { from: to, to: from, number, given });
+                let promised = !me.primary && me.exclusion.answer(call(from), ttl, now).is_ok();
+                self.history.push(format!("{} n{to} responds to n{from}: {promised}", self.time));
+                self.messages.push(Message::FailsafeResponse { from: to, to: from, number, promised });
             }
-            Message::Word { from, to, number, given } => {
-                let broken = self.broken;
+            Message::FailsafeResponse { from, to, number, promised } => {
+                let defect = self.defect;
                 let me = &mut self.nodes[to];
-                let Some((_, began, agreed)) = me.poll.as_mut().filter(|(asked, ..)| *asked == number) else { return };
-                if !given && broken != Broken::ContentWithMost {
+                let Some((_, began, agreed)) = me.poll.as_mut().filter(|(pending, ..)| *pending == number) else { return };
+                if !promised && defect != Defect::AcceptsMajority {
                     me.poll = None;
                     (me.primary, me.lease) = (false, None);
                     return;
                 }
-                agreed[from] = given;
-                let enough = match broken {
-                    Broken::ContentWithMost => agreed.iter().filter(|agreed| **agreed).count() > NODES / 2,
+                agreed[from] = promised;
+                let enough = match defect {
+                    Defect::AcceptsMajority => agreed.iter().filter(|agreed| **agreed).count() > NODES / 2,
                     _ => *agreed == [true; NODES],
                 };
                 if !enough {
                     return;
                 }
-                let counted = if broken == Broken::CountsFromTheAnswers { now } else { moment(*began) };
+                let lease_start = if defect == Defect::StartsLeaseAtLastResponse { now } else { moment(*began) };
                 me.poll = None;
                 if me.primary {
-                    let lease = LeaderLease::granted(counted, span(TTL));
+                    let lease = LeaderLease::granted(lease_start, duration(TTL));
                     me.lease = Some(me.lease.map_or(lease, |known| known.latest(lease)));
                     me.extension = Some(lease);
                     self.overlap |= self.other_leads(to, false);
                     self.extensions += 1;
-                    self.history.push(format!("{} n{to} goes on without the store", self.time));
+                    self.history.push(format!("{} n{to} continues without the store", self.time));
                 }
             }
         }
@@ -284,7 +284,7 @@ impl Model {
         match self.rng.u8(..100) {
             0..25 => {
                 self.time += self.rng.u64(1..8);
-                let stops_at = moment(self.time + GUARD);
+                let stops_at = moment(self.time + FENCING_MARGIN);
                 for node in &mut self.nodes {
                     if node.lease.is_none_or(|lease| lease.valid_until() <= stops_at) {
                         node.primary = false;
@@ -292,16 +292,16 @@ impl Model {
                 }
             }
             25..40 => self.load(node),
-            40..46 => self.give_up_request(node),
-            46..58 => self.appeal(node),
+            40..46 => self.time_out_request(node),
+            46..58 => self.send_failsafe_requests(node),
             58..59 => self.nodes[node].poll = None,
             59 if self.vanishing => {
                 self.history.push(format!("{} the lock vanishes", self.time));
                 self.lock = None;
             }
             59..68 => {
-                // What has the lock may be promoted now, or later.
-                let (now, me) = (moment(self.time + GUARD), &mut self.nodes[node]);
+                // The lock holder may be promoted now or later.
+                let (now, me) = (moment(self.time + FENCING_MARGIN), &mut self.nodes[node]);
                 if !me.primary && me.lease.is_some_and(|lease| now < lease.valid_until()) {
                     me.primary = true;
                     self.promotions += 1;
@@ -311,7 +311,7 @@ impl Model {
             _ if self.messages.is_empty() => {}
             chance => {
                 let message = self.messages.swap_remove(self.rng.usize(..self.messages.len()));
-                // Some are lost, some come twice.
+                // Some messages are dropped, and some are duplicated.
                 if chance >= 96 {
                     return;
                 }
@@ -338,10 +338,10 @@ impl Model {
 
 /// Must hold: X20, SAF1
 #[test]
-fn two_primaries_are_never_allowed_whatever_the_order_of_events() {
+fn no_event_order_allows_two_primaries() {
     let (mut promotions, mut extensions) = (0_u64, 0_u64);
     for (seed, vanishing) in (0..SEEDS).flat_map(|seed| [(seed, false), (seed, true)]) {
-        match Model::new(seed, Broken::Nothing, vanishing).run(STEPS) {
+        match Model::new(seed, Defect::None, vanishing).run(STEPS) {
             Ok((promoted, extended)) => (promotions, extensions) = (promotions + promoted, extensions + extended),
             Err(history) => panic!("seed {seed}, vanishing: {vanishing}:\n{history}"),
         }
@@ -351,75 +351,75 @@ fn two_primaries_are_never_allowed_whatever_the_order_of_events() {
 }
 
 #[test]
-fn the_model_notices_every_rule_that_is_left_out() {
-    for broken in [
-        Broken::AnswersWhileAsking,
-        Broken::AnswersWhileHolding,
-        Broken::AsksAlthoughPromised,
-        Broken::ForgetsEarly,
-        Broken::CountsFromTheAnswers,
-        Broken::ContentWithMost,
+fn model_detects_every_injected_defect() {
+    for defect in [
+        Defect::PromisesDuringLockRequest,
+        Defect::PromisesWhileHoldingLock,
+        Defect::RequestsLockDespitePromise,
+        Defect::EndsPromiseEarly,
+        Defect::StartsLeaseAtLastResponse,
+        Defect::AcceptsMajority,
     ] {
         let caught =
-            (0..SEEDS).find(|seed| [false, true].into_iter().any(|vanishing| Model::new(*seed, broken, vanishing).run(STEPS).is_err()));
-        assert!(caught.is_some(), "{broken:?} goes unnoticed");
+            (0..SEEDS).find(|seed| [false, true].into_iter().any(|vanishing| Model::new(*seed, defect, vanishing).run(STEPS).is_err()));
+        assert!(caught.is_some(), "{defect:?} was not detected");
     }
 }
 
 /// Must hold: case 106, X20
 #[test]
-fn a_node_that_has_the_lock_or_may_have_it_gives_no_word() {
-    let (ttl, now) = (span(TTL), moment(0));
+fn possible_lock_holder_refuses_failsafe_request() {
+    let (ttl, now) = (duration(TTL), moment(0));
     let mut node = Exclusion::default();
-    let request = node.begin(Wanted::New, ttl, now).expect("nothing was promised");
-    assert_eq!(node.answer(call(1), ttl, now), Err(Claimed), "it is being asked for");
+    let request = node.begin(Wanted::New, ttl, now).expect("no promise is in force");
+    assert_eq!(node.answer(call(1), ttl, now), Err(Claimed), "the lock request is in flight");
     node.settle(request, Settled::Unknown);
-    assert_eq!(node.answer(call(1), ttl, now + 10 * ttl), Err(Claimed), "nobody knows what became of it");
+    assert_eq!(node.answer(call(1), ttl, now + 10 * ttl), Err(Claimed), "the outcome of the lock request is unknown");
     node.see(true, ttl, now);
-    assert_eq!(node.answer(call(1), ttl, now), Err(Claimed), "a view says that the lock is its own");
+    assert_eq!(node.answer(call(1), ttl, now), Err(Claimed), "a view shows this node as the lock holder");
     node.see(false, ttl, now);
     assert_eq!(node.answer(call(1), ttl, now), Ok(()));
 }
 
 #[test]
-fn a_lock_that_was_lost_by_expiry_is_no_reason_to_refuse_the_next_leader() {
-    let (ttl, now) = (span(TTL), moment(0));
+fn failsafe_request_is_accepted_after_lease_expiry() {
+    let (ttl, now) = (duration(TTL), moment(0));
     let mut node = Exclusion::default();
-    let request = node.begin(Wanted::New, ttl, now).expect("nothing was promised");
+    let request = node.begin(Wanted::New, ttl, now).expect("no promise is in force");
     node.settle(request, Settled::Ours(LeaderLease::granted(now, ttl)));
-    // The store is lost, and a renewal with it.
-    let request = node.begin(Wanted::Again, ttl, now + ttl / 2).expect("nothing was promised");
+    // The store becomes unreachable, so the outcome of the renewal is unknown.
+    let request = node.begin(Wanted::Again, ttl, now + ttl / 2).expect("no promise is in force");
     node.settle(request, Settled::Unknown);
     assert_eq!(node.answer(call(1), ttl, now + ttl / 2), Err(Claimed));
     assert_eq!(node.answer(call(1), ttl, now + ttl), Ok(()));
 }
 
 #[test]
-fn a_lock_that_was_let_go_or_refused_is_no_reason_to_refuse_the_next_leader() {
-    let (ttl, now) = (span(TTL), moment(0));
+fn failsafe_request_is_accepted_after_lock_refusal_or_release() {
+    let (ttl, now) = (duration(TTL), moment(0));
     let mut node = Exclusion::default();
-    let request = node.begin(Wanted::New, ttl, now).expect("nothing was promised");
+    let request = node.begin(Wanted::New, ttl, now).expect("no promise is in force");
     node.settle(request, Settled::NotOurs);
     assert_eq!(node.clone().answer(call(1), ttl, now), Ok(()));
-    let request = node.begin(Wanted::New, ttl, now).expect("nothing was promised");
+    let request = node.begin(Wanted::New, ttl, now).expect("no promise is in force");
     node.settle(request, Settled::Ours(LeaderLease::granted(now, ttl)));
     node.let_go();
     assert_eq!(node.answer(call(1), ttl, now), Ok(()));
 }
 
 #[test]
-fn a_promise_binds_for_the_longest_ttl_that_its_leader_may_know_of() {
-    let (ttl, now) = (span(TTL), moment(0));
+fn promise_lasts_for_longest_ttl_leader_may_know() {
+    let (ttl, now) = (duration(TTL), moment(0));
     let mut node = Exclusion::default();
-    node.answer(call(1), ttl, now).expect("it claims nothing");
+    node.answer(call(1), ttl, now).expect("the node does not claim the lock");
     let just_before = moment(TTL - 1);
     for known in [ttl / 2, ttl] {
         assert_eq!(node.begin(Wanted::New, known, just_before).err().map(|promise| promise.to), Some(Arc::new(call(1))));
         assert!(node.promise(known, now + ttl).is_none());
     }
     assert!(node.promise(ttl * 2, now + ttl).is_some());
-    // A leader that asks again does not shorten it either.
-    node.answer(call(2), ttl / 4, now + ttl / 2).expect("it claims nothing");
+    // A later failsafe request does not shorten the promise either.
+    node.answer(call(2), ttl / 4, now + ttl / 2).expect("the node does not claim the lock");
     assert_eq!(node.promise(ttl / 4, just_before).map(|promise| &*promise.to), Some(&call(2)));
     assert!(node.begin(Wanted::New, ttl / 4, now + ttl).is_ok());
 }

@@ -1,4 +1,4 @@
-//! What an operator asks of a cluster operation, and what its checks report.
+//! An operator's request for a cluster operation, and the results of its checks.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ use crate::types::page_format::PageFormat;
 use crate::types::zoned_time::ZonedTime;
 
 /// PostgreSQL's limit for the name of a restore point, in bytes.
-const LONGEST_NAME: usize = 63;
+const MAX_NAME_LENGTH: usize = 63;
 
 /// A cluster operation. It names no program and no path: each node takes those from its own configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -29,7 +29,7 @@ pub enum Request {
     /// A point-in-time restore.
     #[non_exhaustive]
     Restore {
-        /// Where recovery stops.
+        /// The point at which recovery stops.
         target: RecoveryTarget,
     },
     /// The return to the standby that the last upgrade has kept.
@@ -41,27 +41,27 @@ pub enum Request {
 }
 
 impl Request {
-    /// An upgrade to the major version `to`, which leaves the standby `keep` untouched.
+    /// Creates an upgrade to the major version `to`, which leaves the standby `keep` untouched.
     pub fn upgrade(to: u32, keep: Option<&str>) -> Self {
         Self::Upgrade { to, keep: keep.map(str::to_owned) }
     }
 
-    /// A restore to `target`.
+    /// Creates a restore to `target`.
     pub fn restore(target: RecoveryTarget) -> Self {
         Self::Restore { target }
     }
 
-    /// The return to the kept standby. It loses everything that was written since the upgrade.
+    /// Creates a return to the kept standby. It loses everything that was written since the upgrade.
     pub fn go_back() -> Self {
         Self::GoBack {}
     }
 
-    /// The rehearsal of a restore. Its report is in the [notes](Assessment::notes).
+    /// Creates a restore rehearsal. Its report is in the [notes](Assessment::notes).
     pub fn rehearse() -> Self {
         Self::Rehearse {}
     }
 
-    /// The form in which the agents record it. For a time with the name of a zone, it reads the system's time zone database.
+    /// Returns the form in which the agents record the request. For a time with a zone name, it reads the system's time zone database.
     ///
     /// # Errors
     ///
@@ -104,7 +104,7 @@ impl fmt::Display for Request {
     }
 }
 
-/// Where a point-in-time restore stops.
+/// The point at which a point-in-time restore stops.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -119,7 +119,7 @@ pub enum RecoveryTarget {
 }
 
 impl RecoveryTarget {
-    /// The suffix of PostgreSQL's `recovery_target_` parameter, and its value.
+    /// Returns the suffix of PostgreSQL's `recovery_target_` parameter, and its value.
     pub(crate) fn parts(&self) -> (&'static str, &str) {
         match self {
             Self::Time(text) => ("time", text),
@@ -134,8 +134,8 @@ impl RecoveryTarget {
 
     fn normalized(self) -> Result<Self, String> {
         let text = self.parts().1;
-        if !(1..=LONGEST_NAME).contains(&text.len()) || text.starts_with('-') || text.contains(char::is_control) {
-            return Err(format!("a recovery target has 1 to {LONGEST_NAME} bytes, no control character and no leading dash"));
+        if !(1..=MAX_NAME_LENGTH).contains(&text.len()) || text.starts_with('-') || text.contains(char::is_control) {
+            return Err(format!("a recovery target has 1 to {MAX_NAME_LENGTH} bytes, no control character and no leading dash"));
         }
         match &self {
             Self::Time(_) => parse_time(text.trim()).map(|time| Self::Time(time.strftime("%Y-%m-%d %H:%M:%S%.f+00").to_string())),
@@ -160,20 +160,20 @@ fn parse_time(text: &str) -> Result<jiff::Timestamp, String> {
     }
 }
 
-/// What the checks of an operation have found.
+/// The findings of an operation's checks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Assessment {
-    /// Why the operation is refused, each with its remedy.
+    /// The reasons why the operation is refused, each with its remedy.
     pub problems: Vec<String>,
-    /// What the operation discards.
+    /// The data that the operation discards.
     pub losses: Vec<String>,
-    /// What else the operator should know or do.
+    /// Further information and instructions for the operator.
     pub notes: Vec<String>,
-    /// How long an upgrade is expected to hold the clients.
+    /// The time for which an upgrade is expected to hold the clients.
     pub estimated_hold_seconds: Option<u64>,
-    /// That of one member whose table files an upgrade keeps, until all members have been compared.
+    /// The name and page format of one member whose table files an upgrade keeps. Stored until all members have been compared.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) page_format: Option<(String, PageFormat)>,
 }
@@ -194,7 +194,7 @@ impl Assessment {
         self.estimated_hold_seconds = self.estimated_hold_seconds.max(found.estimated_hold_seconds);
     }
 
-    /// Keeps the first member's format, and returns how that of a later one differs.
+    /// Stores the first member's format, and returns how a later member's format differs from it.
     fn compare_format(&mut self, found: Option<(String, PageFormat)>) -> Option<String> {
         let Some((name, first)) = &self.page_format else {
             self.page_format = found;
@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn targets_are_normalized_or_refused_with_an_example() {
+    fn recovery_targets_are_normalized_or_rejected() {
         for (given, wanted) in [
             (Time("2026-12-18 15:04:05.25+01".into()), "2026-12-18 14:04:05.25+00"),
             (Time("2026-12-18T14:04:05Z".into()), "2026-12-18 14:04:05+00"),
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_cannot_carry_a_path() {
+    fn request_with_path_field_is_rejected() {
         assert!(serde_json::from_str::<Request>(r#"{"kind": "upgrade", "to": 18}"#).is_ok());
         assert!(serde_json::from_str::<Request>(r#"{"kind": "upgrade", "to": 18, "bin_dir": "/tmp"}"#).is_err());
     }

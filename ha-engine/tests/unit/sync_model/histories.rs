@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// One history; how many moves led to the goal at its end, or what was lost.
-fn live(seed: u64, rules: Rules) -> Result<usize, Lost> {
+/// Runs one history. Returns the number of steps needed to reach the goal at its end, or the violation.
+fn run_history(seed: u64, rules: Rules) -> Result<usize, Lost> {
     let mut world = World::new(seed, rules);
     if world.dice.u8(0..4) != 0 {
         world.settle()?;
@@ -16,46 +16,46 @@ fn live(seed: u64, rules: Rules) -> Result<usize, Lost> {
         }
     }
     let moves = world.settle()?;
-    let primary = world.primary.as_ref().expect("somebody leads");
+    let primary = world.primary.as_ref().expect("there is a primary");
     let others = world.nodes.len() - 1;
-    let wanted = usize::try_from(world.cfg.synchronous_node_count).expect("small").min(others);
+    let wanted = usize::try_from(world.cfg.synchronous_node_count).expect("the count fits in usize").min(others);
     let (listed, quorum) = match world.cfg.synchronous_mode {
         SyncMode::Quorum => (others, others - wanted),
         _ => (wanted, 0),
     };
-    assert_eq!((world.sync.standbys.len(), world.sync.quorum), (listed, u64::try_from(quorum).expect("small")), "seed {seed}");
+    assert_eq!((world.sync.standbys.len(), world.sync.quorum), (listed, u64::try_from(quorum).expect("fits in u64")), "seed {seed}");
     assert_eq!((primary.names.names.len(), primary.names.number), (listed, wanted), "seed {seed}");
     Ok(moves)
 }
 
-/// Tries `seeds` histories on all processors; the first loss, and the most moves that a goal took.
+/// Runs `seeds` histories on all processors. Returns the highest number of steps needed to reach the goal, or the first violation.
 fn try_histories(seeds: u64, rules: Rules) -> Result<usize, (u64, Lost)> {
     let workers = std::thread::available_parallelism().map_or(1, |count| u64::try_from(count.get()).unwrap_or(1));
     let results: Vec<Result<usize, (u64, Lost)>> = std::thread::scope(|scope| {
         let work = |first: u64| {
-            let mut most = 0;
+            let mut max_moves = 0;
             for seed in (first..seeds).step_by(usize::try_from(workers).unwrap_or(1)) {
-                most = most.max(live(seed, rules).map_err(|lost| (seed, lost))?);
+                max_moves = max_moves.max(run_history(seed, rules).map_err(|lost| (seed, lost))?);
             }
-            Ok(most)
+            Ok(max_moves)
         };
         let handles: Vec<_> = (0..workers).map(|first| scope.spawn(move || work(first))).collect();
         handles.into_iter().map(|handle| handle.join().expect("a history panicked")).collect()
     });
-    results.into_iter().try_fold(0, |most, result| result.map(|moves| most.max(moves)))
+    results.into_iter().try_fold(0, |max_moves, result| result.map(|moves| max_moves.max(moves)))
 }
 
 /// Must hold: SAF7, SAF8, SAF9, LIV7
 #[test]
-fn ten_thousand_histories_lose_no_acknowledged_commit_and_reach_their_goal() {
+fn random_histories_keep_acknowledged_commits_and_converge() {
     match try_histories(10_000, ALL) {
         Ok(moves) => assert!(moves <= 3, "{moves} moves to the goal"),
         Err((seed, lost)) => panic!("seed {seed}: {lost:?}"),
     }
 }
 
-/// Some history loses a commit under `rules`.
-fn commits_are_lost(rules: Rules) {
+/// Asserts that some history loses a commit under `rules`.
+fn assert_commits_are_lost(rules: Rules) {
     match try_histories(10_000, rules) {
         Err((_, Lost::Commit { .. })) => {}
         other => panic!("{other:?}"),
@@ -64,41 +64,41 @@ fn commits_are_lost(rules: Rules) {
 
 /// Must hold: X2
 #[test]
-fn without_comparing_timelines_commits_are_lost() {
-    commits_are_lost(Rules { lineage: false, ..ALL });
+fn commits_are_lost_without_timeline_comparison() {
+    assert_commits_are_lost(Rules { lineage: false, ..ALL });
 }
 
 /// Must hold: X4
 #[test]
-fn without_a_fresh_proof_at_every_change_commits_are_lost() {
-    commits_are_lost(Rules { fresh_proof: false, ..ALL });
+fn commits_are_lost_without_fresh_proof_per_change() {
+    assert_commits_are_lost(Rules { fresh_proof: false, ..ALL });
 }
 
 /// Must hold: X5
 #[test]
-fn without_rewriting_the_key_before_a_promotion_commits_are_lost() {
-    commits_are_lost(Rules { key_before_promotion: false, ..ALL });
+fn commits_are_lost_without_sync_write_before_promotion() {
+    assert_commits_are_lost(Rules { key_before_promotion: false, ..ALL });
 }
 
 /// Must hold: X21
 #[test]
-fn with_a_verdict_on_an_older_key_commits_are_lost() {
-    commits_are_lost(Rules { bound_verdict: false, ..ALL });
+fn commits_are_lost_if_elected_on_stale_sync_key() {
+    assert_commits_are_lost(Rules { bound_verdict: false, ..ALL });
 }
 
-/// Too slow for CI: each computes for more than a minute.
+/// Too slow for CI: each test runs for more than a minute.
 mod extended {
     use super::*;
 
     /// Must hold: X22
     #[test]
-    fn with_a_key_that_is_built_on_while_a_write_is_under_way_commits_are_lost() {
-        commits_are_lost(Rules { confirmed_key: false, ..ALL });
+    fn commits_are_lost_if_in_flight_sync_write_is_ignored() {
+        assert_commits_are_lost(Rules { confirmed_key: false, ..ALL });
     }
 
     /// Must hold: X23
     #[test]
-    fn with_a_proof_before_commits_wait_commits_are_lost() {
-        commits_are_lost(Rules { text_in_force: false, ..ALL });
+    fn commits_are_lost_if_proof_precedes_setting_taking_effect() {
+        assert_commits_are_lost(Rules { text_in_force: false, ..ALL });
     }
 }

@@ -25,7 +25,7 @@ use crate::types::observation::{PeerAnswer, PeerStatus};
 use crate::types::sync_names::{Kind, Names, StandbyNames};
 use crate::types::sync_sample::{SyncSample, SyncWord, Walsender};
 
-/// Which rules are in force.
+/// The safety rules that are enabled.
 #[derive(Clone, Copy, PartialEq)]
 struct Rules {
     /// X2: positions are projected onto the newest timeline.
@@ -36,7 +36,7 @@ struct Rules {
     key_before_promotion: bool,
     /// X21: a node that was elected by an older `/sync` releases the lock.
     bound_verdict: bool,
-    /// X22: after a write of unknown outcome `/sync` is written once more before anything is built on it.
+    /// X22: after a write with an unknown outcome, `/sync` is written again before any change relies on it.
     confirmed_key: bool,
     /// X23: no standby is proven before commits wait.
     text_in_force: bool,
@@ -45,45 +45,46 @@ struct Rules {
 const ALL: Rules =
     Rules { lineage: true, fresh_proof: true, key_before_promotion: true, bound_verdict: true, confirmed_key: true, text_in_force: true };
 
-/// A server and the agent beside it.
+/// A server and its agent.
 #[derive(Clone)]
 struct Node {
     name: MemberName,
-    /// What it has flushed. Every number is used once, and later ones are larger.
+    /// The flushed WAL records. Each number is used once, and later records have larger numbers.
     log: Vec<u32>,
     timeline: u32,
-    /// Where the timelines before were left: its history file.
+    /// The history file: the switch points of the earlier timelines.
     history: Vec<HistoryLine>,
     up: bool,
-    /// Whether it streams from the primary, and the position that it has acknowledged.
+    /// Whether the node streams from the primary.
     streams: bool,
+    /// The position that the node has acknowledged to the primary.
     told: Option<u64>,
 }
 
 impl Node {
-    /// A standby is on the timeline that its position is on, and has the history file of that one.
+    /// Moves this standby to the timeline of `source` that contains its position, with that timeline's history file.
     fn take_timeline_of(&mut self, source: &Self) {
         let position = length(&self.log);
-        let left = source.history.iter().find(|line| position <= line.lsn.0);
-        self.timeline = left.map_or(source.timeline, |line| line.timeline);
+        let switch = source.history.iter().find(|line| position <= line.lsn.0);
+        self.timeline = switch.map_or(source.timeline, |line| line.timeline);
         self.history = source.history.iter().filter(|line| line.timeline < self.timeline).cloned().collect();
     }
 }
 
-/// What can happen.
+/// A random event in a history.
 #[derive(Clone, Copy)]
 enum Event {
     Write,
     Receive,
-    Tell,
+    Report,
     Move,
-    /// The text comes into force.
+    /// The new `synchronous_standby_names` takes effect.
     Settle,
-    /// A write of `/sync` arrives that its writer has given up.
+    /// A write of `/sync` arrives after its writer has timed out.
     Arrive,
     Connect,
     Disconnect,
-    /// It forgets what was proven.
+    /// The primary's agent restarts and loses its proof state.
     RestartAgent,
     /// The primary writes `/history`.
     PublishHistory,
@@ -95,12 +96,12 @@ enum Event {
     Race,
 }
 
-/// How often each happens; every history multiplies them by its own factors, so that some have lazy agents, some slow
-/// standbys, some a bad network.
+/// The base weight of each event. Every history multiplies the weights by its own factors, so that some have slow agents, some slow
+/// standbys, and some an unreliable network.
 const EVENTS: [(Event, u32); 16] = [
     (Event::Write, 20),
     (Event::Receive, 20),
-    (Event::Tell, 16),
+    (Event::Report, 16),
     (Event::Move, 12),
     (Event::Settle, 8),
     (Event::Arrive, 3),
@@ -116,18 +117,18 @@ const EVENTS: [(Event, u32); 16] = [
     (Event::Race, 12),
 ];
 
-/// What belongs to the one primary.
+/// The state of the current primary.
 struct Primary {
     at: usize,
     text: String,
     names: StandbyNames,
-    /// What commits go by; the text comes into force later.
+    /// The setting that commits follow. A new value takes effect with a delay.
     in_force: StandbyNames,
-    /// Whether every write of the key has come to an end.
+    /// Whether every write of `/sync` has a known outcome.
     confirmed: bool,
-    /// Up to where clients have their answers.
+    /// The number of log records that have been acknowledged to clients.
     answered: usize,
-    /// When it was promoted.
+    /// The event count at the time of the promotion.
     since: usize,
     proof: Proof,
 }
@@ -140,9 +141,9 @@ struct World {
     cfg: GlobalConfig,
     sync: SyncRecord,
     revision: u64,
-    /// Writes of the key that are under way, and what each expects.
+    /// The writes of `/sync` that are in flight, each with its expected revision.
     late: Vec<(SyncRecord, u64)>,
-    /// Whether a writer may give up.
+    /// Whether a write may time out and arrive later.
     late_writes: bool,
     history: Vec<HistoryLine>,
     primary: Option<Primary>,
@@ -150,13 +151,13 @@ struct World {
     next: u32,
     events: usize,
     weights: Vec<(Event, u32)>,
-    /// How many events a new primary waits for its voters.
-    patience: usize,
-    /// How often a node is reached in a race, in eighths.
+    /// The number of events for which a new primary waits for its voters.
+    voter_timeout: usize,
+    /// The probability that a candidate reaches another node during an election, in eighths.
     reach: u8,
 }
 
-/// Why a history ended early.
+/// The violation that ended a history early.
 #[derive(Debug)]
 #[expect(dead_code, reason = "shown by a failing test")]
 enum Lost {
@@ -169,7 +170,7 @@ enum Lost {
 }
 
 fn length(log: &[u32]) -> u64 {
-    u64::try_from(log.len()).expect("short")
+    u64::try_from(log.len()).expect("the length fits in u64")
 }
 
 impl World {
@@ -215,7 +216,7 @@ impl World {
             next: 0,
             events: 0,
             weights: EVENTS.iter().map(|(event, weight)| (*event, weight * [1, 2, 4, 12][dice.usize(0..4)])).collect(),
-            patience: dice.usize(0..40),
+            voter_timeout: dice.usize(0..40),
             reach: dice.u8(3..=8),
             dice,
         }
@@ -232,14 +233,14 @@ impl World {
 
     // ---- the store -------------------------------------------------------------------------------------------------
 
-    /// Writes the key if it is as expected.
+    /// Writes `/sync` if it has the expected revision.
     fn put(&mut self, record: SyncRecord, expected: u64) {
         if self.revision == expected {
             (self.sync, self.revision) = (record, self.revision + 1);
         }
     }
 
-    /// One of the writes that are under way arrives.
+    /// Delivers one of the writes that are in flight.
     fn arrive(&mut self) {
         if !self.late.is_empty() {
             let (record, expected) = self.late.swap_remove(self.dice.usize(0..self.late.len()));
@@ -267,7 +268,7 @@ impl World {
         self.answer();
     }
 
-    /// A standby connects; what the primary does not have is rewound.
+    /// Connects a standby, and rewinds the records that the primary does not have.
     fn connect(&mut self, standby: usize) {
         let Some(primary) = &self.primary else { return };
         let source = self.nodes[primary.at].clone();
@@ -281,12 +282,12 @@ impl World {
         (node.streams, node.told) = (true, None);
     }
 
-    fn receive(&mut self, standby: usize, most: usize) {
+    fn receive(&mut self, standby: usize, max_records: usize) {
         let Some(primary) = &self.primary else { return };
         let source = self.nodes[primary.at].clone();
         let node = &mut self.nodes[standby];
         if node.up && node.streams {
-            let end = source.log.len().min(node.log.len() + most);
+            let end = source.log.len().min(node.log.len() + max_records);
             let begin = node.log.len();
             node.log.extend_from_slice(&source.log[begin..end]);
             node.take_timeline_of(&source);
@@ -307,17 +308,17 @@ impl World {
         Wanted::of(&self.cfg)
     }
 
-    /// One move of the pass; false if there was nothing to do.
+    /// Runs one step of the pass. Returns `false` if there was nothing to do.
     fn make_move(&mut self) -> bool {
         if self.rules.confirmed_key && self.primary.as_ref().is_some_and(|primary| !primary.confirmed) {
             self.revision += 1;
         }
         let expected = self.revision;
-        let given_up = self.late_writes && self.dice.u8(0..4) == 0;
+        let times_out = self.late_writes && self.dice.u8(0..4) == 0;
         let sample = self.sample();
         let Some(primary) = &self.primary else { return false };
         let led_by_me = self.sync.leader.as_ref() == Some(&self.nodes[primary.at].name) || !self.rules.key_before_promotion;
-        let early = self.events < primary.since + self.patience;
+        let early = self.events < primary.since + self.voter_timeout;
         if early && awaits_voters(self.cfg.synchronous_mode, led_by_me, &primary.names, &sample) {
             return false;
         }
@@ -331,21 +332,21 @@ impl World {
             extra: None,
         };
         let retention = if self.rules.fresh_proof { Retention::of(self.cfg.synchronous_mode) } else { Retention::Careless };
-        let made = next_move(&scene, &primary.names, retention);
+        let step = next_move(&scene, &primary.names, retention);
         if let Some(primary) = &mut self.primary {
-            (primary.proof, primary.confirmed) = (made.proof, true);
+            (primary.proof, primary.confirmed) = (step.proof, true);
         }
-        if made.record_needed {
+        if step.record_needed {
             self.write();
         }
-        match made.next {
+        match step.next {
             Next::Stop(_) => return false,
-            Next::Write(record, ..) if given_up => {
+            Next::Write(record, ..) if times_out => {
                 self.late.push((record, expected));
                 if let Some(primary) = &mut self.primary {
                     primary.confirmed = false;
                 }
-                // What keeps the store from answering may keep standbys from streaming as well.
+                // The fault that keeps the store from responding may also disconnect standbys.
                 if self.dice.bool() {
                     for node in &mut self.nodes {
                         if self.dice.bool() {
@@ -360,7 +361,7 @@ impl World {
         true
     }
 
-    /// The primary is fenced, crashed or partitioned. Its data is unchanged.
+    /// Removes the primary, which is fenced, crashed or partitioned. Its data is unchanged.
     fn lose_primary(&mut self, crashed: bool) {
         if let Some(primary) = self.primary.take() {
             self.nodes[primary.at].up = !crashed;
@@ -370,24 +371,24 @@ impl World {
         }
     }
 
-    // ---- what happens ------------------------------------------------------------------------------------------------
+    // ---- events ------------------------------------------------------------------------------------------------------
 
-    /// The nodes that `event` can happen to.
-    fn concerned(&self, event: Event) -> Vec<usize> {
+    /// Returns the nodes that `event` can happen to.
+    fn eligible_nodes(&self, event: Event) -> Vec<usize> {
         let primary = self.primary.as_ref().map(|primary| primary.at);
-        let fits = |at: usize, node: &Node| match event {
-            Event::Receive | Event::Tell | Event::Disconnect => node.up && node.streams,
-            Event::Connect => primary.is_some_and(|primary| primary != at) && node.up && !node.streams,
+        let fits = |index: usize, node: &Node| match event {
+            Event::Receive | Event::Report | Event::Disconnect => node.up && node.streams,
+            Event::Connect => primary.is_some_and(|primary| primary != index) && node.up && !node.streams,
             Event::Write | Event::Move | Event::Settle | Event::RestartAgent | Event::PublishHistory | Event::LosePrimary => {
-                primary == Some(at)
+                primary == Some(index)
             }
-            Event::Down => node.up && primary != Some(at),
+            Event::Down => node.up && primary != Some(index),
             Event::Up => !node.up,
             Event::Race => primary.is_none() && node.up,
             Event::Arrive => !self.late.is_empty(),
             Event::Configure | Event::Tag => true,
         };
-        self.nodes.iter().enumerate().filter(|(at, node)| fits(*at, node)).map(|(at, _)| at).collect()
+        self.nodes.iter().enumerate().filter(|(index, node)| fits(*index, node)).map(|(index, _)| index).collect()
     }
 
     fn event(&mut self) -> Result<(), Lost> {
@@ -395,7 +396,7 @@ impl World {
         let possible: Vec<(Event, u32, Vec<usize>)> = self
             .weights
             .iter()
-            .map(|(event, weight)| (*event, *weight, self.concerned(*event)))
+            .map(|(event, weight)| (*event, *weight, self.eligible_nodes(*event)))
             .filter(|(_, _, nodes)| !nodes.is_empty())
             .collect();
         let mut drawn = self.dice.u32(0..possible.iter().map(|(_, weight, _)| weight).sum());
@@ -409,13 +410,13 @@ impl World {
         match event {
             Event::Write => self.write(),
             Event::Receive => {
-                let most = self.dice.usize(1..=6);
-                self.receive(node, most);
+                let max_records = self.dice.usize(1..=6);
+                self.receive(node, max_records);
                 if self.dice.bool() {
                     self.tell(node);
                 }
             }
-            Event::Tell => self.tell(node),
+            Event::Report => self.tell(node),
             Event::Move => drop(self.make_move()),
             Event::Settle => self.settle_text(),
             Event::Arrive => self.arrive(),
@@ -457,36 +458,36 @@ impl World {
         Ok(())
     }
 
-    /// Everybody connects, receives everything and says so.
-    fn flow(&mut self) {
-        for at in 0..self.nodes.len() {
-            if !self.nodes[at].streams {
-                self.connect(at);
+    /// Makes every standby connect, receive all WAL and acknowledge it.
+    fn sync_all_standbys(&mut self) {
+        for index in 0..self.nodes.len() {
+            if !self.nodes[index].streams {
+                self.connect(index);
             }
-            self.receive(at, 10_000);
-            self.tell(at);
+            self.receive(index, 10_000);
+            self.tell(index);
         }
     }
 
-    /// Everything is up and connected from now on: how many moves the goal takes.
+    /// Brings every node up, connects it, and returns the number of steps needed to reach the goal.
     fn settle(&mut self) -> Result<usize, Lost> {
-        for at in 0..self.nodes.len() {
-            self.nodes[at].up = true;
-            self.members[at].record.tags.0.clear();
+        for index in 0..self.nodes.len() {
+            self.nodes[index].up = true;
+            self.members[index].record.tags.0.clear();
         }
         self.late_writes = false;
         while !self.late.is_empty() {
             self.arrive();
         }
         for _ in 0..2 {
-            for at in 0..self.nodes.len() {
-                self.race(at, false)?;
+            for index in 0..self.nodes.len() {
+                self.race(index, false)?;
             }
         }
         if self.primary.is_none() {
             return Err(Lost::Leader { sync: self.sync.clone() });
         }
-        // What a change of the mode leaves behind takes one move more.
+        // A value left over from a mode change takes one more step.
         let primary = self.primary.as_ref();
         let mixed = primary.is_some_and(|primary| match self.cfg.synchronous_mode {
             SyncMode::Quorum => primary.names.kind == Kind::Priority,
@@ -494,7 +495,7 @@ impl World {
         });
         let (mut moves, mut idle) = (0_usize, 0);
         self.settle_text();
-        self.flow();
+        self.sync_all_standbys();
         while idle < 3 {
             if self.make_move() {
                 (moves, idle) = (moves + 1, 0);
@@ -502,7 +503,7 @@ impl World {
                 idle += 1;
             }
             self.settle_text();
-            self.flow();
+            self.sync_all_standbys();
             assert!(moves < 20, "the goal is not reached: /sync {:?}, {:?}", self.sync, self.primary.as_ref().map(|primary| &primary.text));
         }
         self.late_writes = true;

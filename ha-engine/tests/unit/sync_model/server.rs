@@ -1,11 +1,11 @@
-//! The model's server: what it shows, whom commits wait for, and how its log reaches the standbys.
+//! The model's server: its replication state, and the standbys that its commits wait for.
 
 use super::*;
 
 impl World {
     pub(super) fn walsenders(&self) -> Vec<Walsender> {
         let Some(primary) = &self.primary else { return Vec::new() };
-        let mut left = primary.in_force.number;
+        let mut remaining = primary.in_force.number;
         self.nodes
             .iter()
             .filter(|node| node.up && node.streams)
@@ -14,8 +14,8 @@ impl World {
                 let sync = match primary.in_force.kind {
                     _ if !named => SyncWord::Async,
                     Kind::Quorum => SyncWord::Quorum,
-                    Kind::Priority if left > 0 => {
-                        left -= 1;
+                    Kind::Priority if remaining > 0 => {
+                        remaining -= 1;
                         SyncWord::Sync
                     }
                     Kind::Priority | Kind::Off => SyncWord::Potential,
@@ -43,7 +43,7 @@ impl World {
         let Some(primary) = &mut self.primary else { return };
         let log = &self.nodes[primary.at].log;
         while let Some(commit) = log.get(primary.answered) {
-            let position = Lsn(u64::try_from(primary.answered).expect("short") + 1);
+            let position = Lsn(u64::try_from(primary.answered).expect("the length fits in u64") + 1);
             let has = |sender: &&Walsender| sender.flushed.is_some_and(|flushed| flushed >= position);
             let number = primary.in_force.number;
             let enough = match primary.in_force.kind {
@@ -60,11 +60,11 @@ impl World {
     }
 
     pub(super) fn set_names(&mut self, text: &str) {
-        let names = StandbyNames::parse(text).expect("the rules write what can be read");
+        let names = StandbyNames::parse(text).expect("the rules write a valid setting");
         if let Some(primary) = &mut self.primary {
             (primary.text, primary.names) = (text.to_owned(), names);
         }
-        // Every process has read it at once, or something keeps them from it.
+        // The setting either takes effect in all processes immediately, or is delayed.
         if self.dice.bool() {
             self.settle_text();
         }

@@ -1,4 +1,4 @@
-//! Elections and promotions in the model, by the real rules.
+//! Elections and promotions in the model, using the real rules.
 
 use super::*;
 
@@ -10,7 +10,7 @@ impl World {
         }
     }
 
-    /// Whether `candidate` finds that it may lead, when it reaches `reached`.
+    /// Whether `candidate` wins its election when it can reach the nodes in `reached`.
     pub(super) fn wins(&self, candidate: usize, reached: &[usize]) -> bool {
         let history = dcs_core::model::History { revision: Revision::from(1_u64), lines: self.history.clone(), raw: Default::default() };
         let view = ClusterView { history: self.rules.lineage.then_some(history), ..self.view() };
@@ -31,28 +31,28 @@ impl World {
         let mut election = Election::new(&view, &self.cfg, "model");
         election.is_recent = false;
         election.add(&reached.iter().map(report).collect::<Vec<_>>());
-        // In the model a log can be empty, which a real position of zero never means.
+        // In the model a log can be empty, whereas a real position of zero means that the position is unknown.
         election.elect(&facts::Node { objections: Vec::new(), ..election.node(&report(&candidate)) }) == Verdict::Take
     }
 
-    /// `candidate` races, and is promoted if it wins. With `mortal` it may die at any moment.
-    pub(super) fn race(&mut self, candidate: usize, mortal: bool) -> Result<(), Lost> {
+    /// Runs the election for `candidate`, and promotes it if it wins. With `may_fail`, it may crash at any step.
+    pub(super) fn race(&mut self, candidate: usize, may_fail: bool) -> Result<(), Lost> {
         if self.primary.is_some() || !self.nodes[candidate].up {
             return Ok(());
         }
         let all: Vec<usize> = (0..self.nodes.len()).filter(|at| *at != candidate && self.nodes[*at].up).collect();
-        let reached: Vec<usize> = all.into_iter().filter(|_| !mortal || self.dice.u8(0..8) < self.reach).collect();
+        let reached: Vec<usize> = all.into_iter().filter(|_| !may_fail || self.dice.u8(0..8) < self.reach).collect();
         let elected_by = self.revision;
         if !self.wins(candidate, &reached) {
             return Ok(());
         }
-        // What the former leader has sent arrives while the winner takes the lock.
+        // A delayed write of the former leader may arrive while the winner takes the lock.
         if self.dice.bool() {
             self.arrive();
         }
-        // Or another node won first, led for a while and failed.
-        if mortal && self.chance(8) {
-            self.somebody_else_reigns(candidate)?;
+        // Another node may also have won first, led for a while and failed.
+        if may_fail && self.chance(8) {
+            self.let_another_node_lead(candidate)?;
         }
         if !self.nodes[candidate].up {
             return Ok(());
@@ -60,14 +60,14 @@ impl World {
         if self.rules.bound_verdict && self.revision != elected_by {
             return Ok(());
         }
-        let dies = |world: &mut Self| mortal && world.chance(16);
+        let dies = |world: &mut Self| may_fail && world.chance(16);
         if dies(self) {
             self.nodes[candidate].up = false;
             return Ok(());
         }
         let name = self.nodes[candidate].name.clone();
         let prepared = prepare(&name, &self.sync, self.cfg.synchronous_mode, self.cfg.synchronous_mode_strict);
-        // The named mode has no safety without its write.
+        // Mode `on` is never safe without this write, so it always makes it.
         let writes = self.rules.key_before_promotion || self.cfg.synchronous_mode == SyncMode::On;
         if writes {
             self.put(prepared.record, self.revision);
@@ -79,8 +79,8 @@ impl World {
         self.promote(candidate, &prepared.names)
     }
 
-    /// One of the others takes the lock, commits, and dies.
-    fn somebody_else_reigns(&mut self, candidate: usize) -> Result<(), Lost> {
+    /// Makes another node take the lock, commit, and crash.
+    fn let_another_node_lead(&mut self, candidate: usize) -> Result<(), Lost> {
         let others: Vec<usize> = (0..self.nodes.len()).filter(|at| *at != candidate && self.nodes[*at].up).collect();
         if others.is_empty() {
             return Ok(());
@@ -112,8 +112,8 @@ impl World {
         }
         let switch =
             HistoryLine { timeline: node.timeline, lsn: Lsn(length(&node.log)), reason: String::new(), timestamp: None, new_leader: None };
-        // A node that has never heard of a timeline may use its number again; the store keeps that from happening as soon
-        // as it knows. The next number stands for both.
+        // A node that has never seen a timeline may reuse its ID, which the store prevents once it shows that timeline. The model always
+        // takes the next unused ID.
         while node.history.last().map_or(1, |line| line.timeline + 1) < newest {
             let timeline = node.history.last().map_or(1, |line| line.timeline + 1);
             node.history.push(HistoryLine { timeline, ..switch.clone() });
@@ -122,7 +122,7 @@ impl World {
         node.timeline = newest + 1;
         let answered = node.log.len();
         node.log.push(number);
-        let names = StandbyNames::parse(text).expect("the rules write what can be read");
+        let names = StandbyNames::parse(text).expect("the rules write a valid setting");
         self.primary = Some(Primary {
             at,
             text: text.to_owned(),
