@@ -48,8 +48,8 @@ pub(super) fn report(c: &mut Cycle<'_>) {
     c.state.sites.reported = problem;
 }
 
-/// Adjusts the `synchronous_standby_names` of a promotion, which keeps the former voters, so that this site alone cannot acknowledge a commit.
-/// Waiting for more standbys is always safe.
+/// Adjusts the `synchronous_standby_names` of a promotion, which keeps the former voters, so that this site alone cannot acknowledge a
+/// commit. Waiting for more standbys is always safe.
 pub(super) fn for_promotion(c: &Cycle<'_>, text: String) -> String {
     let names = StandbyNames::parse(&text).unwrap_or_default();
     let named = names.named();
