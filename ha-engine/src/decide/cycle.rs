@@ -1,6 +1,6 @@
-//! One run of the decision function: its inputs, the answers so far, and the commands it has collected.
+//! One run of the decision function: its inputs, the responses received so far, and the commands that it has collected.
 //!
-//! A rule that lacks an input interrupts the run with `?`. The driver fetches the answer and restarts the run from the top. Rules
+//! A rule that lacks an input interrupts the run with `?`. The driver fetches the response and restarts the run from the top. Rules
 //! have no side effects, so the rerun takes the same path.
 
 pub(crate) mod failsafe_view;
@@ -25,7 +25,7 @@ use crate::types::observation::{Monitor, Observation, PeerTarget, StandbyMonitor
 use crate::types::severity::Severity;
 use crate::types::wal::{ArchiveReport, MissingSegment};
 
-/// How far the clock of a leader may be ahead, for its scheduled switchover to count as due.
+/// The clock skew up to which a switchover that the leader has started counts as due on this node too.
 const CLOCK_SKEW: SignedDuration = SignedDuration::from_secs(3);
 
 /// The current time, passed in to keep decisions pure.
@@ -41,25 +41,25 @@ pub struct Now {
 #[derive(Clone, Debug)]
 pub(crate) struct Input {
     pub(crate) obs: Observation,
-    /// See [`Dcs::hosts`](dcs_core::Dcs::hosts). It is read only while the store has no cluster.
+    /// See [`Dcs::hosts`](dcs_core::Dcs::hosts). Read only while the store has no cluster.
     pub(crate) store_hosts: usize,
-    /// The file that shows that this node has been a member. It is read only while the node has no data.
+    /// The file that shows that this node has been a member. Read only while the node has no data.
     pub(crate) member_file: Option<std::path::PathBuf>,
-    /// Why the last request to the store failed.
+    /// The error of the last failed request to the store.
     pub(crate) store_error: Option<String>,
-    /// Whether the promotion task is late after a slow election or `pre_promote`, and waits for the end of this cycle.
+    /// Whether the promotion task, delayed by a slow election or `pre_promote`, waits for this cycle to confirm the promotion.
     pub(crate) promotion_waits: bool,
-    /// Whether a planned stop is waiting for slow work while the server still serves.
+    /// Whether a planned stop is waiting for slow preparatory work while the server still serves clients.
     pub(crate) stop_is_being_prepared: bool,
-    /// The candidate that a switchover has asked to make synchronous, until its preparation ends.
+    /// The candidate that a switchover wants to make synchronous. Set until the switchover's preparation ends.
     pub(crate) switchover_candidate: Option<MemberName>,
-    /// Whether new settings are still on their way to the server.
+    /// Whether new settings are still being applied to the server.
     pub(crate) settings_pending: bool,
-    /// The failover slots that this standby has from its time as a primary.
+    /// The failover slots left on this standby from its time as a primary.
     pub(crate) leftover_slots: Vec<String>,
     /// The slots of this primary that PostgreSQL manages, if a configured logical slot seems to be absent.
     pub(crate) failover_slots: Vec<String>,
-    /// On a node with logical slots: where its WAL begins.
+    /// The oldest WAL position on this node, if it has logical slots.
     pub(crate) oldest_wal: Option<Lsn>,
     /// The result of [`Chores::archive`]; see [`Postgres::tend_archive`](crate::ports::Postgres::tend_archive).
     pub(crate) archive_report: Option<Option<ArchiveReport>>,
@@ -71,16 +71,16 @@ pub(crate) struct Input {
 /// Why a run was interrupted.
 #[derive(Debug)]
 pub(crate) enum Interrupt {
-    /// The driver must answer these requests first.
+    /// The driver must serve these requests first.
     Ask(Vec<Ask>),
     /// The store failed during the cycle. The rules for a lost store take over.
     StoreFailed,
 }
 
-/// What a rule returns: the cycle's status line, or an interruption.
+/// The result of a rule: the cycle's status line, or an interruption.
 pub(super) type Outcome<T = String> = Result<T, Interrupt>;
 
-/// What a standby streams from while the lock is free.
+/// The upstream of a standby while the lock is free.
 #[derive(Debug)]
 pub(crate) enum InterimUpstream {
     Current,
@@ -98,7 +98,7 @@ pub(crate) struct Cycle<'a> {
     pub(super) view: Arc<ClusterView>,
     /// The failsafe promise that keeps this node out of elections.
     pub(super) promise: Option<Promise>,
-    /// Set by an election that this node has not won.
+    /// The upstream chosen by an election that this node has not won.
     pub(super) interim_upstream: Option<InterimUpstream>,
     // The parts of the `Decision` so far.
     pub(super) state: State,
@@ -109,7 +109,7 @@ pub(crate) struct Cycle<'a> {
     pub(super) sync_watch: Option<SyncWatch>,
     pub(super) journal: Vec<Record>,
     pub(super) chores: Chores,
-    /// The members last polled. The next record includes them.
+    /// The most recently polled members. The next journal record includes them.
     pub(super) asked: Vec<Candidate>,
 }
 
@@ -154,7 +154,7 @@ impl<'a> Cycle<'a> {
         &self.obs.me
     }
 
-    /// A member with this node's address is this node under a former name.
+    /// Whether `member` is this node. A member with this node's address is this node under a former name.
     pub(super) fn is_this_node(&self, member: &Member) -> bool {
         member.name == *self.me() || member.record.api_url.as_ref() == Some(&self.obs.api_url)
     }
@@ -168,7 +168,7 @@ impl<'a> Cycle<'a> {
         self.view.leader_name() == Some(self.me())
     }
 
-    /// How long the lock has been free.
+    /// Returns how long the lock has been free.
     pub(super) fn free_for(&self) -> Duration {
         self.state.lock.free_since.map_or(Duration::ZERO, |since| self.now.moment.saturating_since(since))
     }
@@ -190,12 +190,12 @@ impl<'a> Cycle<'a> {
         decided.unwrap_or(self.obs.server.role)
     }
 
-    /// The request for a switchover or failover, if there is one and it is due.
+    /// Returns the switchover or failover request, if there is one and it is due.
     pub(super) fn failover(&self) -> Option<&FailoverKey> {
         self.stored_request().filter(|key| self.is_due(&key.request))
     }
 
-    /// The request, also if it is scheduled for later. It is only for executing, replacing or withdrawing the request.
+    /// Returns the request even if it is scheduled for later. Use it only to execute, replace or withdraw the request.
     pub(super) fn stored_request(&self) -> Option<&FailoverKey> {
         self.view.failover.as_ref().filter(|key| !key.request.is_empty() && self.restored_request().is_none())
     }
@@ -211,8 +211,8 @@ impl<'a> Cycle<'a> {
         at.instant().duration_since(self.now.wall) <= allowance
     }
 
-    /// A request that a store rollback may have brought back, and that elections therefore ignore: the operator's consent to lose
-    /// commits predates the later ones, and so does the `/sync` that a switchover relies on. The lock holder clears it.
+    /// Returns a request that a store rollback may have restored. Elections ignore it: the operator's consent to lose commits predates the
+    /// later commits, and so does the `/sync` that a switchover relies on. The lock holder clears the request.
     pub(super) fn restored_request(&self) -> Option<&FailoverRequest> {
         let key = self.view.failover.as_ref().filter(|key| self.state.rollback.restored_request.as_ref() == Some(&key.revision))?;
         let may_lose_commits = key.request.leader.is_none() || self.cfg.synchronous_mode != SyncMode::Off;
@@ -255,7 +255,7 @@ impl<'a> Cycle<'a> {
         line
     }
 
-    /// Like [`noted`](Self::noted), with a warning in the log.
+    /// Like [`noted`](Self::noted), but also logs the line as a warning.
     pub(super) fn warned(&mut self, rule: Rule, line: impl Into<String>) -> String {
         let line = self.noted(rule, line);
         self.warn(line.clone());
@@ -280,11 +280,11 @@ impl<'a> Cycle<'a> {
         self.wake_at = Some(self.wake_at.map_or(moment, |earlier| earlier.min(moment)));
     }
 
-    /// Treats the holder of a failsafe promise as the leader. If a late request has given this node the lock anyway, releases it
-    /// once no primary is running here.
+    /// Treats the holder of a failsafe promise as the leader. If a delayed request has given this node the lock anyway, releases the lock
+    /// as soon as no primary is running here.
     pub(super) fn stand_back(&mut self) {
         let view = failsafe_view::complete(&self.view, self.obs, self.promise.as_ref());
-        // The key of the promise's leader shows when it has stopped.
+        // The member key of the promise's holder shows when that leader has stopped.
         self.watch_members |= self.promise.is_some() && self.view.is_unlocked();
         let unwanted = self.lock_is_mine() && view.leader_name() != Some(self.me());
         self.view = view;
@@ -320,18 +320,18 @@ impl<'a> Cycle<'a> {
         self.answers.get(ask)
     }
 
-    /// Requests all unanswered `asks` at once.
+    /// Issues all `asks` that have no response yet, in one batch.
     pub(super) fn need_all(&self, asks: &[Ask]) -> Outcome<()> {
         let missing: Vec<Ask> = asks.iter().filter(|ask| self.answer(ask).is_none()).cloned().collect();
         if missing.is_empty() { Ok(()) } else { Err(Interrupt::Ask(missing)) }
     }
 
-    /// The answer to `ask`, or the interruption that requests it.
+    /// Returns the response to `ask`, or the interruption that requests it.
     pub(super) fn need(&self, ask: Ask) -> Outcome<&'a Answer> {
         self.answer(&ask).ok_or_else(|| Interrupt::Ask(vec![ask]))
     }
 
-    /// The timeline of a standby: from its WAL receiver, or else from the replication protocol.
+    /// Returns the timeline of a standby: from its WAL receiver, or else through the replication protocol.
     pub(super) fn timeline_of(&self, standby: &StandbyMonitor) -> Outcome<Option<Timeline>> {
         if standby.received_timeline.is_some() {
             return Ok(standby.received_timeline);
@@ -342,16 +342,16 @@ impl<'a> Cycle<'a> {
         }
     }
 
-    /// The timeline of this standby, which may have changed since the last cycle that reached the store.
+    /// Returns the timeline of this standby, which may have changed since the last cycle that reached the store.
     pub(super) fn own_timeline(&self) -> Outcome<Option<Timeline>> {
         match &self.obs.server.monitor {
             Monitor::Standby(standby) => Ok(self.timeline_of(standby)?.max(self.state.timelines.own)),
-            // A server that is starting cannot be asked.
+            // A server that is starting cannot be queried.
             _ => Ok(self.state.timelines.own),
         }
     }
 
-    /// Whether the deadline for `ask` has not passed, or it is answered already.
+    /// Whether the deadline for `ask` has not passed, or `ask` already has a response.
     pub(super) fn has_time_for(&self, ask: &Ask, until: Moment) -> bool {
         self.now.moment < until || self.answer(ask).is_some()
     }
@@ -412,7 +412,7 @@ impl<'a> Cycle<'a> {
         Ok(matches!(self.need(ask)?, Answer::Written(true)))
     }
 
-    /// Polls members for their state. Answers are in order of arrival.
+    /// Polls members for their state. Returns the responses in order of arrival.
     pub(super) fn poll(&self, targets: &[PeerTarget]) -> Outcome<&'a [PeerReport]> {
         self.reports(Ask::Poll(targets.to_vec()))
     }

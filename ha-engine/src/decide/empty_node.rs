@@ -8,15 +8,15 @@ use dcs_core::model::{ClusterView, Member, MemberName, Role, ServerState};
 
 use super::publication::EMPTY_DATA;
 
-/// Why an empty node waits, and what ends the wait.
+/// The reason why an empty node waits, and the remedy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Wait {
-    /// The reason.
+    /// The reason for the wait.
     pub cause: String,
-    /// What the operator can do.
+    /// The action with which the operator can end the wait.
     pub remedy: String,
-    /// Whether nodes also wait like this during the first start of a sound cluster.
+    /// Whether this wait also occurs during the normal first start of a cluster.
     pub is_routine: bool,
 }
 
@@ -26,13 +26,13 @@ pub(super) struct EmptyNode<'a> {
     pub(super) name: &'a MemberName,
     pub(super) scope: &'a str,
     pub(super) has_bootstrap: bool,
-    /// The file that shows that it has been a member.
+    /// The file that shows that the node has been a member.
     pub(super) member_file: Option<&'a Path>,
     pub(super) is_nofailover: bool,
     pub(super) is_paused: bool,
 }
 
-/// Why the node with `settings` waits, if its member key in `view` shows that it is stopped and has no data.
+/// Returns the reason why the node with `settings` waits, if its member key in `view` shows that it is stopped and has no data.
 pub fn wait_of(view: &ClusterView, settings: &crate::settings::EffectiveSettings) -> Option<Wait> {
     wait_of_member(view, settings, None)
 }
@@ -53,7 +53,7 @@ pub fn wait_of_member(view: &ClusterView, settings: &crate::settings::EffectiveS
 }
 
 impl EmptyNode<'_> {
-    /// `None` if there is a leader to clone, or this node may create the cluster.
+    /// Returns the reason for the wait, or `None` if there is a leader to clone or this node may create the cluster.
     pub(super) fn wait(self, view: &ClusterView) -> Option<Wait> {
         if self.is_paused {
             return Some(stuck("a node without data is not cloned or initialized in maintenance mode", "run `quoratectl resume`"));
@@ -66,7 +66,7 @@ impl EmptyNode<'_> {
             return Some(routine(cause, format!("if it does not become the leader, run `quoratectl why --member {}`", member.name)));
         }
         match view.initialize.as_deref() {
-            None => self.wait_for_founder(),
+            None => self.wait_for_new_cluster(),
             Some("") => Some(self.wait_for_bootstrap(view)),
             Some(_) => Some(self.wait_for_data(view)),
         }
@@ -76,7 +76,7 @@ impl EmptyNode<'_> {
         view.members.iter().filter(move |member| member.name != *self.name)
     }
 
-    fn wait_for_founder(self) -> Option<Wait> {
+    fn wait_for_new_cluster(self) -> Option<Wait> {
         if let Some(file) = self.member_file {
             let cause = "the store has no cluster, and a node that has been a member does not create one again";
             let remedy = format!(
@@ -99,33 +99,33 @@ impl EmptyNode<'_> {
         if self.others(view).any(|member| !is_stopped(member)) {
             return routine(cause, "wait for it");
         }
-        routine(cause, format!("wait for it, or start its agent again. If that member is gone, {}", self.start_over()))
+        routine(cause, format!("wait for it, or start its agent again. If that member is gone, {}", self.start_over_advice()))
     }
 
-    /// The store has a system identifier, and no registered member has data.
+    /// Explains the wait when the store has a system identifier and no registered member has data.
     fn wait_for_data(self, view: &ClusterView) -> Wait {
-        const KNOWN: &str = "the store shows that the cluster was initialized before";
+        const WAS_INITIALIZED: &str = "the store shows that the cluster was initialized before";
         let absent = Vec::from_iter(self.absent_members(view)).join(", ");
         if absent.is_empty() {
-            let cause = format!("{KNOWN}, but no running member has data, so there is nothing to clone");
+            let cause = format!("{WAS_INITIALIZED}, but no running member has data, so there is nothing to clone");
             return stuck(
                 cause,
                 format!(
                     "start a member that has the data, mount its volume, or restore a backup. If all data is gone, {}",
-                    self.start_over()
+                    self.start_over_advice()
                 ),
             );
         }
-        let cause = format!("{KNOWN}, and the members that may have its data are down: {absent}");
+        let cause = format!("{WAS_INITIALIZED}, and the members that may have its data are down: {absent}");
         stuck(cause, "start their agents, or restore a backup into the data directory of one member")
     }
 
-    fn start_over(self) -> String {
+    fn start_over_advice(self) -> String {
         let condition = self.member_file.map(|file| format!(" once you have emptied {}", file.display())).unwrap_or_default();
         format!("`quoratectl remove {}` deletes the cluster's keys, and the nodes then start a new, empty database{condition}", self.scope)
     }
 
-    /// The members that the store remembers and that have no member key. `/status` knows them only by their slot names.
+    /// Returns the members that other keys name but that have no member key. `/status` has only their slot names.
     fn absent_members(self, view: &ClusterView) -> BTreeSet<String> {
         let sync = &view.sync.record;
         let synchronous = sync.leader.iter().chain(&sync.standbys).map(MemberName::as_str).filter(|name| *name != "*");
@@ -140,7 +140,8 @@ impl EmptyNode<'_> {
     }
 }
 
-/// A Quorate agent with an unreadable data directory is `uninitialized` too, but does not publish [`EMPTY_DATA`]. Patroni never does.
+/// Whether `member` may have data. A Quorate agent with an unreadable data directory is `uninitialized` too, but does not publish
+/// [`EMPTY_DATA`]. Patroni never publishes it.
 fn may_have_data(member: &Member) -> bool {
     let is_uninitialized = member.record.role() == Some(Role::Uninitialized);
     !is_uninitialized || (is_stopped(member) && !member.record.other.contains_key(EMPTY_DATA))

@@ -1,4 +1,4 @@
-//! What the driver reports between decisions, and how that changes the state.
+//! The events that the driver reports between decisions, and their effect on the state.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,26 +31,26 @@ pub(crate) enum Event<'a> {
     Decided(Box<State>),
     TtlChanging(Duration),
     MarkerRead(Marker),
-    /// With the sites that the store names, and whether its client has seen it lose confirmed writes.
+    /// A view was loaded. Holds the view, the sites that the store names, and whether the client has detected lost confirmed writes.
     ViewLoaded(&'a ClusterView, Sites, bool),
     /// The last failsafe promise of this node's earlier agents, from a complete record.
     PromisesRead(Option<Term>),
     StoreWasSlow,
     SettingsWithheld(Vec<String>),
-    /// This primary has shut down, and has archived its WAL up to here.
+    /// This primary has shut down, and has archived its WAL up to this position.
     ArchiverStopped(Lsn),
     /// A stop has disconnected the consumers of these slots, and the server starts again in the same role.
     ConsumersDisconnected(std::collections::BTreeSet<String>),
     LockAcquired,
-    /// With whether the previous lease was still valid.
+    /// The lock was renewed. The flag is whether the previous lease was still valid.
     LockRenewed(LeaderLease, bool),
     LeaseDropped,
-    /// A release that had failed is complete, and the lock cannot have expired before.
+    /// A failed release was completed by a retry, before the lock could expire.
     ReleasedLate,
     ReclaimAttempted,
-    /// All members have acknowledged a failsafe request that no decision has asked for.
+    /// All members have acknowledged a failsafe request that the driver sent outside a decision.
     FailsafeAcknowledged(Extension),
-    /// With whether the store has confirmed the write.
+    /// `/failsafe` was written. The flag is whether the store has confirmed the write.
     FailsafeWritten(Map<String, Value>, bool),
     /// The health verdict, and the postmaster that the cycle has observed.
     Probed(Health, Postmaster),
@@ -79,7 +79,7 @@ pub(crate) enum Event<'a> {
 }
 
 impl State {
-    /// Takes `event` into account. Returns a warning for the log and the journal, if there is one.
+    /// Applies `event` to the state. Returns a warning for the log and the journal, if there is one.
     pub(crate) fn apply(&mut self, event: Event<'_>, settings: &EffectiveSettings, now: Moment) -> Option<Record> {
         match event {
             Event::Decided(next) => *self = *next,
@@ -93,18 +93,18 @@ impl State {
                     self.rollback.keeps_wal = marker.keeps_wal;
                     self.timelines.manual = marker.manual;
                     self.timelines.is_follower = marker.follower.is_some();
-                    // The former agent has seen that promotion itself.
+                    // If the previous agent saw the manual promotion itself, its record is not needed.
                     self.timelines.inherited_follower = marker.follower.filter(|_| !marker.stray.is_manual);
                 } else {
-                    self.disown_wal();
+                    self.clear_own_archive_progress();
                 }
             }
             Event::ViewLoaded(view, sites, rolled_back) => {
                 self.sites.named = sites;
-                return self.see_view(view, rolled_back, settings, now);
+                return self.apply_view(view, rolled_back, settings, now);
             }
             Event::PromisesRead(term) => self.cluster.earlier_promise = EarlierPromise::Recorded(term),
-            // Only a hand-over that has happened delays the next one.
+            // Only a completed handover delays the next one.
             Event::KillFailed(cycle_started) => self.fitness.handovers.retain(|at| *at < cycle_started),
             Event::StoreWasSlow => self.cluster.cut_off_at = Some(now),
             Event::SettingsWithheld(names) => self.server.withheld_settings = names,
@@ -169,10 +169,10 @@ impl State {
                 if *result == TaskResult::SwitchoverAborted {
                     self.server.start_timeout = Some(settings.global.restart_timeout());
                 }
-                self.see_result(result, now);
+                self.apply_task_result(result, now);
             }
             Event::DataExchanged => {
-                // The consumers of these slots must not get new ones.
+                // These slots must not be recreated, because their consumers would miss changes.
                 let known_slots = std::mem::take(&mut self.logical.known);
                 let earlier_promise = self.cluster.earlier_promise;
                 // The new primary may lose the store before this node has seen it lead.
@@ -191,13 +191,13 @@ impl State {
         None
     }
 
-    fn see_view(&mut self, view: &ClusterView, rolled_back: bool, settings: &EffectiveSettings, now: Moment) -> Option<Record> {
+    fn apply_view(&mut self, view: &ClusterView, rolled_back: bool, settings: &EffectiveSettings, now: Moment) -> Option<Record> {
         let is_after_outage = self.cluster.store_reached_at.is_none();
         if is_after_outage && self.cluster.last_locked_at.is_some_and(|at| now >= at + settings.global.ttl) {
             self.cluster.has_missed_a_term = true;
         }
-        let is_led = view.leader_member().is_some_and(|leader| leader.record.role() == Some(Role::Primary));
-        self.cluster.has_missed_a_term &= !is_led;
+        let has_primary = view.leader_member().is_some_and(|leader| leader.record.role() == Some(Role::Primary));
+        self.cluster.has_missed_a_term &= !has_primary;
         self.cluster.store_reached_at.get_or_insert(now);
         self.server.commits_locally = commits_locally(settings);
         self.failsafe.map.clone_from(&view.failsafe);
@@ -216,7 +216,7 @@ impl State {
         )
     }
 
-    fn see_result(&mut self, result: &TaskResult, now: Moment) {
+    fn apply_task_result(&mut self, result: &TaskResult, now: Moment) {
         let Self { server, repair, .. } = self;
         server.managed = true;
         match result {
@@ -249,11 +249,11 @@ impl State {
 
     fn forget_former_data(&mut self) {
         (self.rollback, self.timelines.stray, self.timelines.fork) = Default::default();
-        self.disown_wal();
+        self.clear_own_archive_progress();
     }
 
-    /// The data are a copy of another node's, so their archive status does not show what this node's archiver has done.
-    fn disown_wal(&mut self) {
+    /// Clears this node's own archiving progress. The data are a copy of another node's, so their archive status describes that node.
+    fn clear_own_archive_progress(&mut self) {
         self.archive.progress.iter_mut().for_each(|progress| (progress.own_since, progress.handed_over) = (None, false));
     }
 }

@@ -14,17 +14,17 @@ use super::state::standing::PeerReport;
 use crate::settings::GlobalConfig;
 use crate::types::observation::{PeerAnswer, PeerTarget};
 
-/// How a standby would do in the election.
+/// The predicted election result for one standby.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Prospect {
-    /// It would try to take the lock. If several would, the store decides.
+    /// The standby would try to take the lock. If several would, the store decides.
     Wins,
-    /// It would defer to a standby with more WAL or a higher priority.
+    /// The standby would defer to one with more WAL or a higher priority.
     Defers,
-    /// It would stay out.
+    /// The standby would not take part.
     Excluded {
-        /// The rule, if the journal has one for it.
+        /// The journal rule for the reason, if there is one.
         rule: Option<Rule>,
         /// The reason, as a clause about the member.
         reason: String,
@@ -44,12 +44,12 @@ pub struct Forecast {
 }
 
 impl Forecast {
-    /// The standbys that would try to take the lock.
+    /// Returns the standbys that would try to take the lock.
     pub fn winners(&self) -> impl Iterator<Item = &MemberName> {
         self.standbys.iter().filter(|(_, prospect)| *prospect == Prospect::Wins).map(|(name, _)| name)
     }
 
-    /// How many standbys could take over. One that defers to a standby that cannot win does not count.
+    /// Returns the number of standbys that could take over. One that defers to a standby that cannot win does not count.
     pub fn eligible(&self) -> usize {
         let deferring = self.standbys.iter().filter(|(_, prospect)| *prospect == Prospect::Defers).count();
         match self.winners().count() {
@@ -59,12 +59,12 @@ impl Forecast {
     }
 }
 
-/// The members to poll.
+/// Returns the members to poll.
 pub fn targets(view: &ClusterView) -> Vec<PeerTarget> {
     view.members.iter().filter_map(super::peers::target).collect()
 }
 
-/// The election if the leader of `view` vanished now. `polled` has the members' current responses.
+/// Predicts the election that would follow if the leader of `view` failed now. `polled` has the members' current responses.
 pub fn forecast(view: &ClusterView, cfg: &GlobalConfig, scope: &str, polled: &[(MemberName, PeerAnswer)]) -> Forecast {
     forecast_from(view, cfg, scope, &polled.iter().cloned().map(Into::into).collect::<Vec<_>>())
 }
@@ -81,26 +81,26 @@ pub fn forecast_from(view: &ClusterView, cfg: &GlobalConfig, scope: &str, report
     // Only an election after a rollback waits for the failed leader.
     let includes_leader = election.after_rollback;
     for name in view.members.iter().map(|member| &member.name).filter(|name| is_standby(name) || includes_leader) {
-        let silent = (name.clone(), PeerAnswer::Unreachable).into();
-        election.add([reports.iter().find(|report| report.name == *name && is_standby(name)).unwrap_or(&silent)]);
+        let unreachable = (name.clone(), PeerAnswer::Unreachable).into();
+        election.add([reports.iter().find(|report| report.name == *name && is_standby(name)).unwrap_or(&unreachable)]);
     }
     let standbys = election.nodes.iter().filter(|node| is_standby(&node.name)).map(|node| (node.name.clone(), prospect(&election, node)));
     // A standby that receives no more WAL backs off for one cycle at most.
     Forecast { standbys: standbys.collect(), synchronous, wait: cfg.ttl + cfg.primary_race_backoff().min(cfg.loop_wait) }
 }
 
-/// How much of the last leader's WAL a standby has.
+/// The extent of the last leader's WAL on a standby.
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WalExtent {
     pub name: MemberName,
     pub timeline: Option<Timeline>,
-    /// For a stray timeline, its branch point. `None` if that is unknown, or if the standby withholds its position.
+    /// The end of that WAL; for a stray timeline, the branch point. `None` if it is unknown, or if the standby withholds its position.
     pub end: Option<Lsn>,
 }
 
-/// The standbys that have responded, in the election's order by WAL: the most advanced first.
+/// Returns the standbys that have responded, in the election's order by WAL: the most advanced first.
 #[doc(hidden)]
 pub fn standbys_by_wal(view: &ClusterView, cfg: &GlobalConfig, scope: &str, reports: &[PeerReport]) -> Vec<WalExtent> {
     let mut election = Election::new(view, cfg, scope);
@@ -110,7 +110,7 @@ pub fn standbys_by_wal(view: &ClusterView, cfg: &GlobalConfig, scope: &str, repo
     election.add(reports);
     election.nodes.retain(|node| !node.has(Reason::Unreachable) && !node.has(Reason::Primary));
     let mut nodes: Vec<&Node> = election.nodes.iter().collect();
-    // Of equals, one that may lead comes first.
+    // Among equally advanced standbys, an eligible one comes first.
     nodes.sort_by_cached_key(|node| Reverse((!node.position.is_zero(), election.rank(node), election.bar(node).is_none(), node.priority)));
     let extent =
         |node: &Node| WalExtent { name: node.name.clone(), timeline: node.timeline, end: node.counted().filter(|end| !end.is_zero()) };
@@ -120,7 +120,7 @@ pub fn standbys_by_wal(view: &ClusterView, cfg: &GlobalConfig, scope: &str, repo
 fn prospect(election: &Election<'_>, node: &Node) -> Prospect {
     let (why, other) = match election.elect(node) {
         Verdict::Take => return Prospect::Wins,
-        // A fork never catches up, so it is no spare.
+        // A forked standby never catches up, so it does not count as a fallback candidate.
         Verdict::Defer(..) | Verdict::Barred(Reason::Lag) if node.is_forked() => (Reason::Forked, None),
         Verdict::Defer(..) => return Prospect::Defers,
         Verdict::Wait(why, other) => (why, other),
@@ -139,7 +139,7 @@ mod tests {
     use crate::decide::tests::{global, member};
     use crate::types::observation::PeerStatus;
 
-    /// The prospects of `b` and `c`, which stand at these positions (0: down) while `a` leads at 2,000,000.
+    /// Returns the prospects of `b` and `c` at `positions` (0 means down), while `a` leads at position 2,000,000.
     fn prospects(config: Value, sync: Option<(&[&str], u64)>, positions: [u64; 2], tags_of_b: Value) -> Vec<String> {
         let mut view = ClusterView { members: ["a", "b", "c"].map(member).into(), ..ClusterView::default() };
         view.leader = Some(Leader { name: "a".into(), revision: Revision::from(1_i64), handle: None });
@@ -153,23 +153,23 @@ mod tests {
                 SyncRecord { leader: Some("a".into()), standbys: standbys.iter().map(|name| (*name).into()).collect(), quorum };
             view.sync.revision = Some(Revision::from(1_i64));
         }
-        let answer = |(member, position): (&Member, u64)| {
+        let response = |(member, position): (&Member, u64)| {
             let (tags, timeline) = (member.record.tags.clone(), Some(Timeline(1)));
             let in_recovery = member.name != "a";
             let status =
                 PeerStatus { in_recovery, position: Lsn(position), timeline, tags, watchdog_failed: false, scope: None, system_id: None };
             (member.name.clone(), if position == 0 { PeerAnswer::Unreachable } else { PeerAnswer::Status(status) })
         };
-        let polled: Vec<_> = view.members.iter().zip([1, positions[0], positions[1]]).map(answer).collect();
-        let word = |(_, prospect)| match prospect {
+        let polled: Vec<_> = view.members.iter().zip([1, positions[0], positions[1]]).map(response).collect();
+        let label = |(_, prospect)| match prospect {
             Prospect::Excluded { rule, .. } => rule.map_or("down", Rule::name).to_owned(),
             other => format!("{other:?}"),
         };
-        forecast(&view, &global(config), "demo", &polled).standbys.into_iter().map(word).collect()
+        forecast(&view, &global(config), "demo", &polled).standbys.into_iter().map(label).collect()
     }
 
     #[test]
-    fn the_forecast_follows_the_election_rules() {
+    fn forecast_follows_election_rules() {
         const END: u64 = 2_000_000;
         let (none, on, quorum) = (|| json!({}), || json!({"synchronous_mode": true}), || json!({"synchronous_mode": "quorum"}));
         for (config, sync, positions, tags, expected) in [

@@ -8,48 +8,48 @@ use dcs_core::model::{Lsn, MemberName, Timeline};
 
 pub use self::rule::{Outcome, Rule};
 
-/// The most candidates kept in a record. A fact gives the full count.
-const MOST_CANDIDATES: usize = 64;
-/// The limit for any text in a record, because names and error messages come from outside.
-const LONGEST_TEXT: usize = 400;
+/// The maximum number of candidates in a record. If there are more, a fact gives the full count.
+const MAX_CANDIDATES: usize = 64;
+/// The maximum length of any text in a record, in characters. Names and error messages are external input.
+const MAX_TEXT_CHARS: usize = 400;
 
 /// The inputs and the result of one rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// The rule.
+    /// The rule that left the record.
     pub rule: Rule,
     /// The result as a sentence. It must not change while the situation lasts, so changing numbers belong in `facts`.
     pub what: String,
     /// The rule's inputs.
     pub facts: Vec<Fact>,
-    /// The members that were asked, sorted by name.
+    /// The polled members, sorted by name.
     pub candidates: Vec<Candidate>,
 }
 
 /// A named input of a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fact {
-    /// Its name.
+    /// The name of the input.
     pub name: &'static str,
-    /// Its value.
+    /// The value, as text.
     pub value: String,
 }
 
 /// A polled member, as evaluated by this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// The member.
+    /// The member's name.
     pub member: MemberName,
-    /// Why it is or is not eligible. It must not change while the situation lasts.
+    /// The reason why the member is or is not eligible. It must not change while the situation lasts.
     pub reason: String,
-    /// Its WAL position, if reported.
+    /// The member's WAL position, if reported.
     pub position: Option<Lsn>,
-    /// Its timeline, if reported.
+    /// The member's timeline, if reported.
     pub timeline: Option<Timeline>,
 }
 
 impl Record {
-    /// A record without facts.
+    /// Creates a record without facts.
     pub fn new(rule: Rule, what: impl Into<String>) -> Self {
         Self { rule, what: what.into(), facts: Vec::new(), candidates: Vec::new() }
     }
@@ -78,7 +78,7 @@ impl Record {
         self
     }
 
-    /// Whether it repeats `other`, ignoring facts and positions.
+    /// Whether this record repeats `other`, ignoring facts and positions.
     pub fn says_the_same_as(&self, other: &Self) -> bool {
         let reasons = |record: &Self| -> Vec<(MemberName, String)> {
             record.candidates.iter().map(|candidate| (candidate.member.clone(), candidate.reason.clone())).collect()
@@ -90,19 +90,19 @@ impl Record {
     #[must_use]
     pub fn bounded(mut self) -> Self {
         let all = self.candidates.len();
-        if all > MOST_CANDIDATES {
-            self.candidates.truncate(MOST_CANDIDATES);
+        if all > MAX_CANDIDATES {
+            self.candidates.truncate(MAX_CANDIDATES);
             self = self.fact("candidates", all);
         }
         let facts = self.facts.iter_mut().map(|fact| &mut fact.value);
         let reasons = self.candidates.iter_mut().map(|candidate| &mut candidate.reason);
-        facts.chain(reasons).chain([&mut self.what]).for_each(cut);
+        facts.chain(reasons).chain([&mut self.what]).for_each(truncate_text);
         self
     }
 }
 
-fn cut(text: &mut String) {
-    if let Some((end, _)) = text.char_indices().nth(LONGEST_TEXT) {
+fn truncate_text(text: &mut String) {
+    if let Some((end, _)) = text.char_indices().nth(MAX_TEXT_CHARS) {
         text.truncate(end);
         text.push('…');
     }
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_may_move_but_reasons_may_not() {
+    fn record_comparison_ignores_positions_but_not_reasons() {
         let record = |position, reason| {
             Record::new(Rule::RaceBehind, "b is ahead")
                 .fact("my_position", position)
@@ -128,19 +128,19 @@ mod tests {
     }
 
     #[test]
-    fn candidates_are_told_in_the_same_order_however_they_answered() {
+    fn candidate_order_is_independent_of_response_order() {
         let (b, c) = (candidate("b", "x", 1), candidate("c", "y", 1));
         let one = Record::new(Rule::RaceWon, "won").with_candidates(vec![b.clone(), c.clone()]);
         assert!(one.says_the_same_as(&Record::new(Rule::RaceWon, "won").with_candidates(vec![c, b])));
     }
 
     #[test]
-    fn what_comes_from_outside_does_not_make_a_record_large() {
+    fn long_texts_and_candidate_lists_are_truncated() {
         let many = (0..1000).map(|number| candidate(&format!("n{number}"), &"ä".repeat(10_000), 1)).collect();
         let record = Record::new(Rule::RaceWon, "x".repeat(10_000)).fact("error", "y".repeat(10_000)).with_candidates(many).bounded();
-        assert_eq!(record.candidates.len(), MOST_CANDIDATES);
+        assert_eq!(record.candidates.len(), MAX_CANDIDATES);
         let longest = record.candidates.iter().map(|candidate| candidate.reason.chars().count()).max();
-        assert_eq!(longest, Some(LONGEST_TEXT + 1));
+        assert_eq!(longest, Some(MAX_TEXT_CHARS + 1));
         assert!(record.what.len() < 1000 && record.facts.iter().all(|fact| fact.value.len() < 1000));
         assert!(record.facts.contains(&Fact { name: "candidates", value: "1000".to_owned() }));
     }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-/// How soon a promotion that could not be prepared is tried again.
+/// The retry interval for a promotion that could not be prepared.
 pub(crate) const PREPARE_AGAIN: Duration = Duration::from_secs(1);
 
-/// How soon a node that lost an election retries. The obstacle, such as a stopping primary or a dead candidate, may disappear
+/// The retry interval for a node that lost an election. The obstacle, such as a stopping primary or a dead candidate, may disappear
 /// without any change in the store.
 pub(crate) const RACE_AGAIN: Duration = Duration::from_secs(1);
 

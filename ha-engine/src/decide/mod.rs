@@ -1,7 +1,7 @@
 //! The HA decision rules. They are pure functions with no I/O, clock or randomness.
 //!
-//! `step` makes one decision. It returns either requests for the driver to answer or the commands to execute. Between decisions the
-//! driver reports `events` and reads the state through `queries`. `compat` offers the released interface, [`decide`], on top.
+//! `step` makes one decision. It returns either requests that the driver must serve first or the commands to execute. Between decisions
+//! the driver reports `events` and reads the state through `queries`. `compat` wraps `step` in the released interface, [`decide`].
 //!
 //! `docs/development/architecture.md` lists the modules and their layers.
 //!
@@ -78,7 +78,7 @@ pub use crate::types::observation;
 use crate::types::observation::{DataDir, Monitor, Postmaster, TaskKind};
 use crate::types::server::CallbackEvent;
 
-/// Makes one HA decision, or returns the requests that must be answered first. It is deterministic.
+/// Makes one HA decision, or returns the requests whose responses it needs first. It is deterministic.
 pub(crate) fn step(input: &Input, cfg: &GlobalConfig, state: &State, now: Now, answers: &Answers) -> Result<Decision, Vec<Ask>> {
     if let Ok(view) = &input.obs.view {
         let mut c = Cycle::new(input, cfg, state, now, answers, view.clone());
@@ -101,12 +101,12 @@ pub(crate) fn step(input: &Input, cfg: &GlobalConfig, state: &State, now: Now, a
     Ok(c.finish(message))
 }
 
-/// The steps that end every cycle in which the store has answered.
+/// Runs the final steps of every cycle that has reached the store.
 fn conclude(mut c: Cycle<'_>, message: String) -> Decision {
     if c.state.lock.lease.is_some_and(|lease| lease.is_valid(c.now.moment)) {
         c.state.failsafe.extension = None;
     }
-    // This writes configuration files, so it comes after the urgent commands.
+    // This step writes configuration files, so it comes after the urgent commands.
     slots::enforce_feedback(&mut c);
     watchdog::disarm_unless_leading(&mut c);
     replay::for_promotion(&mut c);
@@ -127,7 +127,7 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
         c.state.cluster.was_paused = true;
     } else if c.state.cluster.was_paused {
         c.state.cluster.was_paused = false;
-        // No automatic election was possible so far, so its deadlines start now.
+        // No automatic election was possible in maintenance mode, so the election deadlines start at its end.
         c.state.lock.free_since = c.view.is_unlocked().then_some(c.now.moment);
         // Keep a pending divergence check.
         if c.state.repair.rewind != RewindState::Check {
@@ -153,7 +153,7 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
             return bootstrap::in_progress(c);
         }
         let line = busy::decide(c, &task)?;
-        if matches!(task.kind, TaskKind::Promote { .. }) && is_calm(c) {
+        if matches!(task.kind, TaskKind::Promote { .. }) && allows_housekeeping(c) {
             // Create the slots before replicas connect to the new primary.
             slots::maintain(c);
         }
@@ -211,7 +211,7 @@ fn run(c: &mut Cycle<'_>) -> Outcome {
         };
         restart::scheduled(c)?.unwrap_or(line)
     };
-    Ok(look_after(c)?.unwrap_or(line))
+    Ok(run_housekeeping(c)?.unwrap_or(line))
 }
 
 /// Updates the state from a freshly loaded view.
@@ -257,7 +257,7 @@ fn remember_view(c: &mut Cycle<'_>) {
         c.state.replication.checkpoint_delay = None;
         c.state.replication.has_released_commits = false;
         (c.state.replication.extra_standby, c.state.replication.protection) = Default::default();
-        // Proofs are valid only while this server is the primary.
+        // The proofs of synchronous standbys are valid only while this server is the primary.
         let SyncMemory { decides_names, appointed, .. } = c.state.sync;
         c.state.sync = SyncMemory { decides_names, appointed: appointed && c.lock_is_mine(), ..SyncMemory::default() };
     }
@@ -296,7 +296,7 @@ fn note_change_of_leader(c: &mut Cycle<'_>) {
             c.note(record);
         }
         (Some(leader), former) if former.as_ref() != Some(&leader) => {
-            // A cascading standby keeps its upstream, so nothing else makes it compare.
+            // A cascading standby keeps its upstream, so no other rule triggers its divergence check.
             if former.is_some() && leader != *c.me() && c.obs.tags.replicatefrom().is_some() && c.cfg.standby_cluster.is_none() {
                 c.arm_rewind_check();
             }
@@ -311,14 +311,14 @@ fn note_change_of_leader(c: &mut Cycle<'_>) {
 }
 
 /// Whether the server is running and this cycle plans no stop and no task other than a promotion.
-fn is_calm(c: &Cycle<'_>) -> bool {
+fn allows_housekeeping(c: &Cycle<'_>) -> bool {
     let demoting = c.commands.iter().any(|command| matches!(command, Command::Demote(_) | Command::StopImmediately | Command::CancelTask));
     matches!(c.task, None | Some(Task::Promote { .. })) && !c.obs.server.state.is_starting() && !demoting
 }
 
-/// Routine maintenance after the main decision. Returns a status line if it starts a task.
-fn look_after(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    if !is_calm(c) {
+/// Maintains slots and the archive after the main decision. Returns a status line if it starts a task.
+fn run_housekeeping(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
+    if !allows_housekeeping(c) {
         return Ok(None);
     }
     if !c.state.server.managed {
@@ -337,8 +337,8 @@ fn look_after(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     Ok(slots::copy(c, missing))
 }
 
-/// Records a standby's timeline. Without a WAL receiver it is queried in every cycle, because a standby that restores from an
-/// archive can switch timelines at any time.
+/// Records a standby's timeline. Without a WAL receiver the timeline is queried in every cycle, because a standby that restores from
+/// an archive can switch timelines at any time.
 fn note_own_timeline(c: &mut Cycle<'_>) -> Outcome<()> {
     let Monitor::Standby(standby) = &c.obs.server.monitor else {
         return Ok(());

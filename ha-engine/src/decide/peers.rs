@@ -1,4 +1,4 @@
-//! Which members the rules ask, and which answers count.
+//! Determines which members the rules poll, and which responses count.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +10,14 @@ use super::failsafe;
 use super::state::standing::PeerReport;
 use crate::types::observation::{Monitor, PeerStatus, PeerTarget};
 
-/// The poll target for `member`, if it publishes a REST URL.
+/// Returns the poll target for `member`, if it publishes a REST URL.
 pub(crate) fn target(member: &Member) -> Option<PeerTarget> {
     let api_url = member.record.api_url.clone().filter(|url| !url.is_empty())?;
     Some(PeerTarget { name: member.name.clone(), api_url })
 }
 
-/// The other members, from the current view, `/failsafe`, the last view with a leader, and the view before a store rollback. For
-/// each name the earliest of these sources wins.
+/// Returns the other members, from the current view, `/failsafe`, the last view with a leader, and the view before a store rollback. For
+/// each name the first of these sources wins.
 pub(crate) fn known_members(c: &Cycle<'_>) -> Vec<Member> {
     let mut members: Vec<Member> = c.view.members.clone();
     let listed: Vec<Member> = failsafe::bare_members(&c.view).filter(|_| failsafe::may_be_in_use(c)).collect();
@@ -31,15 +31,16 @@ pub(crate) fn known_members(c: &Cycle<'_>) -> Vec<Member> {
     members
 }
 
-/// Notes the members' addresses while the cluster has a leader. A member without a key is forgotten, unless it may have the only copy
+/// Records the members' addresses while the cluster has a leader. A member without a key is removed, unless it may have the only copy
 /// of a commit: the lock or `/sync` names it, the store was rolled back, or this node has not reached the leader's timeline.
 pub(crate) fn remember_addresses(c: &mut Cycle<'_>) {
     if !c.view.is_unlocked() {
         let others = c.view.members.iter().filter(|member| member.name != *c.me()).filter_map(target);
         let current: Vec<_> = others.map(|other| (other.name.to_string(), other.api_url)).collect();
-        let leaders = c.view.leader_member().filter(|leader| leader.record.role() == Some(Role::Primary)).and_then(|it| it.record.timeline);
+        let leader_timeline =
+            c.view.leader_member().filter(|leader| leader.record.role() == Some(Role::Primary)).and_then(|it| it.record.timeline);
         let has_joined = match &c.obs.server.monitor {
-            Monitor::Standby(own) => leaders.is_some() && own.received_timeline.or(c.state.timelines.cached_own) == leaders,
+            Monitor::Standby(own) => leader_timeline.is_some() && own.received_timeline.or(c.state.timelines.cached_own) == leader_timeline,
             _ => c.is_primary(),
         };
         let (view, keeps_all) = (&c.view, c.state.rollback.is_open() || (!has_joined && c.cfg.standby_cluster.is_none()));
@@ -70,7 +71,7 @@ fn may_return(view: &ClusterView, name: &str) -> bool {
     view.status.retain_slots.contains(&slot_name_from_member(name))
 }
 
-/// Adds the members that only the previous agent of this node saw. One that has lost the store has no member key, and may have more WAL.
+/// Adds the members that only the previous agent of this node saw. A member cut off from the store has no key, and may have more WAL.
 pub(crate) fn add_remembered(c: &Cycle<'_>, members: &mut Vec<Member>) {
     let cluster = &c.state.cluster;
     let may_have_led = cluster.absent_addresses.iter().filter(|_| cluster.has_missed_a_term);
@@ -81,13 +82,13 @@ pub(crate) fn add_remembered(c: &Cycle<'_>, members: &mut Vec<Member>) {
     }
 }
 
-/// The status in `report`, if it comes from this cluster.
+/// Returns the status in `report`, if it comes from this cluster.
 pub(crate) fn status<'r>(c: &Cycle<'_>, report: &'r PeerReport) -> Option<&'r PeerStatus> {
     report.status.as_ref().filter(|status| status.is_of(&c.obs.scope, c.obs.server.system_id.as_ref()))
 }
 
-/// Whether the member key of `name` shows a primary that runs or could not be stopped. The leader of a switchover has published its stop by the time the lock is
-/// free, but a request can outlast maintenance mode, in which an operator may promote any node.
+/// Whether the member key of `name` shows a primary that runs or could not be stopped. The leader of a switchover has published its stop by
+/// the time the lock is free, but a request can outlast maintenance mode, in which an operator may promote any node.
 pub(crate) fn is_listed_as_primary(view: &ClusterView, name: &MemberName) -> bool {
     let Some(Member { record, .. }) = view.member(name) else { return false };
     record.role() == Some(Role::Primary) && (record.is_running() || record.state.as_deref() == Some(ServerState::StopFailed.as_str()))

@@ -19,7 +19,7 @@ use crate::types::wal::{MISSING_WAL, WalStatus};
 /// The Patroni version that this agent reports. Other agents compare it.
 pub const COMPATIBLE_VERSION: &str = "4.1.6";
 
-/// A field of the member key. The role `uninitialized` alone does not tell an empty data directory from one that cannot be read.
+/// A field of the member key. The role `uninitialized` alone does not distinguish an empty data directory from an unreadable one.
 pub(crate) const EMPTY_DATA: &str = "empty_data";
 
 /// The inputs of the member key besides the server observation.
@@ -27,11 +27,11 @@ pub(crate) const EMPTY_DATA: &str = "empty_data";
 pub struct Publication<'a> {
     /// The REST URL of this node.
     pub api_url: &'a str,
-    /// How others reach PostgreSQL.
+    /// The URL at which other nodes reach PostgreSQL.
     pub conn_url: &'a str,
-    /// How others reach the pooler.
+    /// The URL at which other nodes reach the pooler.
     pub proxy_url: Option<&'a str>,
-    /// The tags in force.
+    /// The node's current tags.
     pub tags: &'a Tags,
     /// The kind of the running task.
     pub task: Option<TaskKind>,
@@ -41,19 +41,19 @@ pub struct Publication<'a> {
     pub paused: bool,
 }
 
-/// The record to publish.
-pub(crate) fn record(server: &ServerObservation, state: &State, about: &Publication<'_>) -> MemberRecord {
+/// Returns the member record to publish.
+pub(crate) fn record(server: &ServerObservation, state: &State, inputs: &Publication<'_>) -> MemberRecord {
     let mut record = MemberRecord {
-        conn_url: Some(about.conn_url.to_owned()),
-        api_url: Some(about.api_url.to_owned()),
-        proxy_url: about.proxy_url.map(str::to_owned),
+        conn_url: Some(inputs.conn_url.to_owned()),
+        api_url: Some(inputs.api_url.to_owned()),
+        proxy_url: inputs.proxy_url.map(str::to_owned),
         state: Some(server.state.as_str().to_owned()),
         role: Some(server.role.as_str().to_owned()),
         version: Some(COMPATIBLE_VERSION.to_owned()),
-        checkpoint_after_promote: (about.leads && state.repair.rewind != RewindState::Checkpoint).then_some(false),
-        tags: about.tags.clone(),
+        checkpoint_after_promote: (inputs.leads && state.repair.rewind != RewindState::Checkpoint).then_some(false),
+        tags: inputs.tags.clone(),
         pending_restart: (!server.pending_restart.is_empty()).then(|| server.pending_restart.clone()),
-        pause: about.paused,
+        pause: inputs.paused,
         scheduled_restart: state.server.scheduled_restart.as_ref().map(published_schedule),
         ..MemberRecord::default()
     };
@@ -66,18 +66,18 @@ pub(crate) fn record(server: &ServerObservation, state: &State, about: &Publicat
     if !state.server.withheld_settings.is_empty() {
         record.other.insert(WITHHELD_SETTINGS.to_owned(), state.server.withheld_settings.clone().into());
     }
-    if about.leads && !state.receivers.excluded.is_empty() {
+    if inputs.leads && !state.receivers.excluded.is_empty() {
         record.other.insert(SYNC_EXCLUDED.to_owned(), state.receivers.excluded.iter().map(|(name, code)| (name.as_str(), *code)).collect());
     }
-    let undisturbed = matches!(about.task, None | Some(TaskKind::Promote { .. }));
+    let is_idle_or_promoting = matches!(inputs.task, None | Some(TaskKind::Promote { .. }));
     let has_positions = matches!(server.state, ServerState::Running | ServerState::Restarting | ServerState::Starting);
-    if undisturbed && has_positions {
+    if is_idle_or_promoting && has_positions {
         add_positions(&mut record, server, state);
     }
     record
 }
 
-/// Each field is absent where it does not apply.
+/// Adds the fields for the archive, the logical slots and missing WAL. Each field is omitted where it does not apply.
 fn add_wal_fields(record: &mut MemberRecord, server: &ServerObservation, state: &State) {
     let conditions = &state.logical.conditions;
     let slots = || conditions.iter().map(|(name, condition)| (name.clone(), Value::from(condition.as_str()))).collect::<Map<_, _>>().into();
@@ -91,18 +91,18 @@ fn add_wal_fields(record: &mut MemberRecord, server: &ServerObservation, state: 
     record.other.extend(fields.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))));
 }
 
-/// The status for health checks, findings and metrics.
+/// Returns the WAL status for health checks, findings and metrics.
 pub(crate) fn wal_status(state: &State, server: Option<&ServerObservation>) -> WalStatus {
     let is_primary = server.is_some_and(|server| matches!(server.monitor, Monitor::Primary(_)) && server.role == Role::Primary);
     let (archive, positions) = (&state.archive, state.last_locked_view().and_then(|view| view.status.slots.as_ref()));
-    let matters = |name: &String| is_primary || positions.and_then(|positions| positions.get(name)).is_some_and(|lsn| !lsn.is_zero());
+    let is_relevant = |name: &String| is_primary || positions.and_then(|positions| positions.get(name)).is_some_and(|lsn| !lsn.is_zero());
     WalStatus {
         is_primary,
         archive_gap: archive.progress.as_ref().filter(|_| is_primary).and_then(|progress| progress.gap.clone()),
         archive_pending: archive.pending.filter(|_| is_primary).map_or(0, |(_, pending)| pending),
         archive_failing: is_primary && archive.has_failed,
         missing_wal: state.missing_wal.segment.clone().map(|(segment, _)| segment),
-        logical_slots: state.logical.conditions.clone().into_iter().filter(|(name, _)| matters(name)).collect(),
+        logical_slots: state.logical.conditions.clone().into_iter().filter(|(name, _)| is_relevant(name)).collect(),
     }
 }
 
@@ -127,7 +127,7 @@ fn add_positions(record: &mut MemberRecord, server: &ServerObservation, state: &
     }
 }
 
-/// What this node tells the others about its eligibility. Of several bars, it names the one that the fewest requests may waive.
+/// Returns the eligibility that this node reports. Of several disqualifying reasons, it names the one that the fewest requests may waive.
 pub(crate) fn standing(state: &State, server: Option<&ServerObservation>, tags: &Tags, cfg: &GlobalConfig, now: Moment) -> Standing {
     let (fitness, timelines) = (&state.fitness, &state.timelines);
     let is_stray = timelines.stray.lacks_commits && !timelines.is_unsucceeded;
@@ -149,7 +149,7 @@ pub(crate) fn standing(state: &State, server: Option<&ServerObservation>, tags: 
     }
 }
 
-/// A scheduled restart as published in the member key.
+/// Returns a scheduled restart in the form that the member key publishes.
 pub fn published_schedule(restart: &ScheduledRestart) -> Map<String, Value> {
     let mut published = restart.filters.clone();
     published.insert("schedule".to_owned(), Value::from(restart.at.to_string()));
@@ -172,16 +172,16 @@ mod tests {
 
     /// Must hold: P5-2
     #[test]
-    fn a_replica_publishes_the_larger_of_what_it_has_received_and_what_it_has_replayed() {
+    fn replica_publishes_max_of_received_and_replayed_lsn() {
         let mut server = Situation::replica().obs.server;
         let tags = Tags::default();
-        let about = Publication { api_url: "", conn_url: "", proxy_url: None, tags: &tags, task: None, leads: false, paused: false };
+        let inputs = Publication { api_url: "", conn_url: "", proxy_url: None, tags: &tags, task: None, leads: false, paused: false };
         // A standby that was restarted, or restores from an archive, has received nothing.
         for (received, replayed, published) in [(2000, 1000, 2000), (0, 1000, 1000)] {
             if let Monitor::Standby(standby) = &mut server.monitor {
                 (standby.received, standby.replayed) = (Lsn(received), Lsn(replayed));
             }
-            assert_eq!(record(&server, &State::default(), &about).xlog_location, Some(Lsn(published)));
+            assert_eq!(record(&server, &State::default(), &inputs).xlog_location, Some(Lsn(published)));
         }
     }
 }

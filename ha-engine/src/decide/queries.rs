@@ -1,4 +1,4 @@
-//! What the driver may read from the state.
+//! The driver's read access to the state.
 
 use dcs_core::model::{ClusterView, Lsn, MemberName, Role, Timeline};
 use dcs_core::{LeaderLease, Moment};
@@ -27,8 +27,8 @@ impl State {
         self.lock.lease.is_some_and(|lease| lease.is_valid(now))
     }
 
-    /// Whether a stopped primary may start as one. An agent that has not set `synchronous_standby_names` yet must start read-only and
-    /// prepare a promotion instead. So must one whose lease has lapsed, because another node may have led since.
+    /// Whether a stopped primary may start as a primary. An agent that has not set `synchronous_standby_names` yet must start read-only and
+    /// prepare a promotion instead. So must an agent whose lease has lapsed, because another node may have led since.
     pub(crate) fn may_restart_primary(&self, cfg: &GlobalConfig) -> bool {
         self.lock.is_verified && (cfg.synchronous_mode == SyncMode::Off || self.sync.decides_names)
     }
@@ -45,7 +45,7 @@ impl State {
         self.cluster.last_locked_view.as_deref()
     }
 
-    /// Whether a logical consumer may have received WAL that this standby lacks. In a switchover the standby gets all of it.
+    /// Whether a logical consumer may have received WAL that this standby lacks. In a switchover the standby receives all WAL.
     pub(crate) fn may_trail_consumers(&self) -> bool {
         !self.logical.known.is_empty() && !self.lock.in_switchover
     }
@@ -68,8 +68,8 @@ impl State {
 
     /// Whether this node's position counts as a vote in the synchronous modes.
     pub(crate) fn may_vote(&self) -> bool {
-        let looks_advanced = self.timelines.stray.lacks_commits && !self.timelines.is_superseded;
-        self.replication.sync_applies && !looks_advanced
+        let appears_advanced = self.timelines.stray.lacks_commits && !self.timelines.is_superseded;
+        self.replication.sync_applies && !appears_advanced
     }
 
     pub(crate) fn commits_alone(&self) -> bool {
@@ -92,13 +92,13 @@ impl State {
         }
     }
 
-    /// The timeline of this node if it is a primary, also while the server does not answer.
+    /// Returns the timeline of this node if it is a primary, even while the server does not respond.
     pub(crate) fn timeline_as_primary(&self, me: &MemberName, server: &ServerObservation) -> Option<Timeline> {
         let published = self.timelines.last_primary.as_ref().filter(|(name, _)| name == me && server.role == Role::Primary);
         primary_timeline(&server.monitor).or(published.map(|(_, timeline)| *timeline))
     }
 
-    /// What the store marker should contain.
+    /// Returns the content that the store marker should have.
     pub(crate) fn marker(&self, api_url: &str) -> Marker {
         let (mut members, stray) = (self.cluster.absent_addresses.clone(), self.timelines.stray);
         members.extend(self.cluster.addresses.clone());
@@ -126,7 +126,7 @@ impl State {
         matches!(server.data_dir, DataDir::Present { half_rewound: false, .. }) && !self.server.bootstrapping
     }
 
-    /// What this agent, or else its predecessor, last saw of the server as a standby.
+    /// Returns the server's last state as a standby, as observed by this agent or else by the previous one.
     pub(crate) fn last_seen_as_standby(&self) -> FollowerRecord {
         match self.timelines.inherited_follower {
             Some(record) => record,

@@ -10,7 +10,7 @@ use crate::settings::{EffectiveSettings, GlobalConfig, ReplicaMethod, StandbyClu
 use crate::types::observation::Upstream;
 use crate::types::server::{CloneSource, FollowPlan, RecoveryDiff};
 
-/// The node to stream and rewind from. `None` if only an archive is configured.
+/// Returns the remote member to stream and rewind from, or `None` if only an archive is configured.
 pub(crate) fn remote_member(section: &StandbyCluster) -> Option<Upstream> {
     if section.host.is_none() && section.port.is_none() {
         return None;
@@ -19,7 +19,7 @@ pub(crate) fn remote_member(section: &StandbyCluster) -> Option<Upstream> {
     Some(Upstream { name: format!("remote_member:{host}"), host, port: section.port, dbname: None, remote: true })
 }
 
-/// The plan for streaming from the remote member.
+/// Returns the plan for streaming from the remote member.
 pub(crate) fn plan_of_remote(section: &StandbyCluster, role: Role, use_slots: bool) -> FollowPlan {
     let mut overrides = overrides(section);
     overrides.extend(section.recovery_min_apply_delay.clone().map(|delay| ("recovery_min_apply_delay".to_owned(), delay)));
@@ -27,19 +27,19 @@ pub(crate) fn plan_of_remote(section: &StandbyCluster, role: Role, use_slots: bo
     FollowPlan { upstream: remote_member(section), slot, role, overrides }
 }
 
-/// The recovery settings that `standby_cluster` sets on every member.
+/// Returns the recovery settings that `standby_cluster` sets on every member.
 pub(crate) fn overrides(section: &StandbyCluster) -> Vec<(String, String)> {
     let named = [("restore_command", &section.restore_command), ("archive_cleanup_command", &section.archive_cleanup_command)];
     named.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value.clone()?))).collect()
 }
 
-/// The server of `member`, if it publishes its address.
+/// Returns the server of `member`, if the member publishes its address.
 pub(crate) fn of_member(member: &Member) -> Option<Upstream> {
     let url = ConnUrl::parse(member.record.conn_url.as_deref()?)?;
     Some(Upstream { name: member.name.as_str().to_owned(), host: url.host, port: Some(url.port), dbname: url.dbname, remote: false })
 }
 
-/// The member to follow: `replicatefrom` if it exists, otherwise the leader. Never `me`.
+/// Returns the member to follow: `replicatefrom` if that member exists, otherwise the leader. Never returns `me`.
 pub(crate) fn member_to_follow<'v>(view: &'v ClusterView, me: &str, replicatefrom: Option<&str>) -> Option<&'v Member> {
     replicatefrom
         .filter(|name| *name != me)
@@ -59,7 +59,7 @@ pub(crate) enum Node<'v> {
     Member(&'v Member),
 }
 
-/// The node settings that determine its upstream.
+/// The settings that determine a node's upstream.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Follower<'a> {
     me: &'a MemberName,
@@ -69,7 +69,7 @@ pub(crate) struct Follower<'a> {
 }
 
 impl<'a> Follower<'a> {
-    /// The node that has these settings.
+    /// Creates the follower for a node with `settings`.
     pub(crate) fn of(settings: &'a EffectiveSettings) -> Self {
         let EffectiveSettings { name, tags, global, postgresql, .. } = settings;
         Self { me: name, tags, use_slots: postgresql.use_slots, cfg: global }
@@ -79,7 +79,7 @@ impl<'a> Follower<'a> {
         Self { me: &c.obs.me, tags: &c.obs.tags, use_slots: c.obs.use_slots, cfg: c.cfg }
     }
 
-    /// Its upstream in `view`.
+    /// Returns the node's upstream in `view`.
     pub(crate) fn node<'v>(&self, view: &'v ClusterView) -> Node<'v>
     where
         'a: 'v,
@@ -95,7 +95,7 @@ impl<'a> Follower<'a> {
         member_to_follow(view, self.me.as_str(), self.tags.replicatefrom()).map_or(Node::Nobody, Node::Member)
     }
 
-    /// Its standby configuration in `view`.
+    /// Returns the node's standby configuration in `view`.
     pub(crate) fn plan(&self, view: &ClusterView) -> FollowPlan {
         let upstream = match self.node(view) {
             Node::Remote(section) => {
@@ -112,21 +112,21 @@ impl<'a> Follower<'a> {
     }
 }
 
-/// The plan for a standby in the current view.
+/// Returns the plan for a standby in the current view.
 pub(crate) fn plan(c: &Cycle<'_>) -> FollowPlan {
     Follower::in_cycle(c).plan(&c.view)
 }
 
-/// The plan without an upstream: local WAL and `restore_command` only.
+/// Returns the plan without an upstream: local WAL and `restore_command` only.
 pub(crate) fn plan_nobody() -> FollowPlan {
     FollowPlan { upstream: None, slot: None, role: Role::Replica, overrides: Vec::new() }
 }
 
-/// Whether unchecked data must wait for the leader's promotion. It may hold an unpublished timeline whose ID the new
-/// leader is about to reuse.
+/// Whether a standby without a divergence check must wait for the leader's promotion. Its data may hold an unpublished timeline whose ID
+/// the new leader is about to reuse.
 pub(crate) fn awaits_promotion(c: &Cycle<'_>) -> bool {
-    let is_no_primary_yet = c.view.leader_member().is_some_and(|leader| leader.record.role() != Some(Role::Primary));
-    c.state.repair.uncompared && c.state.repair.rewind == RewindState::Check && c.cfg.standby_cluster.is_none() && is_no_primary_yet
+    let is_leader_unpromoted = c.view.leader_member().is_some_and(|leader| leader.record.role() != Some(Role::Primary));
+    c.state.repair.uncompared && c.state.repair.rewind == RewindState::Check && c.cfg.standby_cluster.is_none() && is_leader_unpromoted
 }
 
 pub(crate) fn recovery_diff(c: &Cycle<'_>, plan: &FollowPlan) -> Outcome<RecoveryDiff> {
@@ -136,48 +136,48 @@ pub(crate) fn recovery_diff(c: &Cycle<'_>, plan: &FollowPlan) -> Outcome<Recover
     }
 }
 
-/// The node to clone, and whether it is the leader. Prefers this node's `site`, and then a running `clonefrom` member, selected by the
-/// arbitrary number `chance`.
-pub(crate) fn clone_node(view: &ClusterView, me: &MemberName, site: Option<&str>, chance: usize) -> Option<(Upstream, bool)> {
+/// Returns the node to clone, and whether it is the leader. Prefers this node's `site`, and then a running `clonefrom` member, selected by
+/// the arbitrary number `seed`.
+pub(crate) fn clone_node(view: &ClusterView, me: &MemberName, site: Option<&str>, seed: usize) -> Option<(Upstream, bool)> {
     let leader = view.leader_member()?;
-    let mut offering: Vec<&Member> = view
+    let mut sources: Vec<&Member> = view
         .members
         .iter()
         .filter(|member| member.name != *me && member.name != leader.name)
         .filter(|member| member.record.is_running() && member.record.tags.clonefrom() && of_member(member).is_some())
         .collect();
-    let is_near = |member: &&Member| site.is_some() && member.record.site() == site;
-    if is_near(&leader) || offering.iter().any(is_near) {
-        offering.retain(is_near);
+    let is_in_same_site = |member: &&Member| site.is_some() && member.record.site() == site;
+    if is_in_same_site(&leader) || sources.iter().any(is_in_same_site) {
+        sources.retain(is_in_same_site);
     }
-    match offering.len() {
+    match sources.len() {
         0 => of_member(leader).map(|upstream| (upstream, true)),
-        count => offering.into_iter().nth(chance % count).and_then(of_member).map(|upstream| (upstream, false)),
+        count => sources.into_iter().nth(seed % count).and_then(of_member).map(|upstream| (upstream, false)),
     }
 }
 
-/// A number that varies between nodes and attempts.
+/// Returns a number that varies between nodes and attempts.
 pub(crate) fn random_index(c: &Cycle<'_>) -> usize {
     usize::try_from(c.now.moment.since_origin().as_millis() / 7).unwrap_or_default()
 }
 
-/// The clone source for a node that has diverged.
+/// Returns the clone source for a node that has diverged.
 pub(crate) fn clone_source(c: &Cycle<'_>) -> CloneSource {
     let node = clone_node(&c.view, c.me(), c.state.sites.own.as_deref(), random_index(c)).map(|(node, _)| node);
     CloneSource { node, methods: Vec::new(), fast_checkpoint: false }
 }
 
-/// The clone source for a requested reinitialization. `from_leader` forces the leader and `pg_basebackup`.
+/// Returns the clone source for a requested reinitialization. `from_leader` forces the leader and `pg_basebackup`.
 pub(crate) fn reinitialize_source(
     view: &ClusterView,
     me: &MemberName,
     site: Option<&str>,
     from_leader: bool,
     configured: &[ReplicaMethod],
-    chance: usize,
+    seed: usize,
 ) -> CloneSource {
     if !from_leader {
-        let node = clone_node(view, me, site, chance).map(|(node, _)| node);
+        let node = clone_node(view, me, site, seed).map(|(node, _)| node);
         return CloneSource { node, methods: Vec::new(), fast_checkpoint: false };
     }
     let basebackup = configured.iter().find(|method| matches!(method, ReplicaMethod::BaseBackup(_))).cloned();

@@ -1,4 +1,4 @@
-//! The requests, answers, effects and tasks that pass between [`decide`](super::decide) and its caller.
+//! The requests, responses, effects and tasks that pass between [`decide`](super::decide) and its caller.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,37 +18,37 @@ pub use crate::types::severity::Severity;
 use crate::types::slots::{LogicalSlot, LogicalWork, SlotPlan};
 use crate::types::sync_sample::SyncSample;
 
-/// One run of `decide`.
+/// The result of one run of `decide`.
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// The driver must answer these requests first. It may do so concurrently.
+    /// The driver must serve these requests first. It may do so concurrently.
     Ask(Vec<Ask>),
-    /// What to do.
+    /// The finished decision.
     Done(Box<Decision>),
 }
 
-/// What to do, and what to remember.
+/// The actions to take, and the state for the next cycle.
 #[derive(Clone, Debug)]
 pub struct Decision {
-    /// The next memory.
+    /// The state for the next cycle.
     pub memory: Memory,
-    /// Effects, in the order in which they are carried out.
+    /// The effects, in the order of execution.
     pub effects: Vec<Effect>,
     /// A long task to start, after the effects.
     pub task: Option<Task>,
     /// The cycle's status line, for the log.
     pub message: String,
-    /// When to run the next cycle, if earlier than `loop_wait`.
+    /// The time of the next cycle, if it is earlier than `loop_wait`.
     pub wake_at: Option<Moment>,
     /// Whether a change of any member key wakes the loop.
     pub watch_members: bool,
-    /// On a leader in synchronous mode: what to monitor among the standbys until the next cycle.
+    /// The standby conditions that a leader in synchronous mode monitors until the next cycle.
     pub sync_watch: Option<SyncWatch>,
     /// The journal records of this decision.
     pub journal: Vec<Record>,
 }
 
-/// A request whose answer a decision needs.
+/// A request whose response a decision needs.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Ask {
     /// Renew this node's lock.
@@ -61,21 +61,21 @@ pub enum Ask {
     Load(Reload),
     /// Create `initialize`, empty, if it does not exist.
     ClaimBootstrap,
-    /// Ask members for their state.
+    /// Poll members for their state.
     Poll(Vec<PeerTarget>),
     /// Send the failsafe request to all other members.
     Word(Appeal),
     /// Read the control file.
     ControlData,
-    /// Compare histories with this node.
+    /// Compare the local timeline history with that of this upstream.
     Divergence(Upstream),
     /// Read this leader's timeline and WAL position.
     Position(Upstream),
-    /// What would have to change to follow this plan.
+    /// Determine what must change to follow this plan.
     RecoveryDiff(FollowPlan),
     /// Write the failover key; conditional if a revision is given.
     WriteFailover(FailoverRequest, Option<Revision>),
-    /// Make `/sync` empty (a stale one, before promoting without synchronous mode).
+    /// Empty a stale `/sync` before a promotion without synchronous mode.
     DeleteSync(Option<Revision>),
     /// Write `/sync`, conditional on this revision.
     WriteSync(SyncRecord, Option<Revision>),
@@ -83,7 +83,7 @@ pub enum Ask {
     SetSynchronousNames {
         /// The number of this change within the cycle, because a value may repeat.
         step: u32,
-        /// The value.
+        /// The new value of the setting.
         text: String,
     },
     /// Restore the configured `synchronous_standby_names`, because synchronous mode is off.
@@ -94,68 +94,68 @@ pub enum Ask {
     WaitForLock(Duration),
     /// Arm the watchdog.
     ActivateWatchdog,
-    /// The timeline of the local server by the replication protocol.
+    /// Read the timeline of the local server through the replication protocol.
     OwnTimeline,
-    /// The local history file of the current timeline.
+    /// Read the local history file of the current timeline.
     HistoryFile(Timeline),
 }
 
-/// The answer to an [`Ask`], of the same kind.
+/// The response to an [`Ask`]. Its variant matches the request.
 #[derive(Clone, Debug)]
 pub enum Answer {
-    /// To [`Ask::RenewLock`].
+    /// Response to [`Ask::RenewLock`].
     Renewal(Result<Renewal, StoreFailed>),
-    /// To [`Ask::AcquireLock`] and [`Ask::TakeLock`].
+    /// Response to [`Ask::AcquireLock`] and [`Ask::TakeLock`].
     Acquisition(Result<Acquisition, StoreFailed>),
-    /// To [`Ask::AcquireLock`] and [`Ask::TakeLock`]: nothing was sent, because this node has made a failsafe promise meanwhile.
+    /// Response to [`Ask::AcquireLock`] and [`Ask::TakeLock`]: nothing was sent, because this node has made a failsafe promise meanwhile.
     Promised(Promise),
-    /// To [`Ask::Load`].
+    /// Response to [`Ask::Load`].
     View(Result<Arc<ClusterView>, StoreFailed>),
-    /// To [`Ask::ClaimBootstrap`], [`Ask::WriteFailover`], [`Ask::DeleteSync`] and [`Ask::ClaimData`]: whether it was written. An
-    /// error counts as "no": the next cycle tries again.
+    /// Response to [`Ask::ClaimBootstrap`], [`Ask::WriteFailover`], [`Ask::DeleteSync`] and [`Ask::ClaimData`]: whether the write was
+    /// applied. An error counts as `false`, and the next cycle retries.
     Written(bool),
-    /// To [`Ask::WriteSync`].
+    /// Response to [`Ask::WriteSync`].
     SyncWritten(SyncWrite),
-    /// To [`Ask::SetSynchronousNames`] and [`Ask::UseConfiguredNames`].
+    /// Response to [`Ask::SetSynchronousNames`] and [`Ask::UseConfiguredNames`].
     NamesSet {
         /// Whether the value is in effect.
         done: bool,
         /// The sample of a primary after the change.
         sample: Option<SyncSample>,
     },
-    /// To [`Ask::Poll`], in order of arrival.
+    /// Response to [`Ask::Poll`], in order of arrival.
     Peers(Vec<(MemberName, PeerAnswer)>),
-    /// To [`Ask::Word`]. `None` unless every member acknowledged in time.
+    /// Response to the failsafe request, [`Ask::Word`]. `None` unless every member acknowledged in time.
     Word(Option<Extension>),
-    /// To [`Ask::ControlData`]; nothing if it could not be read.
+    /// Response to [`Ask::ControlData`]. `None` if the control file could not be read.
     ControlData(Option<ControlData>),
-    /// To [`Ask::Divergence`]; nothing if it was inconclusive.
+    /// Response to [`Ask::Divergence`]. `None` if the comparison was inconclusive.
     Divergence(Option<DivergenceFacts>),
-    /// To [`Ask::Position`]; nothing if it does not answer, or takes no writes.
+    /// Response to [`Ask::Position`]. `None` if the leader does not respond or accepts no writes.
     Position(Option<(Timeline, Lsn)>),
-    /// To [`Ask::RecoveryDiff`].
+    /// Response to [`Ask::RecoveryDiff`].
     RecoveryDiff(RecoveryDiff),
-    /// To [`Ask::WaitForLock`].
+    /// Response to [`Ask::WaitForLock`].
     Waited,
-    /// To [`Ask::ActivateWatchdog`]: whether it is armed, or this node may lead without.
+    /// Response to [`Ask::ActivateWatchdog`]: whether the watchdog is armed, or this node may lead without it.
     WatchdogActivated(bool),
-    /// To [`Ask::OwnTimeline`].
+    /// Response to [`Ask::OwnTimeline`].
     OwnTimeline(Option<Timeline>),
-    /// To [`Ask::HistoryFile`]: its lines and when it was written.
+    /// Response to [`Ask::HistoryFile`]: the file's lines and the time when it was written.
     HistoryFile(Option<(Vec<dcs_core::model::HistoryLine>, String)>),
 }
 
-/// Every answer given so far in this cycle.
+/// The responses received so far in this cycle.
 #[derive(Clone, Debug, Default)]
 pub struct Answers(pub(super) Vec<(Ask, Answer)>);
 
 impl Answers {
-    /// Adds an answer.
+    /// Records the response to `ask`.
     pub fn add(&mut self, ask: Ask, answer: Answer) {
         self.0.push((ask, answer));
     }
 
-    /// The answer to `ask`, if it was given.
+    /// Returns the response to `ask`, if there is one.
     pub fn get(&self, ask: &Ask) -> Option<&Answer> {
         self.0.iter().find(|(asked, _)| asked == ask).map(|(_, answer)| answer)
     }
@@ -230,39 +230,39 @@ pub enum Task {
     BootstrapStandbyLeader {
         /// The clone source.
         source: CloneSource,
-        /// What to follow afterwards.
+        /// The follow plan that applies after the clone.
         follow: FollowPlan,
     },
     /// Finish the bootstrap once the new server is a primary.
     PostBootstrap,
-    /// Copy another node, then follow `follow`.
+    /// Clone another node, then apply the plan in `follow`.
     Clone {
-        /// The task's name: `bootstrap from leader '<x>'` and so on.
+        /// The task's name, such as `bootstrap from leader '<x>'`.
         name: String,
         /// The clone source.
         source: CloneSource,
-        /// What to follow afterwards.
+        /// The follow plan that applies after the clone.
         follow: FollowPlan,
     },
-    /// Copy another node over an existing data directory: `reinitialize`, or `reinitializing due to diverged timelines`.
+    /// Clone another node over an existing data directory: `reinitialize`, or `reinitializing due to diverged timelines`.
     Reinitialize {
         /// The task's name.
         name: String,
         /// The clone source.
         source: CloneSource,
-        /// What to follow afterwards.
+        /// The follow plan that applies after the clone.
         follow: FollowPlan,
     },
-    /// `starting primary after failure`.
+    /// Restart a crashed primary: `starting primary after failure`.
     StartPrimaryAfterFailure {
-        /// The start timeout. `None`: unlimited.
+        /// The start timeout. `None` means no limit.
         timeout: Option<Duration>,
     },
-    /// `doing crash recovery in a single user mode`.
+    /// Run crash recovery: `doing crash recovery in a single user mode`.
     CrashRecovery,
-    /// `running pg_rewind from <x>`.
+    /// Rewind the data directory: `running pg_rewind from <x>`.
     Rewind {
-        /// The source.
+        /// The server to rewind from.
         source: Upstream,
         /// Whether the source has finished its checkpoint after promotion.
         checkpointed: bool,
@@ -274,36 +274,36 @@ pub enum Task {
     Follow {
         /// The task's name.
         name: &'static str,
-        /// What to follow.
+        /// The upstream and the recovery settings.
         plan: FollowPlan,
     },
-    /// `promote`.
+    /// Promote the standby: `promote`.
     Promote {
         /// The highest timeline ID known to be in use.
         taken: Option<Timeline>,
     },
-    /// `restart`.
+    /// Restart the server: `restart`.
     Restart {
-        /// How long the start may take.
+        /// The start timeout.
         timeout: Duration,
     },
-    /// `switchover: demote`, `manual failover: demote`.
+    /// Demote the primary on request: `switchover: demote`, `manual failover: demote`.
     Demote {
         /// The task's name.
         name: String,
-        /// The request that is carried out.
+        /// The switchover or failover request to execute.
         request: FailoverRequest,
     },
-    /// `copy_logical_slots`: logical slots of the leader, onto this standby, with one restart.
+    /// Copy logical slots from the leader to this standby, with one restart: `copy_logical_slots`.
     CopyLogicalSlots {
-        /// The leader.
+        /// The leader to copy from.
         leader: Upstream,
-        /// The slots.
+        /// The slots to copy.
         slots: Vec<LogicalSlot>,
     },
-    /// `demoting to a standby cluster`.
+    /// Make this node part of a standby cluster: `demoting to a standby cluster`.
     DemoteCluster {
-        /// What a node that keeps the lock follows.
+        /// The follow plan of a node that keeps the lock.
         remote: FollowPlan,
         /// Whether this node holds the lock.
         leads: bool,
@@ -311,7 +311,7 @@ pub enum Task {
 }
 
 impl Task {
-    /// The task's name, as operators see it.
+    /// Returns the task's name, as operators see it.
     pub fn name(&self) -> String {
         match self {
             Self::Bootstrap => "bootstrap".to_owned(),

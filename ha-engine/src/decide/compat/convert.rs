@@ -1,4 +1,4 @@
-//! Conversions between the released types and the working types.
+//! Conversions between the released types and the internal working types.
 
 use dcs_core::model::FailoverRequest;
 
@@ -7,7 +7,7 @@ use crate::decide::cycle::Input;
 use crate::decide::state::action::{self as working, Answer as WorkingAnswer, Ask as WorkingAsk, Command, Task as WorkingTask};
 use crate::types::observation::Observation;
 
-/// Converts between two enums. The bracket lists the variants that both have, and match arms for the others follow.
+/// Converts between two enums. The brackets list the variants that both have, and match arms for the others follow.
 macro_rules! convert {
     ($from:ident => $to:ident, [$($variant:ident $(($($part:ident),*))? $({$($field:ident),*})?),*] $(, $other:pat => $result:expr)*) => {
         impl From<$from> for $to {

@@ -7,7 +7,7 @@ use crate::decide::publication;
 pub use crate::decide::publication::{COMPATIBLE_VERSION, Publication, published_schedule};
 use crate::types::observation::ServerObservation;
 
-/// The record to publish.
-pub fn record(server: &ServerObservation, memory: &Memory, about: &Publication<'_>) -> MemberRecord {
-    publication::record(server, &memory.clone().into(), about)
+/// Returns the member record to publish.
+pub fn record(server: &ServerObservation, memory: &Memory, inputs: &Publication<'_>) -> MemberRecord {
+    publication::record(server, &memory.clone().into(), inputs)
 }

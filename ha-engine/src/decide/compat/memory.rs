@@ -14,7 +14,7 @@ pub use crate::decide::state::memory::{Critical, RefusedRewind, RewindState, Slo
 use crate::decide::state::sync::{Goal, SyncMemory};
 use crate::types::restart::ScheduledRestart;
 
-/// What the engine remembers.
+/// The state that the engine keeps between cycles.
 #[derive(Clone, Debug, Default)]
 pub struct Memory {
     /// The last view that had a leader, or the first view. Elections poll its members too, so that wiped or expired member keys do
@@ -22,54 +22,54 @@ pub struct Memory {
     pub last_locked_view: Option<Arc<ClusterView>>,
     /// The period in which this node may act as the leader.
     pub lease: Option<LeaderLease>,
-    /// Whether the last cycle was paused.
+    /// Whether the last cycle ran in maintenance mode.
     pub was_paused: bool,
     /// The timeline that the leader published.
     pub leader_timeline: Option<Timeline>,
-    /// The last timeline this node saw on itself as a standby.
+    /// This node's last timeline as a standby.
     pub own_last_timeline: Option<Timeline>,
     /// Like `own_last_timeline`, but not cleared by a promotion. Published when the WAL receiver reports no timeline.
     pub cached_own_timeline: Option<Timeline>,
-    /// The last own position.
+    /// The last known WAL position of this node.
     pub last_wal_lsn: Option<Lsn>,
-    /// A start or restart was launched; the next idle cycle judges its result.
+    /// Whether a start or restart was launched. The next idle cycle checks its result.
     pub recovering: bool,
-    /// The critical part of a task (`pre_promote`, `post_bootstrap`).
+    /// The progress of a task's critical part (`pre_promote`, `post_bootstrap`).
     pub critical: Critical,
-    /// A bootstrap is in progress here.
+    /// Whether a bootstrap is in progress on this node.
     pub bootstrapping: bool,
-    /// When single-user recovery was begun since the last good start.
+    /// The start time of single-user recovery, if one has run since the last successful start.
     pub crash_recovery_started: Option<Moment>,
-    /// Overrides `primary_start_timeout` during a requested restart.
+    /// The timeout that overrides `primary_start_timeout` during a requested restart.
     pub start_timeout: Option<Duration>,
-    /// What is known about divergence.
+    /// The state of the divergence check and of the rewind.
     pub rewind: RewindState,
-    /// The server was started without a divergence check and none has completed since, so it may be on an unknown timeline.
+    /// Whether the server started without a divergence check and none has completed since. It may then be on an unknown timeline.
     pub uncompared: bool,
-    /// The last attempt to rewind, if it failed before it changed anything.
+    /// The last rewind attempt, if it failed before it changed anything.
     pub refused_rewind: Option<RefusedRewind>,
     /// The rewind source for which the discarded WAL was already reported and, if configured, saved. Retries do not repeat that.
     pub wal_accounted_for: Option<String>,
-    /// When a failed `pre_promote` made this node release the lock.
+    /// The time at which a failed `pre_promote` made this node release the lock.
     pub released_lock_at: Option<Moment>,
-    /// While the lock is free: this node is on an old timeline, and its raw LSN would block the promotion of a node on the newer
-    /// one that compares only LSNs.
+    /// Whether the lock is free and this node is on an old timeline, where its raw LSN would block the promotion of a node on the newer
+    /// timeline that compares only LSNs.
     pub misleads_by_position: bool,
     /// The scheduled restart.
     pub scheduled_restart: Option<ScheduledRestart>,
     /// Whether the agent has managed this PostgreSQL before (a slot or standby check has run since agent start).
     pub managed: bool,
-    /// When each retained slot was last seen for a present member.
+    /// For each retained slot, the time at which its member was last seen.
     pub retain_slots_seen: BTreeMap<String, Moment>,
-    /// What is known about the slots of this node.
+    /// The state of this node's logical slots.
     pub slots: SlotMemory,
-    /// What was seen of the member that this standby streams from.
+    /// The last observed state of the member that this standby streams from.
     pub upstream: Option<UpstreamSeen>,
-    /// The members that wait for consistency, and when a record is written for them again.
+    /// The members that wait for consistency, each with the backoff for the next WAL record written for it.
     pub helped_members: BTreeMap<MemberName, Backoff>,
-    /// Failsafe mode.
+    /// The state of failsafe mode.
     pub failsafe: FailsafeMemory,
-    /// What this node, as the primary, knows about synchronous replication.
+    /// The synchronous replication state of this node as the primary.
     pub sync: SyncMemory,
     /// Whether this node's listing in `/sync` applies to its current data.
     pub sync_applies: bool,
@@ -77,12 +77,12 @@ pub struct Memory {
     pub copy_goal: Option<Goal>,
 }
 
-/// Converts in both directions, given the place of each field in the state.
+/// Implements the conversions in both directions, given the path of each field in `State`.
 macro_rules! fields {
     ($($field:ident: $($place:ident).+,)*) => {
         impl From<Memory> for State {
             fn from(memory: Memory) -> Self {
-                let mut state = assumed();
+                let mut state = assumed_state();
                 $(state.$($place).+ = memory.$field;)*
                 state
             }
@@ -127,8 +127,8 @@ fields! {
     copy_goal: replication.copy_goal,
 }
 
-/// The state that [`Memory`] cannot carry, as [`decide`](super::decide) documents it.
-fn assumed() -> State {
+/// Returns the state that [`Memory`] cannot carry, with the values that [`decide`](super::decide) documents.
+fn assumed_state() -> State {
     let mut state = State::default();
     (state.lock.is_verified, state.timelines.shared.assumed, state.repair.started_for_rewind) = (true, true, true);
     state

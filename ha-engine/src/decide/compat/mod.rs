@@ -11,11 +11,11 @@ use super::{Now, step};
 use crate::settings::GlobalConfig;
 use crate::types::observation::Observation;
 
-/// Makes one HA decision, or returns the requests that must be answered first.
+/// Makes one HA decision, or returns the requests whose responses it needs first.
 ///
-/// Call it again with the same arguments and more answers until it returns [`Step::Done`]. It is deterministic.
+/// Call it again with the same arguments and the new responses until it returns [`Step::Done`]. It is deterministic.
 ///
-/// [`Memory`] holds less than the engine remembers. Each call therefore assumes that:
+/// [`Memory`] holds only part of the engine's state. Each call therefore assumes that:
 ///
 /// - this process won a lock that names this node, and a free lock has just become free;
 /// - the server is healthy and has no site, the store was never rolled back, and no two timelines share an ID;
@@ -28,7 +28,7 @@ pub fn decide(obs: &Observation, cfg: &GlobalConfig, memory: &Memory, now: Now, 
             Ok(decision) => return Step::Done(Box::new(decision.into())),
             Err(asks) => asks,
         };
-        // Several requests can have the same released form, which the caller answers once.
+        // Several requests can have the same released form, to which the caller responds only once.
         match asks.iter().find_map(|ask| Some((ask.clone(), answers.get(&ask.clone().into())?))) {
             Some((ask, answer)) => known.add(ask, answer.clone().into()),
             None => return Step::Ask(asks.into_iter().map(Into::into).collect()),

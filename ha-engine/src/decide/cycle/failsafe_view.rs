@@ -1,4 +1,4 @@
-//! Failsafe steps that every lock operation and every view go through.
+//! The failsafe steps that apply to every lock operation and every view.
 
 use std::sync::Arc;
 
@@ -47,24 +47,24 @@ pub(crate) fn complete(view: &Arc<ClusterView>, obs: &Observation, promise: Opti
     }
 }
 
-/// `view` with the holder of `promise` as the leader, and the slot positions that it sent.
+/// Returns `view` with the holder of `promise` as the leader, and with the slot positions that this leader sent.
 pub(crate) fn led_by(view: &ClusterView, promise: &Promise) -> ClusterView {
-    let call = &promise.to;
+    let request = &promise.to;
     let mut view = view.clone();
-    view.leader = Some(Leader { name: call.name.clone(), revision: Revision::from(0_i64), handle: None });
-    let (conn_url, api_url) = (Some(call.conn_url.clone()), Some(call.api_url.clone()));
-    match view.members.iter_mut().find(|member| member.name == call.name) {
+    view.leader = Some(Leader { name: request.name.clone(), revision: Revision::from(0_i64), handle: None });
+    let (conn_url, api_url) = (Some(request.conn_url.clone()), Some(request.api_url.clone()));
+    match view.members.iter_mut().find(|member| member.name == request.name) {
         Some(member) => (member.record.conn_url, member.record.api_url) = (conn_url, api_url),
         None => {
             let record = MemberRecord { conn_url, api_url, ..MemberRecord::default() };
-            view.members.push(Member { name: call.name.clone(), revision: Revision::from(0_i64), handle: None, record });
+            view.members.push(Member { name: request.name.clone(), revision: Revision::from(0_i64), handle: None, record });
             view.members.sort_by(|one, other| one.name.cmp(&other.name));
         }
     }
-    if let Some(slots) = &call.slots {
+    if let Some(slots) = &request.slots {
         for member in view.members.iter_mut().filter(|member| member.record.tags.replicatefrom().is_some()) {
-            let told = slots.get(&slot_name_from_member(member.name.as_str())).copied();
-            member.record.xlog_location = told.or(member.record.xlog_location);
+            let sent_position = slots.get(&slot_name_from_member(member.name.as_str())).copied();
+            member.record.xlog_location = sent_position.or(member.record.xlog_location);
         }
         view.status.slots = Some(slots.clone());
     }

@@ -14,8 +14,8 @@ pub(crate) fn complete(c: &mut Cycle<'_>, line: &str) {
         if let Some(task) = &c.task {
             let record = Record::new(Rule::Task, line).fact("task", task.name());
             c.note(record);
-        } else if let Some(deed) = c.commands.iter().find_map(deed) {
-            let record = Record::new(Rule::Effect, line).fact("done", deed);
+        } else if let Some(effect) = c.commands.iter().find_map(describe_effect) {
+            let record = Record::new(Rule::Effect, line).fact("done", effect);
             c.note(record);
         }
     }
@@ -29,8 +29,8 @@ pub(crate) fn with_surroundings(c: &Cycle<'_>, record: Record) -> Record {
         Monitor::Standby(standby) => standby.received_timeline.or(c.state.timelines.own),
         Monitor::NotAsked | Monitor::Failed => None,
     };
-    let told = |name: &str| record.facts.iter().any(|fact| fact.name == name);
-    let (position, timeline) = (monitor.lsn().filter(|_| !told("my_position")), timeline.filter(|_| !told("my_timeline")));
+    let has_fact = |name: &str| record.facts.iter().any(|fact| fact.name == name);
+    let (position, timeline) = (monitor.lsn().filter(|_| !has_fact("my_position")), timeline.filter(|_| !has_fact("my_timeline")));
     record
         .fact("lock", c.view.leader_name().map_or("free", MemberName::as_str))
         .fact("my_role", c.role())
@@ -39,8 +39,8 @@ pub(crate) fn with_surroundings(c: &Cycle<'_>, record: Record) -> Record {
         .fact_if("paused", c.paused().then_some("yes"))
 }
 
-/// Describes an effect for the journal. `None` for routine commands.
-fn deed(command: &Command) -> Option<String> {
+/// Describes the effect of `command` for the journal. Returns `None` for routine commands.
+fn describe_effect(command: &Command) -> Option<String> {
     Some(match command {
         Command::Demote(kind) => format!("PostgreSQL is stopped and becomes a standby ({})", kind.as_str()),
         Command::StopImmediately => "PostgreSQL is stopped".to_owned(),

@@ -1,4 +1,4 @@
-//! When a task may discard diverged data.
+//! Decides whether a task may discard diverged data.
 
 use super::rewind::{Verdict, end_is_unknown, verdict};
 use crate::decide::state::rollback::Witness;
@@ -13,21 +13,21 @@ pub(crate) enum Discard {
 }
 
 impl Discard {
-    /// `facts` come from a comparison with the server stopped.
+    /// Whether `facts` justify this repair. They come from a comparison with the server stopped.
     pub(crate) fn is_justified_by(self, facts: &DivergenceFacts, witness: Witness) -> bool {
         match (self, verdict(facts)) {
             _ if witness.distrusts(facts) => false,
             (Self::Rewind, Verdict::Need) | (Self::Removal, Verdict::Rebuild) => true,
             // Only `pg_rewind` compares the histories itself.
             (Self::Removal, Verdict::Need) => !end_is_unknown(facts),
-            // It would leave another timeline with the same ID as it is.
+            // `pg_rewind` would leave a different timeline with the same ID unchanged.
             (Self::Rewind, Verdict::Rebuild) => false,
             (_, Verdict::NotNeed | Verdict::Inconclusive) => false,
         }
     }
 }
 
-/// The setting that requests the removal of the data directory after a failed rewind.
+/// Returns the setting that requests the removal of the data directory after a failed rewind.
 pub(crate) const fn removal_setting(settings: &PostgresSettings) -> Option<&'static str> {
     if settings.remove_data_directory_on_rewind_failure {
         Some("remove_data_directory_on_rewind_failure")

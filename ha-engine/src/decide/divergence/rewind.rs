@@ -21,7 +21,7 @@ pub(crate) enum Verdict {
     NotNeed,
     /// The histories have diverged with a timeline ID collision. `pg_rewind` would change nothing, so the node must be reinitialized.
     Rebuild,
-    /// The comparison is not possible now.
+    /// The histories cannot be compared at the moment.
     Inconclusive,
 }
 
@@ -40,17 +40,17 @@ pub(crate) fn verdict(facts: &DivergenceFacts) -> Verdict {
     let Some(history) = &facts.leader_history else {
         return Verdict::Inconclusive;
     };
-    let Some(left) = history.iter().find(|line| line.timeline >= facts.local_timeline.0) else {
+    let Some(switch) = history.iter().find(|line| line.timeline >= facts.local_timeline.0) else {
         return Verdict::Need;
     };
-    if left.timeline != facts.local_timeline.0 {
+    if switch.timeline != facts.local_timeline.0 {
         return Verdict::Need;
     }
     let need = if facts.local_in_recovery {
-        facts.local_lsn > left.lsn
+        facts.local_lsn > switch.lsn
     } else {
         // A primary that stopped cleanly may end exactly where its successor began.
-        facts.local_lsn >= left.lsn || facts.checkpoint_end != Some(left.lsn)
+        facts.local_lsn >= switch.lsn || facts.checkpoint_end != Some(switch.lsn)
     };
     if need { Verdict::Need } else { Verdict::NotNeed }
 }
@@ -60,29 +60,29 @@ pub(crate) fn end_is_unknown(facts: &DivergenceFacts) -> bool {
     facts.checkpoint_end.is_none() && checkpoint_precedes_switch(facts)
 }
 
-/// Whether the local position is that of a checkpoint from before the leader left its timeline.
+/// Whether the local position is a checkpoint from before the leader left the local timeline.
 fn checkpoint_precedes_switch(facts: &DivergenceFacts) -> bool {
     let switch = facts.leader_history.iter().flatten().find(|line| line.timeline == facts.local_timeline.0);
     !facts.local_in_recovery && switch.is_some_and(|switch| facts.local_lsn < switch.lsn)
 }
 
-/// Whether the leader is or was on a timeline with the number of the local one.
-fn leader_used_local_number(facts: &DivergenceFacts) -> bool {
+/// Whether the leader is or was on a timeline with the ID of the local one.
+fn leader_used_local_timeline_id(facts: &DivergenceFacts) -> bool {
     let local = facts.local_timeline;
     local == facts.leader_timeline || facts.leader_history.iter().flatten().any(|line| line.timeline == local.0)
 }
 
-/// The divergence point, if it can be determined.
+/// Returns the divergence point, if it can be determined.
 pub(crate) fn parted_at(facts: &DivergenceFacts) -> Option<Lsn> {
     let history = facts.leader_history.as_deref().unwrap_or_default();
-    let left = match facts.namesake {
-        Some(_) if leader_used_local_number(facts) => history.iter().rfind(|line| line.timeline < facts.local_timeline.0),
+    let switch = match facts.namesake {
+        Some(_) if leader_used_local_timeline_id(facts) => history.iter().rfind(|line| line.timeline < facts.local_timeline.0),
         _ => history.iter().find(|line| line.timeline == facts.local_timeline.0),
     };
-    Some(left?.lsn.min(facts.local_lsn))
+    Some(switch?.lsn.min(facts.local_lsn))
 }
 
-/// Bytes of WAL between the divergence point and the last known local position.
+/// Returns the number of WAL bytes between the divergence point and the last known local position.
 pub(crate) fn thrown_away(facts: &DivergenceFacts) -> Option<u64> {
     let end = facts.checkpoint_end.unwrap_or(facts.local_lsn).max(facts.local_lsn);
     Some(end.saturating_sub(parted_at(facts)?))
@@ -97,7 +97,7 @@ fn with_facts(record: Record, facts: &DivergenceFacts) -> Record {
         .fact_if("bytes_not_in_the_leaders_history", thrown_away(facts))
 }
 
-/// The server to compare with: another member that leads and reports the primary role, or the remote member of a standby cluster.
+/// Returns the server to compare with: another member that leads and reports the primary role, or a standby cluster's remote member.
 fn comparable_leader(c: &Cycle<'_>) -> Option<Upstream> {
     if let Some(section) = &c.cfg.standby_cluster {
         return upstream::remote_member(section);
@@ -106,7 +106,7 @@ fn comparable_leader(c: &Cycle<'_>) -> Option<Upstream> {
     (leader.record.role() == Some(Role::Primary)).then(|| upstream::of_member(leader))?
 }
 
-/// The rewind source, and whether it has finished its checkpoint. For a remote member that is checked when the rewind starts.
+/// Returns the rewind source, and whether it has finished its checkpoint. For a remote member that is checked when the rewind starts.
 fn rewind_source(c: &Cycle<'_>) -> Option<(Upstream, bool)> {
     if let Some(section) = &c.cfg.standby_cluster {
         return upstream::remote_member(section).map(|remote| (remote, false));
@@ -117,7 +117,7 @@ fn rewind_source(c: &Cycle<'_>) -> Option<(Upstream, bool)> {
 }
 
 /// Completes a scheduled divergence check, if possible, and returns the verdict.
-fn settle_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
+fn complete_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
     if c.state.repair.rewind != RewindState::Check || !c.obs.rewind_policy.can_act() {
         return Ok(None);
     }
@@ -126,7 +126,7 @@ fn settle_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
         c.watch_members = true;
         return Ok(None);
     };
-    let against = leader.name.clone();
+    let leader_name = leader.name.clone();
     let Answer::Divergence(Some(facts)) = c.need(Ask::Divergence(leader))? else {
         return Ok(None);
     };
@@ -138,7 +138,7 @@ fn settle_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
         verdict => verdict,
     };
     c.state.repair.uncompared &= verdict == Verdict::Inconclusive;
-    // An election would take this node's timeline for the leader's, or for a later one.
+    // An election would mistake this node's timeline for the leader's, or for a later one.
     c.state.timelines.stray.lacks_commits |=
         matches!(verdict, Verdict::Need | Verdict::Rebuild) && facts.local_timeline >= facts.leader_timeline;
     match verdict {
@@ -146,22 +146,22 @@ fn settle_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
             c.state.repair.rewind = RewindState::Need;
             let what = match thrown_away(facts) {
                 Some(bytes) => {
-                    format!("this node has diverged from {against}: {bytes} bytes of its WAL are not in the leader's history")
+                    format!("this node has diverged from {leader_name}: {bytes} bytes of its WAL are not in the leader's history")
                 }
-                None => format!("this node has diverged from {against}"),
+                None => format!("this node has diverged from {leader_name}"),
             };
             c.note(with_facts(Record::new(Rule::Diverged, what), facts));
         }
         Verdict::NotNeed => {
             c.state.repair.rewind = RewindState::NotNeed;
-            c.note(with_facts(Record::new(Rule::SameHistory, format!("this node has not diverged from {against}")), facts));
+            c.note(with_facts(Record::new(Rule::SameHistory, format!("this node has not diverged from {leader_name}")), facts));
         }
         Verdict::Rebuild => {
             c.state.repair.rewind = RewindState::Failed;
             let timeline = facts.local_timeline;
-            let differs = match leader_used_local_number(facts) {
-                true => format!("timeline {timeline} of this node is not timeline {timeline} of {against}"),
-                false => format!("an ancestor of timeline {timeline} of this node is not the timeline with that number on {against}"),
+            let differs = match leader_used_local_timeline_id(facts) {
+                true => format!("timeline {timeline} of this node is not timeline {timeline} of {leader_name}"),
+                false => format!("an ancestor of timeline {timeline} of this node is not the timeline with that number on {leader_name}"),
             };
             let what = format!("{differs}: timeline ID collision after independent promotions");
             c.warn(what.clone());
@@ -173,7 +173,7 @@ fn settle_check(c: &mut Cycle<'_>) -> Outcome<Option<Verdict>> {
 }
 
 /// The status line of a node that must be reinitialized.
-const STAYS_OUT: &str = "this node stays out until it is reinitialized: it can neither be rewound nor follow the leader";
+const AWAITS_REINITIALIZATION: &str = "this node stays out until it is reinitialized: it can neither be rewound nor follow the leader";
 
 /// Handles a data directory left by an interrupted rewind. It is rewound again or replaced, and never recovered or started.
 pub(crate) fn finish_interrupted(c: &mut Cycle<'_>) -> Outcome {
@@ -205,11 +205,11 @@ pub(crate) fn rewind_or_reinitialize(c: &mut Cycle<'_>) -> Outcome<Option<String
     if let Some(line) = protect_from_stale_leader(c)? {
         return Ok(Some(line));
     }
-    if settle_check(c)? == Some(Verdict::Rebuild) {
+    if complete_check(c)? == Some(Verdict::Rebuild) {
         // Change nothing in maintenance mode, and repeat the check afterwards.
         if c.paused() {
             c.state.repair.rewind = RewindState::Check;
-            return Ok(Some(c.noted(Rule::RewindFailed, STAYS_OUT)));
+            return Ok(Some(c.noted(Rule::RewindFailed, AWAITS_REINITIALIZATION)));
         }
         let Some(line) = rebuild(c) else { return Ok(Some(stay_out(c))) };
         // The task stops the server first, and may then postpone the base backup.
@@ -271,7 +271,7 @@ fn needs_single_user_recovery(c: &mut Cycle<'_>) -> Outcome<bool> {
 /// Single-user recovery is only for a server that does not start. It appends a checkpoint to the former primary's timeline, where other
 /// nodes have other records. If this node were promoted before its rewind, no timeline history would show that divergence.
 fn recover_standby(c: &mut Cycle<'_>) -> Option<String> {
-    // An operator may have stopped it.
+    // An operator may have stopped the server.
     if c.paused() {
         return None;
     }
@@ -285,10 +285,10 @@ fn recover_standby(c: &mut Cycle<'_>) -> Option<String> {
     Some(c.noted(Rule::StartStandby, line))
 }
 
-/// Keeps diverged data if the leader may be the product of a store rollback. The server then runs as a standby without an upstream,
+/// Keeps diverged data if the leader may have been elected after a store rollback. The server then runs as a standby without an upstream,
 /// so that the operator can inspect it or fail over to it. Returns the status line in that case.
 fn protect_from_stale_leader(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    // Only a comparison ends the conflict, also for a new agent.
+    // Only a comparison resolves the conflict, even after an agent restart.
     if c.state.rollback.keeps_wal {
         c.arm_rewind_check();
     }
@@ -338,14 +338,14 @@ fn rebuild(c: &mut Cycle<'_>) -> Option<String> {
     Some(c.noted(Rule::Rebuild, line))
 }
 
-/// Returns the status line during the pause after an unsuccessful repair.
+/// Returns the status line during the backoff after an unsuccessful repair.
 fn wait_for_retry(c: &mut Cycle<'_>) -> Option<String> {
     let due = c.state.repair.retry.paused_until(c.now.moment)?;
     c.wake_at(due);
     Some(c.noted(Rule::RewindWaits, "the last attempt to repair this diverged node did not succeed: retrying with backoff"))
 }
 
-/// Stops a server that must be reinitialized. The leader's WAL does not fit its data.
+/// Stops a server that must be reinitialized, because the leader's WAL does not apply to its data.
 pub(crate) fn stay_out(c: &mut Cycle<'_>) -> String {
     if c.obs.server.postmaster.is_running() {
         c.push(Command::StopImmediately);
@@ -354,7 +354,7 @@ pub(crate) fn stay_out(c: &mut Cycle<'_>) -> String {
     if c.lock_is_mine() {
         c.release_lock();
     }
-    c.noted(Rule::RewindFailed, STAYS_OUT)
+    c.noted(Rule::RewindFailed, AWAITS_REINITIALIZATION)
 }
 
 /// Starts crash recovery in single-user mode.
@@ -384,26 +384,28 @@ mod tests {
     }
 
     #[test]
-    fn a_node_on_a_newer_timeline_than_the_leader_has_diverged() {
+    fn node_on_newer_timeline_than_leader_has_diverged() {
         assert_eq!(verdict(&facts(4, 1, true, 3)), Verdict::Need);
     }
 
     #[test]
-    fn the_same_timeline_needs_nothing() {
+    fn same_timeline_needs_no_rewind() {
         assert_eq!(verdict(&facts(3, 999, true, 3)), Verdict::NotNeed);
     }
 
+    /// Must hold: case 58
     #[test]
-    fn hard_case_58_another_timeline_of_the_same_number_can_only_be_replaced() {
-        let namesake = DivergenceFacts { namesake: Some(TimelineCollision::BeganOtherwise), ..facts(3, 999, true, 3) };
-        assert_eq!(verdict(&namesake), Verdict::Rebuild);
-        assert_eq!((parted_at(&namesake), thrown_away(&namesake)), (Some(Lsn(200)), Some(799)));
-        let ancestor = DivergenceFacts { local_timeline: Timeline(4), ..namesake };
+    fn timeline_id_collision_requires_reinitialization() {
+        let collision = DivergenceFacts { namesake: Some(TimelineCollision::BeganOtherwise), ..facts(3, 999, true, 3) };
+        assert_eq!(verdict(&collision), Verdict::Rebuild);
+        assert_eq!((parted_at(&collision), thrown_away(&collision)), (Some(Lsn(200)), Some(799)));
+        let ancestor = DivergenceFacts { local_timeline: Timeline(4), ..collision };
         assert_eq!((verdict(&ancestor), parted_at(&ancestor)), (Verdict::Rebuild, None));
     }
 
+    /// Must hold: case 58
     #[test]
-    fn hard_case_58_a_number_that_the_leader_has_left_behind_may_be_of_another_timeline_too() {
+    fn id_collision_with_leaders_earlier_timeline_is_divergence() {
         let with = |namesake| verdict(&DivergenceFacts { namesake, ..facts(2, 150, true, 3) });
         assert_eq!(
             [None, Some(TimelineCollision::BeganElsewhere), Some(TimelineCollision::BeganOtherwise)].map(with),
@@ -413,22 +415,23 @@ mod tests {
 
     /// Must hold: P13-3
     #[test]
-    fn a_standby_has_diverged_when_it_replayed_past_the_switch() {
+    fn standby_past_switch_point_has_diverged() {
         assert_eq!(verdict(&facts(2, 201, true, 3)), Verdict::Need);
         assert_eq!(verdict(&facts(2, 200, true, 3)), Verdict::NotNeed);
     }
 
     /// Must hold: P13-2
     #[test]
-    fn a_former_primary_is_fine_only_if_its_last_record_ends_at_the_switch() {
+    fn former_primary_diverges_unless_wal_ends_at_switch_point() {
         assert_eq!(verdict(&facts(2, 200, false, 3)), Verdict::Need);
-        assert_eq!(verdict(&facts(2, 150, false, 3)), Verdict::Need, "the end could not be read");
+        assert_eq!(verdict(&facts(2, 150, false, 3)), Verdict::Need, "the end of the shutdown checkpoint is unknown");
         let clean = DivergenceFacts { checkpoint_end: Some(Lsn(200)), ..facts(2, 150, false, 3) };
         assert_eq!(verdict(&clean), Verdict::NotNeed);
     }
 
+    /// Must hold: case 52
     #[test]
-    fn hard_case_52_a_timeline_that_the_leader_never_had_has_diverged() {
+    fn timeline_missing_from_leader_history_has_diverged() {
         let mut unknown = facts(1, 50, true, 3);
         unknown.leader_history =
             Some(vec![HistoryLine { timeline: 2, lsn: Lsn(200), reason: String::new(), timestamp: None, new_leader: None }]);
@@ -437,7 +440,7 @@ mod tests {
 
     /// Must hold: X14
     #[test]
-    fn without_the_leaders_history_nothing_is_known() {
+    fn missing_leader_history_is_inconclusive() {
         let unreadable = DivergenceFacts { leader_history: None, ..facts(2, 150, true, 3) };
         assert_eq!(verdict(&unreadable), Verdict::Inconclusive);
     }

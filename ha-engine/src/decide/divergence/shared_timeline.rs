@@ -1,4 +1,4 @@
-//! Which members are known to be on this standby's timeline.
+//! Tracks which members are known to be on this standby's timeline.
 //!
 //! Two nodes that are promoted independently choose the same timeline ID. PostgreSQL then streams one timeline into the other and
 //! corrupts the standby. A standby therefore follows a new leader at once only if both have streamed the same timeline. Otherwise
@@ -21,7 +21,7 @@ pub(crate) fn observe(c: &mut Cycle<'_>) {
     if !standby.is_streaming() || timeline.is_none() || leader.record.timeline != timeline {
         return;
     }
-    // The WAL may come from another primary whose timeline has the same number.
+    // The WAL may come from another primary whose timeline has the same ID.
     let primaries = c.view.members.iter().filter(|member| member.record.role() == Some(Role::Primary)).count();
     if c.state.repair.rewind.is_open() || primaries > 1 {
         return;
@@ -41,7 +41,7 @@ pub(crate) fn observe(c: &mut Cycle<'_>) {
     shared.members.extend(c.view.members.iter().filter(streams).chain([leader]).map(|member| member.name.clone()));
 }
 
-/// Whether the history of `leader` may contain another timeline with the number `own`.
+/// Whether the history of `leader` may contain a different timeline with the ID `own`.
 pub(crate) fn is_in_doubt(c: &Cycle<'_>, leader: &MemberName, own: Option<Timeline>) -> bool {
     let shared = &c.state.timelines.shared;
     let streamed_together = own.is_some() && own == shared.timeline && shared.members.contains(leader);
@@ -49,8 +49,8 @@ pub(crate) fn is_in_doubt(c: &Cycle<'_>, leader: &MemberName, own: Option<Timeli
 }
 
 /// Whether the standby waits after an inconclusive comparison instead of following `plan`. It does not wait if a result may never
-/// come: the leader is a running primary that refuses the comparison, or this node streams from another standby. A divergence that
-/// it found earlier outweighs both.
+/// come: the leader is a running primary that refuses the comparison, or this node streams from another standby. In both cases it
+/// still waits if an earlier comparison found a divergence.
 pub(crate) fn awaits_comparison(c: &Cycle<'_>, leader: &Member, plan: &FollowPlan) -> Outcome<bool> {
     if leader.record.role() != Some(Role::Primary) || lacks_own_position(c)? {
         return Ok(true);
@@ -62,12 +62,12 @@ pub(crate) fn awaits_comparison(c: &Cycle<'_>, leader: &Member, plan: &FollowPla
     if shared.last_comparison == Compared::Unreachable || shared.diverged_from.as_deref() == Some(leader.name.as_str()) {
         return Ok(true);
     }
-    // Its member key may be out of date.
+    // The leader's member key may be out of date.
     Ok(c.poll(target(leader).as_slice())?.iter().flat_map(|report| &report.status).any(|status| status.in_recovery))
 }
 
-/// Whether this server is the reason why no comparison is possible yet. The control file has the position of a starting server, except
-/// in crash recovery, which needs no upstream.
+/// Whether the comparison must wait because this server's own position is unknown. The control file has the position of a starting
+/// server, except in crash recovery, which needs no upstream.
 fn lacks_own_position(c: &Cycle<'_>) -> Outcome<bool> {
     if matches!(c.obs.server.monitor, Monitor::Standby(_)) {
         return Ok(false);
@@ -79,7 +79,7 @@ fn lacks_own_position(c: &Cycle<'_>) -> Outcome<bool> {
     Ok(matches!(control.cluster_state.as_str(), "in production" | "in crash recovery"))
 }
 
-/// Whether stopped data that could not be compared must start without the upstream of `plan`.
+/// Whether a stopped server whose data could not be compared must start without the upstream of `plan`.
 pub(crate) fn starts_without_upstream(c: &Cycle<'_>, plan: &FollowPlan) -> bool {
     let needs_comparison = match c.view.leader_member() {
         // A cascading standby may never reach the leader.

@@ -11,10 +11,10 @@ use dcs_core::Moment;
 use crate::settings::GlobalConfig;
 
 /// The minimum wait for the store before a server with an expired lease is stopped.
-const ONE_TRY: Duration = Duration::from_secs(1);
+const MIN_STORE_WAIT: Duration = Duration::from_secs(1);
 
-/// The deadline for stopping the server unless the store answers. `None`: it keeps running. `lease` is the former agent's recorded
-/// deadline. `is_member` is whether this node has seen its cluster's configuration before.
+/// Returns the time at which the server must stop unless the store responds, or `None` if it keeps running. `lease` is the former agent's
+/// recorded deadline. `is_member` is whether this node has seen its cluster's configuration before.
 pub(crate) fn must_stop_at(cfg: &GlobalConfig, is_member: bool, lease: Option<Moment>, started_at: Moment) -> Option<Moment> {
     // A server that was never in a cluster cannot have been replaced. In maintenance mode the agent must not stop it.
     if cfg.pause || !is_member {
@@ -22,7 +22,7 @@ pub(crate) fn must_stop_at(cfg: &GlobalConfig, is_member: bool, lease: Option<Mo
     }
     // No valid lease ends more than `ttl` from now, so ignore a later deadline.
     let lease = lease.filter(|lease| *lease <= started_at + cfg.ttl);
-    Some(lease.unwrap_or(started_at + cfg.retry_timeout).max(started_at + ONE_TRY))
+    Some(lease.unwrap_or(started_at + cfg.retry_timeout).max(started_at + MIN_STORE_WAIT))
 }
 
 #[cfg(test)]
@@ -32,17 +32,18 @@ mod tests {
     use super::*;
     use crate::decide::tests::global;
 
+    /// A server that was never a member, or is in maintenance mode, is not stopped.
     #[test]
-    fn a_primary_of_a_cluster_goes_on_for_as_long_as_its_lease_or_the_store_is_waited_for() {
+    fn abandoned_primary_stops_at_lease_end_or_retry_timeout() {
         let at = |seconds| Moment::from_origin(Duration::from_secs(seconds));
-        let usual = json!({"ttl": 30, "retry_timeout": 8});
+        let timings = json!({"ttl": 30, "retry_timeout": 8});
         for (document, is_member, lease, expected) in [
-            (usual.clone(), true, None, Some(108)),
-            (usual.clone(), true, Some(125), Some(125)),
-            (usual.clone(), true, Some(104), Some(104)),
-            (usual.clone(), true, Some(60), Some(101)),
-            (usual.clone(), true, Some(500), Some(108)),
-            (usual, false, Some(125), None),
+            (timings.clone(), true, None, Some(108)),
+            (timings.clone(), true, Some(125), Some(125)),
+            (timings.clone(), true, Some(104), Some(104)),
+            (timings.clone(), true, Some(60), Some(101)),
+            (timings.clone(), true, Some(500), Some(108)),
+            (timings, false, Some(125), None),
             (json!({"pause": true}), true, Some(125), None),
         ] {
             let decided = must_stop_at(&global(document.clone()), is_member, lease.map(at), at(100));

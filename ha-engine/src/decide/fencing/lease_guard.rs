@@ -46,8 +46,9 @@ mod tests {
     use super::is_wanted;
     use crate::decide::tests::{global, member};
 
+    /// This is the default, which the setting `lease_guard` can override. Maintenance mode always disarms the guard.
     #[test]
-    fn the_guard_is_armed_where_somebody_could_take_over_and_never_in_pause() {
+    fn guard_is_armed_when_another_member_can_take_over() {
         let nofailover = |name: &str| {
             let mut member = member(name);
             member.record.tags.0.insert("nofailover".to_owned(), true.into());
@@ -55,13 +56,13 @@ mod tests {
         };
         let alone = || Some(ClusterView { members: vec![member("a")], ..ClusterView::default() });
         let two = || Some(ClusterView { members: vec![member("a"), member("b")], ..ClusterView::default() });
-        let backup = || Some(ClusterView { members: vec![member("a"), nofailover("b")], ..ClusterView::default() });
-        let itself = || Some(ClusterView { members: vec![nofailover("a"), member("b")], ..ClusterView::default() });
+        let standby_is_nofailover = || Some(ClusterView { members: vec![member("a"), nofailover("b")], ..ClusterView::default() });
+        let leader_is_nofailover = || Some(ClusterView { members: vec![nofailover("a"), member("b")], ..ClusterView::default() });
         for (document, view, wanted) in [
             (json!({}), two(), true),
-            (json!({}), itself(), true),
+            (json!({}), leader_is_nofailover(), true),
             (json!({}), alone(), false),
-            (json!({}), backup(), false),
+            (json!({}), standby_is_nofailover(), false),
             (json!({}), None, false),
             (json!({"pause": true}), two(), false),
             (json!({"quorate": {"lease_guard": "off"}}), two(), false),
@@ -79,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_without_a_key_counts_if_it_is_synchronous_or_the_store_was_down() {
+    fn absent_member_arms_guard_if_synchronous_or_after_outage() {
         for (standbys, slots, after_outage, wanted) in
             [("b", "", false, true), ("", "ab", true, true), ("", "ab", false, false), ("", "a", true, false)]
         {

@@ -7,21 +7,21 @@ use crate::decide::journal::{Record, Rule};
 use crate::decide::state::action::{Ask, Command, DemoteKind};
 use crate::types::observation::TaskKind;
 
-/// Demotes a primary, with or without the lock, so that it is down before the lock can expire. In failsafe mode it continues if all
-/// members acknowledge. Returns the status line, or the failsafe request as `Err`.
+/// Demotes a primary, with or without the lock, so that it is down before the lock can expire. In failsafe mode the primary keeps running
+/// if all members acknowledge. Returns the status line, or the failsafe request as `Err`.
 pub(crate) fn decide(c: &mut Cycle<'_>) -> Result<String, Vec<Ask>> {
     if c.cfg.failsafe_mode {
         c.state.server.last_wal_lsn = c.obs.server.monitor.lsn().or(c.state.server.last_wal_lsn);
     }
     // A cluster being bootstrapped has no lock to lose yet.
     if c.paused() || c.state.server.bootstrapping || !c.obs.server.postmaster.is_running() {
-        return Ok(lost(c));
+        return Ok(note_outage(c));
     }
     // A promotion in progress counts as a primary.
     if !c.obs.server.is_or_becomes_primary() {
         watchdog::disarm_standby(c);
         failsafe::maintain_slots(c);
-        return Ok(lost(c));
+        return Ok(note_outage(c));
     }
     // A standby cluster must not have a primary.
     if c.cfg.standby_cluster.is_none() && failsafe::may_go_on(c)? {
@@ -48,7 +48,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Result<String, Vec<Ask>> {
 }
 
 /// Records an outage that requires no action on this node.
-fn lost(c: &mut Cycle<'_>) -> String {
+fn note_outage(c: &mut Cycle<'_>) -> String {
     let what = "the store cannot be reached: this node keeps its state and cannot take part in an election";
     c.note(Record::new(Rule::StoreLost, what).fact_if("error", c.input.store_error.clone()));
     "DCS is not accessible".to_owned()

@@ -1,4 +1,4 @@
-//! Watchdog timing, and when the device is armed and disarmed.
+//! Computes the watchdog timing, and decides when the device is armed and disarmed.
 //!
 //! The device resets the machine unless it is fed. The agent feeds it right after each lock renewal, and its timeout is shorter
 //! than `ttl` by a margin. It therefore resets a hung leader before another node can take the lock.
@@ -12,11 +12,11 @@ use crate::settings::{WatchdogMode, WatchdogSettings};
 use crate::types::observation::TaskKind;
 use crate::types::severity::Severity;
 
-/// The lower bound of [`WatchdogPlan::patience`]. It weakens the guarantee for smaller margins, but without it a margin of 0 would
-/// reset every healthy machine.
-const LEAST_PATIENCE: Duration = Duration::from_secs(1);
+/// The lower bound of the feed window, [`WatchdogPlan::patience`]. It weakens the guarantee for smaller margins, but without it a margin
+/// of 0 would reset every healthy machine.
+const MIN_FEED_WINDOW: Duration = Duration::from_secs(1);
 
-/// How much earlier than `ttl` a lock can expire if the store's clock runs 1% faster than ours.
+/// Returns how much earlier than `ttl` a lock can expire if the store's clock runs 1% faster than this node's.
 pub(crate) fn drift_allowance(ttl: Duration) -> Duration {
     ttl / 100
 }
@@ -33,21 +33,22 @@ pub struct WatchdogPlan {
 }
 
 impl WatchdogPlan {
-    /// After how many seconds without being fed the device resets the machine.
+    /// Returns the number of seconds without feeding after which the device resets the machine.
     pub fn timeout(&self) -> i64 {
         let ttl = seconds(self.ttl);
         if self.settings.safety_margin == -1 { ttl / 2 } else { ttl - self.settings.safety_margin }
     }
 
-    /// How many seconds a cycle may be late before the device fires; negative: it would fire between two cycles.
+    /// Returns how many seconds a cycle may be late before the device fires. If negative, the device would fire between two cycles.
     pub fn slack(&self) -> i64 {
         self.timeout() - seconds(self.loop_wait)
     }
 
-    /// How long after sending a renewal the agent may still feed the device. Fed later, it could fire after the lock expires.
+    /// Returns the feed window: how long after sending a renewal the agent may still feed the device. If fed later, the device could fire
+    /// after the lock expires.
     pub fn patience(&self) -> Duration {
         let margin = seconds(self.ttl) - self.timeout();
-        Duration::from_secs(u64::try_from(margin).unwrap_or(0)).saturating_sub(drift_allowance(self.ttl)).max(LEAST_PATIENCE)
+        Duration::from_secs(u64::try_from(margin).unwrap_or(0)).saturating_sub(drift_allowance(self.ttl)).max(MIN_FEED_WINDOW)
     }
 
     /// Whether the node must have a device in order to lead.
@@ -67,12 +68,12 @@ pub enum Attempt {
     Opened {
         /// The device's name, for the log.
         description: String,
-        /// Whether closing it stops it.
+        /// Whether closing the device disarms it.
         can_be_disabled: bool,
         /// The timeout that the device reports, in seconds.
         timeout: i64,
     },
-    /// It could not be opened or set.
+    /// The device could not be opened or configured.
     Failed {
         /// The device's name, for the log.
         description: String,
@@ -81,7 +82,7 @@ pub enum Attempt {
     },
     /// No device is available: an earlier attempt failed, or the driver is unknown.
     NoDevice,
-    /// With these timings it would fire between two cycles.
+    /// With these timings the device would fire between two cycles.
     TooTight,
 }
 
@@ -92,7 +93,7 @@ pub struct Verdict {
     pub keep: bool,
     /// Whether this node may lead.
     pub may_lead: bool,
-    /// Log lines.
+    /// The lines to log, each with its severity.
     pub lines: Vec<(Severity, String)>,
 }
 
@@ -101,28 +102,28 @@ pub fn judge(plan: &WatchdogPlan, attempt: &Attempt) -> Verdict {
     let (wanted, slack) = (plan.timeout(), plan.slack());
     let (ttl, loop_wait) = (seconds(plan.ttl), seconds(plan.loop_wait));
     let mut lines = Vec::new();
-    let mut say = |severity, text: String| lines.push((severity, text));
+    let mut log = |severity, text: String| lines.push((severity, text));
     let mut running = None;
     match attempt {
         Attempt::TooTight => {
-            say(Severity::Warning, format!("Watchdog not supported because leader TTL {ttl} is less than 2x loop_wait {loop_wait}"))
+            log(Severity::Warning, format!("Watchdog not supported because leader TTL {ttl} is less than 2x loop_wait {loop_wait}"))
         }
         Attempt::Failed { description, error } => {
             let severity = if plan.is_required() { Severity::Warning } else { Severity::Debug };
-            say(severity, format!("Could not activate {description}: {error}"));
+            log(severity, format!("Could not activate {description}: {error}"));
         }
         Attempt::NoDevice => {}
         Attempt::Opened { description, can_be_disabled, timeout } => {
             running = Some((description, *timeout));
             if *timeout < loop_wait {
-                say(Severity::Error, format!("loop_wait of {loop_wait} seconds is too long for watchdog {timeout} second timeout"));
+                log(Severity::Error, format!("loop_wait of {loop_wait} seconds is too long for watchdog {timeout} second timeout"));
                 if *can_be_disabled {
-                    say(Severity::Info, "Disabling watchdog due to unsafe timeout.".to_owned());
+                    log(Severity::Info, "Disabling watchdog due to unsafe timeout.".to_owned());
                     running = None;
                 }
             }
             if running.is_some() && !can_be_disabled {
-                say(
+                log(
                     Severity::Warning,
                     "Watchdog implementation can't be disabled. Watchdog will trigger after Patroni loses leader key.".to_owned(),
                 );
@@ -131,13 +132,13 @@ pub fn judge(plan: &WatchdogPlan, attempt: &Attempt) -> Verdict {
     }
     let Some((description, timeout)) = running else {
         if plan.is_required() {
-            say(Severity::Error, "Configuration requires watchdog, but watchdog could not be configured.".to_owned());
+            log(Severity::Error, "Configuration requires watchdog, but watchdog could not be configured.".to_owned());
         }
         return Verdict { keep: false, may_lead: !plan.is_required(), lines };
     };
     if timeout > wanted {
         if plan.is_required() {
-            say(
+            log(
                 Severity::Error,
                 format!(
                     "Configuration requires watchdog, but a safe watchdog timeout {wanted} could not be configured. Watchdog \
@@ -146,24 +147,24 @@ pub fn judge(plan: &WatchdogPlan, attempt: &Attempt) -> Verdict {
             );
             return Verdict { keep: false, may_lead: false, lines };
         }
-        say(Severity::Warning, format!("Watchdog timeout {timeout} seconds does not ensure safe termination within {wanted} seconds"));
+        log(Severity::Warning, format!("Watchdog timeout {timeout} seconds does not ensure safe termination within {wanted} seconds"));
     }
-    let needed = LEAST_PATIENCE + drift_allowance(plan.ttl);
+    let needed = MIN_FEED_WINDOW + drift_allowance(plan.ttl);
     if Duration::from_secs(u64::try_from(ttl - wanted).unwrap_or(0)) < needed {
         let margin = needed.as_millis().div_ceil(1000);
         let risk = "the watchdog can fire after the leader lock has expired";
-        say(Severity::Warning, format!("{risk}: at ttl {ttl}, set `watchdog.safety_margin` to {margin} or more, or to -1"));
+        log(Severity::Warning, format!("{risk}: at ttl {ttl}, set `watchdog.safety_margin` to {margin} or more, or to -1"));
     }
-    say(Severity::Info, format!("{description} activated with {timeout} second timeout, timing slack {slack} seconds"));
+    log(Severity::Info, format!("{description} activated with {timeout} second timeout, timing slack {slack} seconds"));
     Verdict { keep: true, may_lead: true, lines }
 }
 
-/// The device's name, for the log.
+/// Returns the device's name, for the log.
 pub fn description(settings: &WatchdogSettings, identity: Option<&str>, firmware: u32) -> String {
     let identity = identity.unwrap_or("Linux watchdog device");
     let firmware = if firmware == 0 { String::new() } else { format!(" (firmware {firmware})") };
-    let place = if settings.is_default_device() { String::new() } else { format!(" at {}", settings.device.display()) };
-    format!("{identity}{firmware}{place}")
+    let location = if settings.is_default_device() { String::new() } else { format!(" at {}", settings.device.display()) };
+    format!("{identity}{firmware}{location}")
 }
 
 /// Requests activation if needed. Returns whether the device is armed or this node may lead without it.

@@ -1,6 +1,6 @@
 //! The names and meanings of the journal rules.
 
-/// What kind of record a rule leaves.
+/// The kind of record that a rule leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The agent made a change.
@@ -12,7 +12,7 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// The value of the JSON field `outcome`.
+    /// Returns the value of the JSON field `outcome`.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Changed => "changed",
@@ -35,28 +35,28 @@ macro_rules! rules {
             /// All rules.
             pub const ALL: &'static [Self] = &[$(Self::$rule,)*];
 
-            /// Its name.
+            /// Returns the rule's name.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$rule => $name,)*
                 }
             }
 
-            /// Legacy identifiers, kept for compatibility as the JSON field `rows`. May be empty. Use [`Self::name`] instead.
+            /// Returns the legacy identifiers, kept for compatibility as the JSON field `rows`. May be empty. Use [`Self::name`] instead.
             pub const fn rows(self) -> &'static str {
                 match self {
                     $(Self::$rule => $row,)*
                 }
             }
 
-            /// What kind of record it leaves.
+            /// Returns the kind of record that the rule leaves.
             pub const fn outcome(self) -> Outcome {
                 match self {
                     $(Self::$rule => Outcome::$outcome,)*
                 }
             }
 
-            /// Its meaning, in one sentence.
+            /// Returns the rule's meaning, in one sentence.
             pub const fn meaning(self) -> &'static str {
                 match self {
                     $(Self::$rule => concat!($($meaning,)+),)*
@@ -287,32 +287,32 @@ mod tests {
     use super::Rule;
 
     #[test]
-    fn every_rule_has_a_name_of_its_own_and_a_meaning() {
+    fn every_rule_has_unique_name_and_meaning() {
         let names: BTreeSet<&str> = Rule::ALL.iter().map(|rule| rule.name()).collect();
         assert_eq!(names.len(), Rule::ALL.len());
         for rule in Rule::ALL {
-            assert!(rule.meaning().trim().ends_with('.'), "{rule:?} has no sentence that says what it is about");
+            assert!(rule.meaning().trim().ends_with('.'), "the meaning of {rule:?} is not a complete sentence");
         }
     }
 
     #[test]
-    fn every_rule_is_used_somewhere() {
+    fn every_rule_is_used_in_sources() {
         let mut sources = String::new();
         let mut directories =
             vec![concat!(env!("CARGO_MANIFEST_DIR"), "/src").into(), concat!(env!("CARGO_MANIFEST_DIR"), "/../agent/src").into()];
         while let Some(directory) = directories.pop() {
             let directory: std::path::PathBuf = directory;
-            for entry in std::fs::read_dir(directory).expect("a directory of sources").flatten() {
+            for entry in std::fs::read_dir(directory).expect("the source directory is readable").flatten() {
                 let (path, name) = (entry.path(), entry.file_name());
                 if path.is_dir() && name != "tests" {
                     directories.push(path);
                 } else if path.extension().is_some_and(|extension| extension == "rs") && name != "rule.rs" {
-                    sources.push_str(&std::fs::read_to_string(path).expect("readable"));
+                    sources.push_str(&std::fs::read_to_string(path).expect("the source file is readable"));
                 }
             }
         }
         sources.extend(crate::decide::state::reason::REASONS.iter().map(|row| format!("Rule::{:?} ", row.2)));
         let unused: Vec<&Rule> = Rule::ALL.iter().filter(|rule| !sources.contains(&format!("Rule::{rule:?}"))).collect();
-        assert!(unused.is_empty(), "nothing leaves a record by {unused:?}");
+        assert!(unused.is_empty(), "no code leaves a record for {unused:?}");
     }
 }

@@ -17,8 +17,8 @@ use crate::decide::upstream::{self, clone_node, random_index};
 use crate::types::observation::{DataDir, Postmaster};
 use crate::types::server::{CallbackEvent, CloneSource};
 
-/// How long a bootstrap waits for a node of an embedded store to register. It may belong to another cluster, or be an older witness.
-const REGISTRATION: Duration = Duration::from_secs(60);
+/// How long a bootstrap waits for a node of an embedded store to register. That node may be in another cluster, or be an older witness.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Handles a missing or incomplete data directory. Releases the lock if this node holds it.
 pub(crate) fn without_data(c: &mut Cycle<'_>) -> Outcome {
@@ -27,15 +27,15 @@ pub(crate) fn without_data(c: &mut Cycle<'_>) -> Outcome {
         c.push(Command::StopImmediately);
     }
     watchdog::disarm(c);
-    let mine = c.lock_is_mine();
+    let holds_lock = c.lock_is_mine();
     if let DataDir::Inaccessible(error) = &c.obs.server.data_dir {
-        if mine {
+        if holds_lock {
             c.release_lock();
             return Ok(c.noted(Rule::ReleaseNoData, "released leader key voluntarily as data dir not accessible and currently leader"));
         }
         return Ok(format!("data directory is not accessible: {error}"));
     }
-    if mine {
+    if holds_lock {
         c.release_lock();
         return Ok(c.noted(Rule::ReleaseNoData, "released leader key voluntarily as data dir empty and currently leader"));
     }
@@ -43,10 +43,10 @@ pub(crate) fn without_data(c: &mut Cycle<'_>) -> Outcome {
         explain_wait(c);
         return Ok("running with empty data directory".to_owned());
     }
-    fill(c)
+    bootstrap_or_clone(c)
 }
 
-/// Records why this node waits, and logs it when it changes. The status lines match Patroni's, and give no reason.
+/// Records why this node waits, and logs the reason when it changes. The status lines match Patroni's, and give no reason.
 fn explain_wait(c: &mut Cycle<'_>) {
     let node = EmptyNode {
         name: c.me(),
@@ -67,9 +67,9 @@ fn explain_wait(c: &mut Cycle<'_>) {
 }
 
 /// Fills the data directory by bootstrapping or cloning.
-fn fill(c: &mut Cycle<'_>) -> Outcome {
+fn bootstrap_or_clone(c: &mut Cycle<'_>) -> Outcome {
     let claimed = has_claimed(c);
-    if c.view.is_unlocked() && (c.view.initialize.is_none() || claimed) && may_found(c) {
+    if c.view.is_unlocked() && (c.view.initialize.is_none() || claimed) && may_create_cluster(c) {
         if claimed {
             c.info("the previous agent was killed during bootstrap: bootstrapping again");
         } else if let Some(why) = existing_cluster(c) {
@@ -107,11 +107,11 @@ fn fill(c: &mut Cycle<'_>) -> Outcome {
     }
     let bootstrap_elsewhere = c.view.initialize.as_deref() == Some("");
     // The restored backup would take the lock of the empty store.
-    let would_found_again = c.input.member_file.is_some() && c.view.initialize.is_none();
-    if c.obs.has_leaderless_method && !bootstrap_elsewhere && !would_found_again {
+    let would_recreate_cluster = c.input.member_file.is_some() && c.view.initialize.is_none();
+    if c.obs.has_leaderless_method && !bootstrap_elsewhere && !would_recreate_cluster {
         let task = Task::Clone {
             name: "bootstrap (without leader)".to_owned(),
-            // The remote member of a standby cluster is there without a leader.
+            // The remote member of a standby cluster is available even without a leader.
             source: CloneSource {
                 node: c.cfg.standby_cluster.as_ref().and_then(upstream::remote_member),
                 methods: Vec::new(),
@@ -123,12 +123,12 @@ fn fill(c: &mut Cycle<'_>) -> Outcome {
         return Ok(c.noted(Rule::Clone, "trying to bootstrap (without leader)"));
     }
     explain_wait(c);
-    let whom = if c.cfg.standby_cluster.is_some() { "standby_leader" } else { "leader" };
-    Ok(c.noted(Rule::CloneWaits, format!("waiting for {whom} to bootstrap")))
+    let awaited_role = if c.cfg.standby_cluster.is_some() { "standby_leader" } else { "leader" };
+    Ok(c.noted(Rule::CloneWaits, format!("waiting for {awaited_role} to bootstrap")))
 }
 
 /// Whether this node may create a cluster if the store has none.
-fn may_found(c: &Cycle<'_>) -> bool {
+fn may_create_cluster(c: &Cycle<'_>) -> bool {
     if !c.obs.may_bootstrap || c.obs.tags.nofailover() {
         return false;
     }
@@ -140,7 +140,8 @@ fn may_found(c: &Cycle<'_>) -> bool {
     c.obs.server.data_dir == DataDir::Empty || c.cfg.standby_cluster.is_some()
 }
 
-/// Why a cluster may exist although `/initialize` is missing. A new one would take writes, and the old members would exit.
+/// Returns the reason why a cluster may exist although `/initialize` is missing. A new cluster would accept writes, and the old members
+/// would exit.
 fn existing_cluster(c: &Cycle<'_>) -> Option<String> {
     let others = || c.view.members.iter().filter(|member| member.name != *c.me());
     let has_data =
@@ -149,7 +150,7 @@ fn existing_cluster(c: &Cycle<'_>) -> Option<String> {
         return Some(format!("{} has a data directory", member.name));
     }
     let is_within = |since: Option<Moment>, span: Duration| since.is_some_and(|at| c.now.moment < at + span);
-    if c.input.store_hosts > others().count() + 1 && is_within(c.state.cluster.store_reached_at, REGISTRATION) {
+    if c.input.store_hosts > others().count() + 1 && is_within(c.state.cluster.store_reached_at, REGISTRATION_TIMEOUT) {
         return Some("a Raft partner has not registered yet, and may have data".to_owned());
     }
     let has_seen_leader = c.state.cluster.last_locked_view.as_ref().is_some_and(|view| !view.is_unlocked());
@@ -162,13 +163,13 @@ fn existing_cluster(c: &Cycle<'_>) -> Option<String> {
 /// Whether the bootstrap claim in the store belongs to a killed agent of this node.
 fn has_claimed(c: &Cycle<'_>) -> bool {
     let has_begun = c.obs.server.unfinished || c.obs.server.data_dir == DataDir::HalfCopy;
-    has_begun && c.view.initialize.as_deref() == Some("") && !somebody_else_works(c)
+    has_begun && c.view.initialize.as_deref() == Some("") && !is_another_member_active(c)
 }
 
-/// Whether another member is not stopped, and so may be the one that bootstraps.
-fn somebody_else_works(c: &Cycle<'_>) -> bool {
-    let waits = |member: &Member| member.record.state.as_deref() == Some(ServerState::Stopped.as_str());
-    c.view.members.iter().any(|member| member.name != *c.me() && !waits(member))
+/// Whether another member is not stopped, and so may be running the bootstrap.
+fn is_another_member_active(c: &Cycle<'_>) -> bool {
+    let is_stopped = |member: &Member| member.record.state.as_deref() == Some(ServerState::Stopped.as_str());
+    c.view.members.iter().any(|member| member.name != *c.me() && !is_stopped(member))
 }
 
 /// Undoes a bootstrap whose agent was killed: without its users no replica could join. Returns a status line if the cycle ends here.
@@ -180,10 +181,10 @@ pub(crate) fn undo_unfinished(c: &mut Cycle<'_>) -> Option<String> {
     }
     c.error("the previous agent was killed during bootstrap: moving the incomplete data directory aside");
     // The next start uses the configuration file again, not the settings saved with the data.
-    Some(give_up(c))
+    Some(abort_bootstrap(c))
 }
 
-/// The clone source and its description for the log.
+/// Returns the clone source and its description for the log.
 fn clone_member(c: &Cycle<'_>) -> Option<(CloneSource, String)> {
     let (node, is_leader) = clone_node(&c.view, c.me(), c.state.sites.own.as_deref(), random_index(c))?;
     let from = format!("from {} '{}'", if is_leader { "leader" } else { "replica" }, node.name);
@@ -191,7 +192,8 @@ fn clone_member(c: &Cycle<'_>) -> Option<(CloneSource, String)> {
     Some((source, from))
 }
 
-/// PostgreSQL rejects a base backup during which its source was promoted, but only after it has sent all files.
+/// Whether `source` is a leader that is being promoted. PostgreSQL rejects a base backup during which its source was promoted, but only
+/// after it has sent all files.
 fn is_being_promoted(c: &Cycle<'_>, source: &CloneSource) -> bool {
     let Some(leader) = c.view.leader_member() else { return false };
     let is_source = source.node.as_ref().is_some_and(|node| node.name == leader.name.as_str());
@@ -212,7 +214,7 @@ fn is_brand_new(view: &ClusterView) -> bool {
 /// Continues a bootstrap in progress on this node.
 pub(crate) fn in_progress(c: &mut Cycle<'_>) -> Outcome {
     if !c.obs.server.postmaster.is_running() || c.state.server.critical == Critical::Done(false) {
-        return Ok(give_up(c));
+        return Ok(abort_bootstrap(c));
     }
     match c.state.server.critical {
         Critical::Done(true) => {}
@@ -230,21 +232,21 @@ pub(crate) fn in_progress(c: &mut Cycle<'_>) -> Outcome {
     }
     let Some(system_id) = c.obs.server.system_id.clone() else {
         c.error("the new cluster's system identifier cannot be read");
-        return Ok(give_up(c));
+        return Ok(abort_bootstrap(c));
     };
     // The store was wiped and another node bootstrapped first. Taking its lock would lose its clients' writes.
-    if leads_elsewhere(c) || c.view.system_id().is_some_and(|stored| stored != system_id) {
+    if another_node_leads(c) || c.view.system_id().is_some_and(|stored| stored != system_id) {
         c.error("cancelling bootstrap: another node has initialized the cluster in the meantime");
-        return Ok(give_up(c));
+        return Ok(abort_bootstrap(c));
     }
     // A standby leader accepts no writes, so it needs no watchdog.
     if c.role() != Role::StandbyLeader && !watchdog::is_armed(c)? {
         c.error("Cancelling bootstrap because watchdog activation failed");
-        return Ok(give_up(c));
+        return Ok(abort_bootstrap(c));
     }
     if !c.acquire(Ask::TakeLock)? {
         c.error("cancelling bootstrap: another node has taken the leader lock");
-        return Ok(give_up(c));
+        return Ok(abort_bootstrap(c));
     }
     sync::begin(c)?;
     c.state.server.bootstrapping = false;
@@ -253,7 +255,7 @@ pub(crate) fn in_progress(c: &mut Cycle<'_>) -> Outcome {
     c.push(Command::WriteInitialize(InitializeWrite::Overwrite, system_id));
     c.push(Command::WriteConfig);
     if c.role() != Role::StandbyLeader {
-        // A standby leader has had its `on_start` callback already.
+        // A standby leader has already run its `on_start` callback.
         c.push(Command::Call(CallbackEvent::Start));
         c.push(Command::CheckpointAfterPromotion);
     }
@@ -261,13 +263,13 @@ pub(crate) fn in_progress(c: &mut Cycle<'_>) -> Outcome {
     Ok(c.noted(Rule::BootstrapDone, "initialized a new cluster"))
 }
 
-fn leads_elsewhere(c: &Cycle<'_>) -> bool {
+fn another_node_leads(c: &Cycle<'_>) -> bool {
     c.view.leader_name().is_some_and(|leader| leader != c.me())
 }
 
-fn give_up(c: &mut Cycle<'_>) -> String {
-    // With a valid identifier or a leader, the key belongs to a node that bootstrapped first.
-    let taken = c.view.system_id().is_some() || leads_elsewhere(c);
+fn abort_bootstrap(c: &mut Cycle<'_>) -> String {
+    // If the store has a valid identifier or another leader, `/initialize` belongs to a node that bootstrapped first.
+    let taken = c.view.system_id().is_some() || another_node_leads(c);
     if !taken && (c.state.server.bootstrapping || has_claimed(c)) {
         c.info("removing initialize key after failed attempt to bootstrap the cluster");
         c.push(Command::CancelInitialize);

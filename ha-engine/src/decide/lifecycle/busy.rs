@@ -15,8 +15,8 @@ use crate::decide::state::action::{Command, DemoteKind};
 use crate::decide::{slots, sync};
 use crate::types::observation::{DataDir, RunningTask, TaskKind};
 
-/// Longer than an election that waits for no node.
-const ELECTION: Duration = Duration::from_secs(5);
+/// An upper bound for the duration of an election that waits for no node.
+const MAX_ELECTION_TIME: Duration = Duration::from_secs(5);
 
 pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
     let name = &task.name;
@@ -49,7 +49,8 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
         return Ok(format!("updated leader lock during {name}"));
     }
     if !c.state.server.bootstrapping && !c.paused() {
-        // An operator may promote a standby during a task. A rewind runs with the server stopped, and cancelling it would leave the data unusable.
+        // An operator may promote a standby during a task. A rewind runs with the server stopped, and cancelling it would leave the data
+        // unusable.
         let is_or_becomes_primary = c.is_primary() || matches!(c.obs.server.role, Role::Primary | Role::Promoted);
         let primary = (is_or_becomes_primary && task.kind != TaskKind::Rewind) || restarts_former_primary(c, task);
         if !primary && (task.kind == TaskKind::Promote { pre_promote_pending: true }) {
@@ -66,7 +67,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
         if primary {
             c.info(format!("Demoting primary during {name}"));
             if c.is_primary() {
-                // A restart tells by the role that it needs the lock.
+                // The restart task checks the role to determine whether it needs the lock.
                 c.set_role(Role::Primary);
             }
             c.arm_rewind_check();
@@ -82,12 +83,12 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
         return Ok(c.warned(Rule::RewindInterrupted, format!("cancelling the task `{name}`: its source no longer leads")));
     }
     if is_restart_preparing_during_election(c, task) {
-        if c.free_for() >= ELECTION {
+        if c.free_for() >= MAX_ELECTION_TIME {
             c.push(Command::CancelTask);
             c.wake_at(c.now.moment + PREPARE_AGAIN);
             return Ok(c.warned(Rule::RestartDropped, "cancelling the restart before the stop: the election may be waiting for this node"));
         }
-        c.wake_at(c.now.moment + ELECTION.saturating_sub(c.free_for()));
+        c.wake_at(c.now.moment + MAX_ELECTION_TIME.saturating_sub(c.free_for()));
     }
     replica::while_task_waits_for_start(c, task)?;
     if c.view.is_unlocked() {
@@ -96,8 +97,8 @@ pub(crate) fn decide(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome {
     Ok(format!("{name} in progress"))
 }
 
-/// A standby's restartpoint can take minutes, in which it does not take the lock although the others defer to its WAL. A restart that an
-/// operator requests for a cluster that is already without a leader is left alone.
+/// Whether a restart is still being prepared during an election. A standby's restartpoint can take minutes, in which the standby does not
+/// take the lock although the others defer to its WAL. A restart that was requested when the cluster already had no leader does not count.
 fn is_restart_preparing_during_election(c: &Cycle<'_>, task: &RunningTask) -> bool {
     if task.kind != TaskKind::Restart || !c.input.stop_is_being_prepared {
         return false;
@@ -105,10 +106,10 @@ fn is_restart_preparing_during_election(c: &Cycle<'_>, task: &RunningTask) -> bo
     if !c.view.is_unlocked() || c.paused() || c.obs.tags.nofailover() {
         return false;
     }
-    c.free_for() <= c.now.moment.saturating_since(task.since) + ELECTION
+    c.free_for() <= c.now.moment.saturating_since(task.since) + MAX_ELECTION_TIME
 }
 
-/// Only maintenance mode allows that without the lock, and the start can outlast it.
+/// Whether `task` restarts a former primary. Only maintenance mode allows that without the lock, and the start can outlast that mode.
 fn restarts_former_primary(c: &Cycle<'_>, task: &RunningTask) -> bool {
     let has_primary_data = matches!(c.obs.server.data_dir, DataDir::Present { recovery_file: false, .. });
     task.kind == TaskKind::Restart && c.obs.server.role == Role::Demoted && has_primary_data
@@ -118,8 +119,8 @@ fn is_serving(c: &Cycle<'_>) -> bool {
     c.is_primary() && c.obs.server.state == ServerState::Running && c.cfg.standby_cluster.is_none()
 }
 
-/// The preparation of a planned stop can take minutes. Meanwhile a failed synchronous standby must be replaced, the standbys need the
-/// positions of the slots, and a store rollback must be repaired before the election.
+/// Continues the leader's duties while a planned stop is prepared, which can take minutes. A failed synchronous standby must be replaced,
+/// the standbys need the positions of the slots, and a store rollback must be repaired before the election.
 fn keep_serving(c: &mut Cycle<'_>) -> Outcome<()> {
     if !is_serving(c) {
         return Ok(());
@@ -135,7 +136,7 @@ fn keep_serving(c: &mut Cycle<'_>) -> Outcome<()> {
     Ok(())
 }
 
-/// Whether another member than the source of the rewind is the primary now. A free lock is no reason: the source may take it back.
+/// Whether a member other than the rewind source has become the primary. A free lock does not count: the source may take it back.
 fn has_source_been_replaced(c: &Cycle<'_>) -> bool {
     let (Some(source), Some(leader)) = (&c.state.repair.rewind_source, c.view.leader_member()) else {
         return false;

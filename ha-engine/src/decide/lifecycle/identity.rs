@@ -16,7 +16,7 @@ pub(crate) fn check(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
             c.push(Command::StopImmediately);
             return Ok(Some(c.warned(Rule::DemoteNoLock, "stopping this primary because another node holds the leader lock")));
         }
-        // No rule starts or promotes this server. A slow or briefly failing read of the control file gets `retry_timeout`.
+        // No rule starts or promotes this server. A slow or briefly failing read of the control file is tolerated for `retry_timeout`.
         let is_overdue = c.state.fitness.unserved.is_some_and(|(since, _)| c.now.moment >= since + c.cfg.retry_timeout);
         if is_overdue && !c.obs.server.is_or_becomes_primary() {
             c.release_lock();
@@ -51,7 +51,7 @@ pub(crate) fn check(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
 fn adopt(c: &mut Cycle<'_>) -> Option<String> {
     let is_standby = c.obs.server.postmaster.is_running() && matches!(c.obs.server.monitor, Monitor::Standby(_));
     if c.state.server.managed {
-        // Restarted standbys wait for the key, and do not know of the former lease.
+        // Restarted standbys wait for `/initialize`, and are unaware of the former leader's lease.
         if c.view.initialize.is_some() || rollback::former_lease_may_run(c) {
             return None;
         }

@@ -54,9 +54,9 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
         return Ok(line);
     }
     c.warn("Postgresql is not running.");
-    let mine = c.lock_is_mine();
+    let holds_lock = c.lock_is_mine();
     if c.paused() {
-        if mine {
+        if holds_lock {
             c.push(Command::SetState(ServerState::Stopped));
             c.release_lock();
             return Ok(c.noted(Rule::ReleaseNotPrimary, "removed leader lock because postgres is not running"));
@@ -74,7 +74,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
     }
     // With `primary_start_timeout: 0` and no failover candidate, restart the primary.
     let mut limit: Option<Option<Duration>> = None;
-    if mine && c.renew()? {
+    if holds_lock && c.renew()? {
         limit = Some(Some(c.cfg.primary_start_timeout));
         if c.cfg.primary_start_timeout.is_zero() {
             if failover_is_possible(c, None)? {
@@ -124,11 +124,11 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
                  normal startup",
             );
         } else if c.state.server.crash_recovery_started.is_none() && (c.view.is_unlocked() || c.obs.rewind_policy.can_act()) {
-            // The end of its WAL is unknown until then, so it cannot be compared with the leader.
+            // The end of the local WAL is unknown until recovery has run, so it cannot be compared with the leader's history.
             return Ok(rewind::single_user_recovery(c));
         }
     }
-    if let Some(line) = give_up_promotion(c) {
+    if let Some(line) = abandon_promotion(c) {
         return Ok(line);
     }
     c.reload(Reload::BeforeStarting)?;
@@ -136,7 +136,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
     let standby_cluster = c.cfg.standby_cluster.is_some();
     if c.lock_is_mine() && !standby_cluster {
         c.state.repair.rewind = RewindState::Initial;
-        // The start may take long. Before the promotion, the members are asked again.
+        // The start may take a long time, so the members are polled again before the promotion.
         c.state.lock.is_verified = false;
         c.task = Some(Task::Follow { name: "restarting after failure", plan: upstream::plan_nobody() });
         c.note(Record::new(Rule::StartReadOnly, "starting as readonly because i had the session lock").fact("control_state", state));
@@ -154,7 +154,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
         c.state.server.recovering = false;
         return Ok(line);
     }
-    // Maintenance mode only completes a repair. Without a leader, for example, none has taken place.
+    // In maintenance mode the server starts only to complete a repair. Without a leader, for example, no repair has taken place.
     if c.paused() && c.state.repair.rewind != RewindState::Success {
         c.state.server.recovering = false;
         c.push(Command::SetState(ServerState::Stopped));
@@ -175,8 +175,8 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
     Ok(line.to_owned())
 }
 
-/// Releases the lock if PostgreSQL keeps crashing in its promotion. With a full disk it still starts as a standby, so no start ever fails.
-fn give_up_promotion(c: &mut Cycle<'_>) -> Option<String> {
+/// Releases the lock if PostgreSQL keeps crashing during promotion. With a full disk it still starts as a standby, so no start fails.
+fn abandon_promotion(c: &mut Cycle<'_>) -> Option<String> {
     if !c.lock_is_mine() || c.role() != Role::Promoted {
         return None;
     }

@@ -15,14 +15,15 @@ use crate::types::observation::DataDir;
 use crate::types::server::ControlData;
 
 /// An upper bound for the length of a shutdown checkpoint record, with a page header.
-const CHECKPOINT_RECORD: u64 = 200;
+const MAX_CHECKPOINT_RECORD_BYTES: u64 = 200;
 
 /// How long the successor of a switchover has to take a lock that was released late.
-const SUCCESSORS_TURN: Duration = Duration::from_secs(5);
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns a status line if the server starts as the primary, or may do so soon. In any doubt it starts in recovery, and is promoted after the usual checks.
+/// Returns a status line if the server starts as the primary, or may do so soon. If any check fails, the server starts in recovery and is
+/// promoted after the usual checks.
 pub(super) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    // Maintenance mode starts no server that an operator may have stopped.
+    // In maintenance mode the agent does not start a server that an operator may have stopped.
     let was_held = std::mem::take(&mut c.state.server.was_held);
     if c.paused() && !was_held {
         return Ok(None);
@@ -60,19 +61,19 @@ pub(super) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     Ok(Some(c.noted(Rule::StartPrimary, line)))
 }
 
-/// After a release that the store has delayed: wins the lock again, unless a successor takes it first. The next cycle starts the server.
+/// Takes the lock again after a release that the store has delayed, unless a successor takes it first. The next cycle starts the server.
 fn retake_lock(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     let Some(released_at) = c.state.lock.released_late_at else {
         return Ok(None);
     };
-    let successors_turn_ends = released_at + SUCCESSORS_TURN;
-    let is_outdated = c.obs.cycle_started >= successors_turn_ends + c.cfg.retry_timeout;
+    let successor_deadline = released_at + SUCCESSOR_TIMEOUT;
+    let is_outdated = c.obs.cycle_started >= successor_deadline + c.cfg.retry_timeout;
     let is_replaced_on_request = c.failover().is_some_and(|key| key.request.leader.as_ref() != Some(c.me()));
     if is_outdated || is_replaced_on_request || c.paused() || c.obs.tags.nofailover() || failsafe::is_unasked(c, c.me()) {
         return Ok(None);
     }
-    if c.obs.cycle_started < successors_turn_ends {
-        c.wake_at(successors_turn_ends);
+    if c.obs.cycle_started < successor_deadline {
+        c.wake_at(successor_deadline);
         return Ok(Some("waiting for a successor to take the leader lock".to_owned()));
     }
     let Answer::ControlData(Some(control)) = c.need(Ask::ControlData)? else {
@@ -92,7 +93,7 @@ fn retake_lock(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
 
 fn is_stopped_primary(c: &Cycle<'_>) -> bool {
     let server = &c.obs.server;
-    // A new agent takes a server that is still shutting down for one that is starting.
+    // A new agent mistakes a server that is still shutting down for one that is starting.
     let was_adopted_in_shutdown = server.state == ServerState::StartFailed && !c.state.server.managed;
     let has_stopped = server.state == ServerState::Stopped || was_adopted_in_shutdown;
     if !has_stopped || c.cfg.standby_cluster.is_some() {
@@ -106,8 +107,8 @@ fn is_stopped_primary(c: &Cycle<'_>) -> bool {
     has_primary_data && matches!(c.role(), Role::Primary | Role::Demoted)
 }
 
-/// Whether the data end where the cluster's history does. A lock from before this agent's start does not prove that: a store rollback or
-/// a delayed request can return it, and an operator can replace the data meanwhile.
+/// Whether the local data end where the cluster's history ends. A lock from before this agent's start does not prove that: a store
+/// rollback or a delayed request can restore the lock, and an operator can replace the data meanwhile.
 fn is_last_primary(c: &Cycle<'_>, control: &ControlData) -> Outcome<bool> {
     let timeline = control.checkpoint_timeline;
     if timeline != Some(history::published(&c.view)) || history::published_by_another(c).is_some() {
@@ -125,11 +126,11 @@ fn is_last_primary(c: &Cycle<'_>, control: &ControlData) -> Outcome<bool> {
             return Ok(false);
         }
         let may_share_timeline = status.timeline.is_none() || status.timeline == timeline;
-        if may_share_timeline && status.position.saturating_sub(control.checkpoint) > CHECKPOINT_RECORD {
+        if may_share_timeline && status.position.saturating_sub(control.checkpoint) > MAX_CHECKPOINT_RECORD_BYTES {
             return Ok(false);
         }
     }
-    // After the poll, because a response can announce a rollback.
+    // This check follows the poll, because a response can announce a rollback.
     Ok(!rollback::is_suspected(c))
 }
 
@@ -141,7 +142,7 @@ mod tests {
     use crate::decide::tests::{Situation, standby_answer};
     use crate::settings::SyncMode;
 
-    /// A restarted agent finds its lock, and a server that has shut down at position 1000.
+    /// Returns the situation of a restarted agent that finds its own lock, and a server that has shut down at position 1000.
     fn restarted() -> Situation {
         let mut situation = Situation::stopped(Role::Demoted).led_by("a").control_state("shut down").peer("b", standby_answer(1120));
         situation.obs.server.state = ServerState::Stopped;
@@ -160,9 +161,9 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_primary_resumes_after_an_agent_restart() {
+    fn only_last_primary_resumes_after_agent_restart() {
         assert_eq!(restarted().decide().task, Some(Task::ResumePrimary));
-        for (doubt, mut situation) in [
+        for (obstacle, mut situation) in [
             ("a crash", restarted().control_state("in production")),
             ("another leader", restarted().led_by("b")),
             ("maintenance mode", restarted().paused()),
@@ -173,12 +174,12 @@ mod tests {
             ("a store rollback", changed(|it| it.view.members[1].record.tags.0.extend([("store_rollback".to_owned(), true.into())]))),
             ("a lost lock", changed(|it| it.renewal = Ok(dcs_core::Renewal::Lost))),
         ] {
-            assert_ne!(situation.decide().task, Some(Task::ResumePrimary), "{doubt}");
+            assert_ne!(situation.decide().task, Some(Task::ResumePrimary), "{obstacle}");
         }
     }
 
     #[test]
-    fn a_resumed_primary_waits_for_the_listed_standbys() {
+    fn resumed_primary_waits_for_listed_standbys() {
         for (mode, leader, quorum, names) in
             [(SyncMode::On, "a", 0, Some("2 (b,c)")), (SyncMode::Quorum, "a", 1, Some("ANY 1 (b,c)")), (SyncMode::On, "d", 0, None)]
         {

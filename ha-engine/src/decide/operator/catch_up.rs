@@ -1,7 +1,7 @@
 //! Lets the archiver and the replication consumers catch up before a planned stop, while the primary still serves.
 //!
-//! A backlog is waited for as long as it shrinks. A server that takes writes always has some, so a consumer counts as caught up once it
-//! reports a position that the server had a moment ago.
+//! The stop waits for a backlog as long as the backlog shrinks. A server that accepts writes always has some backlog, so a consumer counts
+//! as caught up once it reports a recent position of the server.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -11,31 +11,31 @@ use dcs_core::model::Lsn;
 use crate::types::backlog::Backlog;
 use crate::types::server::WalSender;
 
-/// How far a consumer may be behind. The shutdown waits about that long for it.
-const RECENT: Duration = Duration::from_secs(2);
+/// The maximum lag of a consumer that counts as caught up. The shutdown waits about that long for it.
+const MAX_LAG: Duration = Duration::from_secs(2);
 /// The longest time between two reports of a consumer that is not busy. `pg_recvlogical` and JDBC send one every 10 s.
 const REPORT_INTERVAL: Duration = Duration::from_secs(12);
-/// How long a backlog may fail to shrink.
-const NO_PROGRESS: Duration = Duration::from_secs(15);
-/// The same for a consumer that loses nothing if it is disconnected.
-const NO_PROGRESS_IF_RESUMABLE: Duration = Duration::from_secs(2);
-/// The same for a silent consumer. A subscriber reports nothing until it has applied all that it has received, or a large transaction.
-const NO_REPORT: Duration = Duration::from_secs(60);
-/// A server that takes writes can always have one file in flight.
+/// The timeout for a backlog that does not shrink.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// The shorter timeout for a consumer that loses nothing if it is disconnected.
+const RESUMABLE_STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for a silent consumer. A subscriber does not report until it has applied all received changes, or a large transaction.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of unarchived files to tolerate. A server that accepts writes can always have one file in flight.
 const FILES_IN_FLIGHT: u64 = 1;
 
-/// What a receiver loses if it is disconnected before it has everything.
+/// The risk to a receiver that is disconnected before it has caught up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exposure {
-    /// It is a member, and may be the successor.
+    /// The receiver is a member, and may be the successor.
     Member,
-    /// Nothing, or nothing that the operator has not agreed to lose.
+    /// The receiver loses nothing, or only changes that the operator has agreed to lose.
     Resumable,
-    /// The rest of its changes, because its slot would not survive.
+    /// The receiver loses its remaining changes, because its slot would not survive.
     AtRisk,
 }
 
-/// Which backlogs matter for one stop.
+/// The backlogs that one stop must wait for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Demands {
     pub(crate) awaits_archiver: bool,
@@ -46,12 +46,12 @@ pub(crate) struct Demands {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     Proceed,
-    /// With what is left to do.
+    /// Keep waiting. The text describes the remaining backlog.
     Wait(String),
     Refuse(String),
 }
 
-/// A backlog over time. Only a new minimum is progress, so one that grows or oscillates ends the wait.
+/// The size of a backlog over time. Only a new minimum counts as progress, so a backlog that grows or oscillates ends the wait.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Trend {
     /// The smallest size so far, and when it was seen.
@@ -86,34 +86,35 @@ impl Consumer {
         self.caught_up_at.is_some_and(|at| now <= at + REPORT_INTERVAL)
     }
 
-    /// How long its lag may fail to shrink.
+    /// Returns how long the consumer's lag may fail to shrink.
     fn limit(&self, now: Duration) -> Duration {
         if self.exposure != Exposure::AtRisk {
-            return NO_PROGRESS_IF_RESUMABLE;
+            return RESUMABLE_STALL_TIMEOUT;
         }
         let is_silent = self.replied_at.is_none_or(|at| now > at + REPORT_INTERVAL);
-        if self.sender.is_logical && is_silent { NO_REPORT } else { NO_PROGRESS }
+        if self.sender.is_logical && is_silent { SILENCE_TIMEOUT } else { STALL_TIMEOUT }
     }
 }
 
-/// Decoded changes are safe only once they are confirmed. A physical receiver can fetch the WAL in flight again from any member.
+/// Returns the position that `sender` has safely delivered. Decoded changes are safe only once they are confirmed. A physical receiver can
+/// fetch the WAL in flight again from any member.
 fn position(sender: &WalSender) -> Lsn {
     if sender.is_logical { sender.confirmed } else { sender.sent }
 }
 
-/// What the samples of one preparation have shown. Times count from its start.
+/// The state of the catch-up before one stop. Times are relative to the start of the preparation.
 #[derive(Debug, Default)]
 pub(crate) struct CatchUp {
-    /// The server's positions within [`RECENT`], oldest first.
+    /// The server's positions within [`MAX_LAG`], oldest first.
     positions: VecDeque<(Duration, Lsn)>,
-    /// By the PID of the WAL sender.
+    /// The consumers, by the PID of their WAL sender.
     consumers: BTreeMap<i32, Consumer>,
     archive: Trend,
     is_archiver_abandoned: bool,
 }
 
 impl CatchUp {
-    /// Call it after a pause in sampling, during which the backlogs may have grown for good reasons.
+    /// Resets the trends. Call it after a pause in sampling, during which the backlogs may have grown legitimately.
     pub(crate) fn resume(&mut self) {
         self.archive = Trend::default();
         self.consumers.values_mut().for_each(|consumer| consumer.lag = Trend::default());
@@ -123,7 +124,7 @@ impl CatchUp {
         self.consumers.contains_key(&sender.pid)
     }
 
-    /// Adds a receiver. It replaces an earlier one of the same slot, which has reconnected.
+    /// Adds a receiver. If an earlier one used the same slot, the receiver has reconnected and replaces that entry.
     pub(crate) fn add(&mut self, sender: &WalSender, exposure: Exposure) {
         let same_slot = self.consumers.values().find(|known| sender.slot.is_some() && known.sender.slot == sender.slot);
         let earlier = same_slot.map(|known| known.sender.pid).and_then(|pid| self.consumers.remove(&pid));
@@ -132,9 +133,9 @@ impl CatchUp {
         self.consumers.insert(sender.pid, earlier.map_or(fresh, |known| Consumer { sender: sender.clone(), ..known }));
     }
 
-    /// Takes in a sample, all of whose senders have been [added](Self::add).
+    /// Processes a sample, all of whose senders have been [added](Self::add), and returns the next step.
     pub(crate) fn next(&mut self, backlog: &Backlog, demands: Demands, now: Duration) -> Step {
-        self.positions.retain(|(at, _)| now <= *at + RECENT);
+        self.positions.retain(|(at, _)| now <= *at + MAX_LAG);
         self.positions.push_back((now, backlog.flushed));
         let recent = self.positions.front().map_or(backlog.flushed, |(_, position)| *position);
         let mut pending = Vec::new();
@@ -174,18 +175,18 @@ impl CatchUp {
         if pending.is_empty() { Step::Proceed } else { Step::Wait(pending.join("; ")) }
     }
 
-    /// A broken archiver never holds up the stop, which may be its cure.
+    /// Whether the stop waits for the archiver. A failing archiver never delays the stop, which may fix it.
     fn awaits_archiver(&mut self, backlog: &Backlog, now: Duration) -> bool {
         if backlog.unarchived <= FILES_IN_FLIGHT || backlog.is_archiver_failing {
             self.archive = Trend::default();
             return false;
         }
-        self.is_archiver_abandoned |= self.archive.see(backlog.unarchived, now) >= NO_PROGRESS;
+        self.is_archiver_abandoned |= self.archive.see(backlog.unarchived, now) >= STALL_TIMEOUT;
         !self.is_archiver_abandoned
     }
 }
 
-/// Why a switchover does not take place, with the remedies.
+/// Returns the message that refuses a switchover, with the remedies.
 pub(crate) fn refusal(sender: &WalSender, problem: &str) -> String {
     format!(
         "{} {problem}, and would lose changes because the successor lacks its slot; \
@@ -194,7 +195,7 @@ pub(crate) fn refusal(sender: &WalSender, problem: &str) -> String {
     )
 }
 
-/// A number of bytes, for a progress message.
+/// Formats a number of bytes for a progress message.
 pub(crate) fn size(bytes: u64) -> String {
     if bytes < 10 << 20 { format!("{} KiB", bytes.div_ceil(1 << 10)) } else { format!("{} MiB", bytes >> 20) }
 }

@@ -20,7 +20,7 @@ pub(crate) fn process(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     if c.paused() && !c.is_primary() {
         return Ok(None);
     }
-    // A suspended machine resumes in the middle of a cycle. The request is then for the next leader.
+    // A suspended machine can resume in the middle of a cycle with an expired lease. The request is then left to the next leader.
     let has_lease = c.state.lock.lease.is_some_and(|lease| lease.is_valid(c.now.moment));
     if !has_lease {
         return Ok(None);
@@ -93,7 +93,7 @@ pub(crate) fn process(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     refuse(c, Rule::RequestImpossible, format!("{action}: no healthy members found, {kind} is not possible"))
 }
 
-/// Why the candidate of a switchover is not in `/sync`, and must not be added.
+/// Returns the reason why the candidate of a switchover must not be added to `/sync`, if it is not listed there.
 fn obstacle_to_listing(c: &Cycle<'_>, request: &FailoverRequest) -> Option<String> {
     let name = request.candidate.as_ref().filter(|_| request.leader.is_some())?;
     if Electorate::of(&c.view, c.cfg)?.includes(name) {
@@ -102,7 +102,7 @@ fn obstacle_to_listing(c: &Cycle<'_>, request: &FailoverRequest) -> Option<Strin
     candidate::obstacle(c, name).map(|obstacle| format!("{name} {obstacle}"))
 }
 
-/// The members that could take over in the site that a switchover asks for, if `/sync` lists none of them.
+/// Returns the members that could take over in the site that a switchover requests, if `/sync` lists none of them.
 fn unlisted_members_of_site(c: &Cycle<'_>, request: &FailoverRequest) -> Option<Vec<MemberName>> {
     let site = c.state.sites.named.requested.as_deref().filter(|_| request.leader.is_some() && request.candidate.is_none())?;
     let electorate = Electorate::of(&c.view, c.cfg)?;
@@ -115,13 +115,13 @@ fn unlisted_members_of_site(c: &Cycle<'_>, request: &FailoverRequest) -> Option<
     (!names.is_empty()).then_some(names)
 }
 
-/// A fork under Patroni or Quorate 0.1.0 would take the lock by its own rules, but leaves it to a named candidate. Whether such a
-/// member has answered, and the request names none.
+/// Whether the request names no candidate, and a forked member that runs Patroni or Quorate 0.1.0 has responded. Such a member would take
+/// the lock by its own rules, but leaves the lock to a named candidate.
 fn must_exclude_forks(c: &Cycle<'_>, request: &FailoverRequest) -> bool {
     let mut unaware =
         c.answers.polled().filter(|report| report.status.is_some() && report.standing.fork.is_none_or(|fork| fork.at.is_none()));
-    let is_open = request.candidate.is_none() && c.state.sites.named.requested.is_none();
-    is_open && unaware.any(|report| c.state.timelines.forked_members.contains_key(&report.name))
+    let has_no_target = request.candidate.is_none() && c.state.sites.named.requested.is_none();
+    has_no_target && unaware.any(|report| c.state.timelines.forked_members.contains_key(&report.name))
 }
 
 pub(crate) fn best_candidate(c: &Cycle<'_>, eligible: &[MemberName]) -> Option<MemberName> {
@@ -129,7 +129,7 @@ pub(crate) fn best_candidate(c: &Cycle<'_>, eligible: &[MemberName]) -> Option<M
     eligible.iter().max_by_key(|name| c.view.member(name).map(|member| rank(&member.record))).cloned()
 }
 
-/// Names the best of `eligible` in the request. Returns `false` if the request could not be updated.
+/// Writes the best of `eligible` into the request as its candidate. Returns `false` if the request could not be updated.
 fn name_candidate(c: &mut Cycle<'_>, request: &mut FailoverRequest, eligible: &[MemberName]) -> Outcome<bool> {
     request.candidate = best_candidate(c, eligible);
     c.written(Ask::WriteFailover(request.clone(), c.stored_request().map(|key| key.revision.clone())))

@@ -11,7 +11,7 @@ use crate::types::observation::{DataDir, Postmaster, ServerObservation};
 use crate::types::restart::RestartRequest;
 pub use crate::types::restart::{ScheduledRestart, version_number};
 
-/// The condition of `request` that is not met, if any.
+/// Returns the condition of `request` that is not met, if any.
 pub(crate) fn refusal(request: &RestartRequest, server: &ServerObservation, server_version: Option<u32>) -> Option<&'static str> {
     if request.role.as_deref().is_some_and(|role| role != server.role.as_str()) {
         return Some("host role mismatch");
@@ -27,7 +27,7 @@ pub(crate) fn refusal(request: &RestartRequest, server: &ServerObservation, serv
     None
 }
 
-/// Why a restart must not start this data directory, which a cycle would not start either.
+/// Returns the reason why a restart must not start this data directory, if a cycle would not start it either.
 pub(crate) fn unstartable(state: &State, server: &ServerObservation, is_paused: bool) -> Option<&'static str> {
     Some(match state.repair.rewind {
         RewindState::Failed => "a rewind has failed: this node stays out until it is reinitialized",
@@ -35,7 +35,7 @@ pub(crate) fn unstartable(state: &State, server: &ServerObservation, is_paused: 
         _ if server.role == Role::Promoted => {
             "a promotion has not finished: outside maintenance mode the agent restarts PostgreSQL as a standby"
         }
-        // The server has not been observed since.
+        // The server has not been observed since the rewind.
         RewindState::Success => return None,
         _ if server.is_half_rewound() => "a rewind was interrupted: this node stays out until it is rewound to a leader or reinitialized",
         // The fence covers only a server that the rules have started as the primary.
@@ -50,8 +50,8 @@ fn starts_as_standby(data_dir: &DataDir) -> bool {
     matches!(data_dir, DataDir::Present { recovery_file: true, .. } | DataDir::Present { backup_label: true, .. })
 }
 
-/// Why the data of a former leader must not start as a primary. A promotion removes `standby.signal` before it ends recovery.
-/// `cluster_state` is from the control file, if that could be read.
+/// Returns the reason why the data of a former leader must not start as a primary. A promotion removes `standby.signal` before it ends
+/// recovery. `cluster_state` is from the control file, if that could be read.
 pub(crate) fn unfinished_promotion(data_dir: &DataDir, cluster_state: Option<&str>) -> Option<&'static str> {
     if starts_as_standby(data_dir) {
         return None;
@@ -86,9 +86,9 @@ pub(crate) fn scheduled(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
         c.state.server.scheduled_restart = None;
         return Ok(None);
     }
-    // One that was accepted during a restart may have come due before that restart ended.
-    let was_held_up = scheduled.postmaster_started_at.is_none() && c.now.moment <= c.obs.server.since + c.cfg.loop_wait * 2;
-    let was_held_up = std::mem::take(&mut c.state.server.restart_deferred) || was_held_up;
+    // A restart that was scheduled during another restart may have come due before the other one ended.
+    let was_delayed = scheduled.postmaster_started_at.is_none() && c.now.moment <= c.obs.server.since + c.cfg.loop_wait * 2;
+    let was_delayed = std::mem::take(&mut c.state.server.restart_deferred) || was_delayed;
     match due(scheduled.at, c.now.wall, c.cfg.loop_wait) {
         Due::Waiting { seconds } => {
             c.info(format!("Awaiting restart at {} (in {seconds} seconds)", scheduled.at));
@@ -98,14 +98,14 @@ pub(crate) fn scheduled(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
             c.wake_at(c.now.moment + wait);
             Ok(None)
         }
-        Due::Stale if !was_held_up => {
+        Due::Stale if !was_delayed => {
             c.warn(format!("Found a stale restart value, cleaning up: {}", scheduled.at));
             let what = format!("dropping the restart scheduled for {}: it is long overdue", scheduled.at);
             c.note(Record::new(Rule::RestartDropped, what));
             c.state.server.scheduled_restart = None;
             Ok(None)
         }
-        // Whether a restart is pending shows only when the reload has ended.
+        // A pending restart becomes visible only after the reload has ended.
         Due::Now | Due::Stale if c.input.settings_pending && scheduled.request().restart_pending => {
             c.state.server.restart_deferred = true;
             Ok(None)
@@ -133,7 +133,7 @@ mod tests {
     use crate::types::restart::version_number;
 
     #[test]
-    fn version_texts_become_numbers() {
+    fn version_strings_parse_to_numbers() {
         for (text, number) in [
             ("15.2", Some(150_002)),
             ("15.0.2", Some(150_002)),

@@ -2,7 +2,7 @@
 
 use crate::decide::state::action::Task;
 
-/// Why a node that is running `task` refuses to stop its server. A stop in progress is no reason: the request waits for it.
+/// Returns the reason why a node that is running `task` refuses to stop its server. If a stop is in progress, the request waits for it.
 pub(crate) fn refusal(is_paused: bool, task: Option<&str>) -> Option<String> {
     if !is_paused {
         return Some("the cluster is not in maintenance mode, so the agent would start PostgreSQL again".to_owned());

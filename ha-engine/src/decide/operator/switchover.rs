@@ -1,4 +1,4 @@
-//! The steps of a switchover. It loses no commit, and if `primary_stop_timeout` ends the shutdown, no synchronous one.
+//! The steps of a switchover. It loses no commit. If `primary_stop_timeout` ends the shutdown, it loses no synchronous commit.
 //!
 //! ```text
 //!   Promises ──► Receive ──► Replay ──► fast shutdown ──► Final ──► release the lock, follow the new leader
@@ -20,32 +20,32 @@ use crate::types::server::{ControlData, ShutdownPosition};
 use crate::types::sync_names::Names;
 use crate::types::sync_sample::SyncSample;
 
-/// After this time without progress, a candidate may be one that depends on the archive.
-const STREAMING: Duration = Duration::from_secs(1);
+/// The time without progress after which a candidate is suspected of depending on the archive instead of streaming.
+const STREAMING_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the stopped leader waits for the voters of a candidate that has all WAL.
-const VOTERS: Duration = Duration::from_millis(300);
+const VOTER_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// What a candidate must do next.
+/// The condition that a candidate must meet next.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Phase {
-    /// Outlast its failsafe promise, during which it cannot take the lock.
+    /// Wait for the end of its failsafe promise, during which it cannot take the lock.
     Promises,
-    /// Receive WAL up to here while the leader still runs.
+    /// Receive WAL up to this position while the leader still runs.
     Receive(Lsn),
-    /// Replay it. The promotion would otherwise begin with that, while no primary runs.
+    /// Replay WAL up to this position. Otherwise the promotion would have to replay it first, while no primary runs.
     Replay(Lsn),
     /// Receive the end of the stopped primary's WAL.
     Final(ShutdownPosition),
-    /// Still be eligible, with the WAL up to here, after `primary_stop_timeout` has terminated the primary.
+    /// Remain eligible, with the WAL up to this position, after `primary_stop_timeout` has terminated the primary.
     Terminated(Lsn),
 }
 
-/// What the task has seen in this phase.
+/// The task's observations in the current phase.
 #[derive(Debug, Default)]
 pub(crate) struct Progress<'a> {
     pub(crate) reports: &'a [PeerReport],
     pub(crate) waited: Duration,
-    /// The part of that time since the [`lag`] last shrank.
+    /// The part of `waited` since the [`lag`] last shrank.
     pub(crate) stalled: Duration,
     /// For [`Phase::Replay`]: the WAL senders, and the member keys for candidates without one.
     pub(crate) replay: Option<(SyncSample, ClusterView)>,
@@ -62,12 +62,12 @@ pub(crate) enum Step {
     Abort(String),
 }
 
-/// How long a candidate may make no progress. A standby retries its upstream and the archive every 5 s by default.
+/// Returns how long a candidate may make no progress. A standby retries its upstream and the archive every 5 s by default.
 pub(crate) fn time_limit(cfg: &GlobalConfig) -> Duration {
     cfg.retry_timeout.max(Duration::from_secs(12))
 }
 
-/// How much WAL the best candidate still has to receive or replay in this phase. `None` if that is unknown.
+/// Returns how much WAL the best candidate still has to receive or replay in this phase, or `None` if that is unknown.
 pub(crate) fn lag(phase: Phase, successors: &Successors<'_>, progress: &Progress<'_>) -> Option<u64> {
     let candidates = progress.reports.iter().filter(|report| successors.candidates.contains(&report.name));
     let received = candidates.clone().filter_map(|report| Some(report.status.as_ref()?.position)).max();
@@ -75,7 +75,7 @@ pub(crate) fn lag(phase: Phase, successors: &Successors<'_>, progress: &Progress
         Phase::Promises | Phase::Terminated(_) => None,
         Phase::Receive(goal) => Some(goal.saturating_sub(received?)),
         Phase::Final(end) => Some(end.checkpoint_end.saturating_sub(received?)),
-        // Replay that is slower than the primary, or delayed, would reach the marker with as much left to do.
+        // Measure against the primary's current position: slow or delayed replay would reach the marker with just as much WAL left.
         Phase::Replay(marker) => {
             let end = progress.replay.as_ref().map_or(marker, |(sample, _)| sample.flushed.max(marker));
             Some(end.saturating_sub(candidates.filter_map(|report| report.replayed).max()?))
@@ -90,12 +90,12 @@ pub(crate) fn next(phase: Phase, successors: &Successors<'_>, progress: &Progres
         Phase::Receive(end) if cfg.standby_cluster.is_some() => (end, "the standby leader's WAL"),
         Phase::Receive(marker) | Phase::Replay(marker) | Phase::Terminated(marker) => (marker, "new WAL"),
         // The archive ends with the segment switch that precedes the checkpoint. Every commit lies before it.
-        Phase::Final(end) if end.final_lsn < end.checkpoint && *waited >= STREAMING => (end.final_lsn, "the shutdown checkpoint"),
+        Phase::Final(end) if end.final_lsn < end.checkpoint && *waited >= STREAMING_TIMEOUT => (end.final_lsn, "the shutdown checkpoint"),
         Phase::Final(end) => (end.checkpoint_end, "the shutdown checkpoint"),
     };
     let replays = |name: &MemberName| replay.as_ref().is_some_and(|(sample, view)| has_replayed(name, goal, sample, view, cfg));
-    let (ready, limit, mut unaided) = (successors.ready(reports, goal), time_limit(cfg), successors.clone());
-    unaided.election.leader_votes = false;
+    let (ready, limit, mut without_leader_vote) = (successors.ready(reports, goal), time_limit(cfg), successors.clone());
+    without_leader_vote.election.leader_votes = false;
     if let Some((sample, _)) = replay
         && let Some(name) = candidate_beyond_primary(&ready, reports, sample)
     {
@@ -110,30 +110,30 @@ pub(crate) fn next(phase: Phase, successors: &Successors<'_>, progress: &Progres
     match phase {
         Phase::Receive(_) if !ready.is_empty() => Step::Proceed,
         Phase::Receive(_) if *stalled >= limit => Step::Abort(format!("{late}; check its replication")),
-        Phase::Receive(_) if *stalled >= STREAMING && cfg.standby_cluster.is_none() => Step::SwitchSegment,
+        Phase::Receive(_) if *stalled >= STREAMING_TIMEOUT && cfg.standby_cluster.is_none() => Step::SwitchSegment,
         Phase::Replay(_) if ready.iter().any(replays) => Step::Proceed,
         Phase::Replay(_) if *stalled >= limit => Step::Abort("WAL replay on the candidate is stalled or far behind".to_owned()),
         Phase::Terminated(_) if successors.election.electorate.is_none() => {
             Step::Abort("the primary did not shut down cleanly, and no standby is synchronous".to_owned())
         }
-        // A terminated primary may have more WAL than any candidate, so its vote cannot be counted on.
-        Phase::Terminated(_) if !is_unlisted && !unaided.ready(reports, goal).is_empty() => Step::Proceed,
-        Phase::Terminated(_) if *waited >= STREAMING * 3 => {
+        // A terminated primary may have more WAL than any candidate, so the candidate must win without its vote.
+        Phase::Terminated(_) if !is_unlisted && !without_leader_vote.ready(reports, goal).is_empty() => Step::Proceed,
+        Phase::Terminated(_) if *waited >= STREAMING_TIMEOUT * 3 => {
             Step::Abort("the primary did not shut down cleanly, and no candidate can take over".to_owned())
         }
         Phase::Final(_) if is_unlisted && !standbys.is_empty() => Step::Certify(listing(successors.election.view, standbys)),
         Phase::Final(_) if is_unlisted && *stalled >= limit => Step::Abort(late),
         Phase::Final(_) if is_unlisted => Step::Wait,
-        Phase::Final(_) if !unaided.ready(reports, goal).is_empty() => Step::Proceed,
-        Phase::Final(_) if !standbys.is_empty() && *waited >= VOTERS => Step::Certify(SyncRecord { leader, standbys, quorum: 0 }),
+        Phase::Final(_) if !without_leader_vote.ready(reports, goal).is_empty() => Step::Proceed,
+        Phase::Final(_) if !standbys.is_empty() && *waited >= VOTER_TIMEOUT => Step::Certify(SyncRecord { leader, standbys, quorum: 0 }),
         // The former leader votes once it runs as a standby.
-        Phase::Final(_) if !ready.is_empty() && *waited >= STREAMING => Step::Proceed,
+        Phase::Final(_) if !ready.is_empty() && *waited >= STREAMING_TIMEOUT => Step::Proceed,
         Phase::Final(_) if *stalled >= limit => Step::Abort(late),
         _ => Step::Wait,
     }
 }
 
-/// What a primary that has ended its sessions does before it releases the lock. `reports` come from all members.
+/// Returns the next step for a primary that has ended its sessions, before it releases the lock. `reports` come from all members.
 ///
 /// Every commit precedes `end`. A standby that has replayed up to there has them all on disk, and may be listed in `/sync` even if commits
 /// never waited for it.
@@ -143,7 +143,7 @@ pub(crate) fn before_release(successors: &Successors<'_>, end: Lsn, progress: &P
     if is_rolled_back || !successors.ready(progress.reports, end).is_empty() {
         return Step::Proceed;
     }
-    if progress.waited < VOTERS {
+    if progress.waited < VOTER_TIMEOUT {
         return Step::Wait;
     }
     let mut complete = Vec::new();
@@ -161,7 +161,7 @@ pub(crate) fn before_release(successors: &Successors<'_>, end: Lsn, progress: &P
     Step::Certify(listing(view, complete))
 }
 
-/// The `/sync` that lets the `complete` standbys win without votes.
+/// Returns the `/sync` record that lets the `complete` standbys win without votes.
 fn listing(view: &ClusterView, complete: Vec<MemberName>) -> SyncRecord {
     let before = &view.sync.record;
     let mut standbys: Names = complete.into_iter().collect();
@@ -172,14 +172,14 @@ fn listing(view: &ClusterView, complete: Vec<MemberName>) -> SyncRecord {
     SyncRecord { leader: before.leader.clone(), standbys: standbys.sorted(), quorum: 0 }
 }
 
-/// A position that a standby reaches only with the shutdown checkpoint, if the stopped data of `control` end the cluster's history.
+/// Returns a position that a standby reaches only with the shutdown checkpoint, if the data in `control` end the cluster's history.
 pub(crate) fn end_of_stopped_primary(control: &ControlData, view: &ClusterView) -> Option<Lsn> {
     // An operator may have replaced the data with an older copy.
     let is_current = control.checkpoint >= view.status.last_lsn && control.checkpoint_timeline >= Some(history::published(view));
     (control.cluster_state == "shut down" && is_current).then(|| Lsn(control.checkpoint.0.saturating_add(1)))
 }
 
-/// A candidate that has acknowledged a failsafe request within the last `ttl`.
+/// Returns a candidate that has acknowledged a failsafe request within the last `ttl`.
 pub(crate) fn promised_candidate<'a>(successors: &Successors<'_>, reports: &'a [PeerReport]) -> Option<&'a MemberName> {
     reports.iter().find(|report| report.failsafe_is_active && successors.candidates.contains(&report.name)).map(|report| &report.name)
 }
@@ -208,9 +208,9 @@ fn await_promises(successors: &Successors<'_>, progress: &Progress<'_>) -> Step 
     Step::Abort(format!("failsafe mode is still active on {name} after a store outage; try again in {left} s"))
 }
 
-/// A candidate whose position proves a timeline ID collision. `sample` must be newer than `reports`.
+/// Returns a candidate whose position proves a timeline ID collision. `sample` must be newer than `reports`.
 fn candidate_beyond_primary<'a>(ready: &[MemberName], reports: &'a [PeerReport], sample: &SyncSample) -> Option<&'a MemberName> {
-    // The query has failed.
+    // Position 0 means that the query has failed.
     if sample.flushed.is_zero() {
         return None;
     }
@@ -244,7 +244,7 @@ mod tests {
     use crate::types::sync_sample::SyncWord;
 
     #[test]
-    fn a_running_leader_stops_only_after_the_candidate_has_replayed() {
+    fn leader_stops_only_after_candidate_has_replayed() {
         let view = Situation::primary().led_by("a").view;
         let cfg = global(json!({}));
         let mut election = Election::new(&view, &cfg, "batman");
@@ -271,9 +271,9 @@ mod tests {
         }
     }
 
-    /// The candidate does not stream from the primary. One that cascades or restores from the archive is never ahead of it.
+    /// The candidate does not stream from the primary. A candidate that cascades or restores from the archive is never ahead of it.
     #[test]
-    fn a_candidate_beyond_the_primarys_wal_aborts_the_switchover() {
+    fn candidate_ahead_of_primary_aborts_switchover() {
         let (view, cfg) = (Situation::primary().led_by("a").view, global(json!({})));
         let mut election = Election::new(&view, &cfg, "batman");
         (election.request.leader, election.request.candidate) = (Some("a".into()), Some("b".into()));
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_serves_while_its_candidate_has_a_promise() {
+    fn leader_waits_for_candidates_failsafe_promise_to_end() {
         let view = Situation::primary().led_by("a").view;
         let cfg = global(json!({}));
         let refused = Step::Abort("failsafe mode is still active on b after a store outage; try again in 18 s".to_owned());
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_terminated_primary_hands_over_only_to_a_synchronous_standby() {
+    fn terminated_primary_hands_over_only_to_sync_standby() {
         let mut view = Situation::primary().led_by("a").view;
         let cfg = global(json!({"synchronous_mode": true}));
         for (listed, proceeds) in [(Some("b"), true), (Some("c"), false), (None, false)] {
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stopped_leader_releases_the_lock_only_to_a_candidate_that_can_win() {
+    fn stopped_leader_releases_lock_only_if_candidate_can_win() {
         let (mut view, cfg) = (Situation::primary().led_by("a").view, global(json!({"synchronous_mode": "quorum"})));
         view.sync.record = SyncRecord { leader: Some("a".into()), standbys: vec!["b".into(), "c".into()], quorum: 1 };
         let mut election = Election::new(&view, &cfg, "batman");

@@ -15,7 +15,7 @@ pub(super) fn add(c: &Cycle<'_>, seen: &[SlotObservation], wanted: &mut Wanted) 
     let exists = seen.iter().any(|slot| slot.name == ARCHIVE_SLOT);
     let others =
         wanted.slots.len() + seen.iter().filter(|slot| slot.name != ARCHIVE_SLOT && !wanted.slots.contains_key(&slot.name)).count();
-    // Every other slot comes first, and one more stays free for a base backup.
+    // All other slots take precedence, and one more stays free for a base backup.
     let has_room = archive.slot_capacity.map_or(exists, |capacity| others + 2 <= capacity);
     let (is_needed, oldest) = match c.is_primary() {
         true => (exists && !(progress.handed_over && archive.pending.is_some()), Lsn::ZERO),

@@ -1,8 +1,8 @@
-//! The consumer of a permanent logical slot receives every change or gets an error.
+//! Ensures that the consumer of a permanent logical slot either receives every change or gets an error.
 //!
 //! A new slot starts at the current position, so a consumer that attaches to a recreated one misses changes without noticing. The agents
-//! therefore remember which slots have existed, and recreate one only after an operator has dropped it. The leader publishes position 0 for a
-//! slot that is invalid or missing.
+//! therefore remember which slots have existed, and recreate one only after an operator has dropped it. The leader publishes position 0
+//! for a slot that is invalid or missing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,11 +23,11 @@ use crate::types::slots::SlotPlan;
 use crate::types::wal::SlotCondition;
 
 /// How long a switchover waits for a candidate that is still copying a slot or its WAL.
-const WAIT_FOR_SLOTS: Duration = Duration::from_secs(12);
-/// How often it looks meanwhile.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const SLOT_WAIT_TIMEOUT: Duration = Duration::from_secs(12);
+/// The polling interval during that wait.
+const SLOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Updates the slots that are known to have existed. Removing an entry from the configuration forgets its slot.
+/// Updates the set of slots that are known to have existed. A slot leaves the set when its entry is removed from the configuration.
 pub(crate) fn remember(c: &mut Cycle<'_>) {
     if c.view.config.is_none() {
         return;
@@ -72,7 +72,7 @@ pub(super) fn assess(c: &mut Cycle<'_>, seen: &[SlotObservation], wanted: &Wante
     let is_primary = c.is_primary();
     let needs_slots = c.obs.use_slots && c.cfg.standby_cluster.is_none() && (is_primary || !c.obs.tags.nofailover());
     let configured = wanted.logical().map(|(slot, _)| slot.name);
-    // A primary's slot keeps its WAL. A checkpoint between the two observations would only make it look incomplete.
+    // A primary's slot keeps its WAL. A checkpoint between the two observations would only make the slot appear incomplete.
     let stays_usable = |name: &str| is_primary && c.state.logical.conditions.get(name) == Some(&SlotCondition::Usable);
     let condition = |name: &str| match seen.iter().find(|slot| slot.logical && slot.name == name) {
         None if is_primary && may_create(c, name) => None,
@@ -100,7 +100,7 @@ pub(super) fn assess(c: &mut Cycle<'_>, seen: &[SlotObservation], wanted: &Wante
     (c.state.logical.next_wal_check, c.state.logical.conditions) = (check, conditions);
 }
 
-/// Before a promotion: drops the slots whose consumers have confirmed WAL that this standby lacks. The new timeline reuses those
+/// Drops, before a promotion, the slots whose consumers have confirmed WAL that this standby lacks. The new timeline reuses those
 /// positions, and the consumers would skip the changes there. A slot that the last leader lacked may be such a slot.
 pub(super) fn drop_overtaken(c: &mut Cycle<'_>) {
     let (Monitor::Standby(standby), Some(end)) = (&c.obs.server.monitor, c.obs.server.monitor.lsn()) else { return };
@@ -120,7 +120,8 @@ pub(super) fn drop_overtaken(c: &mut Cycle<'_>) {
     }
 }
 
-/// Whether the consumer of `slot` can continue on whichever of the `successors` takes over. Only a usable copy proves that for a logical slot.
+/// Whether the consumer of `slot` can continue on whichever of the `successors` takes over. For a logical slot, only a usable copy proves
+/// that.
 pub(crate) fn is_kept_by(successors: &[&Member], cfg: &GlobalConfig, slot: &str, is_logical: bool) -> bool {
     if !permanent(cfg).slots.contains_key(slot) {
         return false;
@@ -128,18 +129,18 @@ pub(crate) fn is_kept_by(successors: &[&Member], cfg: &GlobalConfig, slot: &str,
     !is_logical || successors.iter().all(|member| published_condition(member, slot) == SlotCondition::Usable)
 }
 
-/// Patroni and Quorate 0.1.0 publish no conditions.
+/// Returns the condition of `slot` that `member` publishes. Patroni and Quorate 0.1.0 publish none, which counts as unproven.
 fn published_condition(member: &Member, slot: &str) -> SlotCondition {
     let published = member.record.other.get(LOGICAL_SLOTS).and_then(|slots| slots[slot].as_str());
     SlotCondition::ALL.into_iter().find(|condition| published == Some(condition.as_str())).unwrap_or(SlotCondition::Unproven)
 }
 
-/// What the logical slots mean for a switchover.
+/// The constraint that the logical slots put on the choice of a switchover candidate.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Preference {
-    /// Any eligible member will do.
+    /// Any eligible member may take over.
     Any,
-    /// One of these must take over.
+    /// One of these members must take over.
     Among(Vec<MemberName>),
     Wait,
     /// No candidate has usable slots, for this reason.
@@ -163,7 +164,7 @@ pub(crate) fn prefer(c: &mut Cycle<'_>, request: &FailoverRequest, eligible: &[M
     let preferred: Vec<MemberName> = ranked.iter().filter(|(condition, ..)| *condition == best).map(|(.., name)| (*name).clone()).collect();
     let preference = if preferred.len() < ranked.len() { Preference::Among(preferred) } else { Preference::Any };
     if best.is_broken() && request.leader.is_some() {
-        return if waits(c, request) { Preference::Wait } else { Preference::Refuse(reason) };
+        return if keeps_waiting(c, request) { Preference::Wait } else { Preference::Refuse(reason) };
     }
     if best != SlotCondition::Usable {
         c.warned(Rule::Effect, format!("logical consumers may get an error from the new leader: {reason}"));
@@ -171,19 +172,19 @@ pub(crate) fn prefer(c: &mut Cycle<'_>, request: &FailoverRequest, eligible: &[M
     preference
 }
 
-/// Whether the request waits a little longer. A scheduled one would become stale.
-fn waits(c: &mut Cycle<'_>, request: &FailoverRequest) -> bool {
+/// Whether the request keeps waiting for usable slots. A scheduled request does not wait, because it would become stale.
+fn keeps_waiting(c: &mut Cycle<'_>, request: &FailoverRequest) -> bool {
     let Some(revision) = c.failover().filter(|_| request.scheduled_at.is_none()).map(|key| key.revision.clone()) else { return false };
     if c.state.logical.waiting_switchover.as_ref().is_none_or(|(known, _)| *known != revision) {
         c.info("switchover: waiting for a candidate whose logical slots are usable");
         c.state.logical.waiting_switchover = None;
     }
-    let until = c.state.logical.waiting_switchover.get_or_insert((revision, c.now.moment)).1 + WAIT_FOR_SLOTS;
-    let waits = c.now.moment < until;
-    if waits {
-        c.wake_at(until.min(c.now.moment + LOOK_AGAIN));
+    let until = c.state.logical.waiting_switchover.get_or_insert((revision, c.now.moment)).1 + SLOT_WAIT_TIMEOUT;
+    let keeps_waiting = c.now.moment < until;
+    if keeps_waiting {
+        c.wake_at(until.min(c.now.moment + SLOT_POLL_INTERVAL));
     }
-    waits
+    keeps_waiting
 }
 
 #[cfg(test)]

@@ -13,20 +13,20 @@ use crate::types::slots::LogicalSlot;
 /// The properties of a node that determine its slots.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Site<'a> {
-    /// Its name.
+    /// The node's name.
     pub(super) me: &'a MemberName,
-    /// Its tags.
+    /// The node's tags.
     pub(super) tags: &'a Tags,
     /// Whether replication slots are used at all.
     pub(super) use_slots: bool,
-    /// Whether others stream from it because it leads.
+    /// Whether the node leads, so that other members stream from it.
     pub(super) leads: bool,
 }
 
 /// A slot that should exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Desired {
-    /// What it is.
+    /// The slot's type, with the database and plugin of a logical slot.
     pub(super) kind: Kind,
     /// Whether a consumer is expected. `None` for slots of absent members.
     pub(super) active: Option<bool>,
@@ -49,20 +49,20 @@ impl Desired {
 /// The desired slots, and configuration errors.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Wanted {
-    /// By name.
+    /// The desired slots, by name.
     pub(super) slots: BTreeMap<String, Desired>,
     /// Errors to log.
     pub(super) errors: Vec<String>,
-    /// The existing slots that are wanted as they are, although the configuration does not describe them.
+    /// The existing slots that are kept unchanged although the configuration does not describe them.
     pub(super) held: BTreeSet<String>,
     /// The new definitions of the held logical slots whose database or plugin has changed.
     pub(super) replacements: Vec<LogicalSlot>,
-    /// Whether a mistake in the configuration hides which slots are meant to exist.
+    /// Whether a configuration error makes it unclear which slots should exist.
     pub(super) is_incomplete: bool,
 }
 
 impl Wanted {
-    /// The logical slots, each with its consumer's position.
+    /// Returns the logical slots, each with its consumer's position.
     pub(super) fn logical(&self) -> impl Iterator<Item = (LogicalSlot, Option<Lsn>)> {
         self.slots.iter().filter_map(|(name, desired)| Some((logical_slot(name, &desired.kind)?, desired.feedback)))
     }
@@ -73,7 +73,7 @@ fn logical_slot(name: &str, kind: &Kind) -> Option<LogicalSlot> {
     Some(LogicalSlot { name: name.to_owned(), database: database.clone(), plugin: plugin.clone() })
 }
 
-/// The slots that should exist on `site`, which has those in `seen`. An existing slot is held, and managed as before, if:
+/// Returns the slots that should exist on `site`, whose existing slots are `seen`. An existing slot is held, and managed as before, if:
 ///
 /// - its entry is invalid, or the configuration is too damaged to show whether it has one;
 /// - it is logical and so is its entry. A new database or plugin replaces it only once a slot of that kind could be created.
@@ -98,7 +98,7 @@ pub(super) fn wanted_with(site: Site<'_>, cfg: &GlobalConfig, view: &ClusterView
     wanted
 }
 
-/// The slots that should exist on `site`.
+/// Returns the slots that should exist on `site`.
 pub(super) fn wanted(site: Site<'_>, cfg: &GlobalConfig, view: &ClusterView) -> Wanted {
     let mut wanted = Wanted::default();
     if !site.use_slots {
@@ -135,15 +135,15 @@ fn add_members(wanted: &mut Wanted, site: Site<'_>, cfg: &GlobalConfig, view: &C
         let active = streams_from(site, member, view);
         let upstream = member.record.tags.replicatefrom();
         // A `nofailover` node can still lead after a manual failover.
-        let here = active || (keep_all && (!site.tags.nofailover() || upstream == Some(site.me.as_str())));
-        if !here {
+        let is_needed = active || (keep_all && (!site.tags.nofailover() || upstream == Some(site.me.as_str())));
+        if !is_needed {
             continue;
         }
         let name = slot_name_from_member(member.name.as_str());
         owners.entry(name.clone()).or_default().push(member.name.as_str());
         // The slot on the leader does not advance while its consumer streams from another node.
-        let own_word = member.record.xlog_location.filter(|_| upstream.is_some() || leader_is_old);
-        let desired = Desired { kind: Kind::Physical, active: Some(active), feedback: told(view, &name).max(own_word) };
+        let member_position = member.record.xlog_location.filter(|_| upstream.is_some() || leader_is_old);
+        let desired = Desired { kind: Kind::Physical, active: Some(active), feedback: told(view, &name).max(member_position) };
         wanted
             .slots
             .entry(name)
@@ -168,20 +168,20 @@ pub(super) fn is_withdrawn(view: &ClusterView, name: &str) -> bool {
     view.status.slots.as_ref().and_then(|slots| slots.get(name)).is_some_and(|lsn| lsn.is_zero())
 }
 
-/// The position of slot `name` that the leader has published.
+/// Returns the position that the leader has published for the slot `name`.
 pub(super) fn told(view: &ClusterView, name: &str) -> Option<Lsn> {
     view.status.slots.as_ref()?.get(name).copied().filter(|lsn| !lsn.is_zero())
 }
 
 fn add_retained(wanted: &mut Wanted, site: Site<'_>, view: &ClusterView) {
-    let mine = slot_name_from_member(site.me.as_str());
-    for name in view.status.retain_slots.iter().filter(|name| **name != mine && is_valid_name(name)) {
+    let own_slot = slot_name_from_member(site.me.as_str());
+    for name in view.status.retain_slots.iter().filter(|name| **name != own_slot && is_valid_name(name)) {
         wanted.slots.entry(name.clone()).or_insert(Desired { kind: Kind::Physical, active: None, feedback: None });
     }
 }
 
 fn add_permanent(wanted: &mut Wanted, site: Site<'_>, cfg: &GlobalConfig, view: &ClusterView) {
-    let mine = slot_name_from_member(site.me.as_str());
+    let own_slot = slot_name_from_member(site.me.as_str());
     let cascading: BTreeMap<String, Option<Lsn>> = view
         .members
         .iter()
@@ -195,7 +195,7 @@ fn add_permanent(wanted: &mut Wanted, site: Site<'_>, cfg: &GlobalConfig, view: 
     for (name, kind) in configured.slots {
         match kind {
             Kind::Physical => {
-                if name == mine {
+                if name == own_slot {
                     continue;
                 }
                 let cascade = cascading.get(&name);
@@ -216,8 +216,8 @@ fn add_permanent(wanted: &mut Wanted, site: Site<'_>, cfg: &GlobalConfig, view: 
     }
 }
 
-/// The slot on the primary that carries the feedback of `me`: its own, or that of the top of its cascade. `None` if a node in the
-/// cascade does not stream, or the cascade is a cycle.
+/// Returns the slot on the primary that carries the feedback of `me`: its own, or that of the top of its cascade. Returns `None` if a node
+/// in the cascade does not stream, or the cascade is a cycle.
 pub(super) fn slot_on_primary(me: &MemberName, tags: &Tags, view: &ClusterView) -> Option<String> {
     let (mut name, mut tags) = (me, tags);
     let mut seen = BTreeSet::new();

@@ -20,8 +20,8 @@ use crate::decide::upstream;
 use crate::types::observation::{LeaderSlots, Monitor, SlotObservation};
 use crate::types::slots::{LeaderLook, LogicalSlot, LogicalWork};
 
-/// The longest pause between two attempts to copy a slot whose definition has changed.
-const REPLACE_AGAIN: Duration = Duration::from_secs(60);
+/// The maximum delay between two attempts to copy a slot whose definition has changed.
+const MAX_REPLACEMENT_DELAY: Duration = Duration::from_secs(60);
 
 /// Plans the work on the logical slots among `seen`. Returns the background work, and the slots to copy from the leader.
 pub(super) fn look_after(c: &mut Cycle<'_>, seen: &[SlotObservation], wanted: &Wanted) -> (LogicalWork, Vec<LogicalSlot>) {
@@ -44,8 +44,8 @@ pub(super) fn look_after(c: &mut Cycle<'_>, seen: &[SlotObservation], wanted: &W
     let report = obs.slot_report.as_ref();
     let is_broken = |name: &str| report.is_some_and(|report| report.broken.iter().any(|broken| broken == name));
     c.state.slots.copies.retain(|name, _| {
-        let moves = report.is_some_and(|report| report.advanced.contains(name));
-        wanted.slots.contains_key(name) && !moves
+        let has_advanced = report.is_some_and(|report| report.advanced.contains(name));
+        wanted.slots.contains_key(name) && !has_advanced
     });
     // The lock holder is about to be promoted, so leave its slots alone.
     if c.lock_is_mine() {
@@ -55,9 +55,9 @@ pub(super) fn look_after(c: &mut Cycle<'_>, seen: &[SlotObservation], wanted: &W
         let Some(feedback) = feedback else { continue };
         let may_copy = c.state.slots.copies.get(&slot.name).is_none_or(|copied| copied.is_due(now));
         match found.get(slot.name.as_str()) {
-            Some(here) if !is_broken(&slot.name) => {
+            Some(local) if !is_broken(&slot.name) => {
                 let target = feedback.min(standby.replayed);
-                if !here.lost && here.confirmed_flush_lsn.is_some_and(|position| position < target) {
+                if !local.lost && local.confirmed_flush_lsn.is_some_and(|position| position < target) {
                     work.advance.push((slot, target));
                 }
             }
@@ -70,14 +70,14 @@ pub(super) fn look_after(c: &mut Cycle<'_>, seen: &[SlotObservation], wanted: &W
     let next = &mut c.state.logical.next_replacement;
     next.take_if(|_| wanted.replacements.is_empty());
     if !wanted.replacements.is_empty() && next.is_none_or(|next| next.is_due(now)) {
-        *next = Some(next.unwrap_or(Backoff::at(now)).done_within(now, REPLACE_AGAIN));
+        *next = Some(next.unwrap_or(Backoff::at(now)).done_within(now, MAX_REPLACEMENT_DELAY));
         copy.extend(wanted.replacements.iter().cloned());
     }
     (work, copy)
 }
 
 /// Checks whether this standby's logical slots would be safe after a promotion: it has their WAL, and the leader keeps the catalog rows
-/// that they need, and has done so since before their position. Returns what to ask the leader.
+/// that they need, and has done so since before their position. Returns the query to run on the leader.
 fn prove(c: &mut Cycle<'_>, found: &BTreeMap<&str, &SlotObservation>) -> Option<LeaderLook> {
     let obs = c.obs;
     if c.state.slots.judged != Some(obs.server.postmaster) {
@@ -105,12 +105,13 @@ fn compare(c: &mut Cycle<'_>, found: &BTreeMap<&str, &SlotObservation>, leader: 
         return;
     };
     for (name, known) in std::mem::take(&mut c.state.slots.unproven) {
-        let there = known.or_else(|| leader.catalog_xmins.get(&name).copied().flatten());
-        let here = found.get(name.as_str()).filter(|slot| !slot.lost && has_wal(c, slot)).and_then(|slot| slot.catalog_xmin);
-        if there.zip(here).is_some_and(|(there, here)| there.is_at_most(kept) && kept.is_at_most(here)) {
+        let leader_xmin = known.or_else(|| leader.catalog_xmins.get(&name).copied().flatten());
+        let local_xmin = found.get(name.as_str()).filter(|slot| !slot.lost && has_wal(c, slot)).and_then(|slot| slot.catalog_xmin);
+        if leader_xmin.zip(local_xmin).is_some_and(|(leader_xmin, local_xmin)| leader_xmin.is_at_most(kept) && kept.is_at_most(local_xmin))
+        {
             c.info(format!("Logical slot {name} is safe to be used after a failover"));
         } else {
-            c.state.slots.unproven.insert(name, there);
+            c.state.slots.unproven.insert(name, leader_xmin);
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Replication slots: computes the desired slots, reconciles the existing ones, and publishes the leader's positions.
 //!
 //! ```text
-//!   members, retain_slots, permanent slots ──► desired ──┬─► plan      drop, create, advance physical ones: at once
-//!                                        slots seen ─────┼─► logical   create, advance, prove, copy: in the background
-//!                                                        └─► status    their positions, for the others
+//!   members, retain_slots, permanent slots ──► desired ──┬─► plan      drop, create, advance physical ones: in the cycle
+//!                                     observed slots ────┼─► logical   create, advance, prove, copy: in the background
+//!                                                        └─► status    publish their positions
 //!   permanent logical slots, cascade ──► feedback        hot_standby_feedback
-//!   logical slots that have existed ──► continuity       never a silent gap
+//!   logical slots that have existed ──► continuity       no consumer misses changes silently
 //!   the primary's archiver ──► archive                   one more desired slot
 //! ```
 //!
@@ -52,14 +52,14 @@ pub(super) fn publish_status(c: &mut Cycle<'_>) {
     c.push(Command::WriteStatus(status));
 }
 
-/// The permanent logical slots that the leader has published as existing.
+/// Returns the permanent logical slots that the leader has published as existing.
 pub(crate) fn published_logical_slots<'a>(view: &'a ClusterView, cfg: &'a GlobalConfig) -> impl Iterator<Item = &'a String> {
     let published = view.status.slots.iter().flat_map(|slots| slots.keys());
     // The slot of a member may have the same name.
     published.filter(|name| !view.status.retain_slots.contains(name) && cfg.slots.get(*name).is_some_and(permanent::is_logical))
 }
 
-/// The permanent logical slots in `cfg`.
+/// Returns the permanent logical slots in `cfg`.
 pub(crate) fn configured_logical_slots(cfg: &GlobalConfig) -> impl Iterator<Item = &String> {
     cfg.slots.iter().filter(|(_, slot)| permanent::is_logical(slot)).map(|(name, _)| name)
 }
@@ -84,7 +84,7 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Vec<LogicalSlot> {
     let Some(seen) = &c.obs.server.slots else {
         return Vec::new();
     };
-    // A wiped store drops no slot.
+    // Drop no slot while the store has no configuration, because it may have been wiped.
     if c.view.config.is_none() {
         return Vec::new();
     }
@@ -98,7 +98,7 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Vec<LogicalSlot> {
     let is_obsolete = |name: &str| inventory.may_drop(name) && (!wanted.is_incomplete || inventory.is_of_member(name));
     plan.drop.retain(|drop| wanted.slots.contains_key(&drop.name) || drop.name == ARCHIVE_SLOT || is_obsolete(&drop.name));
     inventory.keep(wanted.slots.keys().chain(plan.drop.iter().map(|drop| &drop.name)).cloned());
-    // Until another member has taken over, this node may be promoted again and need them.
+    // Until another member has taken over, this node may be promoted again and need its leftover failover slots.
     let leader_role = c.view.leader_member().and_then(|leader| leader.record.role());
     let is_replaced = !c.lock_is_mine() && matches!(leader_role, Some(Role::Primary | Role::StandbyLeader));
     for name in c.input.leftover_slots.iter().filter(|name| is_replaced && !c.paused() && !is_table_synchronization(name)) {
@@ -108,7 +108,7 @@ pub(super) fn maintain(c: &mut Cycle<'_>) -> Vec<LogicalSlot> {
     continuity::see(c, seen, &plan);
     let (work, copy) = logical::look_after(c, seen, &wanted);
     continuity::assess(c, seen, &wanted);
-    // The archive slot causes no inventory, because Patroni would take none.
+    // Creating the archive slot triggers no new inventory, because Patroni would take none.
     if plan.create.iter().any(|name| name != ARCHIVE_SLOT) || !work.create.is_empty() {
         c.state.slot_inventory.invalidate();
     }

@@ -7,8 +7,8 @@ use serde_json::{Map, Value};
 use crate::settings::{GlobalConfig, values};
 use crate::types::observation::SlotObservation;
 
-/// The longest name of a slot.
-const LONGEST_NAME: usize = 63;
+/// The maximum length of a slot name, in bytes.
+const MAX_NAME_BYTES: usize = 63;
 
 /// The type of a slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,13 +25,13 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// The kind of an existing slot.
+    /// Returns the kind of an existing slot.
     pub(super) fn of(slot: &SlotObservation) -> Self {
         let text = |value: &Option<String>| value.clone().unwrap_or_default();
         if slot.logical { Self::Logical { database: text(&slot.database), plugin: text(&slot.plugin) } } else { Self::Physical }
     }
 
-    /// As log lines show it.
+    /// Formats the kind for log lines.
     pub(super) fn shown(&self) -> String {
         match self {
             Self::Physical => "{'type': 'physical'}".to_owned(),
@@ -43,20 +43,20 @@ impl Kind {
 /// The permanent slots for this kind of cluster, and configuration errors.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Permanent {
-    /// By name.
+    /// The permanent slots, by name.
     pub(super) slots: BTreeMap<String, Kind>,
     /// Errors to log.
     pub(super) errors: Vec<String>,
     /// The entries that are invalid, or have only one of `database` and `plugin`.
-    doubtful: BTreeSet<String>,
-    /// Whether a mistake hides which slots are meant to exist.
+    ambiguous: BTreeSet<String>,
+    /// Whether a configuration error makes it unclear which slots should exist.
     pub(super) is_unreadable: bool,
 }
 
 impl Permanent {
-    /// Whether the configuration fails to say what becomes of the slot `name`. An existing one then stays as it is.
+    /// Whether the configuration is ambiguous about the slot `name`. An existing slot is then left unchanged.
     pub(super) fn is_in_doubt(&self, name: &str) -> bool {
-        self.doubtful.contains(name) || (self.is_unreadable && !self.slots.contains_key(name))
+        self.ambiguous.contains(name) || (self.is_unreadable && !self.slots.contains_key(name))
     }
 }
 
@@ -74,9 +74,9 @@ pub(super) fn is_logical(value: &Value) -> bool {
     matches!(kind(value), Some(Kind::Logical { .. }))
 }
 
-/// Whether PostgreSQL accepts `name`.
+/// Whether PostgreSQL accepts `name` as a slot name.
 pub(super) fn is_valid_name(name: &str) -> bool {
-    (1..=LONGEST_NAME).contains(&name.len()) && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
+    (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
 }
 
 /// Parses the configured slots. Honours both values of `cluster_type`.
@@ -92,11 +92,11 @@ pub(super) fn permanent(cfg: &GlobalConfig) -> Permanent {
         }
         let is_half_logical = value.get("type").is_none() && value.get("database").is_some() != value.get("plugin").is_some();
         if is_half_logical || kind(value).is_none() {
-            permanent.doubtful.insert(name.clone());
+            permanent.ambiguous.insert(name.clone());
         }
         match kind(value) {
-            Some(Kind::Physical) if value.get("cluster_type").is_some_and(|word| excludes(word, standby_cluster)) => {}
-            // A standby cluster decodes nothing.
+            Some(Kind::Physical) if value.get("cluster_type").is_some_and(|cluster_type| excludes(cluster_type, standby_cluster)) => {}
+            // A standby cluster does no logical decoding.
             Some(Kind::Logical { .. }) if standby_cluster => {}
             Some(kind) => drop(permanent.slots.insert(name.clone(), kind)),
             None => permanent.errors.push(format!("Bad value for slot '{name}' in permanent_slots: {}", values::text(value))),
@@ -110,7 +110,7 @@ fn excludes(cluster_type: &Value, standby_cluster: bool) -> bool {
     cluster_type.as_str() == Some(if standby_cluster { "primary" } else { "standby" })
 }
 
-/// The slot type that the attributes describe. `None` if they are invalid.
+/// Returns the slot type that the attributes describe, or `None` if they are invalid.
 fn kind(value: &Value) -> Option<Kind> {
     if !values::is_set(value) {
         return Some(Kind::Physical);
@@ -120,7 +120,7 @@ fn kind(value: &Value) -> Option<Kind> {
     let logical = || Some(Kind::Logical { database: text("database")?, plugin: text("plugin")? });
     match attributes.get("type") {
         None => Some(logical().unwrap_or(Kind::Physical)),
-        Some(word) => match word.as_str()? {
+        Some(slot_type) => match slot_type.as_str()? {
             "physical" => Some(Kind::Physical),
             "logical" => logical(),
             _ => None,

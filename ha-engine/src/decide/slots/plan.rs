@@ -12,7 +12,7 @@ use crate::types::severity::Severity;
 use crate::types::slots::SlotPlan;
 use crate::types::wal::ARCHIVE_SLOT;
 
-/// This node.
+/// Returns the properties of this node that determine its slots.
 pub(super) fn site(obs: &Observation) -> Site<'_> {
     // A lock holder that is not being promoted yet serves only its own cascade.
     let leads = obs.server.is_primary() || matches!(obs.server.role, Role::Promoted | Role::StandbyLeader);
@@ -31,11 +31,11 @@ pub(super) fn plan(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, se
         Monitor::NotAsked | Monitor::Failed => Lsn::ZERO,
     };
     for slot in seen {
-        let is_ours = slot.name == ARCHIVE_SLOT && !slot.logical;
+        let is_archive_slot = slot.name == ARCHIVE_SLOT && !slot.logical;
         let is_ignored = is_ignored_slot(&cfg.ignore_slots, &slot.name, slot.logical, slot.database.as_deref(), slot.plugin.as_deref());
-        let may_drop = is_ours || (!cfg.pause && !is_ignored);
+        let may_drop = is_archive_slot || (!cfg.pause && !is_ignored);
         match wanted.slots.get(&slot.name) {
-            None if is_ours => {
+            None if is_archive_slot => {
                 plan.drop(slot, Severity::Info, format!("Dropping the slot '{ARCHIVE_SLOT}', which keeps WAL for the archive"))
             }
             None if may_drop => {
@@ -67,13 +67,13 @@ pub(super) fn plan(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, se
     for (name, desired) in wanted.slots.iter().filter(|(name, _)| !existing.contains(name.as_str())) {
         plan.create_physical(name, desired);
     }
-    // A cycle may not have time for all, so the slots that hold back the most WAL come first.
+    // A cycle may not have time to advance all slots, so those that retain the most WAL come first.
     let restart: BTreeMap<&str, Option<Lsn>> = seen.iter().map(|slot| (slot.name.as_str(), slot.restart_lsn)).collect();
     plan.advance.sort_by_key(|(name, _)| restart.get(name.as_str()).copied());
     plan
 }
 
-/// The slots among `seen` that are what is wanted, by name.
+/// Returns the slots among `seen` that match their desired definition, by name.
 pub(super) fn matching<'s>(seen: &'s [SlotObservation], wanted: &Wanted) -> BTreeMap<&'s str, &'s SlotObservation> {
     seen.iter()
         .filter(|slot| wanted.slots.get(&slot.name).is_some_and(|desired| desired.is(slot)))

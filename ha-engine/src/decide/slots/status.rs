@@ -13,8 +13,8 @@ use crate::decide::state::memory::State;
 use crate::settings::GlobalConfig;
 use crate::types::observation::Observation;
 
-/// The status that a leader publishes, and what to log: its position, the positions of the slots that it manages, and the
-/// slots that are kept for absent members.
+/// Returns the status that a leader publishes, and the lines to log. The status has the leader's position, the positions of the slots that
+/// it manages, and the slots that are retained for absent members.
 pub(super) fn status(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, state: &mut State, now: Moment) -> (Status, Vec<String>) {
     let lsn = obs.server.monitor.lsn().unwrap_or(Lsn::ZERO);
     let mut status = Status { last_lsn: lsn, ..Status::default() };
@@ -25,7 +25,7 @@ pub(super) fn status(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, 
         return (status, Vec::new());
     };
     let wanted = wanted_with(site(obs), cfg, view, seen);
-    let mine = slot_name_from_member(obs.me.as_str());
+    let own_slot = slot_name_from_member(obs.me.as_str());
     let mut slots: BTreeMap<String, Lsn> = matching(seen, &wanted)
         .into_iter()
         .filter_map(|(name, slot)| {
@@ -33,19 +33,19 @@ pub(super) fn status(obs: &Observation, cfg: &GlobalConfig, view: &ClusterView, 
             Some((name.to_owned(), position.filter(|_| !(slot.logical && slot.lost))?))
         })
         .collect();
-    // Position 0 tells the next leader that the slot has existed, and the standbys to drop their copies.
+    // Position 0 shows the next leader that the slot has existed, and makes the standbys drop their copies.
     for name in state.logical.known.iter().filter(|_| obs.server.is_primary()) {
         let will_be_created = state.logical.seen_on_primary.1.contains(name);
         if seen.iter().find(|slot| slot.name == *name).map_or(!will_be_created, |slot| slot.lost || !slot.logical) {
             slots.entry(name.clone()).or_insert(Lsn::ZERO);
         }
     }
-    slots.insert(mine.clone(), lsn);
+    slots.insert(own_slot.clone(), lsn);
     let permanent = permanent(cfg).slots;
     let members = || view.members.iter().filter(|member| !member.record.tags.nostream());
     let mut present: BTreeSet<String> = members().map(|member| slot_name_from_member(member.name.as_str())).collect();
     if !obs.tags.nostream() {
-        present.insert(mine);
+        present.insert(own_slot);
     }
     if cfg.member_slots_ttl.is_zero() {
         slots.retain(|name, _| match permanent.get(name) {

@@ -1,4 +1,4 @@
-//! The requests, answers, effects and tasks that pass between a decision and the driver.
+//! The requests, responses, effects and tasks that pass between a decision and the driver.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,40 +19,40 @@ use crate::types::slots::{LogicalSlot, LogicalWork, SlotPlan};
 use crate::types::sync_sample::SyncSample;
 use crate::types::wal::ArchiveWork;
 
-/// What to do, and what to remember.
+/// The actions to take, and the state for the next cycle.
 #[derive(Clone, Debug)]
 pub(crate) struct Decision {
     pub(crate) state: State,
-    /// In the order of execution.
+    /// The commands, in the order of execution.
     pub(crate) commands: Vec<Command>,
     /// A long task to start after the commands.
     pub(crate) task: Option<Task>,
     /// The cycle's status line, for the log.
     pub(crate) message: String,
-    /// When to run the next cycle, if earlier than `loop_wait`.
+    /// The time of the next cycle, if it is earlier than `loop_wait`.
     pub(crate) wake_at: Option<Moment>,
     /// Whether a change of any member key wakes the loop.
     pub(crate) watch_members: bool,
-    /// On a leader in synchronous mode: what to monitor among the standbys until the next cycle.
+    /// The standby conditions that a leader in synchronous mode monitors until the next cycle.
     pub(crate) sync_watch: Option<SyncWatch>,
     pub(crate) journal: Vec<Record>,
     pub(crate) chores: Chores,
 }
 
-/// Background work that runs beside the loop. The next observation has its results.
+/// Background work that runs concurrently with the loop. The next observation has its results.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Chores {
     pub(crate) archive: Option<ArchiveWork>,
-    /// Ask whether this upstream or the archive has the WAL after this position.
+    /// A check whether this upstream or the archive has the WAL after this position.
     pub(crate) wal_probe: Option<(Upstream, Option<Lsn>)>,
-    /// End the queries that hold up WAL replay, until a decision omits this.
+    /// A request to end the queries that block WAL replay. It applies until a decision omits it.
     pub(crate) replay: Option<ReplayPriority>,
 }
 
-/// From when WAL replay takes precedence over queries.
+/// The point from which WAL replay takes precedence over queries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplayPriority {
-    /// Once the server has accepted the promotion request. Until then the promotion can be called off.
+    /// Once the server has accepted the promotion request. Until then the promotion can be cancelled.
     OncePromoting,
     Now,
 }
@@ -64,11 +64,11 @@ pub enum Reload {
     AfterAcquisition,
     /// Before following another node.
     BeforeFollowing,
-    /// Before starting a server that does not run.
+    /// Before starting a stopped server.
     BeforeStarting,
 }
 
-/// A request whose answer a decision needs.
+/// A request whose response a decision needs.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Ask {
     RenewLock,
@@ -80,23 +80,23 @@ pub(crate) enum Ask {
     Load(Reload),
     /// Create `initialize`, empty, if it does not exist.
     ClaimBootstrap,
-    /// Ask members for their state.
+    /// Poll members for their state.
     Poll(Vec<PeerTarget>),
-    /// The same with a shorter timeout.
+    /// Like `Poll`, with a shorter timeout.
     PollWithin(Vec<PeerTarget>, Duration),
     /// Send the failsafe request to all other members.
     Word(Appeal),
     /// Read the control file.
     ControlData,
-    /// Compare histories with this node.
+    /// Compare the local timeline history with that of this upstream.
     Divergence(Upstream),
     /// Read this leader's timeline and WAL position.
     Position(Upstream),
-    /// What would have to change to follow this plan.
+    /// Determine what must change to follow this plan.
     RecoveryDiff(FollowPlan),
     /// Write the failover key; conditional if a revision is given.
     WriteFailover(FailoverRequest, Option<Revision>),
-    /// Make `/sync` empty (a stale one, before promoting without synchronous mode).
+    /// Empty a stale `/sync` before a promotion without synchronous mode.
     DeleteSync(Option<Revision>),
     /// Write `/sync`, conditional on this revision.
     WriteSync(SyncRecord, Option<Revision>),
@@ -106,7 +106,7 @@ pub(crate) enum Ask {
         step: u32,
         text: String,
     },
-    /// Set it for the next start of a stopped primary.
+    /// Set `synchronous_standby_names` for the next start of a stopped primary.
     PresetSynchronousNames(String),
     /// Restore the configured `synchronous_standby_names`, because synchronous mode is off.
     UseConfiguredNames,
@@ -115,52 +115,52 @@ pub(crate) enum Ask {
     /// Wait at most this long for another node to take the lock.
     WaitForLock(Duration),
     ActivateWatchdog,
-    /// The timeline of the local server by the replication protocol.
+    /// Read the timeline of the local server through the replication protocol.
     OwnTimeline,
-    /// The local history file of the current timeline.
+    /// Read the local history file of the current timeline.
     HistoryFile(Timeline),
 }
 
-/// The answer to an [`Ask`], of the same kind.
+/// The response to an [`Ask`]. Its variant matches the request.
 #[derive(Clone, Debug)]
 pub(crate) enum Answer {
     Renewal(Result<Renewal, StoreFailed>),
-    /// To [`Ask::AcquireLock`] and [`Ask::TakeLock`].
+    /// Response to [`Ask::AcquireLock`] and [`Ask::TakeLock`].
     Acquisition(Result<Acquisition, StoreFailed>),
-    /// To [`Ask::AcquireLock`] and [`Ask::TakeLock`]: nothing was sent, because this node has made a failsafe promise meanwhile.
+    /// Response to [`Ask::AcquireLock`] and [`Ask::TakeLock`]: nothing was sent, because this node has made a failsafe promise meanwhile.
     Promised(Promise),
     View(Result<Arc<ClusterView>, StoreFailed>),
-    /// To [`Ask::ClaimBootstrap`], [`Ask::WriteFailover`], [`Ask::DeleteSync`] and [`Ask::ClaimData`]: whether it was written. An
-    /// error counts as "no": the next cycle tries again.
+    /// Response to [`Ask::ClaimBootstrap`], [`Ask::WriteFailover`], [`Ask::DeleteSync`] and [`Ask::ClaimData`]: whether the write was
+    /// applied. An error counts as `false`, and the next cycle retries.
     Written(bool),
     SyncWritten(SyncWrite),
-    /// To [`Ask::SetSynchronousNames`] and [`Ask::UseConfiguredNames`].
+    /// Response to [`Ask::SetSynchronousNames`] and [`Ask::UseConfiguredNames`].
     NamesSet {
         /// Whether the value is in effect.
         done: bool,
         /// The sample of a primary after the change.
         sample: Option<SyncSample>,
     },
-    /// To [`Ask::Poll`], in order of arrival.
+    /// Response to [`Ask::Poll`], in order of arrival.
     Peers(Vec<PeerReport>),
-    /// To [`Ask::Word`]. `None` unless every member acknowledged in time.
+    /// Response to [`Ask::Word`]. `None` unless every member acknowledged in time.
     Word(Option<Extension>),
-    /// To [`Ask::ControlData`]; nothing if it could not be read.
+    /// Response to [`Ask::ControlData`]. `None` if the control file could not be read.
     ControlData(Option<ControlData>),
-    /// To [`Ask::Divergence`]; nothing if it was inconclusive.
+    /// Response to [`Ask::Divergence`]. `None` if the comparison was inconclusive.
     Divergence(Option<DivergenceFacts>),
-    /// To [`Ask::Position`]; nothing if it does not answer, or takes no writes.
+    /// Response to [`Ask::Position`]. `None` if the leader does not respond or accepts no writes.
     Position(Option<(Timeline, Lsn)>),
     RecoveryDiff(RecoveryDiff),
     Waited,
-    /// To [`Ask::ActivateWatchdog`]: whether it is armed, or this node may lead without.
+    /// Response to [`Ask::ActivateWatchdog`]: whether the watchdog is armed, or this node may lead without it.
     WatchdogActivated(bool),
     OwnTimeline(Option<Timeline>),
-    /// To [`Ask::HistoryFile`]: its lines and when it was written.
+    /// Response to [`Ask::HistoryFile`]: the file's lines and the time when it was written.
     HistoryFile(Option<(Vec<dcs_core::model::HistoryLine>, String)>),
 }
 
-/// How a write of `/sync` ended.
+/// The outcome of a write to `/sync`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SyncWrite {
     /// Applied, with this revision.
@@ -171,7 +171,7 @@ pub enum SyncWrite {
     Unknown,
 }
 
-/// Every answer given so far in this cycle.
+/// The responses received so far in this cycle.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Answers(Vec<(Ask, Answer)>);
 
@@ -184,7 +184,7 @@ impl Answers {
         self.0.iter().find(|(asked, _)| asked == ask).map(|(_, answer)| answer)
     }
 
-    /// What members have answered in all polls so far.
+    /// Returns the members' responses to all polls so far.
     pub(crate) fn polled(&self) -> impl Iterator<Item = &PeerReport> {
         self.0.iter().flat_map(|(_, answer)| match answer {
             Answer::Peers(answers) => answers.as_slice(),
@@ -198,17 +198,17 @@ impl Answers {
 pub enum DemoteKind {
     /// The store is unreachable: fast stop, let the lock expire, restart without an upstream.
     Offline,
-    /// A request: checkpoint, fast stop, release the lock as soon as a candidate has everything, restart following the new
+    /// An operator's request: checkpoint, fast stop, release the lock as soon as a candidate has all WAL, restart following the new
     /// leader.
     Graceful,
-    /// Not fit to be primary: immediate stop, release the lock, restart as standby.
+    /// The node is unfit to be the primary: immediate stop, release the lock, restart as standby.
     Immediate,
     /// The lock is lost: immediate stop, restart as standby.
     ImmediateNoLock,
 }
 
 impl DemoteKind {
-    /// The word in the log line `Demoting self (<kind>)`.
+    /// Returns the name used in the log line `Demoting self (<kind>)`.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Offline => "offline",
@@ -224,18 +224,18 @@ impl DemoteKind {
 pub struct ExitReason {
     /// The message to log.
     pub message: String,
-    /// What becomes of PostgreSQL.
+    /// The action to take on PostgreSQL.
     pub postgres: AtExit,
 }
 
-/// What happens to PostgreSQL when the agent exits by itself.
+/// The action taken on PostgreSQL when the agent decides to exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AtExit {
-    /// It is left alone (a refused join).
+    /// PostgreSQL keeps running (the node was refused as a member).
     GoesOn,
-    /// It is stopped as in a normal shutdown (data of another cluster).
+    /// PostgreSQL is stopped as in a normal shutdown (the data belong to another cluster).
     IsShutDown,
-    /// It is stopped immediately (a failed bootstrap).
+    /// PostgreSQL is stopped immediately (the bootstrap has failed).
     IsStopped,
 }
 
@@ -283,7 +283,7 @@ pub(crate) enum Command {
     CheckpointAfterPromotion,
     /// Write a small WAL record in the background: a member may need one to become consistent.
     WriteWalRecord,
-    /// The same, in a new WAL segment.
+    /// Like `WriteWalRecord`, but in a new WAL segment.
     SwitchWalSegment,
     /// Wake the startup process of a waiting standby.
     Nudge,
@@ -356,10 +356,10 @@ pub(crate) enum Task {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rebuild {
     Requested,
-    /// The task confirms the divergence with the server stopped.
+    /// The node has diverged. The task confirms that with the server stopped.
     Diverged,
     MissingWal,
-    /// The last clone lacks WAL, and another method is left.
+    /// The last clone lacks WAL, and another clone method remains.
     NextMethod,
 }
 
@@ -375,7 +375,7 @@ impl Rebuild {
 }
 
 impl Task {
-    /// The task's name, as operators see it.
+    /// Returns the task's name, as operators see it.
     pub(crate) fn name(&self) -> String {
         match self {
             Self::Bootstrap => "bootstrap".to_owned(),

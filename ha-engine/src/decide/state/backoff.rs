@@ -5,9 +5,9 @@ use std::time::Duration;
 use dcs_core::Moment;
 
 /// The first delay. It doubles each time, which gives about a dozen attempts in an hour.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const INITIAL_DELAY: Duration = Duration::from_secs(1);
 
-/// When an action is next due, and the delay after it.
+/// The time at which an action is next due, and the delay that follows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
     due: Moment,
@@ -15,26 +15,26 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Due at `moment` for the first time.
+    /// Creates a backoff that is first due at `moment`.
     pub(crate) const fn at(moment: Moment) -> Self {
-        Self { due: moment, pause: FIRST_PAUSE }
+        Self { due: moment, pause: INITIAL_DELAY }
     }
 
-    /// Due after the first pause.
+    /// Creates a backoff that is first due after the initial delay.
     pub(crate) fn after_a_pause(now: Moment) -> Self {
-        Self::at(now + FIRST_PAUSE)
+        Self::at(now + INITIAL_DELAY)
     }
 
     pub(crate) fn is_due(self, now: Moment) -> bool {
         now >= self.due
     }
 
-    /// When it is due.
+    /// Returns the time of the next attempt.
     pub(crate) const fn due(self) -> Moment {
         self.due
     }
 
-    /// The delay after the next attempt.
+    /// Returns the delay that follows the next attempt.
     pub(crate) const fn pause(self) -> Duration {
         self.pause
     }
@@ -44,8 +44,8 @@ impl Backoff {
         self.done_within(now, Duration::MAX)
     }
 
-    /// The same with a limit for the delay.
-    pub(crate) fn done_within(self, now: Moment, longest: Duration) -> Self {
-        Self { due: now + self.pause, pause: self.pause.saturating_mul(2).min(longest) }
+    /// Like `done`, but limits the delay to `max_delay`.
+    pub(crate) fn done_within(self, now: Moment, max_delay: Duration) -> Self {
+        Self { due: now + self.pause, pause: self.pause.saturating_mul(2).min(max_delay) }
     }
 }

@@ -1,4 +1,4 @@
-//! Failsafe state that outlasts a cycle.
+//! Failsafe state kept between cycles.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,29 +15,29 @@ use crate::types::observation::PeerTarget;
 pub(crate) enum Usage {
     #[default]
     Off,
-    /// With the longest `ttl` that a lock may have.
+    /// Failsafe mode is on. Holds the longest `ttl` that a lock may have.
     On(Duration),
-    /// The leader may have missed the change, unless it holds the lock after this time.
+    /// Failsafe mode was turned off. The leader may have missed the change, unless it holds the lock after this time.
     TurnedOff(Moment),
 }
 
-/// The last promise that an earlier agent of this node has made.
+/// The last failsafe promise that an earlier agent of this node has made.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum EarlierPromise {
-    /// It may have made one just before this agent started.
+    /// The earlier agent may have made a promise just before this agent started.
     #[default]
     Unknown,
     Recorded(Option<Term>),
 }
 
-/// What failsafe mode remembers.
+/// The state of failsafe mode.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FailsafeMemory {
     /// `/failsafe` as last loaded or written. It applies during a store outage.
     pub map: Option<Value>,
-    /// The entries of writes with an unknown outcome.
+    /// The entries of `/failsafe` writes whose outcome is unknown.
     pub unsure: Map<String, Value>,
-    /// Set while this node leads without the store.
+    /// The lease extension, while this node leads without the store.
     pub extension: Option<Extension>,
 }
 
@@ -55,7 +55,7 @@ pub struct Extension {
 pub struct Appeal {
     /// All other members. If empty, the request succeeds.
     pub targets: Vec<PeerTarget>,
-    /// The positions of the slots here.
+    /// The positions of this node's replication slots.
     pub slots: Option<BTreeMap<String, Lsn>>,
 }
 
@@ -76,10 +76,10 @@ impl FailsafeMemory {
         self
     }
 
-    /// The other members in the map. `None` if it is damaged or lacks `me`.
+    /// Returns the other members in the map, or `None` if the map is damaged or lacks `me`.
     fn others(&self, me: &MemberName) -> Option<BTreeMap<&str, &Value>> {
         let map = usable(self.map.as_ref()).filter(|map| map.contains_key(me.as_str()))?;
-        // An entry of the map that is in force wins over one that may have been written.
+        // An entry of the current map overrides one whose write has an unknown outcome.
         let all = self.unsure.iter().chain(map).map(|(name, url)| (name.as_str(), url));
         Some(all.filter(|(name, _)| *name != me.as_str()).collect())
     }
@@ -96,7 +96,7 @@ impl FailsafeMemory {
     }
 }
 
-/// The map, unless it is damaged.
+/// Returns the stored `/failsafe` map, unless it is damaged.
 pub(crate) fn usable(stored: Option<&Value>) -> Option<&Map<String, Value>> {
     stored.and_then(Value::as_object)
 }

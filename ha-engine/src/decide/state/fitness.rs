@@ -9,29 +9,29 @@ use dcs_core::model::{Lsn, MemberName, SyncRecord};
 use crate::health::{Health, Level};
 use crate::types::observation::Postmaster;
 
-/// What a node remembers about its fitness to lead.
+/// The state from which a node determines whether it is fit to lead.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Fitness {
-    /// The verdict on the server that this cycle has observed.
+    /// The health verdict for the server that this cycle has observed.
     pub(crate) health: Health,
     pub(crate) peers: PeerHealth,
-    /// When a failed server last became healthy without a restart.
+    /// The time at which a failed server last became healthy without a restart.
     pub(crate) recovered_at: Option<Moment>,
-    /// How many promotions in a row PostgreSQL has not survived.
+    /// The number of consecutive promotions during which PostgreSQL crashed.
     pub(crate) crashed_promotions: u32,
-    /// Since when this node has held the lock without serving, and when it last made progress.
+    /// The time since which this node has held the lock without serving, and the time of its last progress.
     pub(crate) unserved: Option<(Moment, Moment)>,
     pub(crate) position: Option<Lsn>,
     pub(crate) promotion: Option<Promotion>,
-    /// Since when a hand-over has been due.
+    /// The time since which a handover has been due.
     pub(crate) due_since: Option<Moment>,
     pub(crate) handovers: Vec<Moment>,
-    /// When this node last requested a switchover because its server fails new sessions.
+    /// The time at which this node last requested a switchover because new sessions fail on its server.
     pub(crate) switchover_requested_at: Option<Moment>,
 }
 
 impl Fitness {
-    /// Takes a verdict, unless it is about another postmaster than the observed one.
+    /// Stores a health verdict, unless it applies to a postmaster other than the observed one.
     pub(crate) fn see(&mut self, health: Health, observed: Postmaster, now: Moment) {
         let is_probed = matches!(observed, Postmaster::Running { pid, .. } if health.server.is_some_and(|(probed, _)| probed == pid));
         if is_probed && self.health.is_failed() && !health.is_failed() && self.health.server == health.server {
@@ -41,12 +41,12 @@ impl Fitness {
     }
 }
 
-/// The other members' health, which a leader polls while its own server is in trouble.
+/// The other members' health, which a leader polls while its own server is unhealthy.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PeerHealth {
-    /// The last poll. `None` if the embedding program cannot poll for health.
+    /// The results of the last poll. `None` if the embedding program cannot poll for health.
     verdicts: Option<BTreeMap<MemberName, Level>>,
-    /// The members that were unhealthy within the last `hang_timeout`, and when.
+    /// The members that were unhealthy within the last `hang_timeout`, each with the time of that observation.
     unhealthy_at: BTreeMap<MemberName, Moment>,
 }
 
@@ -58,7 +58,7 @@ impl PeerHealth {
         self.verdicts = verdicts;
     }
 
-    /// A member that has only just recovered does not count: on shared storage, the leader is about to recover too.
+    /// Whether `name` is healthy. A member that has only just recovered is not: on shared storage, the leader is about to recover too.
     pub(crate) fn is_healthy(&self, name: &MemberName) -> bool {
         self.verdicts.as_ref().is_none_or(|verdicts| verdicts.contains_key(name)) && !self.unhealthy_at.contains_key(name)
     }
@@ -69,7 +69,7 @@ impl PeerHealth {
 pub(crate) struct Promotion {
     pub(crate) since: Moment,
     pub(crate) attempts: u32,
-    /// Whether the last attempt ended because the server did not take its `synchronous_standby_names`.
+    /// Whether the last attempt ended because the server did not load its `synchronous_standby_names`.
     pub(crate) names_pending: bool,
     pub(crate) postmaster: Postmaster,
     /// `/sync` before the first attempt, if it can be trusted.

@@ -1,4 +1,4 @@
-//! What other members' keys show.
+//! Reads the state of other members from their member keys.
 
 use dcs_core::model::{ClusterView, Member, MemberName, Role, ServerState};
 
@@ -22,7 +22,7 @@ pub(crate) fn is_listed_as_stopped(member: &Member) -> bool {
     member.record.state.as_deref() == Some(ServerState::Stopped.as_str())
 }
 
-/// How many configured settings the member runs without.
+/// Returns the number of configured settings that the member runs without.
 pub(crate) fn withheld_settings(member: &Member) -> usize {
     member.record.other.get(WITHHELD_SETTINGS).and_then(|names| names.as_array()).map_or(0, Vec::len)
 }

@@ -23,7 +23,7 @@ use super::walsenders::{Receivers, Stalls};
 use crate::types::observation::{Postmaster, TransactionId, Upstream};
 use crate::types::restart::ScheduledRestart;
 
-/// What the engine remembers. The driver cannot access the fields.
+/// The state that the engine keeps between cycles. The driver cannot access the fields.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct State {
     pub(in crate::decide) lock: Lock,
@@ -44,7 +44,7 @@ pub(crate) struct State {
     pub(in crate::decide) logical: LogicalSlots,
     pub(in crate::decide) archive: Archive,
     pub(in crate::decide) missing_wal: MissingWal,
-    /// When each retained slot was last seen for a present member.
+    /// For each retained slot, the time at which its member was last seen.
     pub(in crate::decide) retain_slots_seen: BTreeMap<String, Moment>,
 }
 
@@ -54,15 +54,15 @@ pub(crate) struct Lock {
     pub(crate) lease: Option<LeaderLease>,
     /// Whether this process won the lock that names this node, or has polled the members since it found that lock.
     pub(crate) is_verified: bool,
-    /// When a renewal succeeded although the lease had lapsed, until a later view has been checked.
+    /// The time of a renewal that succeeded although the lease had lapsed. Set until a later view has been checked.
     pub(crate) revived_at: Option<Moment>,
-    /// The end of maintenance mode restarts this time.
+    /// The time since which the lock has been free. The end of maintenance mode resets it.
     pub(crate) free_since: Option<Moment>,
-    /// Whether this node has taken the lock in a switchover, until it is the primary.
+    /// Whether this node has taken the lock in a switchover and is not the primary yet.
     pub(crate) in_switchover: bool,
-    /// When a failed promotion made this node release the lock.
+    /// The time at which a failed promotion made this node release the lock.
     pub(crate) released_at: Option<Moment>,
-    /// When a release that had failed was completed, until a node takes the lock.
+    /// The time at which a failed release was completed by a retry. Set until a node takes the lock.
     pub(crate) released_late_at: Option<Moment>,
 }
 
@@ -79,13 +79,13 @@ pub(crate) struct Cluster {
     pub(crate) last_locked_at: Option<Moment>,
     /// The API URLs of the other members. The store marker keeps them for the next agent.
     pub(crate) addresses: BTreeMap<String, String>,
-    /// The same for absent members whose slots are retained. Only an agent that may have missed their term polls them.
+    /// The API URLs of absent members whose slots are retained. Only an agent that may have missed their term as leader polls them.
     pub(crate) absent_addresses: BTreeMap<String, String>,
-    /// The last member keys of those absent members, as far as this agent has seen them. Such a member may stream without the store.
+    /// The last member keys that this agent has seen of those absent members. Such a member may stream without access to the store.
     pub(crate) departed: Vec<Member>,
-    /// The name under which this primary last led in `/sync`. The store marker keeps it too.
+    /// The name under which `/sync` last listed this primary as the leader. The store marker keeps it too.
     pub(crate) led_as: Option<MemberName>,
-    /// Since when the store has answered this agent without an outage.
+    /// The time since which this agent has reached the store without an outage.
     pub(crate) store_reached_at: Option<Moment>,
     /// Whether a store outage of at least `ttl` has ended, and no primary has been seen with the lock since.
     pub(crate) has_missed_a_term: bool,
@@ -94,23 +94,23 @@ pub(crate) struct Cluster {
     pub(crate) earlier_promise: EarlierPromise,
     /// The members that have published a stop since this agent started. They rely on no promise of an earlier agent.
     pub(crate) stopped_members: BTreeSet<MemberName>,
-    /// When a request to the store last failed or was slow, which suggests that this node was cut off.
+    /// The time of the last failed or slow request to the store, which suggests that this node was cut off.
     pub(crate) cut_off_at: Option<Moment>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Server {
     pub(crate) last_wal_lsn: Option<Lsn>,
-    /// A start or restart was launched; the next idle cycle judges its result.
+    /// Whether a start or restart was launched. The next idle cycle checks its result.
     pub(crate) recovering: bool,
     /// The progress of `pre_promote` or `post_bootstrap`.
     pub(crate) critical: Critical,
     pub(crate) bootstrapping: bool,
     /// The last logged explanation of why this node waits without data.
     pub(crate) logged_wait: Option<String>,
-    /// When single-user recovery was begun since the last good start.
+    /// The start time of single-user recovery, if one has run since the last successful start.
     pub(crate) crash_recovery_started: Option<Moment>,
-    /// Overrides `primary_start_timeout` during a requested restart.
+    /// The timeout that overrides `primary_start_timeout` during a requested restart.
     pub(crate) start_timeout: Option<Duration>,
     /// Whether this agent has acted on the server since it started.
     pub(crate) managed: bool,
@@ -119,9 +119,9 @@ pub(crate) struct Server {
     /// The postmaster that has accepted a promotion request and is still in recovery.
     pub(crate) promoting: Option<Postmaster>,
     pub(crate) scheduled_restart: Option<ScheduledRestart>,
-    /// Whether that restart was due in the last cycle and waits for new settings.
+    /// Whether the scheduled restart was due in the last cycle and waits for new settings.
     pub(crate) restart_deferred: bool,
-    /// Whether its configured `synchronous_commit` waits for no standby.
+    /// Whether the configured `synchronous_commit` lets commits return without waiting for a standby.
     pub(crate) commits_locally: bool,
     /// The names of the configured settings that the server runs without.
     pub(crate) withheld_settings: Vec<String>,
@@ -143,21 +143,21 @@ pub(crate) struct Timelines {
     pub(crate) highest_seen: Option<Timeline>,
     /// The last node seen to hold the lock as a standby, and the timeline that its promotion would begin.
     pub(crate) pending_promotion: Option<(MemberName, Timeline)>,
-    /// While the lock is free: a better candidate would defer to this node if it compared only LSNs or timeline IDs.
+    /// Whether the lock is free and a better candidate would defer to this node if it compared only LSNs or timeline IDs.
     pub(crate) misleads_by_position: bool,
     /// Whether this server has been a standby since the node last held the lock. If it is a primary now, an operator has promoted it.
     pub(crate) is_follower: bool,
-    /// The former agent's record, while `is_follower` relies on it alone.
+    /// The previous agent's record, as long as it is the only evidence for `is_follower`.
     pub(crate) inherited_follower: Option<FollowerRecord>,
     pub(crate) stray: Stray,
-    /// Valid while `stray.is_manual` is set.
+    /// The details of the manual promotion. Valid while `stray.is_manual` is set.
     pub(crate) manual: ManualPromotion,
-    /// Whether the branch point of this fork is known, and no leader has published a timeline since it began. It then needs no bar:
-    /// `/sync` and the votes show whether a later lock holder has acknowledged commits.
+    /// Whether the branch point of this fork is known, and no leader has published a timeline since the fork began. The node then stays
+    /// eligible: `/sync` and the votes show whether a later lock holder has acknowledged commits.
     pub(crate) is_unsucceeded: bool,
-    /// Whether a leader has published a higher timeline than this standby's, so that no node can take a stray one for the newest.
+    /// Whether a leader has published a higher timeline than this standby's, so that no node can mistake a stray one for the newest.
     pub(crate) is_superseded: bool,
-    /// Where this standby's timeline has left the leader's history.
+    /// The point at which this standby's timeline has left the leader's history.
     pub(crate) fork: Option<Fork>,
     /// The members that were on a higher timeline than the last primary, with that timeline.
     pub(crate) forked_members: BTreeMap<MemberName, Timeline>,
@@ -168,7 +168,7 @@ pub(crate) struct Timelines {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Repair {
     pub(crate) rewind: RewindState,
-    /// The server was started without a divergence check and none has completed since, so it may be on an unknown timeline.
+    /// Whether the server started without a divergence check and none has completed since. It may then be on an unknown timeline.
     pub(crate) uncompared: bool,
     pub(crate) refused_rewind: Option<RefusedRewind>,
     pub(crate) retry: Retry,
@@ -183,33 +183,33 @@ pub(crate) struct Repair {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Replication {
     pub(crate) upstream: Option<UpstreamSeen>,
-    /// This standby's WAL position and when it last changed, if it has seen a leader since it became a standby.
+    /// This standby's WAL position and the time of its last change, if the node has seen a leader since it became a standby.
     pub(crate) last_advance: Option<(Lsn, Moment)>,
-    /// The members that wait for consistency, and when a record is written for them again.
+    /// The members that wait for consistency, each with the backoff for the next WAL record written for it.
     pub(crate) helped_members: BTreeMap<MemberName, Backoff>,
     /// Whether this node's listing in `/sync` applies to its current data.
     pub(crate) sync_applies: bool,
-    /// The last cycle with the store in which synchronous mode was on.
+    /// The time of the last cycle that reached the store and had synchronous mode on.
     pub(crate) last_synchronous_at: Option<Moment>,
     /// The position that re-cloned data must reach before the listing applies.
     pub(crate) copy_goal: Option<Goal>,
-    /// A value of `synchronous_standby_names` that was written and not seen in force. The server may still load it.
+    /// A value of `synchronous_standby_names` that was written but not yet seen in effect. The server may still load it.
     pub(crate) pending_names: Option<String>,
-    /// Whether the server may yet load the `synchronous_standby_names` of a promotion that was postponed for them.
+    /// Whether the server may still load the `synchronous_standby_names` of a promotion that was postponed to wait for that value.
     pub(crate) may_load_names: bool,
-    /// Whether this primary has replaced the `synchronous_standby_names` that it was promoted with, or need not.
+    /// Whether this primary has replaced the `synchronous_standby_names` that it was promoted with, or does not need to.
     pub(crate) has_released_commits: bool,
     /// The former leader, if this node last took the lock in a switchover.
     pub(crate) switched_over_from: Option<MemberName>,
-    /// While the checkpoint after a promotion waits for standbys: the sum of their replay positions, and when that last grew.
+    /// The sum of the standbys' replay positions and the time when it last grew. Set while the checkpoint after a promotion waits for them.
     pub(crate) checkpoint_delay: Option<(u64, Moment)>,
     /// Whether this server was a standby in maintenance mode, and this agent has not written `/sync` for it since. If it is a primary
     /// now, an operator has promoted it.
     pub(crate) was_paused_standby: bool,
     pub(crate) fetch: Fetch,
-    /// The last candidate of a switchover that this primary has made synchronous, for as long as commits wait for it.
+    /// The last switchover candidate that this primary has made synchronous, for as long as commits wait for that candidate.
     pub(crate) extra_standby: Option<MemberName>,
-    /// What commits wait for on this primary, in a synchronous mode.
+    /// The replication guarantee that commits on this primary have in a synchronous mode.
     pub(crate) protection: Protection,
 }
 
@@ -227,14 +227,14 @@ pub(crate) struct Fetching {
     pub(crate) source: Upstream,
     pub(crate) goal: Lsn,
     pub(crate) began_at: Moment,
-    /// A number that grows with the received and the replayed position, and when it last did.
+    /// A counter that grows with the received and the replayed position. `advanced_at` is the time when it last grew.
     pub(crate) progress: u64,
     pub(crate) advanced_at: Moment,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Protection {
-    /// Not observed, or not wanted.
+    /// The guarantee has not been observed, or synchronous replication is not required.
     #[default]
     Unknown,
     Standbys,
@@ -249,51 +249,51 @@ pub(crate) enum Protection {
 pub struct RefusedRewind {
     /// The rewind source.
     pub source: String,
-    /// When it is tried again.
+    /// The time of the next attempt.
     pub again_at: Moment,
     /// The current backoff delay.
-    pause: Duration,
+    delay: Duration,
 }
 
 impl RefusedRewind {
-    const FIRST_PAUSE: Duration = Duration::from_secs(10);
-    const LONGEST_PAUSE: Duration = Duration::from_secs(5 * 60);
+    const INITIAL_DELAY: Duration = Duration::from_secs(10);
+    const MAX_DELAY: Duration = Duration::from_secs(5 * 60);
 
-    /// The state after a failed attempt on `source` at `now`. `former` is the previous state.
+    /// Returns the state after a failed attempt on `source` at `now`. `former` is the previous state.
     pub fn after(former: Option<&Self>, source: &str, now: Moment) -> Self {
-        let pause = match former {
-            Some(former) if former.source == source => (former.pause * 2).min(Self::LONGEST_PAUSE),
-            _ => Self::FIRST_PAUSE,
+        let delay = match former {
+            Some(former) if former.source == source => (former.delay * 2).min(Self::MAX_DELAY),
+            _ => Self::INITIAL_DELAY,
         };
-        Self { source: source.to_owned(), again_at: now + pause, pause }
+        Self { source: source.to_owned(), again_at: now + delay, delay }
     }
 }
 
-/// The critical part of a task.
+/// The progress of a task's critical part (`pre_promote`, `post_bootstrap`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Critical {
-    /// No such part.
+    /// No critical part is pending.
     #[default]
     Idle,
-    /// It runs.
+    /// The critical part is running.
     Pending,
-    /// It ended; whether it succeeded.
+    /// The critical part has ended. `true` if it succeeded.
     Done(bool),
 }
 
-/// What is known about divergence from the leader.
+/// The state of the divergence check and of the rewind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RewindState {
-    /// Nothing.
+    /// No check is pending, and no result is known.
     #[default]
     Initial,
-    /// On a primary: the control file shows the promoted timeline; others may rewind from here.
+    /// The control file of this primary shows the promoted timeline, so other nodes may rewind from it.
     Checkpoint,
-    /// Must compare with the leader.
+    /// The local history must be compared with the leader's.
     Check,
-    /// Diverged.
+    /// The node has diverged and needs a rewind.
     Need,
-    /// Same history.
+    /// The node has not diverged.
     NotNeed,
     /// A rewind was executed successfully.
     Success,
@@ -313,16 +313,16 @@ impl RewindState {
     }
 }
 
-/// What a standby has seen of the member that it streams from.
+/// The last observed state of the member that a standby streams from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpstreamSeen {
     pub(crate) name: String,
     pub(crate) running: bool,
-    /// When the startup process is nudged next; nothing while there is no reason to.
+    /// The backoff for waking the startup process. `None` while there is no reason to wake it.
     pub(crate) nudge: Option<Backoff>,
 }
 
-/// What is remembered about slots.
+/// The state of this node's logical slots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SlotMemory {
     /// Logical slots of this standby that might not be safe to use after a promotion, each with the `catalog_xmin` that it had
@@ -330,18 +330,18 @@ pub struct SlotMemory {
     pub unproven: BTreeMap<String, Option<TransactionId>>,
     /// The postmaster for which `unproven` was initialized.
     pub judged: Option<Postmaster>,
-    /// When slots that were copied may be copied again.
+    /// For each copied slot, the backoff until it may be copied again.
     pub copies: BTreeMap<String, Backoff>,
     /// Whether `hot_standby_feedback` is forced on.
     pub enforces_feedback: bool,
 }
 
 impl SlotMemory {
-    /// These slots were copied, with a restart.
+    /// Records that the slots in `names` were copied, which required a restart.
     pub(crate) fn copied(&mut self, names: &[String], now: Moment) {
         for name in names {
-            let rest = self.copies.get(name).copied().unwrap_or(Backoff::at(now)).done(now);
-            self.copies.insert(name.clone(), rest);
+            let backoff = self.copies.get(name).copied().unwrap_or(Backoff::at(now)).done(now);
+            self.copies.insert(name.clone(), backoff);
         }
     }
 

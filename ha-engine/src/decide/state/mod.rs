@@ -1,4 +1,4 @@
-//! What decisions read and return, and what the engine keeps between cycles.
+//! The inputs and results of decisions, and the state that the engine keeps between cycles.
 
 pub(crate) mod action;
 pub(super) mod backoff;

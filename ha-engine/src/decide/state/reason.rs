@@ -1,4 +1,4 @@
-//! Why a node does not take the leader lock. The codes appear in the journal and in `GET /patroni`, and never change.
+//! The reasons why a node does not take the leader lock. The codes appear in the journal and in `GET /patroni`, and never change.
 
 use dcs_core::model::MemberName;
 
@@ -52,7 +52,7 @@ reasons! {
     RollbackBehind = "rollback_behind", RaceBehind, "{} has more WAL";
     RollbackDiverged = "rollback_diverged", RaceOldTimeline, "it has diverged from the last leader, and each may have commits that the other lacks";
 
-    // Can it serve?
+    // Can this node serve?
     Unreachable = "unreachable", RaceNoPosition, "its agent or its PostgreSQL does not respond";
     Primary = "primary", RacePrimaryAlive, "it is or is becoming a primary without the leader lock";
     Starting = "starting", RaceStarting, "PostgreSQL is still starting";
@@ -94,7 +94,7 @@ impl Reason {
         REASONS[self as usize].3.replace("{}", other.map_or("another member", MemberName::as_str))
     }
 
-    /// The record of a refusal to take the lock.
+    /// Returns the journal record of a refusal to take the lock.
     pub(crate) fn record(self, other: Option<&MemberName>) -> Record {
         let after_rollback = matches!(self, Self::RollbackSilent | Self::RollbackTimeline | Self::RollbackBehind | Self::RollbackDiverged);
         let context = if after_rollback { "the store was rolled back, and " } else { "" };
@@ -103,7 +103,7 @@ impl Reason {
             .fact("code", self.code())
     }
 
-    /// What an operator can do about a refusal that does not end by itself.
+    /// Returns the operator's remedy for a refusal that does not resolve itself.
     const fn remedy(self) -> Option<&'static str> {
         Some(match self {
             Self::NotSynchronous | Self::Recloned | Self::NoQuorum => {

@@ -1,4 +1,4 @@
-//! The backoff of clones and rewinds. Each attempt loads the source, and a base backup makes the primary switch its WAL segment.
+//! Backoff for clones and rewinds. Each attempt puts load on the source, and a base backup makes the primary switch its WAL segment.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,21 +9,21 @@ use serde_json::{Map, Value};
 
 use crate::settings::{EffectiveSettings, PostgresSettings};
 
-/// The range of the pause, which doubles after each failure.
+/// The range of the retry delay, which doubles after each failure.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pauses {
-    first: Duration,
-    longest: Duration,
+    initial: Duration,
+    max: Duration,
 }
 
 impl Pauses {
-    pub(crate) const CLONE: Self = Self { first: Duration::from_secs(5), longest: Duration::from_secs(5 * 60) };
+    pub(crate) const CLONE: Self = Self { initial: Duration::from_secs(5), max: Duration::from_secs(5 * 60) };
 
-    /// A rewind is often postponed only for a moment.
-    pub(crate) const REWIND: Self = Self { first: Duration::from_secs(1), longest: Duration::from_secs(60) };
+    /// Shorter than for a clone, because a rewind is often postponed only briefly.
+    pub(crate) const REWIND: Self = Self { initial: Duration::from_secs(1), max: Duration::from_secs(60) };
 }
 
-/// What an attempt depends on. After a change, the next attempt may succeed.
+/// The inputs that an attempt depends on. After one of them changes, the next attempt may succeed.
 #[derive(Debug)]
 struct Conditions {
     leader: Option<MemberName>,
@@ -32,14 +32,14 @@ struct Conditions {
     document: Map<String, Value>,
 }
 
-/// The attempts that have failed since the conditions last changed.
+/// The backoff after the attempts that have failed since the conditions last changed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Retry {
     /// The lock holder in the last view.
     leader: Option<MemberName>,
-    /// Those at the start of the last attempt.
+    /// The conditions at the start of the last attempt.
     conditions: Option<Arc<Conditions>>,
-    pause: Duration,
+    delay: Duration,
     due: Option<Moment>,
 }
 
@@ -66,20 +66,20 @@ impl Retry {
         }));
     }
 
-    /// An attempt whose conditions have changed while it ran causes no pause.
-    pub(crate) fn fail(&mut self, pauses: Pauses, now: Moment) {
+    /// Records a failed attempt. The next one is not delayed if the conditions changed during the attempt.
+    pub(crate) fn fail(&mut self, delays: Pauses, now: Moment) {
         if self.conditions.is_none() {
             return;
         }
-        self.pause = self.pause.saturating_mul(2).clamp(pauses.first, pauses.longest);
-        self.due = Some(now + self.pause);
+        self.delay = self.delay.saturating_mul(2).clamp(delays.initial, delays.max);
+        self.due = Some(now + self.delay);
     }
 
     pub(crate) fn reset(&mut self) {
         *self = Self { leader: self.leader.take(), ..Self::default() };
     }
 
-    /// The end of the pause, unless an attempt may begin.
+    /// Returns the end of the retry delay, or `None` if an attempt may begin.
     pub(crate) fn paused_until(&self, now: Moment) -> Option<Moment> {
         self.due.filter(|due| now < *due)
     }

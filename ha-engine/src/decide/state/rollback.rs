@@ -13,12 +13,12 @@ use crate::settings::GlobalConfig;
 use crate::types::server::DivergenceFacts;
 use crate::types::wal::ArchiveProgress;
 
-/// What a node knows about the store's past. It is kept in the data directory.
+/// A node's record of the store's past state. It is kept in the data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Witness {
-    /// The timeline that `/history` showed when this node last led or streamed on it; nothing for the first.
+    /// The timeline that `/history` showed when this node last led or streamed on it. `None` for timeline 1.
     pub(crate) timeline: Option<Timeline>,
-    /// The store client has reported a rollback, and no leader has been confirmed since.
+    /// Whether the store client has reported a rollback, and no leader has been confirmed since.
     pub(crate) rolled_back: bool,
 }
 
@@ -26,15 +26,15 @@ pub(crate) struct Witness {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Marker {
     pub(crate) witness: Witness,
-    /// The API URL of the agent that wrote it. A copy of the data elsewhere has other members.
+    /// The API URL of the agent that wrote the marker. A copy of the data on another node has other members.
     pub(crate) writer: String,
     /// The other members' API URLs. Older markers have none.
     pub(crate) members: BTreeMap<String, String>,
-    /// Like `members`, it applies only to the writer.
+    /// The stray timeline state. Like `members`, it applies only to the writer.
     pub(crate) stray: Stray,
     /// The details of the manual promotion in `stray`.
     pub(crate) manual: ManualPromotion,
-    /// It applies only to the writer, and is removed before a promotion.
+    /// The record that the server was a standby. It applies only to the writer, and is removed before a promotion.
     pub(crate) follower: Option<FollowerRecord>,
     /// See [`Rollback::keeps_wal`]. It applies only to the writer too.
     pub(crate) keeps_wal: bool,
@@ -42,8 +42,8 @@ pub(crate) struct Marker {
     pub(crate) archive: Option<ArchiveProgress>,
     /// The permanent logical slots that have existed.
     pub(crate) logical_slots: BTreeSet<String>,
-    /// An earlier release has recorded that it left no failsafe promise. The flag is only read, so that the next write removes it: that
-    /// release would trust it after a downgrade.
+    /// Whether an earlier release has recorded that it left no failsafe promise. The flag is never written, so that the next write removes
+    /// it. Otherwise that release would trust it after a downgrade.
     pub(crate) unpromised: bool,
 }
 
@@ -104,10 +104,10 @@ impl Marker {
 }
 
 impl Witness {
-    /// Whether the leader in `facts` may have been put in place by a rolled-back store, so that no WAL may be discarded for it.
+    /// Whether the leader in `facts` may have been elected through a rolled-back store, so that no WAL may be discarded for it.
     ///
-    /// A promotion always chooses a timeline above those in `/history`. A leader below a timeline that this node has seen there,
-    /// or on another timeline of the same number, was therefore elected by a store that had lost it.
+    /// A promotion always chooses a timeline above those in `/history`. A leader below a timeline that this node has seen there, or on
+    /// a different timeline with the same ID, was therefore elected through a store that had lost that timeline.
     pub(crate) fn distrusts(self, facts: &DivergenceFacts) -> bool {
         let collides = |seen| facts.namesake.is_some() && facts.local_timeline <= seen;
         self.rolled_back || self.timeline.is_some_and(|seen| facts.leader_timeline < seen || collides(seen))
@@ -118,26 +118,26 @@ pub(crate) fn after_first(timeline: Timeline) -> Option<Timeline> {
     (timeline.0 > 1).then_some(timeline)
 }
 
-/// What this process knows about rollbacks.
+/// The rollback state of this agent process.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rollback {
     pub(crate) witness: Witness,
-    /// Set by a detection, until the driver has tried to take the lock back.
+    /// Whether a rollback was detected and the driver has not yet tried to reclaim the lock.
     pub(crate) just_detected: bool,
-    /// The primary has not yet replaced the restored `/sync`.
+    /// Whether the primary still has to replace the restored `/sync`.
     pub(crate) sync_is_stale: bool,
-    /// This node keeps diverged WAL for the operator, and must not stream until a comparison allows it.
+    /// Whether this node keeps diverged WAL for the operator. It must not stream until a comparison allows that.
     pub(crate) keeps_wal: bool,
-    /// When this process learned of the rollback. Nothing if there is none, or it is resolved.
+    /// The time at which this process detected the rollback. `None` if there is no rollback, or it is resolved.
     pub(crate) detected_at: Option<Moment>,
-    /// The revision of `/sync` at that moment.
+    /// The revision of `/sync` at `detected_at`.
     pub(crate) restored_sync: Option<Revision>,
-    /// The revision of `/failover` at that moment. A wiped store has no request from before the rollback.
+    /// The revision of `/failover` at `detected_at`. A wiped store has no request from before the rollback.
     pub(crate) restored_request: Option<Revision>,
     /// The leader and the members from before the rollback, if this process saw them.
     pub(crate) former_leader: Option<MemberName>,
     former_members: Vec<Member>,
-    /// Until when the former leader may accept writes without a lock in the store.
+    /// The time until which the former leader may accept writes without a lock in the store.
     pub(crate) lease_until: Option<Moment>,
 }
 
@@ -147,7 +147,7 @@ impl Rollback {
         self.detected_at.is_some()
     }
 
-    /// Takes a loaded view into account. `before` is the last view that had a leader, and `reported` says that the store client
+    /// Updates the state from a loaded view. `before` is the last view that had a leader, and `reported` is whether the store client
     /// has detected a rollback. Returns the evidence of a new rollback.
     pub(crate) fn see(
         &mut self,
@@ -192,16 +192,16 @@ impl Rollback {
         evidence
     }
 
-    /// The members from before the rollback.
+    /// Returns the members from before the rollback.
     pub(crate) fn former_members(&self) -> &[Member] {
         &self.former_members
     }
 
-    /// The witnessed timeline, if `view` has lost it.
+    /// Returns the timeline that this node has recorded, if `view` has lost it.
     pub(crate) fn lost_timeline(&self, view: &ClusterView) -> Option<Timeline> {
         let seen = self.witness.timeline?;
         let is_damaged = view.history.is_some() && cluster_timeline(view).is_none();
-        // A leader that has skipped timeline numbers writes a history that ends below them.
+        // A leader that has skipped timeline IDs writes a history that ends below them.
         let stated = view.history.as_ref().and_then(|history| history.lines.last()).map(successor);
         // A reservation replaces a damaged history.
         let is_reserved = stated.is_none() && reservation(view.history.as_ref()).is_some_and(|(reserved, _)| reserved > seen);
@@ -214,18 +214,18 @@ impl Rollback {
     }
 }
 
-/// The timeline that the cluster should be on, by its history.
+/// Returns the timeline that the cluster should be on according to `/history`.
 pub(crate) fn cluster_timeline(view: &ClusterView) -> Option<Timeline> {
     view.history.as_ref().and_then(|history| history.cluster_timeline())
 }
 
-/// The timeline of the last leader in `/history`. It exceeds [`cluster_timeline`] if that leader has skipped IDs.
+/// Returns the timeline of the last leader in `/history`. It exceeds [`cluster_timeline`] if that leader has skipped IDs.
 pub(crate) fn stated_timeline(view: &ClusterView) -> Option<Timeline> {
     let stated = view.history.as_ref().and_then(|history| history.lines.last()).map(successor);
     cluster_timeline(view).max(stated)
 }
 
-/// The timeline that `/history` shows; nothing for the first.
+/// Returns the timeline that `/history` shows, or `None` for timeline 1.
 pub(crate) fn stored_timeline(view: &ClusterView) -> Option<Timeline> {
     cluster_timeline(view).and_then(after_first)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use dcs_core::model::{MemberName, Timeline};
 
-/// What a standby has learned while it was streaming, and from its last comparison.
+/// The members that a standby has seen on its timeline while streaming, and the result of its last comparison.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SharedTimeline {
     /// The timeline that this node last streamed from a primary.
@@ -13,20 +13,20 @@ pub(crate) struct SharedTimeline {
     pub(crate) primary: Option<MemberName>,
     /// That primary and its other streaming standbys.
     pub(crate) members: BTreeSet<MemberName>,
-    /// Every timeline number is taken to be unique.
+    /// Whether every timeline ID is assumed to be unique.
     pub(crate) assumed: bool,
     pub(crate) last_comparison: Compared,
     /// The member from which the last conclusive comparison found this node diverged.
     pub(crate) diverged_from: Option<String>,
 }
 
-/// How a comparison with the leader ended.
+/// The outcome of a history comparison with the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Compared {
     /// The leader did not accept connections.
     #[default]
     Unreachable,
-    /// It failed although the leader accepts connections, for example because of a wrong rewind password.
+    /// The comparison failed although the leader accepts connections, for example because of a wrong rewind password.
     Refused,
     Answered,
 }

@@ -1,4 +1,4 @@
-//! What this node knows about sites.
+//! Tracks the sites of this node and of the other members.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ impl SiteState {
         Self { own, ..Self::default() }
     }
 
-    /// Takes the members' sites from `view`.
+    /// Updates the members' sites from `view`.
     pub(crate) fn see(&mut self, view: &ClusterView) {
         self.members.retain(|name, _| view.sync.lists_or_leads(&name.as_str().into()));
         for member in &view.members {
@@ -39,13 +39,13 @@ impl SiteState {
         self.own.as_ref().zip(self.members.get(&name.as_str().to_lowercase())).is_some_and(|(own, theirs)| own != theirs)
     }
 
-    /// How much an election prefers a member of `site` among those with equal WAL.
+    /// Returns the election rank of a member in `site`. Among members with equal WAL, the highest rank wins.
     pub(crate) fn rank(&self, site: Option<&str>) -> u8 {
         let Some(site) = site else { return 0 };
         let is_current = self.named.current.as_deref() == Some(site);
         match self.named.requested.as_deref() {
             Some(requested) if requested == site => 2,
-            // The operator wants the leader to leave its site.
+            // The operator wants to move the leader role out of the current site.
             Some(_) => u8::from(!is_current),
             None => u8::from(is_current),
         }

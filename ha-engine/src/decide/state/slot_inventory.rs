@@ -1,4 +1,4 @@
-//! Which undeclared replication slots the agent may drop.
+//! Tracks which undeclared replication slots the agent may drop.
 //!
 //! Like Patroni, the agent takes an inventory only at a few events. A slot that a tool creates in between is left alone until the next one.
 
@@ -14,24 +14,24 @@ pub(crate) struct SlotInventory {
     /// The existing slots that belong or belonged to members.
     of_members: BTreeSet<String>,
     /// The slots that the next inventory leaves out.
-    spared: BTreeSet<String>,
+    exempt: BTreeSet<String>,
 }
 
 impl SlotInventory {
     /// Takes the inventory if it is due or PostgreSQL has restarted.
     pub(crate) fn see(&mut self, server: Postmaster, seen: &[SlotObservation]) {
         if self.server.replace(server) != Some(server) {
-            let spared = std::mem::take(&mut self.spared);
-            self.names = seen.iter().map(|slot| slot.name.clone()).filter(|name| !spared.contains(name)).collect();
+            let exempt = std::mem::take(&mut self.exempt);
+            self.names = seen.iter().map(|slot| slot.name.clone()).filter(|name| !exempt.contains(name)).collect();
         }
     }
 
-    /// Keeps the slots whose consumers a restart has disconnected. They are inactive until those reconnect.
+    /// Exempts the slots whose consumers a restart has disconnected. These slots are inactive until their consumers reconnect.
     pub(crate) fn spare(&mut self, names: BTreeSet<String>) {
-        self.spared = names;
+        self.exempt = names;
     }
 
-    /// Records which of the slots in `seen` have one of the `names` of members.
+    /// Records which physical slots in `seen` belong to members. `names` are the members' slot names.
     pub(crate) fn see_members(&mut self, names: impl Iterator<Item = String>, seen: &[SlotObservation]) {
         self.of_members.extend(names);
         self.of_members.retain(|name| seen.iter().any(|slot| !slot.logical && slot.name == *name));

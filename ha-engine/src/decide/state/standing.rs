@@ -1,4 +1,4 @@
-//! What a member tells the others about its eligibility, and the tags that say the same to Patroni and to Quorate 0.1.0.
+//! The eligibility that a member reports to the others, and the tags that carry the same information to Patroni and to Quorate 0.1.0.
 
 use dcs_core::model::{Lsn, MemberName, Tags, Timeline};
 use serde_json::{Value, json};
@@ -17,25 +17,25 @@ pub(crate) struct Fork {
     pub(crate) at: Option<Lsn>,
     /// Whether the node has seen the manual promotion itself. Other evidence comes from the store, which may have been rolled back.
     pub(crate) is_manual: bool,
-    /// Where this standby was when an operator promoted it. It ranks the node if `/history` does not give a branch point.
+    /// The position of this standby when an operator promoted it. It ranks the node if `/history` does not give a branch point.
     pub(crate) origin: Option<(Timeline, Lsn)>,
 }
 
-/// A member's own account of its eligibility. The agent serves it as `quorate.standing` in `GET /patroni`.
+/// A member's eligibility for elections, as it reports it. The agent serves it as `quorate.standing` in `GET /patroni`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Standing {
     pub(crate) fork: Option<Fork>,
     pub(crate) barred: Option<Reason>,
     pub(crate) store_rollback: bool,
-    /// Its last cycle could not reach the store.
+    /// Whether the member's last cycle could not reach the store.
     pub(crate) store_lost: bool,
-    /// It applies no lag limit to itself where `/sync` proves it complete. Patroni and older agents always apply one.
+    /// Whether the member waives its lag limit if `/sync` proves that it has every commit. Patroni and older agents always apply the limit.
     pub(crate) lag_exempt: bool,
 }
 
 impl Standing {
-    /// The JSON form.
+    /// Returns the JSON form.
     pub fn to_json(self) -> Value {
         let (history, at) = self.fork.map_or(("shared", None), |fork| (if fork.is_manual { "promoted" } else { "forked" }, fork.at));
         let mut json =
@@ -51,7 +51,7 @@ impl Standing {
         json
     }
 
-    /// Reads the JSON form. A code from a later release still bars the member.
+    /// Parses the JSON form. An unknown `barred` code from a later release still makes the member ineligible.
     pub fn from_json(value: &Value) -> Option<Self> {
         let (history, at) = (value["history"].as_str()?, value["branch_point"].as_u64().map(Lsn));
         let origin = read_origin(&value["promoted_at"]);
@@ -66,7 +66,7 @@ impl Standing {
         })
     }
 
-    /// Adds the tags for members that read no standing. `misleads`: they would wrongly defer to this node.
+    /// Adds the tags for members that do not read the standing. `misleads` is whether they would wrongly defer to this node.
     pub(crate) fn to_tags(self, mut tags: Tags, misleads: bool) -> Tags {
         let withdrawn = misleads || !matches!(self.barred, None | Some(Reason::NoFailover | Reason::Forked));
         let flags = [(ROLLBACK_TAG, self.store_rollback), ("nofailover", withdrawn), (STRAY_TAG, self.fork.is_some())];
@@ -98,7 +98,7 @@ pub struct PeerReport {
 }
 
 impl PeerReport {
-    /// Without a `standing`, the tags in `answer` stand in for it.
+    /// Creates a report. Without a `standing`, it is derived from the tags in `answer`.
     pub fn new(name: MemberName, answer: PeerAnswer, standing: Option<Standing>) -> Self {
         let PeerAnswer::Status(status) = answer else {
             return Self { name, status: None, standing: Standing::default(), replayed: None, failsafe_is_active: false };
@@ -118,20 +118,20 @@ impl PeerReport {
         Self { replayed, ..self }
     }
 
-    /// Adds whether [failsafe mode is active](crate::EngineHandle::failsafe_is_active) there. A standby cannot take the lock meanwhile.
+    /// Adds whether [failsafe mode is active](crate::EngineHandle::failsafe_is_active) on the member. A standby then cannot take the lock.
     #[must_use]
     pub fn with_failsafe(self, failsafe_is_active: bool) -> Self {
         Self { failsafe_is_active, ..self }
     }
 
-    /// The report that the member would send after a failed promotion. It then votes, but does not compete.
+    /// Returns the report that the member would send after a failed promotion. The member then votes, but does not compete.
     #[must_use]
     pub fn with_failed_promotion(mut self) -> Self {
         self.standing.barred.get_or_insert(Reason::PromotionFailed);
         self
     }
 
-    /// The part that [`Peers::poll`](crate::ports::Peers::poll) returns.
+    /// Returns the part of the report that [`Peers::poll`](crate::ports::Peers::poll) provides.
     pub fn answer(&self) -> PeerAnswer {
         self.status.clone().map_or(PeerAnswer::Unreachable, PeerAnswer::Status)
     }

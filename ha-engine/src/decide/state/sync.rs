@@ -1,4 +1,4 @@
-//! Synchronous replication state that outlasts a cycle.
+//! Synchronous replication state kept between cycles.
 
 use dcs_core::Moment;
 use dcs_core::model::{Lsn, Timeline};
@@ -6,14 +6,14 @@ use dcs_core::model::{Lsn, Timeline};
 use super::sync_proof::Proof;
 use crate::types::observation::Postmaster;
 
-/// What a primary remembers about synchronous replication.
+/// The synchronous replication state of a primary.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SyncMemory {
-    /// Which standbys hold every acknowledged commit.
+    /// The standbys that are proven to have every acknowledged commit.
     pub proof: Proof,
-    /// When this node was first seen to be the primary.
+    /// The time at which this node was first observed as the primary.
     pub primary_since: Option<Moment>,
-    /// Whether the agent has decided about `synchronous_standby_names`; otherwise the configured value is in force.
+    /// Whether the agent controls `synchronous_standby_names`. Otherwise the configured value is in effect.
     pub decides_names: bool,
     /// Whether every `/sync` write from this node has a known outcome. If not, one may still arrive, and reads are unreliable until
     /// this node writes again.
@@ -25,7 +25,7 @@ pub struct SyncMemory {
 /// The position that re-cloned data must reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Goal {
-    /// The postmaster that the goal applies to. Another one may have other data.
+    /// The postmaster that the goal applies to. Another postmaster may run on other data.
     pub(crate) server: Postmaster,
     pub(crate) timeline: Timeline,
     pub(crate) position: Lsn,

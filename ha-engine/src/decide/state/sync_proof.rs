@@ -5,7 +5,7 @@
 //! commits wait under the new value.
 //!
 //! ```text
-//!   text changes ─► every process has read it ─► barrier := flushed position, small WAL record ─► standby ≥ barrier: proven
+//!   value changes ─► every process has loaded it ─► barrier := flushed position, small WAL record ─► standby ≥ barrier: proven
 //! ```
 
 use dcs_core::model::Lsn;
@@ -18,14 +18,14 @@ use crate::types::sync_sample::{SyncSample, SyncWord};
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Proof {
     /// The mode and the `synchronous_standby_names` that the proof applies to.
-    about: Option<(SyncMode, String)>,
+    applies_to: Option<(SyncMode, String)>,
     /// The position that a standby must reach. `None` until the value is in effect.
     barrier: Option<Lsn>,
-    /// The standbys that have reached it.
+    /// The standbys that have reached the barrier.
     proven: Names,
 }
 
-/// What happens to proven standbys when `synchronous_standby_names` changes.
+/// The rule for proven standbys when `synchronous_standby_names` changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Retention {
     /// Standbys that remain listed stay proven, if commits always waited for each of them.
@@ -38,7 +38,7 @@ pub(crate) enum Retention {
 }
 
 impl Retention {
-    /// The rule of `mode`.
+    /// Returns the rule for `mode`.
     pub(crate) fn of(mode: SyncMode) -> Self {
         if mode == SyncMode::Quorum { Self::Restart } else { Self::Keep }
     }
@@ -47,11 +47,11 @@ impl Retention {
 /// One sample of the server, with the contents of `/sync`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Evidence<'a> {
-    /// What the server shows.
+    /// The sampled state of the server.
     pub(crate) sample: &'a SyncSample,
-    /// Its parsed `synchronous_standby_names`.
+    /// The sample's parsed `synchronous_standby_names`.
     pub(crate) names: &'a StandbyNames,
-    /// The mode in force.
+    /// The current synchronous mode.
     pub(crate) mode: SyncMode,
     /// The standbys in `/sync`.
     pub(crate) listed: &'a Names,
@@ -65,7 +65,7 @@ pub(crate) fn waits_for_each(names: &StandbyNames) -> bool {
 }
 
 impl Evidence<'_> {
-    /// Whether a listing in `/sync` is proof. It is not in quorum mode, or just after it.
+    /// Whether a listing in `/sync` proves a standby. It does not in quorum mode, or just after a switch from that mode.
     fn listing_is_proof(&self) -> bool {
         self.mode == SyncMode::On && self.quorum == 0 && waits_for_each(self.names)
     }
@@ -75,28 +75,28 @@ impl Evidence<'_> {
         if self.listing_is_proof() && self.listed.contains(name) {
             return true;
         }
-        let word = if self.mode == SyncMode::Quorum { SyncWord::Quorum } else { SyncWord::Sync };
-        // Require a flush at any `synchronous_commit` level, because single sessions may ask for more.
-        let position = sender.position(self.sample.level).min(sender.flushed).filter(|_| sender.sync == word);
+        let required_state = if self.mode == SyncMode::Quorum { SyncWord::Quorum } else { SyncWord::Sync };
+        // Require a flush at any `synchronous_commit` level, because individual sessions may set a stricter one.
+        let position = sender.position(self.sample.level).min(sender.flushed).filter(|_| sender.sync == required_state);
         matches!((position, barrier), (Some(position), Some(barrier)) if position >= barrier)
     }
 }
 
 impl Proof {
-    /// The proof after this sample, and whether a barrier was set that idle standbys need a WAL record to reach.
+    /// Returns the proof after this sample, and whether idle standbys need a WAL record to reach a newly set barrier.
     pub(crate) fn after(&self, evidence: &Evidence<'_>, retention: Retention) -> (Self, bool) {
         let sample = evidence.sample;
         let mut proof = self.clone();
         let named = evidence.names.named();
-        let same_mode = self.about.as_ref().is_some_and(|(mode, _)| *mode == evidence.mode);
-        let before = self.about.as_ref().and_then(|(_, text)| StandbyNames::parse(text).ok());
-        let each = before.as_ref().is_some_and(waits_for_each) && waits_for_each(evidence.names);
-        let same_text = self.about.as_ref().is_some_and(|(_, text)| *text == sample.names);
+        let same_mode = self.applies_to.as_ref().is_some_and(|(mode, _)| *mode == evidence.mode);
+        let before = self.applies_to.as_ref().and_then(|(_, text)| StandbyNames::parse(text).ok());
+        let waits_for_all = before.as_ref().is_some_and(waits_for_each) && waits_for_each(evidence.names);
+        let same_text = self.applies_to.as_ref().is_some_and(|(_, text)| *text == sample.names);
         if !same_mode || !same_text {
-            proof.about = Some((evidence.mode, sample.names.clone()));
+            proof.applies_to = Some((evidence.mode, sample.names.clone()));
             proof.barrier = None;
             proof.proven = match retention {
-                Retention::Keep if same_mode && each => self.proven.intersection(&named),
+                Retention::Keep if same_mode && waits_for_all => self.proven.intersection(&named),
                 #[cfg(test)]
                 Retention::Careless if same_mode => self.proven.intersection(&named),
                 _ => Names::default(),
@@ -107,8 +107,8 @@ impl Proof {
         if present != proof.proven {
             (proof.proven, proof.barrier) = (present, None);
         }
-        let taken = proof.barrier.is_none() && sample.settled;
-        if taken {
+        let sets_barrier = proof.barrier.is_none() && sample.settled;
+        if sets_barrier {
             proof.barrier = Some(sample.flushed);
         }
         for name in named.iter() {
@@ -116,20 +116,20 @@ impl Proof {
                 proof.proven.insert(name.clone());
             }
         }
-        (proof, taken && !named.is_empty())
+        (proof, sets_barrier && !named.is_empty())
     }
 
     /// Whether `text` has been seen in effect in every server process.
     pub(crate) fn is_in_force(&self, text: &str) -> bool {
-        self.barrier.is_some() && self.about.as_ref().is_some_and(|(_, about)| about == text)
+        self.barrier.is_some() && self.applies_to.as_ref().is_some_and(|(_, applies_to)| applies_to == text)
     }
 
-    /// The standbys that hold every acknowledged commit.
+    /// Returns the standbys that have every acknowledged commit.
     pub(crate) fn proven(&self) -> &Names {
         &self.proven
     }
 
-    /// Whether `sample` would prove a standby that is not proven yet, or make a barrier possible.
+    /// Whether `evidence` would prove one of the `awaited` standbys, or would allow a barrier to be set.
     pub(crate) fn would_grow(&self, evidence: &Evidence<'_>, awaited: &Names) -> bool {
         if self.barrier.is_none() {
             return evidence.sample.settled;
@@ -154,7 +154,7 @@ mod tests {
         fn after(&self, proof: &Proof, sample: &SyncSample) -> (Proof, bool) {
             let evidence = Evidence {
                 sample,
-                names: &StandbyNames::parse(&sample.names).expect("usable"),
+                names: &StandbyNames::parse(&sample.names).expect("valid synchronous_standby_names"),
                 mode: self.mode,
                 listed: &names(self.listed),
                 quorum: self.quorum,
@@ -168,37 +168,42 @@ mod tests {
 
     use SyncWord::{Async, Quorum, Sync};
 
+    /// Commits must also be waiting for the standby.
     #[test]
-    fn a_standby_is_proven_when_it_has_flushed_the_barrier_and_is_waited_for() {
+    fn sync_standby_is_proven_after_flushing_barrier() {
         let (proof, record) = ON.after(&Proof::default(), &sample("b", &[("b", Sync, 990)]));
-        assert!(record, "an idle standby needs something to get past the barrier");
-        assert_eq!(proof.proven(), &names(""), "it is not far enough");
+        assert!(record, "an idle standby needs a WAL record to reach the barrier");
+        assert_eq!(proof.proven(), &names(""), "the standby has not flushed the barrier");
         let (still, record) = ON.after(&proof, &sample("b", &[("b", Async, 1010)]));
-        assert!(!record && still.proven().is_empty(), "nobody waits for it yet");
+        assert!(!record && still.proven().is_empty(), "commits do not wait for the standby yet");
         let (done, _) = ON.after(&still, &sample("b", &[("B", Sync, 1000)]));
         assert_eq!(done.proven(), &names("b"));
         let mut ahead = sample("b", &[("b", Sync, 1000)]);
         ahead.flushed = Lsn(5000);
-        assert_eq!(ON.after(&done, &ahead).0, done, "the barrier stays where it was, and a proven standby proven");
+        assert_eq!(ON.after(&done, &ahead).0, done, "the barrier does not move, and the standby stays proven");
     }
 
     #[test]
-    fn a_standby_that_was_away_has_to_prove_itself_anew() {
-        for (case, word, text) in [(ON, Sync, "2 (b,c)"), (QUORUM, Quorum, "ANY 1 (b,c)")] {
+    fn reconnected_standby_must_be_proven_again() {
+        for (case, state, text) in [(ON, Sync, "2 (b,c)"), (QUORUM, Quorum, "ANY 1 (b,c)")] {
             let at = |flushed, senders: &[(&str, SyncWord, u64)]| SyncSample { flushed: Lsn(flushed), ..sample(text, senders) };
-            let (proof, _) = case.after(&Proof::default(), &at(1000, &[("b", word, 1000), ("c", word, 1000)]));
-            let (lost, record) = case.after(&proof, &at(2000, &[("c", word, 1500)]));
-            assert!(record && *lost.proven() == names("c"), "{text}: who stays has been waited for");
-            assert_eq!(case.after(&lost, &at(3000, &[("c", word, 1500)])), (lost.clone(), false), "{text}: it is lost once");
-            let (back, _) = case.after(&lost, &at(3000, &[("b", word, 1999), ("c", word, 1500)]));
-            assert_eq!(back.proven(), &names("c"), "{text}: what it had acknowledged may be gone");
-            let (back, _) = case.after(&back, &at(3000, &[("b", word, 2000), ("c", word, 1500)]));
+            let (proof, _) = case.after(&Proof::default(), &at(1000, &[("b", state, 1000), ("c", state, 1000)]));
+            let (lost, record) = case.after(&proof, &at(2000, &[("c", state, 1500)]));
+            assert!(record && *lost.proven() == names("c"), "{text}: the connected standby stays proven");
+            assert_eq!(
+                case.after(&lost, &at(3000, &[("c", state, 1500)])),
+                (lost.clone(), false),
+                "{text}: the barrier is reset only once"
+            );
+            let (back, _) = case.after(&lost, &at(3000, &[("b", state, 1999), ("c", state, 1500)]));
+            assert_eq!(back.proven(), &names("c"), "{text}: b may have lost WAL that it had acknowledged");
+            let (back, _) = case.after(&back, &at(3000, &[("b", state, 2000), ("c", state, 1500)]));
             assert_eq!(back.proven(), &names("b c"), "{text}");
         }
     }
 
     #[test]
-    fn what_is_written_and_not_on_disk_proves_nothing() {
+    fn unflushed_wal_does_not_prove_standby() {
         let mut written = sample("b", &[("b", Sync, 1000)]);
         (written.level, written.walsenders[0].flushed) = (CommitLevel::Write, Some(Lsn(990)));
         let (proof, _) = ON.after(&Proof::default(), &written);
@@ -209,7 +214,7 @@ mod tests {
 
     /// Must hold: X23
     #[test]
-    fn no_barrier_is_taken_before_every_process_has_read_the_text() {
+    fn barrier_waits_until_every_process_loads_value() {
         let mut fresh = sample("b", &[("b", Sync, 1000)]);
         fresh.settled = false;
         let (proof, record) = ON.after(&Proof::default(), &fresh);
@@ -217,11 +222,11 @@ mod tests {
         let mut later = sample("b", &[("b", Sync, 1000)]);
         later.flushed = Lsn(1200);
         let (proof, record) = ON.after(&proof, &later);
-        assert!(record && proof.proven().is_empty(), "what was committed meanwhile counts");
+        assert!(record && proof.proven().is_empty(), "the barrier covers the commits made in the meantime");
     }
 
     #[test]
-    fn named_standbys_stay_proven_when_others_come_and_go() {
+    fn listed_standby_stays_proven_when_list_changes() {
         let (proof, _) = ON.after(&Proof::default(), &sample("b", &[("b", Sync, 1000)]));
         let (proof, record) = ON.after(&proof, &sample("2 (b,c)", &[("b", Sync, 990), ("c", Sync, 10)]));
         assert!(record && *proof.proven() == names("b"));
@@ -229,63 +234,64 @@ mod tests {
         assert_eq!(proof.proven(), &names("c"));
     }
 
-    /// Values that the agent never writes in this mode, set manually.
+    /// An operator sets values that the agent never writes in this mode, and under which commits may skip a standby.
     #[test]
-    fn nobody_stays_proven_whom_commits_may_have_skipped() {
+    fn value_that_can_skip_standbys_clears_proof() {
         let both = [("b", Sync, 1000), ("c", Sync, 1000)];
         let (proof, _) = ON.after(&Proof::default(), &sample("2 (b,c)", &both));
         assert_eq!(proof.proven(), &names("b c"));
         let behind = [("b", Sync, 1000), ("c", SyncWord::Potential, 1000)];
         for text in ["b,c", "1 (b,c)", "ANY 1 (b,c)", "2 (b,c,d)", "*"] {
-            let mut by_hand = sample(text, &behind);
-            by_hand.flushed = Lsn(2000);
-            let (loosened, _) = ON.after(&proof, &by_hand);
+            let mut manual = sample(text, &behind);
+            manual.flushed = Lsn(2000);
+            let (loosened, _) = ON.after(&proof, &manual);
             assert_eq!(loosened.proven(), &names(""), "{text}");
             let mut tightened = sample("2 (b,c)", &both);
             tightened.flushed = Lsn(3000);
             assert_eq!(ON.after(&loosened, &tightened).0.proven(), &names(""), "{text}, then 2 (b,c) again");
             let listed = Case { mode: SyncMode::On, listed: "b c", quorum: 0 };
-            assert_eq!(listed.after(&Proof::default(), &by_hand).0.proven(), &names(""), "{text}: being listed proves nothing");
+            assert_eq!(listed.after(&Proof::default(), &manual).0.proven(), &names(""), "{text}: a listing in /sync is no proof");
         }
-        assert_eq!(ON.after(&proof, &sample("3 (b,c)", &both)).0.proven(), &names("b c"), "each of them is waited for");
+        assert_eq!(ON.after(&proof, &sample("3 (b,c)", &both)).0.proven(), &names("b c"), "commits wait for both standbys");
     }
 
     /// Must hold: X4
     #[test]
-    fn in_quorum_mode_every_change_starts_anew() {
+    fn quorum_mode_restarts_proof_on_every_change() {
         let both = [("b", Quorum, 1000), ("c", Quorum, 10)];
         let (proof, _) = QUORUM.after(&Proof::default(), &sample("ANY 1 (b,c)", &both));
-        assert_eq!(proof.proven(), &names("b"), "being listed in /sync proves nothing");
+        assert_eq!(proof.proven(), &names("b"), "a listing in /sync is no proof");
         let (proof, record) = QUORUM.after(&proof, &sample("ANY 1 (b,c,d)", &[("b", Quorum, 999), ("c", Quorum, 1000)]));
-        assert!(record && *proof.proven() == names("c"), "b was there before, and may have been skipped");
-        let evidence_word = [("b", Sync, 1000)];
-        assert_eq!(QUORUM.after(&Proof::default(), &sample("b", &evidence_word)).0.proven(), &names(""), "the text is of the other kind");
+        assert!(record && *proof.proven() == names("c"), "b was proven before, but commits may have skipped it");
+        let priority_standby = [("b", Sync, 1000)];
+        assert_eq!(QUORUM.after(&Proof::default(), &sample("b", &priority_standby)).0.proven(), &names(""), "the value is not a quorum");
     }
 
+    /// A listing that may be left over from quorum mode is no proof.
     /// Must hold: X6
     #[test]
-    fn in_the_named_mode_being_listed_is_proof_unless_it_may_come_from_quorum_mode() {
+    fn sync_key_listing_is_proof_in_priority_mode() {
         let streaming = [("b", Sync, 10)];
         let listed = Case { mode: SyncMode::On, listed: "B", quorum: 0 };
         assert_eq!(listed.after(&Proof::default(), &sample("b", &streaming)).0.proven(), &names("b"));
         let from_quorum = Case { mode: SyncMode::On, listed: "b", quorum: 1 };
         assert_eq!(from_quorum.after(&Proof::default(), &sample("b", &streaming)).0.proven(), &names(""));
         assert_eq!(listed.after(&Proof::default(), &sample("ANY 1 (b)", &streaming)).0.proven(), &names(""));
-        assert_eq!(listed.after(&Proof::default(), &sample("c", &streaming)).0.proven(), &names(""), "nobody waits for it");
+        assert_eq!(listed.after(&Proof::default(), &sample("c", &streaming)).0.proven(), &names(""), "commits do not wait for b");
     }
 
     #[test]
-    fn what_was_proven_in_one_mode_is_not_in_the_other() {
+    fn mode_change_clears_proof() {
         let (proof, _) = QUORUM.after(&Proof::default(), &sample("ANY 1 (b,c)", &[("b", Quorum, 1000)]));
         assert_eq!(proof.proven(), &names("b"));
         let mut later = sample("b", &[("b", Sync, 1000)]);
         later.flushed = Lsn(2000);
         let switched = Case { mode: SyncMode::On, listed: "", quorum: 0 };
-        assert_eq!(switched.after(&proof, &later).0.proven(), &names(""), "c alone may have acknowledged what is between");
+        assert_eq!(switched.after(&proof, &later).0.proven(), &names(""), "only c may have acknowledged the commits in between");
     }
 
     #[test]
-    fn everybody_is_nobody_in_particular() {
+    fn wildcard_proves_no_standby() {
         let (proof, record) = ON.after(&Proof::default(), &sample("*", &[("b", Sync, 1000)]));
         assert!(proof.proven().is_empty() && !record);
     }

@@ -13,50 +13,50 @@ use crate::types::sync_names::{Names, StandbyNames};
 use crate::types::sync_sample::SyncSample;
 
 /// The polling interval while a proof is pending.
-const WHILE_AWAITING: Duration = Duration::from_millis(75);
-/// How long the short interval is used. A standby that is far behind takes longer.
-const EAGERLY: Duration = Duration::from_secs(2);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(75);
+/// How long the short interval is used. A standby that is far behind needs longer to be proven.
+const FAST_POLL_PERIOD: Duration = Duration::from_secs(2);
 /// The normal polling interval.
-const USUALLY: Duration = Duration::from_secs(1);
-/// How long a standby must be disconnected. Reacting sooner to a flapping link would only shrink the synchronous set.
-const GONE: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a standby must be disconnected to wake the loop. Reacting sooner to a flapping link would only shrink the synchronous set.
+const DISCONNECT_GRACE: Duration = Duration::from_secs(2);
 
 /// The conditions to monitor. A decision creates it, and each poll updates it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SyncWatch {
-    /// When it was made.
+    /// The creation time of the watch.
     pub(crate) since: Moment,
-    /// The mode in force.
+    /// The current synchronous mode.
     pub(crate) mode: SyncMode,
-    /// What `/sync` says.
+    /// The contents of `/sync`.
     pub(crate) record: SyncRecord,
     /// `synchronous_standby_names`, as the decision left it.
     pub(crate) text: String,
-    /// What is proven.
+    /// The proven standbys and their barrier.
     pub(crate) proof: Proof,
     /// The standbys whose proof is awaited.
     pub(crate) awaited: Names,
-    /// Members that may be synchronous.
+    /// The members that may become synchronous standbys.
     pub(crate) able: Names,
-    /// Those of them that streamed.
+    /// The members in `able` that were streaming at the time of the decision.
     pub(crate) streaming: Names,
-    /// Since when standbys that commits wait for have been away.
+    /// The disconnected standbys that commits wait for, each with the time when it was first missing.
     pub(crate) gone: BTreeMap<String, Moment>,
     /// The names that an outside receiver is known to use.
     pub(crate) distrusted: Names,
-    /// Strict mode has no eligible standby, so waiting commits are no news.
+    /// Whether strict mode has no eligible standby. Waiting commits are then expected, and do not wake the loop.
     pub(crate) blocked: bool,
-    /// How long commits have waited for each standby.
+    /// The time for which commits have waited for each standby.
     pub(crate) waits: Waits,
-    /// When a standby counts as stalled although no other could replace it.
+    /// The timeout after which a standby counts as stalled although no other standby could replace it.
     pub(crate) limit_without_replacement: Option<Duration>,
 }
 
 impl SyncWatch {
-    /// The delay before the next poll.
+    /// Returns the delay before the next poll.
     pub fn pause(&self, now: Moment) -> Duration {
-        let eager = !self.awaited.is_empty() && now.saturating_since(self.since) < EAGERLY;
-        if eager { WHILE_AWAITING } else { USUALLY }
+        let polls_fast = !self.awaited.is_empty() && now.saturating_since(self.since) < FAST_POLL_PERIOD;
+        if polls_fast { FAST_POLL_INTERVAL } else { POLL_INTERVAL }
     }
 
     /// Processes a sample. Returns whether a cycle should run now.
@@ -70,13 +70,13 @@ impl SyncWatch {
         if sample.names != self.text {
             return true;
         }
-        let has_come = |name: &str| streams(name) && !self.streaming.contains(name);
-        if self.able.iter().any(|name| has_come(name.as_str())) {
+        let has_connected = |name: &str| streams(name) && !self.streaming.contains(name);
+        if self.able.iter().any(|name| has_connected(name.as_str())) {
             return true;
         }
         let Ok(names) = StandbyNames::parse(&sample.names) else { return false };
-        let is_in_doubt = |name: &str| !self.distrusted.contains(name) && walsenders::doubt(sample, name).is_some();
-        if self.record.standbys.iter().any(|name| is_in_doubt(name.as_str())) {
+        let is_suspect = |name: &str| !self.distrusted.contains(name) && walsenders::doubt(sample, name).is_some();
+        if self.record.standbys.iter().any(|name| is_suspect(name.as_str())) {
             return true;
         }
         let listed: Names = self.record.standbys.iter().cloned().collect();
@@ -88,7 +88,7 @@ impl SyncWatch {
         for name in names.named().iter().filter(|name| !streams(name.as_str())) {
             self.gone.entry(name.as_str().to_lowercase()).or_insert(now);
         }
-        sample.commits_wait && !self.blocked && self.gone.values().any(|since| now.saturating_since(*since) >= GONE)
+        sample.commits_wait && !self.blocked && self.gone.values().any(|since| now.saturating_since(*since) >= DISCONNECT_GRACE)
     }
 }
 
@@ -105,10 +105,10 @@ mod tests {
         Moment::from_origin(Duration::from_millis(milliseconds))
     }
 
-    /// A decision on `sample` that awaits `awaited`; `b` and `c` are members.
+    /// Returns the watch of a decision on `sample` that awaits the proof of `awaited`. `b` and `c` are members.
     fn watch(sample: &SyncSample, awaited: &str) -> SyncWatch {
         let record = SyncRecord { leader: Some(MemberName::from("a")), ..SyncRecord::default() };
-        let parsed = StandbyNames::parse(&sample.names).expect("usable");
+        let parsed = StandbyNames::parse(&sample.names).expect("valid synchronous_standby_names");
         let evidence = Evidence { sample, names: &parsed, mode: SyncMode::On, listed: &names(""), quorum: 0 };
         SyncWatch {
             since: at(0),
@@ -130,26 +130,27 @@ mod tests {
     use SyncWord::{Async, Sync};
 
     #[test]
-    fn nothing_happens_while_nothing_happens() {
-        let calm = sample("b", &[("b", Sync, 1000), ("c", Async, 900)]);
-        let mut watch = watch(&calm, "");
+    fn unchanged_sample_does_not_wake_loop() {
+        let steady = sample("b", &[("b", Sync, 1000), ("c", Async, 900)]);
+        let mut watch = watch(&steady, "");
         for second in 0..100 {
-            assert!(!watch.look(&calm, at(second * 1000)));
+            assert!(!watch.look(&steady, at(second * 1000)));
         }
-        assert_eq!(watch.pause(at(0)), USUALLY);
+        assert_eq!(watch.pause(at(0)), POLL_INTERVAL);
     }
 
+    /// While the proof is pending, the short polling interval applies for a limited time.
     #[test]
-    fn a_proof_wakes_the_loop_and_is_awaited_eagerly_for_a_while() {
+    fn newly_proven_standby_wakes_loop() {
         let mut watch = watch(&sample("b", &[("b", Sync, 900)]), "b");
-        assert_eq!((watch.pause(at(0)), watch.pause(at(2000))), (WHILE_AWAITING, USUALLY));
+        assert_eq!((watch.pause(at(0)), watch.pause(at(2000))), (FAST_POLL_INTERVAL, POLL_INTERVAL));
         assert!(!watch.look(&sample("b", &[("b", Sync, 999)]), at(75)));
         assert!(!watch.look(&sample("b", &[("b", Async, 1000)]), at(150)));
         assert!(watch.look(&sample("b", &[("b", Sync, 1000)]), at(225)));
     }
 
     #[test]
-    fn a_barrier_that_could_not_be_taken_yet_is_taken_as_soon_as_it_can() {
+    fn loop_wakes_once_barrier_can_be_set() {
         let mut fresh = sample("b", &[("b", Sync, 900)]);
         fresh.settled = false;
         let mut watch = watch(&fresh, "b");
@@ -158,12 +159,13 @@ mod tests {
         assert!(watch.look(&fresh, at(150)));
     }
 
+    /// The standby must stay disconnected for `DISCONNECT_GRACE`, so a flapping connection does not wake the loop.
     #[test]
-    fn a_standby_that_is_gone_matters_when_commits_wait_and_it_does_not_come_back_soon() {
+    fn disconnected_standby_wakes_loop_when_commits_wait() {
         let mut watch = watch(&sample("b", &[("b", Sync, 1000)]), "");
         let mut without = sample("b", &[]);
         assert!(!watch.look(&without, at(1000)));
-        assert!(!watch.look(&without, at(9000)), "nobody waits for it");
+        assert!(!watch.look(&without, at(9000)), "no commit waits for the standby");
         without.commits_wait = true;
         assert!(watch.look(&without, at(9100)));
 
@@ -177,8 +179,9 @@ mod tests {
         assert!(flapping.look(&without, at(5000)));
     }
 
+    /// A connection that does not belong to a member is ignored.
     #[test]
-    fn a_member_that_begins_to_stream_wakes_the_loop_and_a_stranger_does_not() {
+    fn newly_streaming_member_wakes_loop() {
         let before = sample("b", &[("b", Sync, 1000)]);
         let mut watch = watch(&before, "");
         assert!(!watch.look(&sample("b", &[("b", Sync, 1000), ("x", Async, 1)]), at(1000)));
@@ -186,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_was_changed_by_hand_wakes_the_loop() {
+    fn manually_changed_standby_names_wake_loop() {
         let mut watch = watch(&sample("b", &[("b", Sync, 1000)]), "");
         assert!(watch.look(&sample("", &[("b", Async, 1000)]), at(1000)));
     }

@@ -1,4 +1,4 @@
-//! How a background task ended.
+//! The result of a background task.
 
 use crate::types::server::{PromoteOutcome, RewindOutcome, StartOutcome};
 
@@ -10,7 +10,7 @@ pub(crate) enum TaskResult {
     /// The first node of a standby cluster: whether it was copied and started.
     StandbyBootstrap(bool),
     Clone(bool),
-    /// A start, a restart or a follow.
+    /// A start, a restart or a change of upstream.
     Start(StartOutcome),
     CrashRecovery(bool),
     Rewind(RewindOutcome),
@@ -22,12 +22,12 @@ pub(crate) enum TaskResult {
     SwitchoverAborted,
     /// A rewind or reinitialization was cancelled, because the stopped server did not show the divergence.
     Unconfirmed,
-    /// Logical slots were copied, and the server was restarted for it; the names, none if nothing was done.
+    /// The names of the logical slots that were copied, with a restart. Empty if nothing was done.
     CopySlots(Vec<String>),
 }
 
 impl TaskResult {
-    /// The result as journal text.
+    /// Returns the result as journal text.
     pub(crate) fn in_words(&self) -> String {
         let done = |done: &bool| if *done { "done" } else { "failed" };
         match self {
@@ -54,7 +54,7 @@ impl TaskResult {
         }
     }
 
-    /// The journal code of the results that mark a step in a change of leader.
+    /// Returns the journal code of a result that marks a step in a change of leader.
     pub(crate) fn code(&self) -> Option<&'static str> {
         match self {
             Self::Promote(PromoteOutcome::Promoted) => Some("promoted"),
@@ -75,7 +75,7 @@ impl TaskResult {
         }
     }
 
-    /// Whether the data directory, with its store marker, is now a copy of another node's.
+    /// Whether the task has replaced the data directory, including its store marker, with a copy of another node's.
     pub(crate) fn has_replaced_data(&self) -> bool {
         matches!(self, Self::Clone(true) | Self::Rewind(RewindOutcome::Done))
     }

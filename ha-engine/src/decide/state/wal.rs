@@ -1,4 +1,4 @@
-//! What the engine remembers about the archive, about WAL that this standby lacks, and about permanent logical slots.
+//! The engine's state for the archive, for WAL that this standby lacks, and for permanent logical slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,62 +18,62 @@ pub(crate) const ARCHIVE_END: &str = "archive_end";
 
 /// The field of the member key with the conditions of the logical slots.
 pub(crate) const LOGICAL_SLOTS: &str = "logical_slots";
-/// The field of the member key by which a standby claims the turn to reinitialize itself.
+/// The field of the member key with which a standby claims its turn for an automatic reinitialization.
 pub(crate) const AUTO_REINIT: &str = "auto_reinit";
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Archive {
-    /// The store marker keeps it too.
+    /// The primary's archiving progress. The store marker keeps it too.
     pub(crate) progress: Option<ArchiveProgress>,
     /// Whether this agent's last promotion was a failover.
     pub(crate) after_failover: bool,
-    /// The postmaster that the last work was ordered for.
+    /// The postmaster for which archive work was last requested.
     pub(crate) asked: Option<Postmaster>,
     /// The postmaster whose `archive_mode` is not `on`.
     pub(crate) off_for: Option<Postmaster>,
-    /// Whether the last report is about a primary, and its number of pending files.
+    /// Whether the last report came from a primary, and the number of pending files in that report.
     pub(crate) pending: Option<(bool, usize)>,
     pub(crate) slot_capacity: Option<usize>,
-    /// When the commands may run again, once they have run.
+    /// The backoff for the next run of the archive commands. `None` before the first run.
     pub(crate) retry: Option<Backoff>,
-    /// Whether the work in progress runs the commands.
+    /// Whether the work in progress runs the archive commands.
     pub(crate) is_attempting: bool,
     /// Whether the last attempt left files pending.
     pub(crate) has_failed: bool,
-    /// Since when files have been pending.
+    /// The time since which files have been pending.
     pub(crate) pending_since: Option<Moment>,
-    /// Since when the leader has run a primary without publishing its progress.
+    /// The time since which the leader has run a primary without publishing its progress.
     pub(crate) unpublished_since: Option<Moment>,
-    /// The primary whose progress this node has taken, until it has published its [`ARCHIVE_END`].
+    /// The primary whose progress this node has adopted. Set until that primary has published its [`ARCHIVE_END`].
     pub(crate) predecessor: Option<MemberName>,
-    /// Where the WAL began that this node, when it was last a primary, had not yet queued for its archiver.
+    /// The start of the WAL that this node had not yet queued for its archiver when it was last a primary.
     pub(crate) unqueued: Option<Lsn>,
     /// The content of this node's [`ARCHIVE_END`].
     pub(crate) own_end: Option<Lsn>,
 }
 
 impl Archive {
-    /// This primary has shut down, and its archiver has got to `next`.
+    /// Records that this primary has shut down, and that its archiver has reached `next`.
     pub(crate) fn note_stop(&mut self, next: Lsn) {
         self.own_end = self.progress.is_some().then(|| self.unqueued.unwrap_or(next));
     }
 }
 
-/// The part of `progress` that other members need.
+/// Returns the part of `progress` that other members need, as JSON.
 pub(crate) fn published(progress: &ArchiveProgress) -> Value {
     let mut value = json!({"next": progress.next});
     progress.gap.iter().for_each(|gap| value["gap"] = json!([gap.start, gap.end]));
     value
 }
 
-/// All of `progress`, for the store marker.
+/// Returns all of `progress` as JSON, for the store marker.
 pub(crate) fn stored(progress: &ArchiveProgress) -> Value {
     let mut value = published(progress);
     (value["own_since"], value["handed_over"]) = (json!(progress.own_since), progress.handed_over.into());
     value
 }
 
-/// Reads either form.
+/// Parses the published or the stored form.
 pub(crate) fn read_progress(value: &Value) -> Option<ArchiveProgress> {
     let lsn = |value: &Value| value.as_u64().map(Lsn);
     Some(ArchiveProgress {
@@ -88,17 +88,17 @@ pub(crate) fn read_progress(value: &Value) -> Option<ArchiveProgress> {
 pub(crate) struct MissingWal {
     /// The highest position that this standby has reached.
     pub(crate) reached: Option<Lsn>,
-    /// When to ask the upstream for the WAL after it.
+    /// The time at which to check whether the upstream has the WAL after `reached`.
     pub(crate) probe_at: Option<Moment>,
-    /// The segment that no source has, and since when that is known.
+    /// The segment that no source has, and the time when that was detected.
     pub(crate) segment: Option<(String, Moment)>,
     /// The methods of the clone in progress.
     pub(crate) cloning_with: Vec<ReplicaMethod>,
-    /// The methods that made the data, until this standby has caught up once.
+    /// The clone methods that created the data. Set until this standby has caught up once.
     pub(crate) cloned_with: Option<Vec<ReplicaMethod>>,
-    /// Whether this node claims the turn to reinitialize itself.
+    /// Whether this node claims its turn for an automatic reinitialization.
     pub(crate) claims_turn: bool,
-    /// When it last did so.
+    /// The time of the last automatic reinitialization.
     pub(crate) reinitialized_at: Option<Moment>,
 }
 
@@ -106,13 +106,13 @@ pub(crate) struct MissingWal {
 pub(crate) struct LogicalSlots {
     /// The configured logical slots that have existed in this cluster. The store marker keeps them too.
     pub(crate) known: BTreeSet<String>,
-    /// The slots that this primary's postmaster has had, except those that the agent dropped. Only an operator can have removed one.
+    /// The slots seen under this primary's postmaster, except those that the agent dropped. Only an operator can have removed one.
     pub(crate) seen_on_primary: (Option<Postmaster>, BTreeSet<String>),
     pub(crate) conditions: BTreeMap<String, SlotCondition>,
-    /// When a standby next looks whether the leader has replaced a slot whose definition has changed.
+    /// The backoff with which a standby checks whether the leader has replaced a slot whose definition has changed.
     pub(crate) next_replacement: Option<Backoff>,
-    /// When a standby next looks whether the WAL for its slots has arrived.
+    /// The backoff with which a standby checks whether the WAL for its slots has arrived.
     pub(crate) next_wal_check: Option<Backoff>,
-    /// The switchover request that waits for usable slots, and since when.
+    /// The revision of the switchover request that waits for usable slots, and the start of the wait.
     pub(crate) waiting_switchover: Option<(Revision, Moment)>,
 }

@@ -1,4 +1,4 @@
-//! What the primary knows about its replication connections.
+//! Tracks the primary's replication connections: which ones are trusted, and which have stalled.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,14 +14,14 @@ use crate::types::sync_sample::{CommitLevel, SyncSample, Walsender};
 #[doc(hidden)]
 pub const SYNC_EXCLUDED: &str = "sync_excluded";
 
-/// What the primary knows about its replication connections.
+/// The primary's replication connections, and the members that cannot be synchronous standbys.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Receivers {
     /// The connections as last read.
     pub(crate) connections: Vec<ReplicationConnection>,
-    /// Why each of these WAL senders is not the member that it names. A verdict lasts as long as the connection.
+    /// By PID, the reason why a WAL sender does not serve the member that it names. A verdict lasts as long as the connection.
     pub(crate) foreign: BTreeMap<i32, &'static str>,
-    /// The names that are not trusted now.
+    /// The standby names that are currently not trusted.
     pub(crate) distrusted: Names,
     /// The members whose names cannot be an `application_name`.
     pub(crate) unusable: Names,
@@ -31,7 +31,7 @@ pub(crate) struct Receivers {
     pub(crate) none_eligible: bool,
 }
 
-/// Why `name` cannot be trusted, judging by `sample` alone.
+/// Returns the reason why the standby `name` cannot be trusted, based on `sample` alone.
 pub(crate) fn doubt(sample: &SyncSample, name: &str) -> Option<&'static str> {
     let mut senders = sample.walsenders.iter().filter(|sender| sender.application_name.to_lowercase() == name.to_lowercase());
     let first = senders.next()?;
@@ -41,13 +41,13 @@ pub(crate) fn doubt(sample: &SyncSample, name: &str) -> Option<&'static str> {
     (first.flushed.is_some() && first.replayed.is_none()).then_some("the connection does not replay WAL, so it is not a standby")
 }
 
-/// The position by which a stall is judged. Replay does not count, even under `remote_apply`: a query conflict can hold it up on a healthy
-/// standby that has every commit.
+/// Returns the position used to detect a stall. Replay does not count, even under `remote_apply`: a query conflict can block it on a
+/// healthy standby that has every commit.
 fn received(sender: &Walsender, sample: &SyncSample) -> Option<Lsn> {
     if sample.level == CommitLevel::Write { sender.written } else { sender.flushed }
 }
 
-/// For each standby that is behind while commits wait: its position, and since when it has been there. Names are in lower case.
+/// For each standby that is behind while commits wait: its position, and the time when it got there. Names are in lower case.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Waits(BTreeMap<String, (Lsn, Moment)>);
 
@@ -62,24 +62,28 @@ impl Waits {
         }
     }
 
-    /// Those of the `able` standbys that have stalled. `alone` is the limit if none of the others is further.
-    pub(crate) fn stalled(&self, sample: &SyncSample, able: &Names, alone: Option<Duration>, now: Moment) -> Names {
+    /// Returns the `eligible` standbys that have stalled. `fallback_limit` is the timeout if no other standby is further ahead.
+    pub(crate) fn stalled(&self, sample: &SyncSample, eligible: &Names, fallback_limit: Option<Duration>, now: Moment) -> Names {
         let waited = |name: &str| self.0.get(&name.to_lowercase()).map(|(position, since)| (*position, now.saturating_since(*since)));
         let is_ahead = |name: &str, position: Lsn| {
-            let moves = waited(name).is_none_or(|(_, waited)| waited < WITH_REPLACEMENT);
-            moves && sample.walsender(name).is_some_and(|sender| received(sender, sample) > Some(position))
+            let is_advancing = waited(name).is_none_or(|(_, waited)| waited < STALL_TIMEOUT_WITH_REPLACEMENT);
+            is_advancing && sample.walsender(name).is_some_and(|sender| received(sender, sample) > Some(position))
         };
         let has_stalled = |name: &str| {
             waited(name).is_some_and(|(position, waited)| {
-                let limit = if able.iter().any(|other| is_ahead(other.as_str(), position)) { Some(WITH_REPLACEMENT) } else { alone };
+                let limit = if eligible.iter().any(|other| is_ahead(other.as_str(), position)) {
+                    Some(STALL_TIMEOUT_WITH_REPLACEMENT)
+                } else {
+                    fallback_limit
+                };
                 limit.is_some_and(|limit| waited >= limit)
             })
         };
-        able.iter().filter(|name| has_stalled(name.as_str())).cloned().collect()
+        eligible.iter().filter(|name| has_stalled(name.as_str())).cloned().collect()
     }
 }
 
-/// What the primary knows about stalled standbys.
+/// The primary's record of stalled standbys.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stalls {
     pub(crate) waits: Waits,
@@ -94,4 +98,4 @@ impl Stalls {
 }
 
 /// How long commits wait for a standby that makes no progress while another one does.
-const WITH_REPLACEMENT: Duration = Duration::from_secs(2);
+const STALL_TIMEOUT_WITH_REPLACEMENT: Duration = Duration::from_secs(2);

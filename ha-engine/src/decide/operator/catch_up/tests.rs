@@ -1,7 +1,7 @@
 use super::*;
 
 const SWITCHOVER: Demands = Demands { awaits_archiver: true, may_refuse: true };
-/// The WAL at the first sample.
+/// The WAL position at the first sample.
 const START: u64 = 1_000_000;
 
 /// Samples once a second, and returns the second and the step that end the wait.
@@ -22,7 +22,7 @@ fn run(exposure: Exposure, demands: Demands, sample: impl Fn(u64) -> Backlog) ->
     panic!("the wait did not end");
 }
 
-/// A server that writes 100 bytes a second and has sent everything to one logical consumer.
+/// Returns the backlog of a server that writes 100 bytes a second and has sent all WAL to one logical consumer.
 fn with_consumer(second: u64, confirmed: u64, last_reply: u64) -> Backlog {
     let flushed = Lsn(START + second * 100);
     let sender = WalSender {
@@ -41,7 +41,7 @@ fn is_refusal(step: &Step, problem: &str) -> bool {
 }
 
 #[test]
-fn a_consumer_is_waited_for_while_it_catches_up() {
+fn stop_waits_while_consumer_catches_up() {
     for exposure in [Exposure::AtRisk, Exposure::Resumable] {
         let ended = run(exposure, SWITCHOVER, |second| with_consumer(second, second * 1100, second));
         assert_eq!(ended, (1000, Step::Proceed));
@@ -49,19 +49,19 @@ fn a_consumer_is_waited_for_while_it_catches_up() {
 }
 
 #[test]
-fn a_consumer_that_keeps_up_delays_nothing() {
+fn caught_up_consumer_does_not_delay_stop() {
     assert_eq!(run(Exposure::AtRisk, SWITCHOVER, |second| with_consumer(second, u64::MAX, second)), (0, Step::Proceed));
 }
 
 #[test]
-fn a_consumer_that_reports_every_ten_seconds_is_accepted() {
+fn consumer_reporting_every_ten_seconds_counts_as_caught_up() {
     let sample = |second: u64| with_consumer(second, START - 100 + (second + 1) / 10 * 1000, (second + 1) / 10);
     assert_eq!(run(Exposure::AtRisk, SWITCHOVER, sample), (9, Step::Proceed));
 }
 
-/// Sent is not applied.
+/// The server has sent all WAL, but the subscriber has not applied it yet.
 #[test]
-fn a_subscriber_inside_a_large_transaction_is_waited_for() {
+fn stop_waits_for_subscriber_in_large_transaction() {
     let busy_for = |seconds: u64| move |second: u64| with_consumer(second, if second < seconds { 0 } else { u64::MAX }, second / seconds);
     assert_eq!(run(Exposure::AtRisk, SWITCHOVER, busy_for(50)), (50, Step::Proceed));
     let (second, step) = run(Exposure::AtRisk, SWITCHOVER, busy_for(500));
@@ -69,7 +69,7 @@ fn a_subscriber_inside_a_large_transaction_is_waited_for() {
 }
 
 #[test]
-fn only_a_consumer_at_risk_refuses_a_switchover() {
+fn only_at_risk_consumer_blocks_switchover() {
     let falls_behind = |second: u64| with_consumer(second, second * 50, second);
     let (second, step) = run(Exposure::AtRisk, SWITCHOVER, falls_behind);
     assert!(second == 15 && is_refusal(&step, "is not catching up"), "{second} {step:?}");
@@ -80,7 +80,7 @@ fn only_a_consumer_at_risk_refuses_a_switchover() {
 
 /// `wal_sender_timeout` disconnects a busy subscriber.
 #[test]
-fn a_lagging_consumer_that_disconnects_refuses_a_switchover() {
+fn disconnected_lagging_consumer_blocks_switchover() {
     let sample = |second: u64| Backlog {
         senders: if second < 5 { with_consumer(second, 0, 0).senders } else { Vec::new() },
         ..with_consumer(second, 0, 0)
@@ -90,7 +90,7 @@ fn a_lagging_consumer_that_disconnects_refuses_a_switchover() {
 }
 
 #[test]
-fn only_a_working_archiver_is_waited_for() {
+fn stop_waits_only_for_progressing_archiver() {
     let archive = |unarchived: u64, is_archiver_failing: bool| Backlog { unarchived, is_archiver_failing, ..Backlog::default() };
     let steady = |second: u64| archive(100 - second / 10, false);
     assert_eq!(run(Exposure::Member, SWITCHOVER, steady), (990, Step::Proceed));

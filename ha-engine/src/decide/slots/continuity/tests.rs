@@ -14,16 +14,16 @@ fn entry() -> Value {
     json!({"type": "logical", "database": "postgres", "plugin": "pgoutput"})
 }
 
-/// `situation` with the permanent slot `ls`, which the leader has published at `position`.
-fn with_slot(mut situation: Situation, mine: Option<SlotObservation>, position: Option<u64>) -> Situation {
+/// Returns `situation` with the permanent slot `ls`, which the leader has published at `position`.
+fn with_slot(mut situation: Situation, local: Option<SlotObservation>, position: Option<u64>) -> Situation {
     situation.cfg = global(json!({"slots": {"ls": entry()}}));
     situation.view.status.slots = position.map(|position| [("ls".to_owned(), Lsn(position))].into());
-    situation.obs.server.slots = Some(["b", "c"].map(slot).into_iter().chain(mine).collect());
+    situation.obs.server.slots = Some(["b", "c"].map(slot).into_iter().chain(local).collect());
     situation
 }
 
-fn primary(mine: Option<SlotObservation>, position: Option<u64>) -> Situation {
-    with_slot(Situation::primary().led_by("a"), mine, position)
+fn primary(local: Option<SlotObservation>, position: Option<u64>) -> Situation {
+    with_slot(Situation::primary().led_by("a"), local, position)
 }
 
 fn lost() -> Option<SlotObservation> {
@@ -44,28 +44,29 @@ fn published(decision: &Decision) -> Option<u64> {
 }
 
 #[test]
-fn a_primary_creates_only_a_slot_that_has_never_existed() {
-    for (mine, position, creates, condition, publishes) in [
+fn primary_creates_only_slots_that_never_existed() {
+    for (local, position, creates, condition, publishes) in [
         (None, None, true, None, None),
         (None, Some(800), false, Some(SlotCondition::Missing), Some(0)),
         (None, Some(0), false, Some(SlotCondition::Missing), Some(0)),
         (lost(), Some(800), false, Some(SlotCondition::Lost), Some(0)),
         (Some(logical("ls")), Some(0), false, Some(SlotCondition::Usable), Some(600)),
     ] {
-        let decision = primary(mine, position).decide();
+        let decision = primary(local, position).decide();
         let found = (work(&decision).create.len() == 1, decision.state.logical.conditions.get("ls").copied(), published(&decision));
         assert_eq!((found, plan(&decision).drop), ((creates, condition, publishes), Vec::new()), "{position:?}");
     }
 }
 
+/// The operator either drops the slot, or removes its configuration entry for a while.
 #[test]
-fn an_operator_gets_a_new_slot_by_dropping_it_or_by_removing_its_entry_for_a_while() {
+fn slot_is_recreated_after_operator_removes_it() {
     let mut dropped = primary(lost(), Some(0));
     cycle(&mut dropped);
     dropped.obs.server.slots = Some(Vec::new());
     assert_eq!(work(&dropped.decide()).create.len(), 1);
     dropped.obs.server.postmaster = Postmaster::Running { pid: 43, started_at: 2 };
-    assert_eq!(work(&dropped.decide()).create, [], "another server never had it");
+    assert_eq!(work(&dropped.decide()).create, [], "the new postmaster never had the slot");
 
     let mut removed = primary(None, Some(0));
     let configured = std::mem::replace(&mut removed.cfg, global(json!({})));
@@ -74,8 +75,9 @@ fn an_operator_gets_a_new_slot_by_dropping_it_or_by_removing_its_entry_for_a_whi
     assert_eq!(work(&removed.decide()).create.len(), 1);
 }
 
+/// The store has lost its record of the slot too.
 #[test]
-fn a_slot_that_the_agent_dropped_or_that_a_wiped_store_forgot_is_not_recreated() {
+fn slot_dropped_by_agent_is_not_recreated() {
     let mut situation = primary(Some(logical("ls")), Some(600));
     situation.obs.use_slots = false;
     assert!(plan(&cycle(&mut situation)).drop.iter().any(|drop| drop.name == "ls"));
@@ -84,17 +86,17 @@ fn a_slot_that_the_agent_dropped_or_that_a_wiped_store_forgot_is_not_recreated()
 }
 
 #[test]
-fn a_standby_drops_its_copy_only_when_the_leader_reports_that_it_has_no_valid_slot() {
-    for (mine, position, dropped) in
+fn standby_drops_copy_only_if_leader_reports_no_valid_slot() {
+    for (local, position, dropped) in
         [(lost(), Some(0), 1), (Some(logical("ls")), Some(0), 1), (Some(logical("ls")), None, 0), (None, Some(0), 0)]
     {
-        let decision = with_slot(Situation::replica().led_by("b"), mine, position).decide();
+        let decision = with_slot(Situation::replica().led_by("b"), local, position).decide();
         assert_eq!((plan(&decision).drop.len(), work(&decision).advance, decision.task), (dropped, Vec::new(), None));
     }
 }
 
 #[test]
-fn neither_an_unfinished_slot_nor_one_that_postgresql_manages_is_missing() {
+fn unfinished_and_failover_slots_do_not_count_as_missing() {
     let mut aborted = primary(Some(SlotObservation { confirmed_flush_lsn: None, ..logical("ls") }), None);
     assert_eq!(published(&cycle(&mut aborted)), None);
     (aborted.obs.server.slots, aborted.obs.server.postmaster) = (Some(Vec::new()), Postmaster::Running { pid: 43, started_at: 2 });
@@ -107,16 +109,16 @@ fn neither_an_unfinished_slot_nor_one_that_postgresql_manages_is_missing() {
 }
 
 #[test]
-fn a_primary_reports_a_copy_that_was_promoted_without_its_wal() {
+fn primary_reports_copied_slot_that_lacks_wal() {
     let mut situation = primary(Some(logical("ls")), Some(600));
     situation.input.oldest_wal = Some(Lsn(501));
     assert_eq!(situation.decide().state.logical.conditions["ls"], SlotCondition::MissingWal);
     situation.state.logical.conditions.insert("ls".to_owned(), SlotCondition::Usable);
-    assert_eq!(situation.decide().state.logical.conditions["ls"], SlotCondition::Usable, "a checkpoint came between the observations");
+    assert_eq!(situation.decide().state.logical.conditions["ls"], SlotCondition::Usable, "a checkpoint ran between the observations");
 }
 
 #[test]
-fn a_mistake_in_the_configuration_drops_nothing_and_the_slots_keep_advancing() {
+fn invalid_config_keeps_slots_and_advances_them() {
     for document in [
         json!({"slots": {"ls": {"type": "logcal"}, "ps": "physical"}}),
         json!({"slots": {"ls": {"databse": "postgres", "plugin": "pgoutput"}, "ps": {"type": "phys"}}}),
@@ -138,7 +140,7 @@ fn a_mistake_in_the_configuration_drops_nothing_and_the_slots_keep_advancing() {
 }
 
 #[test]
-fn the_slot_of_an_absent_member_expires_despite_a_mistake() {
+fn absent_members_slot_expires_despite_invalid_config() {
     let mut situation = primary(None, None);
     situation.cfg = global(json!({"ignore_slots": "theirs"}));
     situation.obs.server.slots = Some(["b", "c", "theirs"].map(slot).to_vec());
@@ -147,8 +149,9 @@ fn the_slot_of_an_absent_member_expires_despite_a_mistake() {
     assert_eq!(plan(&situation.decide()).drop.into_iter().map(|drop| drop.name).collect::<Vec<_>>(), ["c"]);
 }
 
+/// Either a member has the name of the slot, or the leader has the tag `nofailover`.
 #[test]
-fn neither_a_member_of_its_name_nor_the_tag_nofailover_drops_the_leaders_slot() {
+fn leader_keeps_slot_despite_name_clash_or_nofailover() {
     let mut same_name = primary(Some(logical("ls")), Some(600));
     same_name.view.members.push(crate::decide::tests::member("ls"));
     for mut situation in [same_name, primary(Some(logical("ls")), Some(600)).tagged("nofailover", json!(true))] {
@@ -158,7 +161,7 @@ fn neither_a_member_of_its_name_nor_the_tag_nofailover_drops_the_leaders_slot() 
 }
 
 #[test]
-fn a_copy_is_not_safe_without_its_wal() {
+fn copied_slot_is_unusable_without_its_wal() {
     for (oldest, condition) in [(500, SlotCondition::Usable), (501, SlotCondition::MissingWal)] {
         let mut situation = with_slot(Situation::replica().led_by("b"), Some(logical("ls")), Some(600));
         situation.input.oldest_wal = Some(Lsn(oldest));
@@ -171,8 +174,9 @@ fn a_copy_is_not_safe_without_its_wal() {
     }
 }
 
+/// A slot that the leader has published as invalid (position 0) is dropped too, because its consumer may be ahead.
 #[test]
-fn a_promotion_drops_only_a_slot_whose_consumer_is_ahead_of_this_node() {
+fn promotion_drops_only_slots_whose_consumer_is_ahead() {
     for (confirmed, dropped) in [(1000, 0), (1001, 1), (0, 1)] {
         let decision = with_slot(Situation::replica().led_by("a"), Some(logical("ls")), Some(confirmed)).decide();
         assert!(matches!(decision.task, Some(Task::Promote { .. })));
@@ -180,8 +184,8 @@ fn a_promotion_drops_only_a_slot_whose_consumer_is_ahead_of_this_node() {
     }
 }
 
-/// The leader `a` with a request, while `b` and `c` publish these conditions. An empty one stands for Patroni.
-fn asked(leader: Option<&str>, candidate: Option<&str>, conditions: [&str; 2]) -> Situation {
+/// Returns the leader `a` with a request, while `b` and `c` publish `conditions`. An empty condition stands for a Patroni member.
+fn with_request(leader: Option<&str>, candidate: Option<&str>, conditions: [&str; 2]) -> Situation {
     let mut situation = primary(Some(logical("ls")), Some(600)).peer("b", standby_answer(1000)).peer("c", standby_answer(1000));
     for (member, condition) in situation.view.members[1..].iter_mut().zip(conditions).filter(|(_, condition)| !condition.is_empty()) {
         member.record.other.insert(LOGICAL_SLOTS.to_owned(), json!({"ls": condition}));
@@ -191,7 +195,7 @@ fn asked(leader: Option<&str>, candidate: Option<&str>, conditions: [&str; 2]) -
 }
 
 #[test]
-fn a_switchover_prefers_a_candidate_with_usable_slots() {
+fn switchover_prefers_candidate_with_usable_slots() {
     for (leader, candidate, conditions, named) in [
         (Some("a"), None, ["usable", "usable"], None),
         (Some("a"), None, ["", ""], None),
@@ -199,17 +203,20 @@ fn a_switchover_prefers_a_candidate_with_usable_slots() {
         (Some("a"), None, ["unproven", "usable"], Some("c")),
         (Some("a"), None, ["", "missing"], Some("b")),
         (Some("a"), Some("b"), ["unproven", "usable"], Some("b")),
-        // A manual failover is the way around a refusal.
+        // A manual failover is not refused.
         (None, Some("b"), ["missing", "usable"], Some("b")),
     ] {
-        let Some(Task::Demote { request, .. }) = asked(leader, candidate, conditions).decide().task else { panic!("{conditions:?}") };
+        let Some(Task::Demote { request, .. }) = with_request(leader, candidate, conditions).decide().task else {
+            panic!("{conditions:?}")
+        };
         assert_eq!(request.candidate, named.map(Into::into), "{conditions:?}");
     }
 }
 
+/// No candidate has usable slots. The journal gives the reason for the refusal.
 #[test]
-fn without_such_a_candidate_a_switchover_waits_and_is_then_refused_with_the_reason() {
-    let mut situation = asked(Some("a"), None, ["missing", "missing_wal"]);
+fn switchover_without_usable_slots_is_refused_after_waiting() {
+    let mut situation = with_request(Some("a"), None, ["missing", "missing_wal"]);
     let is_cleared = |situation: &Situation| situation.asked.iter().any(|ask| matches!(ask, Ask::WriteFailover(..)));
     assert!(cycle(&mut situation).task.is_none() && !is_cleared(&situation));
     situation.now = situation.now + Duration::from_secs(12);
