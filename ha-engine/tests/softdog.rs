@@ -1,6 +1,6 @@
 //! The watchdog on a real device: Linux's `softdog`, which resets the machine unless it is fed.
 //!
-//! Each test reruns itself in a small virtual machine (`scripts/watchdog-vm`) and checks how that machine ended. Without one, the test
+//! Each test reruns itself in a small virtual machine (`scripts/watchdog-vm`) and checks the machine's exit status. Without one, the test
 //! reports that and passes; `make test-watchdog` installs one first.
 
 use std::future::Future;
@@ -17,16 +17,16 @@ use ha_engine::watchdog::MachineWatchdog;
 const SECOND: Duration = Duration::from_secs(1);
 const TIMEOUT: i64 = 3;
 
-/// Set in the virtual machine.
-const INSIDE: &str = "QUORATE_TEST_WATCHDOG_VM";
+/// The environment variable that is set inside the virtual machine.
+const INSIDE_VM: &str = "QUORATE_TEST_WATCHDOG_VM";
 
-/// How the machine ends: with the status of the test, or with this one if the watchdog has reset it.
+/// Exit statuses of the virtual machine: that of a passed test, or `RESET` if the watchdog has reset the machine.
 const SUCCESS: i32 = 0;
 const RESET: i32 = 100;
 
-/// Runs the test `name` in a machine whose device has these parameters, and expects that it ends like this.
-fn in_a_machine(name: &str, parameters: &str, expected: i32, body: impl Future<Output = ()>) {
-    if std::env::var_os(INSIDE).is_some() {
+/// Runs the test `name` in a virtual machine that loads `softdog` with `parameters`, and asserts the exit status `expected`.
+fn run_in_vm(name: &str, parameters: &str, expected: i32, body: impl Future<Output = ()>) {
+    if std::env::var_os(INSIDE_VM).is_some() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         return runtime.block_on(body);
     }
@@ -41,15 +41,15 @@ fn in_a_machine(name: &str, parameters: &str, expected: i32, body: impl Future<O
         .env("SOFTDOG", parameters)
         .output()
         .expect("the script can be run");
-    let said = [ended.stdout, ended.stderr].map(|output| String::from_utf8_lossy(&output).into_owned()).concat();
-    assert_eq!(ended.status.code(), Some(expected), "{said}");
+    let console = [ended.stdout, ended.stderr].map(|output| String::from_utf8_lossy(&output).into_owned()).concat();
+    assert_eq!(ended.status.code(), Some(expected), "{console}");
 }
 
 async fn armed() -> MachineWatchdog {
     let watchdog = MachineWatchdog::new(Arc::new(BootClock));
     let settings = WatchdogSettings::default();
     assert!(watchdog.is_usable(&settings).await, "there is no device");
-    let info = watchdog.open(&settings).await.expect("it opens");
+    let info = watchdog.open(&settings).await.expect("the device opens");
     assert_eq!((info.identity.as_str(), info.can_set_timeout), ("Software Watchdog", true));
     watchdog.set_timeout(TIMEOUT).await.expect("set");
     assert_eq!(watchdog.timeout().await, Ok(TIMEOUT));
@@ -58,39 +58,39 @@ async fn armed() -> MachineWatchdog {
 
 /// Must hold: P20-2, P20-3, P20-4
 #[test]
-fn a_device_that_is_fed_and_let_go_does_nothing() {
-    in_a_machine("a_device_that_is_fed_and_let_go_does_nothing", "", SUCCESS, async {
+fn fed_and_closed_device_does_not_reset_machine() {
+    run_in_vm("fed_and_closed_device_does_not_reset_machine", "", SUCCESS, async {
         let watchdog = armed().await;
         for _ in 0..12 {
             tokio::time::sleep(SECOND / 2).await;
             assert_eq!(watchdog.keepalive(BootClock.now() + SECOND).await, Ok(true));
         }
-        watchdog.set_timeout(TIMEOUT * 2).await.expect("it can be set while it runs");
+        watchdog.set_timeout(TIMEOUT * 2).await.expect("the timeout can be changed while the device is armed");
         assert_eq!(watchdog.timeout().await, Ok(TIMEOUT * 2));
         watchdog.close().await.expect("closed");
-        // Longer than any of its timeouts, so reaching this point proves that the machine was not reset.
+        // This is longer than both timeouts, so reaching the next line proves that the machine was not reset.
         tokio::time::sleep(SECOND * 8).await;
-        watchdog.open(&WatchdogSettings::default()).await.expect("it opens again");
+        watchdog.open(&WatchdogSettings::default()).await.expect("the device opens again");
         watchdog.close().await.expect("closed");
     });
 }
 
 /// Must hold: P20-4
 #[test]
-fn a_device_whose_agent_is_gone_resets_the_machine() {
-    in_a_machine("a_device_whose_agent_is_gone_resets_the_machine", "", RESET, async {
+fn device_resets_machine_when_agent_dies() {
+    run_in_vm("device_resets_machine_when_agent_dies", "", RESET, async {
         drop(armed().await);
         tokio::time::sleep(SECOND * 30).await;
-        panic!("the machine is still there");
+        panic!("the machine was not reset");
     });
 }
 
 /// The administrator's `nowayout` overrides a graceful shutdown of the agent.
 #[test]
-fn a_device_without_a_way_out_resets_the_machine_although_it_was_let_go() {
-    in_a_machine("a_device_without_a_way_out_resets_the_machine_although_it_was_let_go", "nowayout=1", RESET, async {
-        armed().await.close().await.expect("the device does not object");
+fn nowayout_device_resets_machine_despite_close() {
+    run_in_vm("nowayout_device_resets_machine_despite_close", "nowayout=1", RESET, async {
+        armed().await.close().await.expect("closing succeeds");
         tokio::time::sleep(SECOND * 30).await;
-        panic!("the machine is still there");
+        panic!("the machine was not reset");
     });
 }

@@ -5,7 +5,7 @@ use ha_engine::{Cancel, CancelSource};
 
 use crate::lab::{Lab, Node, eventually, stop_request};
 
-/// A crashed primary and two segments that it has not archived. `command` runs only after the crash.
+/// Returns a crashed primary and two segments that it has not archived. `command` runs only after the crash.
 async fn crashed(lab: &Lab, command: &str) -> (Node, [String; 2]) {
     let mut settings = lab.settings("pg1");
     let command = format!("test -e {}/crashed && {command}", lab.path().display());
@@ -22,7 +22,7 @@ async fn crashed(lab: &Lab, command: &str) -> (Node, [String; 2]) {
 async fn relative_path(lab: Lab) {
     let (node, segments) = crashed(&lab, "cp %p ../../%f").await;
 
-    node.postgres.single_user_recovery(&Cancel::never()).await.expect("it can recover");
+    node.postgres.single_user_recovery(&Cancel::never()).await.expect("crash recovery succeeds");
 
     assert_eq!(segments.map(|name| lab.path().join(name).exists()), [true; 2]);
 }
@@ -44,6 +44,6 @@ async fn cancelled(lab: &Lab, seconds: f32) -> [bool; 2] {
 
 crate::lab_tests! {
     archive_command_runs_in_the_data_directory => relative_path;
-    a_cancellation_lets_the_current_file_finish => async |lab| assert_eq!(cancelled(&lab, 0.2).await, [false, true]);
-    a_cancellation_ends_a_command_that_hangs => async |lab| assert_eq!(cancelled(&lab, 600.0).await, [true, true]);
+    cancellation_lets_current_segment_finish => async |lab| assert_eq!(cancelled(&lab, 0.2).await, [false, true]);
+    cancellation_kills_hung_archive_command => async |lab| assert_eq!(cancelled(&lab, 600.0).await, [true, true]);
 }

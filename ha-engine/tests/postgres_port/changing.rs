@@ -12,19 +12,19 @@ use ha_engine::settings::{Credentials, EffectiveSettings};
 
 use crate::lab::{Lab, Node, PATIENCE, eventually, free_port, shell, soon, stop_request};
 
-fn parameter(settings: &mut EffectiveSettings, name: &str, value: &str) {
+fn set_parameter(settings: &mut EffectiveSettings, name: &str, value: &str) {
     settings.postgresql.parameters.insert(name.to_owned(), value.to_owned());
 }
 
 /// Must hold: C13-4, C13-5, C13-6, P3-3
-async fn parameters_change(lab: Lab) {
+async fn parameter_changes(lab: Lab) {
     let mut node = lab.primary("pg1").await;
     let pid = node.pid();
     node.reconfigure(|settings| {
-        parameter(settings, "shared_buffers", "32MB");
-        parameter(settings, "work_mem", "8MB");
-        parameter(settings, "foo_bar", "12");
-        parameter(settings, "my.ext", "it's");
+        set_parameter(settings, "shared_buffers", "32MB");
+        set_parameter(settings, "work_mem", "8MB");
+        set_parameter(settings, "foo_bar", "12");
+        set_parameter(settings, "my.ext", "it's");
     })
     .await;
     let pending = node.postgres.local().pending_restart;
@@ -35,11 +35,11 @@ async fn parameters_change(lab: Lab) {
     assert!(conf.contains("my.ext = 'it''s'\n") && !conf.contains("foo_bar"), "{conf}");
     assert_eq!(node.pid(), pid);
 
-    // Back again: nothing waits any more.
-    node.reconfigure(|settings| parameter(settings, "shared_buffers", "16384kB")).await;
+    // Restoring the old value clears the pending restart.
+    node.reconfigure(|settings| set_parameter(settings, "shared_buffers", "16384kB")).await;
     assert!(node.postgres.local().pending_restart.is_empty());
 
-    // What was changed past the agent shows up at the next reload, and goes with a restart.
+    // A change made without the agent appears as a pending restart at the next reload. A restart clears it.
     node.must("ALTER SYSTEM SET max_files_per_process = 900").await;
     node.postgres.apply_settings(std::sync::Arc::new(node.settings.clone()), true).await;
     let pending = node.postgres.local().pending_restart;
@@ -50,19 +50,19 @@ async fn parameters_change(lab: Lab) {
 }
 
 /// Must hold: C7-3
-async fn the_port_changes(lab: Lab) {
+async fn port_change(lab: Lab) {
     let mut node = lab.primary("pg1").await;
     let old = node.port;
     let new = free_port();
     node.reconfigure(|settings| {
-        parameter(settings, "port", &new.to_string());
+        set_parameter(settings, "port", &new.to_string());
         settings.postgresql.listen.port = new;
         settings.postgresql.connect_address = None;
     })
     .await;
     let local = node.postgres.local();
     assert_eq!(local.pending_restart.keys().collect::<Vec<_>>(), ["port"]);
-    assert_eq!(local.conn_url, format!("postgres://127.0.0.1:{old}/postgres"), "the server is where it was");
+    assert_eq!(local.conn_url, format!("postgres://127.0.0.1:{old}/postgres"), "the server still listens on the old port");
     node.primary_timeline().await;
     assert_eq!(node.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
     assert_eq!(node.postgres.local().conn_url, format!("postgres://localhost:{new}/postgres"));
@@ -84,17 +84,17 @@ async fn access_changes(lab: Lab) {
     assert!(node.file("pg_ident.conf").ends_with("\nmap a b\n"));
 }
 
-/// Without the right password an agent cannot know what the server has, which its files would lose.
-async fn a_password_is_corrected(lab: Lab) {
+/// Without the right password the agent cannot read the server's parameters, and writing its files would lose them.
+async fn corrected_password(lab: Lab) {
     let node = lab.primary("pg1").await;
     let mut settings = node.settings.clone();
     settings.postgresql.authentication.superuser = Credentials::new("postgres", "wrong");
     let other = LocalPostgres::new(std::sync::Arc::new(settings), std::sync::Arc::new(BootClock));
     assert!(!other.adopt(soon()).await);
     let mut settings = node.settings.clone();
-    parameter(&mut settings, "work_mem", "5MB");
+    set_parameter(&mut settings, "work_mem", "5MB");
     let settings = std::sync::Arc::new(settings);
-    // It is asked with the former one once more.
+    // The first attempt still connects with the wrong password.
     assert!(!other.apply_settings(std::sync::Arc::clone(&settings), false).await);
     assert!(other.apply_settings(settings, true).await);
     assert_eq!(node.must("SHOW work_mem").await, "5MB");
@@ -108,7 +108,7 @@ fn record_to(settings: &mut EffectiveSettings, log: &Path) {
     }
 }
 
-/// Every event that was due so far, once `count` of them have run.
+/// Waits until `count` callbacks have run, and returns all recorded lines.
 async fn recorded(log: &Path, count: usize) -> Vec<String> {
     eventually("callbacks", async || {
         let text = std::fs::read_to_string(log).unwrap_or_default();
@@ -119,7 +119,7 @@ async fn recorded(log: &Path, count: usize) -> Vec<String> {
 }
 
 /// Must hold: P15-2, P15-4, P8-2, P8-4, C1-14
-async fn events_are_called_in_order(lab: Lab) {
+async fn callback_sequence(lab: Lab) {
     let logs = ["pg1.log", "pg2.log"].map(|name| lab.path().join(name));
     let mut settings = lab.settings("pg1");
     record_to(&mut settings, &logs[0]);
@@ -127,7 +127,7 @@ async fn events_are_called_in_order(lab: Lab) {
     settings.postgresql.before_stop = Some(shell(&format!("until test -e {}; do sleep 0.01; done", released.display())));
     let first = lab.node_with(settings);
     first.bootstrap().await;
-    assert!(!first.postgres.callback_called(), "while a cluster is made nobody is called");
+    assert!(!first.postgres.callback_called(), "no callback runs during a bootstrap");
     first.postgres.call(CallbackEvent::Start);
     assert_eq!(recorded(&logs[0], 1).await, ["on_start primary batman"]);
 
@@ -142,7 +142,7 @@ async fn events_are_called_in_order(lab: Lab) {
     // A switchover. The lock is released during the stop.
     let mut states = first.postgres.subscribe();
     let release = async {
-        states.wait_for(|local| local.state == ServerState::Stopping).await.expect("it is stopped");
+        states.wait_for(|local| local.state == ServerState::Stopping).await.expect("the server begins to stop");
         first.postgres.set_role(Role::Demoted);
         std::fs::write(&released, "").expect("a file");
     };
@@ -161,10 +161,10 @@ async fn events_are_called_in_order(lab: Lab) {
     first.postgres.nudge().await;
     first.postgres.stop(stop_request(StopMode::Fast), None).await;
     assert_eq!(recorded(&logs[0], 6).await[5], "on_stop replica batman");
-    assert_eq!(recorded(&logs[1], 2).await.len(), 2, "a promotion is called once, and nudges are not called");
+    assert_eq!(recorded(&logs[1], 2).await.len(), 2, "a promotion runs one callback, and `nudge` runs none");
 }
 
-async fn a_socket_instead_of_an_address(lab: Lab) {
+async fn unix_socket_connections(lab: Lab) {
     let mut settings = lab.settings("pg1");
     settings.postgresql.use_unix_socket = true;
     settings.postgresql.use_unix_socket_repl = true;
@@ -181,7 +181,7 @@ async fn a_socket_instead_of_an_address(lab: Lab) {
 async fn encrypted_connections(lab: Lab) {
     let certificate = lab.path().join("server.crt");
     let key = lab.path().join("server.key");
-    let made = std::process::Command::new("openssl")
+    let output = std::process::Command::new("openssl")
         .args(["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "10", "-subj", "/CN=localhost"])
         .args(["-addext", "subjectAltName=DNS:localhost,DNS:127.0.0.1,IP:127.0.0.1"])
         .arg("-keyout")
@@ -189,15 +189,15 @@ async fn encrypted_connections(lab: Lab) {
         .arg("-out")
         .arg(&certificate)
         .output();
-    let Ok(made) = made else {
+    let Ok(output) = output else {
         not_run::this_test("openssl is not installed (hint: `apt-get install openssl`)");
         return;
     };
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let encrypt = |settings: &mut EffectiveSettings| {
-        parameter(settings, "ssl", "on");
-        parameter(settings, "ssl_cert_file", &certificate.display().to_string());
-        parameter(settings, "ssl_key_file", &key.display().to_string());
+        set_parameter(settings, "ssl", "on");
+        set_parameter(settings, "ssl_cert_file", &certificate.display().to_string());
+        set_parameter(settings, "ssl_key_file", &key.display().to_string());
         settings.postgresql.pg_hba = Some(
             ["hostssl all all 127.0.0.1/32 scram-sha-256", "hostssl replication replicator 127.0.0.1/32 scram-sha-256"]
                 .map(str::to_owned)
@@ -221,39 +221,39 @@ async fn encrypted_connections(lab: Lab) {
     second.clone_from(&first).await;
     second.follow(&first).await;
     second.eventually_streams().await;
-    let facts = second.postgres.observe_divergence(&first.upstream(), soon()).await.expect("both can be asked");
+    let facts = second.postgres.observe_divergence(&first.upstream(), soon()).await.expect("both servers can be compared");
     assert_eq!(facts.local_timeline, facts.leader_timeline);
-    encrypted(&first).await;
+    assert_agent_session_encrypted(&first).await;
 
-    // Another authority is not believed.
+    // A certificate from another CA is rejected.
     let (other, other_key) = (lab.path().join("other.crt"), lab.path().join("other.key"));
-    let made = std::process::Command::new("openssl")
+    let output = std::process::Command::new("openssl")
         .args(["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "10", "-subj", "/CN=localhost", "-keyout"])
         .arg(&other_key)
         .arg("-out")
         .arg(&other)
         .output()
-        .expect("it ran before");
-    assert!(made.status.success());
+        .expect("openssl is installed");
+    assert!(output.status.success());
     let mut settings = second.settings.clone();
     settings.postgresql.authentication.replication.options.insert("sslrootcert".to_owned(), other.display().to_string());
     second.postgres.apply_settings(std::sync::Arc::new(settings), false).await;
     assert_eq!(second.postgres.own_timeline(soon()).await, None);
 }
 
-/// The agent's own session is encrypted.
-async fn encrypted(node: &Node) {
-    // The test's own client has no TLS: it asks the server's view through the port's report instead.
+/// Asserts that the agent's own session is encrypted.
+async fn assert_agent_session_encrypted(node: &Node) {
+    // The test's own client has no TLS, so this uses the agent's status report.
     let report = node.postgres.report(Duration::ZERO, soon()).await;
-    assert!(report.server.is_some(), "hostssl lines only let encrypted connections in");
+    assert!(report.server.is_some(), "hostssl rules accept only encrypted connections");
 }
 
 crate::lab_tests! {
-    changed_parameters_are_reloaded_or_wait_for_a_restart => parameters_change;
-    a_changed_port_waits_for_a_restart_and_the_agent_with_it => the_port_changes;
-    changed_access_rules_are_in_force_at_once => access_changes;
-    a_server_that_was_found_takes_new_settings_when_it_can_be_asked => a_password_is_corrected;
-    callbacks_come_once_and_in_order => events_are_called_in_order;
-    local_connections_may_use_the_socket => a_socket_instead_of_an_address;
+    changed_parameters_are_reloaded_or_pending_restart => parameter_changes;
+    agent_uses_old_port_until_restart => port_change;
+    changed_access_rules_apply_immediately => access_changes;
+    adopted_server_gets_settings_once_password_is_corrected => corrected_password;
+    callbacks_run_once_and_in_order => callback_sequence;
+    local_connections_can_use_unix_socket => unix_socket_connections;
     connections_are_encrypted_and_verified => encrypted_connections;
 }

@@ -1,4 +1,4 @@
-//! Sessions that hold up the WAL replay of a promotion.
+//! Sessions that block WAL replay during a promotion.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ const SNAPSHOT: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1";
 const REPLAY_WAITS: &str = "SELECT wait_event_type = 'Lock' OR wait_event ~ '^(RecoveryConflict|Buffer)' \
     FROM pg_stat_activity WHERE backend_type = 'startup'";
 
-/// A primary with the tables `t` and `other`, and a standby whose replay waits for queries without a limit.
+/// Starts a primary with the tables `t` and `other`, and a standby whose replay waits for queries without a limit.
 async fn pair(lab: &Lab) -> (Node, Node) {
     let primary = lab.primary("pg1").await;
     primary.must("CREATE DATABASE elsewhere").await;
@@ -30,14 +30,14 @@ async fn pair(lab: &Lab) -> (Node, Node) {
 
 async fn session(node: &Node, database: &str, sql: &str) -> Client {
     let config = format!("host=127.0.0.1 port={} user=postgres password=super-secret dbname={database}", node.port);
-    let (client, connection) = tokio_postgres::connect(&config, tokio_postgres::NoTls).await.expect("it connects");
+    let (client, connection) = tokio_postgres::connect(&config, tokio_postgres::NoTls).await.expect("the session connects");
     drop(tokio::spawn(connection));
     client.batch_execute(sql).await.expect(sql);
     client
 }
 
-/// Makes the primary run `sql`, and promotes the standby.
-async fn promotion_ends_only(primary: &Node, standby: &Node, sql: &str, blocker: Client, bystanders: &[Client]) {
+/// Runs `sql` on the primary and promotes the standby. Asserts that `blocker` is terminated and that `bystanders` survive.
+async fn assert_promotion_ends_only_blocker(primary: &Node, standby: &Node, sql: &str, blocker: Client, bystanders: &[Client]) {
     assert!(!standby.postgres.end_replay_conflict(soon()).await, "replay waits for no session yet");
     primary.must(sql).await;
     primary.must("CREATE TABLE later ()").await;
@@ -66,14 +66,14 @@ async fn snapshot(lab: Lab) {
     primary.must("DELETE FROM t WHERE n > 50").await;
     standby.eventually_has("SELECT count(*) FROM t", "50").await;
     let newer = session(&standby, "postgres", SNAPSHOT).await;
-    promotion_ends_only(&primary, &standby, "VACUUM t", blocker, &[older, newer]).await;
+    assert_promotion_ends_only_blocker(&primary, &standby, "VACUUM t", blocker, &[older, newer]).await;
 }
 
 async fn lock(lab: Lab) {
     let (primary, standby) = pair(&lab).await;
     let bystander = session(&standby, "postgres", "BEGIN; TABLE other").await;
     let blocker = session(&standby, "postgres", "BEGIN; TABLE t").await;
-    promotion_ends_only(&primary, &standby, "ALTER TABLE t ADD m int", blocker, &[bystander]).await;
+    assert_promotion_ends_only_blocker(&primary, &standby, "ALTER TABLE t ADD m int", blocker, &[bystander]).await;
 }
 
 async fn buffer_pin(lab: Lab) {
@@ -84,7 +84,7 @@ async fn buffer_pin(lab: Lab) {
     let on_another_table = session(&standby, "postgres", &cursor("other")).await;
     let between_queries = session(&standby, "postgres", "BEGIN; TABLE t").await;
     let blocker = session(&standby, "postgres", &cursor("t")).await;
-    promotion_ends_only(&primary, &standby, "VACUUM t", blocker, &[on_another_table, between_queries]).await;
+    assert_promotion_ends_only_blocker(&primary, &standby, "VACUUM t", blocker, &[on_another_table, between_queries]).await;
 }
 
 crate::lab_tests! {

@@ -5,7 +5,7 @@
 mod two_servers;
 
 crate::lab_tests! {
-    two_engines_in_one_program_hand_over_without_an_agent => |lab| async move {
-        two_servers::run(lab.bin_dir(), lab.path()).await.expect("the example ends well");
+    two_embedded_engines_switch_over_without_agent => |lab| async move {
+        two_servers::run(lab.bin_dir(), lab.path()).await.expect("the example succeeds");
     };
 }

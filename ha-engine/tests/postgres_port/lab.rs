@@ -1,4 +1,4 @@
-//! Real servers in temporary directories, removed however the test ends.
+//! Real servers in temporary directories, which are cleaned up even if a test fails.
 
 use std::fs::Permissions;
 use std::future::Future;
@@ -23,10 +23,10 @@ use serde_json::{Map, json};
 use tokio::task::JoinHandle;
 use tokio_postgres::NoTls;
 
-/// The longest that any single wait of a test takes. Generous: two cores may be busy with something else.
+/// The timeout of any single wait in a test. It is generous, because the machine may have only two busy cores.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Where PostgreSQL's programs are; `None` if they are not installed.
+/// Returns the directory of PostgreSQL's programs, or `None` if they are not installed.
 fn bin_dir() -> Option<PathBuf> {
     if let Some(directory) = std::env::var_os("QUORATE_TEST_PG_BIN") {
         return Some(directory.into());
@@ -40,29 +40,29 @@ fn bin_dir() -> Option<PathBuf> {
         .map(|(_, bin)| bin)
 }
 
-/// Runs the body of a test. PostgreSQL refuses to run as root, so root runs this very test again as `postgres`.
+/// Runs the body of a test. PostgreSQL refuses to run as root, so under root the test executes itself again as `postgres`.
 pub(crate) fn run<F: Future<Output = ()>>(name: &str, body: impl FnOnce(Lab) -> F) {
     let Some(bin_dir) = bin_dir() else {
         not_run::this_test("PostgreSQL's programs are not installed (hint: `apt-get install postgresql`)");
         return;
     };
     if nix::unistd::geteuid().is_root() {
-        // A checkout or a cache below root's home is closed to other users, so they get a copy that is not.
-        let open = tempfile::Builder::new()
+        // Other users cannot read a checkout or a cache below root's home, so run a world-readable copy of this program.
+        let public_dir = tempfile::Builder::new()
             .prefix("quorate-port-")
             .permissions(Permissions::from_mode(0o755))
             .tempdir_in(store_servers::data_directory())
             .expect("a directory");
-        let exe = open.path().join("postgres_port");
+        let exe = public_dir.path().join("postgres_port");
         std::fs::copy(std::env::current_exe().expect("a path to this program"), &exe).expect("a copy of this program");
         let mut command = Command::new("runuser");
         let name = name.split_once("::").map_or(name, |(_, name)| name);
         command.args(["-u", "postgres", "--"]).arg(exe).args(["--exact", name, "--nocapture"]).current_dir("/");
-        // What an agent may have in its environment and its server must not see.
+        // Variables that an agent may have in its environment, and that its server must not see.
         command.env("PATRONI_SUPERUSER_PASSWORD", "x").env("KUBERNETES_SERVICE_HOST", "x").env("PG_MALLOC_ARENA_MAX", "2");
-        // That user cannot write to the list of tests that did not run, so its reports are copied from standard error.
+        // `postgres` cannot write to the list of tests that did not run, so its reports are copied from standard error.
         command.env_remove(not_run::REPORT).env("TMPDIR", "/tmp").env_remove("HOME");
-        let log = open.path().join("stderr");
+        let log = public_dir.path().join("stderr");
         let status = command.stderr(std::fs::File::create(&log).expect("a file")).status().expect("runuser is installed");
         not_run::forward(&String::from_utf8_lossy(&std::fs::read(&log).expect("our file")));
         assert!(status.success(), "the test failed as user postgres");
@@ -75,13 +75,13 @@ pub(crate) fn run<F: Future<Output = ()>>(name: &str, body: impl FnOnce(Lab) -> 
     runtime.block_on(async { tokio::time::timeout(PATIENCE * 3, body(lab)).await.expect("the test takes too long") });
 }
 
-/// Where the servers of one test live.
+/// The temporary directory and the PostgreSQL programs of one test.
 pub(crate) struct Lab {
     bin_dir: PathBuf,
     dir: Arc<tempfile::TempDir>,
 }
 
-/// One server.
+/// One server and the `LocalPostgres` that manages it.
 pub(crate) struct Node {
     pub(crate) postgres: Arc<LocalPostgres>,
     pub(crate) settings: EffectiveSettings,
@@ -89,23 +89,23 @@ pub(crate) struct Node {
     dir: Arc<tempfile::TempDir>,
 }
 
-/// A port that stays free while its server is made, or down.
+/// Returns a TCP port that stays reserved while its server is being created or is down.
 pub(crate) fn free_port() -> u16 {
     store_servers::network::lasting(Ipv4Addr::LOCALHOST.into(), 1).expect("a free port")[0].port()
 }
 
 impl Lab {
-    /// A directory of the test.
+    /// Returns the test's temporary directory.
     pub(crate) fn path(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Where PostgreSQL's programs are.
+    /// Returns the directory of PostgreSQL's programs.
     pub(crate) fn bin_dir(&self) -> &Path {
         &self.bin_dir
     }
 
-    /// The settings of a node.
+    /// Returns default settings for the node `name`, with its own port and directory.
     pub(crate) fn settings(&self, name: &str) -> EffectiveSettings {
         let port = free_port();
         let home = self.path().join(name);
@@ -149,25 +149,25 @@ impl Lab {
         }
     }
 
-    /// A node with these settings; nothing runs yet.
+    /// Creates a node with these settings, without starting it.
     pub(crate) fn node_with(&self, settings: EffectiveSettings) -> Node {
         let postgres = LocalPostgres::new(Arc::new(settings.clone()), Arc::new(BootClock));
         Node { postgres, port: settings.postgresql.listen.port, settings, dir: Arc::clone(&self.dir) }
     }
 
-    /// A node; nothing runs yet.
+    /// Creates a node with default settings, without starting it.
     pub(crate) fn node(&self, name: &str) -> Node {
         self.node_with(self.settings(name))
     }
 
-    /// A running primary.
+    /// Bootstraps a running primary.
     pub(crate) async fn primary(&self, name: &str) -> Node {
         let node = self.node(name);
         node.bootstrap().await;
         node
     }
 
-    /// A standby of `primary`, streaming.
+    /// Clones `primary`, and waits until the new standby streams and has caught up.
     pub(crate) async fn standby(&self, name: &str, primary: &Node) -> Node {
         let node = self.node(name);
         node.clone_from(primary).await;
@@ -203,7 +203,7 @@ fn global() -> GlobalConfig {
     }
 }
 
-/// How the clusters of these tests are made: without waiting for the disk.
+/// Returns the bootstrap settings of these tests. `initdb` does not sync to disk.
 pub(crate) fn bootstrap() -> BootstrapSettings {
     BootstrapSettings {
         method: BootstrapMethod::Initdb,
@@ -212,24 +212,24 @@ pub(crate) fn bootstrap() -> BootstrapSettings {
     }
 }
 
-/// A shell command with arguments of its own.
+/// Returns a command that runs `script` in a shell. Appended arguments become the script's positional parameters.
 pub(crate) fn shell(script: &str) -> CommandLine {
     CommandLine { program: "/bin/sh".to_owned(), arguments: vec!["-c".to_owned(), script.to_owned(), "sh".to_owned()] }
 }
 
-/// A stop request with the shortest disruption.
+/// Returns a stop request without a preceding checkpoint or a timeout.
 pub(crate) fn stop_request(mode: StopMode) -> StopRequest {
     StopRequest { mode, checkpoint_first: false, hook: StopHook::Run, timeout: None, part_of_restart: false }
 }
 
-/// A deadline that only a hanging test misses.
+/// Returns a deadline that only a hanging test misses.
 pub(crate) fn soon() -> Deadline {
     Deadline::after(PATIENCE)
 }
 
-/// Waits until `look` finds something; fails with what it saw last.
-pub(crate) async fn eventually<T, F: Future<Output = Result<T, String>>>(what: &str, look: impl FnMut() -> F) -> T {
-    store_servers::eventually(what, PATIENCE, look).await
+/// Polls until `poll` returns `Ok`. On timeout, panics with the last error.
+pub(crate) async fn eventually<T, F: Future<Output = Result<T, String>>>(what: &str, poll: impl FnMut() -> F) -> T {
+    store_servers::eventually(what, PATIENCE, poll).await
 }
 
 impl Node {
@@ -237,17 +237,17 @@ impl Node {
         self.settings.postgresql.data_dir.clone()
     }
 
-    /// Takes changed settings into use.
+    /// Changes the settings and applies them.
     pub(crate) async fn reconfigure(&mut self, change: impl FnOnce(&mut EffectiveSettings)) {
         change(&mut self.settings);
         self.postgres.apply_settings(Arc::new(self.settings.clone()), false).await;
     }
 
     pub(crate) async fn bootstrap(&self) {
-        let how = self.settings.bootstrap.clone().expect("a bootstrap section");
-        self.postgres.bootstrap(&how, &Cancel::never()).await.expect("a new cluster");
+        let bootstrap = self.settings.bootstrap.clone().expect("a bootstrap section");
+        self.postgres.bootstrap(&bootstrap, &Cancel::never()).await.expect("a new cluster");
         self.postgres.set_role(Role::Primary);
-        self.postgres.post_bootstrap(&how, &Cancel::never()).await.expect("its users");
+        self.postgres.post_bootstrap(&bootstrap, &Cancel::never()).await.expect("the users are created");
     }
 
     pub(crate) fn upstream(&self) -> Upstream {
@@ -270,7 +270,7 @@ impl Node {
             methods: self.settings.postgresql.create_replica_methods.clone(),
             fast_checkpoint: true,
         };
-        self.postgres.as_ref().clone_from(&source, &Cancel::never()).await.expect("a copy");
+        self.postgres.as_ref().clone_from(&source, &Cancel::never()).await.expect("the clone succeeds");
     }
 
     pub(crate) async fn follow(&self, upstream: &Node) {
@@ -289,7 +289,7 @@ impl Node {
         }
     }
 
-    /// Waits until this standby has the present WAL of `primary`, and would get the rest if that stopped now.
+    /// Waits until this standby has the current WAL of `primary`, and would receive the rest if `primary` stopped now.
     pub(crate) async fn eventually_catches_up_with(&self, primary: &Node) {
         self.eventually_streams().await;
         let end = primary.must("SELECT pg_current_wal_flush_lsn()").await;
@@ -298,17 +298,17 @@ impl Node {
         primary.eventually_has(&sql, "streaming").await;
     }
 
-    /// A WAL receiver reports `streaming` once it has connected, before it requests any WAL. A test that goes on to stop the primary needs
+    /// Waits until the WAL receiver reports `streaming`, which happens before it requests any WAL. A test that then stops the primary needs
     /// [`Self::eventually_catches_up_with`].
     pub(crate) async fn eventually_streams(&self) {
-        eventually("a standby that streams", async || match self.observe().await.monitor {
+        eventually("the standby streams", async || match self.observe().await.monitor {
             Monitor::Standby(StandbyMonitor { replication_state: Some(state), .. }) if state == "streaming" => Ok(()),
             other => Err(format!("{other:?}")),
         })
         .await;
     }
 
-    /// The timeline of a primary.
+    /// Returns the timeline. Panics unless the server is a primary.
     pub(crate) async fn primary_timeline(&self) -> Timeline {
         match self.observe().await.monitor {
             Monitor::Primary(primary) => primary.timeline,
@@ -316,14 +316,14 @@ impl Node {
         }
     }
 
-    /// A session of the superuser, and the task that ends when it is closed.
+    /// Opens a superuser session. The returned task ends when the session is closed.
     pub(crate) async fn connect(&self) -> Result<(tokio_postgres::Client, JoinHandle<()>), tokio_postgres::Error> {
         let config = format!("host=127.0.0.1 port={} user=postgres password=super-secret dbname=postgres connect_timeout=5", self.port);
         let (client, connection) = tokio_postgres::connect(&config, NoTls).await?;
         Ok((client, tokio::spawn(async { drop(connection.await) })))
     }
 
-    /// Runs statements as the superuser; the first column of the first row.
+    /// Runs statements as the superuser. Returns the first column of the first row.
     pub(crate) async fn sql(&self, sql: &str) -> Result<Option<String>, tokio_postgres::Error> {
         let (client, closed) = self.connect().await?;
         let result = client.simple_query(sql).await;
@@ -335,7 +335,7 @@ impl Node {
         }))
     }
 
-    /// The same, which has to work.
+    /// Runs statements like `sql`, but panics on an error.
     pub(crate) async fn must(&self, sql: &str) -> String {
         match self.sql(sql).await {
             Ok(value) => value.unwrap_or_default(),
@@ -351,19 +351,19 @@ impl Node {
         .await;
     }
 
-    /// The pid in the pid file.
+    /// Returns the PID from `postmaster.pid`.
     pub(crate) fn pid(&self) -> Option<i32> {
         let text = std::fs::read_to_string(self.data_dir().join("postmaster.pid")).ok()?;
         text.lines().next()?.trim().parse().ok()
     }
 
-    /// SIGKILL for the postmaster; its children find out by themselves.
+    /// Sends SIGKILL to the postmaster only. Its children detect its death themselves.
     pub(crate) fn kill_postmaster(&self) {
         let pid = self.pid().expect("a running postmaster");
-        nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL).expect("it is ours");
+        nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL).expect("the signal is sent");
     }
 
-    /// Everything that is written about the server on disk, for failures.
+    /// Returns the content of a file in the data directory, or an empty string if it cannot be read.
     pub(crate) fn file(&self, name: &str) -> String {
         std::fs::read_to_string(self.data_dir().join(name)).unwrap_or_default()
     }
@@ -371,7 +371,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // The directory outlives the server in it.
+        // The directory must outlive the server in it.
         let _keep = Arc::clone(&self.dir);
         let (marker, me) = (self.data_dir().display().to_string(), std::process::id().cast_signed());
         let running = || -> Vec<i32> {
@@ -389,7 +389,7 @@ impl Drop for Node {
                 let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal);
             }
         };
-        // A server that is asked first gives its shared memory back, which SIGKILL would leave behind.
+        // Try SIGQUIT first: the server then releases its shared memory, which SIGKILL would leave behind.
         signal(nix::sys::signal::Signal::SIGCONT);
         if let Some(pid) = self.pid().filter(|pid| running().contains(pid)) {
             let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGQUIT);

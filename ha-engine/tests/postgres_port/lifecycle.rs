@@ -8,7 +8,7 @@ use ha_engine::ports::{Postgres, PromoteOutcome, RewindOutcome, StopMode, StopOu
 use crate::lab::{Lab, PATIENCE, soon, stop_request};
 
 /// Must hold: P19-1
-async fn a_whole_life(lab: Lab) {
+async fn full_lifecycle(lab: Lab) {
     let first = lab.primary("pg1").await;
     let seen = first.observe().await;
     assert_eq!((seen.state, seen.role), (ServerState::Running, Role::Primary));
@@ -38,7 +38,7 @@ async fn a_whole_life(lab: Lab) {
     second.must("INSERT INTO t VALUES (3)").await;
     assert!(matches!(first.postgres.stop(stop_request(StopMode::Fast), None).await, StopOutcome::Stopped(Some(_))));
 
-    let facts = first.postgres.observe_divergence(&second.upstream(), soon()).await.expect("both can be asked");
+    let facts = first.postgres.observe_divergence(&second.upstream(), soon()).await.expect("both servers can be compared");
     assert_eq!((facts.local_timeline, facts.leader_timeline), (Timeline(1), Timeline(2)));
     let history = facts.leader_history.expect("timeline 2 has a history");
     assert!(!facts.local_in_recovery && facts.local_lsn > history[0].lsn, "{history:?}");
@@ -50,5 +50,5 @@ async fn a_whole_life(lab: Lab) {
 }
 
 crate::lab_tests! {
-    a_cluster_of_two_changes_its_roles_and_the_old_primary_is_rewound => a_whole_life;
+    two_nodes_swap_roles_and_old_primary_is_rewound => full_lifecycle;
 }

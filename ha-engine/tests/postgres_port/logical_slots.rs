@@ -8,11 +8,11 @@ use ha_engine::ports::{FollowPlan, Postgres as _, PromoteOutcome, StartOutcome, 
 
 use crate::lab::{Lab, Node, eventually, soon, stop_request};
 
-fn ls(name: &str) -> LogicalSlot {
+fn logical_slot(name: &str) -> LogicalSlot {
     LogicalSlot { name: name.to_owned(), database: "postgres".to_owned(), plugin: "pgoutput".to_owned() }
 }
 
-/// A primary that can decode, with the slot `ls`, and its standby `pg2` with a physical slot of its own.
+/// Starts a primary with `wal_level = logical`, and its standby `pg2` with a physical slot of its own.
 async fn pair(lab: &Lab) -> (Node, Node) {
     let node = |name: &str| {
         let mut settings = lab.settings(name);
@@ -36,13 +36,13 @@ async fn create(primary: &Node, slots: Vec<LogicalSlot>) -> Vec<String> {
 }
 
 async fn slot(node: &Node, name: &str) -> Option<SlotObservation> {
-    node.observe().await.slots.expect("they can be read").into_iter().find(|slot| slot.name == name)
+    node.observe().await.slots.expect("the slots can be read").into_iter().find(|slot| slot.name == name)
 }
 
-/// Copies `names` as a task does.
+/// Copies the slots `names` to the standby, as the engine's task does. Returns the number of copied slots.
 async fn copy(primary: &Node, standby: &Node, names: &[&str]) -> usize {
-    let slots: Vec<_> = names.iter().map(|name| ls(name)).collect();
-    let states = standby.postgres.read_logical_slots(&primary.upstream(), &slots, soon()).await.expect("the leader answers");
+    let slots: Vec<_> = names.iter().map(|name| logical_slot(name)).collect();
+    let states = standby.postgres.read_logical_slots(&primary.upstream(), &slots, soon()).await.expect("the leader responds");
     let copied = states.len();
     standby.postgres.stop(stop_request(StopMode::Fast), None).await;
     standby.postgres.write_logical_slots(states).await.expect("written");
@@ -51,29 +51,29 @@ async fn copy(primary: &Node, standby: &Node, names: &[&str]) -> usize {
     copied
 }
 
-async fn a_slot_from_the_primary_to_the_promotion_of_its_copy(lab: Lab) {
+async fn slot_lifecycle(lab: Lab) {
     let (primary, standby) = pair(&lab).await;
-    assert_eq!(create(&primary, vec![ls("ls")]).await, ["ls"]);
-    assert_eq!(create(&primary, vec![ls("ls")]).await, Vec::<String>::new(), "it is there");
-    standby.postgres.enforce_feedback(true).await.expect("told");
+    assert_eq!(create(&primary, vec![logical_slot("ls")]).await, ["ls"]);
+    assert_eq!(create(&primary, vec![logical_slot("ls")]).await, Vec::<String>::new(), "the slot already exists");
+    standby.postgres.enforce_feedback(true).await.expect("the setting is applied");
     standby.eventually_has("SHOW hot_standby_feedback", "on").await;
 
     assert_eq!(copy(&primary, &standby, &["ls", "nosuch"]).await, 1);
-    let copied = slot(&standby, "ls").await.expect("the copy");
+    let copied = slot(&standby, "ls").await.expect("the slot was copied");
     assert!(copied.logical && copied.plugin.as_deref() == Some("pgoutput") && copied.database.as_deref() == Some("postgres"), "{copied:?}");
-    assert_eq!(standby.must("SHOW hot_standby_feedback").await, "on", "over the restart");
+    assert_eq!(standby.must("SHOW hot_standby_feedback").await, "on", "the setting survives the restart");
 
-    // The primary keeps what decoding needs, once it has heard of it.
-    let look = LeaderLook { leader: primary.upstream(), physical: "pg2".to_owned(), logical: vec!["ls".to_owned()] };
-    let looking = LogicalWork { look: Some(look), ..LogicalWork::default() };
+    // Once the primary has received the standby's feedback, it keeps the catalog rows that decoding needs.
+    let query = LeaderLook { leader: primary.upstream(), physical: "pg2".to_owned(), logical: vec!["ls".to_owned()] };
+    let poll_leader = LogicalWork { look: Some(query), ..LogicalWork::default() };
     let leader = eventually("catalog rows are kept", async || {
-        let seen = standby.postgres.tend_logical_slots(&looking, &Cancel::never()).await.leader.expect("the leader answers");
+        let seen = standby.postgres.tend_logical_slots(&poll_leader, &Cancel::never()).await.leader.expect("the leader responds");
         if seen.catalog_xmins.get("pg2").copied().flatten().is_some() { Ok(seen) } else { Err(format!("{seen:?}")) }
     })
     .await;
     assert!(leader.sends_feedback && leader.catalog_xmins.get("ls").copied().flatten().is_some(), "{leader:?}");
 
-    // The consumer goes on, and the copy after it.
+    // The consumer advances, and the copy follows it.
     primary.must("CREATE TABLE t AS SELECT generate_series(1, 1000)").await;
     let end = primary.must("SELECT pg_current_wal_flush_lsn()").await;
     primary.must(&format!("SELECT pg_replication_slot_advance('ls', '{end}')")).await;
@@ -83,7 +83,7 @@ async fn a_slot_from_the_primary_to_the_promotion_of_its_copy(lab: Lab) {
         other => Err(format!("{other:?}")),
     })
     .await;
-    let work = LogicalWork { advance: vec![(ls("ls"), target)], ..LogicalWork::default() };
+    let work = LogicalWork { advance: vec![(logical_slot("ls"), target)], ..LogicalWork::default() };
     let report = standby.postgres.tend_logical_slots(&work, &Cancel::never()).await;
     assert_eq!((report.advanced, report.broken), (vec!["ls".to_owned()], Vec::new()));
     assert_eq!(slot(&standby, "ls").await.and_then(|slot| slot.confirmed_flush_lsn), Some(target));
@@ -95,25 +95,25 @@ async fn a_slot_from_the_primary_to_the_promotion_of_its_copy(lab: Lab) {
     let changes = "SELECT count(*) > 0 FROM pg_logical_slot_get_binary_changes('ls', NULL, NULL, 'proto_version', '1', \
                    'publication_names', 'p')";
     standby.must(changes).await;
-    standby.postgres.enforce_feedback(false).await.expect("told");
+    standby.postgres.enforce_feedback(false).await.expect("the setting is applied");
     standby.eventually_has("SHOW hot_standby_feedback", "off").await;
 }
 
-async fn slots_that_are_something_else(lab: Lab) {
+async fn mismatched_slots(lab: Lab) {
     let (primary, standby) = pair(&lab).await;
     primary.must("SELECT pg_create_logical_replication_slot('other', 'test_decoding')").await;
-    let wanted = [ls("other"), ls("pg2"), ls("nosuch")];
-    let found = standby.postgres.read_logical_slots(&primary.upstream(), &wanted, soon()).await.expect("the leader answers");
-    assert_eq!(found, [], "another plugin, a physical slot, none at all");
-    assert_eq!(create(&primary, vec![LogicalSlot { database: "nosuch".to_owned(), ..ls("ls") }]).await, Vec::<String>::new());
-    let broken = LogicalWork { advance: vec![(ls("nosuch"), Lsn(1))], ..LogicalWork::default() };
+    let wanted = [logical_slot("other"), logical_slot("pg2"), logical_slot("nosuch")];
+    let found = standby.postgres.read_logical_slots(&primary.upstream(), &wanted, soon()).await.expect("the leader responds");
+    assert_eq!(found, [], "a slot with another plugin, a physical slot and a missing slot are all skipped");
+    assert_eq!(create(&primary, vec![LogicalSlot { database: "nosuch".to_owned(), ..logical_slot("ls") }]).await, Vec::<String>::new());
+    let broken = LogicalWork { advance: vec![(logical_slot("nosuch"), Lsn(1))], ..LogicalWork::default() };
     let report = standby.postgres.tend_logical_slots(&broken, &Cancel::never()).await;
-    assert_eq!((report.advanced, report.broken), (Vec::new(), Vec::<String>::new()), "a slot that is not there is not broken");
+    assert_eq!((report.advanced, report.broken), (Vec::new(), Vec::<String>::new()), "a missing slot is not reported as broken");
     primary.postgres.stop(stop_request(StopMode::Fast), None).await;
     standby.postgres.read_logical_slots(&primary.upstream(), &wanted, soon()).await.expect_err("the leader is down");
 }
 
 crate::lab_tests! {
-    a_copied_logical_slot_moves_with_its_consumer_and_decodes_after_a_promotion => a_slot_from_the_primary_to_the_promotion_of_its_copy;
-    what_is_not_the_configured_logical_slot_is_not_copied => slots_that_are_something_else;
+    copied_slot_advances_and_decodes_after_promotion => slot_lifecycle;
+    slot_that_differs_from_configuration_is_not_copied => mismatched_slots;
 }

@@ -1,4 +1,4 @@
-//! What libpq connects to, the agent connects to.
+//! The agent can connect to every server that libpq can connect to.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -24,7 +24,7 @@ async fn logs_in(lab: &Lab, server: &Node, options: &[(&str, &str)]) -> (bool, b
     (sql.is_some(), client.postgres.position_of(&server.upstream(), soon()).await.is_some())
 }
 
-async fn unusual_servers(lab: Lab) {
+async fn unusual_tls_and_scram_settings(lab: Lab) {
     let mut settings = lab.settings("pg1");
     let own = [
         "hostssl all u all scram-sha-256",
@@ -36,7 +36,7 @@ async fn unusual_servers(lab: Lab) {
         Some(own.map(str::to_owned).into_iter().chain(settings.postgresql.pg_hba.take().unwrap_or_default()).collect());
     let server = lab.node_with(settings);
     server.bootstrap().await;
-    // Before PostgreSQL 16 the count is fixed.
+    // Before PostgreSQL 16 the SCRAM iteration count is fixed.
     server.must("SET password_encryption = 'scram-sha-256'; SELECT set_config(name, '110000', false) FROM pg_settings WHERE name = 'scram_iterations'; \
                  CREATE ROLE u LOGIN REPLICATION PASSWORD 'pässword'").await;
     let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
@@ -87,7 +87,7 @@ async fn unusual_servers(lab: Lab) {
     }
 }
 
-async fn both_failures(lab: Lab) {
+async fn tls_and_plaintext_failure(lab: Lab) {
     use ha_engine::postgres::inquiry::{Inquiry, Login};
 
     let mut settings = lab.settings("pg1");
@@ -106,6 +106,6 @@ async fn both_failures(lab: Lab) {
 }
 
 crate::lab_tests! {
-    certificates_curves_and_iteration_counts_are_accepted_as_by_libpq => unusual_servers;
-    sslmode_prefer_reports_the_tls_failure_too => both_failures;
+    tls_and_scram_variants_are_accepted_as_by_libpq => unusual_tls_and_scram_settings;
+    sslmode_prefer_reports_the_tls_failure_too => tls_and_plaintext_failure;
 }

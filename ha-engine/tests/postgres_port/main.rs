@@ -1,4 +1,4 @@
-//! The PostgreSQL port against real servers.
+//! Tests the `Postgres` port against real servers.
 
 mod archiving;
 mod building;
@@ -17,7 +17,7 @@ mod synchronous;
 mod timeouts;
 mod waiting;
 
-/// Declares tests that get a lab, each under its own name.
+/// Declares a test for each `name => body` pair. The body receives a fresh `Lab`.
 #[macro_export]
 macro_rules! lab_tests {
     ($($(#[$attribute:meta])* $name:ident => $body:expr;)+) => {

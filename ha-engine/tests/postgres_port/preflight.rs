@@ -1,4 +1,4 @@
-//! Trial starts: rejected settings keep their last working value, and the preflight names what would fail.
+//! Trial starts: rejected settings keep their last working value, and the preflight reports what would fail.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -12,15 +12,15 @@ use ha_engine::settings::{EffectiveSettings, PostgresSettings};
 use crate::lab::{Lab, Node, shell, soon, stop_request};
 
 crate::lab_tests! {
-    a_rejected_value_leaves_the_last_working_one_across_restarts => rejected_values;
-    a_rejected_access_file_is_kept_whole => rejected_access_files;
-    the_preflight_finds_each_fault_and_none_on_a_healthy_server => faults;
-    a_recovery_command_without_its_program_is_not_installed => rejected_commands;
-    a_library_that_objects_hides_no_fault => objecting_library;
-    a_rejected_custom_conf_leaves_the_included_file => rejected_include;
-    settings_that_name_another_installation_are_tried => other_installation;
-    a_read_only_default_counts_unless_it_depends_on_the_role => read_only_default;
-    a_failed_start_keeps_postgresqls_error => failed_start;
+    last_working_value_is_kept_across_restarts => rejected_values;
+    rejected_access_rules_leave_file_unchanged => rejected_access_files;
+    preflight_finds_each_fault_and_none_on_healthy_server => faults;
+    recovery_command_with_missing_program_is_rejected => rejected_commands;
+    library_load_order_error_hides_no_fault => order_dependent_library;
+    rejected_custom_conf_keeps_previous_include => rejected_include;
+    preview_checks_changed_installation_paths => other_installation;
+    read_only_default_is_reported_unless_role_specific => read_only_default;
+    preflight_reports_error_of_failed_start => failed_start;
 }
 
 fn set(settings: &mut EffectiveSettings, pairs: &[(&str, &str)]) {
@@ -33,7 +33,7 @@ fn rejected(node: &Node) -> Vec<String> {
     names
 }
 
-/// Stops the server, and starts it with a port that remembers nothing.
+/// Stops the server, and starts it with a new `LocalPostgres`, as a restarted agent would.
 async fn restarted(lab: &Lab, node: Node) -> Node {
     node.postgres.stop(stop_request(StopMode::Fast), None).await;
     let settings = node.settings.clone();
@@ -97,7 +97,7 @@ async fn rejected_access_files(lab: Lab) {
     let mut node = restarted(&lab, node).await;
     assert_eq!((files(&node), rejected(&node)), (before, vec!["pg_hba".to_owned(), "pg_ident".to_owned()]));
 
-    // A clone has the primary's file, which must not stand in for rules of its own.
+    // A clone has the primary's `pg_hba.conf`, which must not serve as a fallback for the clone's own rejected rules.
     let mut settings = lab.settings("b");
     settings.postgresql.pg_hba = Some(vec!["host all all all rejct".to_owned()]);
     let mut copy = lab.node_with(settings);
@@ -114,7 +114,7 @@ async fn rejected_access_files(lab: Lab) {
 async fn rejected_commands(lab: Lab) {
     let primary = lab.primary("a").await;
     let mut standby = lab.standby("b", &primary).await;
-    // A command that fails, or that only the shell can resolve, is no typo.
+    // A command that fails, or that only the shell can resolve, is not treated as a typo.
     for (command, expected) in [("flase %f", ""), ("false %f", "false %f"), ("flase %f", "false %f"), ("cd / && false", "cd / && false")] {
         standby.postgres.stop(stop_request(StopMode::Fast), None).await;
         let mut settings = standby.settings.clone();
@@ -158,30 +158,30 @@ async fn other_installation(lab: Lab) {
         let found = node.postgres.preview_settings(Arc::new(proposed), soon()).await.faults;
         found.into_iter().filter(|(fault, _)| *fault == kind).map(|(_, error)| error).collect::<String>()
     };
-    assert_eq!(preview(Fault::Start, &|it| it.bin_dir.clone_from(&copy)).await, "");
+    assert_eq!(preview(Fault::Start, &|postgresql| postgresql.bin_dir.clone_from(&copy)).await, "");
     let link = lab.path().join("link");
     symlink(node.data_dir(), &link).expect("the directory is writable");
     let mut linked = node.settings.clone();
     set(&mut linked, &[("data_directory", &link.display().to_string())]);
     assert_eq!(node.postgres.preview_settings(Arc::new(linked), soon()).await.rejected, [], "another name of the same directory");
-    for (error, words) in [
-        (preview(Fault::Start, &|it| it.bin_dir.clone_from(&newer)).await, "incompatible"),
-        (preview(Fault::Start, &|it| it.data_dir.clone_from(&copy)).await, "no database cluster"),
-        (preview(Fault::Start, &|it| "gone".clone_into(&mut it.config_base_name)).await, "gone.conf"),
-        (preview(Fault::Start, &|it| it.pgpass = "/nonexistent/pgpass".into()).await, "postgresql.pgpass"),
-        (preview(Fault::Program, &|it| (it.bin_dir, it.use_pg_rewind) = (copy.clone(), true)).await, "pg_rewind"),
-        (preview(Fault::Program, &|it| (it.bin_dir, it.use_pg_rewind) = (copy.clone(), true)).await, "pg_waldump"),
+    for (error, expected_text) in [
+        (preview(Fault::Start, &|postgresql| postgresql.bin_dir.clone_from(&newer)).await, "incompatible"),
+        (preview(Fault::Start, &|postgresql| postgresql.data_dir.clone_from(&copy)).await, "no database cluster"),
+        (preview(Fault::Start, &|postgresql| "gone".clone_into(&mut postgresql.config_base_name)).await, "gone.conf"),
+        (preview(Fault::Start, &|postgresql| postgresql.pgpass = "/nonexistent/pgpass".into()).await, "postgresql.pgpass"),
+        (preview(Fault::Program, &|postgresql| (postgresql.bin_dir, postgresql.use_pg_rewind) = (copy.clone(), true)).await, "pg_rewind"),
+        (preview(Fault::Program, &|postgresql| (postgresql.bin_dir, postgresql.use_pg_rewind) = (copy.clone(), true)).await, "pg_waldump"),
     ] {
-        assert!(error.contains(words), "{words}: {error}");
+        assert!(error.contains(expected_text), "{expected_text}: {error}");
     }
 }
 
 /// A wrapper around `postgres` stands in for `auto_explain` as an extension that must be loaded after `plpgsql`.
-async fn objecting_library(lab: Lab) {
+async fn order_dependent_library(lab: Lab) {
     let node = lab.primary("a").await;
     let (wrapper, real) = (lab.path().join("postgres"), lab.bin_dir().join("postgres"));
-    let objection = "echo 'FATAL:  put plpgsql first in shared_preload_libraries' >&2; exit 1";
-    let script = format!("#!/bin/sh\ncase $* in *libraries=auto_explain*) {objection};; esac\nexec {} \"$@\"\n", real.display());
+    let fatal_error = "echo 'FATAL:  put plpgsql first in shared_preload_libraries' >&2; exit 1";
+    let script = format!("#!/bin/sh\ncase $* in *libraries=auto_explain*) {fatal_error};; esac\nexec {} \"$@\"\n", real.display());
     fs::write(&wrapper, script).expect("the directory is writable");
     fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).expect("the file exists");
     for (shared, session, expected) in [
@@ -199,9 +199,12 @@ async fn objecting_library(lab: Lab) {
     }
 }
 
-async fn finds(node: &Node, kind: Fault, words: &str) {
+async fn assert_fault(node: &Node, kind: Fault, expected_text: &str) {
     let found = node.postgres.preflight(soon()).await;
-    assert!(found.faults.iter().any(|(fault, error)| *fault == kind && error.contains(words)), "{kind:?} {words}: {found:?}");
+    assert!(
+        found.faults.iter().any(|(fault, error)| *fault == kind && error.contains(expected_text)),
+        "{kind:?} {expected_text}: {found:?}"
+    );
 }
 
 async fn faults(lab: Lab) {
@@ -217,7 +220,7 @@ async fn faults(lab: Lab) {
     fs::copy(library, &extension).expect("the directory is writable");
     node.must(&format!("CREATE FUNCTION f(oid) RETURNS void LANGUAGE c AS '{}', 'plpgsql_validator'", extension.display())).await;
     node.reconfigure(|settings| {
-        // A pending restart is no fault, and `data_directory` must not lead a trial to the data.
+        // A pending restart is not a fault, and `data_directory` must not point a trial start at the real data.
         set(settings, &[("ssl", "on"), ("data_directory", directory), ("archive_mode", "on"), ("archive_command", "false")]);
         set(settings, &[("ssl_cert_file", &format!("{directory}/server.crt"))]);
         settings.postgresql.pre_promote = Some(shell(&format!("touch {}", ran.display())));
@@ -227,7 +230,7 @@ async fn faults(lab: Lab) {
     assert!(found.faults.is_empty() && found.unchecked.is_empty() && found.rejected.is_empty() && !ran.exists(), "{found:?}");
     assert_eq!(found.service.and_then(|service| service.hba).map(|rules| rules.len()), Some(2));
 
-    for (file, line, kind, words) in [
+    for (file, line, kind, expected_text) in [
         ("postgresql.base.conf", "work_mem = 64 MB", Fault::Reload, "syntax error"),
         ("postgresql.base.conf", "wrok_mem = 1", Fault::Start, "wrok_mem"),
         ("postgresql.auto.conf", "timezone = 'Europe/Berlim'", Fault::Start, "Europe/Berlim"),
@@ -240,34 +243,34 @@ async fn faults(lab: Lab) {
     ] {
         let before = node.file(file);
         fs::write(data.join(file), format!("{before}\n{line}\n")).expect("the directory is writable");
-        finds(&node, kind, words).await;
+        assert_fault(&node, kind, expected_text).await;
         fs::write(data.join(file), before).expect("the directory is writable");
     }
-    for (name, wrong, right, kind, words) in [
+    for (name, wrong, right, kind, expected_text) in [
         ("server.key", 0o644, 0o600, Fault::Start, "group or world access"),
         ("", 0o755, 0o700, Fault::Start, "invalid permissions"),
         ("", 0o500, 0o700, Fault::Promotion, "cannot write"),
         ("global/pg_control", 0o400, 0o600, Fault::Promotion, "pg_control"),
     ] {
         chmod(name, wrong);
-        finds(&node, kind, words).await;
+        assert_fault(&node, kind, expected_text).await;
         chmod(name, right);
     }
     // The agent replaces a read-only file of its own, unless the directory is read-only too.
     chmod("postgresql.conf", 0o400);
     assert_eq!(node.postgres.preflight(soon()).await.faults, []);
     chmod("", 0o500);
-    finds(&node, Fault::Reload, "postgresql.conf").await;
+    assert_fault(&node, Fault::Reload, "postgresql.conf").await;
     chmod("", 0o700);
 
     let node = restarted(&lab, node).await;
     let segment = node.must("CREATE TABLE t (); SELECT pg_walfile_name(pg_switch_wal())").await;
-    assert_eq!(node.postgres.preflight(soon()).await.faults, [], "a young backlog");
+    assert_eq!(node.postgres.preflight(soon()).await.faults, [], "a recent archive backlog is not a fault");
     let ready = fs::File::open(data.join(format!("pg_wal/archive_status/{segment}.ready"))).expect("the file exists");
     ready.set_modified(std::time::UNIX_EPOCH).expect("the file exists");
-    finds(&node, Fault::Archive, &segment).await;
+    assert_fault(&node, Fault::Archive, &segment).await;
     fs::remove_file(extension).expect("the file exists");
-    finds(&node, Fault::Sessions, "extension.so").await;
+    assert_fault(&node, Fault::Sessions, "extension.so").await;
 }
 
 async fn read_only_default(lab: Lab) {
@@ -283,10 +286,10 @@ async fn read_only_default(lab: Lab) {
 async fn failed_start(lab: Lab) {
     let node = lab.primary("a").await;
     node.postgres.stop(stop_request(StopMode::Fast), None).await;
-    let squatter = std::net::TcpListener::bind(("127.0.0.1", node.settings.postgresql.listen.port)).expect("the port is free");
+    let listener = std::net::TcpListener::bind(("127.0.0.1", node.settings.postgresql.listen.port)).expect("the port is free");
     assert_eq!(node.postgres.start(Role::Primary, None, &Cancel::never()).await, StartOutcome::Failed);
-    finds(&node, Fault::Start, "Address already in use").await;
-    drop(squatter);
+    assert_fault(&node, Fault::Start, "Address already in use").await;
+    drop(listener);
     assert_eq!(node.postgres.start(Role::Primary, None, &Cancel::never()).await, StartOutcome::Running);
     assert_eq!(node.postgres.preflight(soon()).await.faults, []);
 }

@@ -26,7 +26,7 @@ async fn promote(node: &Node) {
 /// three promotions, so two standbys are promoted at once.
 ///
 /// Must hold: P22a-1
-async fn a_promotion_right_after_the_primarys_death(lab: Lab) {
+async fn promotion_after_primary_crash(lab: Lab) {
     let primary = lab.primary("pg1").await;
     let standby = async |name: &str| {
         let mut settings = lab.settings(name);
@@ -47,14 +47,14 @@ async fn a_promotion_right_after_the_primarys_death(lab: Lab) {
     tokio::join!(promote(&standbys[0]), promote(&standbys[1]));
     for standby in standbys {
         assert_eq!(standby.postgres.local().role, Role::Primary);
-        assert!(!standby.data_dir().join("promote").exists(), "the request was taken up, and no second one is left behind");
+        assert!(!standby.data_dir().join("promote").exists(), "the promote file was consumed, and no second one is left behind");
         standby.must("INSERT INTO t VALUES (2)").await;
         let (lines, _) = standby.postgres.history_file(Timeline(2)).await.expect("a history file");
         assert_eq!((lines.len(), lines[0].timeline), (1, 1));
     }
 }
 
-async fn another_agent_learns_of_a_promotion_in_progress(lab: Lab) {
+async fn adoption_during_promotion(lab: Lab) {
     use nix::sys::signal::{Signal, kill};
 
     let primary = lab.primary("pg1").await;
@@ -67,18 +67,18 @@ async fn another_agent_learns_of_a_promotion_in_progress(lab: Lab) {
     assert_eq!(adopted_role().await, Role::Replica);
     let startup = standby.must("SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'").await;
     let startup = nix::unistd::Pid::from_raw(startup.parse().expect("a pid"));
-    kill(startup, Signal::SIGSTOP).expect("it is ours");
+    kill(startup, Signal::SIGSTOP).expect("the signal is sent");
     assert_eq!(standby.postgres.promote(Duration::ZERO, &Cancel::never()).await, PromoteOutcome::Requested);
     let during = adopted_role().await;
-    kill(startup, Signal::SIGCONT).expect("it is ours");
+    kill(startup, Signal::SIGCONT).expect("the signal is sent");
     assert_eq!(during, Role::Promoted);
     promote(&standby).await;
     assert_eq!(adopted_role().await, Role::Primary);
 }
 
-async fn promotions_that_do_not_happen(lab: Lab) {
+async fn impossible_promotions(lab: Lab) {
     let mut primary = lab.primary("pg1").await;
-    // A primary has nothing to be promoted to.
+    // Promoting a primary changes nothing.
     promote(&primary).await;
     primary.postgres.set_role(Role::Replica);
     promote(&primary).await;
@@ -98,7 +98,7 @@ async fn promotions_that_do_not_happen(lab: Lab) {
 }
 
 /// Must hold: P4-1, P4-6
-async fn another_upstream_needs_a_reload_only(lab: Lab) {
+async fn upstream_change(lab: Lab) {
     let first = lab.primary("pg1").await;
     let second = lab.standby("pg2", &first).await;
     let third = lab.standby("pg3", &first).await;
@@ -112,7 +112,7 @@ async fn another_upstream_needs_a_reload_only(lab: Lab) {
     promote_after_stop(&first, &second).await;
     assert_eq!(third.postgres.own_timeline(soon()).await, Some(Timeline(1)));
     let plan = third.follow_plan(&second);
-    // Version 12 restarts for this; the test runs on a newer one.
+    // PostgreSQL 12 needs a restart for this; the test runs on a newer version.
     assert_eq!(third.postgres.recovery_diff(&plan, soon()).await, RecoveryDiff::Reload);
     let pid = third.pid();
     assert_eq!(third.postgres.follow(&plan, true, None, &Cancel::never()).await, StartOutcome::Running);
@@ -126,8 +126,8 @@ async fn another_upstream_needs_a_reload_only(lab: Lab) {
 
     // P4-6: a manual edit is corrected.
     let conf = third.data_dir().join("postgresql.conf");
-    let text = std::fs::read_to_string(&conf).expect("it is there").replace("application_name=pg3", "application_name=other");
-    std::fs::write(&conf, text).expect("it can be written");
+    let text = std::fs::read_to_string(&conf).expect("the file exists").replace("application_name=pg3", "application_name=other");
+    std::fs::write(&conf, text).expect("the file is written");
     third.must("SELECT pg_reload_conf()").await;
     eventually("the edited setting", async || match third.sql("SHOW primary_conninfo").await {
         Ok(Some(value)) if value.contains("application_name=other") => Ok(()),
@@ -136,14 +136,14 @@ async fn another_upstream_needs_a_reload_only(lab: Lab) {
     .await;
     assert_eq!(third.postgres.recovery_diff(&plan, soon()).await, RecoveryDiff::Reload);
 
-    std::fs::remove_file(third.data_dir().join("standby.signal")).expect("it is a standby");
+    std::fs::remove_file(third.data_dir().join("standby.signal")).expect("the signal file exists");
     assert_eq!(third.postgres.recovery_diff(&plan, soon()).await, RecoveryDiff::Restart);
 }
 
 async fn promote_after_stop(old: &Node, new: &Node) {
     let stopped = old.postgres.stop(stop_request(StopMode::Fast), None).await;
     let StopOutcome::Stopped(Some(position)) = stopped else { panic!("{stopped:?}") };
-    eventually("a standby that has everything", async || {
+    eventually("the standby has all WAL", async || {
         let received = new.standby_monitor().await.received.max(new.standby_monitor().await.replayed);
         if received >= position.checkpoint_end { Ok(()) } else { Err(format!("{received} < {}", position.checkpoint_end)) }
     })
@@ -152,12 +152,12 @@ async fn promote_after_stop(old: &Node, new: &Node) {
 }
 
 /// Must hold: case 50, P7-4, P13-2
-async fn a_clean_switchover_needs_no_rewind(lab: Lab) {
+async fn clean_switchover(lab: Lab) {
     let first = lab.primary("pg1").await;
     let second = lab.standby("pg2", &first).await;
     first.must("CREATE TABLE t AS SELECT 1").await;
     promote_after_stop(&first, &second).await;
-    let facts = first.postgres.observe_divergence(&second.upstream(), soon()).await.expect("both can be asked");
+    let facts = first.postgres.observe_divergence(&second.upstream(), soon()).await.expect("both servers can be compared");
     let switch = facts.leader_history.as_ref().expect("a history")[0].lsn;
     assert!(!facts.local_in_recovery && facts.local_lsn < switch, "{facts:?}");
     assert_eq!(facts.checkpoint_end, Some(switch), "the shutdown checkpoint is the last record of the timeline");
@@ -165,8 +165,10 @@ async fn a_clean_switchover_needs_no_rewind(lab: Lab) {
     first.eventually_catches_up_with(&second).await;
 }
 
-/// Two standbys with the same content are promoted without knowing of each other: both are on timeline 2, from the same position on.
-async fn two_timelines_of_one_number(lab: Lab) {
+/// Two standbys with the same content are promoted independently. Both are then on a timeline 2 that starts at the same position.
+///
+/// Must hold: case 58
+async fn timeline_id_collision(lab: Lab) {
     let first = lab.primary("pg1").await;
     let second = lab.standby("pg2", &first).await;
     let third = lab.standby("pg3", &first).await;
@@ -175,27 +177,27 @@ async fn two_timelines_of_one_number(lab: Lab) {
     assert_eq!((second.primary_timeline().await, third.primary_timeline().await), (Timeline(2), Timeline(2)));
 
     second.postgres.stop(stop_request(StopMode::Fast), None).await;
-    let facts = second.postgres.observe_divergence(&third.upstream(), soon()).await.expect("both can be asked");
+    let facts = second.postgres.observe_divergence(&third.upstream(), soon()).await.expect("both servers can be compared");
     assert!(facts.namesake.is_some() && facts.local_timeline == facts.leader_timeline, "{facts:?}");
 
     first.follow(&third).await;
     first.eventually_catches_up_with(&third).await;
     third.must("CREATE TABLE t AS SELECT 1").await;
     first.eventually_has("SELECT count(*) FROM t", "1").await;
-    let facts = first.postgres.observe_divergence(&third.upstream(), soon()).await.expect("both can be asked");
+    let facts = first.postgres.observe_divergence(&third.upstream(), soon()).await.expect("both servers can be compared");
     assert!(facts.namesake.is_none() && facts.local_timeline == Timeline(2), "{facts:?}");
 
-    // Also when the leader has gone on to the next one.
+    // The collision is also detected after the leader has moved on to the next timeline.
     promote_after_stop(&third, &first).await;
-    for (node, is_another) in [(&second, true), (&third, false)] {
-        let facts = node.postgres.observe_divergence(&first.upstream(), soon()).await.expect("both can be asked");
-        assert_eq!((facts.namesake.is_some(), facts.leader_timeline), (is_another, Timeline(3)), "{facts:?}");
+    for (node, collides) in [(&second, true), (&third, false)] {
+        let facts = node.postgres.observe_divergence(&first.upstream(), soon()).await.expect("both servers can be compared");
+        assert_eq!((facts.namesake.is_some(), facts.leader_timeline), (collides, Timeline(3)), "{facts:?}");
     }
 }
 
-/// `pg_rewind` would take timeline 2 for the common ancestor, and keep the rows that only the local timeline 2 has.
+/// `pg_rewind` would mistake timeline 2 for the common ancestor, and keep the rows that only the local timeline 2 has.
 /// Must hold: X32
-async fn two_ancestors_of_one_number(lab: Lab) {
+async fn ancestor_timeline_id_collision(lab: Lab) {
     let first = lab.primary("pg1").await;
     let second = lab.standby("pg2", &first).await;
     let third = lab.standby("pg3", &first).await;
@@ -207,7 +209,7 @@ async fn two_ancestors_of_one_number(lab: Lab) {
     promote_after_stop(&second, &first).await;
     first.postgres.stop(stop_request(StopMode::Fast), None).await;
 
-    let facts = first.postgres.observe_divergence(&third.upstream(), soon()).await.expect("both can be asked");
+    let facts = first.postgres.observe_divergence(&third.upstream(), soon()).await.expect("both servers can be compared");
     assert_eq!((facts.local_timeline, facts.leader_timeline), (Timeline(3), Timeline(2)));
     assert_eq!(facts.namesake, Some(TimelineCollision::BeganOtherwise));
 
@@ -215,19 +217,19 @@ async fn two_ancestors_of_one_number(lab: Lab) {
     for entry in std::fs::read_dir(first.data_dir().join("pg_wal")).expect("pg_wal").flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.starts_with("00000002") && name.len() == 24 {
-            std::fs::rename(entry.path(), entry.path().with_extension("partial")).expect("it can be renamed");
+            std::fs::rename(entry.path(), entry.path().with_extension("partial")).expect("the segment is renamed");
         }
     }
-    let facts = first.postgres.observe_divergence(&third.upstream(), soon()).await.expect("both can be asked");
+    let facts = first.postgres.observe_divergence(&third.upstream(), soon()).await.expect("both servers can be compared");
     assert_eq!(facts.namesake, Some(TimelineCollision::BeganOtherwise));
 }
 
 /// Must hold: X28
-async fn a_number_that_is_taken(lab: Lab) {
+async fn timeline_id_in_use(lab: Lab) {
     let first = lab.primary("pg1").await;
     let second = lab.standby("pg2", &first).await;
     let third = lab.standby("pg3", &first).await;
-    // A promotion that does not come leaves nothing that keeps the server from starting.
+    // If no promotion follows, the skipped timelines do not prevent a restart.
     third.postgres.skip_timelines(Timeline(4), soon()).await;
     assert_eq!(third.postgres.restart(PATIENCE, &Cancel::never()).await, StartOutcome::Running);
     third.eventually_catches_up_with(&first).await;
@@ -281,25 +283,25 @@ async fn histories_that_cannot_be_compared(lab: Lab) {
     let third = lab.standby("pg3", &first).await;
     // A standby cannot be the target of a comparison.
     assert!(third.postgres.observe_divergence(&second.upstream(), soon()).await.is_err());
-    let facts = third.postgres.observe_divergence(&first.upstream(), soon()).await.expect("both can be asked");
+    let facts = third.postgres.observe_divergence(&first.upstream(), soon()).await.expect("both servers can be compared");
     assert!(facts.local_in_recovery && facts.leader_history.is_none(), "{facts:?}");
     assert_eq!((facts.local_timeline, facts.leader_timeline), (Timeline(1), Timeline(1)));
-    // The address of a leader may have been given to another cluster's.
-    let stranger = lab.primary("pg9").await;
-    assert!(third.postgres.observe_divergence(&stranger.upstream(), soon()).await.is_err());
+    // The leader's address may have been reassigned to a server of another cluster.
+    let foreign = lab.primary("pg9").await;
+    assert!(third.postgres.observe_divergence(&foreign.upstream(), soon()).await.is_err());
     first.postgres.stop(stop_request(StopMode::Immediate), None).await;
     assert!(third.postgres.observe_divergence(&first.upstream(), soon()).await.is_err());
-    // What was not stopped cleanly has no known position.
+    // A server that was not shut down cleanly has no known position.
     promote(&second).await;
     assert!(first.postgres.observe_divergence(&second.upstream(), soon()).await.is_err());
     // After single-user recovery it has one.
-    first.postgres.single_user_recovery(&Cancel::never()).await.expect("it can recover");
-    let facts = first.postgres.observe_divergence(&second.upstream(), soon()).await.expect("it is shut down cleanly");
+    first.postgres.single_user_recovery(&Cancel::never()).await.expect("crash recovery succeeds");
+    let facts = first.postgres.observe_divergence(&second.upstream(), soon()).await.expect("the server is shut down cleanly");
     assert!(!facts.local_in_recovery && facts.checkpoint_end.is_some(), "{facts:?}");
 }
 
-/// Must hold: P13-1, P13-5, P13-6, P13-7, P13-8, P16-2
-async fn a_crashed_primary_is_rewound_and_its_wal_archived(lab: Lab) {
+/// Must hold: P13-1, P13-5, P13-6, P13-7, P13-8, P16-2, case 56
+async fn rewind_after_crash(lab: Lab) {
     let archive = lab.path().join("archive");
     std::fs::create_dir(&archive).expect("a directory");
     let mut settings = lab.settings("pg1");
@@ -318,8 +320,8 @@ async fn a_crashed_primary_is_rewound_and_its_wal_archived(lab: Lab) {
     second.follow(&first).await;
     second.eventually_catches_up_with(&first).await;
 
-    // Nothing can be archived for now; a finished segment waits.
-    std::fs::write(archive.join("closed"), "").expect("a mark");
+    // Make archiving fail, so that a finished segment stays unarchived.
+    std::fs::write(archive.join("closed"), "").expect("the marker is written");
     first.must("CREATE TABLE t (n int)").await;
     let segment = first.must("SELECT pg_walfile_name(pg_current_wal_lsn())").await;
     first.must("SELECT pg_switch_wal()").await;
@@ -329,29 +331,29 @@ async fn a_crashed_primary_is_rewound_and_its_wal_archived(lab: Lab) {
     promote(&second).await;
     second.must("INSERT INTO t VALUES (-1)").await;
     assert!(second.postgres.checkpoint(&Cancel::never()).await);
-    std::fs::remove_file(archive.join("closed")).expect("the mark");
+    std::fs::remove_file(archive.join("closed")).expect("the marker exists");
 
-    first.postgres.single_user_recovery(&Cancel::never()).await.expect("it can recover");
-    assert!(archive.join(&segment).is_file(), "{segment} was archived before its mark was cleared");
-    // The leader has not proved its checkpoint: not yet.
+    first.postgres.single_user_recovery(&Cancel::never()).await.expect("crash recovery succeeds");
+    assert!(archive.join(&segment).is_file(), "{segment} was archived before its .ready file was removed");
+    // The leader's checkpoint is not confirmed, so the rewind is postponed.
     let early = first.postgres.rewind(&second.upstream(), false, &Cancel::never()).await;
     assert!(matches!(&early, RewindOutcome::NotYet(reason) if reason.contains("Waiting for checkpoint on pg2")), "{early:?}");
-    // On the other server the superuser is not needed: this agent does not know its password.
+    // The rewind needs no superuser on the source: this agent does not know that password.
     let mut settings = first.settings.clone();
     settings.postgresql.authentication.superuser = Credentials::new("postgres", "unknown");
-    let modest = LocalPostgres::new(Arc::new(settings), Arc::new(BootClock));
-    modest.adopt(soon()).await;
-    assert!(modest.observe_divergence(&second.upstream(), soon()).await.is_ok());
-    assert_eq!(modest.slot_exists_on(&second.upstream(), "pg1", soon()).await, Some(false));
-    assert_eq!(modest.rewind(&second.upstream(), true, &Cancel::never()).await, RewindOutcome::Done);
+    let unprivileged = LocalPostgres::new(Arc::new(settings), Arc::new(BootClock));
+    unprivileged.adopt(soon()).await;
+    assert!(unprivileged.observe_divergence(&second.upstream(), soon()).await.is_ok());
+    assert_eq!(unprivileged.slot_exists_on(&second.upstream(), "pg1", soon()).await, Some(false));
+    assert_eq!(unprivileged.rewind(&second.upstream(), true, &Cancel::never()).await, RewindOutcome::Done);
     first.follow(&second).await;
     first.eventually_catches_up_with(&second).await;
     let rows = second.must("SELECT string_agg(n::text, ',') FROM t").await;
     first.eventually_has("SELECT string_agg(n::text, ',') FROM t", &rows).await;
 }
 
-/// With the configuration outside the data directory, `pg_rewind` before 15 cannot fetch anything itself: there it is done for it.
-async fn a_rewind_that_misses_wal(lab: Lab) {
+/// With the configuration outside the data directory, `pg_rewind` before 15 cannot fetch WAL itself, so the agent fetches it.
+async fn rewind_with_missing_wal(lab: Lab) {
     let (archive, configuration) = (lab.path().join("archive"), lab.path().join("configuration"));
     let first = lab.primary("pg1").await;
     let second = lab.node_with(lab.settings("pg2"));
@@ -367,9 +369,9 @@ async fn a_rewind_that_misses_wal(lab: Lab) {
     for directory in [&archive, &configuration] {
         std::fs::create_dir(directory).expect("a directory");
     }
-    std::fs::rename(first.data_dir().join("pg_wal").join(&segment), archive.join(&segment)).expect("it was kept");
+    std::fs::rename(first.data_dir().join("pg_wal").join(&segment), archive.join(&segment)).expect("the segment exists");
     let refused = first.postgres.rewind(&second.upstream(), true, &Cancel::never()).await;
-    assert_ne!(refused, RewindOutcome::Done, "it needs {segment}");
+    assert_ne!(refused, RewindOutcome::Done, "the rewind needs {segment}");
 
     let restore = format!("restore_command = 'cp {}/%f %p'\n", archive.display());
     std::fs::write(configuration.join("postgresql.conf"), restore).expect("a file");
@@ -383,8 +385,8 @@ async fn a_rewind_that_misses_wal(lab: Lab) {
 }
 
 /// Must hold: P16-2
-async fn a_superuser_that_stays_at_home(lab: Lab) {
-    let at_home = |name: &str| {
+async fn local_only_superuser(lab: Lab) {
+    let local_only_node = |name: &str| {
         let mut settings = lab.settings(name);
         (settings.postgresql.use_unix_socket, settings.postgresql.use_unix_socket_repl) = (true, true);
         let rules = ["local all all trust", "local replication all trust", "host all postgres 127.0.0.1/32 reject"];
@@ -392,9 +394,9 @@ async fn a_superuser_that_stays_at_home(lab: Lab) {
         settings.postgresql.pg_hba = Some(rules.map(str::to_owned).into_iter().chain(others).collect());
         lab.node_with(settings)
     };
-    let (first, second) = (at_home("pg1"), at_home("pg2"));
+    let (first, second) = (local_only_node("pg1"), local_only_node("pg2"));
     first.bootstrap().await;
-    assert!(first.connect().await.is_err(), "the superuser gets in through the socket only");
+    assert!(first.connect().await.is_err(), "the superuser can connect only through the socket");
     second.clone_from(&first).await;
     second.follow(&first).await;
     second.eventually_streams().await;
@@ -402,15 +404,15 @@ async fn a_superuser_that_stays_at_home(lab: Lab) {
     first.postgres.stop(stop_request(StopMode::Immediate), None).await;
     promote(&second).await;
     assert!(second.postgres.checkpoint(&Cancel::never()).await);
-    first.postgres.single_user_recovery(&Cancel::never()).await.expect("it can recover");
-    first.postgres.observe_divergence(&second.upstream(), soon()).await.expect("both can be asked");
+    first.postgres.single_user_recovery(&Cancel::never()).await.expect("crash recovery succeeds");
+    first.postgres.observe_divergence(&second.upstream(), soon()).await.expect("both servers can be compared");
     assert_eq!(first.postgres.rewind(&second.upstream(), true, &Cancel::never()).await, RewindOutcome::Done);
     first.follow(&second).await;
     first.eventually_streams().await;
 }
 
 /// Must hold: case 54
-async fn a_rewind_without_its_source(lab: Lab) {
+async fn rewind_without_source(lab: Lab) {
     let first = lab.primary("pg1").await;
     let second = lab.standby("pg2", &first).await;
     promote_after_stop(&first, &second).await;
@@ -422,6 +424,8 @@ async fn a_rewind_without_its_source(lab: Lab) {
 }
 
 /// The machine crashed during a rewind. The only evidence is the marker next to the data directory.
+///
+/// Must hold: case 54
 async fn data_of_an_interrupted_rewind(lab: Lab) {
     let first = lab.primary("pg1").await;
     let second = lab.standby("pg2", &first).await;
@@ -429,39 +433,39 @@ async fn data_of_an_interrupted_rewind(lab: Lab) {
     promote(&second).await;
     second.must("CREATE TABLE t AS SELECT 1 AS n").await;
     assert!(second.postgres.checkpoint(&Cancel::never()).await);
-    first.postgres.single_user_recovery(&Cancel::never()).await.expect("it can recover");
+    first.postgres.single_user_recovery(&Cancel::never()).await.expect("crash recovery succeeds");
     let (history, _) = second.postgres.history_file(Timeline(2)).await.expect("a history file");
-    let mark = first.data_dir().with_extension("rewinding");
-    let write_mark = |source: &str| std::fs::write(&mark, format!("another time\n{source}\n")).expect("it can be written");
-    write_mark("2 0/1");
+    let marker = first.data_dir().with_extension("rewinding");
+    let write_marker = |source: &str| std::fs::write(&marker, format!("another time\n{source}\n")).expect("the file is written");
+    write_marker("2 0/1");
 
     assert!(first.observe().await.is_half_rewound());
     let plan = first.follow_plan(&second);
     assert_eq!(first.postgres.follow(&plan, false, None, &Cancel::never()).await, StartOutcome::Failed);
     let rewind = async || first.postgres.rewind(&second.upstream(), true, &Cancel::never()).await;
-    assert_eq!(rewind().await, RewindOutcome::Failed, "some pages are of another history");
-    write_mark(&format!("2 {}", history[0].lsn));
+    assert_eq!(rewind().await, RewindOutcome::Failed, "some pages belong to another history");
+    write_marker(&format!("2 {}", history[0].lsn));
     second.must("REVOKE EXECUTE ON FUNCTION pg_read_binary_file(text) FROM rewinder").await;
     assert_eq!(rewind().await, RewindOutcome::Refused("pg2".to_owned()), "nothing was changed");
-    assert!(mark.exists(), "by this attempt");
+    assert!(marker.exists(), "a refused attempt keeps the marker");
     second.must("GRANT EXECUTE ON FUNCTION pg_read_binary_file(text) TO rewinder").await;
     assert_eq!(rewind().await, RewindOutcome::Done);
-    assert!(!mark.exists());
+    assert!(!marker.exists());
     first.follow(&second).await;
     first.eventually_catches_up_with(&second).await;
 }
 
-/// `third` was being rewound to timeline 1 when the cluster moved on to a timeline with the ID of its own.
+/// `third` was being rewound to timeline 1 when the cluster moved on to a timeline with the same ID as the timeline of `third`.
 ///
 /// Must hold: SAF12
-async fn an_interrupted_rewind_and_a_reused_timeline(lab: Lab) {
+async fn interrupted_rewind_with_reused_timeline(lab: Lab) {
     let first = lab.primary("pg1").await;
     let (second, third) = (lab.standby("pg2", &first).await, lab.standby("pg3", &first).await);
     promote(&third).await;
     third.must("CREATE TABLE diverged AS SELECT 1").await;
     third.postgres.stop(stop_request(StopMode::Fast), None).await;
-    let mark = third.data_dir().with_extension("rewinding");
-    std::fs::write(&mark, "another time\n1 0/0\n").expect("it can be written");
+    let marker = third.data_dir().with_extension("rewinding");
+    std::fs::write(&marker, "another time\n1 0/0\n").expect("the file is written");
     promote_after_stop(&first, &second).await;
     assert!(second.postgres.checkpoint(&Cancel::never()).await);
 
@@ -469,7 +473,7 @@ async fn an_interrupted_rewind_and_a_reused_timeline(lab: Lab) {
     assert!(third.observe().await.is_half_rewound());
 }
 
-async fn a_clone_with_a_wrong_password(lab: Lab) {
+async fn clone_with_wrong_password(lab: Lab) {
     let primary = lab.primary("pg1").await;
     let replication = &primary.settings.postgresql.authentication.replication;
     primary.must(&format!("ALTER ROLE {} PASSWORD 'changed'", replication.username.as_deref().expect("a user"))).await;
@@ -479,14 +483,14 @@ async fn a_clone_with_a_wrong_password(lab: Lab) {
     assert!(error.0.starts_with("basebackup: ") && error.0.contains("password authentication failed"), "{error}");
 }
 
-async fn slots_come_move_and_go(lab: Lab) {
+async fn physical_slot_lifecycle(lab: Lab) {
     let node = lab.primary("pg1").await;
     let plan = SlotPlan { create: vec!["pg2".to_owned(), "pg3".to_owned()], ..SlotPlan::default() };
     let slots = node.postgres.apply_slots(&plan, soon()).await;
     let names: Vec<&str> = slots.iter().map(|slot| slot.name.as_str()).collect();
     assert_eq!(names, ["pg2", "pg3"]);
     let begin = slots[0].restart_lsn.expect("WAL is reserved at once");
-    assert_eq!(node.postgres.apply_slots(&plan, soon()).await.len(), 2, "creating what is there is no error");
+    assert_eq!(node.postgres.apply_slots(&plan, soon()).await.len(), 2, "creating an existing slot is not an error");
 
     node.must("CREATE TABLE t AS SELECT generate_series(1, 1000)").await;
     let Monitor::Primary(primary) = node.observe().await.monitor else { panic!("not a primary") };
@@ -494,11 +498,11 @@ async fn slots_come_move_and_go(lab: Lab) {
     let slots = node.postgres.apply_slots(&plan, soon()).await;
     assert_eq!(slots.iter().find(|slot| slot.name == "pg2").and_then(|slot| slot.restart_lsn), Some(primary.lsn));
     assert!(begin < primary.lsn);
-    // Advancing beyond the end is refused, and everything else goes on.
+    // A target beyond the end of WAL does not make the rest of the plan fail.
     let plan = SlotPlan { advance: vec![("pg3".to_owned(), Lsn(u64::MAX >> 1))], ..SlotPlan::default() };
     assert_eq!(node.postgres.apply_slots(&plan, soon()).await.len(), 2);
 
-    // A slot that is used cannot be dropped.
+    // An active slot cannot be dropped.
     let standby = lab.node("pg2");
     standby.clone_from(&node).await;
     let plan = FollowPlan { slot: Some("pg2".to_owned()), ..standby.follow_plan(&node) };
@@ -522,7 +526,7 @@ async fn slots_come_move_and_go(lab: Lab) {
     assert!(slots[0].active && !slots[0].logical && !slots[0].lost, "{slots:?}");
 }
 
-async fn a_standby_restarts_as_what_it_was(lab: Lab) {
+async fn standby_restarts(lab: Lab) {
     let primary = lab.primary("pg1").await;
     let standby = lab.standby("pg2", &primary).await;
     let pid = standby.pid();
@@ -530,14 +534,14 @@ async fn a_standby_restarts_as_what_it_was(lab: Lab) {
     assert_ne!(standby.pid(), pid);
     assert_eq!(standby.postgres.local().role, Role::Replica);
     standby.eventually_streams().await;
-    // Also if crash recovery or a rewind has taken its signal file away meanwhile.
-    std::fs::remove_file(standby.data_dir().join("standby.signal")).expect("it is a standby");
+    // The server stays a standby even if crash recovery or a rewind has removed its signal file.
+    std::fs::remove_file(standby.data_dir().join("standby.signal")).expect("the signal file exists");
     assert_eq!(standby.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
     standby.eventually_streams().await;
     // A read-only start: recovery from local WAL without an upstream, and later a promotion.
     standby.postgres.stop(stop_request(StopMode::Fast), None).await;
-    let nobody = FollowPlan { upstream: None, slot: None, role: Role::Replica, overrides: Vec::new() };
-    assert_eq!(standby.postgres.follow(&nobody, false, None, &Cancel::never()).await, StartOutcome::Running);
+    let no_upstream = FollowPlan { upstream: None, slot: None, role: Role::Replica, overrides: Vec::new() };
+    assert_eq!(standby.postgres.follow(&no_upstream, false, None, &Cancel::never()).await, StartOutcome::Running);
     assert_eq!(standby.must("SHOW primary_conninfo").await, "");
     promote(&standby).await;
     let stop = StopRequest { hook: StopHook::Skip, ..stop_request(StopMode::Immediate) };
@@ -545,7 +549,7 @@ async fn a_standby_restarts_as_what_it_was(lab: Lab) {
 }
 
 /// The restart was decided for a standby. Starting the server now would start a primary that holds no lock.
-async fn a_standby_is_promoted_before_its_restart(lab: Lab) {
+async fn promotion_before_restart(lab: Lab) {
     let primary = lab.primary("pg1").await;
     let standby = lab.standby("pg2", &primary).await;
     assert_eq!(standby.must("SELECT pg_promote()").await, "t");
@@ -557,7 +561,7 @@ async fn a_standby_is_promoted_before_its_restart(lab: Lab) {
 }
 
 /// Must hold: C13-9
-async fn a_standby_keeps_the_larger_value(lab: Lab) {
+async fn lowered_max_connections(lab: Lab) {
     let primary = lab.primary("pg1").await;
     let mut standby = lab.standby("pg2", &primary).await;
     standby
@@ -570,30 +574,30 @@ async fn a_standby_keeps_the_larger_value(lab: Lab) {
     assert_eq!(standby.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
     assert_eq!(standby.must("SHOW max_connections").await, "40");
     let pending = standby.postgres.local().pending_restart;
-    let change = pending.get("max_connections").expect("it still waits");
+    let change = pending.get("max_connections").expect("the restart is still pending");
     assert_eq!((change.old_value.as_str(), change.new_value.as_str()), ("40", "30"));
 }
 
 crate::lab_tests! {
-    a_standby_that_was_promoted_meanwhile_is_not_restarted_as_a_primary => a_standby_is_promoted_before_its_restart;
-    a_promotion_right_after_the_primarys_death_does_not_sleep => a_promotion_right_after_the_primarys_death;
-    a_promotion_that_cannot_happen_is_refused => promotions_that_do_not_happen;
-    a_promotion_in_progress_is_adopted => another_agent_learns_of_a_promotion_in_progress;
-    a_standby_changes_its_upstream_by_reload => another_upstream_needs_a_reload_only;
-    a_clean_switchover_shows_no_divergence => a_clean_switchover_needs_no_rewind;
-    hard_case_58_two_timelines_of_one_number_are_told_apart => two_timelines_of_one_number;
-    timelines_of_one_number_are_told_apart_as_ancestors_too => two_ancestors_of_one_number;
-    a_timeline_that_another_node_has_used_is_skipped_and_all_can_follow => a_number_that_is_taken;
-    skipped_timelines_leave_no_hole_and_do_not_block_the_archiver => skipping_with_an_archive;
-    a_comparison_that_is_not_possible_is_inconclusive => histories_that_cannot_be_compared;
-    with_a_user_for_rewinding_the_superuser_connects_to_its_own_server_only => a_superuser_that_stays_at_home;
-    hard_case_56_a_crashed_primary_archives_its_wal_and_is_rewound => a_crashed_primary_is_rewound_and_its_wal_archived;
-    a_rewind_gets_the_wal_that_it_misses_from_the_archive => a_rewind_that_misses_wal;
-    a_rewind_from_a_dead_source_is_tried_again_later => a_rewind_without_its_source;
-    hard_case_54_what_an_interrupted_rewind_has_left_is_rewound_before_it_is_started => data_of_an_interrupted_rewind;
-    an_interrupted_rewind_is_not_resumed_on_a_timeline_with_the_same_id => an_interrupted_rewind_and_a_reused_timeline;
-    a_failed_clone_reports_its_cause => a_clone_with_a_wrong_password;
-    slots_are_created_advanced_and_dropped => slots_come_move_and_go;
-    a_standby_keeps_role_and_recovery_settings_over_a_restart => a_standby_restarts_as_what_it_was;
-    a_standby_is_started_with_what_its_primary_had => a_standby_keeps_the_larger_value;
+    externally_promoted_standby_is_not_restarted_as_primary => promotion_before_restart;
+    promotion_right_after_primary_crash_is_not_delayed => promotion_after_primary_crash;
+    impossible_promotion_is_refused => impossible_promotions;
+    promotion_in_progress_is_adopted => adoption_during_promotion;
+    standby_changes_upstream_by_reload => upstream_change;
+    clean_switchover_shows_no_divergence => clean_switchover;
+    timeline_id_collision_is_detected => timeline_id_collision;
+    timeline_id_collision_is_detected_in_ancestors => ancestor_timeline_id_collision;
+    promotion_skips_used_timeline_and_all_nodes_follow => timeline_id_in_use;
+    skipped_timelines_leave_no_gap_and_do_not_block_archiver => skipping_with_an_archive;
+    impossible_history_comparison_is_inconclusive => histories_that_cannot_be_compared;
+    rewind_user_makes_remote_superuser_access_unnecessary => local_only_superuser;
+    crashed_primary_archives_its_wal_and_is_rewound => rewind_after_crash;
+    rewind_fetches_missing_wal_from_archive => rewind_with_missing_wal;
+    rewind_from_dead_source_is_postponed => rewind_without_source;
+    interrupted_rewind_must_complete_before_start => data_of_an_interrupted_rewind;
+    interrupted_rewind_is_not_resumed_on_reused_timeline_id => interrupted_rewind_with_reused_timeline;
+    failed_clone_reports_its_cause => clone_with_wrong_password;
+    slots_are_created_advanced_and_dropped => physical_slot_lifecycle;
+    standby_keeps_role_and_recovery_settings_across_restart => standby_restarts;
+    standby_starts_with_primarys_higher_max_connections => lowered_max_connections;
 }

@@ -15,11 +15,11 @@ use serde_json::json;
 
 use crate::lab::{Lab, Node, shell, stop_request};
 
-fn parameter(node: &mut ha_engine::settings::EffectiveSettings, name: &str, value: &str) {
-    node.postgresql.parameters.insert(name.to_owned(), value.to_owned());
+fn set_parameter(settings: &mut ha_engine::settings::EffectiveSettings, name: &str, value: &str) {
+    settings.postgresql.parameters.insert(name.to_owned(), value.to_owned());
 }
 
-/// What the node's only tablespace link points to.
+/// Returns the target of the node's only tablespace link.
 fn tablespace(node: &Node) -> PathBuf {
     let mut links = fs::read_dir(node.data_dir().join("pg_tblspc")).expect("a directory of links");
     let link = links.next().expect("a tablespace").expect("a link");
@@ -43,11 +43,11 @@ async fn tablespaces_and_wal_elsewhere(lab: Lab) {
     primary.must(&format!("CREATE TABLESPACE fast LOCATION '{}'", original.display())).await;
     primary.must("CREATE TABLE t TABLESPACE fast AS SELECT 1").await;
 
-    // The directory for the WAL cannot be removed, only emptied: like a mount point.
+    // Like a mount point, the WAL directory can be emptied but not removed.
     let (space, mount) = (lab.path().join("pg2-space"), lab.path().join("pg2-mount"));
     let wal = mount.join("wal");
     fs::create_dir_all(&wal).expect("a directory");
-    fs::set_permissions(&mount, Permissions::from_mode(0o555)).expect("it is ours");
+    fs::set_permissions(&mount, Permissions::from_mode(0o555)).expect("the mode is set");
     let mut settings = lab.settings("pg2");
     let mapping = format!("{}={}", original.display(), space.display());
     settings.postgresql.create_replica_methods = vec![ReplicaMethod::BaseBackup(json!([{"tablespace-mapping": mapping}, {"waldir": wal}]))];
@@ -64,22 +64,22 @@ async fn tablespaces_and_wal_elsewhere(lab: Lab) {
     }
     standby.postgres.remove_data_directory().await.expect("everything can be removed");
     assert!(!standby.data_dir().exists() && is_empty(&space) && is_empty(&wal));
-    assert!(original.exists(), "that of another node");
-    fs::set_permissions(&mount, Permissions::from_mode(0o755)).expect("it is ours");
+    assert!(original.exists(), "the primary's tablespace is kept");
+    fs::set_permissions(&mount, Permissions::from_mode(0o755)).expect("the mode is set");
 }
 
-/// The root of a file system, with a `lost+found` that cannot be read.
+/// Creates a directory that resembles the root of a file system, with an unreadable `lost+found`.
 fn mount_point(lab: &Lab, name: &str) -> PathBuf {
     let path = lab.path().join(name);
     fs::create_dir_all(&path).expect("a directory");
-    fs::set_permissions(&path, Permissions::from_mode(0o700)).expect("it is ours");
+    fs::set_permissions(&path, Permissions::from_mode(0o700)).expect("the mode is set");
     lock_lost_and_found(&path);
     path
 }
 
 fn lock_lost_and_found(volume: &Path) {
     fs::create_dir_all(volume.join("lost+found")).expect("a directory");
-    fs::set_permissions(volume.join("lost+found"), Permissions::from_mode(0o000)).expect("it is ours");
+    fs::set_permissions(volume.join("lost+found"), Permissions::from_mode(0o000)).expect("the mode is set");
 }
 
 async fn every_directory_on_its_own_volume(lab: Lab) {
@@ -111,11 +111,11 @@ async fn every_directory_on_its_own_volume(lab: Lab) {
             mount_point(&lab, "data-volume");
             // Only the operator knows that the data directory was lost and not moved.
             for (volume, name) in [(wal, "wal-volume"), (space, "space-volume")] {
-                fs::remove_dir_all(volume).expect("it is ours");
+                fs::remove_dir_all(volume).expect("the volume is removed");
                 mount_point(&lab, name);
             }
         }
-        // From now on only the link says where the WAL belongs.
+        // From now on, only the `pg_wal` link records the location of the WAL.
         standby.reconfigure(|node| node.postgresql.create_replica_methods = vec![ReplicaMethod::BaseBackup(json!([mapping]))]).await;
     }
 
@@ -125,9 +125,9 @@ async fn every_directory_on_its_own_volume(lab: Lab) {
         methods: standby.settings.postgresql.create_replica_methods.clone(),
         fast_checkpoint: true,
     };
-    let refused = Postgres::clone_from(&*standby.postgres, &source, &Cancel::never()).await.expect_err("the file is in the way");
+    let refused = Postgres::clone_from(&*standby.postgres, &source, &Cancel::never()).await.expect_err("the foreign file blocks the clone");
     assert!(refused.to_string().contains("space-volume/notes"), "{refused}");
-    fs::remove_file(space.join("notes")).expect("it was kept");
+    fs::remove_file(space.join("notes")).expect("the foreign file was kept");
     check(&standby, "nothing was deleted").await;
 
     standby.postgres.promote(Duration::from_secs(60), &Cancel::never()).await;
@@ -141,7 +141,7 @@ async fn every_directory_on_its_own_volume(lab: Lab) {
     check(&standby, "rewind").await;
 }
 
-async fn a_rewind_user_without_grants(lab: Lab) {
+async fn rewind_user_without_grants(lab: Lab) {
     let first = lab.primary("pg1").await;
     let second = lab.standby("pg2", &first).await;
     second.postgres.promote(Duration::from_secs(60), &Cancel::never()).await;
@@ -163,18 +163,18 @@ async fn more_slots_than_fit_into_a_cycle(lab: Lab) {
     let primary = lab.primary("pg1").await;
     let plan = SlotPlan { create: vec!["kept".to_owned(); 1_000_000], ..SlotPlan::default() };
     let slots = primary.postgres.apply_slots(&plan, Deadline::after(Duration::from_secs(6))).await;
-    assert_eq!(slots.len(), 1, "there was time left to read them");
+    assert_eq!(slots.len(), 1, "there was time left to read the slots");
 }
 
-/// An included file instead of what `initdb` made, and settings for recovery.
+/// Uses `custom_conf` in place of the file that `initdb` created, and `recovery_conf` on a standby.
 /// Must hold: C5
-async fn the_operators_files(lab: Lab) {
+async fn custom_conf_and_recovery_conf(lab: Lab) {
     let conf = lab.path().join("custom.conf");
-    // What `initdb` had set is gone with its file: before 14 passwords were not made for SCRAM by default.
+    // The settings of `initdb` are lost with its file, and before PostgreSQL 14 `password_encryption` does not default to SCRAM.
     fs::write(&conf, "work_mem = '7MB'\nmaintenance_work_mem = '9MB'\npassword_encryption = 'scram-sha-256'\n").expect("a file");
     let mut settings = lab.settings("pg1");
     settings.postgresql.custom_conf = Some(conf.display().to_string());
-    parameter(&mut settings, "maintenance_work_mem", "11MB");
+    set_parameter(&mut settings, "maintenance_work_mem", "11MB");
     let primary = lab.node_with(settings);
     primary.bootstrap().await;
     assert_eq!((primary.must("SHOW work_mem").await, primary.must("SHOW maintenance_work_mem").await), ("7MB".into(), "11MB".into()));
@@ -197,22 +197,22 @@ async fn the_operators_files(lab: Lab) {
 async fn before_every_stop(lab: Lab) {
     let calls = lab.path().join("calls");
     let mut settings = lab.settings("pg1");
-    // It still runs, and takes queries.
+    // The hook records the server's status, which must still be `ready`.
     let pid_file = settings.postgresql.data_dir.join("postmaster.pid");
     let script = format!("sed -n '8s/ *$//p' {} >> {}", pid_file.display(), calls.display());
     settings.postgresql.before_stop = Some(shell(&script));
     let node = lab.node_with(settings);
     node.bootstrap().await;
     assert_eq!(node.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
-    assert_eq!(fs::read_to_string(&calls).expect("it was called"), "ready\n");
+    assert_eq!(fs::read_to_string(&calls).expect("the hook has run"), "ready\n");
     node.postgres.stop(stop_request(StopMode::Fast), None).await;
-    assert_eq!(fs::read_to_string(&calls).expect("it was called"), "ready\nready\n");
+    assert_eq!(fs::read_to_string(&calls).expect("the hook has run"), "ready\nready\n");
     node.postgres.stop(stop_request(StopMode::Fast), None).await;
-    assert_eq!(fs::read_to_string(&calls).expect("it was called"), "ready\nready\n", "nothing ran any more");
+    assert_eq!(fs::read_to_string(&calls).expect("the hook has run"), "ready\nready\n", "the hook does not run for a stopped server");
 }
 
-/// As Patroni leaves it behind when a replica that pgBackRest has restored is promoted.
-async fn a_leftover_signal(lab: Lab) {
+/// Patroni leaves `recovery.signal` behind when it promotes a replica that pgBackRest has restored.
+async fn leftover_recovery_signal(lab: Lab) {
     let primary = lab.primary("pg1").await;
     fs::write(primary.data_dir().join("recovery.signal"), "").expect("a file");
     assert_eq!(primary.postgres.restart(Duration::from_secs(30), &Cancel::never()).await, StartOutcome::Running);
@@ -220,11 +220,11 @@ async fn a_leftover_signal(lab: Lab) {
 }
 
 crate::lab_tests! {
-    tablespaces_and_wal_elsewhere_are_copied_to_their_places_and_removed_with_the_rest => tablespaces_and_wal_elsewhere;
+    external_tablespaces_and_wal_are_cloned_and_removed => tablespaces_and_wal_elsewhere;
     clone_reinit_and_rewind_keep_every_volume_in_use => every_directory_on_its_own_volume;
-    a_rewind_that_lacks_a_grant_changes_nothing_and_succeeds_later => a_rewind_user_without_grants;
+    rewind_without_grant_changes_nothing_and_succeeds_later => rewind_user_without_grants;
     slot_changes_stop_before_the_deadline => more_slots_than_fit_into_a_cycle;
-    the_operators_files_and_recovery_settings_are_in_force => the_operators_files;
-    before_stop_is_called_before_every_stop_of_a_running_server => before_every_stop;
-    a_restarted_primary_does_not_recover_again => a_leftover_signal;
+    custom_conf_and_recovery_settings_take_effect => custom_conf_and_recovery_conf;
+    before_stop_runs_on_every_stop_of_running_server => before_every_stop;
+    restarted_primary_ignores_leftover_recovery_signal => leftover_recovery_signal;
 }

@@ -16,7 +16,7 @@ use nix::unistd::Pid;
 use crate::lab::{Lab, Node, eventually, soon, stop_request};
 
 impl Lab {
-    /// A primary in synchronous mode; the operator's own names are `somebody`.
+    /// Starts a primary in synchronous mode. Its configured `synchronous_standby_names` is `somebody`.
     async fn synchronous_primary(&self, name: &str) -> Node {
         let mut settings = self.settings(name);
         settings.global.synchronous_mode = SyncMode::On;
@@ -34,18 +34,18 @@ impl Node {
     }
 
     async fn sample(&self) -> SyncSample {
-        self.postgres.synchronous_replication(soon()).await.expect("a primary that answers")
+        self.postgres.synchronous_replication(soon()).await.expect("the primary responds")
     }
 }
 
-/// The standby `name` in a sample: how it takes part, and whether it has flushed everything that `sample` has.
+/// Returns the `sync_state` of the standby `name`, and whether it has flushed all WAL of the primary in `sample`.
 fn standby(sample: &SyncSample, name: &str) -> Option<(SyncWord, bool)> {
     sample.walsender(name).map(|sender| (sender.sync, sender.flushed.is_some_and(|flushed| flushed >= sample.flushed)))
 }
 
-async fn a_decision_and_what_becomes_of_it(lab: Lab) {
+async fn names_set_by_engine(lab: Lab) {
     let mut primary = lab.synchronous_primary("pg1").await;
-    assert_eq!(primary.names().await, "", "in synchronous mode the operator's names do not count");
+    assert_eq!(primary.names().await, "", "synchronous mode ignores the configured names");
     let replica = lab.standby("pg2", &primary).await;
     replica.eventually_streams().await;
 
@@ -58,12 +58,12 @@ async fn a_decision_and_what_becomes_of_it(lab: Lab) {
     .await;
     primary.must("CREATE TABLE t AS SELECT 1 AS n").await;
 
-    // Other settings come and go; what was decided stays.
+    // Changing other settings keeps the names that the engine has set.
     primary.reconfigure(|settings| drop(settings.postgresql.parameters.insert("work_mem".to_owned(), "5MB".to_owned()))).await;
     assert_eq!((primary.names().await.as_str(), primary.must("SHOW work_mem").await.as_str()), ("pg2", "5MB"));
 
     let quorum = primary.postgres.set_synchronous_names(Some("ANY 1 (pg2,pg3)"), soon()).await.expect("set").expect("a primary");
-    assert_eq!(standby(&quorum, "pg2").map(|(word, _)| word), Some(SyncWord::Quorum));
+    assert_eq!(standby(&quorum, "pg2").map(|(state, _)| state), Some(SyncWord::Quorum));
 
     // An outdated cached role does not hide what the server reports.
     primary.postgres.set_role(Role::Replica);
@@ -77,8 +77,8 @@ async fn a_decision_and_what_becomes_of_it(lab: Lab) {
     assert_eq!(primary.names().await, "");
 }
 
-/// Must hold: X4
-async fn a_commit_that_waits(lab: Lab) {
+/// Must hold: X4, case 78
+async fn waiting_commit(lab: Lab) {
     let primary = lab.synchronous_primary("pg1").await;
     assert!(!primary.sample().await.commits_wait);
     primary.postgres.set_synchronous_names(Some("nobody"), soon()).await.expect("set");
@@ -89,7 +89,7 @@ async fn a_commit_that_waits(lab: Lab) {
             sample => Err(format!("{sample:?}")),
         })
         .await;
-        // The record for waiting standbys never waits itself.
+        // Writing the WAL record for waiting standbys never waits for synchronous replication.
         let before = primary.sample().await.flushed;
         primary.postgres.write_wal_record(soon()).await;
         eventually("the record is flushed", async || match primary.sample().await.flushed {
@@ -100,10 +100,10 @@ async fn a_commit_that_waits(lab: Lab) {
         primary.postgres.set_synchronous_names(Some(""), soon()).await.expect("set");
     };
     let (outcome, ()) = tokio::join!(waiting, released);
-    outcome.expect("it is done as soon as nobody is waited for");
+    outcome.expect("the commit returns once the names are cleared");
 }
 
-async fn an_agent_that_is_started_later(lab: Lab) {
+async fn agent_restart(lab: Lab) {
     let primary = lab.synchronous_primary("pg1").await;
     primary.postgres.set_synchronous_names(Some("pg2"), soon()).await.expect("set");
 
@@ -121,8 +121,8 @@ async fn an_agent_that_is_started_later(lab: Lab) {
 struct HeldCheckpoint(Pid);
 
 impl HeldCheckpoint {
-    /// Begins checkpoints on `node` until one can be caught at work: one that hurries, like that after a promotion. What it
-    /// has to write comes from `primary`, which may be the node itself.
+    /// Starts checkpoints on `node` until the checkpointer can be suspended during one. They are immediate checkpoints, like the one after
+    /// a promotion. The dirty pages come from writes on `primary`, which may be `node` itself.
     async fn catch(node: &Node, primary: &Node) -> Self {
         const CHECKPOINTER: &str =
             "SELECT pid || ' ' || coalesce(wait_event, 'at work') FROM pg_stat_activity WHERE backend_type = 'checkpointer'";
@@ -137,13 +137,13 @@ impl HeldCheckpoint {
                 let position = primary.must("SELECT pg_current_wal_flush_lsn()").await;
                 node.eventually_has(&format!("SELECT pg_last_wal_replay_lsn() >= '{position}'"), "t").await;
             }
-            // It runs in small steps and is checked after each.
+            // The checkpointer runs in short steps, and its state is checked after each.
             let caught = async {
                 loop {
-                    kill(held.0, Signal::SIGCONT).expect("it is ours");
+                    kill(held.0, Signal::SIGCONT).expect("the signal is sent");
                     tokio::time::sleep(Duration::from_millis(1)).await;
-                    kill(held.0, Signal::SIGSTOP).expect("it is ours");
-                    // A checkpointer that was stopped with an internal lock blocks new sessions or commits. It takes another step.
+                    kill(held.0, Signal::SIGSTOP).expect("the signal is sent");
+                    // While it holds an internal lock, a suspended checkpointer blocks new sessions or commits. It then runs another step.
                     let probe = async {
                         let state = node.must(CHECKPOINTER).await;
                         if node.port == primary.port {
@@ -161,7 +161,7 @@ impl HeldCheckpoint {
             if tokio::select! { caught = caught => caught, missed = missed => missed } {
                 return held;
             }
-            kill(held.0, Signal::SIGCONT).expect("it is ours");
+            kill(held.0, Signal::SIGCONT).expect("the signal is sent");
         }
         panic!("no checkpoint takes long enough to be caught");
     }
@@ -173,9 +173,9 @@ impl Drop for HeldCheckpoint {
     }
 }
 
-/// As long as the checkpointer has not read that commits shall wait, they do not, whatever all other processes show.
+/// Commits do not wait until the checkpointer has loaded the new value, whatever the other processes show.
 /// Must hold: X23
-async fn a_checkpoint_that_goes_on(lab: Lab) {
+async fn names_set_during_checkpoint(lab: Lab) {
     let brief = || dcs_core::Deadline::after(Duration::from_secs(5));
     let primary = lab.synchronous_primary("pg1").await;
     let standby = lab.standby("pg2", &primary).await;
@@ -183,9 +183,9 @@ async fn a_checkpoint_that_goes_on(lab: Lab) {
     let held = HeldCheckpoint::catch(&standby, &primary).await;
     let outcome = standby.postgres.set_synchronous_names(Some("ANY 1 (pg1)"), brief()).await;
     drop(held);
-    let refused = outcome.expect_err("promoted now, it would not wait");
+    let refused = outcome.expect_err("commits would not wait after a promotion");
     assert!(refused.to_string().contains("not every process"), "{refused}");
-    let shown = standby.postgres.set_synchronous_names(Some("ANY 1 (pg1)"), soon()).await.expect("at rest it has read it");
+    let shown = standby.postgres.set_synchronous_names(Some("ANY 1 (pg1)"), soon()).await.expect("an idle checkpointer loads the value");
     assert_eq!(shown, None);
 
     primary.must("DROP TABLE filler").await;
@@ -204,7 +204,7 @@ async fn a_checkpoint_that_goes_on(lab: Lab) {
     assert_eq!((shown.settled, shown.names.as_str()), (true, "pg2"));
 }
 
-/// The checkpointer only turns the waiting on and off, so other names need not wait for it.
+/// The checkpointer only turns waiting on and off, so a change between non-empty values does not depend on it.
 async fn other_names_during_a_checkpoint(lab: Lab) {
     let brief = || dcs_core::Deadline::after(Duration::from_secs(2));
     let primary = lab.synchronous_primary("pg1").await;
@@ -216,10 +216,13 @@ async fn other_names_during_a_checkpoint(lab: Lab) {
     assert!(shown.settled);
 
     primary.postgres.set_synchronous_names(Some(""), soon()).await.expect("set");
-    primary.postgres.set_synchronous_names(Some("nobody"), brief()).await.expect_err("it may have loaded the empty value");
+    primary.postgres.set_synchronous_names(Some("nobody"), brief()).await.expect_err("the checkpointer may have loaded the empty value");
     let restarted = LocalPostgres::new(Arc::new(primary.settings.clone()), Arc::new(BootClock));
     restarted.adopt(soon()).await;
-    assert!(!restarted.synchronous_replication(soon()).await.expect("a primary").settled, "a new agent knows nothing");
+    assert!(
+        !restarted.synchronous_replication(soon()).await.expect("a primary").settled,
+        "a new agent does not know what the checkpointer has loaded"
+    );
 
     // The checkpointer has in fact never loaded the empty value, and a commit that waits shows it.
     let confirmed = eventually("the value is confirmed", async || match restarted.synchronous_replication(soon()).await {
@@ -227,13 +230,15 @@ async fn other_names_during_a_checkpoint(lab: Lab) {
         other => Err(format!("{other:?}")),
     });
     tokio::select! {
-        outcome = primary.sql("SELECT pg_logical_emit_message(true, 'protected', 'commit')") => panic!("it did not wait: {outcome:?}"),
+        outcome = primary.sql("SELECT pg_logical_emit_message(true, 'protected', 'commit')") => panic!("the commit did not wait: {outcome:?}"),
         () = confirmed => {}
     }
 }
 
-/// Without a synchronous mode. Commits here do not wait for the name, which no standby has.
-async fn the_operators_own_names(lab: Lab) {
+/// Synchronous mode is off. No standby has the configured name, but `synchronous_commit = local` keeps commits from waiting.
+///
+/// Must hold: case 80
+async fn configured_names(lab: Lab) {
     let node = |name: &str| {
         let mut settings = lab.settings(name);
         let parameters = [("synchronous_standby_names", "somebody"), ("synchronous_commit", "local")];
@@ -248,11 +253,11 @@ async fn the_operators_own_names(lab: Lab) {
     standby.eventually_catches_up_with(&primary).await;
     primary.postgres.stop(stop_request(StopMode::Fast), None).await;
     assert_eq!(standby.postgres.promote(Duration::from_secs(30), &Cancel::never()).await, PromoteOutcome::Promoted);
-    assert_eq!(standby.names().await, "somebody", "from its first commit on");
+    assert_eq!(standby.names().await, "somebody", "the names apply from the first commit after the promotion");
 }
 
-/// It would keep the node from being promoted for ever.
-async fn a_text_from_elsewhere(lab: Lab) {
+/// A value from `ALTER SYSTEM` or the base configuration would otherwise block the node's promotion permanently.
+async fn names_from_other_files(lab: Lab) {
     let primary = lab.synchronous_primary("pg1").await;
     primary.must("ALTER SYSTEM SET synchronous_standby_names = 'byhand'").await;
     let shown = primary.postgres.set_synchronous_names(Some("pg2"), soon()).await.expect("set").expect("a primary");
@@ -265,30 +270,30 @@ async fn a_text_from_elsewhere(lab: Lab) {
     assert_eq!(primary.names().await, "");
 }
 
-/// What the cluster remembers of the node may be about other data.
+/// After a clone, the cluster's records about the node may describe the data that were replaced.
 /// Must hold: X27
-async fn a_copy_and_its_leader(lab: Lab) {
+async fn unclaimed_clone(lab: Lab) {
     let primary = lab.synchronous_primary("pg1").await;
     let standby = lab.standby("pg2", &primary).await;
     assert!(!primary.observe().await.copied && standby.observe().await.copied);
-    assert_eq!(standby.postgres.position_of(&standby.upstream(), soon()).await, None, "it takes no writes");
-    let (timeline, position) = standby.postgres.position_of(&primary.upstream(), soon()).await.expect("a primary tells");
+    assert_eq!(standby.postgres.position_of(&standby.upstream(), soon()).await, None, "a standby accepts no writes");
+    let (timeline, position) = standby.postgres.position_of(&primary.upstream(), soon()).await.expect("a primary reports its position");
     assert!(timeline == Timeline(1) && !position.is_zero() && position <= primary.sample().await.flushed, "{position}");
 
-    // A new agent finds it in the data directory, however the clone was made.
+    // A new agent finds the marker in the data directory, whichever method made the clone.
     let restarted = LocalPostgres::new(Arc::new(standby.settings.clone()), Arc::new(BootClock));
     assert!(restarted.observe(false, soon()).await.copied);
-    restarted.claim_data().await.expect("it was marked");
+    restarted.claim_data().await.expect("the marker is removed");
     assert!(!restarted.observe(false, soon()).await.copied);
 }
 
 crate::lab_tests! {
-    what_was_decided_about_standbys_stays_until_something_else_is_decided => a_decision_and_what_becomes_of_it;
-    hard_case_78_a_commit_that_waits_for_a_standby_is_seen_and_the_record_for_standbys_does_not_wait => a_commit_that_waits;
-    an_agent_that_is_started_after_its_primary_keeps_whom_commits_wait_for => an_agent_that_is_started_later;
-    text_is_not_in_force_while_a_checkpoint_keeps_commits_from_waiting => a_checkpoint_that_goes_on;
+    standby_names_persist_until_engine_changes_them => names_set_by_engine;
+    waiting_commit_is_detected_and_does_not_block_wal_record => waiting_commit;
+    restarted_agent_keeps_standby_names => agent_restart;
+    names_are_not_in_force_until_checkpointer_loads_them => names_set_during_checkpoint;
     loaded_names_can_be_replaced_during_a_checkpoint => other_names_during_a_checkpoint;
-    hard_case_80_without_a_synchronous_mode_the_operators_names_count_on_every_primary => the_operators_own_names;
-    a_copy_is_known_as_one_until_it_is_claimed => a_copy_and_its_leader;
-    what_alter_system_or_the_original_configuration_say_of_standbys_gives_way_to_what_was_decided => a_text_from_elsewhere;
+    configured_names_apply_to_every_primary_without_sync_mode => configured_names;
+    clone_is_marked_as_copied_until_claimed => unclaimed_clone;
+    engine_names_override_alter_system_and_base_conf => names_from_other_files;
 }

@@ -1,4 +1,4 @@
-//! A query, a read or a program that times out is no evidence against the server or its data.
+//! A query, a read or a program that times out does not count as a fault of the server or its data.
 
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
@@ -19,15 +19,15 @@ fn restarted_agent(settings: &EffectiveSettings) -> Arc<LocalPostgres> {
     LocalPostgres::new(Arc::new(settings.clone()), Arc::new(BootClock))
 }
 
-fn briefly() -> Deadline {
+fn short_deadline() -> Deadline {
     Deadline::after(Duration::from_millis(200))
 }
 
 fn signal_postmaster(node: &Node, signal: Signal) {
-    kill(Pid::from_raw(node.pid().expect("a postmaster")), signal).expect("it is ours");
+    kill(Pid::from_raw(node.pid().expect("a postmaster")), signal).expect("the signal is sent");
 }
 
-/// The node's settings, with `script` in place of a PostgreSQL program.
+/// Returns the node's settings with `script` in place of the PostgreSQL program `program`.
 pub(crate) fn replacing(lab: &Lab, node: &Node, program: &str, script: &str) -> EffectiveSettings {
     let path = lab.path().join(program);
     std::fs::write(&path, format!("#!/bin/sh\n{script}\n")).expect("a script");
@@ -42,7 +42,7 @@ async fn with_blocked_disk(node: &Node, agent: &LocalPostgres) -> DataDir {
     let label = node.data_dir().join("backup_label");
     nix::unistd::mkfifo(&label, nix::sys::stat::Mode::S_IRWXU).expect("a named pipe");
     let writer = std::fs::File::options().read(true).write(true).open(&label).expect("our pipe");
-    let seen = agent.observe(false, briefly()).await.data_dir;
+    let seen = agent.observe(false, short_deadline()).await.data_dir;
     std::fs::remove_file(label).expect("our pipe");
     drop(writer);
     seen
@@ -66,7 +66,7 @@ async fn slow_disk(lab: Lab) {
     std::fs::set_permissions(node.data_dir(), std::fs::Permissions::from_mode(0o300)).expect("our directory");
     let denied = agent.observe(false, soon()).await.data_dir;
     std::fs::set_permissions(node.data_dir(), std::fs::Permissions::from_mode(0o700)).expect("our directory");
-    assert!(matches!(denied, DataDir::Inaccessible(_)), "an error is evidence: {denied:?}");
+    assert!(matches!(denied, DataDir::Inaccessible(_)), "an error, unlike a timeout, is reported: {denied:?}");
 }
 
 async fn slow_login(lab: Lab) {
@@ -87,7 +87,7 @@ async fn slow_adoption(lab: Lab) {
     let (agent, settings) = (restarted_agent(&node.settings), Arc::new(node.settings.clone()));
 
     signal_postmaster(&node, Signal::SIGSTOP);
-    let applied = [agent.adopt(briefly()).await, agent.apply_settings(Arc::clone(&settings), true).await];
+    let applied = [agent.adopt(short_deadline()).await, agent.apply_settings(Arc::clone(&settings), true).await];
     signal_postmaster(&node, Signal::SIGCONT);
     assert_eq!(agent.observe(false, soon()).await.state, ServerState::Running);
     let feedback = agent.enforce_feedback(true).await;
@@ -104,16 +104,16 @@ async fn slow_programs(lab: Lab) {
         let [control, rewind] = ["pg_controldata", "pg_rewind"].map(|program| restarted_agent(&replacing(&lab, &node, program, script)));
         signal_postmaster(&node, Signal::SIGSTOP);
 
-        let (_, by_control, by_rewind) = tokio::join!(control.adopt(briefly()), control.can_rewind(), rewind.can_rewind());
+        let (_, by_control, by_rewind) = tokio::join!(control.adopt(short_deadline()), control.can_rewind(), rewind.can_rewind());
 
         assert_eq!((control.local().role, by_control, by_rewind), expected, "{script}");
     }
 }
 
 crate::lab_tests! {
-    a_query_that_uses_up_the_deadline_leaves_the_data_directory_accessible => slow_query;
-    a_running_server_has_data_although_the_disk_is_slow => slow_disk;
-    a_login_that_times_out_does_not_restart_a_standby => slow_login;
-    a_primary_that_is_silent_at_its_adoption_keeps_its_synchronous_standby => slow_adoption;
-    a_program_that_times_out_has_not_failed => slow_programs;
+    query_timeout_does_not_mark_data_directory_inaccessible => slow_query;
+    running_server_has_data_despite_slow_disk => slow_disk;
+    login_timeout_does_not_restart_standby => slow_login;
+    primary_unresponsive_at_adoption_keeps_sync_standby => slow_adoption;
+    program_timeout_does_not_count_as_failure => slow_programs;
 }

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use crate::lab::{Lab, Node, PATIENCE, eventually, shell, soon, stop_request};
 
 impl Lab {
-    /// A node whose autovacuum writes nothing by itself.
+    /// Creates a node with autovacuum off, so that it writes no WAL by itself.
     fn quiet_node(&self, name: &str) -> Node {
         let mut settings = self.settings(name);
         settings.postgresql.parameters.insert("autovacuum".to_owned(), "off".to_owned());
@@ -32,15 +32,15 @@ impl Node {
 }
 
 /// Suspends the background writer, so that no WAL is written unless requested. It resumes when the node is dropped.
-async fn idle_for_good(node: &Node) {
+async fn suspend_background_writer(node: &Node) {
     let pid = node.must("SELECT pid FROM pg_stat_activity WHERE backend_type = 'background writer'").await;
-    kill(Pid::from_raw(pid.parse().expect("a pid")), Signal::SIGSTOP).expect("it is ours");
+    kill(Pid::from_raw(pid.parse().expect("a pid")), Signal::SIGSTOP).expect("the signal is sent");
 }
 
 /// A rewound primary waits for WAL that an idle leader does not write.
 ///
 /// Must hold: P22a-5, P6-4
-async fn a_rewound_primary_waits_for_an_idle_one(lab: Lab) {
+async fn rewind_from_idle_leader(lab: Lab) {
     let first = lab.quiet_node("pg1");
     first.bootstrap().await;
     let second = lab.quiet_node("pg2");
@@ -53,11 +53,11 @@ async fn a_rewound_primary_waits_for_an_idle_one(lab: Lab) {
     // The first read of a row may set a hint bit, and the first one after a checkpoint is WAL-logged. Set them all now.
     second.must("VACUUM").await;
     assert!(second.postgres.checkpoint(&Cancel::never()).await);
-    idle_for_good(&second).await;
-    // Right after a switch the insert position lies behind the header of a page, where no record ends.
+    suspend_background_writer(&second).await;
+    // Right after a WAL switch, the insert position is just past a page header, where no record ends.
     second.must("SELECT pg_switch_wal()").await;
 
-    first.postgres.single_user_recovery(&Cancel::never()).await.expect("it can recover");
+    first.postgres.single_user_recovery(&Cancel::never()).await.expect("crash recovery succeeds");
     assert_eq!(first.postgres.rewind(&second.upstream(), true, &Cancel::never()).await, RewindOutcome::Done);
     let needed = first.postgres.control_data(soon()).await.expect("a control file").minimum_recovery_end;
     let plan = first.follow_plan(&second);
@@ -69,13 +69,13 @@ async fn a_rewound_primary_waits_for_an_idle_one(lab: Lab) {
         return;
     }
     let outcome = first.postgres.follow(&plan, false, Some(Duration::from_secs(1)), &Cancel::never()).await;
-    assert_eq!(outcome, StartOutcome::StillStarting, "it has everything that there is, and that is not enough");
+    assert_eq!(outcome, StartOutcome::StillStarting, "the standby has all WAL, but is not consistent yet");
     assert_eq!((first.observe().await.monitor, needed), (Monitor::NotAsked, second.insert_position().await));
-    // If its leader were lost now, it would wait forever unless it could be pointed at the next one.
+    // If the leader failed now, the standby would wait forever unless it could be pointed at the next leader.
     assert_eq!(first.postgres.recovery_diff(&plan, soon()).await, RecoveryDiff::None);
     let elsewhere = FollowPlan { upstream: Some(Upstream { port: Some(1), ..second.upstream() }), ..plan.clone() };
     assert_eq!(first.postgres.recovery_diff(&elsewhere, soon()).await, RecoveryDiff::Reload);
-    // Another agent that finds it so has only its files to go by.
+    // A new agent that adopts the server in this state can rely only on its files.
     let other = LocalPostgres::new(Arc::new(first.settings.clone()), Arc::new(BootClock));
     other.adopt(soon()).await;
     assert_eq!(other.local().state, ServerState::Starting);
@@ -85,12 +85,12 @@ async fn a_rewound_primary_waits_for_an_idle_one(lab: Lab) {
     second.postgres.write_wal_record(soon()).await;
     let written = second.insert_position().await;
     assert!(written > needed, "{written} is not beyond {needed}");
-    eventually("a standby that is consistent", async || match first.observe().await {
+    eventually("the standby is consistent", async || match first.observe().await {
         seen if seen.state == ServerState::Running => Ok(()),
         seen => Err(format!("{seen:?}")),
     })
     .await;
-    eventually("the record", async || match first.standby_monitor().await.replayed {
+    eventually("the record is replayed", async || match first.standby_monitor().await.replayed {
         replayed if replayed >= written => Ok(()),
         replayed => Err(format!("{replayed} of {written}")),
     })
@@ -102,7 +102,7 @@ async fn a_rewound_primary_waits_for_an_idle_one(lab: Lab) {
 /// test.
 ///
 /// Must hold: P22a-4
-async fn an_upstream_that_was_restarted(lab: Lab) {
+async fn restarted_upstream(lab: Lab) {
     let primary = lab.primary("pg1").await;
     let mut settings = lab.settings("pg2");
     settings.postgresql.parameters.insert("wal_retrieve_retry_interval".to_owned(), "1h".to_owned());
@@ -118,20 +118,20 @@ async fn an_upstream_that_was_restarted(lab: Lab) {
         other => Err(format!("{other:?}")),
     };
     primary.postgres.stop(stop_request(StopMode::Fast), None).await;
-    eventually("a startup process that has tried in vain and sleeps", sleeps).await;
+    eventually("the startup process sleeps after a failed attempt", sleeps).await;
     assert_eq!(primary.postgres.start_as_primary(None, &Cancel::never()).await, StartOutcome::Running);
-    assert_eq!(sleeps().await, Ok(()), "nothing tells it that its upstream is back");
+    assert_eq!(sleeps().await, Ok(()), "the standby has not noticed that its upstream is back");
     assert!(!standby.standby_monitor().await.is_streaming());
 
     standby.postgres.nudge().await;
     standby.eventually_streams().await;
     primary.must("CREATE TABLE t AS SELECT 1").await;
     standby.eventually_has("SELECT count(*) FROM t", "1").await;
-    assert!(!reloads.exists(), "a nudge calls nobody");
+    assert!(!reloads.exists(), "`nudge` runs no callback");
 }
 
-/// A receiver whose question is never answered waits for as long as the connection is open.
-async fn a_receiver_without_an_answer(lab: Lab) {
+/// A WAL receiver that gets no response waits for as long as the connection is open.
+async fn unresponsive_upstream(lab: Lab) {
     let primary = lab.primary("pg1").await;
     let standby = lab.node("pg2");
     standby.clone_from(&primary).await;
@@ -139,7 +139,7 @@ async fn a_receiver_without_an_answer(lab: Lab) {
     let upstream = Upstream { port: Some(silent.local_addr().expect("an address").port()), ..primary.upstream() };
     let plan = FollowPlan { upstream: Some(upstream), ..standby.follow_plan(&primary) };
     assert_eq!(standby.postgres.follow(&plan, false, None, &Cancel::never()).await, StartOutcome::Running);
-    let (first, _) = timeout(PATIENCE, silent.accept()).await.expect("in time").expect("a connection");
+    let (first, _) = timeout(PATIENCE, silent.accept()).await.expect("the receiver connects").expect("a connection");
 
     standby.postgres.end_wal_receiver().await;
     standby.postgres.nudge().await;
@@ -149,7 +149,7 @@ async fn a_receiver_without_an_answer(lab: Lab) {
 }
 
 crate::lab_tests! {
-    a_wal_receiver_that_waits_for_an_answer_in_vain_is_replaced => a_receiver_without_an_answer;
-    a_standby_streams_again_when_it_is_nudged_after_its_upstream_was_restarted => an_upstream_that_was_restarted;
-    a_rewound_primary_becomes_consistent_when_the_idle_leader_writes_a_record => a_rewound_primary_waits_for_an_idle_one;
+    wal_receiver_without_response_is_replaced => unresponsive_upstream;
+    nudge_resumes_streaming_after_upstream_restart => restarted_upstream;
+    wal_record_on_idle_leader_makes_rewound_node_consistent => rewind_from_idle_leader;
 }

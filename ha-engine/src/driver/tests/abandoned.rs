@@ -12,11 +12,11 @@ use crate::settings::{EffectiveSettings, InCode, SettingsError, SettingsSource};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The settings of a node that has kept this dynamic configuration.
+/// The settings of a node with a cached dynamic configuration.
 #[derive(Debug)]
-struct Member(InCode, Map<String, Value>);
+struct CachedSettings(InCode, Map<String, Value>);
 
-impl SettingsSource for Member {
+impl SettingsSource for CachedSettings {
     fn effective(&self, dynamic: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, SettingsError> {
         self.0.effective(dynamic)
     }
@@ -38,14 +38,14 @@ impl SettingsSource for Member {
     }
 }
 
-/// A cluster whose leader `a` has lost its agent, and the next agent of it, which cannot reach the store.
-async fn abandoned(more: Value) -> (Cluster, Agent) {
+/// Returns a cluster whose leader `a` has lost its agent, and a new agent for `a` that cannot reach the store.
+async fn abandoned(overrides: Value) -> (Cluster, Agent) {
     let cluster = Cluster::new();
     let [a, _b, _c] = cluster.of_three().await;
     a.task.abort();
     let mut dynamic = json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10}).as_object().cloned().unwrap_or_default();
-    dynamic.extend(more.as_object().cloned().unwrap_or_default());
-    let source = Member(settings("a"), dynamic);
+    dynamic.extend(overrides.as_object().cloned().unwrap_or_default());
+    let source = CachedSettings(settings("a"), dynamic);
     let effective = source.effective(&source.initial_dynamic()).expect("usable");
     let next = cluster.agent_with(Arc::new(source), effective, "a");
     next.plan.set_connection(Connection::Silent);
@@ -57,45 +57,45 @@ fn is_writable(cluster: &Cluster) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_word_of_its_lease_the_primary_is_stopped_when_the_store_does_not_answer_in_time() {
+async fn primary_with_unknown_lease_stops_after_store_timeout() {
     let (cluster, mut agent) = abandoned(json!({})).await;
     let start = tokio::spawn(async move { agent.engine.start().await });
     tokio::time::sleep(SECOND * 9).await;
-    assert!(is_writable(&cluster), "the store has its time");
-    cluster.until(SECOND * 3, "it has stopped", || !is_writable(&cluster)).await;
-    cluster.until(SECOND * 3, "it can be read from", || cluster.world.server("a").running).await;
-    assert!(!start.is_finished(), "the agent goes on waiting for the store");
+    assert!(is_writable(&cluster), "the store has not timed out yet");
+    cluster.until(SECOND * 3, "a has stopped", || !is_writable(&cluster)).await;
+    cluster.until(SECOND * 3, "a runs read-only", || cluster.world.server("a").running).await;
+    assert!(!start.is_finished(), "the agent keeps waiting for the store");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_the_former_agent_has_left_word_of_is_made_use_of() {
+async fn primary_runs_until_previous_agents_lease_ends() {
     let (cluster, mut agent) = abandoned(json!({})).await;
     let until = cluster.clock.now() + SECOND * 20;
-    *agent.guard.left.lock().expect("free") = Some(until);
+    *agent.guard.left.lock().expect("the mutex is not poisoned") = Some(until);
     drop(tokio::spawn(async move { agent.engine.start().await }));
     tokio::time::sleep(SECOND * 19).await;
     assert!(is_writable(&cluster));
-    cluster.until(SECOND * 2, "it has stopped", || !is_writable(&cluster)).await;
+    cluster.until(SECOND * 2, "a has stopped", || !is_writable(&cluster)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_comes_back_in_time_leaves_the_primary_alone() {
+async fn primary_keeps_running_if_store_returns_in_time() {
     let (cluster, mut agent) = abandoned(json!({})).await;
     let (plan, starts) = (agent.plan.clone(), cluster.world.server("a").starts);
     let started = tokio::spawn(async move { agent.engine.start().await.map(|()| agent) });
     tokio::time::sleep(SECOND * 5).await;
     plan.set_connection(Connection::Up);
-    let agent = started.await.expect("it ends").expect("nothing is in the way");
+    let agent = started.await.expect("the start completes").expect("the engine starts");
     let run = tokio::spawn(agent.engine.run());
     tokio::time::sleep(SECOND * 60).await;
     assert!(is_writable(&cluster));
-    assert_eq!(cluster.world.server("a").starts, starts, "it was never started again");
-    agent.handle.send(Command::Shutdown).await.expect("it runs");
-    run.await.expect("it ends");
+    assert_eq!(cluster.world.server("a").starts, starts, "a was not restarted");
+    agent.handle.send(Command::Shutdown).await.expect("the engine runs");
+    run.await.expect("the engine exits");
 }
 
 #[tokio::test(start_paused = true)]
-async fn in_maintenance_mode_the_primary_goes_on() {
+async fn primary_keeps_running_in_maintenance_mode() {
     let (cluster, mut agent) = abandoned(json!({"pause": true})).await;
     drop(tokio::spawn(async move { agent.engine.start().await }));
     tokio::time::sleep(SECOND * 120).await;
@@ -103,7 +103,7 @@ async fn in_maintenance_mode_the_primary_goes_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_primary_that_was_never_part_of_a_cluster_goes_on() {
+async fn primary_that_never_joined_cluster_keeps_running() {
     let cluster = Cluster::new();
     cluster.world.change("a", |server| (server.data, server.running, server.primary, server.timeline) = (true, true, true, 1));
     let mut agent = cluster.agent(settings("a"), "a");
@@ -114,7 +114,7 @@ async fn a_primary_that_was_never_part_of_a_cluster_goes_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_agent_that_finds_another_one_of_its_node_running_leaves_the_primary_to_it() {
+async fn duplicate_agent_leaves_primary_running() {
     let (cluster, mut agent) = abandoned(json!({})).await;
     cluster.world.change("a", |server| server.has_namesake = true);
     drop(tokio::spawn(async move { agent.engine.start().await }));

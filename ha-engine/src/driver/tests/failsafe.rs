@@ -10,28 +10,30 @@ use serde_json::json;
 use super::{Cluster, Node, is_leader};
 use crate::types::exclusion::FailsafeCall;
 
-/// A cluster of three in failsafe mode; `a` leads.
-async fn of_three(mode: bool) -> (Cluster, [Node; 3]) {
+/// Starts a cluster of three led by `a`, with the given `failsafe_mode`.
+async fn failsafe_cluster(failsafe_mode: bool) -> (Cluster, [Node; 3]) {
     let cluster = Cluster::new();
     let nodes = cluster.of_three().await;
-    let document = json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10, "failsafe_mode": mode});
+    let document = json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10, "failsafe_mode": failsafe_mode});
     let document = document.as_object().cloned().expect("an object");
     nodes[0].handle.dcs().set_config(&document, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
-    // Every member has seen it, and the map is written.
+    // Wait until every member has seen the setting and `/failsafe` is written.
     tokio::time::sleep(Duration::from_secs(21)).await;
     (cluster, nodes)
 }
 
-fn cut(nodes: &[Node], connection: Connection) {
+fn set_store_connection(nodes: &[Node], connection: Connection) {
     nodes.iter().for_each(|node| node.plan.set_connection(connection));
 }
 
 fn is_active(node: &Node) -> bool {
     node.handle.failsafe_is_active()
 }
+
+/// Must hold: case 93
 #[tokio::test(start_paused = true)]
-async fn hard_case_93_a_primary_that_everybody_agrees_to_outlives_the_store() {
-    let (cluster, nodes) = of_three(true).await;
+async fn primary_survives_store_outage_if_all_members_acknowledge() {
+    let (cluster, nodes) = failsafe_cluster(true).await;
     let [a, b, c] = &nodes;
     let view = a.handle.dcs().load(Deadline::after(Duration::from_secs(5))).await.expect("loaded");
     let url = |name: &str| format!("http://{name}:8008/patroni");
@@ -39,18 +41,18 @@ async fn hard_case_93_a_primary_that_everybody_agrees_to_outlives_the_store() {
     let starts = |name: &str| cluster.world.server(name).starts;
     let before = ["a", "b", "c"].map(starts);
 
-    cut(&nodes, Connection::Silent);
+    set_store_connection(&nodes, Connection::Silent);
 
     for _ in 0..300 {
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(cluster.world.writable(), ["a"]);
-        assert!(is_leader(a), "its lease never ends");
+        assert!(is_leader(a), "the lease of a never expires");
     }
     assert!(is_active(a) && is_active(b) && is_active(c));
 
-    cut(&nodes, Connection::Up);
+    set_store_connection(&nodes, Connection::Up);
 
-    cluster.until(Duration::from_secs(30), "the store counts again", || !is_active(a)).await;
+    cluster.until(Duration::from_secs(30), "a leaves failsafe mode", || !is_active(a)).await;
     for _ in 0..90 {
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(cluster.world.writable(), ["a"]);
@@ -58,10 +60,12 @@ async fn hard_case_93_a_primary_that_everybody_agrees_to_outlives_the_store() {
     assert!(!is_active(b) && !is_active(c));
     assert_eq!(["a", "b", "c"].map(starts), before, "nothing was restarted");
 }
+
+/// Must hold: case 93
 #[tokio::test(start_paused = true)]
-async fn hard_case_93_one_replica_that_does_not_answer_ends_it() {
-    let (cluster, nodes) = of_three(true).await;
-    cut(&nodes, Connection::Silent);
+async fn one_unreachable_replica_stops_failsafe_primary() {
+    let (cluster, nodes) = failsafe_cluster(true).await;
+    set_store_connection(&nodes, Connection::Silent);
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(cluster.world.writable(), ["a"]);
 
@@ -72,10 +76,12 @@ async fn hard_case_93_one_replica_that_does_not_answer_ends_it() {
     assert!(!is_active(&nodes[0]));
 }
 
-/// Only the leader is partitioned from the store, whose lock expires.
+/// Only the leader is partitioned from the store, so its lock expires. The replicas still reach the store.
+///
+/// Must hold: case 94
 #[tokio::test(start_paused = true)]
-async fn hard_case_94_replicas_that_see_the_store_do_not_race_while_the_leader_asks_them() {
-    let (cluster, nodes) = of_three(true).await;
+async fn replicas_hold_no_election_during_failsafe_requests() {
+    let (cluster, nodes) = failsafe_cluster(true).await;
     let [a, b, c] = &nodes;
     let timeline = cluster.world.server("a").timeline;
     a.plan.set_connection(Connection::Silent);
@@ -97,26 +103,27 @@ async fn hard_case_94_replicas_that_see_the_store_do_not_race_while_the_leader_a
 
 /// The leader is permanently gone: the acknowledgement expires with its lease, and another member takes over.
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_dies_during_failsafe_is_replaced_once_the_promises_have_ended() {
-    let (cluster, nodes) = of_three(true).await;
+async fn dead_failsafe_leader_is_replaced_after_promises_expire() {
+    let (cluster, nodes) = failsafe_cluster(true).await;
     let [a, ..] = &nodes;
     a.plan.set_connection(Connection::Silent);
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(cluster.world.writable(), ["a"]);
     let lease = a.handle.snapshot().lease.expect("extended");
     a.task.abort();
-    // Nothing guards this PostgreSQL any more; it happens to die just before it would have to be stopped.
+    // Without its agent nothing would stop this server, so the test lets it crash.
     cluster.world.set_reachable("a", false);
     cluster.world.change("a", |server| server.running = false);
     cluster
-        .until(Duration::from_secs(60), "somebody else leads", || matches!(cluster.world.writable().as_slice(), [name] if name != "a"))
+        .until(Duration::from_secs(60), "another node leads", || matches!(cluster.world.writable().as_slice(), [name] if name != "a"))
         .await;
-    assert!(cluster.clock.now() >= lease.valid_until(), "nobody raced while the leader could still count on the promises");
+    assert!(cluster.clock.now() >= lease.valid_until(), "no node took over while the leader could still rely on the promises");
 }
 
+/// The agent of `b` restarts after its promise, and cannot reach the leader. It must not take over.
 #[tokio::test(start_paused = true)]
-async fn an_agent_that_is_restarted_after_its_promise_does_not_take_over_from_a_leader_that_it_cannot_reach() {
-    let (cluster, nodes) = of_three(true).await;
+async fn restarted_agent_keeps_failsafe_promise() {
+    let (cluster, nodes) = failsafe_cluster(true).await;
     let [a, b, _c] = nodes;
     a.plan.set_connection(Connection::Silent);
     tokio::time::sleep(Duration::from_secs(60)).await;
@@ -131,7 +138,7 @@ async fn an_agent_that_is_restarted_after_its_promise_does_not_take_over_from_a_
     assert!(is_active(&a) && is_active(&b));
 }
 
-/// Replaces the agent of `b`, which crashes. The new one finds `promise_file`; with `None` it records nothing, like an earlier release.
+/// Crashes and replaces the agent of `b`. The new agent finds `promise_file`; with `None` it records nothing, like an earlier release.
 async fn replace_agent(cluster: &Cluster, former: &Node, promise_file: Option<Vec<u8>>) -> Node {
     former.task.abort();
     let agent = cluster.agent(super::settings("b"), "b");
@@ -141,11 +148,11 @@ async fn replace_agent(cluster: &Cluster, former: &Node, promise_file: Option<Ve
     node
 }
 
-/// The leader dies 20 s before the last start of `b`, so its lock is free long before a promise of that time would end.
+/// The leader dies 20 s before the last start of `b`, so its lock is free long before a promise made at that start would expire.
 #[tokio::test(start_paused = true)]
-async fn record_of_promises_counts_unless_another_agent_has_run_since() {
+async fn promise_record_is_trusted_unless_another_agent_ran_since() {
     for (has_another_agent_run, takes_over) in [(false, true), (true, false)] {
-        let (cluster, [a, b, c]) = of_three(true).await;
+        let (cluster, [a, b, c]) = failsafe_cluster(true).await;
         let mut b = replace_agent(&cluster, &b, Some(Vec::new())).await;
         tokio::time::sleep(Duration::from_secs(40)).await;
         let record = b.guard.promise_file.lock().unwrap().clone();
@@ -165,8 +172,8 @@ async fn record_of_promises_counts_unless_another_agent_has_run_since() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn promise_is_refused_only_if_the_next_agent_could_overlook_it() {
-    let (cluster, [_a, b, _c]) = of_three(true).await;
+async fn promise_is_refused_only_if_existing_record_is_unwritable() {
+    let (cluster, [_a, b, _c]) = failsafe_cluster(true).await;
     let call = FailsafeCall { name: "a".into(), conn_url: String::new(), api_url: String::new(), slots: None };
     assert!(b.handle.acknowledge_failsafe(call.clone()).is_ok(), "without a record, the next agent assumes a promise");
 
@@ -177,21 +184,24 @@ async fn promise_is_refused_only_if_the_next_agent_could_overlook_it() {
     assert!(b.handle.acknowledge_failsafe(call).is_err(), "the record cannot be updated");
 }
 
+/// After a store outage in failsafe mode, a switchover works, and the new leader survives the next outage.
+///
+/// Must hold: case 95
 #[tokio::test(start_paused = true)]
-async fn hard_case_95_a_switchover_after_failsafe_mode_and_the_new_leader_outlives_the_store_too() {
-    let (cluster, nodes) = of_three(true).await;
+async fn failsafe_mode_protects_new_leader_after_switchover() {
+    let (cluster, nodes) = failsafe_cluster(true).await;
     let [a, b, _c] = &nodes;
-    cut(&nodes, Connection::Silent);
+    set_store_connection(&nodes, Connection::Silent);
     tokio::time::sleep(Duration::from_secs(60)).await;
-    cut(&nodes, Connection::Up);
-    cluster.until(Duration::from_secs(30), "the store counts again", || !is_active(a)).await;
+    set_store_connection(&nodes, Connection::Up);
+    cluster.until(Duration::from_secs(30), "a leaves failsafe mode", || !is_active(a)).await;
     let request = FailoverRequest { leader: Some(MemberName::from("a")), candidate: Some(MemberName::from("b")), scheduled_at: None };
     a.handle.dcs().set_failover(&request, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
     a.handle.wake();
     // The failsafe acknowledgement to `a` has to expire first.
     cluster.until(Duration::from_secs(60), "b leads", || cluster.world.writable() == ["b"] && is_leader(b)).await;
 
-    cut(&nodes, Connection::Silent);
+    set_store_connection(&nodes, Connection::Silent);
 
     for _ in 0..120 {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -200,17 +210,17 @@ async fn hard_case_95_a_switchover_after_failsafe_mode_and_the_new_leader_outliv
     assert!(is_active(b));
 }
 
-/// Must hold: X20
+/// Must hold: X20, case 106
 #[tokio::test(start_paused = true)]
-async fn hard_case_106_a_new_leader_that_is_still_promoting_refuses_the_old_one() {
-    let (cluster, nodes) = of_three(true).await;
+async fn promoting_leader_refuses_old_leaders_failsafe_request() {
+    let (cluster, nodes) = failsafe_cluster(true).await;
     let [a, b, _c] = &nodes;
     // The old leader is partitioned from all members, and its requests arrive too late.
     for name in ["b", "c"] {
         cluster.world.set_reachable(name, false);
     }
     a.plan.set_connection(Connection::Silent);
-    cluster.until(Duration::from_secs(90), "somebody has the lock", || nodes[1..].iter().any(is_leader)).await;
+    cluster.until(Duration::from_secs(90), "another node has the lock", || nodes[1..].iter().any(is_leader)).await;
     let winner = nodes[1..].iter().find(|node| is_leader(node)).unwrap_or(b);
     for name in ["b", "c"] {
         cluster.world.set_reachable(name, true);
@@ -223,11 +233,13 @@ async fn hard_case_106_a_new_leader_that_is_still_promoting_refuses_the_old_one(
     };
     assert_eq!(winner.handle.acknowledge_failsafe(call), Err(crate::driver::handle::FailsafeRefusal::RunningAsLeader));
 }
+
+/// Must hold: case 3
 #[tokio::test(start_paused = true)]
-async fn hard_case_3_a_renewal_that_times_out_is_a_lost_store_and_the_others_are_asked() {
-    let (cluster, nodes) = of_three(true).await;
+async fn renewal_timeout_triggers_failsafe_requests() {
+    let (cluster, nodes) = failsafe_cluster(true).await;
     let [a, ..] = &nodes;
-    // Everything but the first request of each cycle is lost.
+    // Every request of the leader to the store times out.
     a.plan.set_connection(Connection::Silent);
     tokio::time::sleep(Duration::from_secs(45)).await;
     assert_eq!(cluster.world.writable(), ["a"]);
@@ -235,22 +247,22 @@ async fn hard_case_3_a_renewal_that_times_out_is_a_lost_store_and_the_others_are
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_the_mode_a_lost_store_stops_the_primary() {
-    let (cluster, nodes) = of_three(false).await;
-    cut(&nodes, Connection::Silent);
+async fn store_outage_stops_primary_without_failsafe_mode() {
+    let (cluster, nodes) = failsafe_cluster(false).await;
+    set_store_connection(&nodes, Connection::Silent);
     cluster.until(Duration::from_secs(30), "a has stopped", || cluster.world.writable().is_empty()).await;
     let view = nodes[0].handle.snapshot().failsafe.map.clone();
     assert_eq!(view, None, "no map was written");
 }
 
-/// The answer does not wait for the loop, whatever that waits for.
+/// The acknowledgement does not depend on the loop, which may be blocked.
 #[tokio::test(start_paused = true)]
-async fn a_word_is_given_while_the_loop_waits_for_the_store() {
-    let (cluster, nodes) = of_three(true).await;
+async fn failsafe_request_is_acknowledged_while_loop_is_blocked() {
+    let (cluster, nodes) = failsafe_cluster(true).await;
     let b = &nodes[1];
     b.plan.set_connection(Connection::Silent);
     b.handle.wake();
-    // In the middle of a load that gets no response.
+    // The loop is now in a load that gets no response.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let call = FailsafeCall {
         name: MemberName::from("a"),
@@ -259,15 +271,15 @@ async fn a_word_is_given_while_the_loop_waits_for_the_store() {
         slots: None,
     };
     let before = cluster.clock.now();
-    let position = b.handle.acknowledge_failsafe(call).expect("it stands back");
+    let position = b.handle.acknowledge_failsafe(call).expect("b acknowledges");
     assert_eq!(position.map(|lsn| lsn.0), Some(cluster.world.server("b").lsn));
     assert_eq!(cluster.clock.now(), before);
     assert!(is_active(b));
 }
 
-/// A cluster in failsafe mode with the timings of `quorate init`.
+/// Starts a cluster in failsafe mode with the timings of `quorate init`.
 async fn with_ttl_10() -> (Cluster, [Node; 3]) {
-    let (cluster, nodes) = of_three(true).await;
+    let (cluster, nodes) = failsafe_cluster(true).await;
     let document = json!({"ttl": 10, "loop_wait": 2, "retry_timeout": 4, "failsafe_mode": true, "quorate": {"low_ttl": true}});
     let document = document.as_object().cloned().expect("an object");
     nodes[0].handle.dcs().set_config(&document, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
@@ -275,9 +287,9 @@ async fn with_ttl_10() -> (Cluster, [Node; 3]) {
     (cluster, nodes)
 }
 
-/// A standby's host that leads embedded Raft fails: the store holds an election, and that member cannot acknowledge.
+/// A standby's host, which also leads embedded Raft, fails. The store holds an election, and that member cannot acknowledge.
 #[tokio::test(start_paused = true)]
-async fn short_store_outage_with_a_lost_member_keeps_the_primary() {
+async fn primary_survives_short_store_outage_with_lost_member() {
     for is_frozen in [true, false] {
         let (cluster, nodes) = with_ttl_10().await;
         let starts = cluster.world.server("a").starts;
@@ -291,9 +303,9 @@ async fn short_store_outage_with_a_lost_member_keeps_the_primary() {
             let lease = nodes[0].handle.snapshot().lease;
             cluster.until(Duration::from_secs(5), "a renews", || nodes[0].handle.snapshot().lease != lease).await;
             tokio::time::sleep(Duration::from_secs(delay)).await;
-            cut(&nodes, Connection::Silent);
+            set_store_connection(&nodes, Connection::Silent);
             tokio::time::sleep(Duration::from_millis(1500)).await;
-            cut(&nodes, Connection::Up);
+            set_store_connection(&nodes, Connection::Up);
             for _ in 0..12 {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 assert_eq!(cluster.world.writable(), ["a"], "frozen: {is_frozen}, delay: {delay} s");
@@ -304,19 +316,19 @@ async fn short_store_outage_with_a_lost_member_keeps_the_primary() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lasting_store_outage_with_a_frozen_member_stops_the_primary_within_its_lease() {
+async fn long_outage_with_frozen_member_stops_primary_within_lease() {
     let (cluster, nodes) = with_ttl_10().await;
-    let lease = nodes[0].handle.snapshot().lease.expect("it leads");
+    let lease = nodes[0].handle.snapshot().lease.expect("a leads");
     cluster.world.change("c", |server| server.hesitates = Duration::from_secs(600));
-    cut(&nodes, Connection::Silent);
+    set_store_connection(&nodes, Connection::Silent);
     cluster.until(Duration::from_secs(30), "a has stopped", || cluster.world.writable().is_empty()).await;
     assert!(cluster.clock.now() + Duration::from_secs(1) < lease.valid_until());
 }
 
 /// Every request is delayed, and the position changes all the time, so each cycle has keys to write. With the longer delays the lock and
-/// the member keys expire now and then.
+/// the member keys expire occasionally.
 #[tokio::test(start_paused = true)]
-async fn slow_store_keeps_the_primary() {
+async fn primary_survives_slow_store() {
     for (seconds, is_alone) in [(2, false), (3, false), (5, false), (3, true)] {
         let (cluster, nodes) = with_ttl_10().await;
         if is_alone {
@@ -340,7 +352,7 @@ async fn slow_store_keeps_the_primary() {
 async fn failsafe_request_waits_for_no_other_write() {
     let (cluster, nodes) = with_ttl_10().await;
     let a = &nodes[0];
-    let lease = || a.handle.snapshot().lease.expect("it leads");
+    let lease = || a.handle.snapshot().lease.expect("a leads");
     cluster.world.change("a", |server| server.lsn += 1);
     a.plan.next(Some(Call::Renew), Fault::Delay(Duration::from_secs(2)));
     let before = lease();

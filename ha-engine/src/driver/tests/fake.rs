@@ -1,4 +1,4 @@
-//! A fake PostgreSQL that the loop can start, stop, promote, clone and point at an upstream. It refuses what a real server would refuse.
+//! A fake PostgreSQL that the loop can start, stop, promote, clone and point at an upstream. It fails where a real server would.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,11 +26,11 @@ use crate::types::slots::{LogicalSlot, LogicalWork, SlotPlan};
 use crate::types::sync_names::{Kind, StandbyNames};
 use crate::types::sync_sample::{SyncSample, SyncWord, Walsender};
 
-/// How long a start, a stop or a promotion takes.
-const A_MOMENT: Duration = Duration::from_millis(50);
+/// Duration of a start, a stop or a promotion.
+const OPERATION_TIME: Duration = Duration::from_millis(50);
 const SYSTEM_ID: &str = "7000000000000000001";
 
-/// The server of one member, as its agent holds it.
+/// The `Postgres` port of one member. The server's state is kept in `World`.
 #[derive(Debug)]
 pub(super) struct FakePostgres {
     name: String,
@@ -65,7 +65,7 @@ impl FakePostgres {
         });
     }
 
-    /// Waits until the server is like this.
+    /// Waits until the server satisfies `condition`.
     async fn until(&self, condition: impl Fn(&Server) -> bool) {
         let mut changes = self.world.changed.subscribe();
         while !condition(&self.server()) {
@@ -76,13 +76,13 @@ impl FakePostgres {
     }
 
     /// Waits until files can be written.
-    async fn disk(&self) {
+    async fn until_writable(&self) {
         self.until(|server| !server.frozen).await;
     }
 
     async fn launch(&self, primary: bool, role: Role) -> StartOutcome {
         self.enter(ServerState::Starting, Some(role));
-        tokio::time::sleep(A_MOMENT).await;
+        tokio::time::sleep(OPERATION_TIME).await;
         let started = self.world.change(&self.name, |server| {
             server.running = server.data && !server.broken && !server.orphan;
             server.primary = primary;
@@ -260,7 +260,7 @@ impl Postgres for FakePostgres {
     fn call(&self, _: CallbackEvent) {}
 
     async fn apply_settings(&self, settings: Arc<EffectiveSettings>, _: bool) -> bool {
-        self.disk().await;
+        self.until_writable().await;
         self.world.change(&self.name, |server| {
             if !server.is_secretive {
                 server.applied.push(settings.global.maximum_lag_on_failover);
@@ -288,7 +288,7 @@ impl Postgres for FakePostgres {
             self.world.change(&self.name, |server| (server.lsn, server.late_lsn) = (lsn, None));
         }
         if request.mode == StopMode::Immediate {
-            assert_eq!(request.hook, StopHook::Skip, "nothing may precede the signal of an immediate stop");
+            assert_eq!(request.hook, StopHook::Skip, "an immediate stop must skip the `before_stop` hook");
         }
         if !before.running {
             self.world.change(&self.name, |server| server.orphan = false);
@@ -321,12 +321,12 @@ impl Postgres for FakePostgres {
             let _ = events.send(StopEvent::ShutDown(position)).await;
             // The archiver is still busy.
             let aborted = self.until(|server| !server.running);
-            if tokio::time::timeout(before.archiver_takes.max(A_MOMENT * 10), aborted).await.is_ok() {
+            if tokio::time::timeout(before.archiver_takes.max(OPERATION_TIME * 10), aborted).await.is_ok() {
                 return StopOutcome::Stopped(Some(position));
             }
         }
         if !clean {
-            tokio::time::sleep(A_MOMENT).await;
+            tokio::time::sleep(OPERATION_TIME).await;
         }
         self.world.change(&self.name, |server| (server.running, server.stopping) = (false, false));
         self.enter(ServerState::Stopped, None);
@@ -378,14 +378,14 @@ impl Postgres for FakePostgres {
     }
 
     async fn follow(&self, plan: &FollowPlan, reload_only: bool, _: Option<Duration>, _: &Cancel) -> StartOutcome {
-        self.disk().await;
+        self.until_writable().await;
         let upstream = plan.upstream.as_ref().map(|upstream| upstream.name.clone());
-        let ahead = upstream.as_deref().map(|name| self.world.server(name));
+        let source = upstream.as_deref().map(|name| self.world.server(name));
         self.world.change(&self.name, |server| {
             server.following = upstream;
-            if let Some(ahead) = ahead.filter(|ahead| ahead.running) {
-                server.lsn = server.lsn.max(ahead.lsn);
-                server.timeline = server.timeline.max(ahead.timeline);
+            if let Some(source) = source.filter(|source| source.running) {
+                server.lsn = server.lsn.max(source.lsn);
+                server.timeline = server.timeline.max(source.timeline);
             }
         });
         if reload_only {
@@ -414,7 +414,7 @@ impl Postgres for FakePostgres {
 
     async fn promote(&self, _: Duration, _: &Cancel) -> PromoteOutcome {
         self.set_role(Role::Promoted);
-        tokio::time::sleep(self.server().promotion_takes.max(A_MOMENT)).await;
+        tokio::time::sleep(self.server().promotion_takes.max(OPERATION_TIME)).await;
         self.until(|server| !server.blocks_replay).await;
         if self.server().promotion_crashes {
             self.world.change(&self.name, |server| server.running = false);
@@ -452,15 +452,15 @@ impl Postgres for FakePostgres {
         if !server.running || !server.primary || server.stuck {
             return None;
         }
-        let names = StandbyNames::parse(&server.names).expect("what an agent sets is usable");
-        let word = if names.kind == Kind::Quorum { SyncWord::Quorum } else { SyncWord::Sync };
+        let names = StandbyNames::parse(&server.names).expect("the agent sets a valid value");
+        let sync_state = if names.kind == Kind::Quorum { SyncWord::Quorum } else { SyncWord::Sync };
         let streams =
             |other: &Server| other.running && !other.primary && !other.disconnected && other.following.as_deref() == Some(&self.name);
         let walsender = |name: &str, other: &Server| {
             let position = Some(Lsn(other.lsn));
             Walsender {
                 application_name: name.to_owned(),
-                sync: if names.everybody || names.names.contains(name) { word } else { SyncWord::Async },
+                sync: if names.everybody || names.names.contains(name) { sync_state } else { SyncWord::Async },
                 written: position,
                 flushed: position,
                 replayed: position,
@@ -480,7 +480,7 @@ impl Postgres for FakePostgres {
     }
 
     async fn set_synchronous_names(&self, text: Option<&str>, deadline: Deadline) -> Result<Option<SyncSample>, OperationFailed> {
-        tokio::time::sleep(A_MOMENT).await;
+        tokio::time::sleep(OPERATION_TIME).await;
         self.world.change(&self.name, |server| {
             let former = std::mem::replace(&mut server.names, text.unwrap_or_default().to_owned());
             server.former_names.push(former);
@@ -521,7 +521,7 @@ impl Postgres for FakePostgres {
         tokio::select! {
             biased;
             () = cancel.cancelled() => return Err(OperationFailed("cancelled".to_owned())),
-            () = tokio::time::sleep(self.server().copy_takes.max(A_MOMENT)) => {}
+            () = tokio::time::sleep(self.server().copy_takes.max(OPERATION_TIME)) => {}
         }
         self.world.change(&self.name, |server| {
             *server = Server {
@@ -582,7 +582,7 @@ impl Postgres for FakePostgres {
 
     async fn archive_shutdown_checkpoint(&self, _: &Cancel) -> Result<(), OperationFailed> {
         self.world.change(&self.name, |server| {
-            assert!(!server.running, "the last file is complete only when the server is down");
+            assert!(!server.running, "the last WAL segment is complete only after the shutdown");
             server.archived += 1;
         });
         Ok(())
@@ -607,7 +607,7 @@ impl Postgres for FakePostgres {
     }
 
     async fn tend_logical_slots(&self, work: &LogicalWork, _: &Cancel) -> LogicalReport {
-        tokio::time::sleep(A_MOMENT).await;
+        tokio::time::sleep(OPERATION_TIME).await;
         let leader = work.look.as_ref().and_then(|look| {
             let leader = self.world.server(&look.leader.name);
             let kept = |_: &String| (look.physical.clone(), self.server().feeds_back.then_some(TransactionId(700)));
@@ -655,7 +655,7 @@ impl Postgres for FakePostgres {
 
     async fn write_logical_slots(&self, slots: Vec<SlotState>) -> Result<(), OperationFailed> {
         self.world.change(&self.name, |server| {
-            assert!(!server.running, "a server that runs would not see them, and would overwrite them");
+            assert!(!server.running, "a running server would ignore the slot files and overwrite them");
             for slot in slots {
                 let position = slot.content.try_into().map(u64::from_be_bytes).expect("eight bytes");
                 server.logical_slots.insert(slot.name, position);

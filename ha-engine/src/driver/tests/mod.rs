@@ -42,7 +42,7 @@ use super::handle::{Command, EngineHandle};
 use super::{Ended, Engine, Parts};
 use crate::settings::{Authentication, BootstrapSettings, EffectiveSettings, InCode, PostgresSettings, ServerAddress, SettingsSource};
 
-/// Settings of the node `name`.
+/// Returns the default settings for the node `name`.
 fn settings(name: &str) -> InCode {
     settings_with(name, |_| ())
 }
@@ -65,7 +65,7 @@ struct Node {
     task: tokio::task::JoinHandle<Ended>,
 }
 
-/// An engine that was not started yet, and what it works with.
+/// An engine that has not been started yet, with its handle and fakes.
 struct Agent {
     engine: Engine,
     handle: EngineHandle,
@@ -96,7 +96,7 @@ impl Cluster {
 
     async fn run(&self, agent: Agent) -> Node {
         let Agent { mut engine, handle, plan, watchdog, guard } = agent;
-        engine.start().await.expect("nothing is in the way");
+        engine.start().await.expect("the engine starts");
         self.world.add_agent(handle.clone());
         Node { handle, plan, watchdog, guard, task: tokio::spawn(engine.run()) }
     }
@@ -127,7 +127,7 @@ impl Cluster {
         Agent { engine, handle, plan, watchdog, guard }
     }
 
-    /// Waits, at most `limit` of virtual time, until `condition` holds; how long it took.
+    /// Waits at most `limit` of virtual time until `condition` holds. Returns the elapsed time.
     async fn until(&self, limit: Duration, what: &str, condition: impl Fn() -> bool) -> Duration {
         let begin = self.clock.now();
         while !condition() {
@@ -138,15 +138,15 @@ impl Cluster {
         self.clock.now() - begin
     }
 
-    /// A cluster of `a` (the leader), `b` and `c`.
+    /// Starts a cluster of the leader `a` and the standbys `b` and `c`.
     async fn of_three(&self) -> [Node; 3] {
         let a = self.node("a").await;
         self.until(Duration::from_secs(30), "a leads", || self.world.writable() == ["a"] && is_leader(&a)).await;
         let b = self.node("b").await;
         let c = self.node("c").await;
         let follows = |name: &str| self.world.server(name).running && self.world.server(name).following.as_deref() == Some("a");
-        self.until(Duration::from_secs(60), "both follow", || follows("b") && follows("c")).await;
-        // Every member has published its state.
+        self.until(Duration::from_secs(60), "b and c follow a", || follows("b") && follows("c")).await;
+        // Wait until every member has published its state.
         tokio::time::sleep(Duration::from_secs(11)).await;
         [a, b, c]
     }
@@ -157,64 +157,67 @@ fn is_leader(node: &Node) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lone_node_bootstraps_and_leads() {
+async fn single_node_bootstraps_and_leads() {
     let cluster = Cluster::new();
     let node = cluster.node("a").await;
-    let took = cluster.until(Duration::from_secs(30), "it leads", || is_leader(&node)).await;
+    let took = cluster.until(Duration::from_secs(30), "a leads", || is_leader(&node)).await;
     assert_eq!(cluster.world.writable(), ["a"]);
-    assert!(took < Duration::from_secs(2), "finished tasks wake the loop, periods do not matter: {took:?}");
+    assert!(took < Duration::from_secs(2), "finished tasks wake the loop without waiting for `loop_wait`: {took:?}");
 }
 
+/// The agent is killed after `initdb`, before it has created the users.
+///
 /// Must hold: P9-4
 #[tokio::test(start_paused = true)]
-async fn a_cluster_whose_agent_was_killed_before_it_had_users_is_made_anew() {
+async fn bootstrap_interrupted_after_initdb_starts_over() {
     let cluster = Cluster::new();
     let killed = cluster.node("a").await;
     cluster.until(Duration::from_secs(30), "initdb has ended", || cluster.world.server("a").data).await;
     killed.task.abort();
-    // The work that it started continues.
+    // The bootstrap task outlives the aborted loop.
     cluster.until(Duration::from_secs(30), "the server runs", || cluster.world.writable() == ["a"]).await;
 
     let next = cluster.node("a").await;
-    assert_eq!(next.task.await.expect("it ends"), Ended::Fatal("Failed to bootstrap cluster".to_owned()));
+    assert_eq!(next.task.await.expect("the engine exits"), Ended::Fatal("Failed to bootstrap cluster".to_owned()));
     assert!(!cluster.world.server("a").data);
     let last = cluster.node("a").await;
-    cluster.until(Duration::from_secs(30), "it leads", || is_leader(&last)).await;
+    cluster.until(Duration::from_secs(30), "a leads", || is_leader(&last)).await;
     assert!(!cluster.world.server("a").unfinished);
 }
 
-/// The data directory does not show the claim yet. The other nodes must not wait for it forever.
+/// The agent is killed right after it has claimed `/initialize`, while the data directory is still empty. The other nodes must not wait
+/// for that bootstrap forever.
 #[tokio::test(start_paused = true)]
-async fn a_bootstrap_whose_agent_was_killed_right_after_its_claim_is_begun_anew() {
+async fn bootstrap_interrupted_after_claim_starts_over() {
     let cluster = Cluster::new();
     let agent = cluster.agent(settings("a"), "a");
     agent.plan.next(Some(Call::Put), Fault::DropAnswer);
     let killed = cluster.run(agent).await;
-    cluster.until(Duration::from_secs(30), "it claims", || cluster.world.server("a").unfinished).await;
+    cluster.until(Duration::from_secs(30), "a claims the bootstrap", || cluster.world.server("a").unfinished).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     killed.task.abort();
     assert!(!cluster.world.server("a").data && killed.plan.left() == 0);
 
     let next = cluster.node("a").await;
-    cluster.until(Duration::from_secs(30), "it leads", || is_leader(&next)).await;
+    cluster.until(Duration::from_secs(30), "a leads", || is_leader(&next)).await;
 }
 
-/// `GET /liveness` takes a loop for stuck when its next cycle is overdue by `ttl`.
+/// `GET /liveness` considers a primary's loop stuck when its next cycle is overdue by `ttl`.
 #[tokio::test(start_paused = true)]
-async fn a_sleeping_loop_tells_when_it_will_wake() {
+async fn sleeping_loop_reports_next_run_time() {
     let cluster = Cluster::new();
     let node = cluster.node("a").await;
-    cluster.until(Duration::from_secs(30), "it leads", || is_leader(&node)).await;
+    cluster.until(Duration::from_secs(30), "a leads", || is_leader(&node)).await;
     for _ in 0..30 {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let next_run = node.handle.snapshot().next_run;
-        assert!(next_run + Duration::from_secs(1) > cluster.clock.now(), "{next_run:?} is over");
+        assert!(next_run + Duration::from_secs(1) > cluster.clock.now(), "{next_run:?} is in the past");
     }
 }
 
 /// Must hold: LIV2, LIV8
 #[tokio::test(start_paused = true)]
-async fn a_switchover_waits_for_events_and_never_for_time() {
+async fn switchover_completes_without_waiting_for_loop_wait() {
     let cluster = Cluster::new();
     let [a, b, _c] = cluster.of_three().await;
     let request = FailoverRequest { leader: Some(MemberName::from("a")), candidate: Some(MemberName::from("b")), scheduled_at: None };
@@ -239,24 +242,24 @@ async fn a_switchover_waits_for_events_and_never_for_time() {
 
 /// Must hold: LIV1
 #[tokio::test(start_paused = true)]
-async fn a_dead_leader_is_replaced_when_its_lock_expires() {
+async fn dead_leader_is_replaced_when_lock_expires() {
     let cluster = Cluster::new();
     let [a, _b, _c] = cluster.of_three().await;
     a.task.abort();
     cluster.world.change("a", |server| server.running = false);
     cluster
-        .until(Duration::from_secs(40), "somebody else leads", || matches!(cluster.world.writable().as_slice(), [name] if name != "a"))
+        .until(Duration::from_secs(40), "another node leads", || matches!(cluster.world.writable().as_slice(), [name] if name != "a"))
         .await;
 }
 
 /// Must hold: SAF1, SAF2, X1
 #[tokio::test(start_paused = true)]
-async fn a_leader_cut_off_from_the_store_stops_before_another_can_lead() {
+async fn partitioned_leader_stops_before_another_node_leads() {
     let cluster = Cluster::new();
     let [a, _b, _c] = cluster.of_three().await;
     a.plan.set_connection(Connection::Silent);
     cluster
-        .until(Duration::from_secs(60), "somebody else leads", || {
+        .until(Duration::from_secs(60), "another node leads", || {
             let writable = cluster.world.writable();
             assert!(writable.len() <= 1, "two primaries: {writable:?}");
             writable.first().is_some_and(|name| name != "a")
@@ -265,30 +268,32 @@ async fn a_leader_cut_off_from_the_store_stops_before_another_can_lead() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_primary_has_proof_of_being_one_and_only_while_its_lease_lasts() {
+async fn primary_lease_needs_running_primary_and_valid_lease() {
     let cluster = Cluster::new();
     let [a, b, c] = cluster.of_three().await;
     let lease = a.handle.primary_lease().expect("a is the primary");
     assert!(lease.is_valid(cluster.clock.now()));
     assert!(b.handle.primary_lease().is_none() && c.handle.primary_lease().is_none());
-    // The lock is one thing, the server another.
+    // Holding the lock is not enough: the server must be running.
     cluster.world.change("a", |server| server.running = false);
-    cluster.until(Duration::from_secs(1), "the proof is gone", || a.handle.primary_lease().is_none()).await;
-    cluster.until(Duration::from_secs(60), "it is back", || a.handle.primary_lease().is_some()).await;
+    cluster.until(Duration::from_secs(1), "the primary lease is gone", || a.handle.primary_lease().is_none()).await;
+    cluster.until(Duration::from_secs(60), "the primary lease is back", || a.handle.primary_lease().is_some()).await;
     a.plan.set_connection(Connection::Silent);
-    let last = a.handle.primary_lease().expect("it was renewed");
-    cluster.until(Duration::from_secs(60), "the proof is gone", || a.handle.primary_lease().is_none()).await;
+    let last = a.handle.primary_lease().expect("the lease was renewed");
+    cluster.until(Duration::from_secs(60), "the primary lease is gone", || a.handle.primary_lease().is_none()).await;
     assert!(cluster.clock.now() <= last.valid_until());
 }
 
-/// Must hold: X18
+/// The slots of absent members are kept too.
+///
+/// Must hold: X18, case 47
 #[tokio::test(start_paused = true)]
-async fn hard_case_47_an_agent_that_is_restarted_keeps_its_primary_its_lock_and_the_slots_of_absent_members() {
+async fn restarted_agent_keeps_primary_lock_and_slots() {
     let cluster = Cluster::new();
     let [a, _b, c] = cluster.of_three().await;
     let status = || async { a.handle.dcs().load(Deadline::after(Duration::from_secs(5))).await.expect("loaded").status };
     c.task.abort();
-    // The key of `c` expires, and the leader takes note of it.
+    // The member key of `c` expires, and the leader records that.
     tokio::time::sleep(Duration::from_secs(50)).await;
     let (before, server) = (status().await, cluster.world.server("a"));
     assert_eq!(before.retain_slots, ["a", "b", "c"]);
@@ -296,7 +301,7 @@ async fn hard_case_47_an_agent_that_is_restarted_keeps_its_primary_its_lock_and_
     tokio::time::sleep(Duration::from_secs(5)).await;
 
     let restarted = cluster.node("a").await;
-    cluster.until(Duration::from_secs(2), "it leads again", || is_leader(&restarted)).await;
+    cluster.until(Duration::from_secs(2), "a leads again", || is_leader(&restarted)).await;
     for _ in 0..120 {
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert!(is_leader(&restarted) && cluster.world.writable() == ["a"]);
@@ -308,10 +313,10 @@ async fn hard_case_47_an_agent_that_is_restarted_keeps_its_primary_its_lock_and_
 
 /// Must hold: X1
 #[tokio::test(start_paused = true)]
-async fn a_loop_that_hangs_does_not_keep_the_fence_from_stopping_postgresql() {
+async fn fence_stops_primary_while_loop_hangs() {
     let cluster = Cluster::new();
     let [a, _b, _c] = cluster.of_three().await;
-    // Both what the loop reads and what it writes hang; only the fence is left.
+    // Both the monitoring query and the store hang, so only the fence can act.
     cluster.world.change("a", |server| server.stuck = true);
     a.plan.set_connection(Connection::Silent);
     let lease = a.handle.snapshot().lease.expect("a leader has a lease");
@@ -321,15 +326,17 @@ async fn a_loop_that_hangs_does_not_keep_the_fence_from_stopping_postgresql() {
     assert!(cluster.clock.now() < lease.valid_until(), "stopped only after the lease had ended");
 }
 
-/// The store is there and would renew the lock for ever.
+/// The store is reachable and would accept renewals indefinitely, but the loop does not send them, and the server is stopped.
+///
+/// Must hold: case 46
 #[tokio::test(start_paused = true)]
-async fn hard_case_46_a_loop_that_hangs_on_its_data_volume_does_not_renew_the_lock_and_its_server_is_stopped() {
+async fn leader_with_hung_data_volume_loses_lock_and_stops() {
     let cluster = Cluster::new();
     let [a, b, c] = cluster.of_three().await;
     cluster.world.change("a", |server| server.hangs = true);
     a.handle.wake();
     cluster
-        .until(Duration::from_secs(40), "somebody else leads", || {
+        .until(Duration::from_secs(40), "another node leads", || {
             let writable = cluster.world.writable();
             assert!(writable.len() <= 1, "two primaries: {writable:?}");
             is_leader(&b) || is_leader(&c)
@@ -342,7 +349,7 @@ async fn hard_case_46_a_loop_that_hangs_on_its_data_volume_does_not_renew_the_lo
 
 /// Must hold: P2-2
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_crashes_is_started_again_at_once() {
+async fn crashed_replica_is_restarted_immediately() {
     let cluster = Cluster::new();
     let [_a, b, _c] = cluster.of_three().await;
     cluster.world.change("b", |server| server.running = false);
@@ -351,9 +358,9 @@ async fn a_replica_that_crashes_is_started_again_at_once() {
     assert_eq!(b.handle.postgres().local().state, dcs_core::model::ServerState::Running);
 }
 
-/// Must hold: LIV4
+/// Must hold: LIV4, case 40
 #[tokio::test(start_paused = true)]
-async fn hard_case_40_a_crashed_primary_makes_room_at_once_where_that_is_configured() {
+async fn zero_primary_start_timeout_fails_over_immediately() {
     let cluster = Cluster::new();
     let [a, b, c] = cluster.of_three().await;
     let document = json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10, "primary_start_timeout": 0});
@@ -361,27 +368,27 @@ async fn hard_case_40_a_crashed_primary_makes_room_at_once_where_that_is_configu
     a.handle.dcs().set_config(&document, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
     tokio::time::sleep(Duration::from_secs(21)).await;
     cluster.world.change("a", |server| server.running = false);
-    let took = cluster.until(Duration::from_secs(15), "somebody else leads", || is_leader(&b) || is_leader(&c)).await;
+    let took = cluster.until(Duration::from_secs(15), "another node leads", || is_leader(&b) || is_leader(&c)).await;
     assert!(took < Duration::from_secs(5), "{took:?}");
 }
 
-/// Found by the simulation: the restart brought it up as a primary, and nothing knew about it until the next cycle.
+/// A restart would start the server as a primary, and the engine would not notice until the next cycle.
 #[tokio::test(start_paused = true)]
-async fn a_restart_does_not_bring_up_a_primary_that_has_lost_its_lease() {
+async fn restart_of_former_primary_without_lease_is_refused() {
     let cluster = Cluster::new();
     let [a, _b, _c] = cluster.of_three().await;
-    // It crashes while the store is down, so it is not restarted and its lease expires.
+    // The primary crashes while the store is down, so it is not restarted and its lease expires.
     a.plan.set_connection(Connection::Silent);
     cluster.world.change("a", |server| server.running = false);
-    cluster.until(Duration::from_secs(40), "its lease is over", || !is_leader(&a)).await;
-    let answer = a.handle.restart(crate::types::restart::RestartRequest::default()).await.expect("it runs");
-    assert!(matches!(answer, super::handle::RestartAnswer::StaysOut(reason) if reason.contains("former primary")), "{answer:?}");
+    cluster.until(Duration::from_secs(40), "the lease of a has expired", || !is_leader(&a)).await;
+    let response = a.handle.restart(crate::types::restart::RestartRequest::default()).await.expect("the engine runs");
+    assert!(matches!(response, super::handle::RestartAnswer::StaysOut(reason) if reason.contains("former primary")), "{response:?}");
     assert!(!cluster.world.writable().contains(&"a".to_owned()));
 }
 
 /// Must hold: LIV3, P12-1
 #[tokio::test(start_paused = true)]
-async fn a_crashed_primary_is_noticed_at_once_and_started_again() {
+async fn crashed_primary_is_restarted_immediately() {
     let cluster = Cluster::new();
     let [_a, _b, _c] = cluster.of_three().await;
     let before = cluster.world.server("a").timeline;
@@ -392,67 +399,70 @@ async fn a_crashed_primary_is_noticed_at_once_and_started_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_shuts_down_hands_over() {
+async fn leader_hands_over_on_shutdown() {
     let cluster = Cluster::new();
     let [a, _b, _c] = cluster.of_three().await;
-    a.handle.send(Command::Shutdown).await.expect("it runs");
+    a.handle.send(Command::Shutdown).await.expect("the engine runs");
     let took = cluster
-        .until(Duration::from_secs(60), "somebody else leads", || matches!(cluster.world.writable().as_slice(), [name] if name != "a"))
+        .until(Duration::from_secs(60), "another node leads", || matches!(cluster.world.writable().as_slice(), [name] if name != "a"))
         .await;
     assert!(took < Duration::from_secs(2), "{took:?}");
-    assert_eq!(a.task.await.expect("it ends"), Ended::Shutdown);
+    assert_eq!(a.task.await.expect("the engine exits"), Ended::Shutdown);
     assert!(!cluster.world.server("a").running);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_paused_agent_leaves_everything_as_it_is_when_it_ends() {
+async fn paused_agent_exits_without_touching_server_or_lock() {
     let cluster = Cluster::new();
     let node = cluster.node("a").await;
-    cluster.until(Duration::from_secs(30), "it leads", || is_leader(&node)).await;
+    cluster.until(Duration::from_secs(30), "a leads", || is_leader(&node)).await;
     let paused = json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10, "pause": true});
     let document = paused.as_object().cloned().expect("an object");
     node.handle.dcs().set_config(&document, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
     node.handle.wake();
-    cluster.until(Duration::from_secs(30), "it is paused", || node.handle.snapshot().is_paused()).await;
-    node.handle.send(Command::Shutdown).await.expect("it runs");
-    assert_eq!(node.task.await.expect("it ends"), Ended::Shutdown);
+    cluster.until(Duration::from_secs(30), "a is paused", || node.handle.snapshot().is_paused()).await;
+    node.handle.send(Command::Shutdown).await.expect("the engine runs");
+    assert_eq!(node.task.await.expect("the engine exits"), Ended::Shutdown);
     assert_eq!(cluster.world.writable(), ["a"]);
     let observer = cluster.node("b").await;
     assert_eq!(observer.handle.snapshot().view.as_ref().and_then(|view| view.leader_name().cloned()), Some(MemberName::from("a")));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restart_on_request_keeps_the_lock_and_answers() {
+async fn requested_restart_keeps_lock_and_reports_outcome() {
     let cluster = Cluster::new();
     let [a, _b, _c] = cluster.of_three().await;
-    let answer = a.handle.restart(crate::types::restart::RestartRequest::default()).await.expect("it runs");
-    assert_eq!(answer, super::handle::RestartAnswer::Restarted);
+    let response = a.handle.restart(crate::types::restart::RestartRequest::default()).await.expect("the engine runs");
+    assert_eq!(response, super::handle::RestartAnswer::Restarted);
     assert_eq!(cluster.world.writable(), ["a"]);
     let refused = crate::types::restart::RestartRequest { role: Some("replica".to_owned()), ..Default::default() };
-    assert_eq!(a.handle.restart(refused).await.expect("it runs"), super::handle::RestartAnswer::ConditionsNotMet);
+    assert_eq!(a.handle.restart(refused).await.expect("the engine runs"), super::handle::RestartAnswer::ConditionsNotMet);
 }
 
-/// The control tool asks all members and lets them find out whom it means.
+/// The control tool sends the request to all members, and each checks whether the conditions apply to it.
 #[tokio::test(start_paused = true)]
-async fn a_busy_node_that_a_restart_is_not_meant_for_says_that_and_not_that_it_is_busy() {
+async fn unmet_restart_conditions_are_reported_before_busy() {
     use super::handle::RestartAnswer;
     use crate::types::restart::RestartRequest;
     let cluster = Cluster::new();
     let [_a, b, _c] = cluster.of_three().await;
     cluster.world.change("b", |server| server.copy_takes = Duration::from_secs(600));
-    assert_eq!(b.handle.reinitialize(false, false).await.expect("it runs"), None);
+    assert_eq!(b.handle.reinitialize(false, false).await.expect("the engine runs"), None);
     let pending = RestartRequest { restart_pending: true, ..RestartRequest::default() };
-    assert_eq!(b.handle.restart(pending).await.expect("it runs"), RestartAnswer::ConditionsNotMet);
+    assert_eq!(b.handle.restart(pending).await.expect("the engine runs"), RestartAnswer::ConditionsNotMet);
     let any = RestartRequest::default();
-    assert_eq!(b.handle.restart(any).await.expect("it runs"), RestartAnswer::Busy("reinitialize".to_owned()));
+    assert_eq!(b.handle.restart(any).await.expect("the engine runs"), RestartAnswer::Busy("reinitialize".to_owned()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_is_built_anew_and_a_leader_is_not() {
+async fn reinitialize_rebuilds_replica_and_refuses_leader() {
     let cluster = Cluster::new();
     let [a, b, _c] = cluster.of_three().await;
-    assert_eq!(a.handle.reinitialize(false, false).await.expect("it runs").as_deref(), Some("I am the leader, can not reinitialize"));
-    assert_eq!(b.handle.reinitialize(false, false).await.expect("it runs"), None);
+    assert_eq!(
+        a.handle.reinitialize(false, false).await.expect("the engine runs").as_deref(),
+        Some("I am the leader, can not reinitialize")
+    );
+    assert_eq!(b.handle.reinitialize(false, false).await.expect("the engine runs"), None);
     cluster
         .until(Duration::from_secs(60), "b follows again", || {
             let b = cluster.world.server("b");
@@ -462,32 +472,32 @@ async fn a_replica_is_built_anew_and_a_leader_is_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_paused_leader_outlives_a_store_that_is_away_for_longer_than_its_lease() {
+async fn paused_leader_survives_store_outage_longer_than_lease() {
     let cluster = Cluster::new();
     let node = cluster.node("a").await;
-    cluster.until(Duration::from_secs(30), "it leads", || is_leader(&node)).await;
+    cluster.until(Duration::from_secs(30), "a leads", || is_leader(&node)).await;
     let paused = json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10, "pause": true});
     let document = paused.as_object().cloned().expect("an object");
     node.handle.dcs().set_config(&document, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
     node.handle.wake();
-    cluster.until(Duration::from_secs(30), "it is paused", || node.handle.snapshot().is_paused()).await;
-    // A real store never answers in the same moment.
+    cluster.until(Duration::from_secs(30), "a is paused", || node.handle.snapshot().is_paused()).await;
+    // A real store never responds instantly.
     node.plan.set_odds(Odds { delay: 1.0, longest: Duration::from_millis(5), ..Odds::default() });
     node.plan.set_connection(Connection::Silent);
     tokio::time::sleep(Duration::from_secs(90)).await;
     assert!(!is_leader(&node));
     node.plan.set_connection(Connection::Up);
-    cluster.until(Duration::from_secs(60), "it leads again", || is_leader(&node)).await;
+    cluster.until(Duration::from_secs(60), "a leads again", || is_leader(&node)).await;
     assert_eq!(cluster.world.writable(), ["a"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_agent_without_its_store_still_hears_that_it_should_end() {
+async fn shutdown_works_while_store_is_unreachable() {
     let cluster = Cluster::new();
     let [_a, b, _c] = cluster.of_three().await;
     b.plan.set_connection(Connection::Silent);
     tokio::time::sleep(Duration::from_secs(60)).await;
-    b.handle.send(Command::Shutdown).await.expect("it runs");
+    b.handle.send(Command::Shutdown).await.expect("the engine runs");
     let ended = tokio::time::timeout(Duration::from_secs(60), b.task).await.expect("within a minute");
-    assert_eq!(ended.expect("it ends"), Ended::Shutdown);
+    assert_eq!(ended.expect("the engine exits"), Ended::Shutdown);
 }

@@ -1,4 +1,4 @@
-//! A backend that outlives its postmaster must be gone before the lock is.
+//! A backend that outlives its postmaster must be gone before the lock is released.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Must hold: X29
 #[tokio::test(start_paused = true)]
-async fn an_orphaned_backend_is_killed_so_that_the_primary_can_restart() {
+async fn orphaned_backend_is_killed_before_primary_restarts() {
     let cluster = Cluster::new();
     let [a, _b, _c] = cluster.of_three().await;
     cluster.world.change("a", |server| (server.running, server.orphan) = (false, true));
@@ -18,7 +18,7 @@ async fn an_orphaned_backend_is_killed_so_that_the_primary_can_restart() {
 
 /// Must hold: X29
 #[tokio::test(start_paused = true)]
-async fn the_lock_and_the_guard_are_kept_until_an_orphaned_backend_is_gone() {
+async fn lock_and_guard_are_kept_until_orphaned_backend_exits() {
     for restart_agent in [false, true] {
         let cluster = Cluster::new();
         let [mut a, b, c] = cluster.of_three().await;

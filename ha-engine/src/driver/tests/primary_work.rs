@@ -1,4 +1,4 @@
-//! A host's work that runs only on the primary.
+//! Work of an embedding application (the host) that runs only on the primary.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,25 +12,25 @@ use dcs_core::{Deadline, Timing};
 use super::{Cluster, Node, is_leader, settings};
 use crate::NotPrimary;
 
-async fn ask_for_switchover(leader: &Node) {
+async fn request_switchover(leader: &Node) {
     let request = FailoverRequest { leader: Some("a".into()), candidate: Some("b".into()), scheduled_at: None };
     leader.handle.dcs().set_failover(&request, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
     leader.handle.wake();
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_runs_on_the_primary_only() {
+async fn work_runs_only_on_primary() {
     let cluster = Cluster::new();
     let [a, b, _c] = cluster.of_three().await;
     assert_eq!(a.handle.while_primary(tokio::time::sleep(Duration::from_secs(100))).await, Ok(()));
     assert_eq!(b.handle.while_primary(async { panic!("a standby runs nothing") }).await, Err::<(), _>(NotPrimary));
-    ask_for_switchover(&a).await;
+    request_switchover(&a).await;
     b.handle.until_primary().await.expect("the engine runs");
     assert_eq!(b.handle.while_primary(async { 7 }).await, Ok(7));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_switchover_keeps_the_lock_until_the_work_is_dropped() {
+async fn switchover_keeps_lock_until_work_is_dropped() {
     let cluster = Cluster::new();
     let [a, b, _c] = cluster.of_three().await;
     let resource = Arc::new(());
@@ -40,27 +40,27 @@ async fn a_switchover_keeps_the_lock_until_the_work_is_dropped() {
         std::future::pending::<()>().await;
     }));
     assert!(futures::poll!(&mut work).is_pending());
-    ask_for_switchover(&a).await;
+    request_switchover(&a).await;
     // The host is busy, and does not poll its work.
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert!(cluster.world.writable().is_empty() && !is_leader(&b), "the lock was released under running work");
+    assert!(cluster.world.writable().is_empty() && !is_leader(&b), "the lock was released while work was running");
     assert_eq!((work.await, Arc::strong_count(&resource)), (Err(NotPrimary), 1));
     let took = cluster.until(Duration::from_secs(60), "b leads", || is_leader(&b)).await;
     assert!(took < Duration::from_secs(2), "{took:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_that_is_never_polled_again_delays_a_switchover_by_the_lease_at_most() {
+async fn unpolled_work_delays_switchover_by_at_most_one_lease() {
     let cluster = Cluster::new();
     let [a, b, _c] = cluster.of_three().await;
     let mut work = Box::pin(a.handle.while_primary(std::future::pending::<()>()));
     assert!(futures::poll!(&mut work).is_pending());
-    ask_for_switchover(&a).await;
+    request_switchover(&a).await;
     cluster.until(a.handle.snapshot().settings.global.ttl * 2, "b leads", || is_leader(&b)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_ends_before_the_lease_of_a_partitioned_primary() {
+async fn work_on_partitioned_primary_ends_before_lease_expires() {
     let cluster = Cluster::new();
     let [a, _b, _c] = cluster.of_three().await;
     a.plan.set_connection(Connection::Silent);
@@ -70,7 +70,7 @@ async fn work_ends_before_the_lease_of_a_partitioned_primary() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_leadership_has_one_token_and_a_later_one_a_higher() {
+async fn each_leadership_gets_one_increasing_token() {
     let cluster = Cluster::new();
     let [a, b, _c] = cluster.of_three().await;
     let token = async |node: &Node| node.handle.while_primary_with_token(async |token| token).await.ok();
@@ -83,14 +83,14 @@ async fn each_leadership_has_one_token_and_a_later_one_a_higher() {
         tokio::time::sleep(Duration::from_secs(30)).await;
     }
     assert_eq!(token(&a).await, Some(2));
-    ask_for_switchover(&a).await;
+    request_switchover(&a).await;
     b.handle.until_primary().await.expect("the engine runs");
     b.plan.set_connection(Connection::Silent);
     assert_eq!(token(&b).await, None, "no work starts without a stored token");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_cluster_refuses_the_name_of_a_running_election() {
+async fn new_cluster_refuses_name_of_running_election() {
     let cluster = Cluster::new();
     let dcs = cluster.store.dcs(ClusterPath::new(None, "demo"), "job".into(), Timing::default());
     let election = Election::builder(dcs, "job").clock(Arc::clone(&cluster.clock)).start().expect("valid");
@@ -103,7 +103,7 @@ async fn a_new_cluster_refuses_the_name_of_a_running_election() {
     leadership.resign().await.expect("released");
     let [a, _b, _c] = cluster.of_three().await;
     assert_eq!(a.handle.while_primary_with_token(async |token| token).await.ok(), Some(2));
-    cluster.agent(settings("d"), "d").engine.start().await.expect("it joins");
+    cluster.agent(settings("d"), "d").engine.start().await.expect("d joins");
     assert!(election.campaign().await.is_err_and(|error| error.chain().contains("PostgreSQL cluster")));
 }
 
@@ -115,7 +115,7 @@ async fn tokens_keep_increasing_after_the_store_is_wiped() {
     tokio::time::sleep(Duration::from_secs(11)).await;
     cluster.store.wipe();
     tokio::time::sleep(Duration::from_secs(90)).await;
-    ask_for_switchover(&a).await;
+    request_switchover(&a).await;
     b.handle.until_primary().await.expect("the engine runs");
     assert_eq!(b.handle.while_primary_with_token(async |token| token).await.ok(), Some(2));
 }

@@ -20,7 +20,7 @@ fn reasons(leader: &Node) -> Vec<String> {
 
 /// Must hold: X33
 #[tokio::test(start_paused = true)]
-async fn a_name_that_two_connections_use_leaves_the_sync_key_until_one_is_gone() {
+async fn name_is_left_out_of_sync_key_while_two_connections_use_it() {
     for (mode, without, with) in [(json!(true), "a/0/c", "a/0/c"), (json!("quorum"), "a/0/c", "a/1/bc")] {
         let (cluster, [a, _b, _c]) = cluster_in(mode).await;
         cluster.world.change("a", |server| server.outside_receivers.push("B".to_owned()));
@@ -33,7 +33,7 @@ async fn a_name_that_two_connections_use_leaves_the_sync_key_until_one_is_gone()
 
 /// Must hold: X33
 #[tokio::test(start_paused = true)]
-async fn a_receiver_that_has_replaced_the_member_is_recognized_by_its_slot_or_position() {
+async fn foreign_receiver_is_detected_by_slot_or_position() {
     for (slot, reason) in [(Some("other"), "replication slot"), (None, "WAL that the member does not have"), (Some("b"), "does not have")] {
         let (cluster, [a, _b, _c]) = cluster_in(json!(true)).await;
         configure(&a, json!({"synchronous_mode": true, "synchronous_mode_strict": true})).await;
@@ -46,7 +46,7 @@ async fn a_receiver_that_has_replaced_the_member_is_recognized_by_its_slot_or_po
             (server.lsn, server.outside_receivers) = (2000, vec!["b".to_owned()]);
         });
         until_key(&cluster, &a, SECOND * 21, "a/0/").await;
-        cluster.until(SECOND, "commits wait for nobody who can connect", || cluster.world.server("a").names == PLACEHOLDER).await;
+        cluster.until(SECOND, "commits wait for the placeholder", || cluster.world.server("a").names == PLACEHOLDER).await;
         assert!(reasons(&a).iter().all(|why| why.contains(reason)) && !reasons(&a).is_empty(), "{:?}", reasons(&a));
     }
 }

@@ -44,7 +44,7 @@ fn fact<'e>(entry: &'e Entry, name: &str) -> Option<&'e str> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_is_not_built_anew_while_the_wal_that_should_be_kept_cannot_be() {
+async fn reinitialize_keeps_data_if_wal_cannot_be_saved() {
     let cluster = Cluster::new();
     let [a, b, _c] = cluster.of_three().await;
     keep_wal(&a).await;
@@ -52,27 +52,29 @@ async fn a_node_is_not_built_anew_while_the_wal_that_should_be_kept_cannot_be() 
         server.disk_full = true;
         server.rebuilt
     });
-    assert_eq!(b.handle.reinitialize(false, false).await.expect("it runs"), None);
-    cluster.until(Duration::from_secs(5), "it says so", || !entries(&b, Rule::WalNotKept).is_empty()).await;
+    assert_eq!(b.handle.reinitialize(false, false).await.expect("the engine runs"), None);
+    cluster.until(Duration::from_secs(5), "the journal reports the failure", || !entries(&b, Rule::WalNotKept).is_empty()).await;
     let server = cluster.world.server("b");
     assert!(server.data && server.kept.is_empty() && server.rebuilt == before, "{server:?}");
 
     cluster.until(Duration::from_secs(60), "b runs again", || cluster.world.server("b").running).await;
     cluster.world.change("b", |server| server.disk_full = false);
-    assert_eq!(b.handle.reinitialize(true, false).await.expect("it runs"), None);
+    assert_eq!(b.handle.reinitialize(true, false).await.expect("the engine runs"), None);
     cluster
-        .until(Duration::from_secs(60), "b was built anew", || {
+        .until(Duration::from_secs(60), "b was reinitialized", || {
             let b = cluster.world.server("b");
             b.running && b.rebuilt > before
         })
         .await;
-    assert_eq!(cluster.world.server("b").kept, [None], "nothing was known about a divergence, so everything was kept");
+    assert_eq!(cluster.world.server("b").kept, [None], "no divergence point was known, so all WAL was kept");
     assert_eq!(entries(&b, Rule::WalGivenUp).len(), 1);
 }
 
-/// What a failed rewind has left is not started as if nothing had happened.
+/// The rewind first reports the WAL that it discards. After it fails, the data directory is not started until it is reinitialized.
+///
+/// Must hold: case 54
 #[tokio::test(start_paused = true)]
-async fn hard_case_54_a_rewind_tells_what_it_gives_up_and_what_it_leaves_after_a_failure_is_not_started() {
+async fn failed_rewind_reports_discarded_wal_and_blocks_start() {
     let cluster = Cluster::new();
     let [a, b, _c] = cluster.of_three().await;
     keep_wal(&a).await;
@@ -83,25 +85,27 @@ async fn hard_case_54_a_rewind_tells_what_it_gives_up_and_what_it_leaves_after_a
     });
     cluster.until(Duration::from_secs(60), "the rewind has failed", || !entries(&b, Rule::RewindFailed).is_empty()).await;
     assert_eq!(cluster.world.server("b").kept, [Some((Timeline(1), Lsn(900)))]);
-    let given_up = entries(&b, Rule::WalGivenUp);
-    let [given_up] = given_up.as_slice() else { panic!("told once: {given_up:?}") };
-    let told = ["from", "up_to", "bytes", "kept"].map(|name| fact(given_up, name));
-    assert_eq!(told, [Some("0/384"), Some("0/3E8"), Some("100"), Some("/kept/copy")]);
-    let answer = b.handle.restart(RestartRequest::default()).await.expect("it runs");
-    assert!(matches!(answer, RestartAnswer::StaysOut(reason) if reason.contains("until it is reinitialized")), "{answer:?}");
+    let discarded = entries(&b, Rule::WalGivenUp);
+    let [discarded] = discarded.as_slice() else { panic!("expected one entry: {discarded:?}") };
+    let reported = ["from", "up_to", "bytes", "kept"].map(|name| fact(discarded, name));
+    assert_eq!(reported, [Some("0/384"), Some("0/3E8"), Some("100"), Some("/kept/copy")]);
+    let response = b.handle.restart(RestartRequest::default()).await.expect("the engine runs");
+    assert!(matches!(response, RestartAnswer::StaysOut(reason) if reason.contains("until it is reinitialized")), "{response:?}");
     tokio::time::sleep(Duration::from_secs(120)).await;
     let server = cluster.world.server("b");
     assert!(!server.running && server.starts == starts && server.data, "{server:?}");
-    assert_eq!(entries(&b, Rule::RewindFailed).len(), 1, "told once, and counted");
+    assert_eq!(entries(&b, Rule::RewindFailed).len(), 1, "repeats are merged into one entry");
 
-    assert_eq!(b.handle.reinitialize(false, false).await.expect("it runs"), None);
+    assert_eq!(b.handle.reinitialize(false, false).await.expect("the engine runs"), None);
     cluster.until(Duration::from_secs(60), "b follows again", || cluster.world.server("b").following.as_deref() == Some("a")).await;
     cluster.until(Duration::from_secs(60), "b runs again", || cluster.world.server("b").running).await;
 }
 
-/// Half of a rewind is worse than none.
+/// An interrupted rewind leaves unusable data. If the rewind takes too long, the agent exits and leaves it running.
+///
+/// Must hold: case 54
 #[tokio::test(start_paused = true)]
-async fn hard_case_54_an_agent_that_ends_lets_its_rewind_finish_and_leaves_it_running_if_that_takes_too_long() {
+async fn shutdown_waits_limited_time_for_running_rewind() {
     const SECOND: Duration = Duration::from_secs(1);
     for (takes, ends_after, rewound) in [(30, 25..40, true), (600, 55..70, false)] {
         let cluster = Cluster::new();
@@ -113,50 +117,51 @@ async fn hard_case_54_an_agent_that_ends_lets_its_rewind_finish_and_leaves_it_ru
         let is_rewinding = || b.handle.snapshot().task.as_deref() == Some("running pg_rewind from a");
         cluster.until(SECOND * 60, "b is being rewound", is_rewinding).await;
         let begin = cluster.clock.now();
-        b.handle.send(Command::Shutdown).await.expect("it runs");
-        b.task.await.expect("it ends");
+        b.handle.send(Command::Shutdown).await.expect("the engine runs");
+        b.task.await.expect("the engine exits");
         let took = (cluster.clock.now() - begin).as_secs();
         assert!(ends_after.contains(&took), "{took} s for a rewind of {takes} s");
         assert_eq!(cluster.world.server("b").rebuilt > before, rewound);
     }
 }
 
+/// Must hold: case 99
 #[tokio::test(start_paused = true)]
-async fn hard_case_99_a_copy_that_is_asked_for_again_ends_the_one_that_runs() {
+async fn forced_reinitialize_cancels_running_clone() {
     let cluster = Cluster::new();
     let [_a, b, _c] = cluster.of_three().await;
     cluster.world.change("b", |server| server.copy_takes = Duration::from_secs(600));
-    assert_eq!(b.handle.reinitialize(false, false).await.expect("it runs"), None);
+    assert_eq!(b.handle.reinitialize(false, false).await.expect("the engine runs"), None);
     cluster.until(Duration::from_secs(5), "b is being copied", || !cluster.world.server("b").running).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let refused = b.handle.reinitialize(false, false).await.expect("it runs");
+    let refused = b.handle.reinitialize(false, false).await.expect("the engine runs");
     assert_eq!(refused.as_deref(), Some("reinitialize already in progress"));
     cluster.world.change("b", |server| server.copy_takes = Duration::ZERO);
-    assert_eq!(b.handle.reinitialize(true, false).await.expect("it runs"), None);
+    assert_eq!(b.handle.reinitialize(true, false).await.expect("the engine runs"), None);
     cluster.until(Duration::from_secs(5), "b runs again", || cluster.world.server("b").running).await;
 }
 
 /// Must hold: X13
 #[tokio::test(start_paused = true)]
-async fn a_stop_that_takes_long_keeps_the_lock_until_somebody_asks_for_the_end_once_more() {
+async fn slow_stop_keeps_lock_until_second_shutdown_request() {
     let cluster = Cluster::new();
     let [a, b, c] = cluster.of_three().await;
     cluster.world.change("a", |server| server.stop_takes = Duration::from_secs(600));
-    a.handle.send(Command::Shutdown).await.expect("it runs");
+    a.handle.send(Command::Shutdown).await.expect("the engine runs");
     for _ in 0..120 {
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert!(!is_leader(&b) && !is_leader(&c), "the lock was lost during the stop");
     }
-    a.handle.send(Command::Shutdown).await.expect("it hears");
-    let took = cluster.until(Duration::from_secs(60), "somebody else leads", || is_leader(&b) || is_leader(&c)).await;
+    a.handle.send(Command::Shutdown).await.expect("the engine runs");
+    let took = cluster.until(Duration::from_secs(60), "another node leads", || is_leader(&b) || is_leader(&c)).await;
     assert!(took > Duration::from_secs(5), "the lock is left to expire, not released: {took:?}");
 }
 
-/// A second agent with the same name refuses to start if the first one answers.
+/// A second agent with the same name refuses to start if the first one responds.
 ///
-/// Must hold: C2-3, H7
+/// Must hold: C2-3, H7, case 16
 #[tokio::test(start_paused = true)]
-async fn hard_case_16_a_second_agent_of_the_same_name_refuses_to_start() {
+async fn agent_with_duplicate_name_refuses_to_start() {
     let cluster = Cluster::new();
     let [_a, _b, _c] = cluster.of_three().await;
     cluster.world.change("b", |server| server.has_namesake = true);
@@ -164,17 +169,17 @@ async fn hard_case_16_a_second_agent_of_the_same_name_refuses_to_start() {
     assert_eq!(second.start().await, Err("Can't start; there is already a node named 'b' running".to_owned()));
     cluster.world.change("b", |server| server.has_namesake = false);
     let mut again = cluster.agent(settings("b"), "b").engine;
-    assert_eq!(again.start().await, Ok(()), "a published address alone is nobody");
+    assert_eq!(again.start().await, Ok(()), "a member key without a responding agent is no duplicate");
 }
 
 /// Must hold: X19
 #[tokio::test(start_paused = true)]
-async fn a_leader_whose_postgresql_does_not_stop_ends_without_giving_the_lock_back() {
+async fn leader_exits_without_releasing_lock_if_stop_fails() {
     let cluster = Cluster::new();
     let [a, b, c] = cluster.of_three().await;
     cluster.world.change("a", |server| server.unstoppable = true);
-    a.handle.send(Command::Shutdown).await.expect("it runs");
-    a.task.await.expect("it ends");
+    a.handle.send(Command::Shutdown).await.expect("the engine runs");
+    a.task.await.expect("the engine exits");
     tokio::time::sleep(Duration::from_secs(10)).await;
     let view = b.handle.dcs().load(Deadline::after(Duration::from_secs(5))).await.expect("loaded");
     assert_eq!(view.leader_name().map(ToString::to_string).as_deref(), Some("a"));
@@ -185,7 +190,7 @@ async fn a_leader_whose_postgresql_does_not_stop_ends_without_giving_the_lock_ba
 ///
 /// Must hold: X32
 #[tokio::test(start_paused = true)]
-async fn a_divergence_that_the_stopped_server_does_not_confirm_discards_nothing() {
+async fn divergence_not_confirmed_after_stop_discards_nothing() {
     let cluster = Cluster::new();
     let [a, b, _c] = cluster.of_three().await;
     let rebuilt = cluster.world.change("b", |server| {
@@ -194,8 +199,8 @@ async fn a_divergence_that_the_stopped_server_does_not_confirm_discards_nothing(
         server.following = None;
         server.rebuilt
     });
-    let called_off = || entries(&b, Rule::TaskEnded).iter().any(|entry| entry.record.what.contains("the divergence was not confirmed"));
-    cluster.until(Duration::from_secs(60), "the rewind is called off", called_off).await;
+    let cancelled = || entries(&b, Rule::TaskEnded).iter().any(|entry| entry.record.what.contains("the divergence was not confirmed"));
+    cluster.until(Duration::from_secs(60), "the rewind is cancelled", cancelled).await;
     cluster.world.change("b", |server| server.divergence = server.divergence_when_stopped.take());
     let follows = || cluster.world.server("b").running && cluster.world.server("b").following.as_deref() == Some("a");
     cluster.until(Duration::from_secs(60), "b follows again", follows).await;
@@ -204,7 +209,7 @@ async fn a_divergence_that_the_stopped_server_does_not_confirm_discards_nothing(
 
 /// Must hold: X32
 #[tokio::test(start_paused = true)]
-async fn a_refused_rewind_removes_the_data_only_if_the_leader_confirms_the_divergence() {
+async fn refused_rewind_removes_data_only_on_confirmed_divergence() {
     const MINUTE: Duration = Duration::from_secs(60);
     let end_unknown = DivergenceFacts { local_in_recovery: false, local_lsn: Lsn(800), ..diverged() };
     let cases = [("confirmed", Some(diverged()), true), ("the leader is down", None, false), ("end unknown", Some(end_unknown), false)];
@@ -229,7 +234,7 @@ async fn a_refused_rewind_removes_the_data_only_if_the_leader_confirms_the_diver
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_journal_gives_the_cause_of_a_failed_clone() {
+async fn journal_reports_cause_of_failed_clone() {
     let cluster = Cluster::new();
     let [_a, b, _c] = cluster.of_three().await;
     cluster.world.change("b", |server| {
@@ -242,19 +247,19 @@ async fn the_journal_gives_the_cause_of_a_failed_clone() {
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// The journal merges repeated entries, so this counts the fake's clones.
+/// Returns the number of failed clones as counted by the fake, because the journal merges repeated entries.
 fn failed_clones(cluster: &Cluster) -> u32 {
     cluster.world.server("b").failed_copies
 }
 
-/// `b` has lost its data, and has just failed to clone after an hour of attempts.
+/// Starts a cluster in which `b` has lost its data, and has just failed to clone again after an hour of attempts.
 async fn with_failing_clone() -> (Cluster, [Node; 3]) {
     let cluster = Cluster::new();
     let nodes = cluster.of_three().await;
     cluster.world.change("b", |server| (server.running, server.data, server.copy_fails) = (false, false, Some("no space left")));
     tokio::time::sleep(HOUR).await;
     let before = failed_clones(&cluster);
-    cluster.until(Duration::from_secs(311), "it keeps trying", || failed_clones(&cluster) > before).await;
+    cluster.until(Duration::from_secs(311), "b keeps retrying", || failed_clones(&cluster) > before).await;
     (cluster, nodes)
 }
 
@@ -265,13 +270,13 @@ async fn failed_clones_back_off() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_new_settings_or_a_new_leader_end_the_backoff() {
+async fn reinit_new_settings_or_new_leader_reset_clone_backoff() {
     for change in ["reinit", "settings", "leader"] {
         let (cluster, [a, b, _c]) = with_failing_clone().await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         cluster.world.change("b", |server| server.copy_fails = None);
         match change {
-            "reinit" => assert_eq!(b.handle.reinitialize(false, false).await.expect("it runs"), None),
+            "reinit" => assert_eq!(b.handle.reinitialize(false, false).await.expect("the engine runs"), None),
             "settings" => keep_wal(&a).await,
             _ => {
                 a.task.abort();
@@ -284,13 +289,13 @@ async fn a_request_new_settings_or_a_new_leader_end_the_backoff() {
 
 /// Each attempt copies the divergent WAL until the disk is full.
 #[tokio::test(start_paused = true)]
-async fn a_postponed_rewind_backs_off() {
+async fn postponed_rewind_backs_off() {
     let cluster = Cluster::new();
     let [a, b, _c] = cluster.of_three().await;
     keep_wal(&a).await;
     cluster.world.change("b", |server| (server.divergence, server.running, server.disk_full) = (Some(diverged()), false, true));
     let waits = || entries(&b, Rule::RewindWaits).iter().any(|entry| entry.record.what.ends_with("retrying with backoff"));
-    cluster.until(Duration::from_secs(120), "it pauses", waits).await;
+    cluster.until(Duration::from_secs(120), "b backs off", waits).await;
     cluster.world.change("b", |server| server.disk_full = false);
-    cluster.until(Duration::from_secs(61), "it tries again", || !cluster.world.server("b").kept.is_empty()).await;
+    cluster.until(Duration::from_secs(61), "b retries", || !cluster.world.server("b").kept.is_empty()).await;
 }

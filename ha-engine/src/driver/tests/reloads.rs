@@ -11,25 +11,25 @@ use serde_json::{Map, Value, json};
 use super::{Cluster, Node, is_leader, settings};
 use crate::settings::{EffectiveSettings, InCode, SettingsError, SettingsSource};
 
-/// Files that have changed on every reload. Reading them blocks while the test holds the other end.
+/// Configuration files that report a change on every reload. A reload blocks while the test holds the sender.
 #[derive(Debug)]
-struct Edited(InCode, Mutex<mpsc::Receiver<()>>);
+struct ChangingFiles(InCode, Mutex<mpsc::Receiver<()>>);
 
-impl Edited {
+impl ChangingFiles {
     fn new(files: InCode) -> (Self, mpsc::Sender<()>) {
         let (hang, ended) = mpsc::channel();
         (Self(files, Mutex::new(ended)), hang)
     }
 }
 
-impl SettingsSource for Edited {
+impl SettingsSource for ChangingFiles {
     fn effective(&self, dynamic: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, SettingsError> {
         self.0.effective(dynamic)
     }
 
     fn reload_local(&self) -> Result<bool, SettingsError> {
         // Nothing is ever sent.
-        let _ = self.1.lock().expect("nobody panics while reading").recv();
+        let _ = self.1.lock().expect("the mutex is not poisoned").recv();
         Ok(true)
     }
 
@@ -46,7 +46,7 @@ impl SettingsSource for Edited {
     }
 }
 
-/// Writes a configuration that `number` identifies.
+/// Writes a configuration that is identified by `number`.
 async fn configure(node: &Node, number: i64) {
     let document = json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10, "maximum_lag_on_failover": number});
     let document = document.as_object().cloned().expect("an object");
@@ -55,12 +55,12 @@ async fn configure(node: &Node, number: i64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_keeps_its_lock_while_new_settings_cannot_be_taken_into_use() {
+async fn leader_keeps_lock_while_applying_settings_blocks() {
     let cluster = Cluster::new();
     let [a, _b, _c] = cluster.of_three().await;
     let applied = || cluster.world.server("a").applied;
     configure(&a, 1).await;
-    cluster.until(Duration::from_secs(5), "settings in use", || applied().ends_with(&[1])).await;
+    cluster.until(Duration::from_secs(5), "the settings are applied", || applied().ends_with(&[1])).await;
 
     cluster.world.change("a", |server| server.frozen = true);
     configure(&a, 2).await;
@@ -73,19 +73,19 @@ async fn a_leader_keeps_its_lock_while_new_settings_cannot_be_taken_into_use() {
     assert!(applied().ends_with(&[1]) && is_leader(&a));
 
     cluster.world.change("a", |server| server.frozen = false);
-    let took = cluster.until(Duration::from_secs(30), "the newest settings in use", || applied().ends_with(&[1, 2, 3])).await;
-    assert!(took < Duration::from_secs(1), "the end of the former reload wakes the loop: {took:?}");
+    let took = cluster.until(Duration::from_secs(30), "the newest settings are applied", || applied().ends_with(&[1, 2, 3])).await;
+    assert!(took < Duration::from_secs(1), "the end of the previous reload wakes the loop: {took:?}");
 }
 
-/// The loop waited for the files, the lock ran out, and the server was stopped.
+/// If the loop waited for the files, the lock would expire and the server would be stopped.
 #[tokio::test(start_paused = true)]
-async fn a_leader_keeps_its_lock_while_its_configuration_is_on_a_file_system_that_hangs() {
+async fn leader_keeps_lock_while_reading_configuration_hangs() {
     let cluster = Cluster::new();
     let files = settings("a");
     let effective = files.settings();
-    let (source, hang) = Edited::new(files);
+    let (source, hang) = ChangingFiles::new(files);
     let node = cluster.run(cluster.agent_with(Arc::new(source), effective, "a")).await;
-    cluster.until(Duration::from_secs(30), "it leads", || is_leader(&node)).await;
+    cluster.until(Duration::from_secs(30), "a leads", || is_leader(&node)).await;
     let handle = node.handle.clone();
     let reload = tokio::spawn(async move { handle.reload().await });
     for _ in 0..900 {
@@ -95,12 +95,12 @@ async fn a_leader_keeps_its_lock_while_its_configuration_is_on_a_file_system_tha
     }
     assert!(!reload.is_finished());
     drop(hang);
-    reload.await.expect("no panic").expect("it runs");
+    reload.await.expect("no panic").expect("the engine runs");
 }
 
-/// Regression: the settings were not retried until they changed again.
+/// The agent cannot read the parameters of a server that it has just adopted. It must retry without waiting for another change.
 #[tokio::test(start_paused = true)]
-async fn settings_that_a_server_just_found_could_not_take_yet_are_not_forgotten() {
+async fn settings_are_retried_until_adopted_server_accepts_them() {
     let cluster = Cluster::new();
     let former = cluster.node("a").await;
     cluster.until(Duration::from_secs(30), "a leads", || is_leader(&former)).await;
@@ -115,25 +115,25 @@ async fn settings_that_a_server_just_found_could_not_take_yet_are_not_forgotten(
     let applied = || cluster.world.server("a").applied;
     assert!(!applied().contains(&7));
     cluster.world.change("a", |server| server.is_secretive = false);
-    cluster.until(Duration::from_secs(11), "the settings are in use", || applied().ends_with(&[7])).await;
+    cluster.until(Duration::from_secs(11), "the settings are applied", || applied().ends_with(&[7])).await;
 }
 
-/// What `systemctl reload` waits for.
+/// `systemctl reload` waits for this.
 ///
 /// Must hold: P22-4
 #[tokio::test(start_paused = true)]
-async fn whoever_asks_for_a_reload_hears_when_it_is_done() {
+async fn reload_returns_after_settings_are_applied() {
     let cluster = Cluster::new();
     let a = cluster.node("a").await;
     cluster.until(Duration::from_secs(30), "a leads", || is_leader(&a)).await;
     tokio::time::sleep(Duration::from_secs(11)).await;
     let before = cluster.world.server("a").applied.len();
-    a.handle.reload().await.expect("it runs");
+    a.handle.reload().await.expect("the engine runs");
     assert_eq!(cluster.world.server("a").applied.len(), before + 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_standby_that_cannot_write_its_files_stays_a_member_and_follows_later() {
+async fn standby_with_blocked_disk_stays_member_and_follows_later() {
     let cluster = Cluster::new();
     let [a, _b, c] = cluster.of_three().await;
     cluster.world.change("b", |server| (server.frozen, server.lsn) = (true, 900));
@@ -142,19 +142,21 @@ async fn a_standby_that_cannot_write_its_files_stays_a_member_and_follows_later(
     cluster.until(Duration::from_secs(60), "c leads", || is_leader(&c)).await;
     tokio::time::sleep(Duration::from_secs(90)).await;
     let view = c.handle.dcs().load(Deadline::after(Duration::from_secs(5))).await.expect("loaded");
-    assert!(view.member(&"b".into()).is_some(), "the key of an agent whose loop hangs expires");
+    assert!(view.member(&"b".into()).is_some(), "the member key would expire if the loop hung");
     let follows_c = || cluster.world.server("b").following.as_deref() == Some("c");
     assert!(!follows_c());
     cluster.world.change("b", |server| server.frozen = false);
     cluster.until(Duration::from_secs(30), "b follows c", follows_c).await;
 }
 
+/// Timings that are not numbers keep their previous values, and timings that are too low are raised. The stored document is not changed.
+///
 /// Must hold: C1-9, C1-11
 #[tokio::test(start_paused = true)]
-async fn timings_that_are_no_numbers_keep_the_former_ones_and_low_ones_are_raised_while_the_store_keeps_what_was_written() {
+async fn invalid_timings_are_ignored_and_low_ones_are_raised() {
     let cluster = Cluster::new();
     let node = cluster.node("a").await;
-    cluster.until(Duration::from_secs(30), "it leads", || is_leader(&node)).await;
+    cluster.until(Duration::from_secs(30), "a leads", || is_leader(&node)).await;
     let in_force = || {
         let global = &node.handle.snapshot().settings.global;
         (global.ttl.as_secs(), global.loop_wait.as_secs(), global.retry_timeout.as_secs(), global.maximum_lag_on_failover)
@@ -168,31 +170,31 @@ async fn timings_that_are_no_numbers_keep_the_former_ones_and_low_ones_are_raise
         let document = document.as_object().cloned().expect("an object");
         node.handle.dcs().set_config(&document, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
         node.handle.wake();
-        cluster.until(Duration::from_secs(30), "what can be read is in force", || in_force() == expected).await;
+        cluster.until(Duration::from_secs(30), "the valid values are in force", || in_force() == expected).await;
         let view = node.handle.dcs().load(Deadline::after(Duration::from_secs(5))).await.expect("loaded");
         assert_eq!(view.config.and_then(|config| config.data), Some(document));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn maintenance_mode_outlives_a_reload_while_the_timings_are_no_numbers() {
+async fn maintenance_mode_survives_reload_with_invalid_timings() {
     let cluster = Cluster::new();
     let files = settings("a");
     let effective = files.settings();
-    let (source, _) = Edited::new(files);
+    let (source, _) = ChangingFiles::new(files);
     let node = cluster.run(cluster.agent_with(Arc::new(source), effective, "a")).await;
-    cluster.until(Duration::from_secs(30), "it leads", || is_leader(&node)).await;
+    cluster.until(Duration::from_secs(30), "a leads", || is_leader(&node)).await;
     let document = json!({"ttl": "abc", "pause": true}).as_object().cloned().expect("an object");
     node.handle.dcs().set_config(&document, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
     node.handle.wake();
-    cluster.until(Duration::from_secs(30), "it is paused", || node.handle.snapshot().is_paused()).await;
-    node.handle.reload().await.expect("it runs");
+    cluster.until(Duration::from_secs(30), "a is paused", || node.handle.snapshot().is_paused()).await;
+    node.handle.reload().await.expect("the engine runs");
     tokio::time::sleep(Duration::from_secs(11)).await;
     assert!(node.handle.snapshot().is_paused());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restart_waits_for_the_settings_that_were_changed_before_it() {
+async fn restart_waits_for_earlier_settings_changes() {
     let cluster = Cluster::new();
     let [a, _b, _c] = cluster.of_three().await;
     cluster.world.change("a", |server| server.frozen = true);
@@ -201,7 +203,7 @@ async fn a_restart_waits_for_the_settings_that_were_changed_before_it() {
         tokio::time::sleep(Duration::from_secs(12)).await;
     }
     let restart = async {
-        a.handle.restart(Default::default()).await.expect("it runs");
+        a.handle.restart(Default::default()).await.expect("the engine runs");
         cluster.world.server("a").applied
     };
     let thaw = async {
@@ -225,14 +227,14 @@ async fn store_config(node: &Node, document: Value) -> Revision {
 async fn rejected_configuration_is_not_reported_as_applied() {
     let cluster = Cluster::new();
     let node = cluster.node("a").await;
-    cluster.until(Duration::from_secs(30), "it leads", || is_leader(&node)).await;
+    cluster.until(Duration::from_secs(30), "a leads", || is_leader(&node)).await;
     let rejected = store_config(&node, json!({"ttl": "abc"})).await;
-    cluster.until(Duration::from_secs(30), "it reports the rejection", || node.handle.unapplied_config().is_some()).await;
+    cluster.until(Duration::from_secs(30), "a reports the rejection", || node.handle.unapplied_config().is_some()).await;
     assert_eq!(node.handle.unapplied_config(), Some(crate::UnappliedConfig { revision: rejected.clone(), is_rejected: true }));
     assert_ne!(node.handle.applied_config(), Some(rejected));
 
     let corrected = Some(store_config(&node, json!({"ttl": 40})).await);
-    cluster.until(Duration::from_secs(30), "it applies the correction", || node.handle.applied_config() == corrected).await;
+    cluster.until(Duration::from_secs(30), "a applies the correction", || node.handle.applied_config() == corrected).await;
     assert_eq!(node.handle.unapplied_config(), None);
 }
 
@@ -242,12 +244,12 @@ async fn configuration_is_reported_as_deferred_during_an_operation() {
     let [a, b, _c] = cluster.of_three().await;
     b.handle.gate.send_modify(|gate| gate.is_wanted = true);
     let revision = store_config(&a, json!({"ttl": 40})).await;
-    cluster.until(Duration::from_secs(30), "it reports the deferral", || b.handle.unapplied_config().is_some()).await;
+    cluster.until(Duration::from_secs(30), "b reports the deferral", || b.handle.unapplied_config().is_some()).await;
     assert_eq!(b.handle.unapplied_config(), Some(crate::UnappliedConfig { revision: revision.clone(), is_rejected: false }));
     assert_ne!(b.handle.applied_config().as_ref(), Some(&revision));
 
     b.handle.gate.send_modify(|gate| gate.is_wanted = false);
-    cluster.until(Duration::from_secs(30), "it applies it", || b.handle.applied_config().as_ref() == Some(&revision)).await;
+    cluster.until(Duration::from_secs(30), "b applies the configuration", || b.handle.applied_config().as_ref() == Some(&revision)).await;
     assert_eq!(b.handle.unapplied_config(), None);
 }
 

@@ -17,7 +17,7 @@ use crate::types::server::DivergenceFacts;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn has_noted(node: &Node, rule: Rule, text: &str) -> bool {
+fn has_journal_entry(node: &Node, rule: Rule, text: &str) -> bool {
     node.handle.snapshot().journal.entries().any(|entry| entry.record.rule == rule && entry.record.what.contains(text))
 }
 
@@ -26,7 +26,7 @@ async fn back_up_and_replace_the_leader(cluster: &Cluster, [a, b, _]: &[Node; 3]
     let backup = cluster.store.snapshot();
     cluster.world.change("b", |server| server.keeps_history = true);
     cluster.world.change("c", |server| server.lsn -= 1);
-    a.handle.send(Command::Shutdown).await.expect("it runs");
+    a.handle.send(Command::Shutdown).await.expect("the engine runs");
     cluster.until(SECOND * 30, "b leads", || is_leader(b) && cluster.world.writable() == ["b"]).await;
     for name in ["b", "c"] {
         cluster.world.change(name, |server| (server.timeline, server.lsn) = (2, 2000));
@@ -51,7 +51,7 @@ async fn stays_primary(cluster: &Cluster, name: &str, span: Duration) {
 
 /// Must hold: X30
 #[tokio::test(start_paused = true)]
-async fn a_primary_stays_up_when_a_restored_lock_names_its_predecessor() {
+async fn primary_stays_up_when_restored_lock_names_predecessor() {
     for mode in [json!(true), json!("quorum")] {
         let (cluster, nodes) = cluster_in(mode).await;
         let backup = back_up_and_replace_the_leader(&cluster, &nodes).await;
@@ -60,14 +60,14 @@ async fn a_primary_stays_up_when_a_restored_lock_names_its_predecessor() {
         stays_primary(&cluster, "b", SECOND * 60).await;
         let [_, b, c] = &nodes;
         assert_eq!(owner(c).await.as_deref(), Some("b"));
-        assert!(has_noted(b, Rule::StoreLost, "restored, wiped or rebuilt"));
+        assert!(has_journal_entry(b, Rule::StoreLost, "restored, wiped or rebuilt"));
         assert!(!c.handle.snapshot().tags.0.contains_key("store_rollback"));
     }
 }
 
 /// Must hold: X30
 #[tokio::test(start_paused = true)]
-async fn a_wipe_keeps_the_primary_up_and_a_later_switchover_works() {
+async fn primary_survives_wipe_and_later_switchover_works() {
     let (cluster, [a, b, _c]) = cluster_in(json!(true)).await;
     cluster.store.wipe();
     stays_primary(&cluster, "a", SECOND * 35).await;
@@ -78,7 +78,7 @@ async fn a_wipe_keeps_the_primary_up_and_a_later_switchover_works() {
 
 /// Must hold: X30
 #[tokio::test(start_paused = true)]
-async fn no_standby_takes_over_after_a_wipe_while_an_isolated_primary_has_its_lease() {
+async fn failover_after_wipe_waits_for_isolated_primarys_lease() {
     let cluster = Cluster::new();
     let [a, b, c] = cluster.of_three().await;
     a.plan.set_connection(Connection::Silent);
@@ -93,7 +93,7 @@ async fn no_standby_takes_over_after_a_wipe_while_an_isolated_primary_has_its_le
 
 /// Must hold: X30
 #[tokio::test(start_paused = true)]
-async fn a_restored_lock_does_not_promote_a_node_on_an_old_timeline() {
+async fn restored_lock_does_not_promote_node_on_old_timeline() {
     let cluster = Cluster::new();
     let nodes = cluster.of_three().await;
     let backup = back_up_and_replace_the_leader(&cluster, &nodes).await;
@@ -111,7 +111,7 @@ async fn a_restored_lock_does_not_promote_a_node_on_an_old_timeline() {
 ///
 /// Must hold: X30
 #[tokio::test(start_paused = true)]
-async fn a_restored_sync_key_elects_nobody_until_every_member_answers() {
+async fn restored_sync_key_blocks_election_until_all_members_respond() {
     let (cluster, [a, b, c]) = cluster_in(json!(true)).await;
     let backup = cluster.store.snapshot();
     for name in ["b", "c"] {
@@ -123,7 +123,7 @@ async fn a_restored_sync_key_elects_nobody_until_every_member_answers() {
     cluster.store.restore(&backup);
     tokio::time::sleep(SECOND * 120).await;
     assert!(!is_leader(&b) && !is_leader(&c));
-    assert!(has_noted(&b, Rule::RaceNoQuorum, "a does not report its WAL position"));
+    assert!(has_journal_entry(&b, Rule::RaceNoQuorum, "a does not report its WAL position"));
     let a = cluster.node("a").await;
     cluster.until(SECOND * 30, "a leads again", || is_leader(&a) && cluster.world.writable() == ["a"]).await;
 }
@@ -132,7 +132,7 @@ async fn a_restored_sync_key_elects_nobody_until_every_member_answers() {
 ///
 /// Must hold: X30
 #[tokio::test(start_paused = true)]
-async fn a_restored_request_elects_nobody_until_the_operator_repeats_it() {
+async fn restored_failover_request_is_ignored_until_repeated() {
     for leader in [None, Some("a".into())] {
         let (cluster, [a, b, c]) = cluster_in(json!(true)).await;
         let request = async |leader| {
@@ -152,9 +152,9 @@ async fn a_restored_request_elects_nobody_until_the_operator_repeats_it() {
     }
 }
 
-/// The nodes with the newer timeline are down during the restore, so only their store markers know of it. `a` is elected on timeline 2. `c` is
-/// still down, on the diverged `timeline`. Returns `a`.
-async fn elect_a_stale_leader(cluster: &Cluster, nodes: &[Node; 3], timeline: u32) -> Node {
+/// Elects `a` on timeline 2 after a restore, and returns it. The nodes with the newer timeline are down during the restore, so only their
+/// store markers record that timeline. `c` is left down, on the diverged `timeline`.
+async fn elect_stale_leader(cluster: &Cluster, nodes: &[Node; 3], timeline: u32) -> Node {
     let backup = back_up_and_replace_the_leader(cluster, nodes).await;
     let switch = |timeline| HistoryLine { timeline, lsn: Lsn(1000), reason: String::new(), timestamp: None, new_leader: None };
     cluster.world.change("b", |server| server.history.extend((2..timeline).map(switch)));
@@ -185,21 +185,19 @@ async fn elect_a_stale_leader(cluster: &Cluster, nodes: &[Node; 3], timeline: u3
 
 /// Must hold: X30
 #[tokio::test(start_paused = true)]
-async fn a_node_is_not_rewound_to_a_leader_that_a_restored_store_has_elected() {
+async fn node_is_not_rewound_to_leader_elected_after_restore() {
     let cluster = Cluster::new();
     let nodes = cluster.of_three().await;
-    let _a = elect_a_stale_leader(&cluster, &nodes, 2).await;
+    let _a = elect_stale_leader(&cluster, &nodes, 2).await;
     let rebuilt = cluster.world.server("c").rebuilt;
     let c = cluster.node("c").await;
     tokio::time::sleep(SECOND * 120).await;
     let server = cluster.world.server("c");
     assert!(server.rebuilt == rebuilt && server.running && server.following.is_none(), "{server:?}");
-    assert!(has_noted(&c, Rule::RewindForbidden, "rolled back"));
+    assert!(has_journal_entry(&c, Rule::RewindForbidden, "rolled back"));
 
-    assert_eq!(c.handle.reinitialize(false, false).await.expect("it runs"), None);
-    cluster
-        .until(SECOND * 30, "the operator's decision is carried out", || cluster.world.server("c").following.as_deref() == Some("a"))
-        .await;
+    assert_eq!(c.handle.reinitialize(false, false).await.expect("the engine runs"), None);
+    cluster.until(SECOND * 30, "c is reinitialized and follows a", || cluster.world.server("c").following.as_deref() == Some("a")).await;
     tokio::time::sleep(SECOND * 11).await;
     let marker = cluster.world.server("c").store_marker.expect("saved");
     assert!(!marker.contains("keeps_wal"), "the new data have no conflict: {marker}");
@@ -209,12 +207,12 @@ async fn a_node_is_not_rewound_to_a_leader_that_a_restored_store_has_elected() {
 ///
 /// Must hold: X30
 #[tokio::test(start_paused = true)]
-async fn conflict_after_a_rollback_survives_a_restart_without_a_leader() {
+async fn rollback_conflict_survives_restart_without_leader() {
     let (cluster, nodes) = cluster_in(json!(true)).await;
-    let a = elect_a_stale_leader(&cluster, &nodes, 4).await;
+    let a = elect_stale_leader(&cluster, &nodes, 4).await;
     cluster.world.change("c", |server| server.lsn = 3000);
     let c = cluster.node("c").await;
-    cluster.until(SECOND * 60, "c keeps its WAL", || has_noted(&c, Rule::RewindForbidden, "rolled back")).await;
+    cluster.until(SECOND * 60, "c keeps its WAL", || has_journal_entry(&c, Rule::RewindForbidden, "rolled back")).await;
     tokio::time::sleep(SECOND).await;
     [&a, &c].into_iter().for_each(|node| power_off(&cluster, node));
     tokio::time::sleep(SECOND * 31).await;
@@ -232,7 +230,7 @@ async fn conflict_after_a_rollback_survives_a_restart_without_a_leader() {
 
 /// Must hold: SAF9
 #[tokio::test(start_paused = true)]
-async fn a_manually_promoted_voter_stays_out_after_a_restart_of_its_agent() {
+async fn manually_promoted_voter_stays_excluded_after_agent_restart() {
     let (cluster, [a, b, c]) = cluster_in(json!("quorum")).await;
     let votes = |node: &Node| node.handle.snapshot().sync_applies;
     cluster.until(SECOND * 30, "b votes", || votes(&b)).await;
@@ -244,7 +242,11 @@ async fn a_manually_promoted_voter_stays_out_after_a_restart_of_its_agent() {
     assert_eq!(owner(&c).await, None);
 
     let b = cluster.node("b").await;
-    cluster.until(SECOND * 60, "b stays out", || has_noted(&b, Rule::RaceOldTimeline, "lacks the leader's later commits")).await;
+    cluster
+        .until(SECOND * 60, "b is excluded from the election", || {
+            has_journal_entry(&b, Rule::RaceOldTimeline, "lacks the leader's later commits")
+        })
+        .await;
     assert!(!votes(&b));
     assert_eq!(b.handle.snapshot().tags.0.get("stray_timeline"), Some(&json!(true)));
 
@@ -254,5 +256,5 @@ async fn a_manually_promoted_voter_stays_out_after_a_restart_of_its_agent() {
     cluster.until(SECOND * 30, "a manual failover promotes b", || b.handle.snapshot().task.as_deref() == Some("promote")).await;
     let marker = cluster.world.server("b").store_marker.expect("saved");
     assert!(!marker.contains("stray"), "a crash in the promotion would exclude the leader in /sync: {marker}");
-    assert!(!marker.contains("follower"), "the next agent would take the promotion for an operator's: {marker}");
+    assert!(!marker.contains("follower"), "the next agent would mistake the promotion for a manual one: {marker}");
 }

@@ -25,27 +25,28 @@ pub(super) async fn owner(reader: &Node) -> Option<String> {
     view.leader_name().map(ToString::to_string)
 }
 
+/// Must hold: case 81
 #[tokio::test(start_paused = true)]
-async fn hard_case_81_a_switchover_does_not_wait_for_the_archiver() {
+async fn switchover_does_not_wait_for_archiver() {
     let cluster = Cluster::new();
     let [a, b, _c] = cluster.of_three().await;
     cluster.world.change("a", |server| server.archiver_takes = SECOND * 600);
     ask_for_switchover(&a, Some("b")).await;
     let took = cluster.until(SECOND * 60, "b leads", || cluster.world.writable() == ["b"] && is_leader(&b)).await;
     assert!(took < SECOND * 2, "{took:?}");
-    assert!(cluster.world.server("a").running, "the postmaster of a is still there");
+    assert!(cluster.world.server("a").running, "the postmaster of a is still running");
 }
 
-/// Must hold: P7-3, SAF20
+/// Must hold: P7-3, SAF20, case 98
 #[tokio::test(start_paused = true)]
-async fn hard_case_98_the_watchdog_stays_armed_until_the_last_client_is_gone() {
+async fn watchdog_stays_armed_until_last_client_disconnects() {
     let (cluster, [a, b]) = watched().await;
     cluster.world.change("a", |server| server.clients_stay = true);
     ask_for_switchover(&a, Some("b")).await;
     for _ in 0..60 {
         tokio::time::sleep(SECOND).await;
-        let fed = a.watchdog.last_fed().expect("it was fed");
-        assert!(a.watchdog.deeds().last().is_some_and(|deed| deed == "fed") && cluster.clock.now() - fed <= SECOND * 11);
+        let fed = a.watchdog.last_fed().expect("the watchdog was fed");
+        assert!(a.watchdog.deeds().last().is_some_and(|call| call == "fed") && cluster.clock.now() - fed <= SECOND * 11);
         assert_eq!(cluster.world.writable(), ["a"]);
     }
     cluster.world.change("a", |server| server.clients_stay = false);
@@ -53,21 +54,21 @@ async fn hard_case_98_the_watchdog_stays_armed_until_the_last_client_is_gone() {
     assert_eq!(a.watchdog.deeds().last().map(String::as_str), Some("closed"));
 }
 
-/// Must hold: X1
+/// Must hold: X1, case 105
 #[tokio::test(start_paused = true)]
-async fn hard_case_105_without_the_store_clients_that_stay_are_cut_off_before_the_lock_can_expire() {
+async fn partitioned_primary_disconnects_clients_before_lock_expires() {
     let cluster = Cluster::new();
     let [a, _b, _c] = cluster.of_three().await;
     cluster.world.change("a", |server| server.clients_stay = true);
     a.plan.set_connection(Connection::Silent);
     let lease = a.handle.snapshot().lease.expect("a leader has a lease");
-    cluster.until(SECOND * 40, "a takes no writes", || cluster.world.writable().is_empty()).await;
+    cluster.until(SECOND * 40, "a accepts no writes", || cluster.world.writable().is_empty()).await;
     assert!(cluster.clock.now() < lease.valid_until());
 }
 
-/// Must hold: X19, SAF20
+/// Must hold: X19, SAF20, case 107
 #[tokio::test(start_paused = true)]
-async fn hard_case_107_a_primary_that_cannot_be_stopped_keeps_its_lock_and_its_watchdog_and_tries_again() {
+async fn failed_stop_keeps_lock_and_watchdog_and_is_retried() {
     let (cluster, [a, b]) = watched().await;
     cluster.world.change("a", |server| server.unstoppable = true);
     ask_for_switchover(&a, Some("b")).await;
@@ -78,8 +79,8 @@ async fn hard_case_107_a_primary_that_cannot_be_stopped_keeps_its_lock_and_its_w
     for _ in 0..60 {
         tokio::time::sleep(SECOND).await;
         assert_eq!(owner(&b).await.as_deref(), Some("a"));
-        let fed = a.watchdog.last_fed().expect("it was fed");
-        assert!(a.watchdog.deeds().last().is_some_and(|deed| deed == "fed") && cluster.clock.now() - fed <= SECOND * 11);
+        let fed = a.watchdog.last_fed().expect("the watchdog was fed");
+        assert!(a.watchdog.deeds().last().is_some_and(|call| call == "fed") && cluster.clock.now() - fed <= SECOND * 11);
     }
     cluster.world.change("a", |server| server.unstoppable = false);
     cluster.until(SECOND * 11, "b leads", || cluster.world.writable() == ["b"] && is_leader(&b)).await;
@@ -87,18 +88,18 @@ async fn hard_case_107_a_primary_that_cannot_be_stopped_keeps_its_lock_and_its_w
 
 /// A stop also fails when the host's runtime shuts down and cancels it.
 #[tokio::test(start_paused = true)]
-async fn an_engine_halts_its_primary_only_if_its_own_shutdown_has_failed() {
+async fn engine_halts_primary_only_after_failed_shutdown() {
     for fails in [false, true] {
         let cluster = Cluster::new();
         let [a, _b, _c] = cluster.of_three().await;
         cluster.world.change("a", |server| server.unstoppable = fails);
-        a.handle.send(crate::driver::handle::Command::Shutdown).await.expect("it runs");
-        assert_eq!(a.task.await.expect("it ends"), Ended::Shutdown);
+        a.handle.send(crate::driver::handle::Command::Shutdown).await.expect("the engine runs");
+        assert_eq!(a.task.await.expect("the engine exits"), Ended::Shutdown);
         assert_eq!(cluster.world.server("a").halted, fails);
     }
 }
 
-/// The leader `a`, which requires its watchdog, and `b`.
+/// Starts a cluster of the leader `a` and the standby `b`, which both require a watchdog.
 pub(super) async fn watched() -> (Cluster, [Node; 2]) {
     let cluster = Cluster::new();
     let source = |name| settings(name).with_watchdog(WatchdogSettings { mode: WatchdogMode::Required, ..WatchdogSettings::default() });
@@ -114,7 +115,7 @@ pub(super) async fn watched() -> (Cluster, [Node; 2]) {
 ///
 /// Must hold: case 49
 #[tokio::test(start_paused = true)]
-async fn an_agent_with_the_data_of_another_cluster_shuts_their_server_down_and_ends() {
+async fn system_id_mismatch_stops_server_and_agent() {
     let cluster = Cluster::new();
     let a = cluster.node("a").await;
     cluster.until(SECOND * 30, "a leads", || is_leader(&a)).await;
@@ -123,13 +124,13 @@ async fn an_agent_with_the_data_of_another_cluster_shuts_their_server_down_and_e
     a.handle.dcs().initialize(InitializeWrite::Overwrite, another, Deadline::after(SECOND * 5)).await.expect("written");
     a.handle.wake();
     let message = format!("system ID mismatch, node a belongs to a different cluster: {another} != 7000000000000000001");
-    assert_eq!(a.task.await.expect("it ends"), Ended::Fatal(message));
+    assert_eq!(a.task.await.expect("the engine exits"), Ended::Fatal(message));
     assert!(!cluster.world.server("a").running);
 }
 
-/// `/primary` answers by the lease, so two nodes must never have one.
+/// The response of `/primary` depends on the lease, so two nodes must never hold one at the same time.
 #[tokio::test(start_paused = true)]
-async fn a_leader_gives_up_its_lease_before_the_store_confirms_the_release() {
+async fn leader_drops_lease_before_store_confirms_release() {
     let cluster = Cluster::new();
     let [a, b, _c] = cluster.of_three().await;
     a.plan.next(Some(Call::Release), Fault::DropAnswer);
@@ -140,7 +141,7 @@ async fn a_leader_gives_up_its_lease_before_the_store_confirms_the_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_requested_stop_needs_maintenance_mode_and_causes_no_failover() {
+async fn requested_stop_needs_pause_and_causes_no_failover() {
     let cluster = Cluster::new();
     let [a, b, c] = cluster.of_three().await;
     assert!(matches!(a.handle.stop_postgres().await, Err(crate::StopError::Refused(_))));

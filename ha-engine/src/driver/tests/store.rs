@@ -17,19 +17,21 @@ fn soon() -> Deadline {
 }
 
 impl Cluster {
-    /// Writes a key of the cluster by hand, or deletes it.
+    /// Writes or deletes a key of the cluster directly, as an operator would.
     pub(super) async fn store_key(&self, name: &str, value: Option<&[u8]>) {
-        let (hand, key) = (self.store.client(settings("hand").settings().global.timing()), format!("/service/demo/{name}"));
+        let (client, key) = (self.store.client(settings("hand").settings().global.timing()), format!("/service/demo/{name}"));
         match value {
-            Some(value) => drop(hand.put(&key, value, Expect::Any, soon()).await.expect("written")),
-            None => drop(hand.delete(&key, Expect::Any, soon()).await.expect("deleted")),
+            Some(value) => drop(client.put(&key, value, Expect::Any, soon()).await.expect("written")),
+            None => drop(client.delete(&key, Expect::Any, soon()).await.expect("deleted")),
         }
     }
 }
 
-/// The lock was taken away by hand, and the store goes away while the server stops.
+/// An operator reassigns the lock, and the store becomes unreachable while the server stops.
+///
+/// Must hold: case 4
 #[tokio::test(start_paused = true)]
-async fn hard_case_4_a_demoted_primary_that_loses_the_store_starts_as_a_standby_of_nobody() {
+async fn demoted_primary_without_store_starts_without_upstream() {
     for may_be_rewound in [false, true] {
         let cluster = Cluster::new();
         let [a, _b, _c] = cluster.of_three().await;
@@ -52,12 +54,13 @@ async fn hard_case_4_a_demoted_primary_that_loses_the_store_starts_as_a_standby_
             let server = cluster.world.server("a");
             server.running && !server.stopping && !server.primary && server.following.is_none()
         };
-        cluster.until(SECOND * 30, "a runs as a standby of nobody", started).await;
+        cluster.until(SECOND * 30, "a runs as a standby without an upstream", started).await;
     }
 }
 
+/// Must hold: case 11
 #[tokio::test(start_paused = true)]
-async fn hard_case_11_when_all_keys_vanish_the_leader_writes_them_again_and_stays() {
+async fn leader_recreates_deleted_keys_and_stays_primary() {
     let cluster = Cluster::new();
     let [a, b, _c] = cluster.of_three().await;
     let view = async || b.handle.dcs().load(soon()).await.expect("loaded");
@@ -74,15 +77,18 @@ async fn hard_case_11_when_all_keys_vanish_the_leader_writes_them_again_and_stay
     assert_eq!(cluster.world.server("a").timeline, 1);
 }
 
+/// The settings stay in force in the meantime.
+///
+/// Must hold: case 12
 #[tokio::test(start_paused = true)]
-async fn hard_case_12_settings_stay_in_force_when_their_key_vanishes_or_is_damaged_and_come_back() {
+async fn deleted_or_damaged_config_key_is_restored() {
     let cluster = Cluster::new();
     let [a, _b, _c] = cluster.of_three().await;
     let document = json!({"ttl": 40, "loop_wait": 10, "retry_timeout": 10, "maximum_lag_on_failover": 77});
     let document = document.as_object().cloned().expect("an object");
     a.handle.dcs().set_config(&document, None, soon()).await.expect("written");
     let applied = |name: &str| cluster.world.server(name).applied.last().copied();
-    cluster.until(SECOND * 30, "settings in use", || ["a", "b", "c"].iter().all(|name| applied(name) == Some(77))).await;
+    cluster.until(SECOND * 30, "the settings are applied", || ["a", "b", "c"].iter().all(|name| applied(name) == Some(77))).await;
     for damage in [None, Some(&b"{\"ttl\": 20"[..]), Some(b"[]")] {
         cluster.store_key("config", damage).await;
         tokio::time::sleep(SECOND * 25).await;

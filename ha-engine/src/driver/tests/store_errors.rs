@@ -7,10 +7,10 @@ use dcs_core::fault::{Call, Fault};
 
 use super::{Cluster, is_leader};
 
-/// Everything that a leader asks of its store in a cycle in which something was written.
+/// All store calls that a leader makes in a cycle with something to publish.
 const CALLS: [Call; 5] = [Call::Read, Call::Renew, Call::EnsureHandle, Call::PutBound, Call::Put];
 
-/// Every kind of error that stores make of what their servers say, and the ways in which there is no answer.
+/// Every error kind that a store derives from a server's response, and both ways of getting no response.
 const FAULTS: [Fault; 7] = [
     Fault::Fail(ErrorKind::Unavailable),
     Fault::Fail(ErrorKind::HandleGone),
@@ -22,42 +22,42 @@ const FAULTS: [Fault; 7] = [
 ];
 
 #[tokio::test(start_paused = true)]
-async fn no_error_at_any_call_stops_a_primary_whose_lock_is_proved() {
+async fn single_store_error_never_stops_primary_with_valid_lease() {
     let cluster = Cluster::new();
     let [a, ..] = cluster.of_three().await;
     let before = cluster.world.server("a");
     for call in CALLS {
         for fault in FAULTS {
-            // Its position has moved, so there is something to publish.
+            // Advance the position, so that there is something to publish.
             cluster.world.change("a", |server| server.lsn += 1);
             a.plan.next(Some(call), fault);
             cluster.until(Duration::from_secs(30), &format!("{fault:?} at {call:?}"), || a.plan.left() == 0).await;
-            // That cycle ends, and there is another one.
+            // Let this cycle and the next one finish.
             tokio::time::sleep(Duration::from_secs(20)).await;
             let now = cluster.world.server("a");
             assert!(is_leader(&a), "{fault:?} at {call:?}");
-            assert_eq!((now.starts, now.timeline), (before.starts, before.timeline), "{fault:?} at {call:?}: it was stopped");
+            assert_eq!((now.starts, now.timeline), (before.starts, before.timeline), "{fault:?} at {call:?}: the server was stopped");
         }
     }
     assert_eq!(cluster.world.writable(), ["a"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_goes_on_refusing_stops_the_primary_in_time_and_not_at_once() {
+async fn denied_store_access_stops_primary_only_if_it_persists() {
     let cluster = Cluster::new();
     let [a, ..] = cluster.of_three().await;
     let refuse = || a.plan.always(Some(Fault::Fail(ErrorKind::Denied)));
     let starts = cluster.world.server("a").starts;
-    // A password that is mended soon.
+    // A wrong password that is corrected quickly.
     refuse();
     tokio::time::sleep(Duration::from_secs(9)).await;
     a.plan.always(None);
     tokio::time::sleep(Duration::from_secs(20)).await;
     assert_eq!((cluster.world.writable(), cluster.world.server("a").starts), (vec!["a".to_owned()], starts));
-    // And one that is not.
+    // A wrong password that is never corrected.
     refuse();
     cluster
-        .until(Duration::from_secs(60), "somebody else leads", || {
+        .until(Duration::from_secs(60), "another node leads", || {
             let writable = cluster.world.writable();
             assert!(writable.len() <= 1, "two primaries: {writable:?}");
             writable.first().is_some_and(|name| name != "a")

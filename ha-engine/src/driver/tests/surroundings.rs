@@ -20,7 +20,7 @@ pub(super) struct FakePeers(pub(super) Arc<World>);
 #[async_trait]
 impl Peers for FakePeers {
     async fn poll(&self, targets: &[PeerTarget], _: Deadline) -> Vec<(MemberName, PeerAnswer)> {
-        let answer = |name: &MemberName| {
+        let response = |name: &MemberName| {
             let server = self.0.server(name.as_str());
             if !server.running || server.stopping || self.0.agent(name.as_str()).is_none() {
                 return PeerAnswer::Unreachable;
@@ -35,7 +35,7 @@ impl Peers for FakePeers {
                 system_id: None,
             })
         };
-        targets.iter().map(|target| (target.name.clone(), answer(&target.name))).collect()
+        targets.iter().map(|target| (target.name.clone(), response(&target.name))).collect()
     }
 
     async fn ask_for_word(&self, targets: &[PeerTarget], call: &FailsafeCall, _: Deadline) -> Option<BTreeMap<MemberName, Lsn>> {
@@ -53,13 +53,13 @@ impl Peers for FakePeers {
     }
 }
 
-/// A watchdog that notes what is done to it.
+/// A watchdog that records its calls.
 #[derive(Debug)]
 pub(super) struct FakeWatchdog {
     clock: Arc<dyn Clock>,
-    /// Whether there is a device.
+    /// Whether the device exists.
     pub(super) there: std::sync::atomic::AtomicBool,
-    /// What was done, and when.
+    /// The recorded calls with their times.
     pub(super) deeds: Mutex<Vec<(dcs_core::Moment, String)>>,
 }
 
@@ -68,19 +68,19 @@ impl FakeWatchdog {
         Arc::new(Self { clock: Arc::clone(clock), there: true.into(), deeds: Mutex::default() })
     }
 
-    fn note(&self, deed: impl Into<String>) {
-        self.deeds.lock().expect("no test panics while it holds the deeds").push((self.clock.now(), deed.into()));
+    fn record(&self, call: impl Into<String>) {
+        self.deeds.lock().expect("the mutex is not poisoned").push((self.clock.now(), call.into()));
     }
 
-    /// What was done.
+    /// Returns the recorded calls in order.
     pub(super) fn deeds(&self) -> Vec<String> {
-        self.deeds.lock().expect("no test panics while it holds the deeds").iter().map(|(_, deed)| deed.clone()).collect()
+        self.deeds.lock().expect("the mutex is not poisoned").iter().map(|(_, call)| call.clone()).collect()
     }
 
-    /// When it was fed last.
+    /// Returns the time of the last keepalive.
     pub(super) fn last_fed(&self) -> Option<dcs_core::Moment> {
-        let deeds = self.deeds.lock().expect("no test panics while it holds the deeds");
-        deeds.iter().rev().find(|(_, deed)| deed == "fed").map(|(at, _)| *at)
+        let calls = self.deeds.lock().expect("the mutex is not poisoned");
+        calls.iter().rev().find(|(_, call)| call == "fed").map(|(at, _)| *at)
     }
 }
 
@@ -90,18 +90,18 @@ impl Watchdog for FakeWatchdog {
         if !self.there.load(std::sync::atomic::Ordering::Relaxed) {
             return Err(WatchdogError("no such device".to_owned()));
         }
-        self.note("opened");
+        self.record("opened");
         Ok(WatchdogInfo { identity: "pretended".to_owned(), firmware: 0, can_set_timeout: true, can_be_disabled: true })
     }
 
     async fn set_timeout(&self, seconds: i64) -> Result<(), WatchdogError> {
-        self.note(format!("timeout {seconds}"));
+        self.record(format!("timeout {seconds}"));
         Ok(())
     }
 
     async fn timeout(&self) -> Result<i64, WatchdogError> {
-        let deeds = self.deeds();
-        let set = deeds.iter().rev().find_map(|deed| deed.strip_prefix("timeout ")?.parse().ok());
+        let calls = self.deeds();
+        let set = calls.iter().rev().find_map(|call| call.strip_prefix("timeout ")?.parse().ok());
         Ok(set.unwrap_or(60))
     }
 
@@ -109,12 +109,12 @@ impl Watchdog for FakeWatchdog {
         if self.clock.now() > not_after {
             return Ok(false);
         }
-        self.note("fed");
+        self.record("fed");
         Ok(true)
     }
 
     async fn close(&self) -> Result<(), WatchdogError> {
-        self.note("closed");
+        self.record("closed");
         Ok(())
     }
 
@@ -123,30 +123,30 @@ impl Watchdog for FakeWatchdog {
     }
 }
 
-/// A lease guard that notes what it holds.
+/// A lease guard that only records its current `Hold`.
 #[derive(Debug, Default)]
 pub(super) struct FakeGuard {
     held: Mutex<Option<Hold>>,
-    /// What a former agent has left.
+    /// The deadline that a previous agent has left behind.
     pub(super) left: Mutex<Option<dcs_core::Moment>>,
-    /// The record of failsafe promises. Without a file, as by default, the guard supports none.
+    /// The record of failsafe promises. `None`, the default, stands for a guard that cannot record them.
     pub(super) promise_file: Mutex<Option<Vec<u8>>>,
 }
 
 impl FakeGuard {
-    /// What it holds.
+    /// Returns the current `Hold`, or `None` if the guard is disarmed.
     pub(super) fn holds(&self) -> Option<Hold> {
-        *self.held.lock().expect("no test panics while it holds the guard")
+        *self.held.lock().expect("the mutex is not poisoned")
     }
 }
 
 impl LeaseGuard for FakeGuard {
     fn hold(&self, hold: Option<Hold>) {
-        *self.held.lock().expect("no test panics while it holds the guard") = hold;
+        *self.held.lock().expect("the mutex is not poisoned") = hold;
     }
 
     fn left_by_former_agent(&self) -> Option<dcs_core::Moment> {
-        *self.left.lock().expect("no test panics while it holds the guard")
+        *self.left.lock().expect("the mutex is not poisoned")
     }
 
     fn record_promises(&self, record: &[u8]) -> bool {

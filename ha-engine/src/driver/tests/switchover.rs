@@ -1,4 +1,4 @@
-//! A switchover loses nothing: the candidate has the whole WAL, or the primary stays.
+//! A switchover loses no data: either the candidate has all WAL, or the primary keeps its role.
 
 use std::time::Duration;
 
@@ -23,12 +23,12 @@ pub(super) fn refusal(leader: &Node) -> Option<String> {
 async fn switch_over_with_late_commits(cluster: &Cluster, leader: &Node, candidate: Option<&str>) {
     cluster.world.change("a", |server| (server.late_lsn, server.archiver_takes) = (Some(2000), SECOND * 600));
     ask_for_switchover(leader, candidate).await;
-    cluster.until(SECOND * 5, "a takes no writes", || cluster.world.writable().is_empty()).await;
+    cluster.until(SECOND * 5, "a accepts no writes", || cluster.world.writable().is_empty()).await;
 }
 
 /// Must hold: X31
 #[tokio::test(start_paused = true)]
-async fn a_switchover_to_a_candidate_that_receives_no_wal_is_refused_without_downtime() {
+async fn switchover_to_stalled_candidate_is_refused_without_downtime() {
     for candidate in [Some("b"), None] {
         let cluster = Cluster::new();
         let [a, _b, _c] = cluster.of_three().await;
@@ -41,7 +41,7 @@ async fn a_switchover_to_a_candidate_that_receives_no_wal_is_refused_without_dow
             assert_eq!(cluster.world.writable(), ["a"]);
             refusal(&a).is_some()
         };
-        cluster.until(SECOND * 15, "it is refused", refused).await;
+        cluster.until(SECOND * 15, "the switchover is refused", refused).await;
         assert!(refusal(&a).is_some_and(|why| why.contains("received new WAL")));
         tokio::time::sleep(SECOND).await;
         assert!(view(&a).await.failover.is_none() && is_leader(&a));
@@ -49,27 +49,27 @@ async fn a_switchover_to_a_candidate_that_receives_no_wal_is_refused_without_dow
     }
 }
 
-/// Must hold: X13
+/// Must hold: X13, case 82
 #[tokio::test(start_paused = true)]
-async fn hard_case_82_a_switchover_waits_until_the_candidate_itself_has_everything() {
+async fn switchover_waits_until_candidate_has_all_wal() {
     let cluster = Cluster::new();
     let [a, b, c] = cluster.of_three().await;
     switch_over_with_late_commits(&cluster, &a, Some("b")).await;
     cluster.world.change("c", |server| server.lsn = 2000);
-    // It has the beginning of the last record.
+    // `b` has only the beginning of the last record.
     cluster.world.change("b", |server| server.lsn = 1990);
     for _ in 0..10 {
         tokio::time::sleep(SECOND).await;
-        assert_eq!(owner(&c).await.as_deref(), Some("a"), "b lacks the end of the log");
+        assert_eq!(owner(&c).await.as_deref(), Some("a"), "b lacks the end of the WAL");
     }
     cluster.world.change("b", |server| server.lsn = 2000);
     let took = cluster.until(SECOND * 5, "b leads", || cluster.world.writable() == ["b"] && is_leader(&b)).await;
     assert!(took < SECOND, "{took:?}");
 }
 
-/// Must hold: X31
+/// Must hold: X31, case 83
 #[tokio::test(start_paused = true)]
-async fn hard_case_83_the_primary_resumes_if_no_candidate_receives_the_shutdown_checkpoint() {
+async fn primary_resumes_if_no_candidate_gets_shutdown_checkpoint() {
     for (candidate, pause) in [(None, false), (Some("b"), false), (Some("b"), true)] {
         let cluster = Cluster::new();
         let [a, b, c] = cluster.of_three().await;
@@ -80,7 +80,7 @@ async fn hard_case_83_the_primary_resumes_if_no_candidate_receives_the_shutdown_
             assert!(!is_leader(&b) && !is_leader(&c));
             cluster.world.writable() == ["a"]
         };
-        cluster.until(SECOND * 15, "a takes writes again", resumed).await;
+        cluster.until(SECOND * 15, "a accepts writes again", resumed).await;
         tokio::time::sleep(SECOND * 30).await;
         assert!(refusal(&a).is_some_and(|why| why.contains("received the shutdown checkpoint")));
         assert!(view(&a).await.failover.is_none() && is_leader(&a));
@@ -89,20 +89,20 @@ async fn hard_case_83_the_primary_resumes_if_no_candidate_receives_the_shutdown_
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_watchdog_is_armed_again_before_the_primary_resumes() {
+async fn watchdog_is_rearmed_before_primary_resumes() {
     let (cluster, [a, _b]) = watched().await;
     switch_over_with_late_commits(&cluster, &a, Some("b")).await;
-    cluster.until(SECOND * 15, "a takes writes again", || cluster.world.writable() == ["a"]).await;
-    assert!(a.watchdog.deeds().last().is_some_and(|deed| deed != "closed"), "{:?}", a.watchdog.deeds());
+    cluster.until(SECOND * 15, "a accepts writes again", || cluster.world.writable() == ["a"]).await;
+    assert!(a.watchdog.deeds().last().is_some_and(|call| call != "closed"), "{:?}", a.watchdog.deeds());
 }
 
 /// Must hold: X31
 #[tokio::test(start_paused = true)]
-async fn the_primary_takes_the_lock_back_if_the_candidate_dies_and_the_others_lag() {
+async fn primary_retakes_lock_if_candidate_dies_and_others_lag() {
     let cluster = Cluster::new();
     let [a, b, c] = cluster.of_three().await;
     switch_over_with_late_commits(&cluster, &a, Some("b")).await;
-    // Its server answers for long enough that the lock is released.
+    // The agent of `b` dies, but `b` still responds to polls until the lock is released.
     b.task.abort();
     cluster.world.change("b", |server| server.lsn = 2000);
     cluster.until(SECOND * 5, "the lock is released", || !is_leader(&a)).await;
@@ -112,11 +112,11 @@ async fn the_primary_takes_the_lock_back_if_the_candidate_dies_and_the_others_la
         assert!(!is_leader(&c), "c lacks the last commits");
         cluster.world.writable() == ["a"]
     };
-    cluster.until(SECOND * 25, "a takes writes again", resumed).await;
+    cluster.until(SECOND * 25, "a accepts writes again", resumed).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_manual_failover_may_lose_what_the_candidate_lacks() {
+async fn manual_failover_promotes_lagging_candidate() {
     let cluster = Cluster::new();
     let [a, b, _c] = cluster.of_three().await;
     cluster.world.change("a", |server| server.lsn = 2000);
@@ -126,8 +126,9 @@ async fn a_manual_failover_may_lose_what_the_candidate_lacks() {
     cluster.until(SECOND * 5, "b leads", || cluster.world.writable() == ["b"] && is_leader(&b)).await;
 }
 
+/// The old primary briefly delays its start in favour of the promotion, unless the new primary's commits may need it as a standby.
 #[tokio::test(start_paused = true)]
-async fn the_old_primary_yields_briefly_to_the_promotion_unless_commits_may_need_it() {
+async fn old_primary_delays_rejoin_unless_commits_need_it() {
     for (mode, strict, yields) in [(json!(true), false, true), (json!(true), true, false), (json!("quorum"), false, false)] {
         let (cluster, [a, b, _c]) = cluster_in(mode.clone()).await;
         configure(&a, json!({"synchronous_mode": mode, "synchronous_mode_strict": strict})).await;
@@ -140,7 +141,7 @@ async fn the_old_primary_yields_briefly_to_the_promotion_unless_commits_may_need
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_task_that_panics_fails_and_frees_the_engine() {
+async fn panicking_task_fails_without_blocking_engine() {
     let cluster = Cluster::new();
     let [a, b, _c] = cluster.of_three().await;
     cluster.world.change("b", |server| server.pre_promote = PrePromote::Panics);

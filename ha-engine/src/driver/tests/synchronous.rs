@@ -23,14 +23,14 @@ pub(super) async fn view(reader: &Node) -> ClusterView {
     reader.handle.dcs().load(Deadline::after(Duration::from_secs(5))).await.expect("loaded")
 }
 
-/// `/sync` as `leader/quorum/standbys`.
+/// Returns `/sync` formatted as `leader/quorum/standbys`.
 pub(super) async fn key(reader: &Node) -> String {
     let record = view(reader).await.sync.record;
     let standbys: Vec<String> = record.standbys.iter().map(ToString::to_string).collect();
     format!("{}/{}/{}", record.leader.map(|leader| leader.to_string()).unwrap_or_default(), record.quorum, standbys.join(""))
 }
 
-/// Waits until `/sync` is `expected`; how long it took.
+/// Waits until `/sync` equals `expected`. Returns the elapsed time.
 pub(super) async fn until_key(cluster: &Cluster, reader: &Node, limit: Duration, expected: &str) -> Duration {
     let begin = cluster.clock.now();
     loop {
@@ -39,52 +39,53 @@ pub(super) async fn until_key(cluster: &Cluster, reader: &Node, limit: Duration,
         if found == expected {
             return waited;
         }
-        assert!(waited < limit, "{found} and not {expected} after {waited:?}; the servers: {:?}", cluster.world.servers());
+        assert!(waited < limit, "found {found}, expected {expected} after {waited:?}; the servers: {:?}", cluster.world.servers());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-const SOON: Duration = Duration::from_secs(2);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A cluster of three in this mode, `b` synchronous if standbys are named.
+/// Starts a cluster of three with this `synchronous_mode`. `b` is the synchronous standby, or `b` and `c` are the voters in quorum mode.
 pub(super) async fn cluster_in(mode: Value) -> (Cluster, [Node; 3]) {
     let cluster = Cluster::new();
     let nodes = cluster.of_three().await;
     let expected = if mode == json!("quorum") { "a/1/bc" } else { "a/0/b" };
     configure(&nodes[0], json!({"synchronous_mode": mode})).await;
-    until_key(&cluster, &nodes[0], SOON, expected).await;
+    until_key(&cluster, &nodes[0], SHORT_TIMEOUT, expected).await;
     (cluster, nodes)
 }
 
+/// Switches from `on` to `quorum` to `off`, which restores the configured `synchronous_standby_names`.
 #[tokio::test(start_paused = true)]
-async fn the_modes_follow_each_other_and_the_configured_text_comes_back_last() {
+async fn mode_changes_update_sync_key_and_standby_names() {
     let (cluster, [a, _b, _c]) = cluster_in(json!(true)).await;
     assert_eq!(cluster.world.server("a").names, "b");
     configure(&a, json!({"synchronous_mode": "quorum"})).await;
-    until_key(&cluster, &a, SOON, "a/1/bc").await;
-    cluster.until(SOON, "the text of a quorum", || cluster.world.server("a").names == "ANY 1 (b,c)").await;
+    until_key(&cluster, &a, SHORT_TIMEOUT, "a/1/bc").await;
+    cluster.until(SHORT_TIMEOUT, "the quorum names are set", || cluster.world.server("a").names == "ANY 1 (b,c)").await;
     configure(&a, json!({"synchronous_mode": "off"})).await;
-    until_key(&cluster, &a, SOON, "/0/").await;
-    cluster.until(SOON, "the configured text", || cluster.world.server("a").names.is_empty()).await;
+    until_key(&cluster, &a, SHORT_TIMEOUT, "/0/").await;
+    cluster.until(SHORT_TIMEOUT, "the configured names are restored", || cluster.world.server("a").names.is_empty()).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_standby_that_catches_up_is_listed_by_event() {
+async fn caught_up_standby_is_listed_before_next_cycle() {
     let (cluster, [a, _b, _c]) = cluster_in(json!(true)).await;
-    // The primary has written something that neither has.
+    // The primary has WAL that neither standby has.
     cluster.world.change("a", |server| server.lsn = 2000);
     configure(&a, json!({"synchronous_mode": true, "synchronous_node_count": 2})).await;
-    cluster.until(SOON, "both are waited for", || cluster.world.server("a").names == "2 (b,c)").await;
+    cluster.until(SHORT_TIMEOUT, "commits wait for both standbys", || cluster.world.server("a").names == "2 (b,c)").await;
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert_eq!(key(&a).await, "a/0/b", "c is behind the barrier");
     cluster.world.change("c", |server| server.lsn = 2000);
     let took = until_key(&cluster, &a, Duration::from_secs(10), "a/0/bc").await;
-    assert!(took < SOON, "noticed by a look and not by the period: {took:?}");
+    assert!(took < SHORT_TIMEOUT, "detected by polling, not after `loop_wait`: {took:?}");
 }
 
 /// Must hold: LIV5
 #[tokio::test(start_paused = true)]
-async fn a_standby_that_is_gone_while_commits_wait_is_replaced_within_seconds() {
+async fn lost_standby_is_replaced_within_seconds_if_commits_wait() {
     let (cluster, [a, _b, _c]) = cluster_in(json!(true)).await;
     // Just after a cycle, so that the next one is far away.
     a.handle.wake();
@@ -92,68 +93,68 @@ async fn a_standby_that_is_gone_while_commits_wait_is_replaced_within_seconds() 
     cluster.world.change("b", |server| server.disconnected = true);
     cluster.world.change("a", |server| server.commits_wait = true);
     let took = until_key(&cluster, &a, Duration::from_secs(10), "a/0/c").await;
-    assert!(took >= Duration::from_secs(2), "a flapping link shrinks nothing: {took:?}");
-    assert!(took < Duration::from_secs(10) / 2, "noticed by a look and not by the period: {took:?}");
+    assert!(took >= Duration::from_secs(2), "a brief disconnection must not remove the standby: {took:?}");
+    assert!(took < Duration::from_secs(10) / 2, "detected by polling, not after `loop_wait`: {took:?}");
     assert_eq!(cluster.world.server("a").names, "c");
 }
 
-/// Must hold: P17-6
+/// Must hold: P17-6, case 64
 #[tokio::test(start_paused = true)]
-async fn hard_case_64_a_restarted_standby_is_released_first_and_its_duty_goes_to_another() {
+async fn standby_hands_over_sync_role_before_restart() {
     let (cluster, [a, b, _c]) = cluster_in(json!(true)).await;
     let starts = cluster.world.server("b").starts;
     let restart = b.handle.restart(RestartRequest::default());
-    // The leader does not hear of it at first.
+    // At first the leader cannot see the standby's request.
     a.plan.set_connection(dcs_core::fault::Connection::Silent);
     let released = async {
         tokio::time::sleep(Duration::from_secs(2)).await;
-        assert_eq!((cluster.world.server("b").starts, key(&b).await.as_str()), (starts, "a/0/b"), "it has waited");
+        assert_eq!((cluster.world.server("b").starts, key(&b).await.as_str()), (starts, "a/0/b"), "b waits for its release");
         a.plan.set_connection(dcs_core::fault::Connection::Up);
         a.handle.wake();
         until_key(&cluster, &b, Duration::from_secs(15), "a/0/c").await;
     };
-    let (answer, ()) = tokio::join!(restart, released);
-    assert_eq!(answer.expect("it runs"), RestartAnswer::Restarted);
+    let (response, ()) = tokio::join!(restart, released);
+    assert_eq!(response.expect("the engine runs"), RestartAnswer::Restarted);
     assert_eq!(cluster.world.server("b").starts, starts + 1);
     tokio::time::sleep(Duration::from_secs(11)).await;
     let members = view(&a).await.members;
-    assert!(members.iter().all(|member| !member.record.tags.nosync()), "it is fit for duty again");
-    assert_eq!(key(&a).await, "a/0/c", "who has the duty keeps it");
+    assert!(members.iter().all(|member| !member.record.tags.nosync()), "b is eligible as a synchronous standby again");
+    assert_eq!(key(&a).await, "a/0/c", "c keeps the synchronous role");
 }
 
 /// Must hold: X16
 #[tokio::test(start_paused = true)]
-async fn x16_a_synchronous_standby_that_is_built_anew_hands_its_duty_over_first() {
+async fn standby_hands_over_sync_role_before_reinitialize() {
     let (cluster, [a, b, _c]) = cluster_in(json!(true)).await;
     let before = cluster.world.server("b").rebuilt;
-    // The leader does not hear of it at first.
+    // At first the leader cannot see the standby's request.
     a.plan.set_connection(dcs_core::fault::Connection::Silent);
-    assert_eq!(b.handle.reinitialize(false, false).await.expect("it runs"), None);
+    assert_eq!(b.handle.reinitialize(false, false).await.expect("the engine runs"), None);
     tokio::time::sleep(Duration::from_secs(2)).await;
     let waiting = cluster.world.server("b");
-    assert!(waiting.running && waiting.rebuilt == before, "it has waited: {waiting:?}");
+    assert!(waiting.running && waiting.rebuilt == before, "b waits for its release: {waiting:?}");
     a.plan.set_connection(dcs_core::fault::Connection::Up);
     a.handle.wake();
     until_key(&cluster, &b, Duration::from_secs(15), "a/0/c").await;
-    cluster.until(Duration::from_secs(15), "b was built anew", || cluster.world.server("b").rebuilt == before + 1).await;
+    cluster.until(Duration::from_secs(15), "b was reinitialized", || cluster.world.server("b").rebuilt == before + 1).await;
 }
 
 /// Only `b` has the last acknowledged commit, and the loss of the leader is not yet detected.
 #[tokio::test(start_paused = true)]
-async fn a_synchronous_standby_that_nobody_releases_is_not_built_anew_but_takes_over() {
+async fn unreleased_sync_standby_takes_over_instead_of_reinit() {
     let (cluster, [a, b, _c]) = cluster_in(json!(true)).await;
     let starts = cluster.world.server("b").starts;
     a.task.abort();
     cluster.world.change("a", |server| server.running = false);
-    assert_eq!(b.handle.reinitialize(false, false).await.expect("it runs"), None);
+    assert_eq!(b.handle.reinitialize(false, false).await.expect("the engine runs"), None);
     cluster.until(Duration::from_secs(60), "b leads", || cluster.world.writable() == ["b"]).await;
-    assert_eq!(cluster.world.server("b").starts, starts, "it was not even stopped");
+    assert_eq!(cluster.world.server("b").starts, starts, "b was never stopped");
 }
 
 /// Two failures within a cycle: `a` dies before it has noticed that `b` has lost its data.
 /// Must hold: X27
 #[tokio::test(start_paused = true)]
-async fn x27_a_synchronous_standby_that_is_a_copy_by_now_takes_over_only_if_an_operator_says_so() {
+async fn recloned_sync_standby_takes_over_only_on_manual_failover() {
     let (cluster, [a, b, _c]) = cluster_in(json!(true)).await;
     cluster.world.change("a", |server| server.lsn = 5000);
     a.task.abort();
@@ -169,43 +170,44 @@ async fn x27_a_synchronous_standby_that_is_a_copy_by_now_takes_over_only_if_an_o
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_standby_whose_agent_ends_is_released_by_its_tag_and_not_by_the_period() {
+async fn exiting_standby_is_released_immediately_by_nosync_tag() {
     let (cluster, [a, b, _c]) = cluster_in(json!(true)).await;
-    b.handle.send(Command::Shutdown).await.expect("it runs");
-    let took = until_key(&cluster, &a, SOON, "a/0/c").await;
+    b.handle.send(Command::Shutdown).await.expect("the engine runs");
+    let took = until_key(&cluster, &a, SHORT_TIMEOUT, "a/0/c").await;
     assert!(took < Duration::from_millis(500), "{took:?}");
-    cluster.until(SOON, "b has stopped", || !cluster.world.server("b").running).await;
+    cluster.until(SHORT_TIMEOUT, "b has stopped", || !cluster.world.server("b").running).await;
 }
 
+/// Must hold: case 65
 #[tokio::test(start_paused = true)]
-async fn hard_case_65_a_standby_is_not_kept_from_going_by_a_leader_that_does_not_hear() {
+async fn unresponsive_leader_does_not_block_standby_shutdown() {
     let (cluster, [a, b, _c]) = cluster_in(json!(true)).await;
     a.plan.set_connection(dcs_core::fault::Connection::Silent);
-    b.handle.send(Command::Shutdown).await.expect("it runs");
+    b.handle.send(Command::Shutdown).await.expect("the engine runs");
     let took = cluster.until(Duration::from_secs(40), "b has stopped", || !cluster.world.server("b").running).await;
-    assert!(took <= Duration::from_secs(21), "two periods at most: {took:?}");
+    assert!(took <= Duration::from_secs(21), "at most twice `loop_wait`: {took:?}");
 }
 
-/// Two periods of a second are not much for a leader, and commits waited for a standby that was gone.
+/// Twice a `loop_wait` of one second is too short for the leader to react, and commits would wait for a standby that has stopped.
 #[tokio::test(start_paused = true)]
-async fn a_leader_has_some_seconds_to_release_a_standby_however_short_its_period_is() {
+async fn standby_waits_seconds_for_release_despite_short_loop_wait() {
     let (cluster, [a, b, _c]) = cluster_in(json!(true)).await;
     configure(&a, json!({"synchronous_mode": true, "loop_wait": 1})).await;
     tokio::time::sleep(Duration::from_secs(12)).await;
     a.plan.set_connection(dcs_core::fault::Connection::Silent);
-    b.handle.send(Command::Shutdown).await.expect("it runs");
+    b.handle.send(Command::Shutdown).await.expect("the engine runs");
     tokio::time::sleep(Duration::from_secs(4)).await;
-    assert!(cluster.world.server("b").running, "it has waited");
-    cluster.until(SOON, "b has stopped", || !cluster.world.server("b").running).await;
+    assert!(cluster.world.server("b").running, "b waits for its release");
+    cluster.until(SHORT_TIMEOUT, "b has stopped", || !cluster.world.server("b").running).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restarted_agent_of_the_primary_leaves_both_places_alone() {
+async fn restarted_agent_keeps_sync_key_and_standby_names() {
     let (cluster, [a, b, _c]) = cluster_in(json!(true)).await;
     let before = cluster.world.server("a").former_names.len();
     a.task.abort();
     let restarted = cluster.node("a").await;
-    cluster.until(SOON, "it leads again", || is_leader(&restarted)).await;
+    cluster.until(SHORT_TIMEOUT, "a leads again", || is_leader(&restarted)).await;
     tokio::time::sleep(Duration::from_secs(30)).await;
     assert_eq!((key(&b).await.as_str(), cluster.world.server("a").names.as_str()), ("a/0/b", "b"));
     let since: Vec<String> = cluster.world.server("a").former_names.split_off(before);
@@ -214,7 +216,7 @@ async fn a_restarted_agent_of_the_primary_leaves_both_places_alone() {
 
 /// Must hold: SAF7
 #[tokio::test(start_paused = true)]
-async fn when_the_primary_dies_only_its_synchronous_standby_takes_over() {
+async fn only_synchronous_standby_replaces_dead_primary() {
     let (cluster, [a, _b, c]) = cluster_in(json!(true)).await;
     // `c` reports a later position, but was not a synchronous standby.
     cluster.world.change("c", |server| server.lsn = 9000);
@@ -224,38 +226,39 @@ async fn when_the_primary_dies_only_its_synchronous_standby_takes_over() {
     until_key(&cluster, &c, Duration::from_secs(30), "b/0/c").await;
 }
 
-/// Must hold: X5
+/// Must hold: X5, case 74
 #[tokio::test(start_paused = true)]
-async fn hard_case_74_a_quorum_moves_to_the_new_leader_before_that_is_promoted() {
+async fn quorum_sync_key_names_new_leader_before_promotion() {
     let (cluster, [a, b, c]) = cluster_in(json!("quorum")).await;
     let request = FailoverRequest { leader: Some(MemberName::from("a")), candidate: Some(MemberName::from("b")), scheduled_at: None };
     a.handle.dcs().set_failover(&request, None, Deadline::after(Duration::from_secs(5))).await.expect("written");
     a.handle.wake();
-    let becomes = |role| matches!(role, Role::Promoted | Role::Primary);
-    cluster.until(Duration::from_secs(60), "b is asked to promote", || becomes(b.handle.postgres().local().role)).await;
+    let is_promoting = |role| matches!(role, Role::Promoted | Role::Primary);
+    cluster.until(Duration::from_secs(60), "b is asked to promote", || is_promoting(b.handle.postgres().local().role)).await;
     assert_eq!((key(&c).await.as_str(), cluster.world.writable()), ("b/1/ac", Vec::new()));
-    cluster.until(SOON, "b leads", || cluster.world.writable() == ["b"]).await;
+    cluster.until(SHORT_TIMEOUT, "b leads", || cluster.world.writable() == ["b"]).await;
     until_key(&cluster, &c, Duration::from_secs(60), "b/1/ac").await;
-    cluster.until(SOON, "the text", || cluster.world.server("b").names == "ANY 1 (a,c)").await;
+    cluster.until(SHORT_TIMEOUT, "the quorum names are set", || cluster.world.server("b").names == "ANY 1 (a,c)").await;
 }
 
+/// Must hold: case 62
 #[tokio::test(start_paused = true)]
-async fn hard_case_62_strict_mode_on_a_lone_node_waits_for_somebody_to_come() {
+async fn strict_mode_on_single_node_blocks_until_standby_joins() {
     let cluster = Cluster::new();
     let a = cluster.node("a").await;
-    cluster.until(Duration::from_secs(30), "it leads", || is_leader(&a)).await;
+    cluster.until(Duration::from_secs(30), "a leads", || is_leader(&a)).await;
     configure(&a, json!({"synchronous_mode": true, "synchronous_mode_strict": true})).await;
-    until_key(&cluster, &a, SOON, "a/0/").await;
-    cluster.until(SOON, "it waits for the placeholder", || cluster.world.server("a").names == PLACEHOLDER).await;
+    until_key(&cluster, &a, SHORT_TIMEOUT, "a/0/").await;
+    cluster.until(SHORT_TIMEOUT, "commits wait for the placeholder", || cluster.world.server("a").names == PLACEHOLDER).await;
     let _b = cluster.node("b").await;
     until_key(&cluster, &a, Duration::from_secs(30), "a/0/b").await;
 }
 
 /// Must hold: X26
 #[tokio::test(start_paused = true)]
-async fn a_standby_votes_only_when_it_has_replayed_what_it_had() {
+async fn standby_votes_only_after_replaying_local_wal() {
     let (_cluster, [_a, b, _c]) = cluster_in(json!("quorum")).await;
-    // A period of virtual time, in which it hears of the mode.
+    // Wait one `loop_wait`, so that `b` loads the new mode.
     tokio::time::sleep(Duration::from_secs(11)).await;
     let votes = |replays_own_log| b.handle.snapshot().may_vote(&StandbyMonitor { replays_own_log, ..StandbyMonitor::default() });
     assert_eq!([true, false].map(votes), [false, true]);
@@ -263,7 +266,7 @@ async fn a_standby_votes_only_when_it_has_replayed_what_it_had() {
 
 /// Must hold: X33
 #[tokio::test(start_paused = true)]
-async fn strict_mode_keeps_its_last_standbys_listed_so_that_they_can_take_over() {
+async fn strict_mode_keeps_last_standbys_eligible_for_failover() {
     for (mode, listed, names) in [(json!(true), "a/0/b", "b"), (json!("quorum"), "a/1/bc", "ANY 1 (b,c)")] {
         let (cluster, [a, b, c]) = cluster_in(mode.clone()).await;
         configure(&a, json!({"synchronous_mode": mode, "synchronous_mode_strict": true})).await;

@@ -14,13 +14,13 @@ use crate::settings::{WatchdogMode, WatchdogSettings};
 const SECOND: Duration = Duration::from_secs(1);
 
 impl Cluster {
-    async fn watched_node(&self, name: &str, mode: WatchdogMode) -> Node {
+    async fn node_with_watchdog(&self, name: &str, mode: WatchdogMode) -> Node {
         self.node_with(settings(name).with_watchdog(WatchdogSettings { mode, ..WatchdogSettings::default() }), name).await
     }
 
-    async fn watched_leader(&self, mode: WatchdogMode) -> Node {
-        let node = self.watched_node("a", mode).await;
-        self.until(SECOND * 30, "it leads", || is_leader(&node) && self.world.writable() == ["a"]).await;
+    async fn leader_with_watchdog(&self, mode: WatchdogMode) -> Node {
+        let node = self.node_with_watchdog("a", mode).await;
+        self.until(SECOND * 30, "a leads", || is_leader(&node) && self.world.writable() == ["a"]).await;
         node
     }
 
@@ -31,73 +31,75 @@ impl Cluster {
     }
 }
 
+/// The leader feeds its watchdog after every renewal. A replica never opens the device.
+///
 /// Must hold: P20-1, P20-6
 #[tokio::test(start_paused = true)]
-async fn a_leader_arms_its_watchdog_and_feeds_it_after_every_renewal_and_a_replica_never_opens_it() {
+async fn only_leader_arms_and_feeds_watchdog() {
     let cluster = Cluster::new();
-    let leader = cluster.watched_leader(WatchdogMode::Automatic).await;
-    let replica = cluster.watched_node("b", WatchdogMode::Automatic).await;
+    let leader = cluster.leader_with_watchdog(WatchdogMode::Automatic).await;
+    let replica = cluster.node_with_watchdog("b", WatchdogMode::Automatic).await;
     assert_eq!(leader.watchdog.deeds()[..2], ["opened", "timeout 25"]);
     for _ in 0..60 {
         tokio::time::sleep(SECOND).await;
-        let fed = leader.watchdog.last_fed().expect("it was fed");
+        let fed = leader.watchdog.last_fed().expect("the watchdog was fed");
         assert!(cluster.clock.now() - fed <= SECOND * 11, "fed {:?} ago", cluster.clock.now() - fed);
     }
     assert!(cluster.world.server("b").running);
     assert_eq!(replica.watchdog.deeds(), [""; 0]);
 }
 
-/// Must hold: P20-2
+/// Must hold: P20-2, case 15
 #[tokio::test(start_paused = true)]
-async fn hard_case_15_the_watchdog_follows_a_changed_ttl_with_the_next_feed() {
+async fn watchdog_timeout_follows_ttl_change_at_next_feed() {
     let cluster = Cluster::new();
-    let leader = cluster.watched_leader(WatchdogMode::Required).await;
+    let leader = cluster.leader_with_watchdog(WatchdogMode::Required).await;
     for (ttl, timeout) in [(60, "timeout 55"), (20, "timeout 15")] {
         cluster.configure(&leader, json!({"ttl": ttl, "loop_wait": 5, "retry_timeout": 5})).await;
-        let followed = || leader.watchdog.deeds().iter().rev().find(|deed| deed.starts_with("timeout")).is_some_and(|deed| deed == timeout);
-        cluster.until(SECOND * 12, "it has the new timeout", followed).await;
+        let followed = || leader.watchdog.deeds().iter().rev().find(|call| call.starts_with("timeout")).is_some_and(|call| call == timeout);
+        cluster.until(SECOND * 12, "the watchdog has the new timeout", followed).await;
         assert!(is_leader(&leader));
     }
-    assert_eq!(leader.watchdog.deeds().iter().filter(|deed| *deed == "opened").count(), 1, "it was never let go");
+    assert_eq!(leader.watchdog.deeds().iter().filter(|call| *call == "opened").count(), 1, "the device was never reopened");
 }
 
 /// Must hold: P20-3
 #[tokio::test(start_paused = true)]
-async fn a_pause_closes_the_watchdog_and_its_end_opens_it_again() {
+async fn watchdog_closes_on_pause_and_reopens_on_resume() {
     let cluster = Cluster::new();
-    let leader = cluster.watched_leader(WatchdogMode::Required).await;
-    let is = |deed: &str| leader.watchdog.deeds().last().is_some_and(|last| last == deed);
+    let leader = cluster.leader_with_watchdog(WatchdogMode::Required).await;
+    let last_call_is = |call: &str| leader.watchdog.deeds().last().is_some_and(|last| last == call);
     let timings = |pause: bool| json!({"ttl": 30, "loop_wait": 10, "retry_timeout": 10, "pause": pause});
     cluster.configure(&leader, timings(true)).await;
-    cluster.until(SECOND * 12, "it is closed", || is("closed")).await;
+    cluster.until(SECOND * 12, "the watchdog is closed", || last_call_is("closed")).await;
     tokio::time::sleep(SECOND * 60).await;
-    assert!(is("closed"));
+    assert!(last_call_is("closed"));
     cluster.configure(&leader, timings(false)).await;
-    cluster.until(SECOND * 25, "it is fed again", || is("fed")).await;
+    cluster.until(SECOND * 25, "the watchdog is fed again", || last_call_is("fed")).await;
 }
 
-/// Must hold: P20-5
+/// Must hold: P20-5, case 33
 #[tokio::test(start_paused = true)]
-async fn hard_case_33_a_node_that_requires_a_watchdog_and_has_none_never_leads() {
+async fn node_without_required_watchdog_never_leads() {
     let cluster = Cluster::new();
-    let leader = cluster.watched_leader(WatchdogMode::Automatic).await;
-    let without = cluster.watched_node("b", WatchdogMode::Required).await;
-    without.watchdog.there.store(false, Ordering::Relaxed);
+    let leader = cluster.leader_with_watchdog(WatchdogMode::Automatic).await;
+    let standby = cluster.node_with_watchdog("b", WatchdogMode::Required).await;
+    standby.watchdog.there.store(false, Ordering::Relaxed);
     cluster.until(SECOND * 60, "b follows", || cluster.world.server("b").running).await;
     tokio::time::sleep(SECOND * 11).await;
-    assert!(without.handle.snapshot().watchdog_failed && !leader.handle.snapshot().watchdog_failed);
+    assert!(standby.handle.snapshot().watchdog_failed && !leader.handle.snapshot().watchdog_failed);
     leader.task.abort();
     cluster.world.change("a", |server| server.running = false);
     for _ in 0..120 {
         tokio::time::sleep(SECOND).await;
         assert_eq!(cluster.world.writable(), [""; 0]);
     }
-    without.watchdog.there.store(true, Ordering::Relaxed);
+    standby.watchdog.there.store(true, Ordering::Relaxed);
     cluster.until(SECOND * 30, "b leads now", || cluster.world.writable() == ["b"]).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_whose_watchdog_is_missing_leads_without_unless_it_is_required() {
+async fn missing_watchdog_prevents_leading_only_if_required() {
     for (mode, leads) in [(WatchdogMode::Automatic, true), (WatchdogMode::Required, false)] {
         let cluster = Cluster::new();
         let node = cluster.node_with(settings("a").with_watchdog(WatchdogSettings { mode, ..WatchdogSettings::default() }), "a").await;
@@ -109,81 +111,81 @@ async fn a_leader_whose_watchdog_is_missing_leads_without_unless_it_is_required(
 
 /// Must hold: P7-3, P20-4
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_ends_in_order_closes_its_watchdog() {
+async fn clean_shutdown_closes_watchdog() {
     let cluster = Cluster::new();
-    let leader = cluster.watched_leader(WatchdogMode::Required).await;
-    leader.handle.send(Command::Shutdown).await.expect("it runs");
-    leader.task.await.expect("it ends");
+    let leader = cluster.leader_with_watchdog(WatchdogMode::Required).await;
+    leader.handle.send(Command::Shutdown).await.expect("the engine runs");
+    leader.task.await.expect("the engine exits");
     assert_eq!(leader.watchdog.deeds().last().map(String::as_str), Some("closed"));
     assert!(!cluster.world.server("a").running);
 }
 
 /// Left open, the device would restart the machine.
 #[tokio::test(start_paused = true)]
-async fn an_agent_that_ends_because_of_foreign_data_stops_the_server_and_closes_its_watchdog() {
+async fn system_id_mismatch_stops_server_and_closes_watchdog() {
     let cluster = Cluster::new();
-    let leader = cluster.watched_leader(WatchdogMode::Automatic).await;
+    let leader = cluster.leader_with_watchdog(WatchdogMode::Automatic).await;
     let another = leader.handle.dcs().initialize(InitializeWrite::Overwrite, "7999999999999999999", Deadline::after(SECOND * 5));
     another.await.expect("written");
     leader.handle.wake();
-    leader.task.await.expect("it ends");
+    leader.task.await.expect("the engine exits");
     assert!(!cluster.world.server("a").running);
     assert_eq!(leader.watchdog.deeds().last().map(String::as_str), Some("closed"));
 }
 
-/// Hardening rule X1: what is not proven feeds nothing.
+/// Hardening rule X1: only a confirmed renewal feeds the watchdog. The leader closes the device once its server is down.
 /// Must hold: X1
 #[tokio::test(start_paused = true)]
-async fn a_leader_without_its_store_does_not_feed_and_lets_go_once_its_server_is_down() {
+async fn partitioned_leader_stops_feeding_then_closes_watchdog() {
     let cluster = Cluster::new();
-    let leader = cluster.watched_leader(WatchdogMode::Required).await;
-    let lease = leader.handle.snapshot().lease.expect("it leads");
+    let leader = cluster.leader_with_watchdog(WatchdogMode::Required).await;
+    let lease = leader.handle.snapshot().lease.expect("a leads");
     leader.plan.set_connection(Connection::Silent);
-    cluster.until(SECOND * 40, "it has stepped down", || leader.watchdog.deeds().last().is_some_and(|deed| deed == "closed")).await;
+    cluster.until(SECOND * 40, "a has stepped down", || leader.watchdog.deeds().last().is_some_and(|call| call == "closed")).await;
     assert!(cluster.world.writable().is_empty());
-    let fed = leader.watchdog.last_fed().expect("it was fed");
+    let fed = leader.watchdog.last_fed().expect("the watchdog was fed");
     assert!(fed + SECOND * 25 <= lease.valid_until(), "the device would have fired before the lock could expire");
 }
 
 /// Must hold: P20-4
 #[tokio::test(start_paused = true)]
-async fn a_loop_that_hangs_leaves_its_watchdog_unfed() {
+async fn hung_loop_stops_feeding_watchdog() {
     let cluster = Cluster::new();
-    let leader = cluster.watched_leader(WatchdogMode::Required).await;
-    let lease = leader.handle.snapshot().lease.expect("it leads");
+    let leader = cluster.leader_with_watchdog(WatchdogMode::Required).await;
+    let lease = leader.handle.snapshot().lease.expect("a leads");
     leader.task.abort();
     tokio::time::sleep(SECOND * 60).await;
-    let fed = leader.watchdog.last_fed().expect("it was fed");
+    let fed = leader.watchdog.last_fed().expect("the watchdog was fed");
     assert!(fed + SECOND * 25 <= lease.valid_until());
-    assert_ne!(leader.watchdog.deeds().last().map(String::as_str), Some("closed"), "it fires");
+    assert_ne!(leader.watchdog.deeds().last().map(String::as_str), Some("closed"), "the device stays open and fires");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_loop_wait_closes_the_watchdog_only_if_it_exceeds_the_timeout() {
+async fn new_loop_wait_closes_watchdog_only_if_above_timeout() {
     for (mode, loop_wait, closes, leads) in
         [(WatchdogMode::Automatic, 20, true, true), (WatchdogMode::Required, 20, true, false), (WatchdogMode::Required, 12, false, true)]
     {
         let cluster = Cluster::new();
         let watchdog = WatchdogSettings { mode, safety_margin: -1, ..WatchdogSettings::default() };
         let node = cluster.node_with(settings("a").with_watchdog(watchdog), "a").await;
-        cluster.until(SECOND * 30, "it leads", || is_leader(&node) && cluster.world.writable() == ["a"]).await;
+        cluster.until(SECOND * 30, "a leads", || is_leader(&node) && cluster.world.writable() == ["a"]).await;
         tokio::time::sleep(SECOND * 11).await;
         cluster.configure(&node, json!({"ttl": 30, "loop_wait": loop_wait, "retry_timeout": 3})).await;
         tokio::time::sleep(SECOND * 14).await;
-        assert_eq!(node.watchdog.deeds().iter().any(|deed| deed == "closed"), closes, "{mode:?}, {loop_wait}");
+        assert_eq!(node.watchdog.deeds().iter().any(|call| call == "closed"), closes, "{mode:?}, {loop_wait}");
         assert_eq!(cluster.world.writable() == ["a"], leads, "{mode:?}, {loop_wait}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watchdog_that_failed_is_tried_again_when_its_settings_change() {
+async fn failed_watchdog_is_retried_when_settings_change() {
     let cluster = Cluster::new();
-    let node = cluster.watched_node("a", WatchdogMode::Automatic).await;
+    let node = cluster.node_with_watchdog("a", WatchdogMode::Automatic).await;
     node.watchdog.there.store(false, Ordering::Relaxed);
-    cluster.until(SECOND * 30, "it leads", || is_leader(&node)).await;
+    cluster.until(SECOND * 30, "a leads", || is_leader(&node)).await;
     node.watchdog.there.store(true, Ordering::Relaxed);
     tokio::time::sleep(SECOND * 60).await;
     assert_eq!(node.watchdog.deeds(), [""; 0]);
     cluster.configure(&node, json!({"ttl": 40, "loop_wait": 10, "retry_timeout": 10})).await;
-    cluster.until(SECOND * 25, "it is fed", || node.watchdog.last_fed().is_some()).await;
+    cluster.until(SECOND * 25, "the watchdog is fed", || node.watchdog.last_fed().is_some()).await;
 }

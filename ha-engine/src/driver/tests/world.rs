@@ -10,151 +10,151 @@ use tokio::sync::watch;
 use crate::driver::handle::EngineHandle;
 use crate::types::server::{DivergenceFacts, ReplicationConnection};
 
-/// One server.
+/// The state of one fake server, and the faults that a test injects.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Server {
     pub(super) data: bool,
-    /// It is a new cluster that lacks its users.
+    /// Whether this is a new cluster whose users have not been created yet.
     pub(super) unfinished: bool,
     pub(super) running: bool,
     pub(super) primary: bool,
     pub(super) timeline: u32,
     pub(super) lsn: u64,
     pub(super) following: Option<String>,
-    /// Clients are already disconnected; only the archiver is still busy.
+    /// Whether a shutdown is in progress. Clients are already disconnected; only the archiver is still busy.
     pub(super) stopping: bool,
-    /// The monitoring query never returns.
+    /// Whether the monitoring query hangs.
     pub(super) stuck: bool,
-    /// It does not report its parameters to an agent that adopts it.
+    /// Whether an agent that adopts the server fails to read its parameters.
     pub(super) is_secretive: bool,
-    /// Its files cannot be written for now.
+    /// Whether writes to the server's files block.
     pub(super) frozen: bool,
-    /// The settings that were applied, each identified by a number.
+    /// The applied settings in order, each identified by its `maximum_lag_on_failover`.
     pub(super) applied: Vec<i64>,
-    /// Its replication slots.
+    /// Names of the physical replication slots.
     pub(super) slots: BTreeSet<String>,
-    /// Its logical slots, of the database `postgres` and the plugin `pgoutput`, with their positions.
+    /// Positions of the logical slots by name. All use the database `postgres` and the plugin `pgoutput`.
     pub(super) logical_slots: BTreeMap<String, u64>,
-    /// Its logical slots cannot be moved forward.
+    /// Whether advancing a logical slot fails.
     pub(super) slots_are_broken: bool,
-    /// `hot_standby_feedback` is forced on.
+    /// Whether `hot_standby_feedback` is forced on.
     pub(super) feeds_back: bool,
-    /// How often it was started.
+    /// Number of start attempts.
     pub(super) starts: u32,
-    /// How many records were written for waiting standbys.
+    /// Number of WAL records written for waiting standbys.
     pub(super) records: u32,
-    /// Its WAL receiver gets nothing from whom it follows.
+    /// Whether the WAL receiver is disconnected from its upstream.
     pub(super) disconnected: bool,
-    /// How often its startup process was woken.
+    /// Number of times the startup process was woken.
     pub(super) nudges: u32,
-    /// Its `synchronous_standby_names`.
+    /// The current `synchronous_standby_names`.
     pub(super) names: String,
-    /// Every text it had before.
+    /// All earlier values of `synchronous_standby_names`.
     pub(super) former_names: Vec<String>,
-    /// Its WAL is archived.
+    /// Whether WAL archiving is on.
     pub(super) archives: bool,
-    /// How often the end of a shutdown was archived.
+    /// Number of times a shutdown checkpoint was archived.
     pub(super) archived: u32,
-    /// Its clients wait for standbys.
+    /// Whether commits are waiting for a synchronous standby.
     pub(super) commits_wait: bool,
-    /// What a comparison with the leader shows; `pg_rewind` works then.
+    /// The result of a comparison with the leader. If it is set, `pg_rewind` is available.
     pub(super) divergence: Option<DivergenceFacts>,
-    /// How long the checkpoint before a planned stop takes. It makes progress throughout.
+    /// Duration of the checkpoint before a planned stop. The checkpoint makes progress throughout.
     pub(super) flush_takes: Duration,
-    /// A stop finds the end of its commits before the shutdown checkpoint.
+    /// Whether a stop reports the position of the last commit before the shutdown checkpoint.
     pub(super) flushes_commits: bool,
-    /// What its archiver and WAL senders have left.
+    /// The remaining work of the archiver and the WAL senders.
     pub(super) backlog: Option<crate::ports::Backlog>,
-    /// How long a clean stop takes before its checkpoint is written.
+    /// Time that a clean stop takes to write its shutdown checkpoint.
     pub(super) stop_takes: Duration,
-    /// Another agent of this name answers.
+    /// Whether another agent with this member name responds.
     pub(super) has_namesake: bool,
-    /// Its postmaster does not end, whatever is tried.
+    /// Whether every attempt to stop the postmaster fails.
     pub(super) unstoppable: bool,
-    /// The dead man's switch has acted.
+    /// Whether the dead man's switch has called `halt`.
     pub(super) halted: bool,
-    /// Its clients keep writing until they are disconnected: a clean stop waits for them.
+    /// Whether clients keep writing until they are disconnected. A clean stop waits for them.
     pub(super) clients_stay: bool,
-    /// How long the archiver keeps the postmaster from ending after a clean stop.
+    /// Time for which the archiver delays the postmaster's exit after a clean stop.
     pub(super) archiver_takes: Duration,
-    /// Inspecting its data directory blocks forever.
+    /// Whether inspecting the data directory blocks.
     pub(super) hangs: bool,
-    /// What its `pre_promote` script does.
+    /// The behaviour of the `pre_promote` script.
     pub(super) pre_promote: PrePromote,
-    /// How long a promotion takes.
+    /// Duration of a promotion.
     pub(super) promotion_takes: Duration,
-    /// A query holds up its replay.
+    /// Whether a query blocks WAL replay.
     pub(super) blocks_replay: bool,
-    /// The server dies in every promotion, as it does when its disk is full.
+    /// Whether the server crashes in every promotion, as it does when its disk is full.
     pub(super) promotion_crashes: bool,
-    /// How long copying another server to here takes.
+    /// Duration of a clone to this server.
     pub(super) copy_takes: Duration,
-    /// Why cloning to this server fails.
+    /// The error with which a clone to this server fails.
     pub(super) copy_fails: Option<&'static str>,
     pub(super) failed_copies: u32,
-    /// How long a rewind takes.
+    /// Duration of a rewind.
     pub(super) rewind_takes: Duration,
-    /// A rewind fails before it changes anything.
+    /// Whether a rewind fails before it changes anything.
     pub(super) rewind_is_refused: bool,
-    /// How long its agent takes to acknowledge a failsafe request.
+    /// Time that the agent takes to acknowledge a failsafe request.
     pub(super) hesitates: Duration,
-    /// How often its clients were disconnected while it was a primary.
+    /// Number of immediate stops while the server was a primary.
     pub(super) aborted: u32,
-    /// Nothing can be copied aside.
+    /// Whether saving divergent WAL fails for lack of space.
     pub(super) disk_full: bool,
-    /// From where on WAL was copied aside.
+    /// The start position of each saved copy of WAL. `None` means that all WAL was saved.
     pub(super) kept: Vec<Option<(Timeline, Lsn)>>,
-    /// How often it was rewound, or a copy of another one was made over it.
+    /// Number of times the server was rewound or replaced by a clone.
     pub(super) rebuilt: u32,
-    /// Its data directory is a clone that has not been claimed yet.
+    /// Whether the data directory is a clone that has not been claimed yet.
     pub(super) copied: bool,
-    /// A backend has outlived the postmaster and can still commit.
+    /// Whether a backend has outlived the postmaster and can still commit.
     pub(super) orphan: bool,
-    /// The position that its last commits reach when it is stopped.
+    /// The position that the last commits reach during the next stop.
     pub(super) late_lsn: Option<u64>,
-    /// It cannot be started.
+    /// Whether every start fails.
     pub(super) broken: bool,
-    /// What a comparison shows once the server is stopped, if that differs from `divergence`.
+    /// The result of a comparison once the server is stopped, if it differs from `divergence`.
     pub(super) divergence_when_stopped: Option<DivergenceFacts>,
-    /// Its `quorate.store`.
+    /// The content of `quorate.store`.
     pub(super) store_marker: Option<String>,
-    /// The history file of its timeline.
+    /// The history file of the current timeline.
     pub(super) history: Vec<HistoryLine>,
-    /// Receivers outside the cluster that stream from it, by `application_name`. They flush everything.
+    /// The `application_name` of each receiver outside the cluster that streams from this server. They flush all WAL.
     pub(super) outside_receivers: Vec<String>,
-    /// Its replication connections in detail.
+    /// Details of the replication connections.
     pub(super) connections: Vec<ReplicationConnection>,
-    /// It writes history files when it is promoted.
+    /// Whether a promotion writes a history file.
     pub(super) keeps_history: bool,
 }
 
-/// What a script does that runs before a promotion.
+/// The behaviour of a `pre_promote` script.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum PrePromote {
     #[default]
     Works,
-    /// Works in the end.
+    /// Succeeds after this delay.
     Takes(Duration),
     Fails,
     Hangs,
     Panics,
 }
 
-/// All servers, by the name of their member.
+/// All servers and agents of a test, by member name.
 #[derive(Debug, Default)]
 pub(super) struct World {
     servers: Mutex<BTreeMap<String, Server>>,
-    /// Sends whenever something was changed.
+    /// Notifies subscribers of every change to a server.
     pub(super) changed: watch::Sender<u64>,
-    /// The agents, by the name of their member.
+    /// The agents, by member name.
     agents: Mutex<BTreeMap<String, EngineHandle>>,
-    /// The agents whose requests and answers are lost.
+    /// The members whose agents other agents cannot reach.
     unreachable: Mutex<BTreeSet<String>>,
 }
 
 impl World {
     pub(super) fn servers(&self) -> MutexGuard<'_, BTreeMap<String, Server>> {
-        self.servers.lock().expect("no test panics while it holds the world")
+        self.servers.lock().expect("the mutex is not poisoned")
     }
 
     pub(super) fn server(&self, name: &str) -> Server {
@@ -168,12 +168,12 @@ impl World {
     }
 
     pub(super) fn add_agent(&self, handle: EngineHandle) {
-        self.agents.lock().expect("no test panics while it holds the world").insert(handle.me.to_string(), handle);
+        self.agents.lock().expect("the mutex is not poisoned").insert(handle.me.to_string(), handle);
     }
 
-    /// Whether the agent of `name` can be asked.
+    /// Sets whether other agents can reach the agent of `name`.
     pub(super) fn set_reachable(&self, name: &str, reachable: bool) {
-        let mut unreachable = self.unreachable.lock().expect("no test panics while it holds the world");
+        let mut unreachable = self.unreachable.lock().expect("the mutex is not poisoned");
         if reachable {
             unreachable.remove(name)
         } else {
@@ -182,13 +182,13 @@ impl World {
     }
 
     pub(super) fn agent(&self, name: &str) -> Option<EngineHandle> {
-        if self.unreachable.lock().expect("no test panics while it holds the world").contains(name) {
+        if self.unreachable.lock().expect("the mutex is not poisoned").contains(name) {
             return None;
         }
-        self.agents.lock().expect("no test panics while it holds the world").get(name).cloned()
+        self.agents.lock().expect("the mutex is not poisoned").get(name).cloned()
     }
 
-    /// The names of all servers that would take a write.
+    /// Returns the names of all servers that would accept a write.
     pub(super) fn writable(&self) -> Vec<String> {
         self.servers()
             .iter()

@@ -10,10 +10,10 @@ use crate::driver::tests::{Cluster, is_leader, settings};
 use crate::settings::{EffectiveSettings, InCode, Membership, SettingsError, SettingsSource};
 
 #[derive(Debug)]
-struct Host(InCode, Mutex<Membership>);
+struct VolumeSettings(InCode, Mutex<Membership>);
 
 #[async_trait]
-impl SettingsSource for Host {
+impl SettingsSource for VolumeSettings {
     fn effective(&self, dynamic: &Map<String, Value>) -> Result<Arc<EffectiveSettings>, SettingsError> {
         self.0.effective(dynamic)
     }
@@ -31,7 +31,7 @@ impl SettingsSource for Host {
     }
 
     async fn membership(&self) -> Membership {
-        self.1.lock().expect("no test panics with the lock").clone()
+        self.1.lock().expect("the mutex is not poisoned").clone()
     }
 
     fn store_dynamic_cache(&self, _: &Map<String, Value>) -> Result<(), SettingsError> {
@@ -44,14 +44,14 @@ async fn node_is_cloned_only_once_its_volume_is_back() {
     let cluster = Cluster::new();
     let a = cluster.node("a").await;
     cluster.until(Duration::from_secs(30), "a leads", || is_leader(&a)).await;
-    let host = Arc::new(Host(settings("b"), Mutex::new(Membership::VolumeMissing("/data is not mounted".to_owned()))));
+    let host = Arc::new(VolumeSettings(settings("b"), Mutex::new(Membership::VolumeMissing("/data is not mounted".to_owned()))));
     let b = cluster.run(cluster.agent_with(Arc::clone(&host) as _, host.0.settings(), "b")).await;
 
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(b.handle.snapshot().message.contains("/data is not mounted"), "{}", b.handle.snapshot().message);
-    assert_eq!(b.handle.reinitialize(false, false).await.expect("it runs").as_deref(), Some("/data is not mounted"));
+    assert_eq!(b.handle.reinitialize(false, false).await.expect("the engine runs").as_deref(), Some("/data is not mounted"));
     assert!(!cluster.world.server("b").data);
 
-    *host.1.lock().expect("no test panics with the lock") = Membership::Recorded("/etc/node.member".into());
+    *host.1.lock().expect("the mutex is not poisoned") = Membership::Recorded("/etc/node.member".into());
     cluster.until(Duration::from_secs(30), "b follows", || cluster.world.server("b").following.as_deref() == Some("a")).await;
 }
