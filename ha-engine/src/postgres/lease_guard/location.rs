@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use nix::fcntl::OFlag;
 
-/// The file system of `data_dir` and its path there, such as `8:1/volumes/a/data`. Unlike an inode number, this exists before the directory
-/// does and survives a reinitialization. Unlike a namespace ID, it survives a restart of a sandboxed service.
+/// Returns the file system of `data_dir` and its path there, such as `8:1/volumes/a/data`. Unlike an inode number, this location exists
+/// before the directory does and survives a reinitialization. Unlike a namespace ID, it survives a restart of a sandboxed service.
 pub(super) fn of(data_dir: &Path) -> Option<PathBuf> {
     let (existing, rest) = data_dir.ancestors().find_map(|path| Some((fs::canonicalize(path).ok()?, data_dir.strip_prefix(path).ok()?)))?;
     let handle = OpenOptions::new().read(true).custom_flags(OFlag::O_PATH.bits()).open(&existing).ok()?;
@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_location_depends_on_the_volume_and_not_on_where_it_is_mounted() {
+    fn location_depends_on_volume_not_mount_point() {
         let mounts = "1 0 8:1 / / rw\n2 1 8:1 /my\\040volumes/a /pg rw\n3 1 8:1 /b /pg rw\n4 1\n";
         for (mount, path, expected) in [
             ("1", "/my volumes/a/data", Some("8:1/my volumes/a/data")),
@@ -42,7 +42,7 @@ mod tests {
     }
 
     #[test]
-    fn creating_the_directory_does_not_change_its_location() {
+    fn creating_directory_does_not_change_its_location() {
         let root = tempfile::tempdir().unwrap();
         let data_dir = root.path().join("a/data");
         let before = of(&data_dir).unwrap();

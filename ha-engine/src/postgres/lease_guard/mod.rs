@@ -1,13 +1,13 @@
-//! The lease guard: a small process beside the agent that holds the same deadline, and stops PostgreSQL when the agent, being
-//! stopped, stuck or dead, can't.
+//! The lease guard: a small separate process that tracks the agent's lease deadline. It stops PostgreSQL at that deadline if the agent
+//! cannot, because the agent is stopped, stuck or dead.
 //!
 //! ```text
 //!   agent ──(record in memory: until when, which postmaster)──► guard ──(SIGQUIT, SIGKILL)──► PostgreSQL
 //!     └──────────────(a socket that ends with the agent)──────────┘
 //! ```
 //!
-//! It survives the agent, in a session of its own. The next agent of the same data directory has a guard of its own, and by
-//! its first word in the same record the former guard ends. What it does not survive is the machine: that takes a watchdog.
+//! The guard runs in its own session and survives the agent. The next agent of the same data directory starts its own guard, and the
+//! previous guard exits when that agent first writes the shared record. The guard cannot handle a machine failure: that needs a watchdog.
 
 mod location;
 mod process;
@@ -33,30 +33,30 @@ pub use self::process::GuardCleanup as Relief;
 pub use self::process::{GuardCleanup, GuardProcess, ROLE, resume};
 use self::watch::{Guard, MERCY};
 
-/// What a guard says on its socket once it is ready, and locked in memory.
+/// The line that the guard writes to its socket when it is ready and locked in memory.
 const LOCKED: &str = "locked";
 
-/// The life of a guard, as the program that [`GuardProcess`] has started. Standard input is the record, standard output the
-/// socket to the agent.
+/// Runs the guard, in the process that [`GuardProcess`] has started. Standard input is the record file, and standard output is the socket
+/// to the agent.
 ///
 /// # Errors
 ///
-/// It was not started by an agent.
+/// The process was not started by an agent.
 pub fn run(generation: u64, data_dir: PathBuf) -> std::io::Result<()> {
-    // Nothing that is sent to a terminal's or a service's processes ends it: it ends when there is nothing to guard. Stopping
-    // the agent ends that.
+    // Ignore the signals that are sent to all processes of a terminal or a service. The guard exits by itself when there is nothing left to
+    // guard, as after a clean stop of the agent.
     SigSet::all().thread_block()?;
-    // Whoever started us may be the leader of a group already; then it has its own session.
+    // This fails only if the guard is already a process group leader. It is then assumed to have its own session.
     let _ = nix::unistd::setsid();
     let record = File::from(std::io::stdin().as_fd().try_clone_to_owned()?);
     let mut agent = UnixStream::from(std::io::stdout().as_fd().try_clone_to_owned()?);
     let locked = match lock_memory() {
         Ok(()) => LOCKED.to_owned(),
-        // How `mlockall` reports a process that is larger than its limit.
+        // `mlockall` returns these errors if the process is larger than its limit.
         Err(Errno::ENOMEM | Errno::EPERM) => "the locked-memory limit (`ulimit -l`) is too low".to_owned(),
         Err(error) => format!("mlockall failed: {error}"),
     };
-    // The watch detects an agent that has already exited.
+    // If the agent has already exited, the main loop detects that.
     let _ = writeln!(agent, "{locked}");
     static CLOCK: BootClock = BootClock;
     Guard { clock: &CLOCK, record, agent, generation, data_dir, mercy: MERCY, say }.watch();

@@ -1,6 +1,6 @@
-//! The file with a node's failsafe promises, beside the guard's record on the memory file system.
+//! The file that stores a node's failsafe promises, next to the guard's record on the memory file system.
 //!
-//! It holds the length of the record in one byte, the record, and the path of the data directory.
+//! It contains the length of the record in one byte, the record, and the path of the data directory.
 
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -12,13 +12,13 @@ const PREFIX: &str = "quorate-promises.";
 
 #[derive(Clone, Debug)]
 pub(super) struct PromiseFile {
-    /// `None` without a memory file system, because an acknowledgement must not wait for a disk.
+    /// The file's path. `None` if there is no memory file system, because an acknowledgement must not wait for a disk.
     path: Option<PathBuf>,
     data_dir: PathBuf,
 }
 
 impl PromiseFile {
-    /// Blocks, because it looks up the file system of `data_dir`.
+    /// Returns the promise file of `data_dir`. Blocks, because it looks up the file system of `data_dir`.
     pub(super) fn of(data_dir: &Path) -> Self {
         Self { path: record::path_in_memory(PREFIX, data_dir), data_dir: data_dir.to_owned() }
     }
@@ -30,7 +30,7 @@ impl PromiseFile {
         let written = record::open_own(path, true).and_then(|file| file.write_all_at(&content, 0));
         let Err(error) = written else { return true };
         tracing::warn!("cannot record the failsafe promises in {}: {error}", path.display());
-        // Without the file, the next agent assumes a promise.
+        // Without the file, the next agent assumes that a promise was made.
         self.remove().is_ok()
     }
 
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_agent_reads_the_last_record_of_its_own_directory() {
+    fn next_agent_reads_last_record_of_its_directory() {
         let root = tempfile::tempdir().unwrap();
         let [own, other] = ["a", "b"].map(|name| root.path().join(name));
         let file = PromiseFile::of(&own);
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_symbolic_link_is_neither_read_nor_followed() {
+    fn symbolic_link_is_not_followed() {
         let root = tempfile::tempdir().unwrap();
         let (file, target) = (PromiseFile::of(root.path()), root.path().join("target"));
         std::fs::write(&target, "foreign").unwrap();

@@ -3,8 +3,8 @@
 //! Unlike a message, it needs no listener and outlives the agent, so the next agent of the data directory finds it. Neither a full pipe nor
 //! a hung disk can block either side.
 //!
-//! The file is named after the data directory's path. Containers can share that path and the memory file system, so a symbolic link beside
-//! the file names the [location] of its owner, and the other directories get a file with their location in its name.
+//! The file is named after the data directory's path. Containers can share both that path and the memory file system, so a symbolic link
+//! next to the file records the [location] of the directory that owns it. Other directories get a file with their location in its name.
 
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
@@ -22,27 +22,27 @@ use super::location;
 use crate::postgres::datadir::layout::beside;
 use crate::postgres::process::postmaster::Process;
 
-/// What a record begins with.
+/// The first bytes of every record.
 const MAGIC: [u8; 8] = *b"QUORATE1";
-/// Its length, with the checksum that ends it.
+/// The length of a record, including its trailing checksum.
 const LENGTH: usize = 48;
-/// Where files are kept in memory on Linux.
+/// The mount point of the memory file system on Linux.
 const IN_MEMORY: &str = "/dev/shm";
-/// How the name of a record file begins.
+/// The file name prefix of a record.
 const PREFIX: &str = "quorate-lease-guard.";
 
 /// A unique process identity: a pid can be reused, but not with the same start time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Named {
     pub(super) pid: i32,
-    /// In clock ticks since boot.
+    /// The start time in clock ticks since boot.
     pub(super) start_ticks: u64,
 }
 
-/// The current order to the guard.
+/// The agent's current instruction to the guard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Record {
-    /// The generation of the agent that wrote it. The later one takes precedence.
+    /// The generation of the agent that wrote the record. A higher generation takes precedence.
     pub(super) generation: u64,
     /// When PostgreSQL must be stopped, on the boot clock. `None` disarms the guard.
     pub(super) until: Option<Moment>,
@@ -93,7 +93,7 @@ fn directory() -> PathBuf {
     if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() }
 }
 
-/// The data directories that this user has records for.
+/// Returns the data directories for which this user has records.
 pub(super) fn data_directories() -> Vec<PathBuf> {
     let stored_in = |entry: std::fs::DirEntry| {
         let found = entry.metadata().ok()?;
@@ -105,13 +105,13 @@ pub(super) fn data_directories() -> Vec<PathBuf> {
     std::fs::read_dir(directory()).into_iter().flatten().flatten().filter_map(stored_in).collect()
 }
 
-/// FNV-1a: file names must be stable across builds, which the standard library's hashes do not guarantee.
+/// Hashes `path` with FNV-1a. File names must be stable across builds, which the standard library's hashes do not guarantee.
 fn hash(path: &Path) -> u64 {
     let bytes = path.as_os_str().as_encoded_bytes().iter();
     bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// The only name that version 0.1.0 knows.
+/// Returns the record's path without a location suffix. Version 0.1.0 uses only this path.
 fn plain_path(data_dir: &Path) -> PathBuf {
     directory().join(format!("{PREFIX}{}.{:016x}", Uid::effective(), hash(data_dir)))
 }
@@ -120,12 +120,12 @@ fn owner_link(path: &Path) -> PathBuf {
     beside(path, "owner")
 }
 
-/// Where the record of the agent of `data_dir` is, for this user.
+/// Returns the path of this user's record for `data_dir`.
 pub(super) fn path_of(data_dir: &Path) -> PathBuf {
     let plain = plain_path(data_dir);
     let Some(location) = location::of(data_dir) else { return plain };
     let own = beside(&plain, &format!("{:016x}", hash(&location)));
-    // The owner may be this directory, from before it moved to another volume.
+    // The link may refer to this same directory, as it was before it moved to another volume.
     let is_taken = std::fs::read_link(owner_link(&plain)).is_ok_and(|owner| owner != location) && !guards_server_of(&plain, data_dir);
     if is_taken || own.exists() { own } else { plain }
 }
@@ -136,10 +136,10 @@ fn guards_server_of(path: &Path, data_dir: &Path) -> bool {
     named.is_some() && named == Process::owner_of(data_dir).map(|server| Named { pid: server.pid(), start_ticks: server.start_ticks() })
 }
 
-/// Removes the record at `path`, and gives up its name.
+/// Removes the record at `path` and its owner link, so that another directory can use the name.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     let removed = std::fs::remove_file(path);
-    // Only the plain name has a link.
+    // Only the plain path has an owner link.
     let _ = std::fs::remove_file(owner_link(path));
     removed
 }
@@ -148,7 +148,7 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
 pub(super) fn open(data_dir: &Path) -> io::Result<File> {
     let plain = plain_path(data_dir);
     if let Some(location) = location::of(data_dir).filter(|_| path_of(data_dir) == plain) {
-        // Of two agents that start together, one creates the link and the other finds it.
+        // If two agents start at the same time, one creates the link and the other finds it.
         let _ = std::os::unix::fs::symlink(location, owner_link(&plain));
     }
     let file = open_own(&path_of(data_dir), true)?;
@@ -171,7 +171,7 @@ pub(super) fn open_own(path: &Path, creates: bool) -> io::Result<File> {
     Ok(file)
 }
 
-/// The path of another file that belongs to `data_dir` and this user. `None` if there is no memory file system.
+/// Returns the path of another per-user file for `data_dir`, or `None` if there is no memory file system.
 pub(super) fn path_in_memory(prefix: &str, data_dir: &Path) -> Option<PathBuf> {
     let location = location::of(data_dir).unwrap_or_else(|| data_dir.to_owned());
     let memory = Some(Path::new(IN_MEMORY)).filter(|memory| memory.is_dir())?;
@@ -193,7 +193,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_and_what_is_damaged_is_not(record in record(), place in 0..LENGTH, bit in 0..8_u32) {
+        fn record_round_trips_and_bit_flip_is_detected(record in record(), place in 0..LENGTH, bit in 0..8_u32) {
             let mut bytes = record.to_bytes();
             prop_assert_eq!(Record::from_bytes(&bytes), Some(record));
             bytes[place] ^= 1_u8 << bit;
@@ -201,7 +201,7 @@ mod tests {
         }
 
         #[test]
-        fn half_of_one_record_and_half_of_another_are_none(one in record(), other in record(), at in 8..40_usize) {
+        fn torn_write_never_yields_mixed_record(one in record(), other in record(), at in 8..40_usize) {
             prop_assume!(one != other);
             let mut bytes = one.to_bytes();
             bytes[..at].copy_from_slice(&other.to_bytes()[..at]);
@@ -211,24 +211,24 @@ mod tests {
     }
 
     #[test]
-    fn every_data_directory_has_a_record_of_its_own_that_is_found_again() {
+    fn each_data_directory_reopens_its_own_record() {
         let directory = tempfile::tempdir().expect("a directory");
         let (a, b) = (directory.path().join("a"), directory.path().join("b"));
         assert_ne!(path_of(&a), path_of(&b));
-        let said = Record { generation: 1, until: None, postmaster: None };
-        let file = open(&a).expect("made");
-        assert_eq!(Record::read(&file), None, "nobody has said anything");
-        said.write(&file).expect("written");
-        assert_eq!(Record::read(&open(&a).expect("found")), Some(said));
-        assert_eq!(path_of(&a), plain_path(&a), "an agent of an earlier release finds it");
+        let written = Record { generation: 1, until: None, postmaster: None };
+        let file = open(&a).expect("the record is created");
+        assert_eq!(Record::read(&file), None, "nothing has been written yet");
+        written.write(&file).expect("written");
+        assert_eq!(Record::read(&open(&a).expect("the record is reopened")), Some(written));
+        assert_eq!(path_of(&a), plain_path(&a), "an agent of an earlier release must find the record");
         remove(&path_of(&a)).expect("removed");
     }
 
     #[test]
-    fn two_directories_with_one_path_have_separate_records() {
+    fn directories_with_same_path_have_separate_records() {
         let root = tempfile::tempdir().expect("a directory");
         let data_dir = root.path().join("data");
-        let enter = |volume: u64| {
+        let open_on_volume = |volume: u64| {
             let target = root.path().join(volume.to_string());
             std::fs::create_dir_all(&target).expect("a volume");
             let _ = std::fs::remove_file(&data_dir);
@@ -236,17 +236,17 @@ mod tests {
             open(&data_dir).expect("a record")
         };
         for generation in [1, 2] {
-            Record { generation, until: None, postmaster: None }.write(&enter(generation)).expect("written");
+            Record { generation, until: None, postmaster: None }.write(&open_on_volume(generation)).expect("written");
         }
         for generation in [1, 2] {
-            assert_eq!(Record::read(&enter(generation)).map(|record| record.generation), Some(generation));
+            assert_eq!(Record::read(&open_on_volume(generation)).map(|record| record.generation), Some(generation));
             remove(&path_of(&data_dir)).expect("removed");
         }
     }
 
     /// During an upgrade the old guard reads what the new agent writes.
     #[test]
-    fn a_record_is_read_and_written_in_the_released_format() {
+    fn record_is_read_and_written_in_the_released_format() {
         let fields = [3, 5_000_000_000, 4321, 99, 0xd6ad_bd5d].map(u64::to_le_bytes);
         let bytes: [u8; 48] = [b"QUORATE1", fields.as_flattened()].concat().try_into().unwrap();
         let until = Some(Moment::from_origin(Duration::from_secs(5)));

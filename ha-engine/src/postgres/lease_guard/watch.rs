@@ -8,7 +8,7 @@
 //!   └────────┴─ wait for the deadline or the agent's exit, at most a second
 //! ```
 //!
-//! It uses one thread, with no runtime, locks or significant allocation. It does not wait for a disk until the known postmaster is stopped.
+//! The loop uses one thread, with no runtime, locks or significant allocation. It touches no disk until the known postmaster is stopped.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -29,27 +29,27 @@ const LOOK: Duration = Duration::from_secs(1);
 pub(super) const MERCY: Duration = Duration::from_millis(350);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
-/// What a guard works with.
+/// The state of the guard process.
 #[derive(Debug)]
 pub(super) struct Guard<A> {
     pub(super) clock: &'static dyn Clock,
     pub(super) record: File,
-    /// Ends with the agent.
+    /// The socket to the agent, which closes when the agent exits.
     pub(super) agent: A,
     /// The generation of the agent that started this guard.
     pub(super) generation: u64,
     pub(super) data_dir: PathBuf,
-    /// How long a postmaster has to exit after the signal.
+    /// How long a postmaster has to exit after SIGQUIT.
     pub(super) mercy: Duration,
     /// Logs the guard's actions.
     pub(super) say: fn(&str),
 }
 
-/// Waits for `span` or until `agent` exits. Returns whether it has exited.
-fn wait(agent: Option<&impl AsFd>, span: Duration) -> bool {
-    let millis = u16::try_from(span.as_millis() + 1).unwrap_or(u16::MAX);
+/// Waits for `timeout` or until `agent` exits. Returns whether the agent has exited.
+fn wait(agent: Option<&impl AsFd>, timeout: Duration) -> bool {
+    let millis = u16::try_from(timeout.as_millis() + 1).unwrap_or(u16::MAX);
     let mut watched: Vec<PollFd<'_>> = agent.iter().map(|agent| PollFd::new(agent.as_fd(), PollFlags::empty())).collect();
-    // An interruption is a shorter wait.
+    // An interrupted `poll` only shortens the wait.
     let _ = poll(&mut watched, PollTimeout::from(millis));
     let ends = PollFlags::POLLHUP | PollFlags::POLLERR | PollFlags::POLLNVAL;
     watched.first().and_then(PollFd::revents).is_some_and(|seen| seen.intersects(ends))
@@ -62,32 +62,32 @@ impl<A: AsFd> Guard<A> {
         let mut known: Option<(Named, Process)> = None;
         let mut current = Record { generation: self.generation, until: None, postmaster: None };
         loop {
-            // An incomplete record is being written. The previous one applies meanwhile.
+            // An incomplete record means that a write is in progress. The previous record applies meanwhile.
             match Record::read(&self.record) {
-                Some(said) if said.generation == self.generation => current = said,
-                Some(said) if said.generation > self.generation => return,
+                Some(record) if record.generation == self.generation => current = record,
+                Some(record) if record.generation > self.generation => return,
                 _ => {}
             }
             if let Some(named) = current.postmaster
                 && known.as_ref().is_none_or(|(known, _)| *known != named)
             {
-                // Hold the process from now on, so that pid reuse cannot go unnoticed.
+                // Keep a handle to the process, so that pid reuse cannot go unnoticed.
                 known = Process::of(named.pid).filter(|process| process.start_ticks() == named.start_ticks).map(|process| (named, process));
             }
             let now = self.clock.now();
-            let span = match current.until {
+            let timeout = match current.until {
                 None if agent.is_none() => return,
                 None => LOOK,
                 Some(until) if now < until => (until - now).min(LOOK),
                 Some(until) => {
-                    let anything = self.stop(known.as_ref().map(|(_, process)| process), until);
-                    if agent.is_none() && !anything {
+                    let stopped_any = self.stop(known.as_ref().map(|(_, process)| process), until);
+                    if agent.is_none() && !stopped_any {
                         return;
                     }
-                    if anything { LOOK_AGAIN } else { LOOK }
+                    if stopped_any { LOOK_AGAIN } else { LOOK }
                 }
             };
-            if wait(agent, span) {
+            if wait(agent, timeout) {
                 agent = None;
             }
         }
@@ -97,14 +97,14 @@ impl<A: AsFd> Guard<A> {
     fn stop(&self, known: Option<&Process>, until: Moment) -> bool {
         let known = known.filter(|process| process.is_alive());
         if let Some(process) = known {
-            self.end(process);
+            self.stop_postmaster(process);
         }
-        // The rest reads the disk, which may hang. Scan first: a server that starts meanwhile then shows up as the owner.
+        // The remaining steps read the disk, which may hang. Scan first, so that a server that starts meanwhile is found as the owner.
         let found = server_processes::of(&self.data_dir);
-        let anything = match Process::owner_of(&self.data_dir) {
+        let stopped_any = match Process::owner_of(&self.data_dir) {
             // The server was restarted after the agent last wrote the record.
             Some(owner) if owner.is_postmaster() && owner.started() <= until => {
-                self.end(&owner);
+                self.stop_postmaster(&owner);
                 true
             }
             None if !found.is_empty() => {
@@ -114,25 +114,25 @@ impl<A: AsFd> Guard<A> {
             }
             _ => false,
         };
-        known.is_some() || anything
+        known.is_some() || stopped_any
     }
 
-    fn end(&self, process: &Process) {
+    fn stop_postmaster(&self, process: &Process) {
         let pid = process.pid();
         process.signal(Signal::SIGQUIT);
         let begin = self.clock.now();
-        let mut how = "stopped";
+        let mut outcome = "stopped";
         while process.is_alive() {
             if self.clock.now() - begin >= self.mercy {
                 processes::kill_tree(pid);
-                how = "killed with its children";
+                outcome = "killed with its children";
                 break;
             }
             wait(None::<&A>, LOOK_AGAIN);
         }
         // Log last: the write may block on a hung disk or a full pipe.
         (self.say)(&format!(
-            "the leader lock could not be renewed in time, and the agent does not react: PostgreSQL (postmaster {pid}) was {how} before \
+            "the leader lock could not be renewed in time, and the agent does not react: PostgreSQL (postmaster {pid}) was {outcome} before \
              another node can be promoted"
         ));
     }

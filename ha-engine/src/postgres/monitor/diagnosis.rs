@@ -1,4 +1,4 @@
-//! Inspects the local server and tries its logins to the other members.
+//! Inspects the local server and tests this node's logins to the other members.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -22,7 +22,7 @@ const REWIND_FUNCTIONS: [&str; 4] = [
     "pg_catalog.pg_read_binary_file(text, bigint, bigint, boolean)",
 ];
 
-/// One row for each fault: its kind, its subject and a number.
+/// Returns one row per fault, with its kind, its subject and a number.
 const FAULTS: &str = "\
     WITH slots AS (SELECT slot_name::text, active, wal_status, pg_wal_lsn_diff(\
         CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_lsn() END, restart_lsn)::bigint AS kept \
@@ -38,7 +38,8 @@ const FAULTS: &str = "\
     UNION ALL SELECT 'timezone', current_setting('log_timezone'), 0 \
     UNION ALL SELECT 'certificate', current_setting('ssl_cert_file'), 0 WHERE current_setting('ssl')::boolean";
 
-/// A transaction manager ends a prepared transaction within moments. One from before the server's start has lost its session.
+/// The condition for a forgotten prepared transaction. A transaction manager normally resolves one within moments, and one that was
+/// prepared before the server started has lost its session.
 const IS_FORGOTTEN: &str = "NOT pg_is_in_recovery() AND prepared < greatest(now() - interval '1 min', pg_postmaster_start_time())";
 
 const TLS_FILES: &str = "\
@@ -93,7 +94,7 @@ impl LocalPostgres {
         identity.map(drop).map_err(|error| chain(&error))
     }
 
-    /// The rewind functions that the agent may not execute on `other`.
+    /// Logs in to `other` as the rewind user, and returns the rewind functions that this user may not execute.
     async fn try_rewind_login(&self, other: &Upstream, deadline: Deadline) -> Result<Vec<String>, SqlError> {
         let sql = format!("SELECT f FROM unnest({}) f WHERE NOT has_function_privilege(f, 'EXECUTE')", text_array(REWIND_FUNCTIONS));
         let rows = self.connect_to_member(other, deadline).await?.query(&sql, deadline).await?;
@@ -121,13 +122,13 @@ impl LocalPostgres {
     }
 }
 
-/// Those for which the SQL `condition` holds, oldest first.
+/// Returns the prepared transactions that match the SQL `condition`, oldest first.
 pub(crate) async fn prepared_transactions(
     connection: &mut Connection,
     condition: &str,
     deadline: Deadline,
 ) -> Result<Vec<PreparedTransaction>, SqlError> {
-    // An identifier has the encoding of its own database. This cast is the only way to its bytes that does not validate them.
+    // A transaction identifier has the encoding of its own database. Only this cast returns its bytes without validating them.
     let bytes = r"replace(gid, E'\\', E'\\\\')::bytea";
     let sql = format!(
         "SELECT encode({bytes}, 'hex'), database, floor(extract(epoch FROM prepared))::bigint FROM pg_prepared_xacts \
@@ -140,7 +141,7 @@ pub(crate) async fn prepared_transactions(
     Ok(connection.query(&sql, deadline).await?.iter().filter_map(of_row).collect())
 }
 
-/// A literal that has these bytes in their own database, and survives being printed on one line.
+/// Returns an SQL literal that evaluates to `bytes` in their own database and can be printed on one line.
 fn literal_of(bytes: &[u8]) -> String {
     let is_plain = |text: &&str| !text.contains(char::is_control) && !text.contains("  ");
     if let Some(text) = std::str::from_utf8(bytes).ok().filter(is_plain) {
@@ -150,7 +151,7 @@ fn literal_of(bytes: &[u8]) -> String {
     format!("E'{}'", String::from_iter(bytes.iter().map(escaped)))
 }
 
-/// The distinct file systems of the data directory, the WAL and the tablespaces. Blocks.
+/// Returns the disk space of each distinct file system that holds the data directory, the WAL or a tablespace. Blocks.
 fn space(data_dir: &Path) -> Vec<Space> {
     let mut seen = std::collections::BTreeSet::new();
     let is_new = |path: &std::path::PathBuf| path.metadata().is_ok_and(|metadata| seen.insert(metadata.dev()));

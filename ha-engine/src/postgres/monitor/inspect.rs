@@ -11,17 +11,17 @@ use crate::settings::cluster_wide::CLUSTER_WIDE;
 use crate::settings::value::bool_word;
 
 /// Parameters that are read even at their defaults: file locations, and those that must match on all nodes.
-const ALWAYS: [&str; 5] = ["config_file", "data_directory", "hba_file", "hosts_file", "ident_file"];
+const ALWAYS_READ: [&str; 5] = ["config_file", "data_directory", "hba_file", "hosts_file", "ident_file"];
 
-/// Never read: a standby's upstream does not belong in the configuration, and may contain a password.
-const NEVER: [&str; 2] = ["primary_conninfo", "primary_slot_name"];
+/// Parameters that are never read: a standby's upstream does not belong in the configuration, and may contain a password.
+const NEVER_READ: [&str; 2] = ["primary_conninfo", "primary_slot_name"];
 
 /// The configuration of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Survey {
-    /// e.g. 150013.
+    /// The server version number, such as 150013.
     pub version: u32,
-    /// By name: the parameters set in a file, on the command line or in the environment, plus the most important others.
+    /// The parameters that are set in a file, on the command line or in the environment, plus the most important others, by name.
     pub parameters: BTreeMap<String, String>,
 }
 
@@ -31,7 +31,7 @@ pub enum SurveyError {
     /// The connection failed.
     #[error("Failed to establish PostgreSQL connection: {0}")]
     Connection(String),
-    /// Only a superuser sees everything.
+    /// The user is not a superuser, and so cannot read every parameter.
     #[error("The provided user does not have superuser privilege")]
     NotSuperuser,
 }
@@ -42,7 +42,7 @@ pub fn connection_keywords(text: &str) -> Option<BTreeMap<String, String>> {
     Some(conninfo.iter().map(|(keyword, value)| (keyword.to_owned(), value.to_owned())).collect())
 }
 
-/// Whether the libpq of `version` knows `keyword`.
+/// Whether libpq of the given `version` supports `keyword`.
 pub fn is_known_to(keyword: &str, version: u32) -> bool {
     crate::postgres::client::conninfo::since(keyword) <= version
 }
@@ -51,7 +51,7 @@ pub fn is_known_to(keyword: &str, version: u32) -> bool {
 ///
 /// # Errors
 ///
-/// [`SurveyError`].
+/// Returns a [`SurveyError`] if the connection or a query fails, or if the user is not a superuser.
 pub async fn survey(keywords: &BTreeMap<String, String>, deadline: Deadline) -> Result<Survey, SurveyError> {
     let get = |keyword: &str| keywords.get(keyword).filter(|value| !value.is_empty());
     let mut target = Target {
@@ -65,7 +65,7 @@ pub async fn survey(keywords: &BTreeMap<String, String>, deadline: Deadline) -> 
     };
     target.dbname = get("dbname").cloned().unwrap_or_else(|| target.user_name());
     let failed = |error: SqlError| SurveyError::Connection(error.to_string());
-    // No settings of our own: they would hide those of the server.
+    // Send no session options, because they would hide the server's own values.
     let mut connection = Connection::open(&target, "Patroni", "", deadline).await.map_err(failed)?;
     let rows = connection.query("SELECT pg_catalog.current_setting('is_superuser')", deadline).await.map_err(failed)?;
     if rows.first().and_then(|row| row.text(0)).and_then(bool_word) != Some(true) {
@@ -75,8 +75,8 @@ pub async fn survey(keywords: &BTreeMap<String, String>, deadline: Deadline) -> 
         "SELECT name, pg_catalog.current_setting(name) FROM pg_catalog.pg_settings \
          WHERE (context <> 'internal' AND source IN ('configuration file', 'command line', 'environment variable') \
          AND category <> 'Write-Ahead Log / Recovery Target' AND setting <> '(disabled)' AND name <> ALL({})) OR name = ANY({})",
-        text_array(NEVER),
-        text_array(ALWAYS.into_iter().chain(CLUSTER_WIDE.iter().map(|parameter| parameter.name))),
+        text_array(NEVER_READ),
+        text_array(ALWAYS_READ.into_iter().chain(CLUSTER_WIDE.iter().map(|parameter| parameter.name))),
     );
     let rows = connection.query(&sql, deadline).await.map_err(failed)?;
     let pair = |row: &crate::postgres::client::connection::Row| Some((row.text(0)?.to_owned(), row.text(1).unwrap_or_default().to_owned()));

@@ -28,13 +28,13 @@ impl LocalPostgres {
     pub(crate) async fn observe_server(&self, with_slots: bool, deadline: Deadline) -> ServerObservation {
         let process = self.postmaster().await;
         let on_disk = async {
-            let data_dir = self.look_at_data_dir(process.as_ref().is_some_and(|process| !process.single_user), deadline).await;
+            let data_dir = self.inspect_data_dir_state(process.as_ref().is_some_and(|process| !process.single_user), deadline).await;
             let major_version = self.major().await;
             let system_id = if matches!(data_dir, DataDir::Present { .. }) { self.system_id(deadline).await } else { None };
-            let unfinished = self.has_half_a_cluster(system_id.clone(), deadline).await;
+            let unfinished = self.has_interrupted_bootstrap(system_id.clone(), deadline).await;
             (data_dir, major_version, system_id, unfinished)
         };
-        // Concurrently, so that neither uses up the other's time.
+        // Run both concurrently, so that neither uses up the other's time.
         let ((monitor, slots), (data_dir, major_version, system_id, unfinished)) =
             tokio::join!(self.query_server(process.as_ref(), with_slots, deadline), on_disk);
         let local = self.state.borrow().clone();
@@ -72,16 +72,16 @@ impl LocalPostgres {
         }
         let (monitor, slots) = self.monitor_with_retry(with_slots, deadline).await;
         if matches!(monitor, Monitor::Primary(_) | Monitor::Standby(_)) {
-            self.believe_the_answer();
+            self.mark_responsive_server_running();
         }
         (monitor, slots)
     }
 
     /// Marks a responding server as running, whatever an earlier start or stop concluded. States of operations in progress are kept.
-    fn believe_the_answer(&self) {
+    fn mark_responsive_server_running(&self) {
         let now = self.clock.now();
         self.state.send_if_modified(|local| {
-            let wrong = matches!(
+            let is_stale = matches!(
                 local.state,
                 ServerState::StartFailed
                     | ServerState::RestartFailed
@@ -89,22 +89,22 @@ impl LocalPostgres {
                     | ServerState::Stopped
                     | ServerState::Crashed
             );
-            if wrong {
+            if is_stale {
                 tracing::info!("PostgreSQL accepts queries although its state was `{}`: treating it as running", local.state);
                 (local.state, local.since) = (ServerState::Running, now);
             }
-            wrong
+            is_stale
         });
     }
 
     /// Inspects the data directory. A timeout never yields a result that stops a running server or replaces its data.
-    async fn look_at_data_dir(&self, is_running: bool, deadline: Deadline) -> DataDir {
+    async fn inspect_data_dir_state(&self, is_running: bool, deadline: Deadline) -> DataDir {
         let path = self.data_dir();
-        let look = blocking(move || {
+        let read = blocking(move || {
             let tablespaces = std::fs::metadata(path.join("pg_tblspc")).and_then(|found| found.modified()).ok();
             (data_dir::observe(&path), Identity::of_control_file(&path), markers::is_copied(&path), tablespaces)
         });
-        match deadline.bound("the data directory", look).await {
+        match deadline.bound("the data directory", read).await {
             Ok((seen, control_file, copied, tablespaces)) => {
                 if self.server_state() == ServerState::Running
                     && std::mem::replace(&mut self.cached().tablespaces_changed, tablespaces) != tablespaces
@@ -137,10 +137,10 @@ impl LocalPostgres {
     }
 
     /// Whether an agent was killed here during a bootstrap. Returns `false` if the disk does not respond in time.
-    async fn has_half_a_cluster(&self, system_id: Option<SystemId>, deadline: Deadline) -> bool {
+    async fn has_interrupted_bootstrap(&self, system_id: Option<SystemId>, deadline: Deadline) -> bool {
         let path = self.data_dir();
-        let look = blocking(move || markers::bootstrap::is_here(&path, system_id.as_ref()));
-        deadline.bound("the data directory", look).await.unwrap_or(false)
+        let read = blocking(move || markers::bootstrap::is_here(&path, system_id.as_ref()));
+        deadline.bound("the data directory", read).await.unwrap_or(false)
     }
 
     pub(crate) async fn system_id(&self, deadline: Deadline) -> Option<SystemId> {
@@ -149,26 +149,26 @@ impl LocalPostgres {
             return known;
         }
         let found = self.read_control_data(deadline).await.ok()?.system_id();
-        // While a cluster is being made its identifier may still change.
+        // The system identifier may still change during a bootstrap, so it is not cached then.
         if found.is_some() && !self.cached().stage.is_bootstrap() {
             self.cached().system_id.clone_from(&found);
         }
         found
     }
 
-    /// The monitoring query, tried twice on a server that runs.
+    /// Runs the monitoring query, and retries it once if the server is running.
     async fn monitor_with_retry(&self, with_slots: bool, deadline: Deadline) -> (Monitor, Option<Vec<SlotObservation>>) {
         let mut failure = None;
         for _ in 0..2 {
             match self.ask_monitor(with_slots, deadline).await {
-                Ok(answer) => return answer,
+                Ok(response) => return response,
                 Err(error) => {
                     tracing::debug!("Retry got exception: {error}");
-                    // A retry would be cancelled too, and would add load to a busy server. Silence is expected while the agent stops or
-                    // restarts it.
-                    let hopeless = error.is_cancelled() || deadline.has_passed() || self.server_state() != ServerState::Running;
+                    // A cancelled query would be cancelled again, and would add load to a busy server. A failure is expected while the
+                    // agent stops or restarts the server.
+                    let is_retry_useless = error.is_cancelled() || deadline.has_passed() || self.server_state() != ServerState::Running;
                     failure = Some(error);
-                    if hopeless {
+                    if is_retry_useless {
                         break;
                     }
                 }
@@ -186,7 +186,7 @@ impl LocalPostgres {
                     self.enter(ServerState::Starting);
                     return (Monitor::NotAsked, None);
                 }
-                // It died during this observation. The next one reports that.
+                // The postmaster died during this observation. The next observation reports that.
                 Readiness::Silent if self.cached().postmaster.as_ref().is_none_or(|process| !process.is_alive()) => {
                     return (Monitor::Failed, None);
                 }
@@ -197,7 +197,7 @@ impl LocalPostgres {
         (Monitor::Failed, None)
     }
 
-    /// The monitoring query, once.
+    /// Runs the monitoring query once.
     pub(crate) async fn ask_monitor(
         &self,
         with_slots: bool,
@@ -214,23 +214,23 @@ impl LocalPostgres {
     }
 
     /// Whether a clone or a bootstrap program is writing the data directory. Its control file is then missing, or not yet this node's.
-    fn is_being_filled(&self) -> bool {
+    fn is_data_dir_being_written(&self) -> bool {
         match self.server_state() {
-            // The first start reads the file before it changes the state.
+            // The first start reads the control file before it changes the state.
             ServerState::InitializingNewCluster | ServerState::RunningCustomBootstrap => !self.cached().start_under_way,
             state => state == ServerState::CreatingReplica,
         }
     }
 
     pub(crate) async fn read_control_data(&self, deadline: Deadline) -> Result<ControlData, OperationFailed> {
-        if self.is_being_filled() || self.major().await.is_none() {
+        if self.is_data_dir_being_written() || self.major().await.is_none() {
             return Err(OperationFailed("there is no control file to read".to_owned()));
         }
         let read = self.control.read(self.program("pg_controldata"), &self.data_dir(), deadline).await;
         read.map_err(|error| OperationFailed(error.to_string()))
     }
 
-    /// Whether the control file is unreadable or fails `test`. A timeout shows neither.
+    /// Whether the control file is unreadable or fails `test`. Returns `false` after a timeout, which proves neither.
     pub(crate) async fn control_file_fails(&self, test: impl FnOnce(ControlData) -> bool) -> bool {
         let deadline = Deadline::after(PROGRAM);
         self.read_control_data(deadline).await.map_or_else(|_| !deadline.has_passed(), |data| !test(data))
@@ -247,7 +247,8 @@ impl LocalPostgres {
         Some((history::parse(&text), written))
     }
 
-    /// After a timeout `pg_rewind` gets its attempt, because the alternative may be to remove the data directory.
+    /// Whether `pg_rewind` can run and the cluster supports it. A timeout counts as `true`, because the alternative to a rewind may be to
+    /// remove the data directory.
     pub(crate) async fn rewind_possible(&self) -> bool {
         let known = self.cached().rewind_program;
         let program = match known {
@@ -308,7 +309,7 @@ impl LocalPostgres {
         self.state.send_modify(|local| local.role = role);
         let configured = self.take_settings_of_role().await;
         if let Err(error) = self.load_running_parameters(role, deadline).await {
-            // Writing the files now would lose its current values.
+            // Writing the configuration files now would lose the server's current values.
             tracing::warn!("could not read the parameters of the already running server: {error}");
             return false;
         }

@@ -1,10 +1,10 @@
 //! The health probes of the local server.
 //!
-//! Each probe runs by itself, and at most one of each kind is in flight. A probe that is stuck in the kernel therefore holds one
-//! thread, and later rounds report it as silent until it ends.
+//! Each probe runs independently, and at most one of each kind is in flight. A probe that is stuck in the kernel therefore occupies only
+//! one thread, and later rounds report it as `Silent` until it finishes.
 //!
-//! A *routine* round of a healthy server runs only the query, the write and sometimes a login. It needs no connection probe while the
-//! postmaster waits for connections, and no signs of progress while nothing stalls.
+//! A *routine* round on a healthy server runs only the query, the write and sometimes a login. It skips the connection probe while the
+//! postmaster is waiting for connections, and reads no progress counters while nothing is stalled.
 
 mod activity;
 mod login;
@@ -29,12 +29,13 @@ use crate::postgres::client::connection::{Place, Row, SqlError, Target};
 use crate::postgres::client::session::Session;
 use crate::postgres::locked;
 
-/// After this time a query or a connection is given up and tried again.
-const ATTEMPT: Duration = Duration::from_secs(6);
-/// How long a routine round that has found a stall waits for the signs of progress.
-const BASELINE: Duration = Duration::from_millis(200);
+/// Timeout for one query or connection attempt. A later round then tries again.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(6);
+/// Timeout for reading the baseline of the progress counters, after a routine round has found a stall.
+const BASELINE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The position, whether anything waits for it to advance, and the checkpointer. PostgreSQL 13 and 17 renamed wait events.
+/// Returns the WAL position, whether any process waits for it to advance, and the checkpointer's pid. PostgreSQL 13 and 17 renamed some
+/// wait events, so both names are listed.
 const SAMPLE: &str = "WITH a AS (SELECT pid, backend_type, pg_catalog.lower(wait_event) AS event FROM pg_catalog.pg_stat_get_activity(NULL)) \
     SELECT CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_replay_lsn() ELSE pg_catalog.pg_current_wal_flush_lsn() END, \
     CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_receive_lsn() > pg_catalog.pg_last_wal_replay_lsn() \
@@ -44,7 +45,7 @@ const SAMPLE: &str = "WITH a AS (SELECT pid, backend_type, pg_catalog.lower(wait
     AND event IN ('walwrite', 'walwritelock', 'walsync', 'walinsert', 'wal_insert', 'walbufmapping', 'walbufmappinglock')) END, \
     (SELECT pg_catalog.max(pid) FROM a WHERE backend_type = 'checkpointer')";
 
-/// Holds the one running probe of its kind.
+/// Holds the single in-flight probe of one kind.
 #[derive(Debug)]
 struct Slot<T> {
     running: Mutex<Option<oneshot::Receiver<T>>>,
@@ -61,7 +62,7 @@ impl<T> Default for Slot<T> {
 }
 
 impl<T: Send + 'static> Slot<T> {
-    /// The result of the running probe, or of one that `launch` starts; `None` if it has not ended by the deadline.
+    /// Awaits the in-flight probe, starting one with `launch` if there is none. Returns `None` if it does not finish by the deadline.
     async fn poll(&self, deadline: Deadline, launch: impl FnOnce(oneshot::Sender<T>)) -> Option<T> {
         let mut slot = self.running.lock().await;
         let running = slot.get_or_insert_with(|| {
@@ -74,7 +75,7 @@ impl<T: Send + 'static> Slot<T> {
         ended.ok()
     }
 
-    /// Spawns `probe` only if it outlasts the deadline, because a spawn wakes another worker thread.
+    /// Runs `probe` inline, and spawns it as a task only if it outlasts the deadline, because a spawn wakes another worker thread.
     async fn task(&self, deadline: Deadline, probe: impl Future<Output = T> + Send + 'static) -> Option<T> {
         let (mut probe, is_free) = (Box::pin(probe), self.running.lock().await.is_none());
         if is_free && let Ok(result) = deadline.bound("a probe", &mut probe).await {
@@ -83,13 +84,18 @@ impl<T: Send + 'static> Slot<T> {
         self.poll(deadline, |result| drop(tokio::spawn(async move { drop(result.send(probe.await)) }))).await
     }
 
-    /// Uses a thread of its own: a runtime waits for its blocking threads when it shuts down.
-    async fn thread(&self, deadline: Deadline, probe: impl FnOnce() -> T + Send + 'static, no_thread: fn(io::Error) -> T) -> Option<T> {
-        let mut refused = None;
+    /// Runs a blocking `probe` on a dedicated thread, because a runtime waits for its own blocking threads when it shuts down.
+    async fn thread(
+        &self,
+        deadline: Deadline,
+        probe: impl FnOnce() -> T + Send + 'static,
+        on_spawn_error: fn(io::Error) -> T,
+    ) -> Option<T> {
+        let mut spawn_error = None;
         let launch = |result: oneshot::Sender<T>| {
-            refused = self.send_to_worker(Box::new(move || drop(result.send(probe())))).err();
+            spawn_error = self.send_to_worker(Box::new(move || drop(result.send(probe())))).err();
         };
-        self.poll(deadline, launch).await.or(refused.map(no_thread))
+        self.poll(deadline, launch).await.or(spawn_error.map(on_spawn_error))
     }
 
     fn send_to_worker(&self, mut job: Job) -> io::Result<()> {
@@ -105,7 +111,7 @@ impl<T: Send + 'static> Slot<T> {
     }
 }
 
-/// The probes that are running.
+/// The in-flight probes, and the state that is kept between rounds.
 #[derive(Debug, Default)]
 pub(crate) struct InFlight {
     query: Slot<(Probe, Option<Row>)>,
@@ -115,19 +121,19 @@ pub(crate) struct InFlight {
     storage: Slot<io::Result<()>>,
     activity: Slot<Option<Activity>>,
     device: Arc<storage::Device>,
-    /// The last reading. It stands in while the pid file or `/proc` does not answer.
+    /// The last activity reading. It is reused while a read of the pid file or `/proc` hangs.
     last_activity: std::sync::Mutex<Activity>,
-    /// Whether the query of the last round got no answer.
+    /// Whether the query of the last round got no response.
     is_query_silent: AtomicBool,
-    /// Whether the last round found nothing that waits or fails.
+    /// Whether the last round found no stall and no failure.
     was_clean: AtomicBool,
 }
 
-/// How much a round must find out.
+/// The extent of a probe round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Round {
     Full,
-    /// Only whether something has begun to stall.
+    /// Checks only whether something has begun to stall.
     Routine,
 }
 
@@ -137,13 +143,13 @@ impl LocalPostgres {
         let postmaster = known.filter(|process| process.is_postmaster() && process.is_alive())?.pid();
         let (probes, target, data_dir) = (&self.probes, self.target(), self.data_dir());
         let is_routine = round == Round::Routine && probes.was_clean.load(Ordering::Relaxed) && activity::awaits_connections(postmaster);
-        // Before the other probes, so that their own processes do not count as activity.
+        // Read the activity before the other probes run, so that their own backends do not count as activity.
         if !is_routine {
             self.read_activity(postmaster, deadline.at_most(deadline.remaining() / 2)).await;
         }
         let stage = locked(&probes.last_activity).stage;
         let stage = if stage == Stage::Ready && self.server_state().is_starting() { Stage::Starting } else { stage };
-        let ask_server = async {
+        let probe_server = async {
             if stage != Stage::Ready {
                 return (Some((Probe::Passed, None)), Some(Probe::Passed), false);
             }
@@ -154,14 +160,14 @@ impl LocalPostgres {
         };
         let device = Arc::clone(&probes.device);
         let write = probes.storage.thread(deadline, move || storage::write(&data_dir, &device), Err);
-        let ((query, connection, login_failed), written) = tokio::join!(ask_server, write);
+        let ((query, connection, login_failed), written) = tokio::join!(probe_server, write);
         let (query, row) = query.unwrap_or((Probe::Silent, None));
         let backlog = row.as_ref().is_some_and(|row| row.flag(1));
         let has_passed = query == Probe::Passed && connection == Some(Probe::Passed) && matches!(written, Some(Ok(())));
         let is_clean = stage == Stage::Ready && has_passed && !backlog && !login_failed;
         // The next round measures progress from here.
         if is_routine && !is_clean {
-            self.read_activity(postmaster, Deadline::after(BASELINE)).await;
+            self.read_activity(postmaster, Deadline::after(BASELINE_TIMEOUT)).await;
         }
         probes.was_clean.store(is_clean, Ordering::Relaxed);
         probes.is_query_silent.store(query == Probe::Silent, Ordering::Relaxed);
@@ -197,8 +203,8 @@ impl LocalPostgres {
         }
     }
 
-    /// Logs in if that is due, and returns whether it has failed or is still waiting. A login that succeeds also leaves the agent a second
-    /// session, for the time when the server admits none.
+    /// Logs in if a login probe is due, and returns whether it has failed or is still in progress. A successful login also gives the agent
+    /// a second session, which stays usable if the server later refuses new connections.
     async fn probe_login(&self, postmaster: i32, deadline: Deadline) -> bool {
         let is_due = locked(&self.probes.last_login).is_due(postmaster, self.clock.now());
         // The roles may not exist yet.
@@ -206,7 +212,7 @@ impl LocalPostgres {
             return false;
         }
         let (session, target) = (Arc::clone(&self.restapi), self.target());
-        let login = async move { session.try_login(&target, Deadline::after(ATTEMPT)).await };
+        let login = async move { session.try_login(&target, Deadline::after(ATTEMPT_TIMEOUT)).await };
         let Some(result) = self.probes.login.task(deadline, login).await else { return true };
         let (has_failed, hang_timeout) = (result.is_err(), self.settings().global.health().hang_timeout);
         *locked(&self.probes.last_login) = Login::after(postmaster, result, hang_timeout, self.clock.now());
@@ -216,7 +222,7 @@ impl LocalPostgres {
 
 async fn query(session: Arc<Session>, target: Target) -> (Probe, Option<Row>) {
     let began = Instant::now();
-    match session.query(&target, SAMPLE, Deadline::after(ATTEMPT)).await {
+    match session.query(&target, SAMPLE, Deadline::after(ATTEMPT_TIMEOUT)).await {
         Ok((rows, _)) => (Probe::Passed, rows.into_iter().next()),
         Err(error) if error.is_timeout(began.elapsed()) => (Probe::Silent, None),
         Err(error) => (Probe::Error(error.to_string()), None),
@@ -230,20 +236,22 @@ async fn connect(target: Target) -> Probe {
         // Only the search for the default socket reads the disk.
         let places = if target.hosts.is_empty() { crate::postgres::blocking(move || target.places()).await } else { target.places() };
         match places.into_iter().next() {
-            Some(Place::Host(host)) => hang_up(names::connect(&host, port).await?).await,
-            Some(Place::Socket(directory)) => hang_up(UnixStream::connect(directory.join(format!(".s.PGSQL.{port}"))).await?).await,
+            Some(Place::Host(host)) => close_and_await_eof(names::connect(&host, port).await?).await,
+            Some(Place::Socket(directory)) => {
+                close_and_await_eof(UnixStream::connect(directory.join(format!(".s.PGSQL.{port}"))).await?).await
+            }
             None => Ok(()),
         }
     };
-    match Deadline::after(ATTEMPT).bound("a connection", attempt).await {
+    match Deadline::after(ATTEMPT_TIMEOUT).bound("a connection", attempt).await {
         Ok(Ok(())) => Probe::Passed,
-        // A Unix socket whose backlog is full refuses at once.
+        // A Unix socket with a full backlog fails immediately with `WouldBlock`.
         Ok(Err(error)) if error.kind() != ErrorKind::WouldBlock => Probe::Error(error.to_string()),
         Ok(Err(_)) | Err(_) => Probe::Silent,
     }
 }
 
-async fn hang_up(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
+async fn close_and_await_eof(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
     stream.shutdown().await?;
     stream.read(&mut [0]).await.map(drop)
 }
@@ -253,25 +261,25 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn blocking_probes_share_a_thread_and_survive_its_panic() {
+    async fn blocking_probes_share_thread_and_survive_its_panic() {
         let slot = Slot::default();
-        let thread = async || slot.thread(Deadline::after(ATTEMPT), || Some(std::thread::current().id()), |_| None).await.flatten();
+        let thread = async || slot.thread(Deadline::after(ATTEMPT_TIMEOUT), || Some(std::thread::current().id()), |_| None).await.flatten();
         let first = thread().await;
         assert!(first.is_some() && thread().await == first);
-        // What a panic leaves: a channel without a receiver.
+        // Simulate a panic of the worker thread, which leaves a channel without a receiver.
         *locked(&slot.worker) = Some(mpsc::channel().0);
         assert!(thread().await.is_some_and(|next| Some(next) != first));
     }
 
     #[tokio::test]
-    async fn a_stuck_probe_is_not_started_again_and_its_late_result_counts() {
+    async fn stuck_probe_is_not_restarted_and_late_result_is_used() {
         let (slot, soon) = (Slot::default(), || Deadline::after(Duration::from_millis(10)));
         let (release, stuck) = mpsc::channel();
         assert_eq!(slot.thread(soon(), move || stuck.recv().unwrap(), |_| "no thread").await, None);
         assert_eq!(slot.thread(soon(), || "second", |_| "no thread").await, None);
         release.send("first").unwrap();
         for expected in ["first", "next"] {
-            assert_eq!(slot.thread(Deadline::after(ATTEMPT), || "next", |_| "no thread").await, Some(expected));
+            assert_eq!(slot.thread(Deadline::after(ATTEMPT_TIMEOUT), || "next", |_| "no thread").await, Some(expected));
         }
     }
 }

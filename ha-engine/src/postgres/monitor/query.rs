@@ -11,7 +11,7 @@ use crate::types::wal::CONFLICT_SLOT;
 mod column {
     pub(crate) const TIMELINE: usize = 0;
     pub(crate) const FLUSHED: usize = 1;
-    /// Evaluated before the position that it qualifies, so that the position includes all local WAL when this reports its end.
+    /// Evaluated before the replay position, so that the position includes all local WAL if this flag reports that its replay is done.
     pub(crate) const OWN_LOG: usize = 2;
     pub(crate) const REPLAYED: usize = 3;
     pub(crate) const RECEIVED: usize = 4;
@@ -24,15 +24,15 @@ mod column {
     pub(crate) const NEXT: usize = 10;
 }
 
-/// Whether a standby is still replaying the WAL that it had at startup. Only afterwards does it request or wait for more. The last wait
-/// event name is that of version 12.
+/// Whether a standby is still replaying the WAL that it had at startup. It requests or waits for more WAL only after that.
+/// `RecoveryWalAll` is the name of the wait event in PostgreSQL 12.
 const REPLAYS_OWN_LOG: &str = "pg_catalog.pg_is_in_recovery() AND pg_catalog.pg_last_wal_receive_lsn() IS NULL \
     AND NOT EXISTS (SELECT 1 FROM pg_catalog.pg_stat_get_activity(NULL) AS a WHERE a.backend_type = 'startup' \
     AND a.wait_event IN ('RecoveryWalStream', 'RecoveryRetrieveRetryInterval', 'RecoveryWalAll'))";
 
-/// The WAL position columns that every query begins with. `r` is the WAL receiver.
+/// Returns the WAL position columns that every query begins with. `r` is the WAL receiver.
 fn positions(major: u32) -> String {
-    // The written position, which is ahead of the flushed one, came with 13.
+    // PostgreSQL 13 added the written position, which is ahead of the flushed one.
     let written = if major >= 130_000 { "r.written_lsn" } else { "NULL" };
     format!(
         "SELECT CASE WHEN pg_catalog.pg_is_in_recovery() THEN NULL \
@@ -45,7 +45,8 @@ fn positions(major: u32) -> String {
     )
 }
 
-/// All slots that may be managed: not temporary ones, those that 17 itself copies to standbys, or PostgreSQL's own.
+/// Returns the query for the slots that the agent may manage. It excludes temporary slots, the failover slots that PostgreSQL 17
+/// synchronizes itself, and PostgreSQL's internal slot.
 pub(crate) fn slots_sql(major: u32) -> String {
     let wal_status = if major >= 130_000 { "wal_status" } else { "NULL AS wal_status" };
     let failover = if major >= 170_000 { " AND NOT failover" } else { "" };
@@ -56,7 +57,7 @@ pub(crate) fn slots_sql(major: u32) -> String {
     )
 }
 
-/// The statement for one cycle.
+/// Returns the monitoring query for one cycle.
 pub(crate) fn monitor_sql(major: u32, standby_leader: bool, with_slots: bool) -> String {
     let control = if standby_leader { "(SELECT timeline_id FROM pg_catalog.pg_control_checkpoint())" } else { "NULL" };
     let slots = if with_slots { format!("(SELECT pg_catalog.json_agg(s) FROM ({}) AS s)", slots_sql(major)) } else { "NULL".to_owned() };
@@ -96,7 +97,7 @@ fn read_positions(row: &Row) -> Monitor {
     })
 }
 
-/// Slots in the JSON form of [`slots_sql`]; `None` if it is none. A single one that cannot be read is left out.
+/// Parses the rows of [`slots_sql`] from a JSON array, skipping malformed slots. Returns `None` if `json` is not an array.
 pub(crate) fn read_slots(json: &str) -> Option<Vec<SlotObservation>> {
     let Ok(Value::Array(slots)) = serde_json::from_str(json) else { return None };
     let slots = slots
@@ -123,7 +124,7 @@ pub(crate) fn read_slots(json: &str) -> Option<Vec<SlotObservation>> {
     Some(slots)
 }
 
-/// The statement behind REST responses: positions, timestamps and replication connections.
+/// Returns the query behind REST responses: positions, timestamps and replication connections.
 pub(crate) fn status_sql(major: u32) -> String {
     let time =
         |expression: &str| format!("pg_catalog.to_char({expression}, 'YYYY-MM-DD HH24:MI:SS.USTZH:TZM'), EXTRACT(EPOCH FROM {expression})");
@@ -140,10 +141,10 @@ pub(crate) fn status_sql(major: u32) -> String {
     )
 }
 
-/// The answer to [`status_sql`], without what the connection knows.
+/// The result of [`status_sql`]. It omits the server version, which the connection provides.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Status {
-    /// Positions.
+    /// The WAL positions.
     pub(crate) monitor: Monitor,
     /// When the postmaster started, as text and as seconds since the epoch.
     pub(crate) started: (String, f64),
@@ -155,7 +156,7 @@ pub(crate) struct Status {
     pub(crate) replication: Vec<Value>,
 }
 
-/// Reads the answer to [`status_sql`]; `None` if there is no start time, which every server has.
+/// Parses the result of [`status_sql`]. Returns `None` if the start time is missing, which a valid result always includes.
 pub(crate) fn read_status(row: &Row) -> Option<Status> {
     let time = |column: usize| {
         let text = row.text(column)?.replace(".000000", "");
@@ -177,7 +178,7 @@ mod tests {
     use crate::types::observation::TransactionId;
 
     #[test]
-    fn slots_are_read_and_damaged_ones_left_out() {
+    fn slot_parsing_skips_malformed_entries() {
         let json = r#"[{"slot_name":"a","slot_type":"physical","database":null,"plugin":null,"active":true,
             "xmin":null,"catalog_xmin":"744","restart_lsn":"0/3000060","confirmed_flush_lsn":null,"wal_status":"reserved"},
             {"slot_type":"physical"}]"#;
@@ -190,7 +191,7 @@ mod tests {
 
     /// Must hold: P14-7
     #[test]
-    fn the_statement_asks_older_servers_only_for_what_they_have() {
+    fn query_uses_only_columns_of_server_version() {
         let old = monitor_sql(120_000, false, true);
         assert!(!old.contains("written_lsn") && old.contains("NULL AS wal_status") && !old.contains("failover"));
         assert!(monitor_sql(170_000, true, true).contains("AND NOT failover"));

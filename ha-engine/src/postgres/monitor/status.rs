@@ -12,12 +12,12 @@ use crate::postgres::client::connection::SqlError;
 use crate::postgres::{LocalPostgres, locked};
 use crate::types::server::{LocalState, ServerStatus, StatusReport};
 
-/// The last report, and the lock for producing the next.
+/// The last report, and the lock that serializes refreshes.
 #[derive(Debug, Default)]
 pub(crate) struct Cache {
-    /// With the state in which it was read: a restart or a promotion invalidates it.
+    /// The last report and the state in which it was read. A restart or a promotion changes that state, which invalidates the report.
     last: Mutex<Option<(LocalState, Arc<StatusReport>)>>,
-    turn: tokio::sync::Mutex<()>,
+    refresh_lock: tokio::sync::Mutex<()>,
 }
 
 impl LocalPostgres {
@@ -32,42 +32,42 @@ impl LocalPostgres {
         if let Some(report) = self.fresh_report(max_age) {
             return report;
         }
-        let turn = deadline.bound("another asker", self.reports.turn.lock()).await;
+        let refresh_lock = deadline.bound("another asker", self.reports.refresh_lock.lock()).await;
         // The previous lock holder may have refreshed the report.
         if let Some(report) = self.fresh_report(max_age) {
             return report;
         }
-        // Take the time before the query: the result may be that old.
+        // Read the clock before the query, because the result may be that old.
         let read_at = self.clock.now();
-        if turn.is_err() {
+        if refresh_lock.is_err() {
             // The server was not queried, so do not cache this result.
             return Arc::new(StatusReport { read_at, server: None });
         }
         let local = self.state.borrow().clone();
-        let report = Arc::new(StatusReport { read_at, server: self.ask_status(deadline).await });
+        let report = Arc::new(StatusReport { read_at, server: self.query_server_status(deadline).await });
         *locked(&self.reports.last) = Some((local, Arc::clone(&report)));
         report
     }
 
-    async fn ask_status(&self, deadline: Deadline) -> Option<ServerStatus> {
+    async fn query_server_status(&self, deadline: Deadline) -> Option<ServerStatus> {
         if !matches!(self.server_state(), ServerState::Running | ServerState::Restarting | ServerState::Starting | ServerState::StopFailed)
         {
             return None;
         }
         let sql = query::status_sql(self.major().await?);
         let (target, began) = (self.target(), tokio::time::Instant::now());
-        let answer = match self.restapi.query(&target, &sql, deadline).await {
-            // Use the loop's existing connection. A replica that has reached `max_connections` is still a valid candidate.
+        let response = match self.restapi.query(&target, &sql, deadline).await {
+            // Use the HA loop's existing connection. A replica that has reached `max_connections` is still a valid candidate.
             Err(error) if error.leaves_open_sessions(began.elapsed()) => {
-                // Only the wait times out. Dropping the statement would close the connection, and the loop could not open another.
+                // Only the wait may time out. Dropping the query would close the connection, and the HA loop could not open another.
                 let (session, sql) = (Arc::clone(&self.heartbeat), sql.clone());
-                let asked = tokio::spawn(async move { session.query(&target, &sql, Deadline::after(MONITOR)).await });
-                deadline.bound("the loop's connection", asked).await.ok().and_then(Result::ok).unwrap_or(Err(SqlError::Late))
+                let query_task = tokio::spawn(async move { session.query(&target, &sql, Deadline::after(MONITOR)).await });
+                deadline.bound("the loop's connection", query_task).await.ok().and_then(Result::ok).unwrap_or(Err(SqlError::Late))
             }
-            answer => answer,
+            response => response,
         };
-        let (rows, server_version) = match answer {
-            Ok(answer) => answer,
+        let (rows, server_version) = match response {
+            Ok(response) => response,
             Err(error) => {
                 tracing::debug!("the status of PostgreSQL could not be read: {error}");
                 return None;

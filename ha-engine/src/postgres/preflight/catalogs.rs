@@ -1,4 +1,4 @@
-//! Asks the running server about its files, its archive and its databases.
+//! Queries the running server about its configuration files, its archiver and its databases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,19 +17,21 @@ use crate::settings::value::bool_word;
 use crate::settings::{by_role, is_ignored_slot};
 use crate::types::preflight::{Fault, HbaRule, Preflight, Rebuild, RebuildKind, Service};
 
-/// How many databases one preflight visits at most, besides those that await a rebuild, and for how long.
-/// The others count as they were last seen.
-const VISITS: usize = 8;
-const VISITING: Duration = Duration::from_millis(700);
+/// The maximum number of databases that one preflight visits, besides those that await a rebuild. The others keep their cached results.
+const MAX_VISITS: usize = 8;
+/// The time after which a preflight starts no further database visit.
+const VISIT_TIME_LIMIT: Duration = Duration::from_millis(700);
 
-/// The values that the next start would read. Later rows win.
+/// The parameter values that the next start would read. Later rows override earlier ones.
 const VALUES: &str = "SELECT name, setting FROM pg_file_settings WHERE name IS NOT NULL AND setting IS NOT NULL ORDER BY seqno";
 
-/// A value that cannot be applied affects only its parameter. After any other error, a reload applies nothing.
+/// The first configuration error that makes a reload apply nothing. A value that merely cannot be applied affects only its own parameter,
+/// and is ignored here.
 const RELOAD_ERRORS: &str = "SELECT concat_ws(': ', sourcefile || ', line ' || sourceline, error) FROM pg_file_settings \
     WHERE error <> 'setting could not be applied' AND error NOT LIKE '%without restarting%' ORDER BY seqno LIMIT 1";
 
-/// A backlog counts when its oldest file is a minute old, and the archiver has stalled or is more than `max_wal_size` behind.
+/// The archive backlog. It is reported if its oldest file is a minute old, and the archiver has stalled or is more than `max_wal_size`
+/// behind.
 const BACKLOG: &str = "SELECT count(*), min(name) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready' \
     AND (current_setting('archive_mode') = 'always' OR current_setting('archive_mode') = 'on' AND NOT pg_is_in_recovery()) \
     HAVING min(modification) < now() - interval '1 min' \
@@ -41,7 +43,7 @@ const HBA_RULES: &str = "SELECT line_number, concat_ws(' ', type, database, user
     CASE WHEN netmask IS NULL OR netmask LIKE '%.255' OR netmask LIKE '%:ffff' THEN address END, \
     database = '{replication}', auth_method = 'reject' FROM pg_hba_file_rules WHERE type IS NOT NULL";
 
-/// The slots of a subscription's initial copy last only as long as that.
+/// The logical slots, except the table synchronization slots that exist only during a subscription's initial copy.
 const SLOTS: &str = "SELECT slot_name, database, plugin FROM pg_replication_slots \
     WHERE slot_type = 'logical' AND NOT temporary AND slot_name !~ '^pg_[0-9]+_sync_'";
 
@@ -52,17 +54,17 @@ const DATABASES: &str = "SELECT datname, datistemplate FROM pg_database WHERE da
 
 pub(crate) const LIBRARIES: &str = "SELECT DISTINCT probin FROM pg_proc WHERE oid >= 16384 AND probin IS NOT NULL";
 
-/// The SQLSTATE of a locale that the system lacks.
+/// The SQLSTATE that PostgreSQL returns for a locale that the system lacks.
 const INVALID_PARAMETER: &str = "22023";
 
 #[derive(Clone, Copy, Debug)]
 struct Database {
     is_template: bool,
-    /// Whether the last upgrade has found an outdated index in it.
+    /// Whether the last upgrade listed an outdated index in this database.
     is_listed: bool,
 }
 
-/// A session in a template makes `CREATE DATABASE` wait, so one is visited only while it awaits a rebuild.
+/// Returns the databases to visit. A session in a template blocks `CREATE DATABASE`, so a template is included only if it is listed.
 fn databases(rows: &[Row], outdated: &[Entry]) -> BTreeMap<String, Database> {
     let listed = BTreeSet::from_iter(outdated.iter().map(|entry| &entry.database));
     let all = rows.iter().map(|row| (text(row, 0), Database { is_template: row.flag(1), is_listed: listed.contains(&text(row, 0)) }));
@@ -70,7 +72,7 @@ fn databases(rows: &[Row], outdated: &[Entry]) -> BTreeMap<String, Database> {
 }
 
 impl LocalPostgres {
-    /// Adds the files' parameters to `values`, and returns the libraries that the databases and slots need.
+    /// Adds the parameters from the configuration files to `values`, and returns the libraries that the databases and slots need.
     pub(super) async fn query_catalogs(
         &self,
         values: &mut Parameters,
@@ -120,7 +122,7 @@ impl LocalPostgres {
             found.rebuilds.extend(needs.rebuilds);
         }
         if skipped > 0 {
-            let why = format!("each check visits {VISITS}, if the agent may log in");
+            let why = format!("each check visits {MAX_VISITS}, if the agent may log in");
             found.unchecked.push(format!("the libraries, collations and indexes of {skipped} of {} databases: {why}", names.len()));
         }
         found.service = Some(service);
@@ -130,7 +132,7 @@ impl LocalPostgres {
         Ok(libraries.iter().map(searched).collect())
     }
 
-    /// The list that the last major upgrade has left.
+    /// Reads the list of outdated indexes that the last major upgrade wrote.
     async fn outdated_indexes(&self, found: &mut Preflight) -> Vec<Entry> {
         let data_dir = self.data_dir();
         blocking(move || indexes::read(&data_dir)).await.unwrap_or_else(|error| {
@@ -141,7 +143,8 @@ impl LocalPostgres {
         })
     }
 
-    /// Visits those of `names` that await a rebuild, and then those that were seen longest ago. Returns what is known about all.
+    /// Visits the databases in `names` that await a rebuild, and then the least recently visited ones. Returns the new and the cached
+    /// results together.
     async fn visit_databases(
         &self,
         session: &mut Connection,
@@ -150,7 +153,7 @@ impl LocalPostgres {
         deadline: Deadline,
     ) -> BTreeMap<String, (Instant, Option<DatabaseNeeds>)> {
         let mut known = self.cached().databases.clone();
-        let (own, last_start) = (self.target(), deadline.at_most(VISITING));
+        let (own, last_start) = (self.target(), deadline.at_most(VISIT_TIME_LIMIT));
         known.retain(|name, _| names.contains_key(name));
         let awaits_rebuild = |(name, kind): &(&String, &Database)| match known.get(*name) {
             Some((_, Some(needs))) => !needs.rebuilds.is_empty(),
@@ -159,14 +162,14 @@ impl LocalPostgres {
         let mut by_age = Vec::from_iter(names);
         by_age.sort_by_key(|(name, _)| known.get(*name).map(|(seen_at, _)| *seen_at));
         let (urgent, others): (Vec<_>, Vec<_>) = by_age.into_iter().partition(awaits_rebuild);
-        let routine = others.into_iter().filter(|(_, kind)| !kind.is_template).take(VISITS);
+        let routine = others.into_iter().filter(|(_, kind)| !kind.is_template).take(MAX_VISITS);
         for (name, _) in urgent.into_iter().chain(routine) {
             let target = Target { dbname: name.clone(), ..own.clone() };
-            let elsewhere = async {
+            let in_new_session = async {
                 let mut session = Connection::open(&target, "Patroni", SHORT_OPTIONS, deadline).await?;
                 needs(&mut session, name, outdated, deadline).await
             };
-            let needs = match if target == own { needs(session, name, outdated, deadline).await } else { elsewhere.await } {
+            let needs = match if target == own { needs(session, name, outdated, deadline).await } else { in_new_session.await } {
                 Err(SqlError::Connect { code: Some(code), reason: error, .. } | SqlError::Refused { code, message: error })
                     if code == INVALID_PARAMETER || error.contains("locale") =>
                 {

@@ -1,7 +1,7 @@
-//! Finds the clusters of another major version that Debian's tools take this node for. All functions block.
+//! Finds Debian cluster registrations of another major version that still refer to this node's files. All functions block.
 //!
-//! Those tools know a cluster by its directory `/etc/postgresql/VERSION/NAME`. `pg_dropcluster`, which a purge of the package runs too,
-//! deletes the data directory and the configuration that it finds there, whatever their version is.
+//! Debian's tools identify a cluster by its directory `/etc/postgresql/VERSION/NAME`. `pg_dropcluster`, which also runs when the package
+//! is purged, deletes the data directory and the configuration that it finds there, regardless of their version.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -12,20 +12,20 @@ use crate::settings::PostgresSettings;
 
 const CONF: &str = "postgresql.conf";
 
-/// A cluster of Debian's whose removal would delete this node's data or configuration.
+/// A Debian cluster whose removal would delete this node's data or configuration.
 #[derive(Debug)]
 pub(crate) struct StaleCluster {
     directory: PathBuf,
     version: u32,
     name: String,
     has_data: bool,
-    /// Whether the node reads configuration files there.
+    /// Whether the node reads configuration files from `directory`.
     is_in_use: bool,
-    /// Where it belongs.
+    /// The path that `directory` should have under the current major version.
     destination: PathBuf,
 }
 
-/// Those that are not of version `major`.
+/// Returns the Debian clusters that refer to this node's files but are registered under a version other than `major`.
 pub(crate) fn stale_clusters(settings: &PostgresSettings, major: u32) -> Vec<StaleCluster> {
     let clusters = roots(settings).into_iter().flat_map(|root| entries(&root)).flat_map(|version| entries(&version));
     clusters.filter_map(|directory| StaleCluster::at(directory, settings, major)).collect()
@@ -48,13 +48,13 @@ fn is_within(path: &Path, directory: &Path) -> bool {
     fs::canonicalize(path).ok().zip(fs::canonicalize(directory).ok()).is_some_and(|(path, directory)| path.starts_with(directory))
 }
 
-/// The places from which the node reads its configuration.
+/// Returns the paths from which the node reads its configuration.
 fn configuration_of(settings: &PostgresSettings) -> Vec<PathBuf> {
     let redirected = ["hba_file", "ident_file"].into_iter().filter_map(|name| settings.parameters.get(name));
-    let mut places = vec![settings.config_dir.clone()];
-    places.extend(redirected.map(|path| settings.config_dir.join(path)));
-    places.extend(files::with_includes(&Paths::new(settings).first_file()).into_iter().map(|(path, _)| path));
-    places
+    let mut paths = vec![settings.config_dir.clone()];
+    paths.extend(redirected.map(|path| settings.config_dir.join(path)));
+    paths.extend(files::with_includes(&Paths::new(settings).first_file()).into_iter().map(|(path, _)| path));
+    paths
 }
 
 impl StaleCluster {
@@ -67,11 +67,11 @@ impl StaleCluster {
         let contents = files::with_includes(&directory.join(CONF));
         let named = contents.iter().filter_map(|(_, content)| files::last_value(content, "data_directory")).map(PathBuf::from);
         let has_data = named.chain([directory.join("pgdata"), directory.clone()]).any(|data| is_within(&settings.data_dir, &data));
-        let is_in_use = configuration_of(settings).iter().any(|place| is_within(place, &directory));
+        let is_in_use = configuration_of(settings).iter().any(|path| is_within(path, &directory));
         let siblings = directory.ancestors().nth(2)?.join(major.to_string());
         // The new version's package may have created a cluster of the same name.
-        let free = if siblings.join(&name).exists() { format!("{name}-upgraded") } else { name.clone() };
-        (has_data || is_in_use).then(|| Self { destination: siblings.join(free), directory, version, name, has_data, is_in_use })
+        let unused_name = if siblings.join(&name).exists() { format!("{name}-upgraded") } else { name.clone() };
+        (has_data || is_in_use).then(|| Self { destination: siblings.join(unused_name), directory, version, name, has_data, is_in_use })
     }
 
     pub(crate) fn is_in_use(&self) -> bool {
@@ -82,18 +82,18 @@ impl StaleCluster {
         self.directory.join(format!("{CONF}.upgraded"))
     }
 
-    /// Makes Debian's tools forget the cluster, which must not be in use.
+    /// Unregisters the cluster from Debian's tools by renaming its `postgresql.conf`. The cluster must not be in use.
     pub(crate) fn unregister(&self) -> io::Result<()> {
         fs::rename(self.directory.join(CONF), self.unregistered())?;
         tracing::info!("renamed {} so that `pg_dropcluster` cannot delete the upgraded data", self.directory.join(CONF).display());
         Ok(())
     }
 
-    /// The hazard, and the commands that remove it.
+    /// Returns a warning that describes the hazard and the commands that remove it.
     pub(crate) fn warning(&self) -> String {
         let Self { version, name, .. } = self;
-        let victim = if self.has_data { "data" } else { "configuration" };
-        let hazard = format!("`pg_dropcluster {version} {name}` or a purge of postgresql-{version} would delete its {victim}");
+        let at_risk = if self.has_data { "data" } else { "configuration" };
+        let hazard = format!("`pg_dropcluster {version} {name}` or a purge of postgresql-{version} would delete its {at_risk}");
         let old = self.directory.display();
         if !self.is_in_use {
             return format!("{hazard}. To prevent that, run `mv {old}/{CONF} {}`", self.unregistered().display());

@@ -1,4 +1,4 @@
-//! Asks PostgreSQL and the operating system whether this server would start, could be promoted, and would serve its clients.
+//! Checks with PostgreSQL and the operating system whether this server would start, could be promoted, and would serve its clients.
 
 mod catalogs;
 pub(crate) mod collations;
@@ -29,7 +29,7 @@ impl LocalPostgres {
     pub(super) async fn run_preflight(&self, deadline: Deadline) -> Preflight {
         let mut found = Preflight { rejected: self.cached().rejections(), ..Preflight::default() };
         let completed = deadline.bound("the preflight", self.inspect_node(&mut found, deadline)).await.is_ok();
-        finished(found, completed)
+        finalize(found, completed)
     }
 
     pub(super) async fn run_preview(&self, settings: &Arc<EffectiveSettings>, deadline: Deadline) -> Preflight {
@@ -40,10 +40,10 @@ impl LocalPostgres {
             self.inspect_settings(&by_role::variants(settings), &mut found).await;
         };
         let completed = deadline.bound("the preview", work).await.is_ok();
-        finished(found, completed)
+        finalize(found, completed)
     }
 
-    /// Finds out why the postmaster has exited before it opened its port. Its own message went to the agent's standard error.
+    /// Finds out why the postmaster exited before it opened its port. The postmaster's own message went to the agent's standard error.
     pub(super) async fn explain_failed_start(&self) {
         let parameters = self.cached().parameters.clone();
         let repeat = async {
@@ -57,7 +57,7 @@ impl LocalPostgres {
         }
     }
 
-    /// Tries this node's files, `parameters` and `libraries` with the `postgres` of another version, whose `initdb` has made `data`.
+    /// Tests this node's files, `parameters` and `libraries` with the `postgres` of another version, whose `initdb` has created `data`.
     pub(crate) async fn try_version(
         &self,
         postgres: PathBuf,
@@ -73,7 +73,7 @@ impl LocalPostgres {
             trial.use_control_file_of(data).await?;
             trial.start(false).await?;
             let outcomes = [trial.preload(&candidate).await, trial.load_for_sessions(&quoted(libraries)).await];
-            // An extension may object to the trial itself.
+            // An extension may fail only because of the trial's environment, so undecided results are ignored.
             outcomes.into_iter().filter(|outcome| !matches!(outcome, Err(Failure::Undecided(_)))).collect()
         };
         let tried: Result<(), Failure> = tried.await;
@@ -115,18 +115,18 @@ impl LocalPostgres {
             let started = trial.start(false).await?;
             found.unchecked.extend(started.has_encrypted_key.then(|| "its TLS settings, because the key is encrypted".to_owned()));
             found.faults.extend(started.ident_error.map(|error| (Fault::Sessions, error)));
-            note(found, "its preloaded libraries", trial.preload(&values).await);
-            note(found, "the libraries of its extensions", trial.load_for_sessions(&quoted(&libraries)).await);
+            record_outcome(found, "its preloaded libraries", trial.preload(&values).await);
+            record_outcome(found, "the libraries of its extensions", trial.load_for_sessions(&quoted(&libraries)).await);
             Ok(())
         };
         let tried = tried.await;
-        note(found, "whether it would start", tried);
+        record_outcome(found, "whether it would start", tried);
         let mut other_roles = by_role::variants(&configured);
         other_roles.retain(|settings| settings.postgresql != self.settings().postgresql);
         self.inspect_settings(&other_roles, found).await;
     }
 
-    /// Checks the programs and the parameter names of every role. `values` are those in the files, if they are known.
+    /// Checks the programs and the parameter names of every role. `values` are the parameters in the configuration files, if known.
     async fn inspect_programs(&self, configured: &Arc<EffectiveSettings>, values: &Parameters, found: &mut Preflight) {
         let (version, present) = (self.known_version().await, self.settings());
         for settings in by_role::variants(configured) {
@@ -134,7 +134,7 @@ impl LocalPostgres {
             if let Some(version) = version {
                 found.uncatalogued.extend(self.uncatalogued(version, &assembled.parameters).await);
             }
-            // `ALTER SYSTEM` overrides the parameters of the present role.
+            // `ALTER SYSTEM` overrides the parameters of the current role.
             let is_new = |(name, value): &(&str, &str)| {
                 !values.contains(name) || present.postgresql.parameters.get(*name).is_none_or(|present| present != value)
             };
@@ -146,13 +146,13 @@ impl LocalPostgres {
         }
     }
 
-    /// Tries the programs and files of `settings` if they are not those in use. The agent cannot keep a working value for these.
+    /// Tests the programs and files of `settings` if they differ from those in use. The agent cannot fall back to a working value for them.
     async fn inspect_installation(&self, settings: &Arc<EffectiveSettings>, found: &mut Preflight) {
-        let place = |settings: &PostgresSettings| {
+        let locations = |settings: &PostgresSettings| {
             let Paths { data_dir, postgresql_conf, .. } = Paths::new(settings);
             (program_of(settings, "postgres"), data_dir, postgresql_conf, settings.pgpass.clone())
         };
-        if place(&settings.postgresql) == place(&self.settings().postgresql) || self.major().await.is_none() {
+        if locations(&settings.postgresql) == locations(&self.settings().postgresql) || self.major().await.is_none() {
             return;
         }
         let (proposed, parameters) = (&settings.postgresql, self.cached().parameters.clone());
@@ -164,14 +164,14 @@ impl LocalPostgres {
         found.faults.extend(on_host.await);
         let tried =
             async { Trial::of_installed(program_of(proposed, "postgres"), Paths::new(proposed), &parameters).await?.start(false).await };
-        note(found, "whether it would start", tried.await.map(drop));
+        record_outcome(found, "whether it would start", tried.await.map(drop));
     }
 
     async fn inspect_settings(&self, roles: &[Arc<EffectiveSettings>], found: &mut Preflight) {
         for settings in roles {
-            let (substitutes, doubt) = self.find_substitutes(settings).await;
+            let (substitutes, undecided_reason) = self.find_substitutes(settings).await;
             found.rejected.extend(substitutes.into_iter().map(|substitute| substitute.rejection));
-            found.unchecked.extend(doubt.map(|reason| format!("whether PostgreSQL accepts the settings: {reason}")));
+            found.unchecked.extend(undecided_reason.map(|reason| format!("whether PostgreSQL accepts the settings: {reason}")));
         }
     }
 }
@@ -180,7 +180,7 @@ fn quoted<'a>(libraries: impl IntoIterator<Item = &'a String>) -> Vec<String> {
     libraries.into_iter().map(|path| format!("\"{}\"", path.replace('"', "\"\""))).collect()
 }
 
-fn note(found: &mut Preflight, subject: &str, outcome: Result<(), Failure>) {
+fn record_outcome(found: &mut Preflight, subject: &str, outcome: Result<(), Failure>) {
     match outcome {
         Ok(()) => {}
         Err(Failure::Start(error)) => found.faults.push((Fault::Start, error)),
@@ -189,10 +189,10 @@ fn note(found: &mut Preflight, subject: &str, outcome: Result<(), Failure>) {
     }
 }
 
-/// Removes what several roles have reported.
-fn finished(mut found: Preflight, completed: bool) -> Preflight {
+/// Finalizes the result: records a timeout, and removes the duplicates that several roles have reported.
+fn finalize(mut found: Preflight, completed: bool) -> Preflight {
     found.unchecked.extend((!completed).then(|| "whether it would start: the trial did not finish in time".to_owned()));
-    // A rejected command is not installed.
+    // A rejected command is never installed, so it is not also reported as a fault.
     found.faults.retain(|(fault, error)| *fault == Fault::Start || found.rejected.iter().all(|rejection| rejection.error != *error));
     found.faults = BTreeSet::from_iter(found.faults).into_iter().collect();
     found.unchecked = BTreeSet::from_iter(found.unchecked).into_iter().collect();

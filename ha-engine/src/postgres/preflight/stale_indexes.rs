@@ -8,7 +8,7 @@ use crate::postgres::client::connection::{Connection, SqlError, as_hex};
 use crate::postgres::datadir::markers::indexes::Entry;
 use crate::types::preflight::{Rebuild, RebuildKind};
 
-/// A column that the generated column `stored` reads, and that `UPDATE` can set.
+/// Selects a column that the generated column `stored` reads, and that `UPDATE` can set.
 const INPUT: &str = "SELECT quote_ident(input.attname) FROM pg_attrdef JOIN pg_attribute input ON input.attrelid = adrelid \
     WHERE adrelid = stored.attrelid AND adnum = stored.attnum AND stored.attgenerated <> '' AND input.attidentity <> 'a' \
     AND adbin::text LIKE '%:varattno ' || input.attnum || ' %' AND input.attnum > 0 ORDER BY input.attnum LIMIT 1";
@@ -17,18 +17,18 @@ const INPUT: &str = "SELECT quote_ident(input.attname) FROM pg_attrdef JOIN pg_a
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StaleIndex {
     pub(crate) entries: Vec<Entry>,
-    /// Quoted, as are the other names.
+    /// The index name. This name and all the others are quoted.
     pub(crate) name: String,
     table: String,
     is_exclusion: bool,
     is_on_view: bool,
-    /// An input of each generated column with outdated values. Only an update of an input computes such a column again.
+    /// One input column for each generated column with outdated values. Only an update of an input recomputes a generated column.
     inputs: BTreeSet<String>,
     /// The other columns with outdated values, which a trigger or the application computes.
     columns: Vec<String>,
 }
 
-/// Those of `entries` in the session's database. The query locks no table.
+/// Returns the indexes among `entries` that are still stale in the session's database. The query locks no table.
 pub(crate) async fn among(entries: &[Entry], session: &mut Connection, deadline: Deadline) -> Result<Vec<StaleIndex>, SqlError> {
     if entries.is_empty() {
         return Ok(Vec::new());
@@ -50,7 +50,7 @@ pub(crate) async fn among(entries: &[Entry], session: &mut Connection, deadline:
     for row in session.query(&sql, deadline).await? {
         let Some(entry) = row.value(0).and_then(|position: usize| entries.get(position)) else { continue };
         let index = found.entry(entry.filenode).or_default();
-        // The copies of a database have the same entries.
+        // Databases that were copied from one another have identical entries.
         if index.entries.iter().any(|known| known.column == entry.column) {
             continue;
         }
@@ -72,7 +72,7 @@ impl StaleIndex {
         self.entries.first().map_or("", |entry| &entry.reason)
     }
 
-    /// Whether a rebuild alone would end the finding, and leave wrong values in the table.
+    /// Whether the table stores outdated values too. Rebuilding only the index would then clear the finding but leave those values wrong.
     pub(crate) fn has_stored_values(&self) -> bool {
         !self.inputs.is_empty() || !self.columns.is_empty()
     }

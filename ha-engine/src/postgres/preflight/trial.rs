@@ -1,7 +1,8 @@
 //! A trial start: the installed `postgres` reads a configuration in a scratch directory, and reports what is wrong with it.
 //!
-//! `postgres -C` alone exits before it loads libraries, TLS keys and access rules. A postmaster loads them all before it looks for `pg_wal`,
-//! which the scratch directory lacks. Libraries get a separate run that ends before shared memory exists, so no extension sees any data.
+//! `postgres -C` is not enough: it exits before it loads libraries, TLS keys and access rules. A postmaster loads them all before it checks
+//! for `pg_wal`, which the scratch directory lacks. Libraries are tested in a separate run that exits before shared memory exists, so no
+//! extension sees any data.
 
 use std::fs::{self, Permissions};
 use std::io::{self, Write as _};
@@ -21,51 +22,51 @@ use crate::postgres::config::render::{self, PostgresqlConf};
 use crate::postgres::process::runner::{Finished, Program};
 use crate::postgres::{blocking, shown};
 
-/// The keys under which a candidate has the text of the access files.
+/// The keys under which a candidate configuration stores the contents of the access files.
 pub(crate) const HBA: &str = "pg_hba";
 pub(crate) const IDENT: &str = "pg_ident";
-/// The key under which it has the file that `postgresql.conf` includes.
+/// The key under which a candidate configuration stores the name of the file that `postgresql.conf` includes.
 pub(crate) const INCLUDE: &str = "custom_conf";
-/// In megabytes.
+/// The parameter that reports the size of shared memory, in megabytes.
 pub(super) const MEMORY_SIZE: &str = "shared_memory_size";
 
 /// The time limit of one run.
-const LIMIT: Duration = Duration::from_secs(5);
-/// Runs outlive their callers, because a killed postmaster leaks shared memory. This keeps them from piling up.
+const RUN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Limits concurrent runs. A run outlives a cancelled caller, because a killed postmaster leaks shared memory, so runs could pile up.
 static RUNS: Semaphore = Semaphore::const_new(4);
 
-/// The error of a trial that has passed.
-const END: &str = "required WAL directory \"pg_wal\" does not exist";
-/// The last library of a list. It does not exist.
+/// The error with which a successful trial exits.
+const EXPECTED_ERROR: &str = "required WAL directory \"pg_wal\" does not exist";
+/// A nonexistent library that is appended to each list. An error about it proves that all the others were loaded.
 const LAST_LIBRARY: &str = "quorate_end_of_trial";
 /// Replaces `ssl_passphrase_command`, which may be interactive.
 const NO_PASSPHRASE: &str = "exit 77";
-/// Errors that the trial's circumstances cause.
+/// Errors that the trial's environment causes, not the configuration.
 const INCIDENTAL: [&str; 6] = ["control file", "No space left", "could not fork", "lock file", "Cannot allocate memory", "out of memory"];
 const TLS_FILES: [&str; 6] = ["ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file", "ssl_crl_dir", "ssl_dh_params_file"];
 
-/// These keep a trial away from the real server's files. PostgreSQL still validates the values that they override.
+/// Options that keep a trial away from the real server's files. PostgreSQL still validates the values that they override.
 const ISOLATED: &str = "--external_pid_file=trial.pid --dynamic_shared_memory_type=mmap --shared_preload_libraries= --logging_collector=off \
     --log_destination=stderr --log_line_prefix= --log_min_messages=warning --log_error_verbosity=default --lc_messages=C";
-/// These keep it away from that server's address and memory.
-const MODEST: &str = "--listen_addresses= --unix_socket_directories=. --shared_buffers=1MB --wal_buffers=64kB --huge_pages=off \
+/// Options that keep a trial off the real server's address and minimize its memory use.
+const MINIMAL_RESOURCES: &str = "--listen_addresses= --unix_socket_directories=. --shared_buffers=1MB --wal_buffers=64kB --huge_pages=off \
     --max_locks_per_transaction=10 --max_pred_locks_per_transaction=10";
 
-/// Why a trial has not passed.
+/// The reason why a trial did not pass.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
     /// The server would not start.
     Start(String),
-    /// It would start, but sessions would fail.
+    /// The server would start, but sessions would fail.
     Sessions(String),
-    /// The trial proves nothing.
+    /// The trial is inconclusive.
     Undecided(String),
 }
 
-/// What a trial start has tolerated.
+/// The caveats of a successful trial start.
 #[derive(Debug)]
 pub(super) struct Started {
-    /// TLS was not tried.
+    /// Whether the TLS key is encrypted, in which case TLS was not tested.
     pub(super) has_encrypted_key: bool,
     pub(super) ident_error: Option<String>,
 }
@@ -80,12 +81,12 @@ pub(super) struct Trial {
 }
 
 impl Trial {
-    /// A trial of the installed files, with the command line of `parameters`.
+    /// Prepares a trial of the installed files, with the command line that `parameters` require.
     pub(super) async fn of_installed(postgres: PathBuf, paths: Paths, parameters: &Parameters) -> Result<Self, Failure> {
         Self::prepare(postgres, paths, parameters, None).await
     }
 
-    /// A trial of `candidate` in place of the agent's parameters.
+    /// Prepares a trial of `candidate` in place of the agent's parameters.
     pub(super) async fn of_candidate(postgres: PathBuf, paths: Paths, candidate: &Parameters) -> Result<Self, Failure> {
         Self::prepare(postgres, paths, candidate, Some(candidate.clone())).await
     }
@@ -94,20 +95,20 @@ impl Trial {
         let mut options = parameters::command_line(parameters);
         let prepared = blocking(move || {
             let scratch = scratch(&std::env::temp_dir(), &paths).or_else(|_| scratch(Path::new("/dev/shm"), &paths))?;
-            let mut beside = Vec::new();
+            let mut sibling_files = Vec::new();
             let conf = match candidate {
-                Some(candidate) => write_candidate(scratch.path(), &paths, candidate, &mut beside)?,
+                Some(candidate) => write_candidate(scratch.path(), &paths, candidate, &mut sibling_files)?,
                 None => paths.postgresql_conf.clone(),
             };
             // A `data_directory` in the configuration would override `-D`.
             let data = shown(&scratch.path().join("data"));
             options.extend([format!("-D{data}"), format!("--data_directory={data}"), format!("--config-file={}", shown(&conf))]);
-            Ok(Self { postgres, data_dir: std::path::absolute(&paths.data_dir)?, options, files: Arc::new((scratch, beside)) })
+            Ok(Self { postgres, data_dir: std::path::absolute(&paths.data_dir)?, options, files: Arc::new((scratch, sibling_files)) })
         });
         prepared.await.map_err(|error: io::Error| Failure::Undecided(format!("cannot prepare a scratch directory: {error}")))
     }
 
-    /// Takes the version and the control file of the cluster in `data`, for the programs of another major version.
+    /// Copies `PG_VERSION` and the control file from the cluster in `data`, to test the programs of another major version.
     pub(super) async fn use_control_file_of(&self, data: &Path) -> Result<(), Failure> {
         for file in ["PG_VERSION", "global/pg_control"] {
             let copied = tokio::fs::copy(data.join(file), self.files.0.path().join("data").join(file)).await;
@@ -116,14 +117,14 @@ impl Trial {
         Ok(())
     }
 
-    /// Tries the parameters, the TLS files and the access rules.
+    /// Tests the parameters, the TLS files and the access rules.
     ///
-    /// `in_full` uses the real address and memory too, so the server must be down.
-    pub(super) async fn start(&self, in_full: bool) -> Result<Started, Failure> {
-        let mut options: Vec<String> = MODEST.split(' ').filter(|_| !in_full).map(str::to_owned).collect();
+    /// With `use_real_resources` the trial also uses the real address and memory settings, so the server must be down.
+    pub(super) async fn start(&self, use_real_resources: bool) -> Result<Started, Failure> {
+        let mut options: Vec<String> = MINIMAL_RESOURCES.split(' ').filter(|_| !use_real_resources).map(str::to_owned).collect();
         let mut done = self.run(&options).await?;
-        if ["could not load", "private key file"].iter().any(|error| done.stderr.contains(error)) && !done.stderr.contains(END) {
-            // Relative paths start at the real data directory.
+        if ["could not load", "private key file"].iter().any(|error| done.stderr.contains(error)) && !done.stderr.contains(EXPECTED_ERROR) {
+            // Relative paths must be resolved against the real data directory.
             for name in TLS_FILES {
                 let path = self.value(name).await?;
                 options.extend((!path.is_empty()).then(|| format!("--{name}={}", shown(&self.data_dir.join(path)))));
@@ -138,14 +139,14 @@ impl Trial {
             options.push("--ssl=off".to_owned());
             done = self.run(&options).await?;
         }
-        let error = self.complaints(&done.stderr);
-        match done.stderr.contains(END) {
+        let error = self.error_summary(&done.stderr);
+        match done.stderr.contains(EXPECTED_ERROR) {
             // The only errors that PostgreSQL tolerates in a file are those of `pg_ident.conf`.
             true => {
                 let ident_error = Some(error).filter(|error| error.contains("ident") || error.contains("regular expression"));
                 Ok(Started { has_encrypted_key: is_encrypted, ident_error })
             }
-            false if !in_full && INCIDENTAL.iter().any(|cause| error.contains(cause)) => Err(Failure::Undecided(error)),
+            false if !use_real_resources && INCIDENTAL.iter().any(|cause| error.contains(cause)) => Err(Failure::Undecided(error)),
             false if done.stderr.contains("FATAL:") || done.stderr.starts_with("postgres") || done.code() == 127 => {
                 Err(Failure::Start(error))
             }
@@ -160,19 +161,19 @@ impl Trial {
         }
         let libraries = parameters::with_absolute_paths(libraries, &self.data_dir);
         let list = format!("--shared_preload_libraries={libraries},{LAST_LIBRARY}");
-        let done = self.run(&MODEST.split(' ').map(str::to_owned).chain([list]).collect::<Vec<_>>()).await?;
-        let error = self.complaints(&done.stderr);
+        let done = self.run(&MINIMAL_RESOURCES.split(' ').map(str::to_owned).chain([list]).collect::<Vec<_>>()).await?;
+        let error = self.error_summary(&done.stderr);
         let causes =
             ["could not access file", "could not load library", "incompatible library", "invalid list syntax", "invalid macro name"];
         match causes.iter().any(|cause| error.contains(cause)) {
             _ if done.stderr.contains(LAST_LIBRARY) => Ok(()),
             true => Err(fault(error)),
-            // An extension may object to the empty directory.
+            // An extension may fail only because the scratch directory is empty.
             false => Err(Failure::Undecided(error)),
         }
     }
 
-    /// Loads libraries that sessions need. If one objects to the trial, each is tried alone, and then after the preloaded ones.
+    /// Loads libraries that sessions need. If the result is undecided, tests each library alone, and then after the preloaded ones.
     pub(super) async fn load_for_sessions(&self, libraries: &[String]) -> Result<(), Failure> {
         match self.load(&libraries.join(","), Failure::Sessions).await {
             Err(Failure::Undecided(_)) => {}
@@ -201,7 +202,7 @@ impl Trial {
     pub(super) async fn preload(&self, values: &Parameters) -> Result<(), Failure> {
         let list = |name| values.get(name).unwrap_or_default().split(',').map(str::trim).filter(|name| !name.is_empty());
         match self.load(&self.value("shared_preload_libraries").await?, Failure::Start).await {
-            // The list is the real one but for its last entry, so an extension's objection to the order is real too.
+            // Apart from its last entry this is the real list, so an extension's error about the load order is real too.
             Err(Failure::Undecided(error)) if error.contains("shared_preload_libraries") && !error.contains("last") => {
                 return Err(Failure::Start(error));
             }
@@ -212,7 +213,7 @@ impl Trial {
         self.load_for_sessions(&later.chain(list("local_preload_libraries").map(plugin)).collect::<Vec<_>>()).await
     }
 
-    /// The value of a parameter in this configuration.
+    /// Returns the value of a parameter in this configuration.
     pub(super) async fn value(&self, name: &str) -> Result<String, Failure> {
         Ok(self.execute(&["-C".to_owned(), name.to_owned()]).await?.stdout.trim_end().to_owned())
     }
@@ -223,30 +224,31 @@ impl Trial {
     }
 
     async fn execute(&self, options: &[String]) -> Result<Finished, Failure> {
-        // systemd must not take the trial's exit for the agent's.
+        // systemd must not mistake the trial's exit for the agent's.
         let program = Program::new(&self.postgres).args(self.options.iter().chain(options)).in_english().env("NOTIFY_SOCKET", "");
         let kept = (RUNS.acquire().await, Arc::clone(&self.files));
         let run = tokio::spawn(async move {
             let _kept = kept;
-            program.run(&Cancel::never(), Some(Deadline::after(LIMIT))).await.map_err(|error| chain(&error))
+            program.run(&Cancel::never(), Some(Deadline::after(RUN_TIMEOUT))).await.map_err(|error| chain(&error))
         });
         run.await.unwrap_or_else(|error| Err(error.to_string())).map_err(Failure::Undecided)
     }
 
-    /// The errors in `log`, with the real names of the files.
-    fn complaints(&self, log: &str) -> String {
-        let (scratch, beside) = (shown(self.files.0.path()), self.files.1.iter().map(|file| shown(file.path())));
+    /// Returns the errors in `log`, with scratch paths replaced by the real file names.
+    fn error_summary(&self, log: &str) -> String {
+        let (scratch, sibling_files) = (shown(self.files.0.path()), self.files.1.iter().map(|file| shown(file.path())));
         let log = log.replace(&format!("{scratch}/data"), &shown(&self.data_dir)).replace(&format!("{scratch}/"), "");
-        complaints(&beside.fold(log, |log, path| log.replace(&path, path.rsplit('-').next().unwrap_or_default())))
+        summarize_log(&sibling_files.fold(log, |log, path| log.replace(&path, path.rsplit('-').next().unwrap_or_default())))
     }
 }
 
-/// The messages of `log` up to its first fatal one, without the routine ones.
-fn complaints(log: &str) -> String {
-    const ROUTINE: [&str; 6] = ["starting PostgreSQL", "listening on", "database system ", "hostssl record", "skipping missing", END];
-    /// What follows these may be part of a password in `pg_hba.conf`.
+/// Returns the messages in `log` up to and including the first fatal one, without routine messages.
+fn summarize_log(log: &str) -> String {
+    const ROUTINE: [&str; 6] =
+        ["starting PostgreSQL", "listening on", "database system ", "hostssl record", "skipping missing", EXPECTED_ERROR];
+    /// Messages are cut after these phrases, because the rest may quote a password from `pg_hba.conf`.
     const QUOTING: [&str; 4] = ["name=value format", "secret list", "option name", "LDAP URL"];
-    const LONGEST: usize = 600;
+    const MAX_LENGTH: usize = 600;
 
     let (mut kept, mut is_routine, mut has_failed) = (Vec::new(), false, false);
     for line in log.lines() {
@@ -261,10 +263,10 @@ fn complaints(log: &str) -> String {
         let text = QUOTING.iter().find_map(|words| Some(&text[..text.find(words)? + words.len()])).unwrap_or(text);
         kept.extend(Some(text.trim().trim_end_matches('.')).filter(|text| !is_routine && !kept.contains(text)));
     }
-    kept.join("; ").chars().take(LONGEST).collect()
+    kept.join("; ").chars().take(MAX_LENGTH).collect()
 }
 
-/// A private directory, whose `data` has the version, the control file and the mode of the real data directory.
+/// Creates a private directory whose `data` subdirectory has the version, the control file and the mode of the real data directory.
 fn scratch(parent: &Path, paths: &Paths) -> io::Result<TempDir> {
     let scratch = tempfile::Builder::new().prefix("quorate-trial.").permissions(Permissions::from_mode(0o700)).tempdir_in(parent)?;
     let data = scratch.path().join("data");
@@ -278,17 +280,22 @@ fn scratch(parent: &Path, paths: &Paths) -> io::Result<TempDir> {
     Ok(scratch)
 }
 
-/// Returns the path of the candidate's `postgresql.conf`.
-fn write_candidate(scratch: &Path, paths: &Paths, mut candidate: Parameters, beside: &mut Vec<NamedTempFile>) -> io::Result<PathBuf> {
+/// Writes the candidate's configuration files, and returns the path of its `postgresql.conf`.
+fn write_candidate(
+    scratch: &Path,
+    paths: &Paths,
+    mut candidate: Parameters,
+    sibling_files: &mut Vec<NamedTempFile>,
+) -> io::Result<PathBuf> {
     for (key, parameter, ours) in [(HBA, "hba_file", &paths.pg_hba), (IDENT, "ident_file", &paths.pg_ident)] {
         let Some(text) = candidate.remove(key).filter(|_| candidate.get(parameter) == Some(&shown(ours))) else { continue };
         let mut path = scratch.join(format!("{key}.conf"));
         if text.contains('@') || text.contains("include") {
-            // It may name files in its own directory. Backups skip this prefix.
+            // The file may refer to other files in its directory, so write it next to the real one. Backups skip this prefix.
             let mut file = tempfile::Builder::new().prefix("pgsql_tmp.").suffix(&format!("-{key}.conf")).tempfile_in(&paths.config_dir)?;
             file.write_all(text.as_bytes())?;
             path = file.path().to_owned();
-            beside.push(file);
+            sibling_files.push(file);
         } else {
             fs::write(&path, text)?;
         }

@@ -1,4 +1,4 @@
-//! Tries new settings before they are installed. The installed files are the record of the last working values, so these survive restarts.
+//! Tests new settings before they are installed. The installed files record the last working values, so those values survive restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,23 +18,23 @@ use crate::postgres::{LocalPostgres, blocking, program_of, shown};
 use crate::settings::{EffectiveSettings, SyncMode, by_role};
 use crate::types::preflight::Rejection;
 
-/// Settings that are not decided within this time are installed.
-const LIMIT: Duration = Duration::from_secs(15);
+/// Timeout for testing settings. Settings that are still undecided after it are installed.
+const VET_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The agent derives these, and a copied file has those of another node.
+/// Parameters that the agent derives. Their installed values are no fallback, because a copied file has those of another node.
 const DERIVED: [&str; 5] = ["cluster_name", "listen_addresses", "port", "hot_standby", "hot_standby_feedback"];
 
 impl LocalPostgres {
-    /// Tries `settings`, which are those of one role, and remembers what must not be installed. Returns whether that has changed.
+    /// Tests the `settings` of one role, and records the values that must not be installed. Returns whether that list has changed.
     ///
-    /// A new cluster has no working values: the access rules of `initdb` must not stand in for the configured ones.
+    /// A new cluster has no working values to fall back to: the access rules of `initdb` must not replace the configured ones.
     pub(crate) async fn vet(&self, settings: &Arc<EffectiveSettings>) -> bool {
         if self.cached().stage.is_bootstrap() || self.major().await.is_none() {
             return !std::mem::take(&mut self.cached().substitutes).is_empty();
         }
-        let found = Deadline::after(LIMIT).bound("the trial start", self.find_substitutes(settings)).await;
-        let (mut found, doubt) = found.unwrap_or_else(|late| (Vec::new(), Some(late.to_string())));
-        if let Some(reason) = doubt {
+        let found = Deadline::after(VET_TIMEOUT).bound("the trial start", self.find_substitutes(settings)).await;
+        let (mut found, undecided_reason) = found.unwrap_or_else(|late| (Vec::new(), Some(late.to_string())));
+        if let Some(reason) = undecided_reason {
             tracing::warn!("installing settings that could not be tried in full: {reason}");
             let mut known = self.cached().substitutes.clone();
             known
@@ -43,8 +43,8 @@ impl LocalPostgres {
         }
         let role = by_role::suffix(self.role());
         let (origin, count) = (self.cached().access_files, found.len());
-        found.retain(|substitute| may_stand_in(&substitute.rejection.setting, origin, role, settings));
-        // Files that must not stand in keep their origin until a start has replaced them.
+        found.retain(|substitute| may_fall_back(&substitute.rejection.setting, origin, role, settings));
+        // Access files that must not serve as a fallback keep their recorded origin until a start has replaced them.
         if found.len() == count && !matches!(origin, AccessFiles::Copied) {
             self.own_access_files();
         }
@@ -57,13 +57,13 @@ impl LocalPostgres {
         former != found
     }
 
-    /// Records that the access files are those of the present role.
+    /// Records that the access files belong to the current role.
     pub(crate) fn own_access_files(&self) {
         let role = by_role::suffix(self.role());
         self.cached().access_files = role.map_or(AccessFiles::Found, AccessFiles::OfRole);
     }
 
-    /// Records a clone or a rewind. Neither touches files outside the data directory.
+    /// Records that a clone or a rewind has copied another member's access files. Neither touches files outside the data directory.
     pub(crate) fn note_copied_access_files(&self) {
         let paths = self.paths();
         if paths.config_dir.starts_with(&paths.data_dir) {
@@ -71,7 +71,8 @@ impl LocalPostgres {
         }
     }
 
-    /// The values of `settings` that the server rejects, each with the installed one, and why there may be more. Changes nothing.
+    /// Returns the values in `settings` that the server rejects, each with its installed value. Also returns the reason if the check is
+    /// incomplete. Changes nothing.
     pub(super) async fn find_substitutes(&self, settings: &Arc<EffectiveSettings>) -> (Vec<Substitute>, Option<String>) {
         let Some(version) = self.known_version().await else {
             return (Vec::new(), Some("the version of PostgreSQL is unknown".to_owned()));
@@ -123,8 +124,8 @@ impl LocalPostgres {
         let needs_tls = wanted.get(HBA).is_some_and(|text| text.contains("hostssl")) && wanted.get(HBA) != installed.get(HBA);
         let tls = |parameters: &Parameters| parameters.iter().filter(|(name, _)| name.starts_with("ssl")).collect::<Parameters>();
         let changes_tls = tls(&wanted) != tls(&installed);
-        let try_out = |candidate| try_candidate(program_of(postgresql, "postgres"), paths.clone(), candidate, changes_tls);
-        let (mut undone, doubt) = culprits(wanted, &installed, try_out).await;
+        let run_trial = |candidate| try_candidate(program_of(postgresql, "postgres"), paths.clone(), candidate, changes_tls);
+        let (mut undone, undecided_reason) = find_faulty_changes(wanted, &installed, run_trial).await;
         let is_undone = |setting| undone.iter().any(|(name, _)| name == setting);
         if needs_tls && is_undone("ssl") && !is_undone(HBA) {
             undone.push((HBA.to_owned(), "its hostssl rules could not match while `ssl` is rejected".to_owned()));
@@ -133,16 +134,16 @@ impl LocalPostgres {
             let (rejected, kept) = (configured.get(&setting).map(str::to_owned), installed.get(&setting).map(str::to_owned));
             found.push(Substitute { rejection: Rejection { setting, error, is_fatal: true }, rejected, kept });
         }
-        (found, doubt)
+        (found, undecided_reason)
     }
 
-    /// `parameters` as they would be written.
+    /// Returns `parameters` as they would be written to the configuration file.
     async fn writable(&self, version: u32, parameters: &Parameters) -> Parameters {
         parameters::validate(version, parameters, &self.uncatalogued(version, parameters).await).kept.into_iter().collect()
     }
 }
 
-/// The changed recovery commands that would make a standby exit. Blocks.
+/// Returns a substitute for each changed recovery command that would make a standby exit. Blocks.
 fn fatal_commands(settings: &EffectiveSettings, recovery_conf: &BTreeMap<String, String>, installed: &Parameters) -> Vec<Substitute> {
     let own = |name| Some((name, name, recovery_conf.get(name)?));
     let remote = settings.global.standby_cluster.as_ref().and_then(|remote| remote.restore_command.as_ref());
@@ -166,8 +167,9 @@ fn is_configured(substitute: &Substitute, settings: &EffectiveSettings) -> bool 
     configured.get(&substitute.rejection.setting) == substitute.rejected.as_deref()
 }
 
-/// The access rules of another member or role may be wider. The server then gets the rejected file, and does not load it.
-fn may_stand_in(setting: &str, origin: AccessFiles, role: Option<&str>, settings: &EffectiveSettings) -> bool {
+/// Whether the installed value of `setting` may serve as a fallback. The access rules of another member or role may be more permissive. In
+/// that case the server gets the rejected file instead, and does not load it.
+fn may_fall_back(setting: &str, origin: AccessFiles, role: Option<&str>, settings: &EffectiveSettings) -> bool {
     let lines = match setting {
         HBA => &settings.postgresql.pg_hba,
         IDENT => &settings.postgresql.pg_ident,
@@ -182,7 +184,7 @@ fn may_stand_in(setting: &str, origin: AccessFiles, role: Option<&str>, settings
     }
 }
 
-/// The fatal faults come first, so that a tolerated one hides none.
+/// Runs a trial of `candidate`. Fatal faults are reported first, so that a tolerated fault cannot hide one.
 async fn try_candidate(postgres: PathBuf, paths: Paths, mut candidate: Parameters, changes_tls: bool) -> Result<(), Failure> {
     let trial = Trial::of_candidate(postgres, paths.clone(), &candidate).await?;
     let (started, preloaded) = (trial.start(false).await?, trial.preload(&candidate).await);
@@ -198,14 +200,14 @@ async fn try_candidate(postgres: PathBuf, paths: Paths, mut candidate: Parameter
     failures.into_iter().flatten().min_by_key(|failure| matches!(failure, Failure::Undecided(_))).map_or(Ok(()), Err)
 }
 
-/// The changes to undo, each with its error. They are undone one by one, each time one that removes the first error.
+/// Returns the changes to undo, each with its error. Each step undoes one change that removes the first error.
 ///
-/// If the server fails even then, the rest of the fault is older, and is returned too. Only the changes that an error names are then to
-/// blame.
-async fn culprits<F: Future<Output = Result<(), Failure>>>(
+/// If the server still fails after that, the remaining fault predates the changes, and is returned as the second value. In that case only
+/// the changes that an error message names are blamed.
+async fn find_faulty_changes<F: Future<Output = Result<(), Failure>>>(
     mut candidate: Parameters,
     installed: &Parameters,
-    try_out: impl Fn(Parameters) -> F,
+    run_trial: impl Fn(Parameters) -> F,
 ) -> (Vec<(String, String)>, Option<String>) {
     let names: BTreeSet<String> = candidate.iter().chain(installed.iter()).map(|(name, _)| name.to_ascii_lowercase()).collect();
     let mut changed: Vec<String> = names.into_iter().filter(|name| candidate.get(name) != installed.get(name)).collect();
@@ -214,7 +216,7 @@ async fn culprits<F: Future<Output = Result<(), Failure>>>(
         let mut items = wanted.get(name).unwrap_or_default().split(',').map(str::trim).filter(|item| item.len() > 3);
         error.to_ascii_lowercase().contains(name) || items.any(|item| error.contains(item))
     };
-    let mut failure = if changed.is_empty() { None } else { try_out(candidate.clone()).await.err() };
+    let mut failure = if changed.is_empty() { None } else { run_trial(candidate.clone()).await.err() };
     'errors: loop {
         let error = match failure {
             None => return (undone, None),
@@ -226,7 +228,7 @@ async fn culprits<F: Future<Output = Result<(), Failure>>>(
         for at in 0..changed.len() {
             let mut next = candidate.clone();
             next.set(&changed[at], installed.get(&changed[at]));
-            failure = try_out(next.clone()).await.err();
+            failure = run_trial(next.clone()).await.err();
             let is_cause = match &failure {
                 None => true,
                 Some(Failure::Undecided(_)) => is_named(&changed[at], &error),
@@ -247,7 +249,7 @@ async fn culprits<F: Future<Output = Result<(), Failure>>>(
 mod tests {
     use super::*;
 
-    /// A server that rejects the value `typo`, and a certificate without its key.
+    /// A fake server that rejects the value `typo`, and a certificate without its key.
     async fn server(candidate: Parameters) -> Result<(), Failure> {
         let typo = candidate.iter().find(|(_, value)| *value == "typo").map(|(name, _)| format!("invalid {name}"));
         let mismatch = (candidate.get("cert") != candidate.get("key")).then(|| "mismatch".to_owned());
@@ -255,7 +257,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_changes_that_cause_an_error_are_undone() {
+    async fn only_changes_that_cause_errors_are_undone() {
         let parse = |text: &str| text.split(' ').filter_map(|pair| pair.split_once('=')).collect::<Parameters>();
         for (installed, wanted, expected) in [
             ("one=1", "one=2 two=2", ""),
@@ -263,12 +265,12 @@ mod tests {
             ("cert=1 key=1", "cert=2 key=2", ""),
             ("cert=1 key=1", "cert=2 key=typo one=1", "key cert"),
             ("cert=1 key=1", "cert=1", "key"),
-            // An older fault blocks no change, and hides no new typo.
+            // An existing fault neither blocks a change nor hides a new typo.
             ("two=typo", "two=typo one=1", ""),
             ("two=typo", "two=typo one=typo", "one"),
             ("one=typo", "one=1", ""),
         ] {
-            let found = culprits(parse(wanted), &parse(installed), server).await.0;
+            let found = find_faulty_changes(parse(wanted), &parse(installed), server).await.0;
             assert_eq!(found.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(" "), expected, "{installed} to {wanted}");
         }
     }

@@ -11,11 +11,11 @@ use crate::postgres::{LocalPostgres, PROGRAM};
 use crate::types::server::OperationFailed;
 use crate::types::wal::is_segment;
 
-/// What `%r` stands for, the oldest file that a recovery still needs: the first there can be.
+/// The value for `%r`, the oldest file that recovery still needs. This is the first possible segment.
 const OLDEST: &str = "000000010000000000000001";
 
 impl LocalPostgres {
-    /// A server parameter as the server would have it if it were started; for servers that are down.
+    /// Returns the value that a parameter would have if the server were started. For use while the server is down.
     pub(crate) async fn configured_value(&self, name: &str) -> Option<String> {
         let mut config_file = std::ffi::OsString::from("--config-file=");
         config_file.push(&self.paths().postgresql_conf);
@@ -33,7 +33,7 @@ impl LocalPostgres {
         }
     }
 
-    /// `archive_command`, if archiving is on.
+    /// Returns `archive_command` if archiving is on.
     pub(crate) async fn archive_command(&self) -> Option<String> {
         let mode = self.configured_value("archive_mode").await?;
         if !matches!(mode.as_str(), "on" | "always") {
@@ -42,7 +42,7 @@ impl LocalPostgres {
         self.configured_value("archive_command").await.filter(|command| !command.is_empty())
     }
 
-    /// The `restore_command` of `standby_cluster` and that of `recovery_conf`, in their order of precedence.
+    /// Returns the `restore_command` of `standby_cluster` and that of `recovery_conf`, in order of precedence.
     pub(crate) fn restore_commands(&self) -> Vec<String> {
         let remote = self.settings().global.standby_cluster.as_ref().and_then(|section| section.restore_command.clone());
         let own = self.cached().recovery_conf.get("restore_command").cloned();
@@ -56,7 +56,7 @@ impl LocalPostgres {
         program.run(cancel, None).await.is_ok_and(|done| done.success())
     }
 
-    /// The archived file `name`, or `None` if `restore_command` fails. It is an error if the command does not end within `limit`.
+    /// Returns the content of the archived file `name`, or `None` if `restore_command` fails. Exceeding `limit` is an error.
     pub(crate) async fn fetch_from_archive(
         &self,
         command: &str,
@@ -64,7 +64,7 @@ impl LocalPostgres {
         cancel: &Cancel,
         limit: Duration,
     ) -> Result<Option<Vec<u8>>, OperationFailed> {
-        // Fixed names, so that an agent that is killed leaves no more than one of each.
+        // Use fixed names, so that a killed agent leaves at most one file of each kind behind.
         let relative = if is_segment(name) { "pg_wal/RECOVERYXLOG.quorate" } else { "pg_wal/RECOVERYHISTORY.quorate" };
         let (data_dir, path) = (self.data_dir(), self.data_dir().join(relative));
         let _ = tokio::fs::remove_file(&path).await;
@@ -75,21 +75,21 @@ impl LocalPostgres {
     }
 }
 
-/// An archive or restore command for the file `name` at `path`, as PostgreSQL runs it: by the shell, in the data directory.
+/// Builds an archive or restore command for the file `name` at `path`. As in PostgreSQL, a shell runs it in the data directory.
 pub(crate) fn wal_command(command: &str, data_dir: &Path, path: &str, name: &str) -> Program {
     Program::new("/bin/sh").arg("-c").arg(substitute(command, Path::new(path), name)).in_directory(data_dir)
 }
 
-/// Puts `segment` and its `path` into an archive or restore command.
+/// Substitutes `segment` and its `path` for the placeholders of an archive or restore command.
 pub(crate) fn substitute(command: &str, path: &Path, segment: &str) -> String {
     let mut text = String::with_capacity(command.len());
-    let mut letters = command.chars();
-    while let Some(letter) = letters.next() {
-        if letter != '%' {
-            text.push(letter);
+    let mut characters = command.chars();
+    while let Some(character) = characters.next() {
+        if character != '%' {
+            text.push(character);
             continue;
         }
-        match letters.next() {
+        match characters.next() {
             Some('p') => text.push_str(&path.to_string_lossy()),
             Some('f') => text.push_str(segment),
             Some('r') => text.push_str(OLDEST),
@@ -100,7 +100,7 @@ pub(crate) fn substitute(command: &str, path: &Path, segment: &str) -> String {
     text
 }
 
-/// The segment that `pg_rewind` complains about, in any of its output.
+/// Returns the WAL segment that the output of `pg_rewind` reports as missing.
 pub(crate) fn missing_segment(output: &str) -> Option<String> {
     output.lines().find_map(|line| {
         if let Some((_, rest)) = line.split_once("could not restore file \"") {
@@ -120,14 +120,14 @@ mod tests {
     use super::{missing_segment, substitute};
 
     #[test]
-    fn placeholders_are_replaced_and_others_left() {
+    fn only_known_placeholders_are_replaced() {
         let text = substitute("cp %p /a/%f %r 100%% %x %", Path::new("/d/pg_wal/000000010000000000000003"), "000000010000000000000003");
         assert_eq!(text, "cp /d/pg_wal/000000010000000000000003 /a/000000010000000000000003 000000010000000000000001 100% %x %");
     }
 
     /// Must hold: case 55
     #[test]
-    fn hard_case_55_a_missing_segment_is_found_in_the_output() {
+    fn missing_segment_is_parsed_from_pg_rewind_output() {
         let output = "pg_rewind: servers diverged\npg_rewind: error: could not open file \
                       \"/d/pg_wal/0000000A00006AA100000068\": No such file or directory\n";
         assert_eq!(missing_segment(output).as_deref(), Some("0000000A00006AA100000068"));

@@ -1,7 +1,7 @@
 //! The background worker of pgBackRest's asynchronous `archive-push`.
 //!
-//! It detaches from the server, and keeps reading `pg_wal` after a shutdown. It would archive a segment that a rewind is overwriting, or
-//! acknowledge a name that new data use again.
+//! The worker detaches from the server and keeps reading `pg_wal` after a shutdown. It could then archive a segment that a rewind is
+//! overwriting, or acknowledge a file name that new data reuses.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
@@ -14,16 +14,16 @@ use dcs_core::Deadline;
 use super::processes;
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 
-/// The archiver's last error, in the data directory. Backups, clones and rewinds omit `pg_stat_tmp`.
+/// The file with the archiver's last error, relative to the data directory. Backups, clones and rewinds omit `pg_stat_tmp`.
 pub(crate) const ARCHIVER_ERROR: &str = "pg_stat_tmp/archiver-error";
 
-/// Has the time of the archiver's last timeout. It skips the repository for a while after that.
+/// The file that records the time of the archiver's last timeout. The archiver skips the repository for a while after that.
 pub(crate) const PUSH_TIMED_OUT: &str = "pg_stat_tmp/archive-push-timeout";
 
 const ROLE: &[u8] = b"archive-push:async";
 const POLL: Duration = Duration::from_millis(10);
 
-/// The workers that archive the WAL of `data_dir`. Blocks.
+/// Returns the pids of the workers that archive the WAL of `data_dir`. Blocks.
 pub(crate) fn find(data_dir: &Path) -> Vec<i32> {
     let spellings = [fs::canonicalize(data_dir), std::path::absolute(data_dir.components().collect::<PathBuf>())];
     let directories = Vec::from_iter(spellings.into_iter().flatten().map(|path| path.join("pg_wal")));
@@ -41,7 +41,7 @@ fn is_worker_for(pid: i32, wal: &Path) -> bool {
     identity(Path::new(&format!("/proc/{pid}/root{}", wal.display()))) == identity(wal)
 }
 
-/// Returns whether it has killed a worker. One that is merely slow has caused no error, and stays. Blocks.
+/// Kills the workers if the archiver has recorded an error, and returns whether there were any. A slow worker keeps running. Blocks.
 fn kill_if_failing(data_dir: &Path) -> bool {
     if !data_dir.join(ARCHIVER_ERROR).exists() {
         return false;
@@ -59,7 +59,7 @@ impl LocalPostgres {
         self.cached().archive_spool = Some(directory);
     }
 
-    /// Kills the worker if archiving fails. It may hang on a former repository, and its lock keeps another one from starting.
+    /// Kills the worker if archiving fails. The worker may hang on a previous repository, and its lock prevents a new one from starting.
     pub(crate) async fn replace_failing_archive_worker(&self) {
         let data_dir = self.data_dir();
         if blocking(move || kill_if_failing(&data_dir)).await {
@@ -74,7 +74,7 @@ impl LocalPostgres {
         if !killed.is_empty() {
             tracing::info!("stopped pgBackRest's archive worker");
         }
-        // One that hangs in the kernel dies before it runs again.
+        // The wait may time out: a killed worker that hangs in the kernel dies before it runs any more of its own code.
         let deadline = Deadline::after(PROGRAM);
         while killed.iter().any(processes::is_alive) && !deadline.has_passed() {
             tokio::time::sleep(POLL).await;
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_the_failing_worker_of_this_directory_is_killed() {
+    async fn only_failing_worker_of_this_directory_is_killed() {
         let root = tempfile::tempdir().unwrap();
         let start = |role: &str, name: &str| {
             let wal = root.path().join(name).join("pg_wal");
@@ -115,7 +115,7 @@ mod tests {
         fs::create_dir(data.join("pg_stat_tmp")).unwrap();
         fs::write(data.join(ARCHIVER_ERROR), "").unwrap();
         assert!(kill_if_failing(&data));
-        assert_eq!(processes[0].wait().await.unwrap().code(), None, "a signal has ended it");
+        assert_eq!(processes[0].wait().await.unwrap().code(), None, "the worker must be killed by a signal");
         assert!(processes[1..].iter_mut().all(|other| other.try_wait().unwrap().is_none()));
     }
 }

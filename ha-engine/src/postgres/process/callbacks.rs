@@ -1,7 +1,8 @@
 //! Runs the operator's callbacks.
 //!
-//! One runs at a time: a new event kills the callback of an older one. `on_reload` runs separately, so that a reload never interrupts a
-//! role change callback. The next event can follow `on_stop` within milliseconds, so that one is never skipped and gets a grace period.
+//! One callback runs at a time: a new event kills the callback of an older one. `on_reload` runs separately, so that a reload never
+//! interrupts a role change callback. `on_stop` is never skipped and gets a grace period, because the next event can follow within
+//! milliseconds.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -22,7 +23,7 @@ use crate::types::server::CallbackEvent;
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
 impl CallbackEvent {
-    /// The name of the event, as configured and as passed to the command.
+    /// Returns the name of the event, as configured and as passed to the command.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Start => "on_start",
@@ -34,12 +35,12 @@ impl CallbackEvent {
     }
 }
 
-/// A command with everything it is called with.
+/// One invocation of a callback command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Call {
     program: String,
     arguments: Vec<String>,
-    /// How long it may run although a newer event waits.
+    /// How long the command may run even though a newer event is waiting.
     grace: Duration,
 }
 
@@ -58,7 +59,7 @@ pub(crate) struct Callbacks {
 }
 
 impl Callbacks {
-    /// Calls `command` for `event`; returns at once. Needs a runtime.
+    /// Starts `command` for `event` in the background, and returns immediately. Needs a Tokio runtime.
     pub(crate) fn call(&self, command: &CommandLine, event: CallbackEvent, role: &str, scope: &str) {
         let mut arguments = command.arguments.clone();
         arguments.extend([event.as_str(), role, scope].map(str::to_owned));
@@ -73,15 +74,15 @@ impl Callbacks {
     }
 }
 
-/// Runs one command at a time; the newest wins.
+/// Runs one command at a time. A newer command supersedes an older one.
 #[derive(Debug)]
 struct Runner(mpsc::UnboundedSender<Call>);
 
 impl Runner {
-    /// Starts the task. A superseded command receives `first` before it is killed.
-    fn start(first: Option<Signal>) -> Self {
+    /// Starts the task. A superseded command receives `first_signal` before it is killed.
+    fn start(first_signal: Option<Signal>) -> Self {
         let (sender, receiver) = mpsc::unbounded_channel();
-        tokio::spawn(run(receiver, first));
+        tokio::spawn(run(receiver, first_signal));
         Self(sender)
     }
 
@@ -91,8 +92,8 @@ impl Runner {
     }
 }
 
-/// Ends with the sender, and leaves a running command alone.
-async fn run(mut receiver: mpsc::UnboundedReceiver<Call>, first: Option<Signal>) -> Option<()> {
+/// Runs the received calls. Returns when the sender is dropped, without killing a running command.
+async fn run(mut receiver: mpsc::UnboundedReceiver<Call>, first_signal: Option<Signal>) -> Option<()> {
     let mut waiting = VecDeque::new();
     loop {
         let call = match waiting.pop_front() {
@@ -116,7 +117,7 @@ async fn run(mut receiver: mpsc::UnboundedReceiver<Call>, first: Option<Signal>)
             _ = child.wait() => {}
             superseded = superseded => {
                 superseded?;
-                end(&mut child, first, &call).await;
+                kill_command(&mut child, first_signal, &call).await;
             }
         }
     }
@@ -132,10 +133,10 @@ fn spawn(call: &Call) -> std::io::Result<Child> {
     command.args(&call.arguments).stdin(Stdio::null()).kill_on_drop(false).spawn()
 }
 
-/// Ends a command with all its descendants and waits for it.
-async fn end(child: &mut Child, first: Option<Signal>, call: &Call) {
+/// Kills a command with all its descendants, and waits for it to exit.
+async fn kill_command(child: &mut Child, first_signal: Option<Signal>, call: &Call) {
     if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
-        if let Some(signal) = first {
+        if let Some(signal) = first_signal {
             let _ = kill(Pid::from_raw(pid), signal);
         }
         let _ = tokio::task::spawn_blocking(move || processes::kill_tree(pid)).await;
@@ -159,8 +160,8 @@ mod tests {
         CommandLine { program: "/bin/sh".to_owned(), arguments: vec![path.display().to_string()] }
     }
 
-    async fn lines(path: &Path, count: usize) -> Vec<String> {
-        store_servers::eventually("the commands have written so much", Duration::from_secs(60), || async move {
+    async fn wait_for_lines(path: &Path, count: usize) -> Vec<String> {
+        store_servers::eventually("the callbacks have written enough lines", Duration::from_secs(60), || async move {
             let text = std::fs::read_to_string(path).unwrap_or_default();
             let lines: Vec<String> = text.lines().map(str::to_owned).collect();
             if lines.len() >= count { Ok(lines) } else { Err(text) }
@@ -169,30 +170,30 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn on_stop_is_never_skipped_and_cannot_block_the_next_event() {
+    async fn on_stop_always_runs_and_cannot_block_next_event() {
         let dir = tempfile::tempdir().expect("a directory");
         let log = dir.path().join("log");
         let command = script(dir.path(), &format!("echo $1 $2 >> {}\n[ $1 = on_stop ] && sleep 600\n", log.display()));
         let callbacks = Callbacks::default();
         callbacks.call(&command, CallbackEvent::Stop, "primary", "batman");
         callbacks.call(&command, CallbackEvent::RoleChange, "replica", "batman");
-        assert_eq!(lines(&log, 2).await, ["on_stop primary", "on_role_change replica"]);
+        assert_eq!(wait_for_lines(&log, 2).await, ["on_stop primary", "on_role_change replica"]);
     }
 
     /// Must hold: P15-1
     #[tokio::test]
-    async fn a_new_event_ends_the_command_of_an_older_one_but_a_reload_does_not() {
+    async fn new_event_kills_running_callback_but_reload_does_not() {
         let dir = tempfile::tempdir().expect("a directory");
         let log = dir.path().join("log");
         let command =
             script(dir.path(), &format!("echo begin $* >> {0}\n[ $1 = on_start ] && sleep 600\necho end $* >> {0}\n", log.display()));
         let callbacks = Callbacks::default();
         callbacks.call(&command, CallbackEvent::Start, "primary", "batman");
-        assert_eq!(lines(&log, 1).await, ["begin on_start primary batman"]);
+        assert_eq!(wait_for_lines(&log, 1).await, ["begin on_start primary batman"]);
         callbacks.call(&command, CallbackEvent::Reload, "primary", "batman");
-        lines(&log, 3).await;
+        wait_for_lines(&log, 3).await;
         callbacks.call(&command, CallbackEvent::RoleChange, "replica", "batman");
-        let all = lines(&log, 5).await;
+        let all = wait_for_lines(&log, 5).await;
         assert_eq!(
             all[1..],
             [

@@ -1,7 +1,7 @@
-//! Removes lock files that a power failure has left, and that PostgreSQL would take for those of a running server. Everything here blocks.
+//! Removes lock files left by a power failure, which PostgreSQL would mistake for those of a running server. All functions block.
 //!
-//! PostgreSQL replaces a lock file only if no process of its user has the PID in it. A boot hands out about the same PIDs as the previous
-//! one, so in a container that is often not the case.
+//! PostgreSQL replaces a lock file only if no process of its user has the PID in that file. Each boot assigns roughly the same PIDs as the
+//! previous one, so in a container that PID is often in use again.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -12,10 +12,10 @@ use std::time::Duration;
 use super::processes::Stat;
 use super::server_processes;
 
-/// A starting server fills its lock file at once. One that has been empty for so long has lost its content in a crash.
-const ABANDONED: Duration = Duration::from_secs(10);
+/// The age at which an empty lock file counts as abandoned. A starting server fills the file at once, so a crash has lost its content.
+const ABANDONED_AFTER: Duration = Duration::from_secs(10);
 
-/// The sockets of a server with these settings.
+/// Returns the socket paths of a server with these settings.
 pub(crate) fn sockets(data_dir: &Path, unix_socket_directories: &str, port: u16) -> Vec<PathBuf> {
     let names = unix_socket_directories.split(',').map(|name| name.trim().trim_matches('"'));
     // An abstract socket (`@name`) has no lock file.
@@ -44,7 +44,7 @@ pub(crate) fn remove_stale(data_dir: &Path, sockets: &[PathBuf]) {
 
 fn is_abandoned(lock_file: &Path) -> bool {
     let Ok(metadata) = fs::metadata(lock_file) else { return false };
-    metadata.len() == 0 && metadata.modified().is_ok_and(|at| at.elapsed().is_ok_and(|age| age >= ABANDONED))
+    metadata.len() == 0 && metadata.modified().is_ok_and(|at| at.elapsed().is_ok_and(|age| age >= ABANDONED_AFTER))
 }
 
 /// Whether the PID in the file belongs to a process that is not the server of the data directory in the file.
@@ -56,7 +56,7 @@ fn names_another_process(lock_file: &Path) -> bool {
     Stat::of(pid).is_some() && !server_processes::wrote_pid_file(pid, Path::new(data_dir))
 }
 
-/// A server in another container can share the directory. Its PID means nothing here.
+/// Whether nothing listens on `socket`. A server in another container can share the directory, and its PID is meaningless in this one.
 fn has_no_listener(socket: &Path) -> bool {
     UnixStream::connect(socket).is_err_and(|error| matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound))
 }
@@ -78,14 +78,14 @@ mod tests {
     #[test]
     fn lock_file_is_removed_only_if_no_server_can_own_it() {
         let reused = format!("{}\n/var/lib/data\n1700000000\n5432\n", std::process::id());
-        // The content, its age, whether a server listens, and whether the file stays.
+        // Columns: the file's content, its age, whether a server listens, and whether the file is kept.
         for (text, age, listens, stays) in [
             (reused.as_str(), Duration::ZERO, false, false),
             (reused.as_str(), Duration::ZERO, true, true),
-            ("", ABANDONED, false, false),
-            ("", ABANDONED, true, true),
+            ("", ABANDONED_AFTER, false, false),
+            ("", ABANDONED_AFTER, true, true),
             ("", Duration::ZERO, false, true),
-            ("not a PID\n/var/lib/data\n", ABANDONED, false, true),
+            ("not a PID\n/var/lib/data\n", ABANDONED_AFTER, false, true),
         ] {
             let volume = tempfile::tempdir().unwrap();
             let (data_dir, lock_file) = (volume.path().join("data"), volume.path().join(".s.PGSQL.5432.lock"));
@@ -100,8 +100,8 @@ mod tests {
     }
 
     #[test]
-    fn pid_file_is_removed_only_if_it_has_long_been_empty() {
-        for (text, age, stays) in [("", ABANDONED, false), ("", Duration::ZERO, true), ("1\n", ABANDONED, true)] {
+    fn pid_file_is_removed_only_if_empty_and_old() {
+        for (text, age, stays) in [("", ABANDONED_AFTER, false), ("", Duration::ZERO, true), ("1\n", ABANDONED_AFTER, true)] {
             let data_dir = tempfile::tempdir().unwrap();
             let pid_file = data_dir.path().join("postmaster.pid");
             fs::write(&pid_file, text).unwrap();

@@ -17,11 +17,11 @@ pub(crate) struct Options {
     pub(crate) errors: Vec<String>,
 }
 
-/// The arguments of `initdb`.
+/// Returns the arguments for `initdb`.
 ///
 /// # Errors
 ///
-/// The first invalid option: a cluster is never created with only some of its options.
+/// Returns the error of the first invalid option, so that a cluster is never created with only some of its options.
 pub(crate) fn initdb(options: &Value) -> Result<Vec<String>, String> {
     let converted = convert("initdb", options, &["pgdata", "nosync", "pwfile", "sync-only", "version"]);
     match converted.errors.into_iter().next() {
@@ -30,15 +30,15 @@ pub(crate) fn initdb(options: &Value) -> Result<Vec<String>, String> {
     }
 }
 
-/// The arguments of `pg_basebackup` of a server of `version`. What is wrong is left out.
+/// Returns the arguments for `pg_basebackup` of the given `version`. Invalid options are omitted and reported as errors.
 pub(crate) fn basebackup(options: &Value, version: u32) -> Options {
     let forbidden =
         ["pgdata", "format", "wal-method", "xlog-method", "gzip", "version", "dbname", "host", "port", "username", "password", "compress"];
-    let compress_too = version < 150_000;
-    let forbidden = if compress_too { &forbidden[..] } else { &forbidden[..forbidden.len() - 1] };
+    let forbids_compress = version < 150_000;
+    let forbidden = if forbids_compress { &forbidden[..] } else { &forbidden[..forbidden.len() - 1] };
     let mut converted = convert("basebackup", options, forbidden);
     let before = converted.arguments.len();
-    // The backup is written as plain files, so it has to be unpacked before it arrives.
+    // The backup is written as plain files, so only server-side compression of the transfer is possible.
     converted.arguments.retain(|argument| argument.strip_prefix("--compress=").is_none_or(|method| method.starts_with("server")));
     for _ in converted.arguments.len()..before {
         converted.errors.push(
@@ -50,7 +50,7 @@ pub(crate) fn basebackup(options: &Value, version: u32) -> Options {
     converted
 }
 
-/// The extra arguments of `pg_rewind`. What is wrong is left out.
+/// Returns the extra arguments for `pg_rewind`. Invalid options are omitted and reported as errors.
 pub(crate) fn rewind(options: &Value) -> Options {
     let forbidden = [
         "target-pgdata",
@@ -75,7 +75,7 @@ pub(crate) fn rewind(options: &Value) -> Options {
     converted
 }
 
-/// The directory that `--waldir` names among the arguments of `initdb` or `pg_basebackup`.
+/// Returns the directory that `--waldir` names among the arguments of `initdb` or `pg_basebackup`.
 pub(crate) fn wal_directory(arguments: &[String]) -> Option<PathBuf> {
     arguments.iter().rev().find_map(|argument| argument.strip_prefix("--waldir=")).map(PathBuf::from)
 }
@@ -141,23 +141,23 @@ impl Options {
 /// The node information that a custom method receives.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MethodContext<'a> {
-    /// The cluster.
+    /// The cluster name.
     pub(crate) scope: &'a str,
     /// The data directory.
     pub(crate) data_dir: &'a str,
-    /// The connection string of the source; empty without one.
+    /// The connection string of the source. Empty if there is no source.
     pub(crate) connstring: &'a str,
 }
 
-/// The arguments of a custom replica method: those of the command, then its parameters in configuration order, then our
-/// four. A parameter that is named like one of ours gets our value and keeps its place. With `no_params` ours are left out.
+/// Returns the arguments for a custom replica method: those of the command, its parameters in configuration order, and the four standard
+/// options. A parameter with a standard option's name keeps its position but gets the agent's value. `no_params` omits the standard ones.
 pub(crate) fn replica_method(
     command: &CommandLine,
     parameters: &[(String, Value)],
     no_params: bool,
     context: MethodContext<'_>,
 ) -> Vec<String> {
-    let ours = [("scope", context.scope), ("role", "replica"), ("datadir", context.data_dir), ("connstring", context.connstring)];
+    let standard = [("scope", context.scope), ("role", "replica"), ("datadir", context.data_dir), ("connstring", context.connstring)];
     let mut pairs: Vec<(&str, String)> = parameters
         .iter()
         .filter(|(name, _)| name != "command")
@@ -165,7 +165,7 @@ pub(crate) fn replica_method(
         .map(|(name, value)| (name.as_str(), text(value)))
         .collect();
     if !no_params {
-        for (name, value) in ours {
+        for (name, value) in standard {
             match pairs.iter_mut().find(|(found, _)| *found == name) {
                 Some(pair) => pair.1 = value.to_owned(),
                 None => pairs.push((name, value.to_owned())),
@@ -176,7 +176,7 @@ pub(crate) fn replica_method(
     command.arguments.iter().cloned().chain(arguments).collect()
 }
 
-/// The arguments of a custom bootstrap method: those of the command, then scope and data directory unless `no_params`, then
+/// Returns the arguments for a custom bootstrap method: those of the command, the scope and data directory unless `no_params` is set, and
 /// its parameters in configuration order.
 pub(crate) fn bootstrap_method(
     command: &CommandLine,
@@ -185,10 +185,11 @@ pub(crate) fn bootstrap_method(
     context: MethodContext<'_>,
 ) -> Vec<String> {
     let reserved = ["command", "no_params", "keep_existing_recovery_conf", "recovery_conf", "scope", "datadir"];
-    let ours = [("scope", context.scope), ("datadir", context.data_dir)];
-    let ours = ours.into_iter().filter(|_| !no_params).map(|(name, value)| format!("--{name}={value}"));
-    let theirs = parameters.iter().filter(|(name, _)| !reserved.contains(&name.as_str())).map(|(name, value)| format!("--{name}={value}"));
-    command.arguments.iter().cloned().chain(ours).chain(theirs).collect()
+    let standard = [("scope", context.scope), ("datadir", context.data_dir)];
+    let standard = standard.into_iter().filter(|_| !no_params).map(|(name, value)| format!("--{name}={value}"));
+    let configured =
+        parameters.iter().filter(|(name, _)| !reserved.contains(&name.as_str())).map(|(name, value)| format!("--{name}={value}"));
+    command.arguments.iter().cloned().chain(standard).chain(configured).collect()
 }
 
 #[cfg(test)]

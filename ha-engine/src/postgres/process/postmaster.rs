@@ -30,17 +30,17 @@ use crate::types::server::StopMode;
 /// The polling interval on kernels without pidfd.
 const POLL: Duration = Duration::from_millis(100);
 
-/// `postmaster.pid`, as far as it is used.
+/// The fields of `postmaster.pid` that the agent uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PidFile {
-    /// Negative for a single-user server.
+    /// The server's pid, negated for a single-user server.
     pub(crate) pid: i32,
-    /// What the postmaster says it is doing: `starting`, `stopping`, `ready` or `standby`.
+    /// The status that the postmaster reports: `starting`, `stopping`, `ready` or `standby`.
     pub(crate) status: Option<String>,
 }
 
 impl PidFile {
-    /// Reads the file of a data directory; `None` if it is missing or has no pid.
+    /// Reads the pid file of `data_dir`. Returns `None` if the file is missing or contains no pid.
     pub(crate) fn read(data_dir: &Path) -> Option<Self> {
         Self::parse(&fs::read_to_string(data_dir.join("postmaster.pid")).ok()?)
     }
@@ -57,26 +57,26 @@ impl PidFile {
 #[derive(Clone, Debug)]
 pub(crate) struct Process {
     stat: Stat,
-    /// Seconds since the epoch. Only for display: it moves when the wall clock is set.
+    /// The start time in seconds since the epoch. For display only, because it changes when the wall clock is set.
     pub(crate) started_at: i64,
-    /// Whether it is a single-user server, or something else that has the data directory for itself.
+    /// Whether the process is a single-user server, or another program with exclusive use of the data directory.
     pub(crate) single_user: bool,
     handle: Option<Arc<OwnedFd>>,
 }
 
-/// What a stop signal did.
+/// The result of sending a signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Signalled {
-    /// It was delivered.
+    /// The signal was delivered.
     Yes,
-    /// The process is gone already.
+    /// The process has already exited.
     Gone,
-    /// It could not be delivered; the reason was logged.
+    /// The signal could not be delivered. The reason was logged.
     No,
 }
 
 impl Process {
-    /// The process `pid`, if it is alive.
+    /// Returns the process `pid` if it is alive.
     pub(crate) fn of(pid: i32) -> Option<Self> {
         let stat = Stat::of(pid).filter(|stat| !stat.ended)?;
         let handle = rustix::process::Pid::from_raw(pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()).map(Arc::new);
@@ -89,7 +89,7 @@ impl Process {
         Some(Self { stat, started_at, single_user: false, handle })
     }
 
-    /// The postmaster (or single-user server) that owns `data_dir` according to its pid file, if it is one.
+    /// Returns the postmaster or single-user server that the pid file of `data_dir` names, if that process really owns the directory.
     pub(crate) fn owner_of(data_dir: &Path) -> Option<Self> {
         let file = PidFile::read(data_dir)?;
         let mut process = Self::of(file.pid.checked_abs()?)?;
@@ -97,19 +97,20 @@ impl Process {
         process.owns(data_dir).then_some(process)
     }
 
-    /// One of `programs` that a killed agent left working on `data_dir`. Like a single-user server, it owns the directory until it exits.
+    /// Returns a process of one of `programs` that a killed agent left working on `data_dir`. Like a single-user server, it owns the
+    /// directory until it exits.
     pub(crate) fn left_on(data_dir: &Path, programs: &[PathBuf]) -> Option<Self> {
-        let me = Pid::this().as_raw();
+        let agent_pid = Pid::this().as_raw();
         let working = processes::working_on(data_dir, programs);
         // Ignore this agent's own descendants.
-        let left = working.iter().find(|stat| stat.parent != me && working.iter().all(|other| other.pid != stat.parent))?;
+        let left = working.iter().find(|stat| stat.parent != agent_pid && working.iter().all(|other| other.pid != stat.parent))?;
         let process = Self::of(left.pid)?;
         tracing::info!("process {} is using the data directory and was not started by this agent: waiting for it to exit", process.pid());
         Some(Self { single_user: true, ..process })
     }
 
-    /// The process that the pid file names, if it is not a running postmaster of this directory. A new postmaster would mistake it for one:
-    /// even an unreaped zombie accepts signals.
+    /// Returns the pid in the pid file if its process exists but is not a running postmaster of this directory. A new postmaster would
+    /// mistake that process for a running server, because even an unreaped zombie accepts signals.
     pub(crate) fn squatter_of(data_dir: &Path) -> Option<i32> {
         let file = PidFile::read(data_dir)?;
         let pid = file.pid.checked_abs()?;
@@ -125,39 +126,38 @@ impl Process {
             tracing::info!("Process {} is not postmaster: it is not a PostgreSQL server of this data directory", self.pid());
             return false;
         }
-        // A pid file that was copied or survived a reboot may name us. A child of ours is a program that we run.
-        let me = Pid::this().as_raw();
-        ![me, Pid::parent().as_raw()].contains(&self.pid()) && self.stat.parent != me
+        // A pid file that was copied or survived a reboot may name the agent, its parent, or a program that the agent has started.
+        let agent_pid = Pid::this().as_raw();
+        ![agent_pid, Pid::parent().as_raw()].contains(&self.pid()) && self.stat.parent != agent_pid
     }
 
-    /// The pid.
     pub(crate) fn pid(&self) -> i32 {
         self.stat.pid
     }
 
-    /// The start time in clock ticks since boot. With the pid it identifies the process uniquely.
+    /// Returns the start time in clock ticks since boot. Together with the pid, it identifies the process uniquely.
     pub(crate) fn start_ticks(&self) -> u64 {
         self.stat.start_ticks
     }
 
-    /// When it was started, on the clock that counts suspend.
+    /// Returns the start time on the boot clock, which includes time spent in suspend.
     pub(crate) fn started(&self) -> Moment {
         self.stat.started()
     }
 
-    /// Whether it serves clients: not a single-user server.
+    /// Whether the process is a postmaster rather than a single-user server.
     pub(crate) fn is_postmaster(&self) -> bool {
         !self.single_user
     }
 
-    /// Whether it is alive. A zombie is not.
+    /// Whether the process is alive. A zombie is not.
     pub(crate) fn is_alive(&self) -> bool {
         processes::is_alive(&self.stat)
     }
 
     /// Waits for the process to exit. Cancel safe.
     pub(crate) async fn ended(&self) {
-        if let Some(handle) = self.handle.as_ref().and_then(|handle| watched(handle).ok())
+        if let Some(handle) = self.handle.as_ref().and_then(|handle| register_pidfd(handle).ok())
             && handle.readable().await.is_ok()
         {
             return;
@@ -167,7 +167,7 @@ impl Process {
         }
     }
 
-    /// Asks it to stop.
+    /// Sends the shutdown signal for `mode`.
     pub(crate) fn signal_stop(&self, mode: StopMode) -> Signalled {
         if self.single_user {
             tracing::warn!("Cannot stop server; single-user server is running (PID: {})", self.pid());
@@ -184,7 +184,7 @@ impl Process {
         if !self.is_alive() {
             return Signalled::Gone;
         }
-        // Through the handle a signal cannot reach another process that got the pid meanwhile.
+        // A signal that is sent through the pidfd cannot reach another process that has reused the pid.
         let sent = match (&self.handle, rustix::process::Signal::from_named_raw(signal as i32)) {
             (Some(handle), Some(named)) => pidfd_send_signal(handle, named).map_err(|error| Errno::from_raw(error.raw_os_error())),
             _ => kill(Pid::from_raw(self.pid()), signal),
@@ -199,7 +199,7 @@ impl Process {
         }
     }
 
-    /// Kills it with all its descendants and waits until they are gone.
+    /// Kills the process and all its descendants, and waits until they have exited.
     pub(crate) async fn kill(&self) {
         tracing::warn!("Sending SIGKILL to Postmaster and its children");
         let pid = self.pid();
@@ -209,7 +209,7 @@ impl Process {
         }
     }
 
-    /// Titles of its children that may still acknowledge something to a client.
+    /// Returns the titles of the children that may still acknowledge a commit to a client.
     pub(crate) fn client_backends(&self) -> Vec<String> {
         processes::children(self.pid())
             .into_iter()
@@ -218,14 +218,14 @@ impl Process {
             .collect()
     }
 
-    /// The PIDs of its WAL senders.
+    /// Returns the pids of the WAL senders.
     pub(crate) fn wal_senders(&self) -> Vec<i32> {
         let mut children = processes::child_pids(self.pid());
         children.retain(|pid| processes::title(*pid).is_some_and(|title| is_of_kind(&title, &["walsender"])));
         children
     }
 
-    /// Does what `pg_terminate_backend` does, if `pid` is still one of its WAL senders.
+    /// Terminates `pid` as `pg_terminate_backend` does, if it is still a WAL sender of this postmaster.
     pub(crate) fn end_wal_sender(&self, pid: i32) {
         if self.wal_senders().contains(&pid) {
             // It may have exited already, which is the goal.
@@ -233,19 +233,19 @@ impl Process {
         }
     }
 
-    /// Has its archiver look for files. It otherwise sleeps for up to a minute.
+    /// Wakes the archiver so that it checks for ready files. It otherwise sleeps for up to a minute.
     pub(crate) fn wake_archiver(&self) {
         for child in processes::children(self.pid()) {
             if processes::title(child.pid).is_some_and(|title| is_of_kind(&title, &["archiver"])) {
-                // A new archiver looks by itself.
+                // If this archiver has exited, its replacement checks for files without a signal.
                 let _ = kill(Pid::from_raw(child.pid), Signal::SIGUSR1);
             }
         }
     }
 
-    /// Asks its WAL receiver to end, unless it streams or is younger than `least_age`.
-    pub(crate) fn end_wal_receiver(&self, least_age: Duration) {
-        let receivers = processes::children(self.pid()).into_iter().filter(|child| BootClock.now() - child.started() >= least_age);
+    /// Terminates the WAL receiver, unless it is streaming or is younger than `min_age`.
+    pub(crate) fn end_wal_receiver(&self, min_age: Duration) {
+        let receivers = processes::children(self.pid()).into_iter().filter(|child| BootClock.now() - child.started() >= min_age);
         for receiver in receivers.filter(|child| {
             processes::title(child.pid).is_some_and(|title| is_of_kind(&title, &["walreceiver"]) && !title.contains(" streaming "))
         }) {
@@ -256,8 +256,8 @@ impl Process {
     }
 }
 
-/// A process handle that the runtime waits for: it becomes readable when the process ends.
-fn watched(handle: &OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
+/// Registers a copy of the pidfd with the runtime. It becomes readable when the process exits.
+fn register_pidfd(handle: &OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
     #[expect(
         deprecated,
         reason = "unsound for types that may replace their descriptor, which `OwnedFd` does not; what it is replaced by is unsafe"
@@ -265,7 +265,7 @@ fn watched(handle: &OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(handle.try_clone()?, Interest::READABLE)
 }
 
-/// Whether a process title is that of one of PostgreSQL's own processes, versions 12 to 19.
+/// Whether a process title belongs to one of PostgreSQL's auxiliary processes, in versions 12 to 19.
 ///
 /// `postgres: [cluster name: ]checkpointer `, `postgres: walsender repl 10.0.0.1(5) streaming 0/3000060`, …
 fn is_auxiliary(title: &str) -> bool {
@@ -300,7 +300,7 @@ fn is_auxiliary(title: &str) -> bool {
     is_of_kind(title, &KINDS) || is_of_kind(title, &["bgworker:"])
 }
 
-/// Whether a process title begins with one of these, behind the name of the cluster if there is one.
+/// Whether a process title begins with one of `kinds`, after the optional cluster name.
 pub(crate) fn is_of_kind(title: &str, kinds: &[&str]) -> bool {
     let Some(rest) = title.strip_prefix("postgres: ") else { return false };
     let is_kind = |text: &str| {
@@ -308,21 +308,21 @@ pub(crate) fn is_of_kind(title: &str, kinds: &[&str]) -> bool {
             |kind: &&str| text.strip_prefix(*kind).is_some_and(|rest| rest.is_empty() || kind.ends_with(':') || rest.starts_with(' '));
         kinds.iter().any(begins)
     };
-    // The cluster name stands in front of the kind, ends in ": ", and may contain anything. A user called like one of the
-    // kinds would be overlooked here, as in Patroni.
+    // The cluster name precedes the kind, ends in ": ", and may contain anything. As in Patroni, the backend of a user who is named like
+    // one of the kinds is misclassified.
     is_kind(rest) || rest.match_indices(": ").any(|(at, _)| is_kind(&rest[at + 2..]))
 }
 
-/// How a postmaster is launched.
+/// The command line that launches a postmaster.
 #[derive(Clone, Debug)]
 pub(crate) struct Launch {
-    /// The program `postgres`.
+    /// The path of the `postgres` executable.
     pub(crate) program: PathBuf,
     /// The data directory.
     pub(crate) data_dir: PathBuf,
-    /// `postgresql.conf`.
+    /// The path of `postgresql.conf`.
     pub(crate) config_file: PathBuf,
-    /// The options after these, `--name=value`.
+    /// Further options, each in the form `--name=value`.
     pub(crate) options: Vec<String>,
 }
 
@@ -335,7 +335,7 @@ impl Launch {
     pub(crate) fn spawn(&self) -> std::io::Result<Process> {
         // The shell reports its pid and execs the postmaster. It reports on standard input, so that the postmaster inherits the agent's
         // standard output and error.
-        const BECOME: &str = r#"echo $$ >&0 && exec "$@" </dev/null"#;
+        const EXEC: &str = r#"echo $$ >&0 && exec "$@" </dev/null"#;
         // Without setsid(1), a background command of a shell in its own process group is detached too.
         const BACKGROUND: &str = r#""$@" </dev/null & echo $! >&0"#;
 
@@ -343,15 +343,15 @@ impl Launch {
             vec![self.program.clone().into(), "-D".into(), self.data_dir.clone().into(), joined("--config-file=", &self.config_file)];
         arguments.extend(self.options.iter().map(Into::into));
 
-        let unusable = |what: String| std::io::Error::other(what);
-        let (mut ours, theirs) = UnixStream::pair()?;
-        let channel = OwnedFd::from(theirs);
+        let launch_error = |what: String| std::io::Error::other(what);
+        let (mut agent_end, shell_end) = UnixStream::pair()?;
+        let channel = OwnedFd::from(shell_end);
         let mut command = std::process::Command::new("setsid");
-        command.args(["--fork", "/bin/sh", "-c", BECOME, "postgres"]);
+        command.args(["--fork", "/bin/sh", "-c", EXEC, "postgres"]);
         self.prepare(&mut command, &arguments, channel.try_clone()?);
         let launched = command.status();
         drop(command);
-        // A small system may have no such program, or one that cannot fork.
+        // A minimal system may lack `setsid`, or have one without `--fork`.
         if !launched.is_ok_and(|status| status.success()) {
             let mut command = std::process::Command::new("/bin/sh");
             command.args(["-c", BACKGROUND, "postgres"]);
@@ -359,23 +359,23 @@ impl Launch {
             self.prepare(&mut command, &arguments, channel.try_clone()?);
             let status = command.status()?;
             if !status.success() {
-                return Err(unusable(format!("launching `{}` failed with {status}", self.program.display())));
+                return Err(launch_error(format!("launching `{}` failed with {status}", self.program.display())));
             }
         }
         drop(channel);
-        ours.set_read_timeout(Some(Duration::from_secs(10)))?;
-        let mut said = Vec::new();
+        agent_end.set_read_timeout(Some(Duration::from_secs(10)))?;
+        let mut reported = Vec::new();
         let mut buffer = [0; 32];
-        while !said.contains(&b'\n') {
-            match ours.read(&mut buffer)? {
+        while !reported.contains(&b'\n') {
+            match agent_end.read(&mut buffer)? {
                 0 => break,
-                count => said.extend_from_slice(&buffer[..count]),
+                count => reported.extend_from_slice(&buffer[..count]),
             }
         }
-        let said = String::from_utf8_lossy(&said).trim().to_owned();
-        let pid: i32 = said.parse().map_err(|_| unusable(format!("expected a pid from the launcher, got `{said}`")))?;
+        let reported = String::from_utf8_lossy(&reported).trim().to_owned();
+        let pid: i32 = reported.parse().map_err(|_| launch_error(format!("expected a pid from the launcher, got `{reported}`")))?;
         tracing::info!("postmaster pid={pid}");
-        Process::of(pid).ok_or_else(|| unusable(format!("process {pid} exited immediately")))
+        Process::of(pid).ok_or_else(|| launch_error(format!("process {pid} exited immediately")))
     }
 
     fn prepare(&self, command: &mut std::process::Command, arguments: &[std::ffi::OsString], channel: OwnedFd) {
@@ -409,7 +409,7 @@ mod tests {
     use super::{PidFile, is_auxiliary};
 
     #[test]
-    fn clients_are_told_from_postgresqls_own_processes() {
+    fn titles_distinguish_auxiliary_processes_from_clients() {
         for title in [
             "postgres: checkpointer ",
             "postgres: c1: walwriter ",
@@ -431,9 +431,9 @@ mod tests {
     }
 
     #[test]
-    fn a_pid_file_is_read_line_by_line() {
+    fn pid_and_status_are_parsed_from_pid_file() {
         let text = "123\n/data\n1700000000\n5432\n/tmp\nlocalhost\n  5432001  65538\nready   \n";
-        let file = PidFile::parse(text).expect("it has a pid");
+        let file = PidFile::parse(text).expect("the file has a pid");
         assert_eq!((file.pid, file.status.as_deref()), (123, Some("ready")));
         assert_eq!(PidFile::parse("\n\n"), None);
         assert_eq!(PidFile::parse("-77\n").expect("single user").pid, -77);

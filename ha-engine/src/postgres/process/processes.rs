@@ -11,25 +11,24 @@ use dcs_core::Moment;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// Kernel clock ticks per second as `/proc` counts them. A constant of Linux's user-space interface on all architectures
-/// that this runs on.
+/// Clock ticks per second in `/proc`. This is a constant of Linux's user-space interface on all supported architectures.
 const TICKS_PER_SECOND: u64 = 100;
 
-/// What `/proc/<pid>/stat` says about a process.
+/// The fields of `/proc/<pid>/stat` that the agent uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stat {
-    /// The process.
+    /// The process ID.
     pub(crate) pid: i32,
-    /// Its parent.
+    /// The parent's process ID.
     pub(crate) parent: i32,
-    /// Whether it has ended and only waits to be reaped.
+    /// Whether the process has exited and is only waiting to be reaped.
     pub(crate) ended: bool,
-    /// The start time in clock ticks since boot. With the pid it identifies the process uniquely.
+    /// The start time in clock ticks since boot. Together with the pid, it identifies the process uniquely.
     pub(crate) start_ticks: u64,
 }
 
 impl Stat {
-    /// Looks a process up.
+    /// Reads `/proc/<pid>/stat`. Returns `None` if the process does not exist.
     pub(crate) fn of(pid: i32) -> Option<Self> {
         Self::parse(pid, &read_entry(pid, "stat")?)
     }
@@ -46,12 +45,12 @@ impl Stat {
         })
     }
 
-    /// Start time on the clock that counts suspend.
+    /// Returns the start time on the boot clock, which includes time spent in suspend.
     pub(crate) fn started(&self) -> Moment {
         Moment::from_origin(Duration::from_millis(self.start_ticks.saturating_mul(1000 / TICKS_PER_SECOND)))
     }
 
-    /// Start time in seconds since the epoch.
+    /// Returns the start time in seconds since the epoch.
     pub(crate) fn started_at(&self) -> Option<f64> {
         let boot = fs::read_to_string("/proc/stat").ok()?;
         let boot: f64 = boot.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
@@ -60,7 +59,7 @@ impl Stat {
     }
 }
 
-/// What a process is doing.
+/// The scheduler state of a process.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum State {
     Runnable,
@@ -77,7 +76,7 @@ impl State {
     }
 }
 
-/// The state of a process, and its CPU time in clock ticks.
+/// Returns the state of a process, and its CPU time in clock ticks.
 pub(crate) fn state_and_ticks(pid: i32) -> Option<(State, u64)> {
     let text = read_entry(pid, "stat")?;
     let fields: Vec<&str> = text.get(text.rfind(')')? + 1..)?.split_ascii_whitespace().collect();
@@ -91,17 +90,17 @@ pub(crate) fn state_and_ticks(pid: i32) -> Option<(State, u64)> {
     Some((state, ticks(11)?.wrapping_add(ticks(12)?)))
 }
 
-/// The pids of all processes.
+/// Returns the pids of all processes.
 pub(crate) fn pids() -> impl Iterator<Item = i32> {
     fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
-/// All processes, by pid.
+/// Returns all processes, by pid.
 pub(crate) fn all() -> BTreeMap<i32, Stat> {
     pids().filter_map(|pid| Some((pid, Stat::of(pid)?))).collect()
 }
 
-/// The children of `pid`, oldest first, including those that it has not reaped.
+/// Returns the children of `pid`, oldest first, including those that it has not reaped.
 pub(crate) fn child_pids(pid: i32) -> Vec<i32> {
     // The kernel lists children per thread; a postmaster has one thread. The file is missing on kernels built without it.
     match fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")) {
@@ -114,8 +113,8 @@ pub(crate) fn child_pids(pid: i32) -> Vec<i32> {
     }
 }
 
-/// Reaps the children that this process had before an `exec`, as they exit. PostgreSQL does not start while the former postmaster is a
-/// zombie. Call it before starting any other child.
+/// Reaps the children that this process had before an `exec`, as they exit. PostgreSQL does not start while the previous postmaster is a
+/// zombie. Call this function before starting any other child.
 pub fn reap_inherited_children() {
     for pid in child_pids(std::process::id().cast_signed()) {
         let wait = move || while nix::sys::wait::waitpid(Pid::from_raw(pid), None) == Err(nix::errno::Errno::EINTR) {};
@@ -125,12 +124,12 @@ pub fn reap_inherited_children() {
     }
 }
 
-/// The children of `pid` that have not ended.
+/// Returns the children of `pid` that have not exited.
 pub(crate) fn children(pid: i32) -> Vec<Stat> {
     child_pids(pid).into_iter().filter_map(Stat::of).filter(|stat| !stat.ended).collect()
 }
 
-/// Those that were called as one of `programs`, for `directory`.
+/// Returns the processes that run one of `programs` with `directory` among their arguments.
 pub(crate) fn working_on(directory: &Path, programs: &[PathBuf]) -> Vec<Stat> {
     pids()
         .filter(|pid| fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| is_call_for(&line, directory, programs)))
@@ -138,16 +137,16 @@ pub(crate) fn working_on(directory: &Path, programs: &[PathBuf]) -> Vec<Stat> {
         .collect()
 }
 
-/// Whether a command line, as `/proc` has it, calls one of `programs` with `directory` as an argument or as the value of one.
+/// Whether a `/proc` command line runs one of `programs` with `directory` as an argument or as an option's value.
 fn is_call_for(line: &[u8], directory: &Path, programs: &[PathBuf]) -> bool {
     let mut words = line.split(|byte| *byte == 0);
     let called = words.next().and_then(|word| Path::new(OsStr::from_bytes(word)).file_name());
     let directory = directory.as_os_str().as_bytes();
-    let names_it = |word: &[u8]| word.strip_suffix(directory).is_some_and(|before| before.is_empty() || before.ends_with(b"="));
-    called.is_some() && programs.iter().any(|program| program.file_name() == called) && words.any(names_it)
+    let names_directory = |word: &[u8]| word.strip_suffix(directory).is_some_and(|before| before.is_empty() || before.ends_with(b"="));
+    called.is_some() && programs.iter().any(|program| program.file_name() == called) && words.any(names_directory)
 }
 
-/// All descendants of `pid`, nearest first.
+/// Returns all descendants of `pid`, parents before their children.
 pub(crate) fn descendants(pid: i32) -> Vec<Stat> {
     let table = all();
     let mut found: Vec<Stat> = Vec::new();
@@ -161,14 +160,15 @@ pub(crate) fn descendants(pid: i32) -> Vec<Stat> {
     found
 }
 
-/// How much `pid` has read and written so far; `None` if that cannot be seen.
+/// Returns the number of bytes that `pid` has read and written so far, or `None` if its counters cannot be read.
 pub(crate) fn bytes_moved(pid: i32) -> Option<u64> {
     let text = read_entry(pid, "io")?;
     let count = |label: &str| text.lines().find_map(|line| line.strip_prefix(label))?.trim().parse::<u64>().ok();
     Some(count("rchar:")?.wrapping_add(count("wchar:")?))
 }
 
-/// What the descendants of `pid` have written. The page counter also moves within one long system call, which is all that `cp` makes.
+/// Returns the sum of the write counters of the descendants of `pid`. It includes `write_bytes`, which also advances within one long
+/// system call, such as the single call with which `cp` copies a file.
 pub(crate) fn bytes_written_below(pid: i32) -> u64 {
     let tables: Vec<String> = descendants(pid).iter().filter_map(|stat| read_entry(stat.pid, "io")).collect();
     let counts = tables.iter().flat_map(|table| table.lines()).filter_map(|line| line.split_once(':'));
@@ -176,7 +176,7 @@ pub(crate) fn bytes_written_below(pid: i32) -> u64 {
     writes.filter_map(|(_, count)| count.trim().parse().ok()).fold(0, u64::wrapping_add)
 }
 
-/// [`bytes_moved`] for `pid` and each of its descendants.
+/// Returns [`bytes_moved`] for `pid` and each of its descendants.
 pub(crate) fn traffic(pid: i32) -> Option<Vec<(i32, u64)>> {
     let of = |pid: i32| Some((pid, bytes_moved(pid)?));
     let own = of(pid)?;
@@ -186,19 +186,19 @@ pub(crate) fn traffic(pid: i32) -> Option<Vec<(i32, u64)>> {
     Some(all)
 }
 
-/// The command line of a process, as PostgreSQL rewrites it: its first argument.
+/// Returns the process title: the first argument of the command line, which PostgreSQL rewrites.
 pub(crate) fn title(pid: i32) -> Option<String> {
     Some(read_entry(pid, "cmdline")?.split('\0').next()?.trim_end().to_owned())
 }
 
-/// The first page of a process's file in `/proc`. The health probes read dozens in each round, and this takes a single `read`.
+/// Returns the first page of a process's file in `/proc`. It uses a single `read`, because the health probes read dozens in each round.
 pub(crate) fn read_entry(pid: i32, name: &str) -> Option<String> {
     let mut page = [0; 4096];
     let length = std::io::Read::read(&mut fs::File::open(format!("/proc/{pid}/{name}")).ok()?, &mut page).ok()?;
     Some(String::from_utf8_lossy(&page[..length]).into_owned())
 }
 
-/// Stops `pid` so that it makes no more children, then kills its descendants and itself. Returns those that were killed.
+/// Stops `pid` so that it cannot fork, then kills it and its descendants. Returns the killed processes.
 pub(crate) fn kill_tree(pid: i32) -> Vec<Stat> {
     let _ = kill(Pid::from_raw(pid), Signal::SIGSTOP);
     let mut killed = descendants(pid);
@@ -213,7 +213,7 @@ pub(crate) fn kill_tree(pid: i32) -> Vec<Stat> {
     killed
 }
 
-/// Whether the process has ended or has `SIGKILL` pending. Either way it never runs its own code again.
+/// Whether the process has exited or has `SIGKILL` pending. Either way it never runs its own code again.
 pub(crate) fn is_killed(stat: &Stat) -> bool {
     const KILL: u64 = 1 << (Signal::SIGKILL as u64 - 1);
     let status = fs::read_to_string(format!("/proc/{}/status", stat.pid)).unwrap_or_default();
@@ -221,17 +221,17 @@ pub(crate) fn is_killed(stat: &Stat) -> bool {
     pending.any(|mask| u64::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask & KILL != 0)) || !is_alive(stat)
 }
 
-/// Whether the very process of `stat` is still alive. A zombie is not.
+/// Whether the process with the pid and start time of `stat` is still alive. A zombie is not.
 pub(crate) fn is_alive(stat: &Stat) -> bool {
     Stat::of(stat.pid).is_some_and(|now| now.start_ticks == stat.start_ticks && !now.ended)
 }
 
-/// The agent's own configuration variables, passwords among them, which no program that it calls may see.
+/// Returns the names of the agent's configuration variables. They include passwords, so the programs that it runs must not see them.
 pub(crate) fn configuration_variables() -> Vec<std::ffi::OsString> {
     std::env::vars_os().map(|(name, _)| name).filter(|name| is_configuration(&name.to_string_lossy())).collect()
 }
 
-/// Operators use the same prefix for the variables of their own scripts.
+/// Whether `variable` configures the agent. The prefix alone is not enough, because operators use it for their own scripts too.
 fn is_configuration(variable: &str) -> bool {
     const SECTIONS: &str = "CITUS CONFIGURATION CONSUL CTL ETCD ETCD3 EXHIBITOR KUBERNETES LOG LOGFORMAT LOGLEVEL NAME NAMESPACE POSTGRESQL RAFT \
                             REPLICATION RESTAPI REWIND SCOPE SUPERUSER THREAD ZOOKEEPER";
@@ -246,19 +246,19 @@ mod tests {
     use super::{Stat, is_alive, is_call_for, is_configuration, title};
 
     #[test]
-    fn scripts_keep_the_variables_that_are_the_operators_own() {
+    fn operator_variables_are_not_treated_as_configuration() {
         assert!(["PATRONI_CONFIGURATION", "PATRONI_CONSUL_TOKEN", "PATRONI_admin_PASSWORD"].into_iter().all(is_configuration));
         assert!(!["PATRONI_VIP", "PATRONI_LOGIN_HOST", "PGPASSWORD"].into_iter().any(is_configuration));
     }
 
     #[test]
-    fn names_with_blanks_and_parentheses_do_not_shift_the_fields() {
+    fn stat_parses_name_with_spaces_and_parentheses() {
         let text = "42 (a) b (c) Z 7 42 42 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 98765 0 0 18446744073709551615";
         assert_eq!(Stat::parse(42, text), Some(Stat { pid: 42, parent: 7, ended: true, start_ticks: 98_765 }));
     }
 
     #[test]
-    fn a_program_that_works_on_a_data_directory_is_known_by_its_command_line() {
+    fn command_line_identifies_program_using_data_directory() {
         let programs = ["/usr/lib/postgresql/15/bin/pg_rewind", "pg_basebackup"].map(PathBuf::from);
         for (line, expected) in [
             ("/usr/lib/postgresql/15/bin/pg_rewind -D /data --source-server x", true),
@@ -274,8 +274,8 @@ mod tests {
     }
 
     #[test]
-    fn this_process_is_alive_and_started_in_the_past() {
-        let me = Stat::of(i32::try_from(std::process::id()).expect("a pid")).expect("/proc knows us");
+    fn current_process_is_alive_and_started_recently() {
+        let me = Stat::of(i32::try_from(std::process::id()).expect("a pid")).expect("/proc lists this process");
         assert!(is_alive(&me));
         let now = jiff::Timestamp::now().as_second();
         let started = me.started_at().expect("a start time") as i64;

@@ -1,11 +1,11 @@
-//! The end of a program's output, which can be read while the program runs.
+//! The last lines of a program's output, which can be read while the program runs.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-const MOST_LINES: usize = 60;
-/// In characters.
-const LONGEST_LINE: usize = 2000;
+const MAX_LINES: usize = 60;
+/// The maximum length of a stored line, in characters.
+const MAX_LINE_LENGTH: usize = 2000;
 
 /// The last lines of both output streams.
 #[derive(Debug, Default)]
@@ -14,10 +14,10 @@ pub(crate) struct RecentLines(Mutex<VecDeque<String>>);
 impl RecentLines {
     pub(super) fn push(&self, line: &str) {
         let mut lines = self.lock();
-        if lines.len() == MOST_LINES {
+        if lines.len() == MAX_LINES {
             lines.pop_front();
         }
-        lines.push_back(line.chars().take(LONGEST_LINE).collect());
+        lines.push_back(line.chars().take(MAX_LINE_LENGTH).collect());
     }
 
     pub(crate) fn all(&self) -> Vec<String> {

@@ -1,8 +1,8 @@
-//! Child processes: one small runner for all external programs.
+//! Runs all external programs as child processes.
 //!
-//! Output is kept, and goes to the log line by line if it is of interest. A cancelled program gets SIGTERM, ten seconds to end, then
-//! it is stopped and killed with all its descendants. A dropped run kills at once: no program outlives the task that
-//! wanted it, unless it would leave a ruin.
+//! Output is captured, and optionally logged line by line. A cancelled program gets SIGTERM and ten seconds to exit, and is then stopped
+//! and killed with all its descendants. Dropping a run kills the program immediately: no program outlives the task that started it, unless
+//! it is marked as unsafe to interrupt.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -24,24 +24,24 @@ use super::recent_lines::RecentLines;
 use crate::cancel::Cancel;
 use crate::settings::Secret;
 
-/// How long a program may take to end after SIGTERM.
+/// How long a program has to exit after SIGTERM.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// How long output is awaited after a program has ended: a daemon that it left behind may hold the pipe for ever.
-const DRAIN: Duration = Duration::from_millis(500);
+/// How long to wait for output after a program has exited. A daemon that it started may hold the pipe open indefinitely.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How often a program is looked at within its patience.
-const LOOKS: u32 = 20;
+/// How many times a program's I/O counters are polled within its stall timeout.
+const POLLS_PER_TIMEOUT: u32 = 20;
 
-/// And how often at most.
-const SHORTEST_LOOK: Duration = Duration::from_millis(20);
+/// The shortest interval between those polls.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Output beyond this is logged and not kept. What has no line ends is read in pieces of this size.
-const KEEP: usize = 1 << 20;
+/// The default limit for captured output, in bytes. Further output is only logged. Output without newlines is read in chunks of this size.
+const MAX_OUTPUT: usize = 1 << 20;
 
-/// A program is ended after so many password prompts. `pg_basebackup` without `--no-password` takes the end of its input for an empty
-/// password, and prompts again without a pause or a limit.
-const MOST_PROMPTS: usize = 10;
+/// A program is terminated after this many consecutive password prompts. Without `--no-password`, `pg_basebackup` treats the end of its
+/// input as an empty password, and prompts again without a pause or a limit.
+const MAX_PROMPTS: usize = 10;
 
 /// A program to run.
 #[derive(Clone, Debug)]
@@ -50,59 +50,59 @@ pub(crate) struct Program {
     arguments: Vec<OsString>,
     environment: Vec<(OsString, OsString)>,
     directory: Option<OsString>,
-    /// Its standard input.
+    /// The text to write to the program's standard input.
     input: Option<Secret>,
-    /// Whether every line of output goes to the log.
-    loud: bool,
-    /// How long it may neither read nor write anything.
-    patience: Option<Duration>,
-    /// Whether it goes on when its run is dropped.
-    outlives: bool,
-    /// How long it may continue after a cancellation.
+    /// Whether every line of output is logged.
+    logs_output: bool,
+    /// How long the program may go without reading or writing anything.
+    stall_timeout: Option<Duration>,
+    /// Whether the program keeps running when its `run` future is dropped.
+    survives_drop: bool,
+    /// How long the program may continue after a cancellation.
     time_to_finish: Option<Duration>,
     recent_lines: Option<Arc<RecentLines>>,
-    /// How many bytes of each stream are kept.
+    /// The maximum number of bytes to capture from each stream.
     kept_bytes: usize,
 }
 
-/// How a program ended.
+/// The result of a program that has exited.
 #[derive(Clone, Debug)]
 pub(crate) struct Finished {
-    /// Its exit status.
+    /// The exit status.
     pub(crate) status: ExitStatus,
-    /// What it wrote to standard output.
+    /// The captured standard output.
     pub(crate) stdout: String,
-    /// What it wrote to standard error.
+    /// The captured standard error.
     pub(crate) stderr: String,
 }
 
-/// A program did not run to its end.
+/// A program did not run to completion.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RunError {
-    /// It could not be started or watched.
+    /// The program could not be started or waited for.
     #[error("cannot run `{program}`{remedy}", remedy = remedy(source))]
     Io {
         /// The program, as it was called.
         program: String,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: std::io::Error,
     },
-    /// It was ended because of a cancellation.
+    /// The program was terminated because of a cancellation.
     #[error("`{0}` was cancelled")]
     Cancelled(String),
-    /// It was ended because its time was over.
+    /// The program was terminated because its deadline passed.
     #[error("`{0}` did not end in time")]
     Late(String),
-    /// It was ended because it made no progress.
+    /// The program was terminated because it made no progress.
     #[error("`{0}` has neither read nor written anything for {1:?} and was ended")]
     Stalled(String, Duration),
-    /// It was ended because it kept prompting.
+    /// The program was terminated because it kept prompting for a password.
     #[error("`{0}` keeps asking for a password and was ended; check the password in `postgresql.authentication`")]
     Prompts(String),
 }
 
-/// What helps if a program is not there.
+/// Returns a hint for the operator if the program was not found.
 fn remedy(error: &std::io::Error) -> &'static str {
     match error.kind() {
         std::io::ErrorKind::NotFound => {
@@ -118,7 +118,7 @@ impl Finished {
         self.status.success()
     }
 
-    /// The exit code in the form of shells' and Patroni's logs: negative signal number if a signal ended it.
+    /// Returns the exit code, or the negated signal number if a signal killed the program, as in Patroni's logs.
     pub(crate) fn code(&self) -> i32 {
         use std::os::unix::process::ExitStatusExt;
         self.status.code().unwrap_or_else(|| -self.status.signal().unwrap_or(0))
@@ -126,7 +126,7 @@ impl Finished {
 }
 
 impl Program {
-    /// `program` without arguments.
+    /// Creates a command that runs `program` without arguments.
     pub(crate) fn new(program: impl Into<OsString>) -> Self {
         Self {
             program: program.into(),
@@ -134,12 +134,12 @@ impl Program {
             environment: Vec::new(),
             directory: None,
             input: None,
-            loud: false,
-            patience: None,
-            outlives: false,
+            logs_output: false,
+            stall_timeout: None,
+            survives_drop: false,
             time_to_finish: None,
             recent_lines: None,
-            kept_bytes: KEEP,
+            kept_bytes: MAX_OUTPUT,
         }
     }
 
@@ -155,7 +155,7 @@ impl Program {
         self
     }
 
-    /// Sets an environment variable; the others are the agent's.
+    /// Sets an environment variable. The others are inherited from the agent.
     pub(crate) fn env(mut self, name: impl Into<OsString>, value: impl Into<OsString>) -> Self {
         self.environment.push((name.into(), value.into()));
         self
@@ -167,64 +167,64 @@ impl Program {
         self
     }
 
-    /// Sets its standard input, which must fit into a pipe's buffer.
+    /// Sets the program's standard input, which must fit into a pipe's buffer.
     pub(crate) fn reading(mut self, input: Secret) -> Self {
         self.input = Some(input);
         self
     }
 
-    /// Messages in English, for output that is parsed.
+    /// Forces English messages, for output that is parsed.
     pub(crate) fn in_english(self) -> Self {
         self.env("LANG", "C").env("LC_ALL", "C")
     }
 
-    /// The output goes to the log line by line, while the program runs. Otherwise it is only kept.
+    /// Logs the output line by line while the program runs. By default the output is only captured.
     pub(crate) fn loud(mut self) -> Self {
-        self.loud = true;
+        self.logs_output = true;
         self
     }
 
-    /// Each line of output also goes to `lines`, while the program runs.
+    /// Also appends each line of output to `lines` while the program runs.
     pub(crate) fn observed_by(mut self, lines: Arc<RecentLines>) -> Self {
         self.recent_lines = Some(lines);
         self
     }
 
-    /// Keeps up to `bytes` of each stream, for a program whose output is data.
+    /// Captures up to `bytes` of each stream, for a program whose output is data.
     pub(crate) fn keeping(mut self, bytes: usize) -> Self {
         self.kept_bytes = bytes;
         self
     }
 
-    /// The program is ended when neither it nor its descendants have read or written anything for so long. For work whose
-    /// length nobody knows beforehand.
-    pub(crate) fn patience(mut self, patience: Duration) -> Self {
-        self.patience = Some(patience);
+    /// Sets the stall timeout: the program is terminated if neither it nor its descendants read or write anything for that long. For work
+    /// whose duration is not known in advance.
+    pub(crate) fn patience(mut self, stall_timeout: Duration) -> Self {
+        self.stall_timeout = Some(stall_timeout);
         self
     }
 
-    /// The program goes on by itself when its run is dropped, which happens when the agent ends. For work that must not be left half done.
+    /// Keeps the program running if its `run` future is dropped, as when the agent exits. For work that must not be left half done.
     pub(crate) fn outliving(mut self) -> Self {
-        self.outlives = true;
+        self.survives_drop = true;
         self
     }
 
-    /// A cancellation terminates the program only if it has not ended within `limit`.
+    /// Gives the program `limit` to finish after a cancellation, before it is terminated.
     pub(crate) fn finishing_within(mut self, limit: Duration) -> Self {
         self.time_to_finish = Some(limit);
         self
     }
 
-    /// The program's name without its directory, for log lines.
+    /// Returns the program's name without its directory, for log lines.
     fn name(&self) -> String {
         Path::new(&self.program).file_name().unwrap_or(&self.program).to_string_lossy().into_owned()
     }
 
-    /// Runs the program to its end.
+    /// Runs the program to completion.
     ///
     /// # Errors
     ///
-    /// [`RunError`]; the program and its descendants are gone then.
+    /// Returns a [`RunError`]. The program and its descendants are no longer running in that case.
     ///
     /// # Cancel safety
     ///
@@ -251,7 +251,7 @@ impl Program {
             .stdin(if self.input.is_some() { Stdio::piped() } else { Stdio::null() })
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            .kill_on_drop(!self.outlives)
+            .kill_on_drop(!self.survives_drop)
             .spawn()
             .map_err(io)?;
         if let Some((mut pipe, input)) = child.stdin.take().zip(self.input.as_ref()) {
@@ -261,7 +261,7 @@ impl Program {
         let stdout = Collector::start(child.stdout.take(), self);
         let stderr = Collector::start(child.stderr.take(), self);
         let mut guard = TreeGuard::new(&child);
-        if self.outlives {
+        if self.survives_drop {
             guard.disarm();
         }
 
@@ -284,7 +284,7 @@ impl Program {
                 Err(_) => Err(RunError::Late(name.clone())),
             },
             () = cancelled => Err(RunError::Cancelled(name.clone())),
-            patience = stalled(child_id, self.patience) => Err(RunError::Stalled(name.clone(), patience)),
+            stall_timeout = stalled(child_id, self.stall_timeout) => Err(RunError::Stalled(name.clone(), stall_timeout)),
             () = stdout.keeps_prompting.notified() => Err(RunError::Prompts(name.clone())),
             () = stderr.keeps_prompting.notified() => Err(RunError::Prompts(name.clone())),
         };
@@ -312,30 +312,30 @@ impl fmt::Display for Program {
     }
 }
 
-/// Waits until a program and its descendants have done nothing for as long as `patience` allows, and returns that; for ever
-/// without one, and for a program that cannot be looked at.
-async fn stalled(pid: Option<i32>, patience: Option<Duration>) -> Duration {
-    let (Some(pid), Some(patience)) = (pid, patience) else { return std::future::pending().await };
-    let look = (patience / LOOKS).max(SHORTEST_LOOK);
+/// Waits until a program and its descendants have done no I/O for `stall_timeout`, and returns that timeout. Never returns if there is no
+/// timeout, or if the program's I/O counters cannot be read.
+async fn stalled(pid: Option<i32>, stall_timeout: Option<Duration>) -> Duration {
+    let (Some(pid), Some(stall_timeout)) = (pid, stall_timeout) else { return std::future::pending().await };
+    let poll_interval = (stall_timeout / POLLS_PER_TIMEOUT).max(MIN_POLL_INTERVAL);
     let mut last = None;
     let mut unchanged_since = tokio::time::Instant::now();
     loop {
         let Ok(now) = tokio::task::spawn_blocking(move || processes::traffic(pid)).await else { return std::future::pending().await };
         if now.is_none() || now != last {
             (last, unchanged_since) = (now, tokio::time::Instant::now());
-        } else if unchanged_since.elapsed() >= patience {
-            return patience;
+        } else if unchanged_since.elapsed() >= stall_timeout {
+            return stall_timeout;
         }
-        tokio::time::sleep(look).await;
+        tokio::time::sleep(poll_interval).await;
     }
 }
 
-/// SIGTERM, at most `grace`, then SIGKILL with all descendants; waits for the end of the child.
+/// Sends SIGTERM, waits for at most `grace`, and then kills the child and all its descendants. Returns when the child has exited.
 async fn terminate(child: &mut Child, grace: Duration, what: &impl fmt::Display) {
     let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) else { return };
     let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
     if tokio::time::timeout(grace, child.wait()).await.is_ok() {
-        // What it left behind in its process group was to serve it only.
+        // Any processes that remain in the child's process group were only its helpers.
         let _ = nix::sys::signal::killpg(Pid::from_raw(pid), Signal::SIGKILL);
         return;
     }
@@ -344,13 +344,13 @@ async fn terminate(child: &mut Child, grace: Duration, what: &impl fmt::Display)
     let _ = child.wait().await;
 }
 
-/// Kills a child, its descendants, and what is left of its process group.
+/// Kills a child, its descendants, and the rest of its process group.
 fn kill_now(pid: i32) {
     processes::kill_tree(pid);
     let _ = nix::sys::signal::killpg(Pid::from_raw(pid), Signal::SIGKILL);
 }
 
-/// Kills a whole tree when a run is dropped before its end.
+/// Kills the whole process tree if a run is dropped before it completes.
 struct TreeGuard(Option<i32>);
 
 impl TreeGuard {
@@ -371,7 +371,7 @@ impl Drop for TreeGuard {
     }
 }
 
-/// Reads one stream of a program.
+/// Reads one output stream of a program.
 struct Collector {
     kept: Arc<Mutex<String>>,
     keeps_prompting: Arc<Notify>,
@@ -382,25 +382,25 @@ impl Collector {
     fn start(stream: Option<impl AsyncRead + Unpin + Send + 'static>, program: &Program) -> Self {
         let kept = Arc::new(Mutex::new(String::new()));
         let (sink, name) = (Arc::clone(&kept), program.name());
-        let (loud, recent_lines) = (program.loud, program.recent_lines.clone());
+        let (logs_output, recent_lines) = (program.logs_output, program.recent_lines.clone());
         let kept_bytes = program.kept_bytes;
         let keeps_prompting = Arc::new(Notify::new());
-        let alarm = Arc::clone(&keeps_prompting);
+        let prompt_notifier = Arc::clone(&keeps_prompting);
         let task = tokio::spawn(async move {
             let Some(stream) = stream else { return };
             let mut reader = BufReader::new(stream);
             let mut line = Vec::new();
             let mut prompts = 0;
             // Progress meters end their lines with a carriage return; reading up to line feeds only delays them.
-            while matches!((&mut reader).take(KEEP as u64).read_until(b'\n', &mut line).await, Ok(1..)) {
+            while matches!((&mut reader).take(MAX_OUTPUT as u64).read_until(b'\n', &mut line).await, Ok(1..)) {
                 let text = String::from_utf8_lossy(&line);
                 prompts = if text.trim_end() == "Password:" { prompts + 1 } else { 0 };
-                if prompts >= MOST_PROMPTS {
-                    alarm.notify_one();
+                if prompts >= MAX_PROMPTS {
+                    prompt_notifier.notify_one();
                 } else {
                     for part in text.trim_end().split('\r').filter(|part| !part.trim().is_empty()) {
                         recent_lines.iter().for_each(|lines| lines.push(part));
-                        if loud {
+                        if logs_output {
                             tracing::info!("{name}: {}", part.trim_end());
                         }
                     }
@@ -416,9 +416,9 @@ impl Collector {
         Self { kept, keeps_prompting, task }
     }
 
-    /// What was read. If somebody else still holds the stream, reading goes on without us.
+    /// Returns the captured output. If another process still holds the pipe open, the task keeps draining it in the background.
     async fn finish(self) -> String {
-        let _ = tokio::time::timeout(DRAIN, self.task).await;
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.task).await;
         std::mem::take(&mut *self.kept.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -430,12 +430,12 @@ mod tests {
     use dcs_core::Deadline;
     use store_servers::eventually;
 
-    use super::{KEEP, Pid, Program, RunError, Signal, kill};
+    use super::{MAX_OUTPUT, Pid, Program, RunError, Signal, kill};
     use crate::cancel::{Cancel, CancelSource};
     use crate::postgres::process::processes::{Stat, is_alive};
 
-    /// Nothing that works comes near it.
-    const PATIENCE: Duration = Duration::from_secs(60);
+    /// A generous timeout that a passing test never approaches.
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     fn shell(script: &str) -> Program {
         Program::new("/bin/sh").arg("-c").arg(script)
@@ -443,45 +443,45 @@ mod tests {
 
     #[tokio::test]
     async fn output_and_exit_code_are_reported() {
-        let done = shell("echo out; echo err >&2; exit 3").run(&Cancel::never(), None).await.expect("it runs");
+        let done = shell("echo out; echo err >&2; exit 3").run(&Cancel::never(), None).await.expect("the shell runs");
         assert_eq!((done.code(), done.stdout.as_str(), done.stderr.as_str()), (3, "out\n", "err\n"));
     }
 
     #[tokio::test]
-    async fn output_without_line_ends_does_not_fill_the_memory() {
-        let done = shell("head -c 5000000 /dev/zero").run(&Cancel::never(), None).await.expect("it runs");
-        assert!((1..=2 * KEEP).contains(&done.stdout.len()), "{}", done.stdout.len());
+    async fn captured_output_without_newlines_is_bounded() {
+        let done = shell("head -c 5000000 /dev/zero").run(&Cancel::never(), None).await.expect("the shell runs");
+        assert!((1..=2 * MAX_OUTPUT).contains(&done.stdout.len()), "{}", done.stdout.len());
     }
 
     #[tokio::test]
-    async fn a_missing_program_is_an_error() {
-        let error = Program::new("/nonexistent/program").run(&Cancel::never(), None).await.expect_err("it is missing");
+    async fn missing_program_returns_io_error() {
+        let error = Program::new("/nonexistent/program").run(&Cancel::never(), None).await.expect_err("the program is missing");
         assert!(matches!(error, RunError::Io { .. }), "{error}");
     }
 
     #[tokio::test]
-    async fn a_cancelled_program_is_gone_with_its_descendants() {
+    async fn cancellation_kills_program_and_descendants() {
         let dir = tempfile::tempdir().expect("a directory");
         let pid_file = dir.path().join("pid");
         let source = CancelSource::new();
         let cancel = source.token();
         let script = format!("sleep 60 & echo $! > {}.tmp; mv {0}.tmp {0}; wait", pid_file.display());
         let run = tokio::spawn(async move { shell(&script).run(&cancel, None).await });
-        let text = eventually("the descendant is started", PATIENCE, || async {
+        let text = eventually("the descendant is started", TIMEOUT, || async {
             std::fs::read_to_string(&pid_file).map_err(|error| error.to_string())
         });
         let pid = text.await.trim().parse().expect("a pid");
         let sleeper = Stat::of(pid).expect("the descendant runs");
         source.cancel();
         assert!(matches!(run.await.expect("no panic"), Err(RunError::Cancelled(_))));
-        eventually("the descendant is gone with its cancelled parent", PATIENCE, || async {
-            if is_alive(&sleeper) { Err("it lives".to_owned()) } else { Ok(()) }
+        eventually("the descendant is killed with its cancelled parent", TIMEOUT, || async {
+            if is_alive(&sleeper) { Err("the descendant is still alive".to_owned()) } else { Ok(()) }
         })
         .await;
     }
 
     #[tokio::test]
-    async fn an_outliving_program_goes_on_when_its_run_is_dropped() {
+    async fn outliving_program_continues_after_run_is_dropped() {
         let dir = tempfile::tempdir().expect("a directory");
         let (begun, done) = (dir.path().join("begun"), dir.path().join("done"));
         let script = format!("touch {}; sleep 0.3; touch {}", begun.display(), done.display());
@@ -490,49 +490,49 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         run.abort();
-        assert!(run.await.is_err_and(|error| error.is_cancelled()), "the run ended before the program");
+        assert!(run.await.is_err_and(|error| error.is_cancelled()), "the run must be dropped before the program exits");
         let mut tries = 0;
         while !done.exists() {
             tries += 1;
-            assert!(tries < 2000, "the program was ended with its run");
+            assert!(tries < 2000, "the program was killed when its run was dropped");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
     #[tokio::test]
-    async fn a_late_program_is_ended() {
+    async fn program_is_terminated_at_deadline() {
         let error =
-            shell("exec sleep 60").run(&Cancel::never(), Some(Deadline::after(Duration::from_millis(50)))).await.expect_err("it is late");
+            shell("exec sleep 60").run(&Cancel::never(), Some(Deadline::after(Duration::from_millis(50)))).await.expect_err("a timeout");
         assert!(matches!(error, RunError::Late(_)), "{error}");
     }
 
     #[tokio::test]
-    async fn a_program_that_does_nothing_is_ended_and_one_that_works_is_not() {
-        let patience = Duration::from_secs(2);
-        let error = shell("exec sleep 60").patience(patience).run(&Cancel::never(), None).await.expect_err("it does nothing");
+    async fn stall_timeout_terminates_only_idle_program() {
+        let stall_timeout = Duration::from_secs(2);
+        let error = shell("exec sleep 60").patience(stall_timeout).run(&Cancel::never(), None).await.expect_err("the program stalls");
         assert!(matches!(error, RunError::Stalled(..)), "{error}");
-        // A descendant that writes now and then, for longer than the patience, is work.
+        // Occasional writes by a descendant count as progress, even if the run takes longer than the stall timeout.
         let script = "(for i in $(seq 25); do sleep 0.1; echo $i; done); echo done";
-        let done = shell(script).patience(patience).run(&Cancel::never(), None).await.expect("it works");
+        let done = shell(script).patience(stall_timeout).run(&Cancel::never(), None).await.expect("the program makes progress");
         assert!(done.success() && done.stdout.ends_with("done\n"), "{}", done.stdout);
     }
 
     #[tokio::test]
-    async fn a_daemon_that_keeps_the_pipe_does_not_keep_us() {
-        let done = shell("sleep 60 & echo $!").run(&Cancel::never(), None).await.expect("it runs");
+    async fn daemon_holding_output_pipe_does_not_block_run() {
+        let done = shell("sleep 60 & echo $!").run(&Cancel::never(), None).await.expect("the shell runs");
         let daemon = Pid::from_raw(done.stdout.trim().parse().expect("a pid"));
-        kill(daemon, Signal::SIGKILL).expect("it still runs");
+        kill(daemon, Signal::SIGKILL).expect("the daemon is still running");
     }
 
     #[tokio::test]
-    async fn a_program_that_keeps_prompting_is_ended() {
-        let error = shell("while :; do echo 'Password: ' >&2; done").run(&Cancel::never(), None).await.expect_err("it never ends");
+    async fn repeated_password_prompts_terminate_program() {
+        let error = shell("while :; do echo 'Password: ' >&2; done").run(&Cancel::never(), None).await.expect_err("the prompts never end");
         assert!(matches!(error, RunError::Prompts(_)), "{error}");
     }
 
     #[tokio::test]
-    async fn a_program_that_prompts_between_other_output_is_not_ended() {
+    async fn prompts_between_other_output_are_tolerated() {
         let done = shell("for i in $(seq 100); do echo 'Password: '; echo copied; done").run(&Cancel::never(), None).await;
-        assert_eq!(done.expect("it ends by itself").stdout.matches("copied").count(), 100);
+        assert_eq!(done.expect("the program exits normally").stdout.matches("copied").count(), 100);
     }
 }

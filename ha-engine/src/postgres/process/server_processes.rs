@@ -16,7 +16,7 @@ use super::processes::{self, Stat};
 
 /// Whether `pid`, read from the pid file of `data_dir`, is the server that wrote the file.
 ///
-/// The kernel hides the working directory of a program with file capabilities. The owner and the program name decide then.
+/// The kernel hides the working directory of a program with file capabilities. In that case the owner and the program name are checked.
 pub(crate) fn wrote_pid_file(pid: i32, data_dir: &Path) -> bool {
     if is_hidden(pid) { has_owner_of(pid, data_dir) && is_named_postgres(pid) } else { works_in(pid, data_dir) && is_server(pid) }
 }
@@ -26,7 +26,7 @@ pub(crate) fn is_server(pid: i32) -> bool {
     is_named_postgres(pid) || maps_shared_memory(pid)
 }
 
-/// The postmaster and all backends of `data_dir`, including those whose postmaster has died.
+/// Returns the postmaster and all backends of `data_dir`, including backends whose postmaster has died.
 pub(crate) fn of(data_dir: &Path) -> Vec<Stat> {
     processes::pids()
         .filter(|pid| (works_in(*pid, data_dir) && maps_shared_memory(*pid)) || may_be_hidden_orphan(*pid, data_dir))
@@ -77,7 +77,8 @@ pub(crate) fn kill_all(found: &[Stat]) {
     }
 }
 
-/// Compares paths first: `stat` on another process's working directory could block on an unrelated, stalled file system.
+/// Whether `data_dir` is the working directory of `pid`. Compares paths first, because `stat` on another process's working directory could
+/// block on an unrelated, stalled file system.
 fn works_in(pid: i32, data_dir: &Path) -> bool {
     let link = format!("/proc/{pid}/cwd");
     let Ok(cwd) = fs::read_link(&link) else { return false };

@@ -1,7 +1,7 @@
-//! Keeps the programs that the engine starts away from the terminal.
+//! Detaches the programs that the engine starts from the controlling terminal.
 //!
-//! libpq's programs, OpenSSL, `ssh` and `sudo` prompt on `/dev/tty`, whatever their standard input is. In a background process group that
-//! stops them indefinitely. Without a controlling terminal they fail.
+//! libpq's programs, OpenSSL, `ssh` and `sudo` prompt on `/dev/tty`, regardless of their standard input. In a background process group such
+//! a prompt suspends them indefinitely. Without a controlling terminal they fail instead.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt as _;

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use nix::sys::stat::Mode;
 
-/// The umask that this process was started with, before [`restrict`] changed it.
+/// Returns the umask that this process was started with, before [`restrict`] changed it.
 pub fn inherited() -> u32 {
     static INHERITED: OnceLock<u32> = OnceLock::new();
     // The system call can read the umask only by changing it.
@@ -24,13 +24,13 @@ pub fn inherited() -> u32 {
     })
 }
 
-/// Denies other users access to what this process and its children create. The group has access only if it can read the data directory.
+/// Denies other users access to the files that this process and its children create. The group keeps access if it can read `data_dir`.
 pub fn restrict(data_dir: &Path) {
     inherited();
     nix::sys::stat::umask(mask_for(data_dir));
 }
 
-/// Like [`restrict`], but only for the programs that the engine starts. For hosts that need their own umask.
+/// Like [`restrict`], but only for the programs that the engine starts. For embedding applications that need their own umask.
 pub fn restrict_children(data_dir: &Path) {
     // With several engines in one process, the strictest mask applies.
     FOR_CHILDREN.fetch_or(mask_for(data_dir).bits(), Ordering::Relaxed);
@@ -39,7 +39,7 @@ pub fn restrict_children(data_dir: &Path) {
 /// The mask of [`restrict_children`]; zero if children inherit the umask of the process.
 static FOR_CHILDREN: AtomicU32 = AtomicU32::new(0);
 
-/// Gives the program of `command` the mask of [`restrict_children`].
+/// Applies the mask of [`restrict_children`] to the program of `command`.
 pub(crate) fn apply(command: &mut Command) {
     let mask = Mode::from_bits_truncate(FOR_CHILDREN.load(Ordering::Relaxed));
     if mask.is_empty() {
@@ -69,13 +69,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn children_get_the_mask_and_the_process_keeps_its_own() {
-        let shown = |command: &mut Command| command.args(["-c", "umask"]).output().expect("a shell").stdout;
-        let before = shown(&mut Command::new("sh"));
+    fn restricting_children_leaves_process_umask_unchanged() {
+        let umask_of = |command: &mut Command| command.args(["-c", "umask"]).output().expect("a shell").stdout;
+        let before = umask_of(&mut Command::new("sh"));
         restrict_children(Path::new("/nonexistent"));
         let mut child = Command::new("sh");
         apply(&mut child);
-        assert_eq!(shown(&mut child), b"0077\n");
-        assert_eq!(shown(&mut Command::new("sh")), before);
+        assert_eq!(umask_of(&mut child), b"0077\n");
+        assert_eq!(umask_of(&mut Command::new("sh")), before);
     }
 }

@@ -21,44 +21,44 @@ use crate::settings::{BootstrapMethod, BootstrapSettings, BootstrapUser, Command
 use crate::types::server::{OperationFailed, StartOutcome};
 
 /// Timeout for the statements that create users, which are slow on a slow disk.
-const USERS: Duration = Duration::from_secs(60);
+const CREATE_USERS_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn failed(reason: impl Into<String>) -> OperationFailed {
     OperationFailed(reason.into())
 }
 
 impl LocalPostgres {
-    pub(crate) async fn make_cluster(&self, how: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
+    pub(crate) async fn make_cluster(&self, bootstrap: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
         self.forget_version();
-        // The data that it referred to is gone.
+        // The data that the rewind marker referred to is gone.
         self.remove_rewind_mark().await;
-        match &how.method {
+        match &bootstrap.method {
             BootstrapMethod::Initdb => {
                 self.cached().stage = Stage::Initdb;
                 self.mark_unfinished().await;
-                self.run_initdb(how, cancel).await?;
+                self.run_initdb(bootstrap, cancel).await?;
             }
             BootstrapMethod::Custom { keep_existing_recovery_conf, .. } => {
                 self.pause_after_failed_bootstrap(cancel).await;
                 self.cached().stage = Stage::Custom { keep_existing_recovery_conf: *keep_existing_recovery_conf };
                 self.unmark_unfinished().await?;
-                self.run_custom_method(how, cancel).await?;
+                self.run_custom_method(bootstrap, cancel).await?;
             }
         }
-        self.append_hba(&how.pg_hba).await.map_err(|error| failed(format!("pg_hba.conf could not be written: {error}")))?;
+        self.append_hba(&bootstrap.pg_hba).await.map_err(|error| failed(format!("pg_hba.conf could not be written: {error}")))?;
         self.save_backups().await;
         let start = Start { role: None, timeout: None, callback: Callback::OnStart };
         match self.start_server(start, cancel).await {
             StartOutcome::Running => Ok(()),
             // Recovering a custom backup may take long. A directory from initdb has nothing to recover.
-            StartOutcome::StillStarting if how.method != BootstrapMethod::Initdb && !cancel.is_cancelled() => Ok(()),
+            StartOutcome::StillStarting if bootstrap.method != BootstrapMethod::Initdb && !cancel.is_cancelled() => Ok(()),
             StartOutcome::StillStarting | StartOutcome::Failed => Err(failed("the new cluster did not start")),
         }
     }
 
-    async fn run_initdb(&self, how: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
+    async fn run_initdb(&self, bootstrap: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
         self.enter(ServerState::InitializingNewCluster);
-        let result = self.initdb(how, cancel).await;
+        let result = self.initdb(bootstrap, cancel).await;
         if let Err(error) = &result {
             tracing::error!("{error}");
             self.enter(ServerState::InitdbFailed);
@@ -66,10 +66,10 @@ impl LocalPostgres {
         result
     }
 
-    async fn initdb(&self, how: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
+    async fn initdb(&self, bootstrap: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
         let settings = self.settings();
         let superuser = self.bootstrap_superuser();
-        let arguments = options::initdb(&how.initdb).map_err(failed)?;
+        let arguments = options::initdb(&bootstrap.initdb).map_err(failed)?;
         let mut program = Program::new(self.program("initdb")).args(&arguments).loud();
         if let Some(username) = &superuser.username {
             program = program.arg(format!("--username={username}"));
@@ -99,8 +99,9 @@ impl LocalPostgres {
         self.create_own_superuser(cancel).await
     }
 
-    async fn run_custom_method(&self, how: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
-        let BootstrapMethod::Custom { command, no_params, keep_existing_recovery_conf, recovery_conf, parameters, .. } = &how.method else {
+    async fn run_custom_method(&self, bootstrap: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
+        let BootstrapMethod::Custom { command, no_params, keep_existing_recovery_conf, recovery_conf, parameters, .. } = &bootstrap.method
+        else {
             return Ok(());
         };
         self.enter(ServerState::RunningCustomBootstrap);
@@ -131,8 +132,8 @@ impl LocalPostgres {
         .map_err(|error| failed(format!("recovery settings could not be written: {error}")))
     }
 
-    pub(crate) async fn finish_cluster(&self, how: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
-        let result = self.finish(how, cancel).await;
+    pub(crate) async fn finish_cluster(&self, bootstrap: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
+        let result = self.finish(bootstrap, cancel).await;
         match &result {
             Ok(()) => self.cached().stage = Stage::Normal,
             Err(error) => tracing::error!("post_bootstrap: {error}"),
@@ -140,10 +141,10 @@ impl LocalPostgres {
         result
     }
 
-    async fn finish(&self, how: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
+    async fn finish(&self, bootstrap: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
         let settings = self.settings();
         let authentication = &settings.postgresql.authentication;
-        let deadline = Deadline::after(USERS);
+        let deadline = Deadline::after(CREATE_USERS_TIMEOUT);
         let mut connection =
             Connection::open(&self.target(), "Patroni", PATIENT_OPTIONS, deadline).await.map_err(|error| failed(error.to_string()))?;
         let sql = |error: SqlError| failed(error.to_string());
@@ -151,22 +152,22 @@ impl LocalPostgres {
             self.ensure_role(&mut connection, &authentication.superuser, "SUPERUSER", deadline).await.map_err(sql)?;
         }
         drop(connection);
-        self.call_post_bootstrap(how.post_bootstrap.as_ref(), cancel).await?;
+        self.call_post_bootstrap(bootstrap.post_bootstrap.as_ref(), cancel).await?;
 
-        let deadline = Deadline::after(USERS);
+        let deadline = Deadline::after(CREATE_USERS_TIMEOUT);
         let mut connection = Connection::open(&self.target(), "Patroni", PATIENT_OPTIONS, deadline).await.map_err(sql)?;
         self.ensure_replication_roles(&mut connection, deadline).await.map_err(sql)?;
-        self.make_users(&mut connection, how, deadline).await.map_err(sql)?;
+        self.create_bootstrap_users(&mut connection, bootstrap, deadline).await.map_err(sql)?;
         drop(connection);
         if self.cached().stage.is_custom() {
-            self.close_custom_bootstrap(cancel).await?;
+            self.finalize_custom_bootstrap(cancel).await?;
         }
         self.forget_failed_bootstraps().await;
-        // Before the cluster is announced: afterwards it must not be undone.
+        // Remove the marker before the cluster is announced, because the bootstrap must not be undone after that.
         self.unmark_unfinished().await
     }
 
-    /// Counts a failure for the next agent.
+    /// Records a failed bootstrap, so that the next agent pauses before it retries.
     pub(super) async fn note_failed_bootstrap(&self) {
         let path = self.data_dir();
         if let Err(error) = blocking(move || markers::failures::add(&path)).await {
@@ -174,7 +175,7 @@ impl LocalPostgres {
         }
     }
 
-    /// Call it before a bootstrap that loads another server or a backup repository.
+    /// Waits out the pause that follows a failed bootstrap. Call it before a bootstrap that loads another server or a backup repository.
     pub(super) async fn pause_after_failed_bootstrap(&self, cancel: &Cancel) {
         let path = self.data_dir();
         let pause = blocking(move || markers::failures::remaining_pause(&path, std::time::SystemTime::now())).await;
@@ -186,7 +187,7 @@ impl LocalPostgres {
 
     pub(super) async fn forget_failed_bootstraps(&self) {
         let path = self.data_dir();
-        // A marker that stays expires.
+        // If the removal fails, the marker expires by itself.
         let _ = blocking(move || Marker::Failures.remove(&path)).await;
     }
 
@@ -201,17 +202,22 @@ impl LocalPostgres {
     /// Removes the bootstrap marker.
     pub(crate) async fn unmark_unfinished(&self) -> Result<(), OperationFailed> {
         let path = self.data_dir();
-        let ended = blocking(move || Marker::Bootstrap.remove(&path)).await;
-        ended.map_err(|error| failed(format!("could not remove the bootstrap marker: {error}")))
+        let removed = blocking(move || Marker::Bootstrap.remove(&path)).await;
+        removed.map_err(|error| failed(format!("could not remove the bootstrap marker: {error}")))
     }
 
     /// Creates the configured users. The agent's own users are left unchanged.
-    async fn make_users(&self, connection: &mut Connection, how: &BootstrapSettings, deadline: Deadline) -> Result<(), SqlError> {
+    async fn create_bootstrap_users(
+        &self,
+        connection: &mut Connection,
+        bootstrap: &BootstrapSettings,
+        deadline: Deadline,
+    ) -> Result<(), SqlError> {
         let settings = self.settings();
         let authentication = &settings.postgresql.authentication;
-        let ours = [Some(&authentication.superuser), Some(&authentication.replication), authentication.rewind.as_ref()];
-        let is_ours = |name: &Option<String>| ours.iter().flatten().any(|credentials| credentials.username == *name);
-        let users: Vec<&BootstrapUser> = how.users.iter().filter(|user| !is_ours(&user.credentials.username)).collect();
+        let agent_users = [Some(&authentication.superuser), Some(&authentication.replication), authentication.rewind.as_ref()];
+        let is_agent_user = |name: &Option<String>| agent_users.iter().flatten().any(|credentials| credentials.username == *name);
+        let users: Vec<&BootstrapUser> = bootstrap.users.iter().filter(|user| !is_agent_user(&user.credentials.username)).collect();
         if users.is_empty() {
             return Ok(());
         }
@@ -226,7 +232,7 @@ impl LocalPostgres {
         Ok(())
     }
 
-    /// Runs the operator's command in the new cluster.
+    /// Runs the operator's `post_bootstrap` command against the new cluster.
     async fn call_post_bootstrap(&self, command: Option<&CommandLine>, cancel: &Cancel) -> Result<(), OperationFailed> {
         let Some(command) = command else { return Ok(()) };
         let handover = self.superuser_handover().await;
@@ -245,7 +251,7 @@ impl LocalPostgres {
     }
 
     /// Ends trust authentication now that the superuser's password is known, and writes the final configuration.
-    async fn close_custom_bootstrap(&self, cancel: &Cancel) -> Result<(), OperationFailed> {
+    async fn finalize_custom_bootstrap(&self, cancel: &Cancel) -> Result<(), OperationFailed> {
         // Callbacks stay suppressed until the cluster is complete.
         self.cached().stage = Stage::Initdb;
         let io = |error: std::io::Error| failed(format!("the final configuration could not be written: {error}"));
@@ -289,7 +295,7 @@ impl LocalPostgres {
         }
     }
 
-    /// Removes recovery settings: the next start is that of a primary.
+    /// Removes the recovery settings, so that the server next starts as a primary.
     pub(crate) async fn remove_recovery(&self) -> std::io::Result<()> {
         let paths = self.paths();
         self.cached().recovery = None;
@@ -301,7 +307,7 @@ fn as_configured(command: &CommandLine) -> String {
     [std::slice::from_ref(&command.program), &command.arguments].concat().join(" ")
 }
 
-/// A password in a file that only we can read, for as long as the value lives.
+/// A temporary password file that only the agent's user can read. It is removed on drop.
 struct PasswordFile(PathBuf);
 
 impl PasswordFile {
@@ -338,11 +344,11 @@ mod tests {
     use super::PasswordFile;
 
     #[test]
-    fn the_password_file_is_private_and_short_lived() {
+    fn password_file_is_private_and_removed_on_drop() {
         let file = PasswordFile::write("secret").expect("a temporary file");
         let path = file.0.clone();
-        let mode = std::fs::metadata(&path).expect("it is there").permissions().mode();
-        assert_eq!((mode & 0o777, std::fs::read_to_string(&path).expect("it is there").as_str()), (0o600, "secret"));
+        let mode = std::fs::metadata(&path).expect("the file exists").permissions().mode();
+        assert_eq!((mode & 0o777, std::fs::read_to_string(&path).expect("the file exists").as_str()), (0o600, "secret"));
         drop(file);
         assert!(!path.exists());
     }

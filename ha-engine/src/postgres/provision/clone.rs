@@ -1,4 +1,4 @@
-//! Making the data directory a copy of another node.
+//! Clones the data directory from another node.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -24,40 +24,40 @@ use crate::settings::{CommandLine, ReplicaMethod, values};
 use crate::types::observation::Upstream;
 use crate::types::server::{CloneSource, OperationFailed};
 
-/// How often a base backup is tried, unless the last clone has failed too.
+/// The number of base backup attempts. There is only one attempt if the previous clone failed too.
 const ATTEMPTS: u32 = 2;
 
 /// The pause between attempts.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// The polling interval for `backup_label`.
-const LOOK_FOR_LABEL: Duration = Duration::from_millis(100);
+const LABEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a base backup may neither read nor write anything, besides its wait for the source's checkpoints.
-const PATIENCE: Duration = Duration::from_secs(60 * 60);
+/// How long a base backup may go without reading or writing anything, in addition to its wait for the source's checkpoints.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
-/// How long the machine of the source may acknowledge no packet. By default, its WAL sender gives up after half of that.
-const SILENCE: Duration = Duration::from_secs(120);
+/// How long the source host may leave packets unacknowledged. By default, its WAL sender times out after half of that.
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(120);
 
 const BASE_BACKUP: &str = "basebackup";
 
 const NOT_EMPTIED: &str = "the data directory could not be emptied";
 
-/// Why a base backup has failed.
+/// The reason why a base backup failed.
 enum Failure {
-    /// The next method may be tried.
+    /// This method failed, and the next one may be tried.
     Method(String),
     /// The data directory holds a cluster that no method may replace.
     OtherData,
 }
 
-/// What every method works with.
+/// The source's connection details and the checkpoint mode, shared by all replica methods.
 struct Source {
     handover: Handover,
     fast_checkpoint: bool,
 }
 
-/// A custom method in detail.
+/// The settings of a custom replica method.
 struct Custom<'a> {
     name: &'a str,
     command: &'a CommandLine,
@@ -127,7 +127,7 @@ impl LocalPostgres {
         }
         if !cancel.is_cancelled() {
             self.cached().has_last_clone_failed = true;
-            // Data that have stayed still need their WAL.
+            // Release the WAL only if no local data remains, because that data would still need it.
             if let Some(node) = &source.node
                 && self.is_data_directory_empty().await
             {
@@ -144,7 +144,7 @@ impl LocalPostgres {
         }))
     }
 
-    /// After a clone or restore: restores missing configuration files and removes the promote trigger.
+    /// Restores missing configuration files and removes the promote trigger file, after a clone or a restore.
     pub(crate) async fn after_restore(&self) {
         self.forget_version();
         self.remove_rewind_mark().await;
@@ -156,7 +156,7 @@ impl LocalPostgres {
         }
     }
 
-    /// Whether the local data may be replaced by a clone of `node`. If that node is down, they may be the only copy.
+    /// Whether the local data may be replaced by a clone of `node`. If that node is down, the local data may be the only copy.
     async fn may_be_replaced(&self, node: Option<&Upstream>) -> bool {
         let Some(node) = node else { return true };
         let path = self.data_dir();
@@ -165,11 +165,11 @@ impl LocalPostgres {
         }
         let settings = self.settings();
         let target = self.upstream_target(node, &settings.postgresql.authentication.replication);
-        let answers = probe(&target, Deadline::after(PROGRAM)).await == Readiness::Accepting;
-        if !answers {
+        let is_accepting = probe(&target, Deadline::after(PROGRAM)).await == Readiness::Accepting;
+        if !is_accepting {
             tracing::error!("cannot clone {}: it does not accept connections; keeping the data directory", node.name);
         }
-        answers
+        is_accepting
     }
 
     async fn base_backup(&self, node: Option<&Upstream>, source: &Source, options: &Value, cancel: &Cancel) -> Result<(), Failure> {
@@ -182,11 +182,11 @@ impl LocalPostgres {
         let mut program = Program::new(self.program("pg_basebackup"))
             .arg(format!("--pgdata={}", shown(&self.data_dir())))
             .args(["-X", "stream"])
-            .arg(format!("--dbname={}", with_keepalives(&source.handover.connstring, SILENCE)))
+            .arg(format!("--dbname={}", with_keepalives(&source.handover.connstring, NETWORK_TIMEOUT)))
             .arg(format!("--label={}", LABEL))
             .args(&options.arguments)
             .arg("--no-password")
-            .patience(PATIENCE + self.checkpoint_wait())
+            .patience(STALL_TIMEOUT + self.checkpoint_wait())
             .loud();
         // A spread checkpoint takes seconds on an idle cluster and minutes on a busy one. A new primary has no clients that
         // a fast one could disturb.
@@ -214,7 +214,7 @@ impl LocalPostgres {
             let (path, expected) = (self.data_dir(), targets.clone());
             let claim = blocking(move || volumes::Claim::new(&path, &expected)).await;
             let run = async {
-                match select(pin!(program.run(cancel, None)), pin!(self.secure_label())).await {
+                match select(pin!(program.run(cancel, None)), pin!(self.sync_backup_label())).await {
                     Either::Left((done, _)) => done,
                     Either::Right(((), run)) => run.await,
                 }
@@ -251,12 +251,13 @@ impl LocalPostgres {
         if self.has_other_data().await {
             return Err(Failure::OtherData);
         }
-        // Half a copy must not be taken for a data directory.
+        // A partial copy must not be mistaken for a data directory.
         self.empty_data_directory().await;
         Err(Failure::Method(cause))
     }
 
-    /// A base backup waits for a running checkpoint and then for its own, and each is spread over `checkpoint_timeout`.
+    /// Returns how long a base backup may wait for checkpoints. It waits for a running checkpoint and then for its own, and each is spread
+    /// over `checkpoint_timeout`.
     fn checkpoint_wait(&self) -> Duration {
         let configured = self.settings().postgresql.parameters.get("checkpoint_timeout").map(|text| Value::from(text.as_str()));
         let seconds = configured.and_then(|value| u32::try_from(values::int(&value, Some("s"))?).ok());
@@ -274,9 +275,9 @@ impl LocalPostgres {
     }
 
     /// Syncs `backup_label` as soon as it appears, because `pg_basebackup` syncs nothing until it has finished.
-    async fn secure_label(&self) {
+    async fn sync_backup_label(&self) {
         loop {
-            tokio::time::sleep(LOOK_FOR_LABEL).await;
+            tokio::time::sleep(LABEL_POLL_INTERVAL).await;
             let path = self.data_dir();
             match blocking(move || data_dir::secure_label(&path)).await {
                 Ok(false) => {}
@@ -290,7 +291,7 @@ impl LocalPostgres {
     }
 
     async fn custom_copy(&self, node: Option<&Upstream>, source: &Source, method: &Custom<'_>, cancel: &Cancel) -> Result<(), String> {
-        // The command may outlive the agent, so what it writes must not be taken for an unfinished bootstrap.
+        // The command may outlive the agent, so its files must not be mistaken for an unfinished bootstrap.
         self.unmark_unfinished().await.map_err(|error| error.to_string())?;
         if method.keep_data {
             if !self.is_data_directory_empty().await {
@@ -310,7 +311,7 @@ impl LocalPostgres {
             Ok(done) if done.success() => {
                 let Some(node) = node else { return Ok(()) };
                 let Some(obstacle) = self.why_cannot_follow(node, cancel).await else { return Ok(()) };
-                // A restored backup that stays would be started as this node's data.
+                // If the restored backup were kept, the agent would start it as this node's data.
                 let path = self.data_dir();
                 keeps_data &= !blocking(move || data_dir::has_label_of_copy(&path)).await;
                 obstacle
@@ -330,12 +331,12 @@ impl LocalPostgres {
         blocking(move || data_dir::is_empty(&path)).await.unwrap_or(false)
     }
 
-    /// Removes what is in the way; false if it could not be removed.
+    /// Empties the data directory and clears what a previous cluster left on its volumes. Returns `false` if that fails.
     async fn empty_data_directory(&self) -> bool {
         if !self.is_data_directory_empty().await {
             return self.discard_data_directory().await.is_ok();
         }
-        // There are no data any more that it could be about.
+        // The data that the rewind marker referred to is gone.
         self.remove_rewind_mark().await;
         let path = self.data_dir();
         let cleared = blocking(move || volumes::clear(&path, None)).await;
@@ -354,7 +355,7 @@ impl LocalPostgres {
         removed.map_err(|error| OperationFailed(format!("the data directory could not be removed: {error}")))
     }
 
-    /// Ends a failed bootstrap.
+    /// Renames the data directory after a failed bootstrap, and records the failure.
     pub(crate) async fn set_data_directory_aside(&self) -> Result<(), OperationFailed> {
         self.note_failed_bootstrap().await;
         if self.postmaster().await.is_some() {

@@ -1,5 +1,5 @@
-//! The clone marker. The store's records about this node may refer to data that it has lost, so a file marks a cloned data directory until
-//! it is known to have caught up.
+//! The clone marker. The store's records about this node may refer to data that the node has lost, so a file marks a cloned data directory
+//! until the node is known to have caught up.
 
 use dcs_core::model::{Lsn, Timeline};
 use dcs_core::{Deadline, chain};
@@ -20,7 +20,7 @@ impl LocalPostgres {
         written.inspect_err(|error| tracing::error!("could not write the clone marker in the data directory: {error}")).is_ok()
     }
 
-    /// Before a start: detects a clone made outside the agent. PostgreSQL removes the backup label that reveals it.
+    /// Detects a clone that was made outside the agent. Call it before a start, because PostgreSQL removes the label that reveals one.
     pub(crate) async fn look_for_copy(&self) -> Result<(), String> {
         let path = self.data_dir();
         match blocking(move || data_dir::observe(&path)).await {
@@ -31,7 +31,7 @@ impl LocalPostgres {
                         "cannot start PostgreSQL without the clone marker; check the data directory's space and permissions".to_owned()
                     );
                 }
-                // The first node of a standby cluster keeps its bootstrap marker until here.
+                // The first node of a standby cluster keeps its bootstrap marker up to this point.
                 if let Err(error) = self.unmark_unfinished().await {
                     tracing::warn!("{error}");
                 }
@@ -64,8 +64,8 @@ impl LocalPostgres {
     pub(crate) async fn ask_for_position(&self, leader: &Upstream, deadline: Deadline) -> Option<(Timeline, Lsn)> {
         let settings = self.settings();
         let target = self.upstream_target(leader, &settings.postgresql.authentication.replication).writable();
-        let ask = async { Walsender::open(&target, deadline).await?.identify(deadline).await };
-        let identity = match ask.await {
+        let request = async { Walsender::open(&target, deadline).await?.identify(deadline).await };
+        let identity = match request.await {
             Ok(identity) => identity,
             Err(error) => {
                 tracing::info!("could not read the WAL position of {}: {}", leader.name, chain(&error));
@@ -73,7 +73,7 @@ impl LocalPostgres {
             }
         };
         // A member's address may now belong to another cluster.
-        let is_ours = self.system_id(deadline).await.is_none_or(|own| own.as_str() == identity.system_id);
-        is_ours.then_some((identity.timeline, identity.position))
+        let is_same_cluster = self.system_id(deadline).await.is_none_or(|own| own.as_str() == identity.system_id);
+        is_same_cluster.then_some((identity.timeline, identity.position))
     }
 }

@@ -1,6 +1,6 @@
-//! The replication slots of a clone on its source.
+//! Manages the replication slots that a clone uses on its source.
 //!
-//! Every base backup makes a primary switch its WAL segment, even one that fails. The member's own slot would keep all those segments.
+//! Every base backup, even a failed one, makes a primary switch its WAL segment. The member's own slot would retain all those segments.
 
 use std::time::Duration;
 
@@ -13,14 +13,15 @@ use crate::postgres::{LocalPostgres, PROGRAM};
 use crate::types::observation::Upstream;
 
 /// How long the WAL sender of a failed base backup may take to release its slot.
-const RELEASE: Duration = Duration::from_secs(2);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(100);
 
 impl LocalPostgres {
-    /// The option with which `pg_basebackup` needs no further slot on `node`. Without one, it creates a temporary slot.
+    /// Returns the option that lets `pg_basebackup` run without an additional slot on `node`, if one applies. By default it creates a
+    /// temporary slot.
     pub(super) async fn slot_option(&self, node: &Upstream, configured: &[String]) -> Option<String> {
-        let is_about_slots = |option: &String| ["--slot", "--no-slot", "--create-slot"].iter().any(|name| option.starts_with(name));
-        if configured.iter().any(is_about_slots) {
+        let is_slot_option = |option: &String| ["--slot", "--no-slot", "--create-slot"].iter().any(|name| option.starts_with(name));
+        if configured.iter().any(is_slot_option) {
             return None;
         }
         if let Some(slot) = self.own_slot_on(node)
@@ -28,7 +29,7 @@ impl LocalPostgres {
         {
             return Some(format!("--slot={slot}"));
         }
-        // `pg_basebackup` would report any other error better.
+        // Leave any other error to `pg_basebackup`, which reports it better.
         if !matches!(self.try_temporary_slot(node).await, Ok(SlotResult::NoRoom)) {
             return None;
         }
@@ -36,7 +37,7 @@ impl LocalPostgres {
         Some("--no-slot".to_owned())
     }
 
-    /// Creates this member's slot on `node` again, so that it keeps no WAL from before the last checkpoint. This node must have no data.
+    /// Recreates this member's slot on `node`, so that it retains no WAL from before the last checkpoint. This node must have no data.
     ///
     /// Only SQL or a standby's feedback can advance a slot. The replication user may have no access to a database, and feedback could
     /// confirm a synchronous commit that this node does not have.
@@ -45,7 +46,7 @@ impl LocalPostgres {
         let deadline = Deadline::after(PROGRAM);
         let recreate = async {
             let mut source = self.open_walsender(node, deadline).await?;
-            let release = Deadline::after(RELEASE);
+            let release = Deadline::after(RELEASE_TIMEOUT);
             let mut dropped = source.drop_named_slot(&slot, deadline).await?;
             while dropped == SlotResult::Active && !release.has_passed() {
                 tokio::time::sleep(POLL).await;
@@ -62,7 +63,7 @@ impl LocalPostgres {
         }
     }
 
-    /// The slot on the remote member of a standby cluster belongs to no single node.
+    /// Returns the name of this member's slot on `node`. The slot on the remote member of a standby cluster belongs to no single node.
     fn own_slot_on(&self, node: &Upstream) -> Option<String> {
         let settings = self.settings();
         (settings.postgresql.use_slots && !node.remote).then(|| slot_name_from_member(settings.name.as_str()))
@@ -85,7 +86,7 @@ impl LocalPostgres {
         let mut source = self.open_walsender(node, deadline).await?;
         let slot = format!("quorate_trial_{:08x}", fastrand::u32(..));
         let created = source.create_temporary_slot(&slot, deadline).await?;
-        // The server may not have removed it by the time `pg_basebackup` needs its place.
+        // Drop the slot explicitly: the server's own cleanup may not have run by the time `pg_basebackup` needs a free slot.
         if created == SlotResult::Done {
             source.drop_named_slot(&slot, deadline).await?;
         }

@@ -1,4 +1,4 @@
-//! Checks that the data which a custom replica method has restored can follow the source.
+//! Checks that the data restored by a custom replica method can follow the source.
 
 use std::time::Duration;
 
@@ -12,11 +12,12 @@ use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 use crate::types::observation::Upstream;
 use crate::types::server::ControlData;
 
-/// How long `restore_command` may take for the backup history file.
-const RESTORE: Duration = Duration::from_secs(60);
+/// Timeout for fetching the backup history file with `restore_command`.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl LocalPostgres {
-    /// Why the data can never follow `source`. `None` if they can, or if that is unknown. Data that are not a backup can be rewound.
+    /// Returns the reason why the restored data can never follow `source`, or `None` if it can or if that is unknown. Diverged data that is
+    /// not a backup is accepted, because it can be rewound.
     pub(super) async fn why_cannot_follow(&self, source: &Upstream, cancel: &Cancel) -> Option<String> {
         let data_dir = self.data_dir();
         let (path, programs) = (data_dir.clone(), self.cached().programs.clone());
@@ -27,9 +28,9 @@ impl LocalPostgres {
         }
         let control = self.control.read(self.program("pg_controldata"), &data_dir, Deadline::after(PROGRAM)).await.ok()?;
         let deadline = Deadline::after(PROGRAM);
-        let asked = self.lineage_of(source, deadline).await;
+        let response = self.lineage_of(source, deadline).await;
         let (mut walsender, identity, lineage) =
-            asked.inspect_err(|error| tracing::warn!("cannot compare the restored data with {}: {}", source.name, chain(error))).ok()?;
+            response.inspect_err(|error| tracing::warn!("cannot compare the restored data with {}: {}", source.name, chain(error))).ok()?;
         if let Some(restored) = control.system_id().filter(|restored| restored.as_str() != identity.system_id) {
             return Some(format!("the restored data belong to another cluster ({restored})"));
         }
@@ -47,12 +48,12 @@ impl LocalPostgres {
         Some(format!("the backup reaches {lsn} on timeline {timeline}, which is not in the history of {}; take a new backup", source.name))
     }
 
-    /// Where the backup that began at `start` ends, if the archive has its backup history file.
+    /// Returns the end position of the backup that began at `start`, if the archive has its backup history file.
     async fn end_of_backup(&self, (timeline, start): (u32, Lsn), control: &ControlData, cancel: &Cancel) -> Option<(u32, Lsn)> {
         let segments = Segments::of(control)?;
         let name = format!("{}.{:08X}.backup", segments.name(timeline, segments.number(start)), start.0 % segments.size());
         let command = self.restore_commands().into_iter().next()?;
-        let content = self.fetch_from_archive(&command, &name, cancel, RESTORE).await.ok()??;
+        let content = self.fetch_from_archive(&command, &name, cancel, RESTORE_TIMEOUT).await.ok()??;
         wal::backup_position(&String::from_utf8_lossy(&content), "STOP")
     }
 }

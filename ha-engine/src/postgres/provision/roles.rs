@@ -18,22 +18,23 @@ const REWIND_FUNCTIONS: [&str; 4] = [
     "pg_read_binary_file(text, bigint, bigint, boolean)",
 ];
 
-/// Session settings that keep passwords out of every log. An error that is not terse quotes the statement as its context.
-const SILENCE: &str = "SET log_statement TO none; SET log_min_duration_statement TO -1; SET log_min_error_statement TO 'log'; \
+/// Session settings that keep passwords out of every log. Unless the verbosity is `terse`, an error quotes the statement as its context.
+const DISABLE_LOGGING: &str = "SET log_statement TO none; SET log_min_duration_statement TO -1; SET log_min_error_statement TO 'log'; \
      SET pg_stat_statements.track_utility TO 'off'; SET pgaudit.log TO none; SET log_error_verbosity TO terse";
 
-/// Undoes [`SILENCE`].
-const SPEAK: &str = "RESET log_min_error_statement; RESET log_min_duration_statement; RESET log_statement; \
+/// Undoes [`DISABLE_LOGGING`].
+const RESET_LOGGING: &str = "RESET log_min_error_statement; RESET log_min_duration_statement; RESET log_statement; \
      RESET pg_stat_statements.track_utility; RESET pgaudit.log; RESET log_error_verbosity";
 
 impl LocalPostgres {
-    /// Leaves the role that `initdb` creates to people. The agent's superuser is then a second role. Only the first call counts.
+    /// Sets the role that `initdb` creates, which is reserved for human use. The agent's superuser is then a second role. Only the first
+    /// call has an effect.
     #[doc(hidden)]
     pub fn set_bootstrap_superuser(&self, credentials: Credentials) {
         self.bootstrap_superuser.get_or_init(|| credentials);
     }
 
-    /// The role that `initdb` creates. Every backup of the cluster has it.
+    /// Returns the role that `initdb` creates. Every backup of the cluster contains it.
     pub(crate) fn bootstrap_superuser(&self) -> Credentials {
         self.bootstrap_superuser.get().cloned().unwrap_or_else(|| self.settings().postgresql.authentication.superuser.clone())
     }
@@ -53,8 +54,8 @@ impl LocalPostgres {
         if done.success() { Ok(()) } else { Err(failed(done.stderr.trim())) }
     }
 
-    /// Creates or alters the role of `credentials` with `attributes`; nothing without a name. It may log in unless they say
-    /// otherwise.
+    /// Creates or alters the role of `credentials` with `attributes`. Does nothing without a user name. The role gets `LOGIN` unless
+    /// `attributes` include `NOLOGIN`.
     pub(crate) async fn ensure_role(
         &self,
         connection: &mut Connection,
@@ -65,14 +66,14 @@ impl LocalPostgres {
         let Some(name) = &credentials.username else { return Ok(()) };
         let password = credentials.password.as_ref().map(|password| password.expose()).filter(|text| !text.is_empty());
         let password = password.map(|text| format!("PASSWORD {}", literal(text)));
-        let says = |word: &str| attributes.split_whitespace().any(|attribute| attribute.eq_ignore_ascii_case(word));
-        let login = (!says("LOGIN") && !says("NOLOGIN")).then_some("LOGIN");
+        let has_attribute = |word: &str| attributes.split_whitespace().any(|attribute| attribute.eq_ignore_ascii_case(word));
+        let login = (!has_attribute("LOGIN") && !has_attribute("NOLOGIN")).then_some("LOGIN");
         let options: Vec<&str> =
             [Some(attributes), login, password.as_deref()].into_iter().flatten().filter(|text| !text.is_empty()).collect();
-        connection.query(SILENCE, deadline).await?;
-        let made = connection.query(&role_sql(name, &options.join(" ")), deadline).await;
-        connection.query(SPEAK, deadline).await?;
-        made.map(drop)
+        connection.query(DISABLE_LOGGING, deadline).await?;
+        let result = connection.query(&role_sql(name, &options.join(" ")), deadline).await;
+        connection.query(RESET_LOGGING, deadline).await?;
+        result.map(drop)
     }
 
     /// Creates or updates the users for replication and for rewinding.
@@ -89,7 +90,7 @@ impl LocalPostgres {
         Ok(())
     }
 
-    /// What a role for rewinding needs beside logging in.
+    /// Grants the role `name` the functions that `pg_rewind` calls.
     pub(crate) async fn grant_rewind(&self, connection: &mut Connection, name: &str, deadline: Deadline) -> Result<(), SqlError> {
         for function in REWIND_FUNCTIONS {
             let body = format!("GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO {};", identifier(name));
@@ -99,7 +100,7 @@ impl LocalPostgres {
     }
 }
 
-/// One anonymous block, so that the role is looked up and made in one transaction that waits for no standby.
+/// Builds one anonymous block, so that the role is looked up and created in a single transaction that waits for no standby.
 fn role_sql(name: &str, options: &str) -> String {
     let (text, role) = (literal(name), identifier(name));
     local_block(&format!(
@@ -109,7 +110,7 @@ fn role_sql(name: &str, options: &str) -> String {
 }
 
 fn local_block(body: &str) -> String {
-    // The delimiter must not occur in the body, which has a password in it.
+    // The delimiter must not occur in the body, which may contain a password.
     let mut tag = "quorate".to_owned();
     while body.contains(&format!("${tag}$")) {
         tag.push('_');

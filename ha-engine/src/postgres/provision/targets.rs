@@ -11,9 +11,10 @@ use crate::postgres::{LocalPostgres, blocking, shown};
 use crate::types::observation::Upstream;
 
 impl LocalPostgres {
-    /// The WAL directory and the tablespaces of a base backup with these `arguments`. WAL stays on its volume if they name none.
+    /// Returns the WAL directory and the tablespaces that a base backup with these `arguments` writes to. If the arguments have no
+    /// `--waldir`, one is added that keeps the WAL on its current volume.
     ///
-    /// Fails, before anything is deleted, if one of them holds files that are not this node's.
+    /// Fails, before anything is deleted, if one of these directories holds files that are not this node's.
     pub(super) async fn plan_volumes(&self, node: Option<&Upstream>, arguments: &mut Vec<String>) -> Result<Vec<(Kind, PathBuf)>, String> {
         let path = self.data_dir();
         if wal_directory(arguments).is_none()
@@ -35,7 +36,7 @@ impl LocalPostgres {
         .await
     }
 
-    /// The locations of the source's tablespaces, if it accepts an SQL connection.
+    /// Returns the locations of the source's tablespaces, if the source accepts an SQL connection.
     async fn tablespaces_of(&self, node: &Upstream) -> Option<Vec<PathBuf>> {
         let deadline = Deadline::after(CONNECT_TIMEOUT);
         let mut connection = self.connect_to_leader(node, SHORT_OPTIONS, deadline).await.ok()?;
@@ -44,7 +45,7 @@ impl LocalPostgres {
     }
 }
 
-/// Without the source's `locations`, only mapped tablespaces are known.
+/// Returns the target directories of a base backup. Without the source's `locations`, only mapped tablespaces are known.
 fn targets(arguments: &[String], locations: Option<Vec<PathBuf>>) -> Vec<(Kind, PathBuf)> {
     let mappings = arguments.iter().filter_map(|argument| argument.strip_prefix("--tablespace-mapping=")?.split_once('='));
     let mappings: Vec<(&Path, &Path)> = mappings.map(|(old, new)| (Path::new(old), Path::new(new))).collect();

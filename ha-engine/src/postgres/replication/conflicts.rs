@@ -1,7 +1,7 @@
-//! Ends the sessions for which WAL replay waits, and no others.
+//! Terminates the sessions that block WAL replay, and no others.
 //!
 //! Lowering `max_standby_streaming_delay` would not help, because the startup process reloads nothing while it waits for a query. No view
-//! shows whose snapshot or buffer pin it waits for, so that is derived from the record that it is replaying.
+//! shows whose snapshot or buffer pin it waits for, so the agent derives that from the WAL record that is being replayed.
 
 use std::time::Duration;
 
@@ -11,19 +11,19 @@ use dcs_core::model::Lsn;
 use crate::postgres::LocalPostgres;
 use crate::postgres::client::connection::{Connection, SHORT_OPTIONS, SqlError, Target};
 
-/// The startup process checks at least once a second whether a snapshot is gone.
+/// The wait after a snapshot holder is terminated. The startup process checks at least once a second whether a snapshot is gone.
 const SNAPSHOT_CHECK: Duration = Duration::from_millis(1200);
-/// A pin that lasts so long is not that of a short query, and one that was released so long ago has woken the startup process.
+/// The wait before a pin holder is terminated. Within it a short query releases its pin, and a released pin wakes the startup process.
 const PIN_CHECK: Duration = Duration::from_millis(100);
 
 const STARTUP_WAIT: &str = "SELECT a.pid, a.wait_event_type, a.wait_event, pg_catalog.pg_last_wal_replay_lsn() \
     FROM pg_catalog.pg_stat_get_activity(NULL) AS a WHERE a.backend_type = 'startup'";
 
-/// What `pg_waldump` calls the newest transaction whose rows a record removes, in lower case. The first is the name since PostgreSQL 16.
+/// The lowercased `pg_waldump` labels for the newest transaction whose rows a record removes. The first is used since PostgreSQL 16.
 const HORIZON_LABELS: [&str; 6] =
     ["snapshotconflicthorizon", "conflict_xid", "latestremovedxid", "remxid", "cutoff xid", "newestredirectxid"];
 
-/// What the startup process waits for.
+/// The kind of recovery conflict that blocks the startup process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Conflict {
     Lock,
@@ -38,7 +38,7 @@ impl Conflict {
             ("Lock", _) => Some(Self::Lock),
             (_, "RecoveryConflictSnapshot") => Some(Self::Snapshot),
             (_, "RecoveryConflictTablespace") => Some(Self::Tablespace),
-            // PostgreSQL 19 has renamed it.
+            // PostgreSQL 19 renamed `BufferPin` to `BufferCleanup`.
             (_, "BufferPin" | "BufferCleanup") => Some(Self::BufferPin),
             _ => None,
         }
@@ -53,16 +53,16 @@ struct RelationFile {
     number: u32,
 }
 
-/// What is known about the record that waits.
+/// The known details of the blocked WAL record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Cleanup {
     file: Option<RelationFile>,
-    /// Snapshots whose `xmin` is not newer conflict with the record.
+    /// The conflict horizon. A snapshot conflicts with the record unless its `xmin` is newer.
     horizon: Option<u32>,
 }
 
 impl Cleanup {
-    /// Reads the output of `pg_waldump` for one record.
+    /// Parses the output of `pg_waldump` for one record.
     fn parse(dump: &str) -> Self {
         let description = dump.split_once("desc: ").map(|(_, text)| text.to_lowercase()).unwrap_or_default();
         let horizon = HORIZON_LABELS.iter().find_map(|label| numbers_after(&description, label, ':').last().copied());
@@ -73,7 +73,7 @@ impl Cleanup {
         Self { file, horizon: horizon.filter(|horizon| *horizon != 0) }
     }
 
-    /// The condition for sessions that can read the relation.
+    /// Returns the SQL condition for sessions that can read the relation.
     fn in_database(self) -> String {
         match self.file {
             Some(file) if file.database != 0 => format!("a.datid = {}", file.database),
@@ -82,17 +82,18 @@ impl Cleanup {
     }
 }
 
-/// The first numbers, joined by `separator`, that directly follow a `label`.
+/// Returns the first group of numbers, joined by `separator`, that directly follows an occurrence of `label`.
 fn numbers_after(text: &str, label: &str, separator: char) -> Vec<u32> {
     let read = |rest: &str| {
-        let word = rest.trim_start_matches([':', ' ']).split(|letter: char| !letter.is_ascii_digit() && letter != separator).next()?;
+        let word =
+            rest.trim_start_matches([':', ' ']).split(|character: char| !character.is_ascii_digit() && character != separator).next()?;
         word.split(separator).map(|number| number.parse().ok()).collect()
     };
     text.split(label).skip(1).find_map(read).unwrap_or_default()
 }
 
 impl LocalPostgres {
-    /// Returns whether it has ended a session.
+    /// Terminates the sessions that block WAL replay. Returns whether there were any.
     pub(crate) async fn end_conflicting_sessions(&self, deadline: Deadline) -> Result<bool, SqlError> {
         let (rows, _) = self.heartbeat.query(&self.target(), STARTUP_WAIT, deadline).await?;
         let Some(row) = rows.first() else { return Ok(false) };
@@ -101,17 +102,17 @@ impl LocalPostgres {
             return Ok(false);
         };
         let selection = match conflict {
-            // `pg_blocking_pids` does not know the startup process.
+            // `pg_blocking_pids` does not work for the startup process.
             Conflict::Lock => format!(
                 "a.pid IN (SELECT held.pid FROM pg_catalog.pg_locks AS held JOIN pg_catalog.pg_locks AS wanted USING (database, relation) \
                  WHERE held.granted AND NOT wanted.granted AND wanted.pid = {startup})"
             ),
-            // PostgreSQL waits for every transaction, because any of them may have temporary files there.
+            // PostgreSQL waits for every transaction, because any of them may have temporary files in the tablespace.
             Conflict::Tablespace => "a.pid IN (SELECT pid FROM pg_catalog.pg_locks WHERE locktype = 'virtualxid')".to_owned(),
             Conflict::Snapshot => self.snapshot_holders(position, deadline).await,
             Conflict::BufferPin => self.likely_pin_holder(position, deadline).await,
         };
-        // Replay may have continued meanwhile.
+        // Check the position again, because replay may have continued meanwhile.
         let sql = format!(
             "SELECT s.pid, pg_catalog.pg_terminate_backend(s.pid) FROM (SELECT a.pid FROM pg_catalog.pg_stat_get_activity(NULL) AS a \
              WHERE pg_catalog.pg_is_in_recovery() AND pg_catalog.pg_last_wal_replay_lsn() = '{position}' \
@@ -130,12 +131,13 @@ impl LocalPostgres {
         if let Some(horizon) = cleanup.horizon {
             return format!("{in_database} AND pg_catalog.age(a.backend_xmin) >= pg_catalog.age('{horizon}'::pg_catalog.xid)");
         }
-        // End the oldest snapshot, unless ending the previous one was enough.
+        // Select the oldest snapshot, after a wait in case terminating the previous session was enough.
         tokio::time::sleep(SNAPSHOT_CHECK).await;
         format!("{in_database} AND a.backend_xmin IS NOT NULL ORDER BY pg_catalog.age(a.backend_xmin) DESC LIMIT 1")
     }
 
-    /// A session with a pin has a lock on the relation, and usually a snapshot. Of several such sessions, one is ended at a time.
+    /// Returns the SQL condition that selects one session that may hold the buffer pin. Such a session has a lock on the relation, and
+    /// usually a snapshot. If there are several, they are terminated one at a time.
     async fn likely_pin_holder(&self, position: Lsn, deadline: Deadline) -> String {
         let cleanup = self.waiting_record(position, deadline).await;
         let relation = match cleanup.file {
@@ -151,14 +153,14 @@ impl LocalPostgres {
         )
     }
 
-    /// The record after `position`. Nothing is known about it if `pg_waldump` fails.
+    /// Reads the blocked record, which follows `position`. The result is empty if `pg_waldump` fails.
     async fn waiting_record(&self, position: Lsn, deadline: Deadline) -> Cleanup {
         let deadline = deadline.at_most(deadline.remaining() / 3);
         let dump = async { self.dump_wal(self.shared_own_timeline(deadline).await?, position, 1).await };
         deadline.bound("pg_waldump", dump).await.ok().flatten().map(|(stdout, _)| Cleanup::parse(&stdout)).unwrap_or_default()
     }
 
-    /// The relation's OID, which only a session in its database can look up.
+    /// Returns the relation's OID, which only a session in its database can look up.
     async fn relation_of(&self, file: RelationFile, deadline: Deadline) -> Option<u32> {
         let (target, deadline) = (self.target(), deadline.at_most(deadline.remaining() / 2));
         let sql = format!("SELECT datname FROM pg_catalog.pg_database WHERE oid = {}", file.database);
@@ -175,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn horizon_and_relation_are_read_in_every_format() {
+    fn horizon_and_relation_are_parsed_from_every_dump_format() {
         const BLOCK: &str = ", blkref #0: rel 1663/5/16384 blk 0";
         for (description, horizon) in [
             (format!("CLEAN remxid 738{BLOCK}"), Some(738)),

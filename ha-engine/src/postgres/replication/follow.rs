@@ -62,7 +62,7 @@ impl LocalPostgres {
             return RecoveryDiff::Restart;
         }
         self.survey_remote_hosts(plan, current.as_ref(), receiver.as_ref());
-        // The caller may decide not to follow yet, so only a write clears this.
+        // The caller may decide not to follow yet, so only writing the settings clears this flag.
         let first_look = !starting && self.cached().reload_after_adoption;
         let wanted = self.wanted_recovery(plan, major);
         let compare = move || {
@@ -78,8 +78,8 @@ impl LocalPostgres {
         blocking(compare).await
     }
 
-    /// The recovery settings of a starting server, which cannot be queried: those written for its start. For an adopted server, which may
-    /// be waiting for a node that is gone, they are read from its files.
+    /// Returns the recovery settings that were written for a starting server, which cannot be queried. For an adopted server, which may be
+    /// waiting for a node that no longer exists, they are read from its files.
     async fn recovery_while_starting(&self, major: u32) -> Option<Current> {
         let known = self.cached().current_recovery.clone();
         if let Some(known) = known {
@@ -99,16 +99,16 @@ impl LocalPostgres {
             });
         }
         let current = Current::from_rows(&rows, &paths).ok()?;
-        let under = self.circumstances(current.passfile().map(PathBuf::from)).await;
+        let under = self.recovery_cache_key(current.passfile().map(PathBuf::from)).await;
         self.cached().current_recovery = Some(CurrentRecovery { current: current.clone(), under });
         Some(current)
     }
 
-    /// The server's values, read again if something changed since.
+    /// Returns the server's recovery settings. The cached values are read again if the files or the postmaster have changed.
     async fn current_recovery(&self, deadline: Deadline) -> Result<Current, Unreadable> {
         let known = self.cached().current_recovery.clone();
         let passfile = known.as_ref().and_then(|known| known.current.passfile().map(PathBuf::from));
-        let under = self.circumstances(passfile).await;
+        let under = self.recovery_cache_key(passfile).await;
         if let Some(known) = &known
             && known.under == under
         {
@@ -127,12 +127,12 @@ impl LocalPostgres {
         };
         let current = Current::from_rows(&rows, &paths).map_err(|_| Unreadable::Unknown)?;
         // The values may name a different password file than the one that was checked.
-        let under = self.circumstances(current.passfile().map(PathBuf::from)).await;
+        let under = self.recovery_cache_key(current.passfile().map(PathBuf::from)).await;
         self.cached().current_recovery = Some(CurrentRecovery { current: current.clone(), under });
         Ok(current)
     }
 
-    async fn circumstances(&self, passfile: Option<PathBuf>) -> ReadUnder {
+    async fn recovery_cache_key(&self, passfile: Option<PathBuf>) -> ReadUnder {
         let postmaster = self.postmaster().await.map(|process| process.started_at);
         let paths = self.paths();
         blocking(move || {
@@ -147,7 +147,7 @@ impl LocalPostgres {
         .await
     }
 
-    /// Rows of `pg_settings` by name in lower case.
+    /// Returns the rows of `pg_settings` for `names`, which must be in lower case.
     pub(crate) async fn setting_rows(&self, names: &[String], deadline: Deadline) -> Result<Vec<SettingRow>, SqlError> {
         let sql = format!(
             "SELECT name, setting, unit, vartype, context, sourcefile FROM pg_catalog.pg_settings \
@@ -169,7 +169,7 @@ impl LocalPostgres {
         Ok(rows.iter().map(row).collect())
     }
 
-    /// The WAL receiver, if there is one.
+    /// Returns the slot and connection string of the WAL receiver, if one is running.
     async fn wal_receiver(&self, deadline: Deadline) -> Option<Receiver> {
         let sql = "SELECT slot_name, conninfo FROM pg_catalog.pg_stat_get_wal_receiver() WHERE pid IS NOT NULL";
         let (rows, _) = self.heartbeat.query(&self.target(), sql, deadline).await.ok()?;
@@ -229,29 +229,29 @@ impl LocalPostgres {
             return StartOutcome::Failed;
         }
         self.remember_written(major).await;
-        // Also without a role change callback: a newly started agent takes a standby leader for a replica.
+        // Update the role even without a role change callback, because a newly started agent assumes that a standby leader is a replica.
         self.state.send_if_modified(|local| std::mem::replace(&mut local.role, plan.role) != plan.role);
         StartOutcome::Running
     }
 
-    /// Caches the written settings as current until something changes again, because the server needs a moment to reload. Before a start,
-    /// they apply until the server can be queried.
+    /// Caches the written settings as current until the next change, because the server needs a moment to reload. If they are written
+    /// before a start, they apply until the server can be queried.
     pub(crate) async fn remember_written(&self, major: u32) {
         self.cached().reload_after_adoption = false;
         let Some(recovery) = self.cached().recovery.clone() else { return };
         let passfile = self.settings().postgresql.pgpass.clone();
         let current = Current::as_written(&recovery, major, Some(&passfile));
-        let under = self.circumstances(current.passfile().map(PathBuf::from)).await;
+        let under = self.recovery_cache_key(current.passfile().map(PathBuf::from)).await;
         self.cached().current_recovery = Some(CurrentRecovery { current, under });
     }
 }
 
-/// Why the current values are not known.
+/// The reason why the current recovery settings could not be read.
 enum Unreadable {
     /// The login or the query timed out, perhaps because this process was stalled. That is no reason to restart the server.
     Late,
-    /// The connection was lost, and nothing but the server's start time changed: the values are what they were.
+    /// The connection was lost, and only the server's start time has changed, so the values are unchanged.
     PostgresRestarted,
-    /// Anything else.
+    /// Any other failure.
     Unknown,
 }

@@ -22,25 +22,25 @@ use crate::types::observation::{LeaderSlots, LogicalReport, Upstream};
 use crate::types::server::{OperationFailed, SlotState};
 use crate::types::slots::{LeaderLook, LogicalSlot, LogicalWork};
 
-/// How long the creation of a slot may take: it waits for every transaction that runs.
-const CREATE: Duration = Duration::from_secs(60);
+/// Timeout for creating a slot, which waits for every running transaction.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Server settings for creating slots; the server gives up a little earlier than we do.
+/// Session options for creating slots. The server's timeout expires a little before the agent's.
 const CREATE_OPTIONS: &str = "-c statement_timeout=55000 -c search_path=pg_catalog";
 
-/// How long moving one slot forward may take: everything that it skips is decoded.
-const ADVANCE: Duration = Duration::from_secs(3600);
+/// Timeout for advancing one slot, which decodes all the WAL that it skips.
+const ADVANCE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The name that these connections have.
+/// The `application_name` of these connections.
 const APPLICATION: &str = "Patroni heartbeat";
 
-/// The temporary slot that tries a new definition.
+/// The name of the temporary slot that tests a new definition.
 const TRIAL: &str = "quorate_trial";
 
-/// The WAL that a slot needs is gone.
+/// The SQLSTATE for a slot whose WAL has been removed.
 const UNDEFINED_FILE: &str = "58P01";
 
-/// The slot was invalidated, or never had WAL reserved.
+/// The SQLSTATE for a slot that was invalidated, or never reserved WAL.
 const NOT_IN_PREREQUISITE_STATE: &str = "55000";
 
 /// Whether this error means that the slot can never advance again.
@@ -52,11 +52,11 @@ impl LocalPostgres {
     pub(crate) async fn work_on_logical_slots(&self, work: &LogicalWork, cancel: &Cancel) -> LogicalReport {
         let mut report = LogicalReport::default();
         let mut incomplete = Incomplete::default();
-        if let Some(look) = &work.look {
-            // A slot is proven only after its files have been fetched.
-            match self.fetch_slot_files(&look.leader, cancel).await {
-                Ok(left) => (incomplete, report.leader) = (left, self.look_at_leader(look).await),
-                Err(error) => tracing::error!("Failed to fetch the files of logical slots from {}: {error}", look.leader.name),
+        if let Some(check) = &work.look {
+            // Fetch the files first, because a slot must not be verified against the leader before it has them.
+            match self.fetch_slot_files(&check.leader, cancel).await {
+                Ok(left) => (incomplete, report.leader) = (left, self.check_leader_slots(check).await),
+                Err(error) => tracing::error!("Failed to fetch the files of logical slots from {}: {error}", check.leader.name),
             }
             report.broken.clone_from(&incomplete.outdated);
         }
@@ -70,11 +70,11 @@ impl LocalPostgres {
                 self.create_in(database, &slots, &mut report).await;
             }
         }
-        let mut moves: BTreeMap<&str, Vec<(&LogicalSlot, Lsn)>> = BTreeMap::new();
+        let mut advances: BTreeMap<&str, Vec<(&LogicalSlot, Lsn)>> = BTreeMap::new();
         for (slot, target) in work.advance.iter().filter(|(slot, _)| has_wal(&slot.name)) {
-            moves.entry(&slot.database).or_default().push((slot, *target));
+            advances.entry(&slot.database).or_default().push((slot, *target));
         }
-        for (database, slots) in moves {
+        for (database, slots) in advances {
             self.advance_in(database, &slots, cancel, &mut report).await;
         }
         report
@@ -122,7 +122,7 @@ impl LocalPostgres {
                 return;
             }
             let sql = format!("SELECT pg_catalog.pg_replication_slot_advance({}, '{target}')", literal(&slot.name));
-            match connection.query(&sql, Deadline::after(ADVANCE)).await {
+            match connection.query(&sql, Deadline::after(ADVANCE_TIMEOUT)).await {
                 Ok(_) => report.advanced.push(slot.name.clone()),
                 Err(error) => {
                     tracing::error!("Failed to advance logical replication slot '{}': {error}", slot.name);
@@ -137,17 +137,17 @@ impl LocalPostgres {
         }
     }
 
-    async fn look_at_leader(&self, look: &LeaderLook) -> Option<LeaderSlots> {
-        let names = look.logical.iter().chain([&look.physical]);
+    async fn check_leader_slots(&self, check: &LeaderLook) -> Option<LeaderSlots> {
+        let names = check.logical.iter().chain([&check.physical]);
         let sql = format!(
             "SELECT slot_name, catalog_xmin FROM pg_catalog.pg_get_replication_slots() \
              WHERE NOT pg_catalog.pg_is_in_recovery() AND slot_name = ANY({})",
             text_array(names)
         );
-        let rows = match self.ask_leader_for_slots(&look.leader, &sql, Deadline::after(CONNECT_TIMEOUT * 2)).await {
+        let rows = match self.query_leader_slots(&check.leader, &sql, Deadline::after(CONNECT_TIMEOUT * 2)).await {
             Ok(rows) => rows,
             Err(error) => {
-                tracing::error!("Failed to check {} physical slot on the primary: {error}", look.physical);
+                tracing::error!("Failed to check {} physical slot on the primary: {error}", check.physical);
                 return None;
             }
         };
@@ -160,11 +160,11 @@ impl LocalPostgres {
                 return None;
             }
         };
-        Some(LeaderSlots { physical: look.physical.clone(), catalog_xmins, sends_feedback })
+        Some(LeaderSlots { physical: check.physical.clone(), catalog_xmins, sends_feedback })
     }
 
     /// Connects as the rewind user, who may read the leader's files.
-    async fn ask_leader_for_slots(
+    async fn query_leader_slots(
         &self,
         leader: &Upstream,
         sql: &str,
@@ -180,7 +180,7 @@ impl LocalPostgres {
         deadline: Deadline,
     ) -> Result<Vec<SlotState>, OperationFailed> {
         let failover = if self.major().await.is_some_and(|major| major >= 170_000) { " AND NOT s.failover" } else { "" };
-        // One without restart_lsn has lost its WAL: a copy of it would be of no use.
+        // A slot without `restart_lsn` has lost its WAL, so a copy of it would be useless.
         let sql = format!(
             "SELECT s.slot_name, d.datname, s.plugin, pg_catalog.encode(\
              pg_catalog.pg_read_binary_file('pg_replslot/' || s.slot_name || '/state'), 'hex') \
@@ -188,7 +188,7 @@ impl LocalPostgres {
              WHERE NOT pg_catalog.pg_is_in_recovery() AND s.restart_lsn IS NOT NULL{failover} AND s.slot_name = ANY({})",
             text_array(slots.iter().map(|slot| &slot.name))
         );
-        let rows = self.ask_leader_for_slots(leader, &sql, deadline).await.map_err(|error| OperationFailed(error.to_string()))?;
+        let rows = self.query_leader_slots(leader, &sql, deadline).await.map_err(|error| OperationFailed(error.to_string()))?;
         let mut states = Vec::new();
         for row in &rows {
             let text = |column| row.text(column).unwrap_or_default();
@@ -228,7 +228,7 @@ impl LocalPostgres {
     pub(crate) async fn force_feedback(&self, on: bool) -> Result<(), OperationFailed> {
         self.cached().feedback_enforced = on;
         if self.postmaster().await.is_none() {
-            // The next start writes it.
+            // The next start writes the setting.
             return Ok(());
         }
         if self.has_unread_parameters().await {
@@ -243,10 +243,10 @@ impl LocalPostgres {
     }
 }
 
-/// Creates `slot` unless it exists. One of that name with another database or plugin is dropped only once a temporary slot has shown that
-/// the new definition works. Returns whether the slot is new.
+/// Creates `slot` unless it exists. A slot with the same name but another database or plugin is dropped only after a temporary slot has
+/// shown that the new definition works. Returns whether the slot is new.
 async fn create_slot(connection: &mut Connection, slot: &LogicalSlot) -> Result<bool, SqlError> {
-    let (name, plugin, deadline) = (literal(&slot.name), literal(&slot.plugin), Deadline::after(CREATE));
+    let (name, plugin, deadline) = (literal(&slot.name), literal(&slot.plugin), Deadline::after(CREATE_TIMEOUT));
     let sql = format!("SELECT plugin = {plugin} AND database = current_database() FROM pg_replication_slots WHERE slot_name = {name}");
     let sql = match connection.query(&sql, deadline).await?.first().map(|row| row.flag(0)) {
         Some(true) => return Ok(false),
@@ -259,10 +259,10 @@ async fn create_slot(connection: &mut Connection, slot: &LogicalSlot) -> Result<
     connection.query(&sql, deadline).await.map(|_| true)
 }
 
-/// Puts one slot in its place. The server removes what is left of an interrupted attempt when it starts.
+/// Installs the state file of one slot. At startup the server removes the leftovers of an interrupted attempt.
 fn write_slot(data_dir: &Path, directory: &Path, slot: &SlotState) -> io::Result<()> {
-    let (place, temporary) = (directory.join(&slot.name), directory.join(format!("{}.tmp", slot.name)));
-    remove_if_there(&temporary)?;
+    let (destination, temporary) = (directory.join(&slot.name), directory.join(format!("{}.tmp", slot.name)));
+    remove_if_exists(&temporary)?;
     let mode = if umask::is_group_readable(data_dir) { 0o750 } else { 0o700 };
     DirBuilder::new().mode(mode).create(&temporary)?;
     let mut file = OpenOptions::new().write(true).create_new(true).open(temporary.join("state"))?;
@@ -270,12 +270,12 @@ fn write_slot(data_dir: &Path, directory: &Path, slot: &SlotState) -> io::Result
     file.write_all(&slot.content)?;
     file.sync_all()?;
     File::open(&temporary)?.sync_all()?;
-    remove_if_there(&place)?;
-    fs::rename(&temporary, &place)?;
-    File::open(&place)?.sync_all()
+    remove_if_exists(&destination)?;
+    fs::rename(&temporary, &destination)?;
+    File::open(&destination)?.sync_all()
 }
 
-fn remove_if_there(directory: &Path) -> io::Result<()> {
+fn remove_if_exists(directory: &Path) -> io::Result<()> {
     match fs::remove_dir_all(directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hexadecimal_bytes_are_read_and_anything_else_refused() {
+    fn from_hex_decodes_valid_and_rejects_invalid_input() {
         assert_eq!(from_hex("00ffA1"), Some(vec![0, 255, 0xa1]));
         assert_eq!(from_hex(""), Some(Vec::new()));
         assert_eq!(from_hex("0"), None);
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_replaces_the_former_one_and_what_an_interrupted_copy_has_left() {
+    fn written_slot_replaces_old_slot_and_interrupted_copy() {
         let data = tempfile::tempdir().expect("a directory");
         let directory = data.path().join("pg_replslot");
         for left in ["ls", "ls.tmp"] {
@@ -309,8 +309,8 @@ mod tests {
         assert_eq!(found, ["ls"]);
         let state = directory.join("ls").join("state");
         assert_eq!(fs::read(&state).expect("readable"), [1, 2, 3]);
-        assert_eq!(fs::read_dir(directory.join("ls")).expect("readable").count(), 1, "nothing of the former slot is left");
-        let mode = |path: &Path| fs::metadata(path).expect("there").permissions().mode() & 0o777;
-        assert_eq!((mode(&directory.join("ls")) & 0o007, mode(&state) & 0o007), (0, 0), "others may not look");
+        assert_eq!(fs::read_dir(directory.join("ls")).expect("readable").count(), 1, "no file of the old slot may remain");
+        let mode = |path: &Path| fs::metadata(path).expect("the path exists").permissions().mode() & 0o777;
+        assert_eq!((mode(&directory.join("ls")) & 0o007, mode(&state) & 0o007), (0, 0), "other users must have no access");
     }
 }

@@ -12,8 +12,8 @@ use crate::types::observation::Upstream;
 use crate::types::server::OperationFailed;
 use crate::types::wal::MissingSegment;
 
-/// How long `restore_command` may take for one segment.
-const RESTORE: Duration = Duration::from_secs(120);
+/// Timeout for fetching one segment with `restore_command`.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl LocalPostgres {
     pub(crate) async fn find_missing_segment(
@@ -30,9 +30,9 @@ impl LocalPostgres {
         .ok_or_else(|| OperationFailed("the local WAL position is unknown".to_owned()))?;
         let failed = |error| OperationFailed(chain(&error));
         let (walsender, identity, lineage) = self.lineage_of(upstream, deadline).await.map_err(failed)?;
-        // A node that has WAL which the upstream never had has diverged. Other rules handle that, and protect its data.
-        let is_ours = self.system_id(deadline).await.is_some_and(|own| own.as_str() == identity.system_id);
-        if !is_ours || !lineage.contains(timeline, reached) || needed >= identity.position {
+        // A node with WAL that the upstream never had has diverged. Other rules handle that case and protect its data.
+        let is_same_cluster = self.system_id(deadline).await.is_some_and(|own| own.as_str() == identity.system_id);
+        if !is_same_cluster || !lineage.contains(timeline, reached) || needed >= identity.position {
             return Ok(None);
         }
         if walsender.has_wal(lineage.at(needed), needed, deadline).await.map_err(failed)? {
@@ -48,23 +48,25 @@ impl LocalPostgres {
         if command.is_empty() {
             return Ok(Some(MissingSegment { name, archive_is_silent: false }));
         }
-        let has = async |name: &str| self.fetch_from_archive(&command, name, cancel, RESTORE).await.map(|content| content.is_some());
-        if has(&name).await? {
+        let archive_has =
+            async |name: &str| self.fetch_from_archive(&command, name, cancel, RESTORE_TIMEOUT).await.map(|content| content.is_some());
+        if archive_has(&name).await? {
             return Ok(None);
         }
-        // The exit status does not tell an outage from an absent file. A later file does, at doubling distances from the upstream's end.
+        // The exit status does not distinguish an outage from a missing file, but finding a later file rules out an outage. Try files at
+        // doubling distances from the end of the upstream's WAL.
         let later = (0..u64::BITS).map_while(|power| segments.number(identity.position).checked_sub(1 << power));
         for number in later.take_while(|number| *number > segments.number(needed)) {
-            if has(&lineage.file(segments, number)).await? {
+            if archive_has(&lineage.file(segments, number)).await? {
                 // The outage may have ended just now.
-                return Ok((!has(&name).await?).then_some(MissingSegment { name, archive_is_silent: false }));
+                return Ok((!archive_has(&name).await?).then_some(MissingSegment { name, archive_is_silent: false }));
             }
         }
         Ok(Some(MissingSegment { name, archive_is_silent: true }))
     }
 
-    /// For a server that accepts no connections yet: the timeline and position at which its recovery began, and the first segment from there
-    /// on that `pg_wal` lacks.
+    /// Returns the timeline and position at which recovery began, and the start of the first segment from there on that `pg_wal` lacks. For
+    /// a server that does not accept connections yet.
     async fn start_of_recovery(&self, segments: Segments) -> Option<(u32, Lsn, Lsn)> {
         let data_dir = self.data_dir();
         let (label, files) = blocking(move || (std::fs::read_to_string(data_dir.join("backup_label")), wal::files(&data_dir))).await;

@@ -23,10 +23,10 @@ use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 use crate::types::observation::Monitor;
 use crate::types::server::{CallbackEvent, PromoteOutcome};
 
-/// When the first nudge follows the request; each pause after that is four times as long as the one before.
-const FIRST_NUDGE: Duration = Duration::from_millis(4);
+/// The delay between the promotion request and the first wake-up signal. Each later pause is four times as long as the previous one.
+const FIRST_WAKEUP: Duration = Duration::from_millis(4);
 
-/// The longest pause between nudges.
+/// The longest pause between wake-up signals.
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
 impl LocalPostgres {
@@ -51,7 +51,7 @@ impl LocalPostgres {
             return PromoteOutcome::Promoted;
         }
         // The promotion starts PostgreSQL's archiver.
-        let _turn = self.take_archive_turn().await;
+        let _archive_lock = self.take_archive_turn().await;
         if cancel.is_cancelled() {
             tracing::info!("PostgreSQL promote cancelled.");
             return PromoteOutcome::Cancelled;
@@ -95,13 +95,13 @@ impl LocalPostgres {
         .await
     }
 
-    /// Waits until the control file says `in production`. The startup process may have begun to wait for WAL just before the
-    /// request (up to `wal_retrieve_retry_interval`, 5 s by default) and looks at the request only then; a SIGHUP ends that
-    /// wait. Repeating the request instead could leave a `promote` file behind.
+    /// Waits until the control file shows `in production`. The startup process may have begun to wait for WAL just before the request, for
+    /// up to `wal_retrieve_retry_interval` (5 s by default), and checks for the request only afterwards. A SIGHUP ends that wait. Repeating
+    /// the request instead could leave a `promote` file behind.
     async fn wait_for_promotion(&self, process: &Process, limit: Duration, cancel: &Cancel) -> PromoteOutcome {
         let begin = Instant::now();
         let path = self.data_dir();
-        let (mut nudge_at, mut pause, mut nudges) = (begin + FIRST_NUDGE, FIRST_NUDGE, 0_u32);
+        let (mut wakeup_at, mut pause, mut wakeups) = (begin + FIRST_WAKEUP, FIRST_WAKEUP, 0_u32);
         let mut ended = std::pin::pin!(process.ended());
         loop {
             if self.is_in_production(&path).await {
@@ -112,15 +112,15 @@ impl LocalPostgres {
             if now.duration_since(begin) >= limit {
                 return PromoteOutcome::Requested;
             }
-            if now >= nudge_at {
-                if nudges == 0 {
+            if now >= wakeup_at {
+                if wakeups == 0 {
                     tracing::info!("Waking up the startup process of PostgreSQL after the promotion request");
                 }
-                nudges += 1;
+                wakeups += 1;
                 self.cached().commit_waiting.expect_reload(now);
                 process.signal(Signal::SIGHUP);
                 pause = (pause * 4).min(LONGEST_PAUSE);
-                nudge_at = now + pause;
+                wakeup_at = now + pause;
             }
             tokio::select! {
                 () = &mut ended => return PromoteOutcome::Failed,
@@ -148,7 +148,7 @@ impl LocalPostgres {
         }
     }
 
-    /// Runs CHECKPOINT until the control file shows the timeline of the running primary.
+    /// Runs CHECKPOINT unless the control file already shows the running primary's timeline. Returns whether it does afterwards.
     pub(crate) async fn checkpoint_after_promotion(&self, cancel: &Cancel) -> bool {
         if self.control_file_is_current().await {
             return true;
@@ -182,7 +182,7 @@ impl LocalPostgres {
         process.signal(Signal::SIGHUP) == Signalled::Yes
     }
 
-    /// Reloads the server's configuration, and calls `on_reload` unless told otherwise.
+    /// Reloads the server's configuration, and calls `on_reload` if `callback` is set.
     pub(crate) async fn reload_server(&self, callback: bool) -> bool {
         let done = self.signal_reload().await;
         if done && callback {

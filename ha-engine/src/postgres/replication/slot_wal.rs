@@ -16,9 +16,9 @@ use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 use crate::types::observation::Upstream;
 use crate::types::server::OperationFailed;
 
-/// After this time no more segments are begun, so that the other slots can advance.
-const ROUND: Duration = Duration::from_secs(20);
-/// The bytes in one query.
+/// The time limit of one round. No further segment is fetched after it, so that the other slots can advance.
+const ROUND_TIME_LIMIT: Duration = Duration::from_secs(20);
+/// The number of bytes to read per query.
 const CHUNK: usize = 1 << 20;
 
 const RESTART_POSITIONS: &str = "SELECT slot_name, restart_lsn FROM pg_catalog.pg_replication_slots \
@@ -27,9 +27,9 @@ const RESTART_POSITIONS: &str = "SELECT slot_name, restart_lsn FROM pg_catalog.p
 /// The slots whose WAL is still incomplete.
 #[derive(Debug, Default)]
 pub(super) struct Incomplete {
-    /// The next round continues with these.
+    /// The slots for which the next round continues to fetch WAL.
     pub(super) unfinished: Vec<String>,
-    /// The leader has removed the WAL of these, because their consumers have moved on.
+    /// The slots whose WAL the leader has removed, because their consumers have advanced.
     pub(super) outdated: Vec<String>,
 }
 
@@ -37,13 +37,13 @@ fn failed(error: impl ToString) -> OperationFailed {
     OperationFailed(error.to_string())
 }
 
-/// The first of the consecutive segments that end with the one before `position`.
+/// Returns the first segment of the unbroken sequence in `files` that ends just before the segment of `position`.
 fn first_segment(segments: Segments, files: &std::collections::BTreeSet<String>, position: Lsn) -> u64 {
     let (present, current) = (segments.numbers(files), segments.number(position));
     wal::first_consecutive(0..current, |number| present.contains(number))
 }
 
-/// A file of the leader's data directory. `None` if it does not exist, or is removed meanwhile.
+/// Reads a file from the leader's data directory. Returns `None` if it does not exist, or is removed during the read.
 async fn read_file(leader: &mut Connection, path: &str) -> Result<Option<Vec<u8>>, OperationFailed> {
     let mut content = Vec::new();
     loop {
@@ -65,7 +65,7 @@ impl LocalPostgres {
         Some(segments.start(first_segment(segments, &files, replayed)))
     }
 
-    /// Fetches what this standby's logical slots lack.
+    /// Fetches the snapshots and WAL segments that this standby's logical slots lack.
     pub(super) async fn fetch_slot_files(&self, leader: &Upstream, cancel: &Cancel) -> Result<Incomplete, OperationFailed> {
         let (deadline, segments) = (Deadline::after(PROGRAM), self.segments().await?);
         let (rows, _) = self.heartbeat.query(&self.target(), RESTART_POSITIONS, deadline).await.map_err(failed)?;
@@ -83,8 +83,8 @@ impl LocalPostgres {
         let lineage = self.lineage(timeline).await.ok_or_else(|| failed("cannot read the local history file"))?;
         let needing = |number| slots.iter().filter(|(_, at)| segments.number(*at) <= number).map(|(name, _)| name.clone()).collect();
         tracing::info!("fetching the WAL between {needed} and {oldest} from {} for the logical slots", leader.name);
-        let round = Deadline::after(ROUND);
-        // Newest first, so that the local WAL never has a hole.
+        let round = Deadline::after(ROUND_TIME_LIMIT);
+        // Fetch the newest segment first, so that the local WAL never has a gap.
         for number in (segments.number(needed)..segments.number(oldest)).rev() {
             if cancel.is_cancelled() || round.has_passed() {
                 return Ok(Incomplete { unfinished: needing(number), ..Incomplete::default() });
@@ -103,7 +103,7 @@ impl LocalPostgres {
         Ok(Incomplete::default())
     }
 
-    /// The leader has none for a slot that has not advanced since its creation, and that slot needs none.
+    /// Fetches the snapshot at `restart`. The leader has none for a slot that has not advanced since its creation, which needs none.
     async fn fetch_snapshot(&self, source: &mut Connection, restart: Lsn) -> Result<(), OperationFailed> {
         let name = format!("pg_logical/snapshots/{}.snap", restart.to_string().replace('/', "-"));
         let (data_dir, path) = (self.data_dir(), self.data_dir().join(&name));

@@ -13,8 +13,8 @@ use crate::types::slots::{SlotDrop, SlotPlan};
 use crate::types::wal::CONFLICT_SLOT;
 
 impl LocalPostgres {
-    /// Runs before a start as a standby. A former primary's conflict slot never advances, so with `hot_standby_feedback` it would hold
-    /// back the new primary's vacuum indefinitely. PostgreSQL creates the slot again after a promotion.
+    /// Removes the conflict slot before a start as a standby. On a former primary that slot never advances, so with `hot_standby_feedback`
+    /// it would hold back the new primary's vacuum indefinitely. PostgreSQL creates the slot again after a promotion.
     pub(crate) async fn remove_conflict_slot(&self, major: u32) {
         if major < 190_000 {
             return;
@@ -33,7 +33,8 @@ impl LocalPostgres {
         }
     }
 
-    /// Begins changes during the first half of the time, so that only a slow server runs into the deadline. The next cycle plans the rest.
+    /// Applies `plan`, and returns the resulting slots. Changes start only during the first half of the time, so that only a slow server
+    /// reaches the deadline. The next cycle plans the rest.
     pub(crate) async fn maintain_slots(&self, plan: &SlotPlan, deadline: Deadline) -> Vec<SlotObservation> {
         let begin_until = Deadline::after(deadline.remaining() / 2);
         let in_time = || !begin_until.has_passed();
@@ -52,8 +53,8 @@ impl LocalPostgres {
         self.read_slots(deadline).await
     }
 
-    /// The failover slots of this standby that date from its time as a primary. None can appear in recovery, so each postmaster is queried
-    /// only until it has none.
+    /// Returns the failover slots of this standby that date from its time as a primary. No new one can appear during recovery, so each
+    /// postmaster is queried only until it has none.
     pub(crate) async fn find_leftover_failover_slots(&self, deadline: Deadline) -> Vec<String> {
         let pid = self.postmaster().await.map(|process| process.pid());
         if self.major().await < Some(170_000) || self.cached().without_leftover_slots == pid {
@@ -65,7 +66,7 @@ impl LocalPostgres {
         if rows.is_empty() {
             self.cached().without_leftover_slots = pid;
         }
-        // Without synchronization they are in nobody's way, and may be the only copy.
+        // With `sync_replication_slots` off, these slots block nothing and may be the only copy.
         rows.iter().filter(|row| row.flag(1)).filter_map(|row| row.value(0)).collect()
     }
 
@@ -136,15 +137,15 @@ impl LocalPostgres {
         }
     }
 
-    /// Whether `upstream` has this slot, with a row in `pg_replication_slots` that meets `condition`.
+    /// Whether `upstream` has `slot` with a row in `pg_replication_slots` that meets `condition`. Returns `None` if the query fails.
     pub(crate) async fn find_slot_on(&self, upstream: &Upstream, slot: &str, condition: &'static str, deadline: Deadline) -> Option<bool> {
         let sql = format!("SELECT 1 FROM pg_catalog.pg_replication_slots WHERE slot_name = {} AND {condition}", literal(slot));
-        let ask = async {
+        let request = async {
             let deadline = deadline.at_most(CONNECT_TIMEOUT * 2);
             let mut connection = self.connect_to_member(upstream, deadline).await?;
             connection.query(&sql, deadline).await
         };
-        match ask.await {
+        match request.await {
             Ok(rows) => Some(!rows.is_empty()),
             Err(error) => {
                 tracing::debug!("slots of {} could not be read: {error}", upstream.name);

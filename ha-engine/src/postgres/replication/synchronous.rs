@@ -19,25 +19,25 @@ use crate::types::sync_sample::{CommitLevel, SyncSample, SyncWord, Walsender};
 /// How often to check whether the server has reloaded.
 const POLL: Duration = Duration::from_millis(10);
 
-/// How long to wait before requesting an immediate checkpoint.
-const PATIENCE: Duration = Duration::from_millis(300);
+/// How long to wait for the reload before requesting an immediate checkpoint.
+const CHECKPOINT_REQUEST_DELAY: Duration = Duration::from_millis(300);
 
-/// The longest wait for the configured value to take effect, unless something overrides it.
-const OVERRULED: Duration = Duration::from_secs(1);
+/// How long to wait for the configured value to take effect, before assuming that something overrides it.
+const OVERRIDE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for the sample that precedes a reload.
-const BEFORE_RELOAD: Duration = Duration::from_secs(1);
+const PRE_RELOAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long the connection that requests a checkpoint stays open. The checkpoint continues without it.
-const HURRY: Duration = Duration::from_secs(60);
+const CHECKPOINT_CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The first version whose checkpointer shows that it rests between writes.
+/// The first version in which the checkpointer reports a wait event while it sleeps between writes.
 const SHOWS_WRITE_DELAY: u32 = 150_000;
 
 /// Reads all standby state in one statement, for consistency.
 ///
 /// Each process reloads the configuration independently. After a tenth of a second, all that check for a reload have done so. The
-/// checkpointer has reloaded when it is seen in one of the two wait events at which it checks.
+/// checkpointer has reloaded when it is seen in one of the two wait events at which it checks for a reload.
 const SAMPLE: &str = "SELECT pg_catalog.current_setting('synchronous_commit'), \
     pg_catalog.current_setting('synchronous_standby_names'), \
     pg_catalog.clock_timestamp() - pg_catalog.pg_conf_load_time() >= '100 ms'::pg_catalog.interval, \
@@ -56,26 +56,26 @@ const CONNECTIONS: &str = "SELECT w.pid, a.application_name, pg_catalog.host(a.c
     FROM pg_catalog.pg_stat_get_wal_senders() AS w JOIN pg_catalog.pg_stat_get_activity(NULL) AS a ON a.pid = w.pid \
     LEFT JOIN pg_catalog.pg_replication_slots AS s ON s.active_pid = w.pid AND NOT s.temporary WHERE w.state = 'streaming'";
 
-/// The answer to [`SAMPLE`].
-struct Shown {
+/// The result of [`SAMPLE`].
+struct SyncStatus {
     names: String,
-    /// Whether every server process has reloaded them.
+    /// Whether every server process has reloaded `names`.
     settled: bool,
-    /// The rest, from a primary.
+    /// The full sample. `None` on a standby.
     sample: Option<SyncSample>,
 }
 
 fn read_checkpointer(row: &Row) -> Option<Reading> {
-    let (commits_wait, rests) = (row.flag(4), row.flag(8));
+    let (commits_wait, is_sleeping) = (row.flag(4), row.flag(8));
     Some(Reading {
         checkpointer: row.text(7)?.to_owned(),
         loaded_at: row.value(6)?,
         has_names: !row.text(1)?.is_empty(),
-        is_confirmed: row.flag(2) && (rests || commits_wait),
+        is_confirmed: row.flag(2) && (is_sleeping || commits_wait),
     })
 }
 
-fn read_answer(row: &Row, waiting: &mut CommitWaiting) -> Option<Shown> {
+fn read_sync_status(row: &Row, waiting: &mut CommitWaiting) -> Option<SyncStatus> {
     match read_checkpointer(row) {
         Some(reading) => waiting.see(reading, Instant::now()),
         None => waiting.forget(),
@@ -83,24 +83,24 @@ fn read_answer(row: &Row, waiting: &mut CommitWaiting) -> Option<Shown> {
     let names = row.text(1)?.to_owned();
     let loaded = row.flag(2) && (names.is_empty() || waiting.is_on());
     let Some(flushed) = row.value(3) else {
-        return Some(Shown { names, settled: loaded, sample: None });
+        return Some(SyncStatus { names, settled: loaded, sample: None });
     };
     let walsenders = row.text(5).map(read_walsenders).unwrap_or_default();
-    let settled = loaded && go_by(&names, &walsenders);
+    let settled = loaded && all_senders_reloaded(&names, &walsenders);
     let level = CommitLevel::of_setting(row.text(0)?);
     let sample = SyncSample { level, names: names.clone(), settled, flushed, commits_wait: row.flag(4), walsenders };
-    Some(Shown { names, settled, sample: Some(sample) })
+    Some(SyncStatus { names, settled, sample: Some(sample) })
 }
 
-/// Whether every WAL sender has reloaded `text`: it is a candidate if and only if `text` names it. A sender that has not reported yet gives
-/// no evidence.
-fn go_by(text: &str, walsenders: &[Walsender]) -> bool {
+/// Whether every WAL sender has reloaded `text`, so that it is a synchronous candidate if and only if `text` names it. A sender whose
+/// standby has not reported a flush position yet is ignored.
+fn all_senders_reloaded(text: &str, walsenders: &[Walsender]) -> bool {
     let names = StandbyNames::parse(text).unwrap_or_default();
     let named = |sender: &Walsender| names.everybody || names.names.contains(&sender.application_name);
     walsenders.iter().filter(|sender| sender.flushed.is_some()).all(|sender| named(sender) == (sender.sync != SyncWord::Async))
 }
 
-/// WAL senders in JSON form. What cannot be read is left out: it will not be counted on.
+/// Parses WAL senders from a JSON array. Malformed entries are skipped, so they never count as synchronous standbys.
 fn read_walsenders(json: &str) -> Vec<Walsender> {
     let Ok(Value::Array(senders)) = serde_json::from_str(json) else { return Vec::new() };
     senders
@@ -121,7 +121,7 @@ fn read_walsenders(json: &str) -> Vec<Walsender> {
 
 impl LocalPostgres {
     pub(crate) async fn sample_synchronous_replication(&self, deadline: Deadline) -> Option<SyncSample> {
-        self.show_synchronous_replication(deadline).await?.sample
+        self.query_synchronous_status(deadline).await?.sample
     }
 
     pub(crate) async fn list_replication_connections(&self, deadline: Deadline) -> Option<Vec<ReplicationConnection>> {
@@ -138,9 +138,9 @@ impl LocalPostgres {
         Some(rows.iter().filter_map(read).collect())
     }
 
-    async fn show_synchronous_replication(&self, deadline: Deadline) -> Option<Shown> {
+    async fn query_synchronous_status(&self, deadline: Deadline) -> Option<SyncStatus> {
         match self.heartbeat.query(&self.target(), SAMPLE, deadline).await {
-            Ok((rows, _)) => read_answer(rows.first()?, &mut self.cached().commit_waiting),
+            Ok((rows, _)) => read_sync_status(rows.first()?, &mut self.cached().commit_waiting),
             Err(error) => {
                 tracing::debug!("could not read the synchronous replication status: {error}");
                 None
@@ -148,14 +148,14 @@ impl LocalPostgres {
         }
     }
 
-    /// Keeps what is known about the checkpointer across the reload that follows, if the value stays non-empty.
+    /// Preserves the known checkpointer state across the upcoming reload, if `synchronous_standby_names` stays non-empty.
     pub(super) async fn announce_reload(&self) {
         let stays_on = {
             let cached = self.cached();
             cached.commit_waiting.is_on() && cached.parameters.get(SyncNames::PARAMETER).is_some_and(|names| !names.is_empty())
         };
-        // The sample detects an operator's reload, which this one would hide.
-        if stays_on && self.show_synchronous_replication(Deadline::after(BEFORE_RELOAD)).await.is_some() {
+        // Take a sample first to detect a reload by the operator, which the agent's own reload would hide.
+        if stays_on && self.query_synchronous_status(Deadline::after(PRE_RELOAD_TIMEOUT)).await.is_some() {
             self.cached().commit_waiting.expect_reload(Instant::now());
         } else {
             self.cached().commit_waiting.forget();
@@ -184,7 +184,7 @@ impl LocalPostgres {
             .map_err(|error| OperationFailed(format!("could not read the parameters of the already running server: {error}")))?;
         let wanted = self.cache_synchronous_names(text);
         if self.server_state() != ServerState::Running {
-            // The next start writes it.
+            // The next start writes the setting.
             return Err(OperationFailed("PostgreSQL is not running".to_owned()));
         }
         if self.current_names(deadline).await.as_deref() != Some(wanted.as_str()) {
@@ -201,23 +201,23 @@ impl LocalPostgres {
     /// Waits until every server process uses `wanted`. If nothing was `decided`, an override such as `ALTER SYSTEM` is accepted too.
     async fn wait_for_names(&self, wanted: &str, decided: bool, deadline: Deadline) -> Result<Option<SyncSample>, OperationFailed> {
         let begin = Instant::now();
-        let is_right = |names: &str| names == wanted || (!decided && begin.elapsed() >= OVERRULED);
+        let is_expected = |names: &str| names == wanted || (!decided && begin.elapsed() >= OVERRIDE_TIMEOUT);
         let mut last = None;
-        let mut hurried = self.cached().running_version.is_none_or(|version| version >= SHOWS_WRITE_DELAY);
+        let mut skip_checkpoint_request = self.cached().running_version.is_none_or(|version| version >= SHOWS_WRITE_DELAY);
         while !deadline.has_passed() {
-            match self.show_synchronous_replication(deadline).await {
-                Some(shown) if shown.settled && is_right(&shown.names) => return Ok(shown.sample),
-                Some(shown) => last = Some(shown.names),
+            match self.query_synchronous_status(deadline).await {
+                Some(status) if status.settled && is_expected(&status.names) => return Ok(status.sample),
+                Some(status) => last = Some(status.names),
                 None => {}
             }
-            if !hurried && begin.elapsed() >= PATIENCE {
-                hurried = true;
-                self.hurry_checkpoint();
+            if !skip_checkpoint_request && begin.elapsed() >= CHECKPOINT_REQUEST_DELAY {
+                skip_checkpoint_request = true;
+                self.request_immediate_checkpoint();
             }
             tokio::time::sleep(POLL).await;
         }
         Err(OperationFailed(match last {
-            Some(shown) if shown != wanted => format!("the server still has '{shown}'"),
+            Some(names) if names != wanted => format!("the server still has '{names}'"),
             Some(_) => "not every process of the server is known to have reloaded it".to_owned(),
             None => "the server does not answer".to_owned(),
         }))
@@ -225,11 +225,11 @@ impl LocalPostgres {
 
     /// Before PostgreSQL 15, a spread checkpoint, which usually takes minutes, hides whether the checkpointer has reloaded. Requesting
     /// another checkpoint makes it finish quickly.
-    fn hurry_checkpoint(&self) {
+    fn request_immediate_checkpoint(&self) {
         let (session, target) = (std::sync::Arc::clone(&self.heartbeat), self.target());
-        // Detached: the server finishes the checkpoint in its own time.
+        // The task is detached: the caller does not wait for the checkpoint to finish.
         drop(tokio::spawn(async move {
-            let limit = Deadline::after(HURRY);
+            let limit = Deadline::after(CHECKPOINT_CONNECTION_TIMEOUT);
             let checkpoint = async { session.separate(&target, Work::Long, limit).await?.checkpoint(limit).await };
             if let Err(error) = checkpoint.await {
                 tracing::debug!("could not request an immediate checkpoint: {error}");
@@ -243,7 +243,7 @@ impl LocalPostgres {
         rows.first()?.text(0).map(str::to_owned)
     }
 
-    /// Clears the names on a standby, where the value from its time as a primary would only obstruct a manual promotion.
+    /// Clears `synchronous_standby_names` on a standby, where the value from its time as a primary would only obstruct a manual promotion.
     pub(crate) fn forget_synchronous_names(&self) {
         let settings = self.settings();
         self.cached().synchronous_names = None;
@@ -254,11 +254,11 @@ impl LocalPostgres {
 
 #[cfg(test)]
 mod tests {
-    use super::{go_by, read_walsenders};
+    use super::{all_senders_reloaded, read_walsenders};
     use crate::types::sync_sample::{SyncWord, Walsender};
 
     #[test]
-    fn walsenders_are_read_and_damaged_ones_left_out() {
+    fn walsender_parsing_skips_malformed_entries() {
         let json = r#"[{"application_name":"b","sync_state":"quorum","write_lsn":"0/3000060","flush_lsn":"0/3000000","replay_lsn":null},
             {"sync_state":"sync"}]"#;
         let senders = read_walsenders(json);
@@ -268,16 +268,16 @@ mod tests {
     }
 
     #[test]
-    fn every_wal_sender_shows_whether_it_has_read_the_text() {
+    fn sync_state_shows_whether_senders_have_reloaded() {
         use SyncWord::{Async, Potential, Quorum, Sync};
         for (what, text, senders, expected) in [
-            ("nobody streams", "b", &[][..], true),
-            ("it is named and takes part", "b", &[("B", Sync), ("c", Async)], true),
-            ("in waiting is taking part", "1 (b,c)", &[("b", Sync), ("c", Potential)], true),
-            ("one has not read that it is named", "ANY 1 (b,c)", &[("b", Quorum), ("c", Async)], false),
-            ("one has not read that it is not", "c", &[("b", Sync), ("c", Sync)], false),
-            ("everybody is named", "*", &[("b", Sync), ("x", Async)], false),
-            ("nobody is named any more", "", &[("b", Sync)], false),
+            ("no standby is streaming", "b", &[][..], true),
+            ("the named standby is synchronous", "b", &[("B", Sync), ("c", Async)], true),
+            ("a potential standby counts as a candidate", "1 (b,c)", &[("b", Sync), ("c", Potential)], true),
+            ("a named standby is still asynchronous", "ANY 1 (b,c)", &[("b", Quorum), ("c", Async)], false),
+            ("a removed standby is still synchronous", "c", &[("b", Sync), ("c", Sync)], false),
+            ("the wildcard names every standby", "*", &[("b", Sync), ("x", Async)], false),
+            ("the list has been cleared", "", &[("b", Sync)], false),
         ] {
             let sender = |(name, sync): &(&str, SyncWord)| Walsender {
                 application_name: (*name).to_owned(),
@@ -287,9 +287,9 @@ mod tests {
                 replayed: None,
             };
             let mut senders: Vec<Walsender> = senders.iter().map(sender).collect();
-            assert_eq!(go_by(text, &senders), expected, "{what}");
+            assert_eq!(all_senders_reloaded(text, &senders), expected, "{what}");
             senders.iter_mut().for_each(|sender| sender.flushed = None);
-            assert!(go_by(text, &senders), "{what}, and nobody has reported yet");
+            assert!(all_senders_reloaded(text, &senders), "{what}, and no standby has reported yet");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A small WAL record, for standbys that wait for the next one.
+//! Writes a small WAL record, for standbys that are waiting for the next record.
 
 use dcs_core::Deadline;
 use dcs_core::model::Lsn;
@@ -7,12 +7,12 @@ use crate::postgres::LocalPostgres;
 use crate::postgres::client::connection::SqlError;
 use crate::postgres::client::session::Work;
 
-/// The statement that writes the record.
+/// Returns the statement that writes the record.
 ///
-/// From 16 on a function logs what a standby needs to accept connections. Before, a commit does: a transaction that has an
-/// identifier and changes nothing writes one, never waits for synchronous standbys, and is seen by no consumer of logical
-/// decoding (unlike a logical message). The WAL writer flushes either within `wal_writer_delay` (0.2 s; 0.24 s measured on
-/// 15), which is when standbys get it. A CHECKPOINT would be as quick on an idle server and long on a busy one.
+/// From PostgreSQL 16 on, `pg_log_standby_snapshot` writes the record that a standby needs to accept connections. Older versions use a
+/// commit record instead: a transaction that has an ID and changes nothing writes one, never waits for synchronous standbys, and is
+/// invisible to logical decoding consumers (unlike a logical message). The WAL writer flushes either record within `wal_writer_delay`
+/// (0.2 s; 0.24 s measured on 15), and standbys receive it then. A CHECKPOINT would be as fast on an idle server, but slow on a busy one.
 fn statement(major: u32) -> &'static str {
     if major >= 160_000 { "SELECT pg_catalog.pg_log_standby_snapshot()" } else { "SELECT pg_catalog.txid_current()" }
 }
@@ -25,7 +25,8 @@ impl LocalPostgres {
         }
     }
 
-    /// Returns the first position after what was flushed before. The WAL writer flushes the record within `wal_writer_delay`.
+    /// Writes the record, and returns the first position after the previously flushed WAL. The WAL writer flushes the record within
+    /// `wal_writer_delay`.
     pub(crate) async fn write_marker_record(&self, switch_segment: bool, deadline: Deadline) -> Option<Lsn> {
         let write = async {
             let mut connection = self.separate_session(Work::Patient, deadline).await?;

@@ -16,21 +16,21 @@ use super::*;
 
 static CLOCK: BootClock = BootClock;
 const GENERATION: u64 = 7;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// An otherwise idle guard has read its record after this time.
-const A_LOOK: Duration = LOOK.saturating_add(Duration::from_millis(200));
+const ONE_POLL: Duration = LOOK.saturating_add(Duration::from_millis(200));
 
-/// The real clock, ahead of it by as many seconds as a test says.
+/// The real clock plus an offset in seconds that the test controls.
 #[derive(Debug, Default)]
-struct Ahead(AtomicU64);
+struct OffsetClock(AtomicU64);
 
-impl Ahead {
+impl OffsetClock {
     fn advance(&self, span: Duration) {
         self.0.fetch_add(span.as_secs(), Ordering::SeqCst);
     }
 }
 
-impl Clock for Ahead {
+impl Clock for OffsetClock {
     fn now(&self) -> Moment {
         CLOCK.now() + Duration::from_secs(self.0.load(Ordering::SeqCst))
     }
@@ -40,31 +40,31 @@ impl Clock for Ahead {
     }
 }
 
-/// A guard, and what its agent has of it.
-struct Scene {
-    clock: &'static Ahead,
+/// A running guard, and the agent's handles to its record and socket.
+struct Fixture {
+    clock: &'static OffsetClock,
     _directory: tempfile::TempDir,
     record: File,
     agent: Option<UnixStream>,
     ended: mpsc::Receiver<()>,
 }
 
-impl Scene {
-    /// A process that obeys the signal gets enough time even on a busy machine.
+impl Fixture {
+    /// Uses a long grace period, so that a process that exits on SIGQUIT has enough time even on a busy machine.
     fn new() -> Self {
-        Self::with(PATIENCE, |_| ())
+        Self::with(TIMEOUT, |_| ())
     }
 
     fn with(mercy: Duration, say: fn(&str)) -> Self {
-        let clock: &'static Ahead = Box::leak(Box::<Ahead>::default());
+        let clock: &'static OffsetClock = Box::leak(Box::<OffsetClock>::default());
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("record");
         let record = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path).expect("a file");
-        let (agent, theirs) = UnixStream::pair().expect("two sockets");
+        let (agent, guard_end) = UnixStream::pair().expect("two sockets");
         let guard = Guard {
             clock,
             record: record.try_clone().expect("cloned"),
-            agent: theirs,
+            agent: guard_end,
             generation: GENERATION,
             data_dir: directory.path().to_owned(),
             mercy,
@@ -78,66 +78,66 @@ impl Scene {
         Self { clock, _directory: directory, record, agent: Some(agent), ended }
     }
 
-    fn say(&self, generation: u64, until: Option<Moment>, postmaster: &Postmaster) {
-        Record { generation, until, postmaster: Some(postmaster.named()) }.write(&self.record).expect("written");
+    fn write_record(&self, generation: u64, until: Option<Moment>, postmaster: &Postmaster) {
+        Record { generation, until, postmaster: Some(postmaster.identity()) }.write(&self.record).expect("written");
     }
 
     fn hold(&self, span: Duration, postmaster: &Postmaster) -> Moment {
         let until = self.clock.now() + span;
-        self.say(GENERATION, Some(until), postmaster);
+        self.write_record(GENERATION, Some(until), postmaster);
         until
     }
 
-    fn agent_dies(&mut self) {
+    fn disconnect_agent(&mut self) {
         self.agent = None;
     }
 
-    fn has_ended(&self, within: Duration) -> bool {
+    fn guard_exits_within(&self, within: Duration) -> bool {
         self.ended.recv_timeout(within).is_ok()
     }
 }
 
-/// A program that does with SIGQUIT as it likes, and a child of it.
+/// A fake postmaster: a shell with a configurable SIGQUIT handler, and the pid of its child.
 struct Postmaster(Child, Pid);
 
 impl Postmaster {
-    fn that(on_quit: &str) -> Self {
+    fn with_quit_handler(on_quit: &str) -> Self {
         let script = format!("trap '{on_quit}' QUIT; sleep 1000 & echo $!; while :; do wait; done");
         let mut child = Command::new("/bin/sh").args(["-c", &script]).stdout(Stdio::piped()).spawn().expect("a shell");
-        let mut said = String::new();
-        BufReader::new(child.stdout.take().expect("piped")).read_line(&mut said).expect("it says its child");
-        Self(child, Pid::from_raw(said.trim().parse().expect("a pid")))
+        let mut line = String::new();
+        BufReader::new(child.stdout.take().expect("piped")).read_line(&mut line).expect("the shell prints its child's pid");
+        Self(child, Pid::from_raw(line.trim().parse().expect("a pid")))
     }
 
-    fn obedient() -> Self {
-        Self::that("kill $!; exit 3")
+    fn exiting_on_sigquit() -> Self {
+        Self::with_quit_handler("kill $!; exit 3")
     }
 
-    fn deaf() -> Self {
-        Self::that("")
+    fn ignoring_sigquit() -> Self {
+        Self::with_quit_handler("")
     }
 
     fn pid(&self) -> i32 {
         self.0.id().cast_signed()
     }
 
-    fn named(&self) -> Named {
-        let process = Process::of(self.pid()).expect("it runs");
+    fn identity(&self) -> Named {
+        let process = Process::of(self.pid()).expect("the postmaster is running");
         Named { pid: self.pid(), start_ticks: process.start_ticks() }
     }
 
     fn status(&mut self) -> Option<ExitStatus> {
-        self.0.try_wait().expect("it is ours")
+        self.0.try_wait().expect("the postmaster is a child of the test")
     }
 
-    /// How it ended, and when that was seen.
-    fn eventually_ends(&mut self) -> (ExitStatus, Moment) {
+    /// Waits for the process to exit. Returns its status and the time at which the exit was observed.
+    fn wait_for_exit(&mut self) -> (ExitStatus, Moment) {
         let begin = CLOCK.now();
         loop {
             if let Some(status) = self.status() {
                 return (status, CLOCK.now());
             }
-            assert!(CLOCK.now() - begin < PATIENCE, "it goes on");
+            assert!(CLOCK.now() - begin < TIMEOUT, "the postmaster did not exit");
             pause(LOOK_AGAIN);
         }
     }
@@ -164,119 +164,121 @@ fn pause(span: Duration) {
 fn eventually(what: &str, condition: impl Fn() -> bool) {
     let begin = CLOCK.now();
     while !condition() {
-        assert!(CLOCK.now() - begin < PATIENCE, "{what}");
+        assert!(CLOCK.now() - begin < TIMEOUT, "{what}");
         pause(LOOK_AGAIN);
     }
 }
 
 #[test]
-fn a_server_is_stopped_when_the_moment_has_come_and_not_before() {
-    let (scene, mut server) = (Scene::new(), Postmaster::obedient());
-    let until = scene.hold(Duration::from_millis(1500), &server);
-    let (status, ended) = server.eventually_ends();
-    assert_eq!(status.code(), Some(3), "it was asked, and obeyed");
+fn server_is_stopped_at_deadline_and_not_before() {
+    let (fixture, mut server) = (Fixture::new(), Postmaster::exiting_on_sigquit());
+    let until = fixture.hold(Duration::from_millis(1500), &server);
+    let (status, ended) = server.wait_for_exit();
+    assert_eq!(status.code(), Some(3), "the postmaster must exit through its SIGQUIT handler");
     assert!(ended >= until);
-    assert!(!scene.has_ended(Duration::from_millis(10)), "its agent may come back");
+    assert!(!fixture.guard_exits_within(Duration::from_millis(10)), "the guard must keep running while its agent is alive");
 }
 
 #[test]
-fn as_long_as_the_moment_is_put_off_nothing_happens() {
-    let (scene, mut server) = (Scene::new(), Postmaster::obedient());
+fn extended_or_cleared_deadline_leaves_server_running() {
+    let (fixture, mut server) = (Fixture::new(), Postmaster::exiting_on_sigquit());
     for _ in 0..4 {
-        scene.hold(PATIENCE, &server);
-        pause(A_LOOK);
+        fixture.hold(TIMEOUT, &server);
+        pause(ONE_POLL);
         assert!(server.status().is_none());
-        scene.clock.advance(PATIENCE / 2);
+        fixture.clock.advance(TIMEOUT / 2);
     }
-    scene.say(GENERATION, None, &server);
-    pause(A_LOOK);
-    scene.clock.advance(PATIENCE);
-    pause(A_LOOK);
-    assert!(server.status().is_none(), "nothing is held any more");
+    fixture.write_record(GENERATION, None, &server);
+    pause(ONE_POLL);
+    fixture.clock.advance(TIMEOUT);
+    pause(ONE_POLL);
+    assert!(server.status().is_none(), "a disarmed guard must not stop the server");
 }
 
+/// The postmaster either ignores SIGQUIT or is suspended by SIGSTOP.
 #[test]
-fn a_server_that_is_deaf_or_stopped_is_killed_with_its_children() {
+fn unresponsive_server_is_killed_with_its_children() {
     for stopped in [false, true] {
-        let (scene, mut server) = (Scene::with(MERCY, |_| ()), if stopped { Postmaster::obedient() } else { Postmaster::deaf() });
+        let (fixture, mut server) =
+            (Fixture::with(MERCY, |_| ()), if stopped { Postmaster::exiting_on_sigquit() } else { Postmaster::ignoring_sigquit() });
         if stopped {
-            kill(Pid::from_raw(server.pid()), Signal::SIGSTOP).expect("it runs");
+            kill(Pid::from_raw(server.pid()), Signal::SIGSTOP).expect("the postmaster is running");
         }
-        scene.hold(Duration::from_millis(100), &server);
-        let (status, _) = server.eventually_ends();
+        fixture.hold(Duration::from_millis(100), &server);
+        let (status, _) = server.wait_for_exit();
         assert_eq!(status.signal(), Some(Signal::SIGKILL as i32));
-        eventually("its child is killed too", || !server.child_is_alive());
+        eventually("the postmaster's child must be killed too", || !server.child_is_alive());
     }
 }
 
-/// What it says goes where the log of the agent goes, which may be what hangs.
+/// The guard writes to the same destination as the agent's log, which may be the reason why the agent hangs.
 #[test]
-fn a_guard_that_cannot_say_anything_stops_the_server_all_the_same() {
+fn guard_stops_server_even_if_logging_blocks() {
     fn hang(_: &str) {
         loop {
             std::thread::park();
         }
     }
-    let (mute, mut server) = (Scene::with(MERCY, hang), Postmaster::deaf());
-    mute.hold(Duration::from_millis(100), &server);
-    let (status, _) = server.eventually_ends();
+    let (fixture, mut server) = (Fixture::with(MERCY, hang), Postmaster::ignoring_sigquit());
+    fixture.hold(Duration::from_millis(100), &server);
+    let (status, _) = server.wait_for_exit();
     assert_eq!(status.signal(), Some(Signal::SIGKILL as i32));
 }
 
 #[test]
-fn a_guard_outlives_its_agent_as_long_as_there_is_something_to_hold() {
-    let (mut scene, mut server) = (Scene::new(), Postmaster::obedient());
-    let until = scene.hold(Duration::from_secs(2), &server);
-    scene.agent_dies();
-    assert!(!scene.has_ended(Duration::from_millis(1000)) || CLOCK.now() >= until);
-    let (status, ended) = server.eventually_ends();
+fn guard_outlives_agent_only_while_armed() {
+    let (mut fixture, mut server) = (Fixture::new(), Postmaster::exiting_on_sigquit());
+    let until = fixture.hold(Duration::from_secs(2), &server);
+    fixture.disconnect_agent();
+    assert!(!fixture.guard_exits_within(Duration::from_millis(1000)) || CLOCK.now() >= until);
+    let (status, ended) = server.wait_for_exit();
     assert!(status.code() == Some(3) && ended >= until);
-    assert!(scene.has_ended(PATIENCE), "there is nothing left to do");
+    assert!(fixture.guard_exits_within(TIMEOUT), "the guard must exit once the server is stopped");
 
-    let (mut idle, mut server) = (Scene::new(), Postmaster::obedient());
-    idle.say(GENERATION, None, &server);
-    idle.agent_dies();
-    assert!(idle.has_ended(PATIENCE));
+    let (mut idle, mut server) = (Fixture::new(), Postmaster::exiting_on_sigquit());
+    idle.write_record(GENERATION, None, &server);
+    idle.disconnect_agent();
+    assert!(idle.guard_exits_within(TIMEOUT));
     assert!(server.status().is_none());
 }
 
 #[test]
-fn the_next_agents_first_word_ends_the_former_guard_and_a_former_agents_word_changes_nothing() {
-    let (mut scene, mut server) = (Scene::new(), Postmaster::obedient());
-    scene.hold(PATIENCE, &server);
-    scene.agent_dies();
-    pause(A_LOOK);
-    scene.say(GENERATION + 1, None, &server);
-    assert!(scene.has_ended(PATIENCE));
+fn guard_exits_on_newer_generation_and_ignores_older() {
+    let (mut fixture, mut server) = (Fixture::new(), Postmaster::exiting_on_sigquit());
+    fixture.hold(TIMEOUT, &server);
+    fixture.disconnect_agent();
+    pause(ONE_POLL);
+    fixture.write_record(GENERATION + 1, None, &server);
+    assert!(fixture.guard_exits_within(TIMEOUT));
     assert!(server.status().is_none());
 
-    let scene = Scene::new();
-    let until = scene.hold(Duration::from_secs(3), &server);
-    pause(A_LOOK);
-    scene.say(GENERATION - 1, None, &server);
-    let (status, ended) = server.eventually_ends();
+    let fixture = Fixture::new();
+    let until = fixture.hold(Duration::from_secs(3), &server);
+    pause(ONE_POLL);
+    fixture.write_record(GENERATION - 1, None, &server);
+    let (status, ended) = server.wait_for_exit();
     assert!(status.code() == Some(3) && ended >= until);
 }
 
 #[test]
-fn a_process_that_got_the_pid_of_the_postmaster_is_left_alone() {
-    let (mut scene, mut bystander) = (Scene::new(), Postmaster::obedient());
-    let mut named = bystander.named();
-    named.start_ticks -= 1;
-    Record { generation: GENERATION, until: Some(CLOCK.now()), postmaster: Some(named) }.write(&scene.record).expect("written");
-    scene.agent_dies();
-    assert!(scene.has_ended(PATIENCE));
-    assert!(bystander.status().is_none());
+fn process_reusing_postmaster_pid_is_not_signalled() {
+    let (mut fixture, mut unrelated) = (Fixture::new(), Postmaster::exiting_on_sigquit());
+    let mut identity = unrelated.identity();
+    identity.start_ticks -= 1;
+    Record { generation: GENERATION, until: Some(CLOCK.now()), postmaster: Some(identity) }.write(&fixture.record).expect("written");
+    fixture.disconnect_agent();
+    assert!(fixture.guard_exits_within(TIMEOUT));
+    assert!(unrelated.status().is_none());
 }
 
 #[test]
-fn what_is_not_whole_changes_nothing() {
+fn corrupt_record_keeps_previous_deadline() {
     use std::os::unix::fs::FileExt;
 
-    let (scene, mut server) = (Scene::new(), Postmaster::obedient());
-    let until = scene.hold(Duration::from_secs(3), &server);
-    pause(A_LOOK);
-    scene.record.write_all_at(&[0xff; 8], 16).expect("written");
-    let (_, ended) = server.eventually_ends();
+    let (fixture, mut server) = (Fixture::new(), Postmaster::exiting_on_sigquit());
+    let until = fixture.hold(Duration::from_secs(3), &server);
+    pause(ONE_POLL);
+    fixture.record.write_all_at(&[0xff; 8], 16).expect("written");
+    let (_, ended) = server.wait_for_exit();
     assert!(ended >= until);
 }

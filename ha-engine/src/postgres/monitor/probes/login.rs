@@ -1,4 +1,4 @@
-//! When to probe a login, and which of its errors are the server's fault. Pure: time is an argument.
+//! Decides when to probe a login, and which login errors are the server's fault. The logic is pure: time is an argument.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use dcs_core::Moment;
 use crate::health::PERIOD;
 use crate::postgres::client::connection::SqlError;
 
-/// The longest time between two logins to a server that admits them.
+/// The longest interval between two login probes while the server accepts them.
 const LONGEST_PAUSE: Duration = Duration::from_secs(14);
 /// The pause after a failed authentication, which the server logs and which may count towards a lockout.
 const AFTER_DENIAL: Duration = Duration::from_secs(60);
@@ -26,9 +26,10 @@ pub(super) struct Login {
 }
 
 impl Login {
-    /// The record of a login that has ended at `now`.
+    /// Records a login that finished at `now`, and schedules the next one.
     ///
-    /// The next one comes within `hang_timeout`. If all members fail together, a standby then knows before its leader would hand over.
+    /// The next login is due within `hang_timeout`. If all members fail together, a standby therefore detects its own failure before the
+    /// leader would hand over.
     pub(super) fn after(postmaster: i32, result: Result<(), SqlError>, hang_timeout: Duration, now: Moment) -> Self {
         let usual = hang_timeout.saturating_sub(PERIOD * 2).min(LONGEST_PAUSE);
         let is_of_class = |error: &SqlError, class: &str| error.login_code().is_some_and(|code| code.starts_with(class));
@@ -55,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_internal_errors_count_and_are_probed_in_every_round() {
+    fn only_internal_errors_are_reported_and_retried_at_once() {
         let refused =
             |code: Option<&str>| Err(SqlError::Connect { target: String::new(), reason: String::new(), code: code.map(Into::into) });
         for (what, result, counts, pause) in [
@@ -72,7 +73,7 @@ mod tests {
         ] {
             let login = Login::after(7, result, Duration::from_secs(15), Moment::ZERO);
             assert_eq!((login.error(7).is_some(), login.next_at.since_origin().as_secs()), (counts, pause), "{what}");
-            assert!(login.is_due(8, Moment::ZERO) && login.error(8).is_none(), "{what}: a new postmaster starts afresh");
+            assert!(login.is_due(8, Moment::ZERO) && login.error(8).is_none(), "{what}: a new postmaster must reset the state");
         }
     }
 }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(super) struct Device(AtomicU64);
 
 impl Device {
-    /// How many writes it has completed; 0 if the kernel does not say, as for a network file system.
+    /// Returns the number of completed writes, or 0 if the kernel does not report it, as for a network file system.
     pub(super) fn completed_writes(&self) -> u64 {
         let device = self.0.load(Ordering::Relaxed);
         let path = format!("/sys/dev/block/{}:{}/stat", nix::sys::stat::major(device), nix::sys::stat::minor(device));
@@ -19,8 +19,8 @@ impl Device {
     }
 }
 
-/// Writes and syncs one block on the data volume, and on the WAL volume if that is another. The file has no name, so backups do
-/// not see it and a crash leaves nothing behind.
+/// Writes and syncs one block on the data volume, and on the WAL volume if it is a different one. The file has no name, so backups do not
+/// see it and a crash leaves nothing behind.
 pub(super) fn write(data_dir: &Path, probed: &Device) -> io::Result<()> {
     let mut done = None;
     for directory in [data_dir.to_owned(), data_dir.join("pg_wal")] {
@@ -34,7 +34,7 @@ pub(super) fn write(data_dir: &Path, probed: &Device) -> io::Result<()> {
             file.write_all(&[1; 4096])?;
             file.sync_data()
         };
-        // The kind alone: the full error names a random file, and the evidence must stay the same between rounds.
+        // Report only the error kind: the full error names a random file, and the message must stay the same between rounds.
         probe().map_err(|error: io::Error| io::Error::new(error.kind(), format!("{}: {}", directory.display(), error.kind())))?;
     }
     Ok(())

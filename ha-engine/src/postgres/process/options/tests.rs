@@ -11,20 +11,20 @@ const CONTEXT: MethodContext<'_> = MethodContext { scope: "demo", data_dir: "/da
 
 /// Must hold: P9-2
 #[test]
-fn initdb_takes_flags_and_values_from_a_list() {
+fn initdb_takes_flags_and_values_from_list() {
     let arguments = initdb(&json!([{"encoding": "UTF8"}, "data-checksums"]));
     assert_eq!(arguments, Ok(vec!["--encoding=UTF8".to_owned(), "--data-checksums".to_owned()]));
     assert_eq!(initdb(&Value::Null), Ok(vec![]));
 }
 
 #[test]
-fn a_value_that_is_one_quoted_word_loses_its_quotes() {
+fn quoted_option_value_is_unquoted() {
     let arguments = initdb(&json!([{"foo": "\"bar baz\""}, {"locale": "C UTF"}]));
     assert_eq!(arguments, Ok(vec!["--foo=bar baz".to_owned(), "--locale=C UTF".to_owned()]));
 }
 
 #[test]
-fn any_complaint_fails_initdb() {
+fn any_invalid_option_fails_initdb() {
     let cases = [
         (json!("x"), "initdb options must be list or dict"),
         (json!(["pwfile"]), "pwfile option for initdb is not allowed"),
@@ -44,7 +44,7 @@ fn any_complaint_fails_initdb() {
 }
 
 #[test]
-fn a_forbidden_list_item_is_complained_about_twice() {
+fn forbidden_list_item_reports_two_errors() {
     let converted = convert("initdb", &json!(["pwfile", {"version": "1"}, "ok"]), &["pwfile", "version"]);
     assert_eq!(converted.arguments, ["--ok"]);
     assert_eq!(
@@ -60,7 +60,7 @@ fn a_forbidden_list_item_is_complained_about_twice() {
 
 /// Must hold: P10-3
 #[test]
-fn a_base_backup_takes_lists_and_mappings_and_ignores_what_is_forbidden() {
+fn basebackup_converts_options_and_drops_forbidden_ones() {
     let list = basebackup(&json!(["verbose", {"max-rate": "100M"}]), 150_000);
     assert_eq!(list.arguments, ["--verbose", "--max-rate=100M"]);
     assert_eq!(basebackup(&json!({"max-rate": "100M", "verbose": ""}), 150_000).arguments, ["--max-rate=100M"]);
@@ -70,7 +70,7 @@ fn a_base_backup_takes_lists_and_mappings_and_ignores_what_is_forbidden() {
 }
 
 #[test]
-fn compression_has_to_happen_on_the_server() {
+fn basebackup_allows_only_server_side_compression() {
     let client = basebackup(&json!({"compress": "gzip"}), 150_000);
     assert_eq!(client.arguments, [""; 0]);
     assert_eq!(
@@ -85,7 +85,7 @@ fn compression_has_to_happen_on_the_server() {
 
 /// Must hold: P10-1
 #[test]
-fn a_replica_method_gets_its_own_parameters_and_then_ours() {
+fn replica_method_parameters_precede_standard_options() {
     let parameters = [("foo".to_owned(), json!("bar")), ("no_leader".to_owned(), json!(1))];
     assert_eq!(
         replica_method(&command(&["-v"]), &parameters, false, CONTEXT),
@@ -94,7 +94,7 @@ fn a_replica_method_gets_its_own_parameters_and_then_ours() {
 }
 
 #[test]
-fn a_parameter_named_like_ours_keeps_its_place_and_gets_our_value() {
+fn standard_option_overrides_parameter_in_place() {
     let parameters = [("datadir".to_owned(), json!("/x")), ("keep_data".to_owned(), json!(true))];
     assert_eq!(
         replica_method(&command(&[]), &parameters, false, CONTEXT),
@@ -104,14 +104,14 @@ fn a_parameter_named_like_ours_keeps_its_place_and_gets_our_value() {
 
 /// Must hold: P9-6
 #[test]
-fn without_parameters_a_replica_method_gets_only_its_own() {
+fn no_params_omits_standard_replica_method_options() {
     let parameters = [("no_params".to_owned(), json!(true)), ("datadir".to_owned(), json!("/x")), ("keep_data".to_owned(), json!(true))];
     assert_eq!(replica_method(&command(&[]), &parameters, true, CONTEXT), ["--datadir=/x"]);
 }
 
 /// Must hold: P9-6
 #[test]
-fn a_bootstrap_method_gets_scope_and_data_directory_first() {
+fn bootstrap_method_gets_scope_and_data_directory_first() {
     let parameters = [("a".to_owned(), "1".to_owned()), ("scope".to_owned(), "x".to_owned())];
     assert_eq!(bootstrap_method(&command(&["-v"]), &parameters, false, CONTEXT), ["-v", "--scope=demo", "--datadir=/data", "--a=1"]);
     assert_eq!(bootstrap_method(&command(&["-v"]), &parameters, true, CONTEXT), ["-v", "--a=1"]);
@@ -119,7 +119,7 @@ fn a_bootstrap_method_gets_scope_and_data_directory_first() {
 
 proptest! {
     #[test]
-    fn garbage_never_panics(name in any::<String>(), text in any::<String>(), number in any::<i64>()) {
+    fn arbitrary_options_never_panic(name in any::<String>(), text in any::<String>(), number in any::<i64>()) {
         for options in [
             json!(text), json!(number), json!([text]), json!({ name.clone(): text }),
             json!([{ name.clone(): number }]), json!([[{ name.clone(): null }]]),
