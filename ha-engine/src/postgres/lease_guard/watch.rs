@@ -132,8 +132,8 @@ impl<A: AsFd> Guard<A> {
         }
         // Log last: the write may block on a hung disk or a full pipe.
         (self.say)(&format!(
-            "the leader lock could not be renewed in time, and the agent does not react: PostgreSQL (postmaster {pid}) was {outcome} before \
-             another node can be promoted"
+            "the leader lock could not be renewed in time, and the agent does not react: PostgreSQL (postmaster {pid}) was {outcome} \
+             before another node can be promoted"
         ));
     }
 }
