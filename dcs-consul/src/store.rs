@@ -297,6 +297,10 @@ impl KeyValueStore for Consul {
         Some(self.forks.add(|config| Self::new(config, timing, Arc::clone(&self.clock))))
     }
 
+    fn detects_rollbacks(&self) -> bool {
+        true
+    }
+
     fn rollbacks(&self) -> u64 {
         self.detector.count()
     }

@@ -350,6 +350,10 @@ impl KeyValueStore for FaultyStore {
         self.inner.rollbacks()
     }
 
+    fn detects_rollbacks(&self) -> bool {
+        self.inner.detects_rollbacks()
+    }
+
     async fn check_for_rollback(&self, prefix: &str, deadline: Deadline) -> Result<(), Error> {
         self.inner.check_for_rollback(prefix, deadline).await
     }

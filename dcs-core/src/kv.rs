@@ -17,13 +17,14 @@
 //!   a failure, a store with several servers switches to the next one and returns
 //!   [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable). Within one call it may retry reads, refreshes and requests that certainly
 //!   reached no server (connection refused).
-//! - **The deadline covers the whole operation.** With *n* servers an attempt gets about `retry_timeout` / *n*, at least one second and at
-//!   most the remaining time. A silent server thus costs one attempt. A call always ends by the deadline.
+//! - **The deadline covers the whole operation.** With *n* servers an attempt gets up to `retry_timeout` / *n*, at least one second and at
+//!   most the remaining time. A silent server thus costs one attempt. A call may send several requests, and always ends by the deadline.
 //! - **A definite rejection is an `Ok` value.** Errors carry the [`Fate`](crate::Fate) of the write, which is
 //!   [`NotApplied`](crate::Fate::NotApplied) only if the write certainly was not and will not be applied.
 //! - **Cancel safety.** Dropping a future leaves the store usable and is equivalent to [`Fate::Unknown`](crate::Fate::Unknown).
 //! - Keys are absolute, begin with one slash and have no empty segment: `/service/demo/leader`. Prefixes end with a slash. A store with
-//!   another syntax (Consul has no leading slash) translates in both directions.
+//!   another syntax (Consul has no leading slash) translates in both directions. Keys and prefixes match byte for byte: case matters,
+//!   and no character is a wildcard.
 //! - Values are bytes and are returned unchanged.
 //! - A [`Revision`] is compared only for equality, belongs to one key, and is never reused for another value of that key.
 
@@ -49,8 +50,8 @@ pub struct Entry {
     pub handle: Option<HandleId>,
 }
 
-/// A position in the store's change stream, for use in [`KeyValueStore::wait_for_changes`]. It decreases only after a
-/// [rollback](KeyValueStore::rollbacks).
+/// A position in the store's change stream, for use in [`KeyValueStore::wait_for_changes`]. A linearizable read returns a lower
+/// cursor than an earlier read of that prefix only after a [rollback](KeyValueStore::detects_rollbacks), not after a restart or a deletion.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cursor(pub u64);
 
@@ -251,6 +252,17 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
         0
     }
 
+    /// Whether [`KeyValueStore::rollbacks`] counts every rollback. The result never changes, and a wrapper must forward it.
+    ///
+    /// With the default, the adapter also detects rollbacks. It counts one when a linearizable read shows that the [`Cursor`] has
+    /// decreased. If each revision is the cursor position of the key's last change, in decimal, it also counts a decreased revision, which
+    /// still shows after other clients have advanced the cursor again.
+    ///
+    /// That costs one linearizable read after each write of the lock, and after each relaxed read that is older than an earlier one.
+    fn detects_rollbacks(&self) -> bool {
+        false
+    }
+
     /// The alarms that the store has raised about itself, such as a full disk. Only diagnostics call this. The default has none.
     ///
     /// # Errors
@@ -279,7 +291,7 @@ pub trait KeyValueStore: Send + Sync + fmt::Debug {
         Ok(())
     }
 
-    /// Reads every key that begins with `prefix`. An empty prefix yields an empty snapshot, not an error.
+    /// Reads every key that begins with `prefix`, however many there are. An empty prefix yields an empty snapshot, not an error.
     ///
     /// # Contract
     ///

@@ -117,6 +117,11 @@ impl Baseline {
         self.rollbacks
     }
 
+    /// The position of the newest complete read; zero if there is none.
+    pub(crate) fn position(&self) -> u64 {
+        self.seen.position
+    }
+
     /// The highest revision seen under the prefix; zero if there is none.
     pub fn highest(&self) -> u64 {
         self.seen.keys.values().copied().fold(self.seen.position, u64::max)

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use dcs_core::conformance::{self, InProcess, InVirtualTime, Need, NotOffered, Profile};
+use dcs_core::conformance::{self, InProcess, InVirtualTime, Need, NotOffered, Optimization, Profile};
 use dcs_core::memory::{Backup, MAX_VALUE, Server};
 use dcs_core::{BoxError, Entry, KeyValueStore, Timing};
 
@@ -33,7 +33,7 @@ impl InProcess for Memory {
         Ok(())
     }
 
-    fn can_roll_back() -> bool {
+    fn has_optimization(_: Optimization) -> bool {
         true
     }
 

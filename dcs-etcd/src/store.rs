@@ -312,6 +312,10 @@ impl KeyValueStore for Etcd {
         Ok(response.value.errors().iter().map(|alarm| alarm.trim().to_owned()).collect())
     }
 
+    fn detects_rollbacks(&self) -> bool {
+        true
+    }
+
     fn rollbacks(&self) -> u64 {
         self.client.detector().count()
     }

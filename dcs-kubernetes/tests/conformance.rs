@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use dcs_core::conformance::{Need, Outside, Profile, Who as Member};
+use dcs_core::conformance::{Feature, Need, Outside, Profile, Who as Member};
 use dcs_core::model::{
     Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, OperationKey, Revision, Sites, Status, SyncRecord,
 };
@@ -81,6 +81,10 @@ impl Subject for On {
             Need::RequestCount => Some("tests/specific counts the requests".to_owned()),
             _ => None,
         }
+    }
+
+    fn lacks_feature(&self, feature: Feature) -> Option<String> {
+        (feature == Feature::KeyValueAccess).then(|| "Kubernetes is not a key-value store".to_owned())
     }
 
     /// Each trial starts its API servers twice.

@@ -197,6 +197,10 @@ impl KeyValueStore for RaftStore {
         Some(Arc::new(Self::new(Arc::clone(&self.cluster), timing, self.leases.clock())))
     }
 
+    fn detects_rollbacks(&self) -> bool {
+        true
+    }
+
     fn rollbacks(&self) -> u64 {
         self.history.detector.count()
     }

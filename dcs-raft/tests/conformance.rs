@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use dcs_core::adapter::KeyValueDcs;
-use dcs_core::conformance::{AsyncRevoke, Harness, KeyValueOutside, Need, NotOffered, Outside, Profile, Stage, Who};
+use dcs_core::conformance::{AsyncRevoke, Harness, KeyValueOutside, Need, NotOffered, Optimization, Outside, Profile, Stage, Who};
 use dcs_core::keys::ClusterPath;
 use dcs_core::{BootClock, BoxError, Clock, Dcs, Deadline, Entry, Timing};
 use dcs_raft::cluster::Cluster;
@@ -171,6 +171,14 @@ impl Harness for Embedded {
             Need::Link => Some("there is nothing between a client and its own node".to_owned()),
             need => requests_are_counted_elsewhere(need),
         }
+    }
+
+    fn lacks_silent_watch(&self) -> Option<String> {
+        self.lacks(Need::Link)
+    }
+
+    fn has_optimization(&self, _: Optimization) -> bool {
+        true
     }
 
     fn runtime(&self) -> std::io::Result<tokio::runtime::Runtime> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use dcs_core::conformance::{self, InProcess, InVirtualTime, Need, NotOffered, Profile};
+use dcs_core::conformance::{self, InProcess, InVirtualTime, Need, NotOffered, Optimization, Profile};
 use dcs_core::{BoxError, Deadline, Entry, KeyValueStore, Timing};
 use dcs_raft::cluster::Cluster;
 use dcs_raft::command::{Operation, Transaction};
@@ -36,6 +36,15 @@ impl InProcess for OneNode {
 
     fn requests(&self) -> u64 {
         self.0.requests()
+    }
+
+    fn has_optimization(_: Optimization) -> bool {
+        true
+    }
+
+    /// The suites on real nodes restore and wipe the store.
+    fn can_roll_back() -> bool {
+        false
     }
 
     async fn revoke(&self, entry: &Entry) -> Result<(), BoxError> {

@@ -126,13 +126,12 @@ impl KeyValueDcs {
             let attempt = self.store.renew_lock(&key, self.name.as_str(), &seen, deadline);
             match tries.run(attempt).await {
                 Ok(LockRenewal::Kept(held_lock)) => {
-                    // The key was missing or bound to another handle, as it is after a rollback.
-                    let repaired = held_lock.written.is_some() && !self.store.capabilities().liveness_per_key;
+                    let may_hide_rollback = self.may_hide_rollback(&held_lock);
                     if held_lock.written.is_some() || tries.may_have_been_applied() {
                         self.reread_announcement(deadline).await?;
                     }
                     let lease = self.record_lock(&key, held_lock, sent_at);
-                    if repaired {
+                    if may_hide_rollback {
                         self.check_for_rollback(deadline).await?;
                     }
                     return Ok(Renewal::Renewed(lease));
@@ -146,6 +145,16 @@ impl KeyValueDcs {
                 Err(error) => tries.after(error).await?,
             }
         }
+    }
+
+    /// Whether a successful renewal may have run on a rolled-back store without counting the rollback.
+    fn may_hide_rollback(&self, renewed: &HeldLock) -> bool {
+        if self.store.capabilities().liveness_per_key {
+            // Every renewal writes the key, so only the store's own detector can tell whether the key was missing.
+            return !self.store.detects_rollbacks();
+        }
+        // The key was missing or bound to another handle, as it is after a rollback.
+        renewed.written.is_some()
     }
 
     /// Reads this member's announcement again after the lock may have been recreated.

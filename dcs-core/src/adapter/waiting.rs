@@ -7,7 +7,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::KeyValueDcs;
 use super::cache::{Relevance, Watcher};
-use crate::{Changes, Consistency, Deadline, Error, Interest, KeyValueStore, Wake};
+use crate::keys::Key;
+use crate::{Change, ChangeKind, Changes, Consistency, Deadline, Error, Interest, KeyValueStore, Wake};
 
 /// The pause after a failed watch, so that an unreachable store causes a timeout instead of a busy loop.
 pub(super) const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
@@ -68,8 +69,8 @@ impl KeyValueDcs {
         if self.store.rollbacks() != rollbacks {
             return Ok(PollOutcome::Irrelevant);
         }
-        if unnamed {
-            // The watch missed events. Comparing a fresh read with the cache finds the changes that still have an effect.
+        if unnamed || self.may_be_own_renewal(&keys) {
+            // The events do not show what has changed. Comparing a fresh read with the cache finds the changes that still have an effect.
             let now = self.store.read(self.path.prefix(), Consistency::Relaxed, deadline).await?;
             let mut cache = self.cache();
             if cache.rollbacks() != rollbacks {
@@ -96,6 +97,14 @@ impl KeyValueDcs {
             (false, false) => PollOutcome::Irrelevant,
             (false, true) => PollOutcome::Empty,
         })
+    }
+
+    /// Whether `changes` may report a renewal of this member's own lock without a revision that identifies it. A leader that woke up
+    /// for each of those would renew in a busy loop.
+    fn may_be_own_renewal(&self, changes: &[Change]) -> bool {
+        let lock = self.key(Key::Leader);
+        let is_anonymous_write = |change: &Change| change.key == lock && change.kind != ChangeKind::Deleted && change.revision.is_none();
+        self.store.capabilities().liveness_per_key && changes.iter().any(is_anonymous_write)
     }
 
     /// Whether one of these members has changed its state since the last load. For watches that report only key names: one small read is

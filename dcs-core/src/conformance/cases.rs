@@ -10,40 +10,35 @@ use super::{Feature, Harness, Need, Scene};
 use super::{
     cancel, content, elections, expiry, faults, features, kv_keys, kv_locks, leader, members, rollback, values, watched, watching,
 };
-use crate::ErrorKind;
-use crate::model::Announcement;
 
 /// One trial.
 pub(super) struct Case {
     pub(super) name: &'static str,
     pub(super) needs: &'static [Need],
-    /// Returns why a harness cannot run the trial, for requirements that `needs` does not cover.
-    pub(super) lacks: fn(&dyn Harness) -> Option<String>,
+    /// The trial's `unless` clauses.
+    lacks: fn(&dyn Harness) -> Option<String>,
     pub(super) run: fn(Scene) -> Pin<Box<dyn Future<Output = ()>>>,
 }
 
 impl Case {
-    /// Why the trial does not apply to the store of `scene`, for requirements that only a connected client can check. The first letter of
-    /// the trial's name selects the requirement.
-    pub(super) async fn does_not_apply_to(&self, scene: &Scene) -> Option<&'static str> {
-        if self.name.starts_with(['k', 's']) {
-            return scene.member("probe").await.dcs.key_value_store().is_none().then_some("it is no key-value store");
-        }
-        if self.name.starts_with('e') {
-            let probe = scene.member_of("probe", "probe").await;
-            let refusal = probe.dcs.announce(&Announcement::new(1, probe.name.clone(), ""), probe.soon()).await.err();
-            return refusal.filter(|error| error.kind == ErrorKind::Misconfigured).map(|_| "it has no fencing tokens");
-        }
-        None
+    /// Why `harness` skips the trial, for requirements that `needs` does not cover. The first letter of the trial's name selects the
+    /// feature that its whole group requires.
+    pub(super) fn skipped_by(&self, harness: &dyn Harness) -> Option<String> {
+        let required = match self.name.chars().next() {
+            Some('k' | 's') => Some(Feature::KeyValueAccess),
+            Some('e') => Some(Feature::FencingTokens),
+            _ => None,
+        };
+        required.and_then(|feature| harness.lacks_feature(feature)).or_else(|| (self.lacks)(harness))
     }
 }
 
 macro_rules! cases {
-    ($($module:ident: { $($name:ident $([$($need:ident),+])? $(unless $lacks:ident $(($feature:ident))?)?,)+ })+) => {
+    ($($module:ident: { $($name:ident $([$($need:ident),+])? $(unless $lacks:ident $(($feature:ident))?)*,)+ })+) => {
         vec![$($(Case {
             name: stringify!($name),
             needs: &[$($($need),+)?],
-            lacks: |_harness| None$(.or_else(|| _harness.$lacks($(Feature::$feature)?)))?,
+            lacks: |_harness| None$(.or_else(|| _harness.$lacks($(Feature::$feature)?)))*,
             run: |scene| Box::pin($module::$name(scene)),
         },)+)+]
     };
@@ -133,7 +128,8 @@ pub(super) fn all() -> Vec<Case> {
         }
         rollback: {
             a81_a_restore_is_counted_and_members_continue [RestartAll] unless lacks_rollback,
-            a82_a_restore_is_counted_after_the_revision_has_passed_the_old_one [RestartAll] unless lacks_rollback,
+            a82_a_restore_is_counted_after_the_revision_has_passed_the_old_one [RestartAll]
+                unless lacks_rollback unless lacks_feature(MaskedRollbacks),
             a83_a_wipe_is_counted_before_a_renewal_succeeds [RestartAll] unless lacks_rollback,
             a84_deleted_keys_are_no_rollback [Outside],
         }
@@ -161,6 +157,8 @@ pub(super) fn all() -> Vec<Case> {
             k08_a_lost_answer_is_never_reported_as_not_applied [Link],
             k09_a_silent_server_gives_an_error_by_the_deadline [Link],
             k10_a_change_before_a_wait_is_reported_also_after_a_cancelled_one,
+            k11_keys_and_prefixes_match_literally,
+            k12_a_prefix_covers_more_keys_than_one_page,
         }
         kv_locks: {
             k20_all_bound_keys_name_the_current_handle [OneHandle],
@@ -180,6 +178,7 @@ pub(super) fn all() -> Vec<Case> {
             k34_a_bound_key_moves_to_the_current_handle_and_outlives_its_lease [OneHandle],
             k35_a_new_ttl_leaves_the_old_handle_and_its_lease_is_true,
             k36_a_revoked_handle_proves_nothing [Revoke, OneHandle],
+            k37_a_rounded_ttl_does_not_lengthen_a_lease,
         }
         elections: {
             a86_try_campaign_wins_a_lock_that_was_just_released,
@@ -197,6 +196,7 @@ pub(super) fn all() -> Vec<Case> {
             p02_sites_are_implemented unless lacks_feature(Sites),
             p03_operations_are_implemented unless lacks_feature(Operations),
             p04_identity_is_implemented unless lacks_feature(Identity),
+            p05_key_value_access_is_implemented unless lacks_feature(KeyValueAccess),
         }
         cancel: {
             a71_dropping_any_future_leaves_the_client_usable,

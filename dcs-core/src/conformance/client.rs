@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::features::remedy;
 use super::scene::Actor;
-use super::{Link, Scene};
+use super::{Feature, Link, Scene};
 use crate::model::Revision;
 use crate::{
     Clock, Deadline, Deletion, Entry, Error, Expect, HeldLock, KeyValueStore, LeaderLease, LockAttempt, LockRenewal, Timing, Write,
@@ -33,7 +34,8 @@ impl Scene {
     }
 
     fn bare(&self, member: &Actor) -> Client {
-        let (store, prefix) = (member.dcs.key_value_store().expect("a key-value store"), self.path("").prefix().to_owned());
+        let store = member.dcs.key_value_store().unwrap_or_else(|| panic!("{}", remedy(Feature::KeyValueAccess, "`key_value_store`")));
+        let prefix = self.path("").prefix().to_owned();
         Client {
             store,
             clock: self.stage.clock(),

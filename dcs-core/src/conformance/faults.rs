@@ -174,7 +174,9 @@ pub(super) async fn a62_slow_answers_are_awaited_and_very_slow_ones_are_not(scen
     let (a, link) = scene.member_behind_link("a").await;
     a.wins().await;
     assert!(a.releases().await);
-    link.delay_answers(link.attempt().mul_f64(0.8)).await;
+    // With one server an attempt may take the whole deadline, but one operation may need three requests.
+    let longest_request = link.attempt().min(a.timing.retry_timeout / 3);
+    link.delay_answers(longest_request.mul_f64(0.8)).await;
     a.view().await;
     a.wins().await;
     let seen = a.leader().await.expect("a leads");

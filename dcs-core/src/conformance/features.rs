@@ -8,7 +8,7 @@ use super::{Feature, Scene};
 use crate::Error;
 use crate::model::{Announcement, FailoverRequest, Lsn, Status};
 
-fn remedy(feature: Feature, methods: &str) -> String {
+pub(super) fn remedy(feature: Feature, methods: &str) -> String {
     format!("implement or forward {methods}, or declare `Feature::{feature:?}` in `Harness::lacks_feature`")
 }
 
@@ -62,4 +62,9 @@ pub(super) async fn p04_identity_is_implemented(scene: Scene) {
     assert_eq!(a.dcs.member_name(), Some(&a.name), "{}", remedy(Feature::Identity, "`member_name`"));
     assert!(!a.dcs.has_scope("another-cluster"), "{}", remedy(Feature::Identity, "`has_scope`"));
     assert_eq!(a.dcs.timing(), Some(a.timing), "{}", remedy(Feature::Identity, "`timing`"));
+}
+
+pub(super) async fn p05_key_value_access_is_implemented(scene: Scene) {
+    let a = scene.member("a").await;
+    assert!(a.dcs.key_value_store().is_some(), "{}", remedy(Feature::KeyValueAccess, "`key_value_store`"));
 }

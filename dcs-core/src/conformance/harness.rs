@@ -54,7 +54,7 @@ impl Need {
     }
 }
 
-/// A group of [`Dcs`] methods that have defaults. The [adapter](crate::adapter) implements all of them for any [`KeyValueStore`].
+/// A part of [`Dcs`] that a backend can omit and still compile. The [adapter](crate::adapter) implements all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Feature {
@@ -66,6 +66,21 @@ pub enum Feature {
     Operations,
     /// [`Dcs::member_name`], [`Dcs::has_scope`] and [`Dcs::timing`], with which agents and elections refuse another member's `Dcs`.
     Identity,
+    /// [`Dcs::key_value_store`], without which the `k…` and `s…` trials cannot run.
+    KeyValueAccess,
+    /// [`Dcs::rollbacks`] also counts a rollback after which other clients have advanced the cursor again. The
+    /// [default detector](KeyValueStore::detects_rollbacks) does that only if revisions are cursor positions.
+    MaskedRollbacks,
+}
+
+/// Behaviour that the contract does not require. The trials check it only if the harness [claims it](Harness::has_optimization).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Optimization {
+    /// A leader's load and renewal send two requests in total. Without it, a renewal may refresh the handle and then read the lock.
+    SingleRequestRenewal,
+    /// A client's own writes never end its wait, even if the watch reports one before the response arrives.
+    FilteredOwnWrites,
 }
 
 /// The harness does not provide the capability.
@@ -144,18 +159,24 @@ pub trait Harness: Send + Sync {
     fn lacks(&self, need: Need) -> Option<String>;
 
     /// Why the stages cannot [back up](Stage::back_up), [restore](Stage::restore) and [wipe](Stage::wipe) the store; `None` if they can.
+    /// By default they must, because an undetected rollback can lose synchronous commits.
     fn lacks_rollback(&self) -> Option<String> {
-        Some("the harness cannot restore or wipe the store".to_owned())
+        None
     }
 
-    /// Why the stages cannot [silence a watch](Stage::silence_watches); `None` if they can.
+    /// Why the stages cannot [silence a watch](Stage::silence_watches); `None` if they can, which is the default.
     fn lacks_silent_watch(&self) -> Option<String> {
-        Some("the harness cannot silence a watch".to_owned())
+        None
     }
 
     /// Why the backend deliberately lacks `feature`. By default it must have every feature, so that a forgotten method fails a trial.
     fn lacks_feature(&self, _feature: Feature) -> Option<String> {
         None
+    }
+
+    /// Whether the backend has `optimization`. By default the trials require only the contract.
+    fn has_optimization(&self, _optimization: Optimization) -> bool {
+        false
     }
 
     /// Builds the tokio runtime for one trial.
@@ -354,7 +375,7 @@ pub trait Outside: Send + Sync {
 /// A faulty link between one client and its servers. Each setting stays in effect until it is changed.
 #[async_trait]
 pub trait Link: Send + Sync {
-    /// The timeout of one attempt at one server. Trials derive their delays from it.
+    /// The timeout of one attempt at one server, up to `retry_timeout`. Trials derive their delays from it.
     fn attempt(&self) -> Duration;
 
     /// Delays every response by `delay`; zero removes the delay.

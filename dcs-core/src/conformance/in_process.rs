@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::{AsyncRevoke, Harness, KeyValueOutside, Link, Need, NotOffered, Outside, Profile, Stage, Who};
+use super::{AsyncRevoke, Feature, Harness, KeyValueOutside, Link, Need, NotOffered, Optimization, Outside, Profile, Stage, Who};
 use crate::adapter::KeyValueDcs;
 use crate::fault::{Connection, Fault, FaultyStore, Plan};
 use crate::keys::ClusterPath;
@@ -33,12 +33,28 @@ pub trait InProcess: Send + Sync + 'static {
     /// `entry` is not bound to a handle.
     async fn revoke(&self, entry: &Entry) -> Result<(), BoxError>;
 
-    /// Whether the three methods below are implemented.
-    fn can_roll_back() -> bool
+    /// As [`Harness::lacks_feature`].
+    fn lacks_feature(_feature: Feature) -> Option<String>
+    where
+        Self: Sized,
+    {
+        None
+    }
+
+    /// As [`Harness::has_optimization`].
+    fn has_optimization(_optimization: Optimization) -> bool
     where
         Self: Sized,
     {
         false
+    }
+
+    /// Whether the three methods below are implemented. Return `false` to skip the trials that restore or wipe the store.
+    fn can_roll_back() -> bool
+    where
+        Self: Sized,
+    {
+        true
     }
 
     /// As [`Stage::back_up`].
@@ -104,6 +120,18 @@ where
 
     fn lacks_rollback(&self) -> Option<String> {
         (!S::can_roll_back()).then(|| "the harness cannot restore or wipe the store".to_owned())
+    }
+
+    fn lacks_silent_watch(&self) -> Option<String> {
+        Some("a watch in the same process has no connection".to_owned())
+    }
+
+    fn lacks_feature(&self, feature: Feature) -> Option<String> {
+        S::lacks_feature(feature)
+    }
+
+    fn has_optimization(&self, optimization: Optimization) -> bool {
+        S::has_optimization(optimization)
     }
 
     fn runtime(&self) -> std::io::Result<tokio::runtime::Runtime> {

@@ -136,3 +136,37 @@ pub(super) async fn k10_a_change_before_a_wait_is_reported_also_after_a_cancelle
     let _ = futures::poll!(b.store.wait_for_changes(&b.prefix, before, b.soon()));
     wait_for_lock_change(&b, before).await;
 }
+
+/// SQL's `LIKE` ignores case and has the wildcards `_` and `%`. Globs and regular expressions have others. A cluster would then read or
+/// delete the keys of its neighbour.
+pub(super) async fn k11_keys_and_prefixes_match_literally(scene: Scene) {
+    let a = scene.client("a").await;
+    let neighbour = "a-b/x";
+    a.set(neighbour, "neighbour").await;
+    for directory in ["a_b/", "a%b/", "a.b/", "a*b/", "a?b/", "A-B/"] {
+        let (prefix, own) = (a.key(directory), format!("{directory}x"));
+        assert_eq!(a.get(&own).await, None, "the key `{own}` matches `{neighbour}`");
+        a.set(&own, "own").await;
+        let snapshot = must(a.store.read(&prefix, Consistency::Linearizable, a.soon()).await);
+        let found: Vec<_> = snapshot.entries.into_iter().map(|entry| entry.key).collect();
+        assert_eq!(found, [a.key(&own)], "the keys under `{directory}`");
+        must(a.store.delete_prefix(&prefix, a.soon()).await);
+        assert_eq!(keys(&a, Consistency::Linearizable).await, [a.key(neighbour)], "the keys left after deleting `{directory}`");
+        assert_eq!(a.value(neighbour).await.as_deref(), Some("neighbour"));
+    }
+}
+
+/// Many stores return a listing in pages, of 100 or 256 keys by default.
+pub(super) async fn k12_a_prefix_covers_more_keys_than_one_page(scene: Scene) {
+    const KEYS: usize = 300;
+    let a = scene.client("a").await;
+    for number in 0..KEYS {
+        a.set(&format!("members/{number}"), "1").await;
+    }
+    for consistency in [Consistency::Relaxed, Consistency::Linearizable] {
+        assert_eq!(keys(&a, consistency).await.len(), KEYS, "the keys in a {consistency:?} read");
+    }
+    // A store may need one request for each key.
+    must(a.store.delete_prefix(&a.prefix, Deadline::after(a.timing.retry_timeout * 6)).await);
+    assert_eq!(keys(&a, Consistency::Linearizable).await.len(), 0, "the keys left after the deletion");
+}

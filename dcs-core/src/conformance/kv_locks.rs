@@ -1,5 +1,7 @@
 //! The guarantees of [`KeyValueStore`](crate::KeyValueStore) about handles, leases and the lock.
 
+use std::time::Duration;
+
 use tokio::time::sleep;
 
 use super::Scene;
@@ -179,4 +181,13 @@ pub(super) async fn k36_a_revoked_handle_proves_nothing(scene: Scene) {
     let renew = || async { a.store.renew_lock(&a.lock, &a.name, &held, a.soon()).await.map_err(|error| error.chain()) };
     let LockRenewal::Kept(held_lock) = eventually("an answer", time_limit, renew).await else { panic!("a missing lock is created again") };
     b.assert_key_outlives("leader", held_lock.lease).await;
+}
+
+/// A store that grants only whole or even seconds must round up, or count the lease with the ttl that it has granted.
+pub(super) async fn k37_a_rounded_ttl_does_not_lengthen_a_lease(scene: Scene) {
+    let (a, b) = (scene.client("a").await, scene.client("b").await);
+    a.store.set_timing(Timing { ttl: a.timing.ttl + Duration::from_millis(1_950), ..a.timing });
+    let (lease, held) = a.wins().await;
+    b.assert_key_outlives("leader", lease).await;
+    b.assert_key_outlives("leader", a.keeps(&held).await.lease).await;
 }

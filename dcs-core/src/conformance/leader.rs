@@ -191,7 +191,8 @@ pub(super) async fn a26_unchanged_status_and_failsafe_are_not_written(scene: Sce
     assert!(a.must("write", a.dcs.write_status(&status(2), false, a.soon()).await));
 }
 
-/// The three requests are the load, the renewal and the status write. The member key is unchanged.
+/// The three requests are the load, the renewal and the status write. The member key is unchanged. A renewal may send a
+/// second request, unless the harness claims otherwise.
 pub(super) async fn a72_a_leader_cycle_needs_three_requests(scene: Scene) {
     assert_requests_per_cycle(3, scene).await;
 }
@@ -201,8 +202,16 @@ pub(super) async fn a85_a_leader_cycle_needs_four_requests_on_any_store(scene: S
     assert_requests_per_cycle(4, scene).await;
 }
 
-async fn assert_requests_per_cycle(limit: u64, scene: Scene) {
+async fn assert_requests_per_cycle(mut limit: u64, scene: Scene) {
     let a = scene.member("a").await;
+    if !scene.renews_in_one_request {
+        limit += 1;
+    }
+    let has_default_detector = a.dcs.key_value_store().is_some_and(|store| !store.detects_rollbacks());
+    if has_default_detector && scene.profile.liveness_per_key {
+        // The adapter checks for a rollback after each renewal.
+        limit += 1;
+    }
     a.wins().await;
     a.touch(&a.record()).await;
     let requests = || scene.stage.requests().expect("the harness counts requests");

@@ -18,10 +18,9 @@
 //! | `s…` | several elections on one client |
 //! | `p…` | that no [`Feature`] is lost to the default of a provided method, as in an incomplete wrapper |
 //!
-//! A trial that needs a capability which the harness or the store lacks is listed as ignored, with the reason. No trial covers
-//! Citus groups, credentials, TLS or running alongside Patroni.
-//!
-//! A `p…` trial fails instead of being ignored, unless `Harness::lacks_feature` declares that the backend omits the feature.
+//! A trial is skipped only if the harness declares what it or the store lacks, in its [`Profile`] or a `lacks…` method. The trial is then
+//! listed as ignored, with the reason. Without a declaration it fails. No trial covers Citus groups, credentials, TLS or running alongside
+//! Patroni.
 
 mod cases;
 mod client;
@@ -47,9 +46,11 @@ mod watching;
 
 use std::sync::Arc;
 
-use libtest_mimic::{Completion, Trial};
+use libtest_mimic::Trial;
 
-pub use self::harness::{AsyncRevoke, Feature, Harness, KeyValueOutside, Link, Need, NotOffered, Outside, Profile, Stage, Who};
+pub use self::harness::{
+    AsyncRevoke, Feature, Harness, KeyValueOutside, Link, Need, NotOffered, Optimization, Outside, Profile, Stage, Who,
+};
 pub use self::in_process::{InProcess, InVirtualTime};
 use self::scene::Scene;
 
@@ -61,18 +62,15 @@ pub fn trials(harness: Arc<dyn Harness>) -> Vec<Trial> {
         .into_iter()
         .map(|case| {
             let lacking = case.needs.iter().find_map(|need| need.missing_in(&profile).map(str::to_owned).or_else(|| harness.lacks(*need)));
-            let lacking = lacking.or_else(|| (case.lacks)(&*harness));
+            let lacking = lacking.or_else(|| case.skipped_by(&*harness));
             let ignored = lacking.is_some();
             let harness = Arc::clone(&harness);
-            let trial = Trial::ignorable_test(case.name, move || {
+            let trial = Trial::test(case.name, move || {
                 let runtime = harness.runtime()?;
                 runtime.block_on(async {
                     let scene = Scene::set(&*harness, case.name, case.needs).await?;
-                    if let Some(reason) = case.does_not_apply_to(&scene).await {
-                        return Ok(Completion::ignored_with(reason));
-                    }
                     (case.run)(scene).await;
-                    Ok(Completion::Completed)
+                    Ok(())
                 })
             });
             let kind = lacking.map_or_else(|| store.to_owned(), |reason| format!("{store}: {reason}"));

@@ -22,7 +22,8 @@ async fn past_a_backup(scene: &Scene) -> (Actor, Actor) {
     let (a, b) = (scene.member("a").await, scene.member("b").await);
     write(&a, BACKED_UP).await;
     b.touch(&b.record()).await;
-    scene.stage.back_up().await.expect("the store can be backed up");
+    let remedy = "`back_up` failed; implement it, or declare `Harness::lacks_rollback` or `InProcess::can_roll_back`";
+    scene.stage.back_up().await.expect(remedy);
     wait_for_config(&a, Some(BACKED_UP)).await;
     for value in 1..=LOST_WRITES {
         write(&a, value).await;
@@ -88,9 +89,9 @@ pub(super) async fn a82_a_restore_is_counted_after_the_revision_has_passed_the_o
         }
     })
     .await;
-    let counted = a.dcs.rollbacks();
+    let remedy = "see `KeyValueStore::detects_rollbacks`, or declare `Feature::MaskedRollbacks` in `lacks_feature`";
+    assert_eq!(a.dcs.rollbacks(), 1, "the count when the acquisition returned; {remedy}");
     recover(&a, &b, Some(BACKED_UP)).await;
-    assert_eq!(counted, 1, "the count when the acquisition returned");
     assert_eq!(other.dcs.rollbacks(), 0, "it connected after the restore");
 }
 

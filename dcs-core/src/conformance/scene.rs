@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Harness, Link, Need, Outside, Profile, Stage, Who};
+use super::{Harness, Link, Need, Optimization, Outside, Profile, Stage, Who};
 use crate::keys::ClusterPath;
 use crate::model::{ClusterView, Leader, MemberName, MemberRecord};
 use crate::{Acquisition, BoxError, Clock, Dcs, Deadline, Entry, Error, Interest, LeaderLease, Renewal, Timing, Touched, Wake};
@@ -17,6 +17,8 @@ pub(super) struct Scene {
     pub(super) stage: Arc<dyn Stage>,
     pub(super) timing: Timing,
     pub(super) profile: Profile,
+    pub(super) renews_in_one_request: bool,
+    pub(super) filters_own_writes: bool,
     scope: String,
 }
 
@@ -27,6 +29,8 @@ impl Scene {
             stage: harness.stage(needs).await?,
             timing: harness.timing(),
             profile: harness.profile(),
+            renews_in_one_request: harness.has_optimization(Optimization::SingleRequestRenewal),
+            filters_own_writes: harness.has_optimization(Optimization::FilteredOwnWrites),
             // Another run may have left its keys behind.
             scope: format!("{number}-{:012x}", fastrand::u64(0..1 << 48)),
         })
@@ -53,7 +57,8 @@ impl Scene {
 
     /// A new member whose watches the stage can silence.
     pub(super) async fn member_for_silence(&self, name: &str) -> Actor {
-        let dcs = self.stage.connect_for_silence(&self.who("", name)).await.expect("a client can be made");
+        let connected = self.stage.connect_for_silence(&self.who("", name)).await;
+        let dcs = connected.expect("`connect_for_silence` failed; implement it, or declare `Harness::lacks_silent_watch`");
         Actor { dcs, name: name.into(), timing: self.timing, clock: self.stage.clock() }
     }
 

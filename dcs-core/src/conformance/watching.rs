@@ -113,6 +113,9 @@ pub(super) async fn a50_a_status_write_wakes_the_others_and_not_its_writer(scene
     if scene.profile.watches_everything {
         wakes(&b, Interest::FOLLOWER, write_status(&a, 1)).await;
     }
+    if !scene.filters_own_writes {
+        return leader_loop_comes_to_rest(&a).await;
+    }
     does_not_wake(&a, Interest::LEADER, write_status(&a, 2)).await;
     // The waits above used up much of the lock's ttl, so renew it.
     assert!(a.run_leader_cycle().await.is_some());
@@ -123,6 +126,20 @@ pub(super) async fn a50_a_status_write_wakes_the_others_and_not_its_writer(scene
         assert!(a.run_leader_cycle().await.is_some());
     };
     does_not_wake(&a, Interest::LEADER, own).await;
+}
+
+/// A watch may report the client's own write. That costs an extra cycle now and then, but must not turn the leader's loop into a busy loop.
+async fn leader_loop_comes_to_rest(leader: &Actor) {
+    const CYCLES: u64 = 5;
+    for cycle in 0..CYCLES {
+        assert!(leader.run_leader_cycle().await.is_some());
+        write_status(leader, 2 + cycle).await;
+        let (wake, _) = leader.waits(Interest::LEADER, MAX_WAKE_LATENCY).await;
+        if wake == Wake::TimedOut {
+            return;
+        }
+    }
+    panic!("the leader's own writes woke it after each of {CYCLES} cycles");
 }
 
 pub(super) async fn a51_a_member_key_wakes_only_who_asks_for_it(scene: Scene) {

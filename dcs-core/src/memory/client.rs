@@ -221,6 +221,10 @@ impl KeyValueStore for Client {
         Some(self.server.client(timing))
     }
 
+    fn detects_rollbacks(&self) -> bool {
+        true
+    }
+
     fn rollbacks(&self) -> u64 {
         self.local().rollbacks
     }

@@ -1,21 +1,20 @@
 //! Tests the conformance kit: each store flaw must fail the trial that is meant to catch it.
 
+mod harness;
 mod store;
 mod wrapper;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use dcs_core::adapter::KeyValueDcs;
-use dcs_core::conformance::{self, Feature, Harness, InProcess, InVirtualTime, Link, Need, Outside, Profile, Stage, Who};
-use dcs_core::keys::ClusterPath;
-use dcs_core::memory::{MAX_VALUE, Server};
-use dcs_core::{BoxError, Clock, Dcs, Entry, KeyValueStore, Timing};
+use dcs_core::conformance::{self, Harness, InProcess, InVirtualTime, Profile};
+use dcs_core::memory::{Backup, MAX_VALUE, Server};
+use dcs_core::{BoxError, Clock, Entry, KeyValueStore, Timing};
 use libtest_mimic::{Arguments, Conclusion, Trial};
 
-use self::store::{Broken, Flaw};
-use self::wrapper::Forgetful;
+use self::harness::flawed;
+use self::store::Flaw;
 
 /// Each flaw, and the trial that catches it.
 const CAUGHT_BY: &[(Flaw, &str)] = &[
@@ -32,6 +31,10 @@ const CAUGHT_BY: &[(Flaw, &str)] = &[
     (Flaw::ReportsErrorsAsLost, "k09"),
     (Flaw::IgnoresDeadlines, "k09"),
     (Flaw::WatchesFromNow, "k10"),
+    (Flaw::UnderscoreIsWildcard, "k11"),
+    (Flaw::IgnoresCase, "k11"),
+    (Flaw::ReadsOnePage, "k12"),
+    (Flaw::DeletesOnePage, "k12"),
     (Flaw::BindsNothing, "k20"),
     (Flaw::OverwritesOwnName, "k21"),
     (Flaw::AcquiresInTwoSteps, "k22"),
@@ -51,7 +54,22 @@ const CAUGHT_BY: &[(Flaw, &str)] = &[
     (Flaw::KeepsTheOldBinding, "k34"),
     (Flaw::EndsTheOldHandle, "k35"),
     (Flaw::RenewsWithoutProof, "k36"),
+    (Flaw::RoundsTtlDown, "k37"),
 ];
+
+/// Behaviour that the contract allows, and the trials that must pass with it. No wrapper here has a rollback detector of its own.
+const ALLOWED: &[(Flaw, &str)] = &[
+    // The wrapper has no `fork`, so this also covers the sharing of such a client.
+    (Flaw::None, ""),
+    (Flaw::SlowWrites, "a21"),
+    (Flaw::ReportsOwnWrites, "a50"),
+    (Flaw::ReportsOwnRenewals, "a50"),
+    (Flaw::LongAttempts, "a62"),
+    (Flaw::RenewsInTwoRequests, "a72"),
+];
+
+/// Allowed behaviour, and the trial that fails if the harness claims the optimization nevertheless.
+const NOT_OPTIMIZED: &[(Flaw, &str)] = &[(Flaw::ReportsOwnWrites, "a50"), (Flaw::RenewsInTwoRequests, "a72")];
 
 /// Each provided method of `Dcs`, and the trial that catches a wrapper without it.
 const FORGOTTEN: &[(&str, &str)] = &[
@@ -67,6 +85,7 @@ const FORGOTTEN: &[(&str, &str)] = &[
     ("has_scope", "p04"),
     ("timing", "p04"),
     ("evict_leader", "a79"),
+    ("key_value_store", "p05"),
 ];
 
 fn main() {
@@ -76,8 +95,7 @@ fn main() {
             conclusion => Err(format!("{conclusion:?}").into()),
         })
     });
-    // The wrapper has no `fork`, so these also cover the sharing of such a client.
-    let sound = [(Flaw::None, ""), (Flaw::SlowWrites, "a21")].map(|(flaw, trials)| {
+    let sound = ALLOWED.iter().map(|&(flaw, trials)| {
         Trial::test(format!("a_sound_store_passes_with_{flaw:?}"), move || match run(flaw, trials) {
             Conclusion { num_failed: 0, num_passed: 1.., .. } => Ok(()),
             conclusion => Err(format!("{conclusion:?}").into()),
@@ -90,26 +108,53 @@ fn main() {
         })
     });
     let complete = Trial::test("complete_wrapper_passes", || match run(Flaw::Forgets("nothing"), "p") {
-        Conclusion { num_failed: 0, num_passed: 4, .. } => Ok(()),
+        Conclusion { num_failed: 0, num_passed: 5, .. } => Ok(()),
         conclusion => Err(format!("{conclusion:?}").into()),
     });
     let declared = Trial::test("declared_missing_feature_is_ignored", || match run(Flaw::DeclaresNoSites, "p") {
-        Conclusion { num_failed: 0, num_passed: 3, num_ignored: 1, .. } => Ok(()),
+        Conclusion { num_failed: 0, num_passed: 4, num_ignored: 1, .. } => Ok(()),
         conclusion => Err(format!("{conclusion:?}").into()),
     });
-    libtest_mimic::run(&Arguments::from_args(), caught.chain(sound).chain(forgotten).chain([complete, declared]).collect()).exit();
+    let claimed = NOT_OPTIMIZED.iter().map(|&(flaw, trial)| {
+        Trial::test(format!("{trial}_checks_a_claimed_optimization"), move || match run_on(flawed(memory(), flaw, true), trial) {
+            Conclusion { num_failed: 1, .. } => Ok(()),
+            conclusion => Err(format!("{conclusion:?}").into()),
+        })
+    });
+    let undeclared = Trial::test("harness_without_backup_or_declaration_fails", || {
+        let harness = InVirtualTime { name: "broken", profile: Profile::default(), found: |clock| WithoutBackup(Memory::new(clock)) };
+        match run_on(Arc::new(harness), "a81") {
+            Conclusion { num_failed: 1, .. } => Ok(()),
+            conclusion => Err(format!("{conclusion:?}").into()),
+        }
+    });
+    let trials = caught.chain(sound).chain(forgotten).chain(claimed).chain([complete, declared, undeclared]);
+    libtest_mimic::run(&Arguments::from_args(), trials.collect()).exit();
 }
 
 /// Runs the trials whose names start with `prefix` on a store with `flaw`.
 fn run(flaw: Flaw, prefix: &str) -> Conclusion {
-    let profile = Profile { expiry_granularity: Duration::ZERO, too_large: Some(MAX_VALUE), ..Profile::default() };
-    let memory = InVirtualTime { name: "broken", profile, found: |clock| Memory(Server::new(clock)) };
-    let mut trials = conformance::trials(Arc::new(Flawed(Arc::new(memory) as Arc<dyn Harness>, flaw)));
+    run_on(flawed(memory(), flaw, false), prefix)
+}
+
+fn run_on(harness: Arc<dyn Harness>, prefix: &str) -> Conclusion {
+    let mut trials = conformance::trials(harness);
     trials.retain(|trial| trial.name().starts_with(prefix));
     libtest_mimic::run(&Arguments { test_threads: Some(1), ..Arguments::default() }, trials)
 }
 
-struct Memory(Arc<Server>);
+fn memory() -> Arc<dyn Harness> {
+    let profile = Profile { expiry_granularity: Duration::ZERO, too_large: Some(MAX_VALUE), ..Profile::default() };
+    Arc::new(InVirtualTime { name: "broken", profile, found: Memory::new })
+}
+
+struct Memory(Arc<Server>, OnceLock<Backup>);
+
+impl Memory {
+    fn new(clock: Arc<dyn Clock>) -> Self {
+        Self(Server::new(clock), OnceLock::new())
+    }
+}
 
 #[async_trait]
 impl InProcess for Memory {
@@ -125,70 +170,36 @@ impl InProcess for Memory {
         self.0.revoke(entry.handle.as_ref().ok_or("the key is not bound")?);
         Ok(())
     }
+
+    fn back_up(&self) -> Result<(), BoxError> {
+        self.1.set(self.0.snapshot()).map_err(|_| "a trial takes one backup".into())
+    }
+
+    fn restore(&self) -> Result<(), BoxError> {
+        self.0.restore(self.1.get().ok_or("there is no backup")?);
+        Ok(())
+    }
+
+    fn wipe(&self) -> Result<(), BoxError> {
+        self.0.wipe();
+        Ok(())
+    }
 }
 
-/// A harness or a stage whose clients have a flaw. The flaw is on the client's side of the link, as in a real backend.
-struct Flawed<T>(T, Flaw);
+/// Implements only the required methods.
+struct WithoutBackup(Memory);
 
 #[async_trait]
-impl Harness for Flawed<Arc<dyn Harness>> {
-    fn store_name(&self) -> &'static str {
-        self.0.store_name()
+impl InProcess for WithoutBackup {
+    fn client(&self, timing: Timing) -> Arc<dyn KeyValueStore> {
+        self.0.client(timing)
     }
 
-    fn timing(&self) -> Timing {
-        self.0.timing()
+    fn requests(&self) -> u64 {
+        self.0.requests()
     }
 
-    fn profile(&self) -> Profile {
-        self.0.profile()
-    }
-
-    fn lacks(&self, need: Need) -> Option<String> {
-        need.disturbs_others().then(|| "the servers are not under test".to_owned())
-    }
-
-    fn lacks_feature(&self, feature: Feature) -> Option<String> {
-        (self.1 == Flaw::DeclaresNoSites && feature == Feature::Sites).then(|| "it stores no sites".to_owned())
-    }
-
-    fn runtime(&self) -> std::io::Result<tokio::runtime::Runtime> {
-        self.0.runtime()
-    }
-
-    async fn stage(&self, needs: &[Need]) -> Result<Arc<dyn Stage>, BoxError> {
-        Ok(Arc::new(Flawed(self.0.stage(needs).await?, self.1)))
-    }
-}
-
-impl Flawed<Arc<dyn Stage>> {
-    fn wrap(&self, sound: Arc<dyn Dcs>, who: &Who) -> Result<Arc<dyn Dcs>, BoxError> {
-        match self.1 {
-            Flaw::Forgets(method) => return Ok(Arc::new(Forgetful::new(sound, method))),
-            Flaw::DeclaresNoSites => return Ok(Arc::new(Forgetful::new(sound, "set_failover_to_site"))),
-            _ => {}
-        }
-        let store = Arc::new(Broken::new(sound.key_value_store().ok_or("no key-value store")?, self.clock(), self.1));
-        Ok(Arc::new(KeyValueDcs::new(store, self.clock(), ClusterPath::new(None, &who.scope), who.name.as_str().into(), who.timing)))
-    }
-}
-
-#[async_trait]
-impl Stage for Flawed<Arc<dyn Stage>> {
-    fn clock(&self) -> Arc<dyn Clock> {
-        self.0.clock()
-    }
-
-    async fn connect(&self, who: &Who) -> Result<Arc<dyn Dcs>, BoxError> {
-        self.wrap(self.0.connect(who).await?, who)
-    }
-
-    async fn outside(&self, scope: &str) -> Result<Arc<dyn Outside>, BoxError> {
-        self.0.outside(scope).await
-    }
-
-    async fn connect_through_link(&self, who: &Who) -> Result<(Arc<dyn Dcs>, Arc<dyn Link>), BoxError> {
-        let (dcs, link) = self.0.connect_through_link(who).await?;
-        Ok((self.wrap(dcs, who)?, link))
+    async fn revoke(&self, entry: &Entry) -> Result<(), BoxError> {
+        self.0.revoke(entry).await
     }
 }

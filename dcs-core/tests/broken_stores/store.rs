@@ -1,6 +1,6 @@
 //! Wraps a correct store with one mistake that a backend's author could make.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -19,10 +19,12 @@ pub(crate) enum Flaw {
     CachesGets,
     CountsFromTheAnswer,
     CountsFromTheRequest,
+    DeletesOnePage,
     DeletesUnconditionally,
     EndsTheOldHandle,
     HidesUnknownFate,
     IgnoresAbsent,
+    IgnoresCase,
     IgnoresDeadlines,
     KeepsTheOldBinding,
     None,
@@ -32,6 +34,7 @@ pub(crate) enum Flaw {
     /// The `Dcs` has no sites, and the harness declares that.
     DeclaresNoSites,
     PrefixWithoutSlash,
+    ReadsOnePage,
     RebindsInTwoSteps,
     RecreatesInTwoSteps,
     ReleasesAllKeys,
@@ -46,11 +49,21 @@ pub(crate) enum Flaw {
     RestartsRevisions,
     RevisionCreates,
     RewritesInRenewal,
+    RoundsTtlDown,
     SlowWrites,
     TrimsValues,
     TruncatesLargeValues,
+    UnderscoreIsWildcard,
     WatchesFromNow,
     WritesInTwoSteps,
+    /// Allowed: the only server gets the whole `retry_timeout` for an attempt, and a renewal needs two requests.
+    LongAttempts,
+    /// Allowed: a renewal needs two requests.
+    RenewsInTwoRequests,
+    /// Allowed: the watch reports changes without their revisions, including the client's own.
+    ReportsOwnWrites,
+    /// Allowed: as above, on a store whose renewals write the lock.
+    ReportsOwnRenewals,
 }
 
 #[derive(Debug)]
@@ -59,16 +72,36 @@ pub(crate) struct Broken {
     clock: Arc<dyn Clock>,
     flaw: Flaw,
     cached: OnceLock<Option<Entry>>,
+    /// The part of the requested ttl that was lost by rounding.
+    rounded_off: Mutex<Duration>,
 }
+
+/// The size of a page in a listing.
+const PAGE: usize = 100;
 
 impl Broken {
     pub(crate) fn new(inner: Arc<dyn KeyValueStore>, clock: Arc<dyn Clock>, flaw: Flaw) -> Self {
-        Self { inner, clock, flaw, cached: OnceLock::new() }
+        Self { inner, clock, flaw, cached: OnceLock::new(), rounded_off: Mutex::default() }
     }
 
     /// The same lease, counted from now.
     fn restamped(&self, held_lock: HeldLock) -> HeldLock {
         HeldLock { lease: LeaderLease::granted(self.clock.now(), held_lock.lease.valid_until() - held_lock.lease.sent_at()), ..held_lock }
+    }
+
+    /// The same lease, with the requested ttl instead of the granted one.
+    fn with_requested_ttl(&self, held_lock: HeldLock) -> HeldLock {
+        let (sent_at, rounded_off) = (held_lock.lease.sent_at(), *self.rounded_off.lock().expect("not poisoned"));
+        HeldLock { lease: LeaderLease::granted(sent_at, held_lock.lease.valid_until() - sent_at + rounded_off), ..held_lock }
+    }
+
+    /// Matches as SQL's `LIKE 'prefix%'` does, with one of its two surprises.
+    fn is_like(&self, prefix: &str, key: &str) -> bool {
+        let matches = |(wanted, found): (char, char)| match self.flaw {
+            Flaw::IgnoresCase => wanted.eq_ignore_ascii_case(&found),
+            _ => wanted == found || wanted == '_',
+        };
+        key.len() >= prefix.len() && prefix.chars().zip(key.chars()).all(matches)
     }
 
     async fn overwrite(&self, key: &str, owner: &str, deadline: Deadline) -> Result<LockRenewal, Error> {
@@ -92,16 +125,34 @@ impl KeyValueStore for Broken {
     }
 
     fn capabilities(&self) -> Capabilities {
-        self.inner.capabilities()
+        Capabilities { liveness_per_key: self.flaw == Flaw::ReportsOwnRenewals, ..self.inner.capabilities() }
     }
 
-    fn set_timing(&self, timing: Timing) {
+    fn set_timing(&self, mut timing: Timing) {
+        if self.flaw == Flaw::RoundsTtlDown {
+            let whole_seconds = Duration::from_secs(timing.ttl.as_secs());
+            *self.rounded_off.lock().expect("not poisoned") = timing.ttl - whole_seconds;
+            timing.ttl = whole_seconds;
+        }
         self.inner.set_timing(timing);
     }
 
     async fn read(&self, prefix: &str, consistency: Consistency, deadline: Deadline) -> Result<Snapshot, Error> {
-        let prefix = if self.flaw == Flaw::PrefixWithoutSlash { prefix.trim_end_matches('/') } else { prefix };
-        self.inner.read(prefix, consistency, deadline).await
+        let read = |prefix| self.inner.read(prefix, consistency, deadline);
+        match self.flaw {
+            Flaw::PrefixWithoutSlash => read(prefix.trim_end_matches('/')).await,
+            Flaw::IgnoresCase | Flaw::UnderscoreIsWildcard => {
+                let mut snapshot = read("/").await?;
+                snapshot.entries.retain(|entry| self.is_like(prefix, &entry.key));
+                Ok(snapshot)
+            }
+            Flaw::ReadsOnePage => {
+                let mut snapshot = read(prefix).await?;
+                snapshot.entries.truncate(PAGE);
+                Ok(snapshot)
+            }
+            _ => read(prefix).await,
+        }
     }
 
     async fn get(&self, key: &str, deadline: Deadline) -> Result<Option<Entry>, Error> {
@@ -138,7 +189,13 @@ impl KeyValueStore for Broken {
     }
 
     async fn delete_prefix(&self, prefix: &str, deadline: Deadline) -> Result<(), Error> {
-        self.inner.delete_prefix(prefix, deadline).await
+        if self.flaw != Flaw::DeletesOnePage {
+            return self.inner.delete_prefix(prefix, deadline).await;
+        }
+        for entry in self.inner.read(prefix, Consistency::Linearizable, deadline).await?.entries.iter().take(PAGE) {
+            self.inner.delete(&entry.key, Expect::Any, deadline).await?;
+        }
+        Ok(())
     }
 
     fn handle(&self) -> Option<Handle> {
@@ -177,6 +234,7 @@ impl KeyValueStore for Broken {
         }
         Ok(match self.inner.acquire_lock(key, owner, deadline).await? {
             LockAttempt::Won(held_lock) if self.flaw == Flaw::CountsFromTheRequest => LockAttempt::Won(self.restamped(held_lock)),
+            LockAttempt::Won(held_lock) if self.flaw == Flaw::RoundsTtlDown => LockAttempt::Won(self.with_requested_ttl(held_lock)),
             attempt => attempt,
         })
     }
@@ -209,6 +267,11 @@ impl KeyValueStore for Broken {
                 sleep(Duration::from_secs(1)).await;
                 Ok(LockRenewal::Kept(self.restamped(held_lock)))
             }
+            Flaw::RenewsInTwoRequests | Flaw::LongAttempts => {
+                stored().await?;
+                renew().await
+            }
+            Flaw::ReportsOwnRenewals => self.overwrite(key, owner, deadline).await,
             _ => renew().await,
         }
     }
@@ -232,6 +295,10 @@ impl KeyValueStore for Broken {
         if self.flaw == Flaw::WatchesFromNow {
             after = self.inner.read(prefix, Consistency::Relaxed, deadline).await?.cursor;
         }
-        self.inner.wait_for_changes(prefix, after, deadline).await
+        let mut changes = self.inner.wait_for_changes(prefix, after, deadline).await?;
+        if matches!(self.flaw, Flaw::ReportsOwnWrites | Flaw::ReportsOwnRenewals) {
+            changes.keys.iter_mut().for_each(|change| change.revision = None);
+        }
+        Ok(changes)
     }
 }

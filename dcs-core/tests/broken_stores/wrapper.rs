@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use dcs_core::model::{
     Announcement, ClusterView, FailoverRequest, Leader, Lsn, MemberName, MemberRecord, OperationKey, Revision, Sites, Status, SyncRecord,
 };
-use dcs_core::{Acquisition, Dcs, Deadline, Error, InitializeWrite, Interest, Renewal, Timing, Touched, Wake, Write};
+use dcs_core::{Acquisition, Dcs, Deadline, Error, InitializeWrite, Interest, KeyValueStore, Renewal, Timing, Touched, Wake, Write};
 use serde_json::{Map, Value};
 
 /// Implements `Dcs` with the given methods, and forwards the required ones to the field `inner`.
@@ -128,6 +128,10 @@ wrapper!(Forgetful {
 
     fn timing(&self) -> Option<Timing> {
         self.target("timing").timing()
+    }
+
+    fn key_value_store(&self) -> Option<Arc<dyn KeyValueStore>> {
+        self.target("key_value_store").key_value_store()
     }
 
     async fn evict_leader(&self, seen: &Leader, deadline: Deadline) -> Result<bool, Error> {

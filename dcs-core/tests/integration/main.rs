@@ -4,3 +4,4 @@ mod codec;
 mod election;
 mod leases;
 mod registry;
+mod rollbacks;

@@ -181,6 +181,10 @@ impl KeyValueStore for EtcdV2 {
         Some(self.forks.add(|config| Self { warned: AtomicBool::new(true), ..Self::new(config, timing, Arc::clone(&self.clock)) }))
     }
 
+    fn detects_rollbacks(&self) -> bool {
+        true
+    }
+
     fn rollbacks(&self) -> u64 {
         self.client.detector().count()
     }

@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 
 use crate::SECTION;
 
-/// `created` tells two lives of a key apart. `written_at` and `ttl` are nanoseconds; only keys that expire have a `ttl`.
+/// `created` distinguishes a key from an earlier one of the same name. `written_at` and `ttl` are nanoseconds; only keys that expire have a `ttl`.
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS keys (key TEXT PRIMARY KEY, value BLOB, revision INTEGER, created INTEGER, written_at INTEGER, ttl INTEGER);
     CREATE TABLE IF NOT EXISTS counter (id INTEGER PRIMARY KEY, revision INTEGER);
@@ -44,7 +44,7 @@ impl Database {
         deadline: Deadline,
         work: impl FnOnce(&Keys<'_>) -> Result<T> + Send + 'static,
     ) -> Result<T, Error> {
-        let (path, clock, patience) = (self.path.clone(), Arc::clone(&self.clock), deadline.remaining());
+        let (path, clock, timeout) = (self.path.clone(), Arc::clone(&self.clock), deadline.remaining());
         let run = async {
             let mut slot = Arc::clone(&self.connection).lock_owned().await;
             let transact = move || {
@@ -52,7 +52,7 @@ impl Database {
                     Some(connection) => connection,
                     None => slot.insert(Connection::open(path).and_then(|new| new.execute_batch(SCHEMA).map(|()| new))?),
                 };
-                connection.busy_timeout(patience.min(Duration::from_secs(60)))?;
+                connection.busy_timeout(timeout.min(Duration::from_secs(60)))?;
                 let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
                 let keys = Keys { sql: &transaction, now: nanoseconds(clock.now().since_origin()) };
                 keys.expire()?;
@@ -93,6 +93,7 @@ impl Keys<'_> {
         self.sql.query_row(&format!("{SELECT} WHERE key = ?1"), [key], entry).optional()
     }
 
+    /// Uses `instr`, because `LIKE` ignores case and treats `_` as a wildcard.
     pub(crate) fn under(&self, prefix: &str) -> Result<Vec<Entry>> {
         self.sql.prepare(&format!("{SELECT} WHERE instr(key, ?1) = 1"))?.query_map([prefix], entry)?.collect()
     }
@@ -112,6 +113,7 @@ impl Keys<'_> {
         self.next_revision().map(Revision::from)
     }
 
+    /// The counter is both the cursor and the source of revisions, so the adapter detects a restored file.
     fn next_revision(&self) -> Result<i64> {
         self.sql.query_row("UPDATE counter SET revision = revision + 1 RETURNING revision", [], |row| row.get(0))
     }

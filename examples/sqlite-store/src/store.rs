@@ -134,7 +134,7 @@ impl KeyValueStore for Sqlite {
 
     async fn renew_lock(&self, key: &str, owner: &str, _: &Entry, deadline: Deadline) -> Result<LockRenewal, Error> {
         Ok(match self.lock(key, owner, |held, owner| held.value == owner.as_bytes(), deadline).await? {
-            LockAttempt::Won(grip) => LockRenewal::Kept(grip),
+            LockAttempt::Won(held_lock) => LockRenewal::Kept(held_lock),
             LockAttempt::Held(_) => LockRenewal::Lost,
         })
     }

@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use dcs_core::conformance::{self, InProcess, InVirtualTime, Profile};
 use dcs_core::fault::{FaultyStore, Plan};
 use dcs_core::{BoxError, Clock, Deadline, Entry, Expect, KeyValueStore, Timing};
+use rusqlite::Connection;
 use sqlite_store::Sqlite;
 use tempfile::TempDir;
 
@@ -20,6 +21,15 @@ struct File {
     clock: Arc<dyn Clock>,
     /// Injects nothing; it counts.
     calls: Plan,
+}
+
+impl File {
+    /// Runs `sql` on the store's file, with a second file attached as `backup`.
+    fn execute(&self, sql: &str) -> Result<(), BoxError> {
+        let connection = Connection::open(self.directory.path().join("store.db"))?;
+        connection.execute("ATTACH ?1 AS backup", [self.directory.path().join("backup.db").to_string_lossy()])?;
+        Ok(connection.execute_batch(&format!("BEGIN IMMEDIATE; {sql}; COMMIT"))?)
+    }
 }
 
 #[async_trait]
@@ -37,5 +47,20 @@ impl InProcess for File {
         let timing = Timing::default();
         self.client(timing).delete(&entry.key, Expect::Any, Deadline::after(timing.retry_timeout)).await?;
         Ok(())
+    }
+
+    fn back_up(&self) -> Result<(), BoxError> {
+        self.execute("CREATE TABLE backup.keys AS SELECT * FROM main.keys; CREATE TABLE backup.counter AS SELECT * FROM main.counter")
+    }
+
+    fn restore(&self) -> Result<(), BoxError> {
+        self.execute(
+            "DELETE FROM main.keys; INSERT INTO main.keys SELECT * FROM backup.keys;
+             UPDATE main.counter SET revision = (SELECT revision FROM backup.counter)",
+        )
+    }
+
+    fn wipe(&self) -> Result<(), BoxError> {
+        self.execute("DELETE FROM main.keys; UPDATE main.counter SET revision = 0")
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use dcs_core::conformance::proxy::Proxy;
-use dcs_core::conformance::{self, Harness, Link, Need, Outside, Profile, Stage, Who};
+use dcs_core::conformance::{self, Feature, Harness, Link, Need, Optimization, Outside, Profile, Stage, Who};
 use dcs_core::{BootClock, BoxError, Clock, Dcs, Timing};
 use libtest_mimic::{Arguments, Conclusion, Trial};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -53,6 +53,11 @@ pub trait Subject: Send + Sync + 'static {
 
     /// Returns the reason why the servers cannot be restored or wiped, or `None` if they can.
     fn lacks_rollback(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns the reason why the backend omits `feature`, or `None` if it has it.
+    fn lacks_feature(&self, _feature: Feature) -> Option<String> {
         None
     }
 
@@ -275,6 +280,15 @@ impl Harness for Suite {
 
     fn lacks_silent_watch(&self) -> Option<String> {
         self.subject.watch().err().map(str::to_owned)
+    }
+
+    fn lacks_feature(&self, feature: Feature) -> Option<String> {
+        self.subject.lacks_feature(feature)
+    }
+
+    /// Every built-in backend has all of them.
+    fn has_optimization(&self, _: Optimization) -> bool {
+        true
     }
 
     fn runtime(&self) -> std::io::Result<tokio::runtime::Runtime> {

@@ -62,13 +62,13 @@ pub(super) async fn run(group: &Group, client: &dyn KeyValueStore) {
 
 /// Delivers the changes under `prefix` to the inboxes, until a read of the prefix fails.
 async fn follow(group: &Group, client: &dyn KeyValueStore, prefix: &str) -> Result<(), Error> {
-    let read = || client.read(prefix, Consistency::Relaxed, Deadline::after(group.timing().retry_timeout));
+    let read = || group.rollbacks.read(client, prefix, Consistency::Relaxed, Deadline::after(group.timing().retry_timeout));
     loop {
-        let rollbacks = client.rollbacks();
+        let rollbacks = group.rollbacks.count(client);
         let mut cursor = read().await?.cursor;
         deliver(group, &Changes { unnamed: true, ..Changes::default() });
         let mut verify_at = Deadline::after(group.timing().ttl);
-        while client.rollbacks() == rollbacks {
+        while group.rollbacks.count(client) == rollbacks {
             if verify_at.has_passed() {
                 // A store detects a silent watch by comparing it with a read.
                 read().await?;

@@ -7,9 +7,12 @@
 //! | --- | --- |
 //! | `feed` | runs one watch and delivers each change to the affected adapters |
 //! | `expiry` | expires the keys of an adapter that has stopped renewing, while others keep the handle alive |
+//!
+//! A group also has the client's rollback count, from the default detector in `rollbacks` if the client has no detector.
 
 mod expiry;
 mod feed;
+mod rollbacks;
 mod share;
 
 use std::collections::HashMap;
@@ -20,6 +23,7 @@ use tokio::task::JoinHandle;
 
 use self::expiry::KeyExpiry;
 use self::feed::Inbox;
+use self::rollbacks::Rollbacks;
 pub(super) use self::share::Share;
 use crate::model::MemberName;
 use crate::{KeyValueStore, Timing, WatchScope};
@@ -40,6 +44,7 @@ struct Group {
     /// The common prefix of the adapters. Set once there are several, and cleared when the last one leaves.
     common_prefix: watch::Sender<Option<String>>,
     requests: Semaphore,
+    rollbacks: Rollbacks,
 }
 
 struct State {
@@ -104,6 +109,7 @@ impl Group {
             state: Mutex::new(state),
             common_prefix: watch::Sender::new(None),
             requests: Semaphore::new(MAX_REQUESTS),
+            rollbacks: Rollbacks::of(client.as_ref()),
         }
     }
 

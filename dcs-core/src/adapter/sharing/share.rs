@@ -95,15 +95,19 @@ impl KeyValueStore for Share {
     }
 
     fn rollbacks(&self) -> u64 {
-        self.client.rollbacks()
+        self.group.rollbacks.count(self.client.as_ref())
+    }
+
+    fn detects_rollbacks(&self) -> bool {
+        self.client.detects_rollbacks()
     }
 
     async fn check_for_rollback(&self, prefix: &str, deadline: Deadline) -> Result<(), Error> {
-        self.send(self.client.check_for_rollback(prefix, deadline)).await
+        self.send(self.group.rollbacks.check(self.client.as_ref(), prefix, deadline)).await
     }
 
     async fn read(&self, prefix: &str, consistency: Consistency, deadline: Deadline) -> Result<Snapshot, Error> {
-        self.send(self.client.read(prefix, consistency, deadline)).await
+        self.send(self.group.rollbacks.read(self.client.as_ref(), prefix, consistency, deadline)).await
     }
 
     async fn get(&self, key: &str, deadline: Deadline) -> Result<Option<Entry>, Error> {
@@ -111,7 +115,12 @@ impl KeyValueStore for Share {
     }
 
     async fn put(&self, key: &str, value: &[u8], expect: Expect<'_>, deadline: Deadline) -> Result<Write, Error> {
-        self.send(self.client.put(key, value, expect, deadline)).await
+        let rollbacks = self.rollbacks();
+        let write = self.send(self.client.put(key, value, expect, deadline)).await?;
+        if let Write::Applied(revision) = &write {
+            self.group.rollbacks.record_write(rollbacks, key, revision);
+        }
+        Ok(write)
     }
 
     async fn delete(&self, key: &str, expect: Expect<'_>, deadline: Deadline) -> Result<Deletion, Error> {
@@ -131,7 +140,10 @@ impl KeyValueStore for Share {
     }
 
     async fn put_bound(&self, key: &str, value: &[u8], deadline: Deadline) -> Result<Revision, Error> {
-        self.bind(deadline, self.client.put_bound(key, value, deadline), |_| None).await
+        let rollbacks = self.rollbacks();
+        let revision = self.bind(deadline, self.client.put_bound(key, value, deadline), |_| None).await?;
+        self.group.rollbacks.record_write(rollbacks, key, &revision);
+        Ok(revision)
     }
 
     async fn acquire_lock(&self, key: &str, owner: &str, deadline: Deadline) -> Result<LockAttempt, Error> {

@@ -268,6 +268,10 @@ impl KeyValueStore for Client {
         self.local().timing = timing;
     }
 
+    fn detects_rollbacks(&self) -> bool {
+        true
+    }
+
     fn rollbacks(&self) -> u64 {
         self.local().rollbacks.map_or(0, |(first, latest)| latest.saturating_sub(first))
     }
