@@ -8,24 +8,20 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use dcs_core::model::{self, ClusterView, MemberName};
-use dcs_core::{Interest, MemberInterest};
 use futures::stream::{BoxStream, Stream, StreamExt as _};
 use ha_engine::decide::journal::Rule;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::agents::Agents;
-use super::error::Error;
+use super::error::{Error, ErrorKind};
 use super::journal;
+use super::pacer::{POLL_INTERVAL, Pacer};
 use super::session::{self, Cluster};
 use super::topology::Topology;
 
-/// The longest pause between two reads. Some stores watch only the lock.
-const PERIOD: Duration = Duration::from_secs(1);
-/// The shortest one, so that a large cluster's updates cause few reads.
-const MIN_PAUSE: Duration = Duration::from_millis(20);
 /// How long a former leader that may be dead can delay the report.
 const ASK: Duration = Duration::from_millis(500);
 /// The number of unread items that are kept.
@@ -113,8 +109,8 @@ impl Changes {
         Self(items.fuse().boxed())
     }
 
-    /// The next change. An error reports the start of a store outage, and the stream continues after it. `None` once the agent that the
-    /// client came from has ended.
+    /// The next change. An error reports the start of a store outage, or that the store has no such cluster. The stream continues after
+    /// it. `None` once the agent that the client came from has ended.
     ///
     /// # Cancel safety
     ///
@@ -151,49 +147,54 @@ fn enqueue(items: &mut VecDeque<Item>, item: Item) {
 }
 
 async fn watch_cluster(cluster: &Cluster, agents: &dyn Agents, report: impl Fn(Item)) {
-    let mut snapshots = cluster.engine.as_ref().map(ha_engine::EngineHandle::subscribe);
-    let (mut shown, mut is_failing) = (None, false);
-    // The last leader, and why the next one would lead according to the last read.
-    let (mut leader, mut expected) = (None::<model::Member>, Reason::Unknown);
+    let mut pacer = Pacer::new(cluster);
+    let mut shown: Option<Topology> = None;
+    let mut failure: Option<ErrorKind> = None;
+    let mut last_leader: Option<model::Member> = None;
+    // Why the next leader would lead, according to the last read.
+    let mut expected = Reason::Unknown;
     loop {
-        match cluster.view().await {
+        let loaded = cluster.view().await;
+        match existing(cluster, &loaded) {
             Ok(view) => {
-                let topology = Topology::of(&view);
-                let old = leader.as_ref().map(|old| old.name.clone());
+                let topology = Topology::of(view);
+                let old = last_leader.as_ref().map(|old| old.name.clone());
                 let change = match topology.leader.clone().filter(|new| Some(new) != old.as_ref() && shown.is_some()) {
-                    Some(new) => Some(LeaderChange { old, new, reason: explain(agents, leader.as_ref(), expected).await }),
+                    Some(new) => Some(LeaderChange { old, new, reason: explain(agents, last_leader.as_ref(), expected).await }),
                     None => None,
                 };
-                leader = session::leader(&view).or(leader);
-                expected = match requested(&view, jiff::Timestamp::now()) {
+                last_leader = session::leader(view).or(last_leader);
+                expected = match requested(view, jiff::Timestamp::now()) {
                     Some(reason) => reason,
                     None if view.is_unlocked() => expected,
                     None => Reason::Failover,
                 };
-                if std::mem::take(&mut is_failing) || shown.as_ref() != Some(&topology) {
+                if failure.take().is_some() || shown.as_ref() != Some(&topology) {
                     shown = Some(topology.clone());
+                    pacer.note_change();
                     report(Ok(Change { topology, leader: change }));
                 }
             }
             Err(error) => {
                 expected = Reason::Unknown;
-                if !std::mem::replace(&mut is_failing, true) {
+                if failure.replace(error.kind) != Some(error.kind) {
                     report(Err(error));
                 }
             }
         }
-        match &mut snapshots {
-            // Only the engine may wait on its `Dcs`.
-            Some(snapshots) => {
-                if let Ok(Err(_)) = timeout(PERIOD, snapshots.changed()).await {
-                    return;
-                }
-            }
-            None if is_failing => sleep(PERIOD).await,
-            None => drop(cluster.dcs.wait(Interest { members: MemberInterest::Any, ..Interest::LOCK }, PERIOD).await),
+        if pacer.wait(loaded.as_ref().ok()).await.is_err() {
+            return;
         }
-        sleep(MIN_PAUSE).await;
     }
+}
+
+/// The loaded view, unless the store has no such cluster. An agent's own cluster counts as existing before its first key is written.
+fn existing<'a>(cluster: &Cluster, loaded: &'a Result<ClusterView, Error>) -> Result<&'a ClusterView, Error> {
+    let view = loaded.as_ref().map_err(Error::clone)?;
+    if cluster.engine.is_none() {
+        cluster.check_exists(view)?;
+    }
+    Ok(view)
 }
 
 /// The request in `view`, if it is due and not yet fulfilled.
@@ -202,7 +203,7 @@ fn requested(view: &ClusterView, now: jiff::Timestamp) -> Option<Reason> {
     let is_open = view.leader_name().is_none_or(|leader| {
         request.candidate.as_ref() != Some(leader) && request.leader.as_ref().is_none_or(|stepping_down| stepping_down == leader)
     });
-    let is_due = request.scheduled_at.is_none_or(|at| at.instant() <= now + PERIOD * 2);
+    let is_due = request.scheduled_at.is_none_or(|at| at.instant() <= now + POLL_INTERVAL * 2);
     (is_open && is_due).then_some(if request.leader.is_some() { Reason::Switchover } else { Reason::ManualFailover })
 }
 

@@ -26,6 +26,7 @@ pub(crate) mod journal;
 pub(crate) mod members;
 pub(crate) mod open;
 mod operation;
+mod pacer;
 pub(crate) mod preflight;
 pub(crate) mod rest_client;
 pub(crate) mod rolling;

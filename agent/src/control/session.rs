@@ -9,6 +9,7 @@ use dcs_core::{Dcs, Deadline};
 use ha_engine::EngineHandle;
 use http::Method;
 use serde_json::Value;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::agents::{self, Agents, Answer};
@@ -43,11 +44,23 @@ pub struct Cluster {
     pub(super) _store: Option<Store>,
     /// The caller's limit for one store operation.
     pub(super) timeout: Duration,
+    /// The last view that any clone has loaded while a [stream](super::Changes) was running. The watch of `dcs` reports neither the
+    /// changes that a load has already returned nor the client's own writes.
+    pub(super) last_view: watch::Sender<ClusterView>,
 }
 
 impl Cluster {
     pub(crate) fn new(name: &str, group: Option<u32>, dcs: Arc<dyn Dcs>, settings: Settings) -> Self {
-        Self { name: name.to_owned(), group, dcs, settings, engine: None, _store: None, timeout: Duration::MAX }
+        Self {
+            name: name.to_owned(),
+            group,
+            dcs,
+            settings,
+            engine: None,
+            _store: None,
+            timeout: Duration::MAX,
+            last_view: watch::Sender::default(),
+        }
     }
 
     /// The deadline for one store operation.
@@ -79,7 +92,11 @@ impl Cluster {
             Some(engine) => engine.load_view(deadline).await,
             None => self.dcs.load(deadline).await,
         };
-        view.map_err(|error| self.store_error(&error))
+        let view = view.map_err(|error| self.store_error(&error))?;
+        if self.last_view.receiver_count() > 0 {
+            self.last_view.send_replace(view.clone());
+        }
+        Ok(view)
     }
 
     /// An engine's watch does not report the writes of its own client.

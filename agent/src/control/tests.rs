@@ -160,6 +160,50 @@ async fn a_leader_change_has_its_reason_although_the_consumer_was_busy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn changes_reports_missing_cluster_until_it_exists() {
+    let tool = Tool::with(&[]).await;
+    let mut changes = tool.client().changes();
+    assert_eq!(kind(changes.next().await.unwrap()), ErrorKind::NoCluster);
+    tool.put_later("members/pg1", PRIMARY, secs(60));
+    let change = changes.next().await.unwrap().unwrap();
+    assert!(change.topology.member("pg1").is_some() && change.leader.is_none(), "{change:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_streams_wait_on_the_watch() {
+    let tool = demo(&[("config", r#"{"synchronous_mode":true}"#)]).await;
+    let client = tool.client();
+    let mut streams = [client.changes(), client.changes()];
+    for changes in &mut streams {
+        changes.next().await.unwrap().unwrap();
+    }
+    let before = tool.store_requests();
+    sleep(secs(103)).await;
+    assert_eq!(tool.store_requests() - before, 2 * 10, "each stream reads once in ten seconds");
+
+    let updates = [("sync", r#"{"leader":"pg0","sync_standby":"pg1"}"#), ("status", r#"{"optime":999999999}"#), ("members/pg1", PRIMARY)];
+    for (key, value) in updates {
+        tool.put_later(key, value, secs(1));
+        for changes in &mut streams {
+            tokio::time::timeout(secs(2), changes.next()).await.expect(key).unwrap().unwrap();
+        }
+    }
+}
+
+/// The watch reports neither the client's own write nor a change that another call has already loaded.
+#[tokio::test(start_paused = true)]
+async fn stream_reports_change_that_another_call_loaded() {
+    let client = demo(&[]).await.client();
+    let mut changes = client.changes();
+    assert!(!changes.next().await.unwrap().unwrap().topology.paused);
+    sleep(secs(1)).await;
+    let cluster = client.session().cluster;
+    cluster.dcs.set_config(json!({"pause": true}).as_object().unwrap(), None, cluster.deadline()).await.unwrap();
+    client.topology().await.unwrap();
+    assert!(tokio::time::timeout(secs(1), changes.next()).await.unwrap().unwrap().unwrap().topology.paused);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_reload_reports_its_failure_also_on_the_command_line() {
     for (status, expected, exit) in [(200, Ok(Reloaded::Applied), 0), (202, Ok(Reloaded::Scheduled), 0), (422, Err(ErrorKind::Invalid), 1)]
     {

@@ -199,6 +199,11 @@ impl Tool {
         Client::new(Cluster::new("demo", None, dcs, self.settings.clone()), Arc::new(self.agents.clone()))
     }
 
+    /// The number of requests that the store has received, excluding waits.
+    pub(crate) fn store_requests(&self) -> u64 {
+        self.server.requests()
+    }
+
     /// Like [`Tool::client`], on a store that never responds.
     pub(crate) fn client_without_store(&self) -> Client {
         let plan = Plan::new(Duration::from_secs(10));

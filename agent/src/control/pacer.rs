@@ -1,0 +1,79 @@
+//! Decides when a [stream of changes](super::Changes) reads the store again. It relies on the watch, and polls only where that has gaps.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dcs_core::model::ClusterView;
+use dcs_core::{Deadline, Interest, MemberInterest, WatchScope};
+use ha_engine::{EngineGone, EngineHandle, Snapshot};
+use jiff::Timestamp;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::session::Cluster;
+
+/// The interval between two reads while the watch may miss a change.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between two reads otherwise. They reveal an outage and a broken watch.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+/// The minimum pause between two reads, so that a large cluster's updates cause few reads.
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+/// Every key that a topology depends on.
+const TOPOLOGY: Interest = Interest { status: true, sync: true, members: MemberInterest::Any };
+
+pub(super) struct Pacer<'a> {
+    cluster: &'a Cluster,
+    /// The snapshots of the agent that the client belongs to. Only its engine may wait on the `Dcs`.
+    snapshots: Option<watch::Receiver<Arc<Snapshot>>>,
+    other_loads: watch::Receiver<ClusterView>,
+    /// The end of the period after a change in which further changes are likely.
+    active_until: Deadline,
+}
+
+impl<'a> Pacer<'a> {
+    pub(super) fn new(cluster: &'a Cluster) -> Self {
+        Self {
+            cluster,
+            snapshots: cluster.engine.as_ref().map(EngineHandle::subscribe),
+            other_loads: cluster.last_view.subscribe(),
+            active_until: Deadline::after(Duration::ZERO),
+        }
+    }
+
+    /// Records that the topology has changed.
+    pub(super) fn note_change(&mut self) {
+        self.active_until = Deadline::after(IDLE_INTERVAL);
+    }
+
+    /// Waits until the store may differ from `view`, which is `None` after a failed read.
+    pub(super) async fn wait(&mut self, view: Option<&ClusterView>) -> Result<(), EngineGone> {
+        let limit = if view.is_none_or(|view| self.must_poll(view)) { POLL_INTERVAL } else { IDLE_INTERVAL };
+        match (&mut self.snapshots, view) {
+            (Some(snapshots), _) => {
+                if let Ok(Err(_)) = timeout(limit, snapshots.changed()).await {
+                    return Err(EngineGone);
+                }
+            }
+            (None, None) => sleep(limit).await,
+            (None, Some(view)) => tokio::select! {
+                _ = self.cluster.dcs.wait(TOPOLOGY, limit) => {}
+                _ = self.other_loads.wait_for(|other| other != view) => {}
+            },
+        }
+        sleep(MIN_PAUSE).await;
+        Ok(())
+    }
+
+    fn must_poll(&self, view: &ClusterView) -> bool {
+        // A scheduled request becomes due without a write.
+        let scheduled_at = view.failover.as_ref().and_then(|key| key.request.scheduled_at);
+        if scheduled_at.is_some_and(|at| at.instant().duration_since(Timestamp::now()).unsigned_abs() <= IDLE_INTERVAL * 2) {
+            return true;
+        }
+        if self.snapshots.is_some() {
+            // An engine does not wake up for every change of a member key or of `sync`.
+            return !self.active_until.has_passed();
+        }
+        self.cluster.dcs.key_value_store().is_some_and(|store| store.capabilities().watch != WatchScope::Prefix)
+    }
+}
