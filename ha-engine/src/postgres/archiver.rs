@@ -1,5 +1,5 @@
-//! PostgreSQL's archiver on a running primary. The agent queues files for it and watches the result, but never runs `archive_command` beside
-//! it, because a command may rely on running alone.
+//! PostgreSQL's archiver on a running primary. The agent queues files for it and watches the result, but never runs `archive_command`
+//! concurrently with it, because a command may rely on running alone.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,14 +14,14 @@ use super::process::postmaster::Process;
 use super::{PROGRAM, blocking};
 use crate::cancel::Cancel;
 
-/// How long archiving or fetching one file may take.
+/// Timeout for archiving or fetching one file.
 pub(super) const ONE_FILE: Duration = Duration::from_secs(600);
 
-/// How often the statistics are read meanwhile.
-const POLL: Duration = Duration::from_millis(250);
+/// The interval at which `pg_stat_archiver` is polled while waiting for a result.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How often the archiver tries a file before it sleeps.
-const TRIES: u64 = 3;
+/// The number of attempts that the archiver makes on a file before it sleeps.
+const ATTEMPTS_PER_FILE: u64 = 3;
 
 pub(super) struct Archiver {
     pub(super) data_dir: PathBuf,
@@ -38,7 +38,8 @@ pub(super) struct Statistics {
 }
 
 impl Archiver {
-    /// Queues `name` and waits. Returns whether it was archived, or `None` if there was no result. It stays queued unless it was archived.
+    /// Queues the file `name` and waits. Returns whether it was archived, or `None` if there was no result. The file stays queued unless it
+    /// was archived.
     pub(super) async fn offer(&self, name: &str) -> Option<bool> {
         let before = self.statistics().await?;
         if !self.mark(name, Status::Ready).await {
@@ -55,14 +56,14 @@ impl Archiver {
             if now.failed > before.failed && now.last_failed.as_deref() == Some(name) {
                 return Some(false);
             }
-            // It is stuck on an earlier file.
-            if now.failed >= before.failed + TRIES {
+            // The archiver is stuck on an earlier file.
+            if now.failed >= before.failed + ATTEMPTS_PER_FILE {
                 return None;
             }
         }
     }
 
-    /// Whether the archiver's next result since `before` is a success. It may still be retrying `withdrawn`.
+    /// Whether the archiver's next result since `before` is a success. Failures on `withdrawn`, which it may still retry, are ignored.
     pub(super) async fn succeeds(&self, before: &Statistics, withdrawn: &str) -> bool {
         let deadline = Deadline::after(ONE_FILE);
         self.wake().await;
@@ -85,7 +86,7 @@ impl Archiver {
     }
 
     async fn next_statistics(&self, deadline: Deadline) -> Option<Statistics> {
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         if self.cancel.is_cancelled() || deadline.has_passed() {
             return None;
         }

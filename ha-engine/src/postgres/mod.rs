@@ -79,13 +79,13 @@ use crate::types::server::{CallbackEvent, LocalState, OperationFailed};
 pub(crate) const PROGRAM: Duration = Duration::from_secs(10);
 
 /// The programs that create or change a data directory.
-const BUILDERS: [&str; 3] = ["initdb", "pg_basebackup", "pg_rewind"];
+const DATA_DIR_PROGRAMS: [&str; 3] = ["initdb", "pg_basebackup", "pg_rewind"];
 
 /// The local PostgreSQL.
 pub struct LocalPostgres {
     pub(crate) clock: Arc<dyn Clock>,
     state: watch::Sender<LocalState>,
-    /// The settings as given, for all roles.
+    /// The configured settings, for all roles.
     configured: Mutex<Arc<EffectiveSettings>>,
     /// The settings in effect for the node's role.
     settings: Mutex<Arc<EffectiveSettings>>,
@@ -145,37 +145,36 @@ impl LocalPostgres {
         postgres
     }
 
-    /// Whether a start, stop or role callback has been due.
+    /// Whether a start, stop or role change callback has been triggered, even if no command is configured for it.
     pub fn callback_called(&self) -> bool {
         self.cached().callback_called
     }
 
-    /// The settings in effect.
+    /// Returns the settings in effect.
     pub(crate) fn settings(&self) -> Arc<EffectiveSettings> {
         Arc::clone(&locked(&self.settings))
     }
 
-    /// The cached state. Hold the guard only briefly.
+    /// Locks the cached state. Hold the guard only briefly.
     fn cached(&self) -> MutexGuard<'_, CachedState> {
         locked(&self.cached)
     }
 
-    /// The data directory.
     pub(crate) fn data_dir(&self) -> PathBuf {
         self.settings().postgresql.data_dir.clone()
     }
 
-    /// The paths of the server's files.
+    /// Returns the paths of the server's files.
     pub(crate) fn paths(&self) -> files::Paths {
         files::Paths::new(&self.settings().postgresql)
     }
 
-    /// A PostgreSQL program, by its usual name.
+    /// Returns the path of the PostgreSQL program with the standard name `name`, applying `bin_dir` and `bin_name`.
     fn program(&self, name: &str) -> PathBuf {
         program_of(&self.settings().postgresql, name)
     }
 
-    /// Replaces the configured `bin_dir` from now on, or returns to it.
+    /// Overrides the configured `bin_dir` with `programs`. `None` restores the configured value.
     pub(crate) fn use_programs(&self, programs: Option<Programs>) {
         let directory = programs.as_ref().map_or_else(|| self.cached().configured_bin_dir.clone(), |programs| programs.directory.clone());
         for settings in [&self.configured, &self.settings] {
@@ -184,7 +183,7 @@ impl LocalPostgres {
         self.cached().programs = programs;
     }
 
-    /// `settings` with the programs of the last major upgrade, unless they have another `bin_dir` than at that time.
+    /// Returns `settings` with the programs of the last major upgrade, unless `bin_dir` has been changed since that upgrade.
     fn with_programs(&self, mut settings: Arc<EffectiveSettings>) -> Arc<EffectiveSettings> {
         if let Some(programs) = self.cached().programs.clone().filter(|programs| programs.configured == settings.postgresql.bin_dir) {
             Arc::make_mut(&mut settings).postgresql.bin_dir = programs.directory;
@@ -192,36 +191,36 @@ impl LocalPostgres {
         settings
     }
 
-    /// The local server, as the superuser.
+    /// Returns the target for superuser connections to the local server.
     pub(crate) fn target(&self) -> Target {
         let settings = self.settings();
         let Addresses { sql, port, .. } = self.cached().addresses.clone();
         Target::new(&sql, port, &settings.postgresql.authentication.superuser, &settings.postgresql.database)
     }
 
-    /// A connection to the local server for `work`. See [`Session::separate`].
+    /// Returns a separate connection to the local server for `work`. See [`Session::separate`].
     async fn separate_session(&self, work: Work, deadline: Deadline) -> Result<Lent, SqlError> {
         self.heartbeat.separate(&self.target(), work, deadline).await
     }
 
-    /// The local server, for the replication protocol.
+    /// Returns the target for replication connections to the local server.
     fn replication_target(&self) -> Target {
         let settings = self.settings();
         let Addresses { replication, port, .. } = self.cached().addresses.clone();
         Target::new(&replication, port, &settings.postgresql.authentication.replication, "replication")
     }
 
-    /// The cached role.
+    /// Returns the cached role.
     fn role(&self) -> Role {
         self.state.borrow().role
     }
 
-    /// The cached server state.
+    /// Returns the cached server state.
     fn server_state(&self) -> ServerState {
         self.state.borrow().state
     }
 
-    /// Enters `state`, which begins now even if it is the same.
+    /// Enters `state` and resets its start time, even if the state is unchanged.
     fn enter(&self, state: ServerState) {
         let now = self.clock.now();
         self.state.send_modify(|local| (local.state, local.since) = (state, now));
@@ -239,18 +238,18 @@ impl LocalPostgres {
         })
     }
 
-    /// The postmaster or other process that owns the data directory, if any.
+    /// Returns the postmaster or other process that owns the data directory, if any.
     pub(crate) async fn postmaster(&self) -> Option<Process> {
-        let known = self.cached().postmaster.clone();
-        if let Some(process) = known
+        let cached_process = self.cached().postmaster.clone();
+        if let Some(process) = cached_process
             && process.is_alive()
         {
             return Some(process);
         }
-        let (data_dir, builders) = (self.data_dir(), BUILDERS.map(|name| self.program(name)));
-        let found = blocking(move || Process::owner_of(&data_dir).or_else(|| Process::left_on(&data_dir, &builders))).await;
+        let (data_dir, programs) = (self.data_dir(), DATA_DIR_PROGRAMS.map(|name| self.program(name)));
+        let found = blocking(move || Process::owner_of(&data_dir).or_else(|| Process::left_on(&data_dir, &programs))).await;
         let mut cached = self.cached();
-        // One that was launched meanwhile has no pid file yet.
+        // A postmaster that was launched during the search has no pid file yet, so keep the cached one if it is alive.
         if cached.postmaster.as_ref().is_none_or(|process| !process.is_alive()) {
             cached.postmaster.clone_from(&found);
             cached.running_version = None;
@@ -259,7 +258,7 @@ impl LocalPostgres {
         cached.postmaster.clone()
     }
 
-    /// The major version, read from the data directory if it is not known.
+    /// Returns the major version, reading it from the data directory if it is not cached.
     async fn major(&self) -> Option<u32> {
         let known = self.cached().major;
         if known.is_some() {
@@ -275,7 +274,7 @@ impl LocalPostgres {
         major
     }
 
-    /// The size of the WAL segments, read from the control file if it is not known.
+    /// Returns the WAL segment size, reading it from the control file if it is not cached.
     pub(crate) async fn segments(&self) -> Result<Segments, OperationFailed> {
         let known = self.cached().segments;
         if let Some(segments) = known {
@@ -286,23 +285,23 @@ impl LocalPostgres {
         segments.ok_or_else(|| OperationFailed("pg_controldata shows no WAL segment size".to_owned()))
     }
 
-    /// Clears what was cached about a data directory that has been created or replaced.
+    /// Clears the cached version and identity after the data directory has been created or replaced.
     fn forget_version(&self) {
         let mut cached = self.cached();
         (cached.major, cached.running_version, cached.segments) = (None, None, None);
         (cached.system_id, cached.data_dir, cached.current_recovery) = (None, None, None);
     }
 
-    /// Runs `work` while the data directory, its volumes and `others` have no empty `lost+found`.
+    /// Runs `work` with any empty `lost+found` temporarily removed from the data directory, its volumes and `others`.
     async fn without_lost_and_found<T>(&self, others: Vec<PathBuf>, work: impl Future<Output = T>) -> T {
         let data_dir = self.data_dir();
         let removed = blocking(move || volumes::remove_empty_lost_and_found(&[volumes::directories(&data_dir), others].concat())).await;
-        let done = work.await;
+        let result = work.await;
         blocking(move || volumes::restore_lost_and_found(&removed)).await;
-        done
+        result
     }
 
-    /// Lists the cluster's volumes beside the data directory.
+    /// Records the cluster's volumes in a file next to the data directory.
     async fn record_volumes(&self) {
         let data_dir = self.data_dir();
         blocking(move || volumes::record(&data_dir)).await;
@@ -316,7 +315,7 @@ impl LocalPostgres {
         }
     }
 
-    /// Runs the callback for `event`, except during a bootstrap, and records that it was due.
+    /// Records that `event` was triggered and runs its callback. Does nothing during a bootstrap.
     fn notify(&self, event: CallbackEvent) {
         self.notify_as(event, self.role());
     }
@@ -347,29 +346,29 @@ fn program_of(settings: &PostgresSettings, name: &str) -> PathBuf {
     settings.bin_dir.join(settings.bin_name.0.get(name).map_or(name, String::as_str))
 }
 
-/// Locks; a panic elsewhere does not make the value unusable.
+/// Locks `mutex`, ignoring poisoning.
 pub(crate) fn locked<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Runs `work`, which reads or writes files, off the runtime.
+/// Runs `work`, which reads or writes files, on the blocking thread pool.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match tokio::task::spawn_blocking(work).await {
         Ok(value) => value,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The runtime is shutting down, and so is the caller.
+        // The runtime is shutting down and will drop the caller.
         Err(_) => std::future::pending().await,
     }
 }
 
-/// `path` as text, for arguments that are made of several parts.
+/// Returns `path` as text, for use inside a longer argument.
 pub(crate) fn shown(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-/// What a [cluster operation](crate::operation) needs of the cached state.
+/// Access to the cached state for a [cluster operation](crate::operation).
 impl LocalPostgres {
-    /// `postgresql.bin_dir`, also while an upgrade's programs replace it.
+    /// Returns the configured `postgresql.bin_dir`, even while an upgrade's programs override it.
     pub(crate) fn configured_bin_dir(&self) -> PathBuf {
         self.cached().configured_bin_dir.clone()
     }
@@ -383,12 +382,12 @@ impl LocalPostgres {
         parameters.substitute(&self.cached().substitutes);
     }
 
-    /// Makes the next base backup ask for a fast checkpoint, because the cluster may have no standby until it ends.
+    /// Makes the next base backup request a fast checkpoint, because the cluster may have no standby until the backup ends.
     pub(crate) fn set_clone_urgent(&self, is_urgent: bool) {
         self.cached().is_clone_urgent = is_urgent;
     }
 
-    /// Clears what is cached about the data directory. A primary keeps its role, and with it its synchronous standbys.
+    /// Clears the cached state of the data directory. A primary keeps its role, and therefore its synchronous standbys.
     pub(crate) async fn forget_data(&self) {
         self.forget_version();
         {

@@ -314,11 +314,11 @@ impl Postgres for LocalPostgres {
 
     async fn end_wal_receiver(&self) {
         let host = self.cached().upstream.as_ref().map(|upstream| upstream.host.clone());
-        // The receiver resolves the name by itself. A new one would wait for a slow resolver again.
+        // The WAL receiver resolves the host name itself. Its replacement would have to wait for a slow resolver again.
         let is_resolver_slow = host.is_some_and(|host| !dcs_core::names::delay(&host).is_zero());
-        let least_age = if is_resolver_slow { dcs_core::names::SLOW_LOOKUP } else { Duration::ZERO };
+        let min_age = if is_resolver_slow { dcs_core::names::SLOW_LOOKUP } else { Duration::ZERO };
         if let Some(process) = self.postmaster().await {
-            blocking(move || process.end_wal_receiver(least_age)).await;
+            blocking(move || process.end_wal_receiver(min_age)).await;
         }
     }
 
@@ -330,12 +330,12 @@ impl Postgres for LocalPostgres {
         }
     }
 
-    async fn bootstrap(&self, how: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
-        self.make_cluster(how, cancel).await
+    async fn bootstrap(&self, settings: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
+        self.make_cluster(settings, cancel).await
     }
 
-    async fn post_bootstrap(&self, how: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
-        self.finish_cluster(how, cancel).await
+    async fn post_bootstrap(&self, settings: &BootstrapSettings, cancel: &Cancel) -> Result<(), OperationFailed> {
+        self.finish_cluster(settings, cancel).await
     }
 
     async fn clone_from(&self, source: &CloneSource, cancel: &Cancel) -> Result<(), OperationFailed> {

@@ -19,12 +19,12 @@ use crate::types::server::CallbackEvent;
 /// The callback to run when a start has finished.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Pending {
-    /// Nothing is known about this start: `on_start`.
+    /// The cause of this start is unknown, so `on_start` runs.
     #[default]
     Unset,
-    /// This event.
+    /// The callback for this event runs.
     Event(CallbackEvent),
-    /// Nothing: it was found running, or a role change is called instead.
+    /// No callback runs: the server was already running, or the role change callback runs instead.
     Nothing,
 }
 
@@ -36,14 +36,14 @@ pub(super) enum Stage {
     Normal,
     /// Bootstrap with `initdb`: callbacks are suppressed until it completes.
     Initdb,
-    /// Custom bootstrap: in addition, access is trusted and the configuration is left alone until it completes.
+    /// Custom bootstrap: in addition, `trust` authentication is used and the configuration is left unchanged until it completes.
     Custom {
-        /// Whether recovery settings left by the method stay.
+        /// Whether the recovery settings that the method has written are kept.
         keep_existing_recovery_conf: bool,
     },
 }
 
-/// The end of the WAL when the last session of one postmaster had ended.
+/// The end of the WAL after the last session of a postmaster has ended.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LastCommit {
     pub(super) postmaster: i32,
@@ -63,109 +63,109 @@ impl Stage {
     }
 }
 
-/// Where the agent's own connections go.
+/// The addresses for the agent's own connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Addresses {
-    /// SQL: host, or nothing for the default socket.
+    /// The host for SQL connections. Empty means the default socket.
     pub(super) sql: String,
-    /// The replication protocol.
+    /// The host for replication connections.
     pub(super) replication: String,
-    /// The port of both.
+    /// The port for both kinds of connection.
     pub(super) port: u16,
 }
 
 /// Cached facts about a `postgres` binary, valid until the file changes.
 #[derive(Debug)]
 pub(super) struct Binary {
-    /// The file.
+    /// The identity of the file, which detects a replaced binary.
     pub(super) file: Option<Identity>,
-    /// Its version, e.g. 150013.
+    /// The version, e.g. 150013.
     pub(super) version: Option<u32>,
-    /// Names that `--describe-config` knows, in lower case.
+    /// The parameter names that `--describe-config` lists, in lower case.
     pub(super) described: BTreeSet<String>,
-    /// The last value that it was asked about for each uncatalogued parameter, and whether it accepts that.
+    /// For each parameter that is not in the catalog: the value that was last tested, and whether the binary accepts it.
     pub(super) asked: Mutex<BTreeMap<String, (String, bool)>>,
 }
 
-/// Whose rules `pg_hba.conf` and `pg_ident.conf` have.
+/// The origin of the rules in `pg_hba.conf` and `pg_ident.conf`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) enum AccessFiles {
-    /// They are as the previous agent left them.
+    /// The previous agent left the files.
     #[default]
     Found,
     OfRole(&'static str),
-    /// A clone or a rewind has brought another member's.
+    /// A clone or a rewind copied the files from another member.
     Copied,
 }
 
-/// What one database needs from the system.
+/// One database's dependencies on the operating system.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DatabaseNeeds {
     pub(super) libraries: Vec<String>,
-    /// With the versions that the system provides.
+    /// The collations, each with the version that the operating system provides.
     pub(super) collations: Vec<(String, String)>,
     pub(super) locale_error: Option<String>,
     pub(super) rebuilds: Vec<Rebuild>,
 }
 
-/// Everything that changes without the settings changing. Guarded by one lock that is never held across an await.
+/// All state that changes independently of the settings. Guarded by one lock that is never held across an await.
 #[derive(Debug, Default)]
 pub(super) struct CachedState {
     /// The postmaster that was seen or launched last.
     pub(super) postmaster: Option<Process>,
-    /// A start is in progress and determines its own result. Until the postmaster is launched, an unresponsive server is not a failure.
+    /// Whether a start is in progress. It determines its own result: an unresponsive server is not a failure before the launch.
     pub(super) start_under_way: bool,
     /// The number of stop requests. A start that began before the last one must not bring the server up.
     pub(super) stops: u64,
-    /// e.g. 150000; nothing while unknown.
+    /// The major version, e.g. 150000. `None` while it is unknown.
     pub(super) major: Option<u32>,
-    /// The number of the running server, e.g. 150013.
+    /// The version of the running server, e.g. 150013.
     pub(super) running_version: Option<u32>,
     /// Cached facts about the `postgres` binary.
     pub(super) binary: Option<Arc<Binary>>,
-    /// The programs of the last major upgrade, and the value of `postgresql.bin_dir`, which they may replace.
+    /// The programs of the last major upgrade, which may override `configured_bin_dir`, the value of `postgresql.bin_dir`.
     pub(super) programs: Option<Programs>,
     pub(super) configured_bin_dir: std::path::PathBuf,
-    /// The next base backup follows a cutover, and asks for a fast checkpoint.
+    /// Whether the next base backup follows a cutover and therefore requests a fast checkpoint.
     pub(super) is_clone_urgent: bool,
     pub(super) has_last_clone_failed: bool,
     /// Server parameters in effect.
     pub(super) parameters: Parameters,
-    /// A server was adopted, and its parameters have not been read yet.
+    /// Whether a server was adopted and its parameters have not been read yet.
     pub(super) unread: bool,
-    /// `synchronous_standby_names` as last decided; nothing: the agent has not decided.
+    /// The last `synchronous_standby_names` that the agent chose. `None` if it has not chosen one yet.
     pub(super) synchronous_names: Option<String>,
     pub(super) commit_waiting: CommitWaiting,
-    /// The WAL senders just before the last fast shutdown, by the PID of their postmaster.
+    /// The postmaster's PID and its WAL senders just before the last fast shutdown.
     pub(super) wal_senders: Option<(i32, Vec<crate::types::server::WalSender>)>,
     pub(super) last_commit: Option<LastCommit>,
-    /// Whether `hot_standby_feedback` is on whatever is configured.
+    /// Whether `hot_standby_feedback` is forced on, regardless of the configuration.
     pub(super) feedback_enforced: bool,
     /// Extra recovery settings of replicas.
     pub(super) recovery_conf: BTreeMap<String, String>,
-    /// Recovery settings as last decided; stay after a promotion, where PostgreSQL ignores them.
+    /// The last recovery settings that the agent chose. They remain after a promotion, because a primary ignores them.
     pub(super) recovery: Option<Recovery>,
     /// The server that this standby follows.
     pub(super) upstream: Option<Upstream>,
-    /// Whether the hosts of `standby_cluster` that respond are all standbys, and the task that finds out.
+    /// Whether all responding hosts of `standby_cluster` are standbys. The task in `host_survey` determines this.
     pub(super) lists_only_standbys: Option<bool>,
     pub(super) host_survey: Option<tokio::task::JoinHandle<Option<bool>>>,
-    /// The cluster's timeline, as the store shows it.
+    /// The cluster's timeline according to the store.
     pub(super) cluster_timeline: Option<Timeline>,
     /// The standby's `recovery_target_timeline`, if that is a number.
     pub(super) pinned_timeline: Option<Timeline>,
     pub(super) segments: Option<Segments>,
-    /// Where pgBackRest's archive worker acknowledges files.
+    /// The spool directory in which pgBackRest's archive worker acknowledges files.
     pub(super) archive_spool: Option<std::path::PathBuf>,
-    /// Where the agent's connections go.
+    /// The addresses for the agent's own connections.
     pub(super) addresses: Addresses,
     /// The callback to run when the current start has finished.
     pub(super) pending: Pending,
-    /// Whether a start, stop or role callback has been due.
+    /// Whether a start, stop or role change callback has been triggered.
     pub(super) callback_called: bool,
     /// The bootstrap stage.
     pub(super) stage: Stage,
-    /// The last data directory that was seen, for the case that the disk does not answer.
+    /// The last observation of the data directory, used when the disk does not respond.
     pub(super) data_dir: Option<DataDir>,
     /// The control file that was seen last.
     pub(super) control_file: Option<Identity>,
@@ -173,10 +173,10 @@ pub(super) struct CachedState {
     pub(super) copied: bool,
     /// The system identifier, once read.
     pub(super) system_id: Option<SystemId>,
-    /// Set when a running standby was adopted: comparisons of recovery settings ask for a reload until `postgresql.conf` has come under
-    /// control.
+    /// Set when a running standby was adopted. The comparison of recovery settings then requests a reload until the agent manages
+    /// `postgresql.conf`.
     pub(super) reload_after_adoption: bool,
-    /// Recovery settings as the server has them, and what that was read under.
+    /// The server's current recovery settings, and the conditions under which they were read.
     pub(super) current_recovery: Option<super::config::recovery::CurrentRecovery>,
     /// The pid of a standby's postmaster that has no leftover failover slots.
     pub(super) without_leftover_slots: Option<i32>,
@@ -184,20 +184,20 @@ pub(super) struct CachedState {
     pub(super) archiving: Option<tokio::task::AbortHandle>,
     /// Cancels the `archive_command` that the agent runs on a standby.
     pub(super) archive_command: crate::cancel::CancelSource,
-    /// How often `pg_rewind` has lost its connection to a healthy source since the data were last whole.
+    /// The number of times `pg_rewind` has lost its connection to a healthy source since the data was last consistent.
     pub(super) dropped_rewinds: u32,
     /// The modification time of `pg_tblspc` when the volumes were last listed.
     pub(super) tablespaces_changed: Option<std::time::SystemTime>,
-    /// The pid and start time of the last postmaster for which `on_stop` was due.
+    /// The pid and start time of the last postmaster for which `on_stop` was triggered.
     pub(super) reported_stop: Option<(i32, i64)>,
-    /// Whether `pg_rewind` runs, once tried.
+    /// Whether `pg_rewind` can be executed. `None` until that has been tested.
     pub(super) rewind_program: Option<bool>,
     /// The configured values that must not be installed.
     pub(super) substitutes: Vec<Substitute>,
     pub(super) access_files: AccessFiles,
     /// Why the last start failed, if that is known.
     pub(super) start_error: Option<String>,
-    /// When a preflight last tried each database, and what it found.
+    /// For each database: the time of the last preflight attempt, and its result.
     pub(super) databases: BTreeMap<String, (tokio::time::Instant, Option<DatabaseNeeds>)>,
 }
 
@@ -206,7 +206,7 @@ impl CachedState {
         self.substitutes.iter().map(|substitute| substitute.rejection.clone()).collect()
     }
 
-    /// What replaces the configured `text` of `setting`, if that must not be installed.
+    /// Returns the substitute for the configured value `text` of `setting`, if that value must not be installed.
     pub(super) fn substitute_for(&self, setting: &str, text: &str) -> Option<&Substitute> {
         self.substitutes.iter().find(|substitute| substitute.rejection.setting == setting && substitute.rejected.as_deref() == Some(text))
     }

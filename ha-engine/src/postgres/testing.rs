@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use crate::settings::{Authentication, Credentials, PostgresSettings, ServerAddress};
 use crate::types::observation::Upstream;
 
-/// Settings of a node `pg1`, as a minimal configuration file gives them.
+/// Returns the settings that a minimal configuration file yields for the node `pg1`.
 pub(crate) fn settings() -> PostgresSettings {
     let listen = ServerAddress { hosts: vec!["127.0.0.1".to_owned()], port: 5432 };
     let authentication = Authentication {
@@ -23,7 +23,7 @@ pub(crate) fn settings() -> PostgresSettings {
     }
 }
 
-/// A primary called `pg1` at this host.
+/// Returns a primary named `pg1` at `host`.
 pub(crate) fn upstream(host: &str) -> Upstream {
     Upstream { name: "pg1".to_owned(), host: host.to_owned(), port: Some(5432), dbname: Some("postgres".to_owned()), remote: false }
 }

@@ -12,16 +12,16 @@ use crate::postgres::datadir::wal::{self, Status};
 use crate::postgres::datadir::{durable, layout, pinned_wal};
 use crate::types::wal::is_segment;
 
-/// Until the time of this file's modification, the generated `archive_command` discards what it cannot archive.
-const PERMISSION: &str = "pg_stat_tmp/discard-wal";
+/// While this file's modification time is in the future, the generated `archive_command` discards the WAL that it cannot archive.
+const PERMISSION_FILE: &str = "pg_stat_tmp/discard-wal";
 
-/// The longest time for which WAL can be discarded.
+/// The maximum duration for which discarding WAL can be allowed.
 pub const LONGEST: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Ends the name of the file that records a discarded segment, beside the archive statuses.
-const RECORD: &str = ".discarded";
+/// The suffix of the file in `archive_status` that records a discarded segment.
+const RECORD_SUFFIX: &str = ".discarded";
 
-/// The segments that this node keeps for the archive, oldest first.
+/// Returns the segments that this node retains because they are not archived yet, oldest first.
 ///
 /// # Errors
 ///
@@ -53,32 +53,32 @@ pub fn drop_segments(data_dir: &Path, segments: &[String]) -> io::Result<()> {
     Ok(())
 }
 
-/// Has the generated `archive_command` discard what it cannot archive, for this `span` or until it succeeds.
+/// Allows the generated `archive_command` to discard the WAL that it cannot archive, for `span` or until archiving succeeds.
 ///
 /// # Errors
 ///
 /// The file cannot be written.
 pub fn allow(data_dir: &Path, span: Duration) -> io::Result<()> {
     forbid(data_dir)?;
-    create(data_dir, &data_dir.join(PERMISSION))?.set_modified(SystemTime::now() + span.min(LONGEST))
+    create(data_dir, &data_dir.join(PERMISSION_FILE))?.set_modified(SystemTime::now() + span.min(LONGEST))
 }
 
-/// Ends what [`allow`] has begun.
+/// Revokes the permission that [`allow`] has granted.
 ///
 /// # Errors
 ///
 /// The file cannot be removed.
 pub fn forbid(data_dir: &Path) -> io::Result<()> {
-    layout::remove(&data_dir.join(PERMISSION))
+    layout::remove(&data_dir.join(PERMISSION_FILE))
 }
 
 pub(super) fn is_allowed(data_dir: &Path) -> bool {
-    let end = fs::metadata(data_dir.join(PERMISSION)).and_then(|metadata| metadata.modified());
-    // More than the longest span is left only after the clock was set back.
+    let end = fs::metadata(data_dir.join(PERMISSION_FILE)).and_then(|metadata| metadata.modified());
+    // The remaining time can exceed the maximum only if the clock was set back.
     end.is_ok_and(|end| end.duration_since(SystemTime::now()).is_ok_and(|left| left <= LONGEST))
 }
 
-/// Records that the archiver discards the file `name`. Returns whether it may do that.
+/// Records that the archiver discards the file `name`. Returns `false` if the file must not be discarded.
 pub(super) fn record(data_dir: &Path, name: &str) -> bool {
     if is_segment(name) {
         return write_record(data_dir, name).is_ok();
@@ -86,10 +86,10 @@ pub(super) fn record(data_dir: &Path, name: &str) -> bool {
     !name.ends_with(".history")
 }
 
-/// The discarded segments on record. The gap reaches from the first to the last.
+/// Returns the recorded discarded segments, ordered by position. The gap extends from the first to the last.
 pub(super) fn recorded(data_dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(data_dir.join("pg_wal/archive_status")).into_iter().flatten().flatten();
-    let mut names = Vec::from_iter(entries.filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(RECORD)?.to_owned())));
+    let mut names = Vec::from_iter(entries.filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(RECORD_SUFFIX)?.to_owned())));
     names.sort_by_key(|name| name.get(8..).map(str::to_owned));
     names
 }
@@ -97,16 +97,16 @@ pub(super) fn recorded(data_dir: &Path) -> Vec<String> {
 pub(super) fn forget(data_dir: &Path, names: &[String]) {
     for name in names {
         // The next cycle tries again.
-        let _ = fs::remove_file(record_of(data_dir, name));
+        let _ = fs::remove_file(record_path(data_dir, name));
     }
 }
 
-fn record_of(data_dir: &Path, name: &str) -> PathBuf {
-    data_dir.join(format!("pg_wal/archive_status/{name}{RECORD}"))
+fn record_path(data_dir: &Path, name: &str) -> PathBuf {
+    data_dir.join(format!("pg_wal/archive_status/{name}{RECORD_SUFFIX}"))
 }
 
 fn write_record(data_dir: &Path, name: &str) -> io::Result<()> {
-    let path = record_of(data_dir, name);
+    let path = record_path(data_dir, name);
     match create(data_dir, &path) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
         _ => layout::sync_directory(&path),
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn segments_are_dropped_and_history_files_stay() {
+    fn discarding_drops_segments_and_keeps_history_files() {
         let data = data_dir();
         let segments = ["000000010000000000000003", "000000010000000000000004", "000000020000000000000005"];
         for name in segments.iter().chain(&["00000002.history"]) {
@@ -149,13 +149,13 @@ mod tests {
     }
 
     #[test]
-    fn permission_is_off_by_default_and_ends_by_itself() {
+    fn discard_permission_is_off_by_default_and_expires() {
         let data = data_dir();
         assert!(!is_allowed(data.path()));
         allow(data.path(), Duration::from_secs(3600)).unwrap();
         assert!(is_allowed(data.path()));
         for end in [SystemTime::now() - Duration::from_secs(1), SystemTime::now() + LONGEST * 2] {
-            File::open(data.path().join(PERMISSION)).unwrap().set_modified(end).unwrap();
+            File::open(data.path().join(PERMISSION_FILE)).unwrap().set_modified(end).unwrap();
             assert!(!is_allowed(data.path()));
         }
     }

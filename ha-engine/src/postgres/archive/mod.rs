@@ -1,4 +1,4 @@
-//! Archives the WAL that an earlier primary has not, and keeps duplicates from blocking PostgreSQL's archiver.
+//! Archives the WAL that an earlier primary left unarchived, and keeps duplicates from blocking PostgreSQL's archiver.
 
 mod backlog;
 pub mod discard;
@@ -25,8 +25,8 @@ use crate::cancel::Cancel;
 use crate::types::server::OperationFailed;
 use crate::types::wal::{ArchiveProgress, ArchiveReport, ArchiveWork};
 
-/// No row unless `archive_mode` is `on`. With `always`, each standby archives its own WAL.
-fn survey_sql(major: u32) -> String {
+/// Returns the archive status query. It yields a row only if `archive_mode` is `on`: with `always`, each standby archives its own WAL.
+fn archive_status_sql(major: u32) -> String {
     format!(
         "SELECT pg_catalog.pg_is_in_recovery(), pg_catalog.current_setting('archive_command'), last_failed_wal, \
          pg_catalog.current_setting('max_replication_slots')::integer - (SELECT pg_catalog.count(*) FROM pg_catalog.pg_replication_slots) \
@@ -36,12 +36,12 @@ fn survey_sql(major: u32) -> String {
     )
 }
 
-/// Extends `gap` to cover `more`.
-fn widen(gap: &mut Option<Range<Lsn>>, more: Range<Lsn>) {
-    *gap = Some(gap.take().map_or(more.clone(), |gap| gap.start.min(more.start)..gap.end.max(more.end)));
+/// Extends `gap` to cover `range`.
+fn extend_gap(gap: &mut Option<Range<Lsn>>, range: Range<Lsn>) {
+    *gap = Some(gap.take().map_or(range.clone(), |gap| gap.start.min(range.start)..gap.end.max(range.end)));
 }
 
-/// The deferred files, without those that PostgreSQL has archived or removed meanwhile. Blocks.
+/// Returns the deferred files, and clears the status of those that PostgreSQL has archived or removed in the meantime. Blocks.
 fn deferred_files(data_dir: &Path) -> std::io::Result<Vec<String>> {
     let mut deferred = Vec::new();
     for name in wal::with_status(data_dir, &[Status::Deferred])? {
@@ -56,9 +56,9 @@ fn deferred_files(data_dir: &Path) -> std::io::Result<Vec<String>> {
 
 impl LocalPostgres {
     pub(super) async fn work_on_archive(&self, work: &ArchiveWork, cancel: &Cancel) -> Result<Option<ArchiveReport>, OperationFailed> {
-        let sql = survey_sql(self.major().await.unwrap_or_default());
-        let asked = self.heartbeat.query(&self.target(), &sql, Deadline::after(PROGRAM)).await;
-        let (rows, _) = asked.map_err(|error| OperationFailed(error.to_string()))?;
+        let sql = archive_status_sql(self.major().await.unwrap_or_default());
+        let response = self.heartbeat.query(&self.target(), &sql, Deadline::after(PROGRAM)).await;
+        let (rows, _) = response.map_err(|error| OperationFailed(error.to_string()))?;
         let Some(row) = rows.first() else { return Ok(None) };
         if row.flag(0) == work.flushed.is_some() {
             return Err(OperationFailed("the server's role has changed".to_owned()));
@@ -83,7 +83,7 @@ impl LocalPostgres {
             let (progress, pending) = self.archive_as_primary(&mut archive, work, flushed, row.text(2)).await?;
             (report.progress, report.pending) = (Some(progress), pending);
         } else {
-            // The leader knows whether it has those segments.
+            // The leader tracks whether it has the discarded segments, so the standby's own records are not needed.
             if work.known.is_some() {
                 let data_dir = self.data_dir();
                 blocking(move || discard::forget(&data_dir, &discard::recorded(&data_dir))).await;
@@ -125,10 +125,10 @@ impl LocalPostgres {
             }
             if !progress.handed_over && archive.hand_over(&backlog.files).await {
                 progress.handed_over = true;
-                // An archiver works in order, so the last segment shows whether the former primary got further than it published.
+                // The archiver works in order, so the last missing segment shows whether the old primary archived more than it published.
                 let (missing, segments) = (&backlog.missing, listing.segments);
                 if !missing.is_empty() && archive.find(&listing.lineage.file(segments, missing.end - 1)).await != Some(Archived::Yes) {
-                    widen(&mut progress.gap, segments.start(missing.start)..segments.start(missing.end));
+                    extend_gap(&mut progress.gap, segments.start(missing.start)..segments.start(missing.end));
                 }
             }
             let data_dir = self.data_dir();
@@ -137,13 +137,13 @@ impl LocalPostgres {
                 archive.resolve(&deferred).await;
             }
             for number in archive.damaged.drain(..) {
-                widen(&mut progress.gap, listing.segments.start(number)..listing.segments.start(number + 1));
+                extend_gap(&mut progress.gap, listing.segments.start(number)..listing.segments.start(number + 1));
             }
             listing = self.list_wal(work.timeline).await?;
         }
         let discarded = self.discarded_wal(listing.segments).await;
         if let Some((range, _)) = &discarded {
-            widen(&mut progress.gap, range.clone());
+            extend_gap(&mut progress.gap, range.clone());
         }
         if let Some(gap) = &progress.gap {
             let is_confirmed = discarded.is_some() && Some(gap.end) <= self.settings().global.wal().last_backup_lsn;
@@ -162,7 +162,7 @@ impl LocalPostgres {
         Ok((progress, pending))
     }
 
-    /// The WAL that `quorate discard-wal` has dropped, and the names of its records. Only the first and the last record stay.
+    /// Returns the WAL range that `quorate discard-wal` has dropped, and the names of its first and last record. Deletes the other records.
     async fn discarded_wal(&self, segments: Segments) -> Option<(Range<Lsn>, Vec<String>)> {
         let data_dir = self.data_dir();
         blocking(move || {
@@ -176,7 +176,7 @@ impl LocalPostgres {
         .await
     }
 
-    /// Whether one of these backup history files belongs to a backup, and not to the clone of a replica.
+    /// Whether one of these backup history files belongs to a real backup, as opposed to the clone of a replica.
     async fn has_backup_among(&self, names: Vec<String>) -> bool {
         let wal = self.data_dir().join("pg_wal");
         blocking(move || names.iter().any(|name| std::fs::read_to_string(wal.join(name)).is_ok_and(|text| !text.contains(LABEL)))).await

@@ -1,8 +1,8 @@
-//! Offers files to the archive that may already be there.
+//! Archives files that the archive may already contain.
 //!
-//! A command such as `test ! -f … && cp` rejects a duplicate, and PostgreSQL's archiver would retry that file forever. Its exit status does
-//! not tell a duplicate from an outage, so `restore_command` decides. Without one, a file is a duplicate if the archiver repeatedly fails on
-//! it and succeeds with a new segment.
+//! A command such as `test ! -f … && cp` rejects a duplicate, and PostgreSQL's archiver would retry that file forever. The exit status does
+//! not distinguish a duplicate from an outage, so the agent checks with `restore_command`. Without a `restore_command`, a file counts as a
+//! duplicate if the archiver repeatedly fails on it but succeeds with a new segment.
 
 use std::ops::Range;
 
@@ -16,16 +16,16 @@ use crate::postgres::datadir::wal::{self, Segments, Status, timeline_of};
 use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 use crate::types::wal::{ArchiveProgress, is_segment};
 
-/// How often a file must be rejected by an archive that works.
-const REJECTIONS: usize = 2;
+/// The number of times a working archive must reject a file before the file counts as a duplicate.
+const REQUIRED_REJECTIONS: usize = 2;
 
-/// What `restore_command` shows about a file.
+/// Whether a file is in the archive, according to `restore_command`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Archived {
     Yes,
-    /// A segment is too short, because the former primary died while it was writing it.
+    /// The archived segment is too short, because the former primary died while archiving it.
     Truncated,
-    /// The archive lacks it, or is down.
+    /// The archive lacks the file, or is down.
     No,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct Archive<'a> {
     pub(super) cancel: &'a Cancel,
 }
 
-/// Whether a restore reads this file. It reads neither partial segments nor backup history files.
+/// Whether a restore reads this file. A restore reads neither partial segments nor backup history files.
 pub(super) fn is_needed(name: &str) -> bool {
     is_segment(name) || name.ends_with(".history")
 }
@@ -50,14 +50,14 @@ impl Archive<'_> {
     /// Queues the files of earlier timelines that the archive may lack. Returns `false` if a checkpoint has removed one, so that the next
     /// listing shows a gap.
     pub(super) async fn hand_over(&mut self, files: &[String]) -> bool {
-        // This keeps them while the archive is searched.
+        // The deferred status keeps a checkpoint from removing the files while the archive is searched.
         for name in files {
             let path = self.archiver.data_dir.join("pg_wal").join(name);
             if !self.archiver.mark(name, Status::Deferred).await || !tokio::fs::try_exists(path).await.unwrap_or(false) {
                 return false;
             }
         }
-        // The former primary has archived them in order.
+        // The former primary archived the files in order, so the search stops at the first missing one.
         let mut rest = files;
         while let [name, later @ ..] = rest
             && self.find(name).await == Some(Archived::Yes)
@@ -77,27 +77,27 @@ impl Archive<'_> {
         self.archiver.wake().await;
     }
 
-    /// Takes duplicates out of the queue of PostgreSQL's archiver, which has failed on the first of `queued`. This node has written the
-    /// timelines from `own` on, so only `restore_command` can show that the archive has such a file.
+    /// Removes duplicates from the queue of PostgreSQL's archiver, which has failed on the first file of `queued`. This node wrote the
+    /// timelines from `own` on, so their files count as archived only if `restore_command` returns identical content.
     pub(super) async fn unblock(&mut self, queued: &[String], own: Timeline) {
         let is_own = |name: &str| is_needed(name) && timeline_of(name) >= Some(own.0);
-        let mut has_settled = false;
+        let mut has_marked_any = false;
         for name in queued {
             match self.find(name).await {
                 Some(found @ (Archived::Yes | Archived::Truncated)) if !is_own(name) || self.is_identical(name).await => {
-                    has_settled |= self.settle(name, found).await;
+                    has_marked_any |= self.mark_archived(name, found).await;
                 }
                 _ => break,
             }
         }
-        if has_settled || queued.first().is_none_or(|failed| is_own(failed)) {
+        if has_marked_any || queued.first().is_none_or(|failed| is_own(failed)) {
             return self.archiver.wake().await;
         }
         let foreign: Vec<String> = queued.iter().filter(|name| !is_own(name)).cloned().collect();
         self.archiver.change(&foreign, Status::Ready, Status::Deferred).await;
     }
 
-    /// Offers the `deferred` files one by one while the archive rejects them, and queues the rest.
+    /// Submits the `deferred` files one by one for as long as the archive has or rejects them, and queues the rest.
     pub(super) async fn resolve(&mut self, deferred: &[String]) {
         let mut rest = deferred;
         while let [name, later @ ..] = rest {
@@ -109,13 +109,13 @@ impl Archive<'_> {
                 Some(Archived::No) if is_needed(name) => {
                     tracing::warn!("archive_command rejects {name} but accepts new files, and restore_command does not find it; retrying");
                 }
-                Some(found) => _ = self.settle(name, found).await,
+                Some(found) => _ = self.mark_archived(name, found).await,
                 None => {
                     tracing::warn!(
                         "archive_command rejects {name} but accepts new files, so the archive is assumed to have it; with a \
                          restore_command in recovery_conf, the agent verifies that"
                     );
-                    self.settle(name, Archived::Yes).await;
+                    self.mark_archived(name, Archived::Yes).await;
                 }
             }
             rest = later;
@@ -123,9 +123,9 @@ impl Archive<'_> {
         self.queue(rest).await;
     }
 
-    /// Whether the archive rejects `name` although it works. The file is then deferred again.
+    /// Whether the archive rejects `name` although it accepts new segments. A rejected file is deferred again.
     async fn is_rejected(&self, name: &String) -> bool {
-        for _ in 0..REJECTIONS {
+        for _ in 0..REQUIRED_REJECTIONS {
             if self.cancel.is_cancelled() || self.archiver.offer(name).await != Some(false) {
                 return false;
             }
@@ -139,7 +139,7 @@ impl Archive<'_> {
         true
     }
 
-    /// Makes sure that a segment of the server's timeline waits, which no other node can have archived.
+    /// Ensures that a segment of the server's own timeline is ready for archiving. No other node can have archived such a segment.
     async fn complete_segment(&self) {
         let data_dir = self.postgres.data_dir();
         let ready = blocking(move || wal::ready(&data_dir)).await.unwrap_or_default();
@@ -155,7 +155,7 @@ impl Archive<'_> {
         is_accepted
     }
 
-    /// Looks for the end of the archive after a primary that published no progress. `None` if `restore_command` finds nothing.
+    /// Searches for the end of the archive if the former primary published no progress. Returns `None` if `restore_command` finds nothing.
     pub(super) async fn infer_progress(&self, listing: &Listing) -> Option<ArchiveProgress> {
         let (segments, file) = (self.segments, |number| listing.lineage.file(self.segments, number));
         let end = segments.number(listing.lineage.begin(self.timeline.0)?);
@@ -176,7 +176,7 @@ impl Archive<'_> {
         None
     }
 
-    /// Removes the leading segments from `gap` that have reached the archive, for example from the former primary.
+    /// Removes from the start of `gap` the segments that have since been archived, for example by the former primary.
     pub(super) async fn close(&self, gap: &mut Option<Range<Lsn>>, listing: &Listing) {
         while let Some(Range { start, end }) = gap {
             let number = self.segments.number(*start);
@@ -187,7 +187,7 @@ impl Archive<'_> {
         }
     }
 
-    /// `None` without a `restore_command`.
+    /// Checks whether the archive has the file `name`. Returns `None` without a `restore_command`.
     pub(super) async fn find(&self, name: &str) -> Option<Archived> {
         Some(match self.postgres.fetch_from_archive(self.restore_command.as_ref()?, name, self.cancel, ONE_FILE).await {
             Ok(Some(content)) if is_segment(name) && content.len() as u64 != self.segments.size() => Archived::Truncated,
@@ -203,8 +203,8 @@ impl Archive<'_> {
         blocking(move || std::fs::read(path).is_ok_and(|local| local == archived)).await
     }
 
-    /// Finishes with a file that the archive has.
-    async fn settle(&mut self, name: &str, found: Archived) -> bool {
+    /// Marks a file that the archive already has as done, and records it if it is truncated there. Returns whether the status was set.
+    async fn mark_archived(&mut self, name: &str, found: Archived) -> bool {
         if found == Archived::Truncated {
             tracing::error!("{name} is truncated in the archive, and archive_command does not replace it: copy it there from pg_wal now");
             self.damaged.extend(self.segments.parse(name).map(|(_, number)| number));

@@ -32,11 +32,11 @@ impl LocalPostgres {
         }
     }
 
-    /// On a node that is a primary again: leaves the pinned segments to PostgreSQL's archiver.
+    /// Hands the pinned segments to PostgreSQL's archiver, on a node that is a primary again.
     pub(super) async fn queue_pinned_wal(&self, archive: &Archive<'_>) {
         let pinned = self.pinned_wal().await;
         for name in &pinned {
-            // In this order, because the archiver may be at work on it. A duplicate of its own WAL would block it.
+            // Check `ready` before `done`, because the archiver may be processing the file. A duplicate of this node's WAL would block it.
             let has = async |status| tokio::fs::try_exists(wal::status_file(&self.data_dir(), name, status)).await.unwrap_or(false);
             if has(Status::Ready).await || has(Status::Done).await || self.restore_pinned(archive, name).await {
                 self.unpin(name).await;
@@ -48,8 +48,10 @@ impl LocalPostgres {
         }
     }
 
-    /// A former primary keeps its `.ready` marks, and `pg_rewind` copies those of its source. After a promotion they would be duplicates.
-    /// Each file that the leader has passed is offered once more, in case the leader did not have it. Returns the number of files left.
+    /// Archives a standby's pinned segments and clears its stale `.ready` files. Returns the number of files left.
+    ///
+    /// A former primary keeps its `.ready` files, and `pg_rewind` copies those of its source. After a promotion they would cause
+    /// duplicates. Each file that the leader's archiver has passed is submitted once more, in case the leader did not have it.
     pub(super) async fn archive_as_standby(
         &self,
         archive: &Archive<'_>,
@@ -91,10 +93,10 @@ impl LocalPostgres {
         Ok(left)
     }
 
-    /// Runs `archive_command`. Only a task that needs the turn interrupts it, because that can leave a truncated file in the archive.
+    /// Runs `archive_command`. Only a task that needs the archive lock interrupts it, because that can leave a truncated archive file.
     async fn push(&self, archive: &Archive<'_>, command: Option<&str>, name: &str) -> bool {
         let Some(command) = command else { return false };
-        let _turn = self.archive_turn.lock().await;
+        let _guard = self.archive_turn.lock().await;
         let source = CancelSource::new();
         let interruption = source.token();
         self.cached().archive_command = source;
@@ -112,7 +114,7 @@ impl LocalPostgres {
         blocking(move || pinned_wal::names(&data_dir)).await
     }
 
-    /// Returns whether the segment is in `pg_wal` and marked as ready.
+    /// Restores a pinned segment. Returns whether it is in `pg_wal` and marked as ready.
     async fn restore_pinned(&self, archive: &Archive<'_>, name: &str) -> bool {
         let (data_dir, name, segments) = (self.data_dir(), name.to_owned(), archive.segments);
         let restored = blocking(move || pinned_wal::restore(&data_dir, &name, segments)).await;
@@ -124,7 +126,8 @@ impl LocalPostgres {
         blocking(move || pinned_wal::unpin(&data_dir, &name)).await;
     }
 
-    /// In maintenance mode an operator may be editing the files that a reload reads. A later reload then does this.
+    /// Re-enables WAL recycling with a reload once no segment is pinned. In maintenance mode an operator may be editing the configuration
+    /// files, so the change is left to a later reload.
     async fn resume_wal_recycling(&self) {
         let may_reload = !self.settings().global.pause && !self.has_unread_parameters().await;
         if may_reload && !self.has_pinned_wal().await && self.write_postgresql_conf(None).await.is_ok() {

@@ -17,11 +17,11 @@ use crate::postgres::{LocalPostgres, PROGRAM, blocking};
 use crate::types::server::OperationFailed;
 use crate::types::wal::is_segment;
 
-/// How long a cancelled `archive_command` may continue. Terminating it can leave a truncated file, but a failover may be waiting.
-const LAST_SEGMENT: Duration = Duration::from_secs(3);
+/// The grace period of a cancelled `archive_command`. Terminating it can leave a truncated file, but a failover may be waiting.
+const CANCEL_GRACE: Duration = Duration::from_secs(3);
 
-/// How long the agent waits for a command that it did not start.
-const ORPHAN: Duration = Duration::from_secs(10);
+/// How long the agent waits for an `archive_command` that it did not start.
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl LocalPostgres {
     /// Archives the segments that are ready. A server that becomes a standby would no longer archive them, and the promoted node may have
@@ -31,7 +31,7 @@ impl LocalPostgres {
         let data_dir = self.data_dir();
         let ready = blocking(move || ready_segments(&data_dir)).await;
         let ready = ready.inspect_err(|error| tracing::error!("Unable to list {error}")).unwrap_or_default();
-        let _turn = self.take_archive_turn().await;
+        let _guard = self.take_archive_turn().await;
         if !self.outlast_archive_commands(ready.clone(), cancel).await {
             return;
         }
@@ -64,22 +64,22 @@ impl LocalPostgres {
 
     /// See [`Postgres::first_unarchived`](crate::ports::Postgres::first_unarchived).
     pub(crate) async fn find_first_unarchived(&self, checkpoint: Lsn) -> Option<Lsn> {
-        // It is known on a server that archives.
+        // The segment size is always cached on a server that archives.
         let segments = self.cached().segments?;
         let data_dir = self.data_dir();
         let ready = blocking(move || wal::ready(&data_dir)).await.ok()?;
         Some(segments.start(segments.numbers(&ready).into_iter().fold(segments.number(checkpoint), u64::min)))
     }
 
-    /// Waits until the agent runs no `archive_command`. One that it runs on a standby gets [`LAST_SEGMENT`].
+    /// Acquires the archive lock. An `archive_command` that the agent runs on a standby is cancelled, and gets [`CANCEL_GRACE`] to finish.
     pub(crate) async fn take_archive_turn(&self) -> MutexGuard<'_, ()> {
         self.cached().archive_command.cancel();
         self.archive_turn.lock().await
     }
 
-    /// Waits for a command on one of `files` that a crashed server or agent has left running. Returns whether there is none.
+    /// Waits for any command on one of `files` that a crashed server or agent has left running. Returns `true` once none is running.
     pub(super) async fn outlast_archive_commands(&self, files: Vec<String>, cancel: &Cancel) -> bool {
-        let deadline = Deadline::after(ORPHAN);
+        let deadline = Deadline::after(ORPHAN_TIMEOUT);
         while !deadline.has_passed() && !cancel.is_cancelled() {
             let (data_dir, files) = (self.data_dir(), files.clone());
             if files.is_empty() || !blocking(move || server_processes::handles_any(&data_dir, &files)).await {
@@ -95,18 +95,18 @@ impl LocalPostgres {
         let text = substitute(command, Path::new(&path), segment);
         tracing::info!("Trying to archive {segment}: {text}");
         match wal_command(command, &self.data_dir(), &path, segment)
-            .finishing_within(LAST_SEGMENT)
+            .finishing_within(CANCEL_GRACE)
             .run(cancel, Some(Deadline::after(ONE_FILE)))
             .await
         {
-            Ok(done) if done.success() => Ok(()),
-            Ok(done) => Err(OperationFailed(format!("`{text}` exited with code={}", done.code()))),
+            Ok(output) if output.success() => Ok(()),
+            Ok(output) => Err(OperationFailed(format!("`{text}` exited with code={}", output.code()))),
             Err(error) => Err(OperationFailed(chain(&error))),
         }
     }
 }
 
-/// Segments that are marked as ready and still there, oldest first.
+/// Returns the segments that are marked as ready and still exist, oldest first.
 fn ready_segments(data_dir: &Path) -> std::io::Result<Vec<String>> {
     let (ready, files) = (wal::ready(data_dir)?, wal::files(data_dir)?);
     Ok(ready.intersection(&files).filter(|name| is_segment(name.strip_suffix(".partial").unwrap_or(name))).cloned().collect())
@@ -117,17 +117,20 @@ mod tests {
     use super::ready_segments;
 
     #[test]
-    fn only_segments_that_are_still_there_are_archived() {
+    fn ready_segments_lists_only_existing_segments() {
         let dir = tempfile::tempdir().expect("a directory");
         let status = dir.path().join("pg_wal/archive_status");
         std::fs::create_dir_all(&status).expect("a directory");
         for name in ["000000010000000000000004", "000000010000000000000003.partial"] {
             std::fs::write(dir.path().join("pg_wal").join(name), "").expect("a segment");
-            std::fs::write(status.join(format!("{name}.ready")), "").expect("a mark");
+            std::fs::write(status.join(format!("{name}.ready")), "").expect("a status file");
         }
         for name in ["000000010000000000000005.ready", "00000002.history.ready", "000000010000000000000004.done"] {
-            std::fs::write(status.join(name), "").expect("a mark");
+            std::fs::write(status.join(name), "").expect("a status file");
         }
-        assert_eq!(ready_segments(dir.path()).expect("it can be read"), ["000000010000000000000003.partial", "000000010000000000000004"]);
+        assert_eq!(
+            ready_segments(dir.path()).expect("a readable pg_wal"),
+            ["000000010000000000000003.partial", "000000010000000000000004"]
+        );
     }
 }

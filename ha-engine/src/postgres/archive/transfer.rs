@@ -18,10 +18,10 @@ use crate::postgres::process::archive_worker::{self, ARCHIVER_ERROR, PUSH_TIMED_
 use crate::postgres::process::processes::{self, State};
 use crate::settings::repository::PROGRAM;
 
-/// Has the time of the last timeout. A promotion asks for several files, and waits only for the first.
+/// This file's modification time is that of the last timeout. A promotion requests several files, and waits only for the first.
 const GET_TIMED_OUT: &str = "pg_stat_tmp/archive-get-timeout";
 
-/// For how long after a timeout the repository is not tried.
+/// How long the repository is not contacted after a timeout.
 const BACKOFF: Duration = Duration::from_secs(20);
 
 /// How long pgBackRest may be idle while it archives, while it fetches, and while a promotion waits for it.
@@ -31,20 +31,20 @@ const PROMOTION_LIMIT: Duration = Duration::from_secs(1);
 
 const NO_RESPONSE: &str = "the backup repository has not responded";
 
-const POLL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// To PostgreSQL, this is a failed attempt or a missing file. A status above 125 would stop a standby.
+/// PostgreSQL treats this exit status as a failed attempt or a missing file. A status above 125 would stop a standby.
 const FAILED: u8 = 1;
 const HIGHEST_STATUS: u8 = 125;
 
-/// How a run of pgBackRest has ended.
-struct Ended {
+/// The outcome of a pgBackRest run.
+struct Outcome {
     status: u8,
     output: String,
     has_timed_out: bool,
 }
 
-impl Ended {
+impl Outcome {
     fn failure(output: String, has_timed_out: bool) -> Self {
         Self { status: FAILED, output: output + "\n", has_timed_out }
     }
@@ -72,7 +72,7 @@ pub fn push(path: &Path, options: &[OsString]) -> u8 {
 
 /// Discards the waiting segments, and returns whether the file `name` counts as archived too.
 fn discard_after_failure(data_dir: &Path, name: &str) -> bool {
-    // An attempt for each segment would be too slow, and PostgreSQL offers none while a history file waits.
+    // One attempt per segment would be too slow, and PostgreSQL submits no segment while a history file is waiting.
     let mut others = discard::waiting(data_dir).unwrap_or_default();
     others.retain(|other| other != name);
     if !others.is_empty() && discard::drop_segments(data_dir, &others).is_ok() {
@@ -95,24 +95,24 @@ fn try_to_push(path: &Path, options: &[OsString], data_dir: &Path) -> u8 {
     command.arg("archive-push").arg(path);
 
     let mut workers = Vec::new();
-    let working = |client| {
+    let watched_pids = |client| {
         workers.retain(|pid| processes::Stat::of(*pid).is_some_and(|stat| !stat.ended));
         if workers.is_empty() {
             workers = archive_worker::find(data_dir);
         }
         if workers.is_empty() { vec![client] } else { workers.clone() }
     };
-    let ended = run(command, working, || PUSH_LIMIT);
-    report(&ended.output);
-    // A client also waits in vain for a worker that has died or lost its lock. The next attempt starts another one.
+    let outcome = run(command, watched_pids, || PUSH_LIMIT);
+    report(&outcome.output);
+    // The client also times out if its worker has died or lost its lock. The next attempt then starts a new worker.
     let follows_timeout = is_recent(ARCHIVER_ERROR) && fs::read_to_string(ARCHIVER_ERROR).is_ok_and(|error| error.contains(NO_RESPONSE));
-    let is_frozen = ended.has_timed_out && (!workers.is_empty() || follows_timeout);
-    // A full disk may refuse these files, and the result matters more.
-    let _ = if ended.status == 0 { fs::remove_file(ARCHIVER_ERROR) } else { fs::write(ARCHIVER_ERROR, &ended.output) };
+    let is_frozen = outcome.has_timed_out && (!workers.is_empty() || follows_timeout);
+    // Writing these files can fail on a full disk, which must not change the exit status.
+    let _ = if outcome.status == 0 { fs::remove_file(ARCHIVER_ERROR) } else { fs::write(ARCHIVER_ERROR, &outcome.output) };
     if is_frozen {
         let _ = fs::write(PUSH_TIMED_OUT, "");
     }
-    ended.status
+    outcome.status
 }
 
 /// Fetches the WAL file `name` to `path`, with pgBackRest's `options`. Returns the exit status.
@@ -123,22 +123,23 @@ pub fn get(name: &str, path: &Path, options: &[OsString]) -> u8 {
     let mut command = Command::new(PROGRAM);
     command.args(options).arg(format!("--pg1-path={}", std::env::current_dir().unwrap_or_default().display()));
     command.args(["--no-archive-async", "archive-get", name]).arg(path);
-    // PostgreSQL removes its own trigger file before it asks for the last files.
+    // PostgreSQL removes its own trigger file before it requests the last files.
     let is_promoting = || Path::new("promote").exists() || is_recent("quorate.promoting");
     let limit = || if is_promoting() { PROMOTION_LIMIT } else { GET_LIMIT };
-    let ended = run(command, |client| vec![client], limit);
-    report(&ended.output);
-    if ended.has_timed_out {
+    let outcome = run(command, |client| vec![client], limit);
+    report(&outcome.output);
+    if outcome.has_timed_out {
         let _ = fs::write(GET_TIMED_OUT, "");
     }
-    ended.status
+    outcome.status
 }
 
-/// Runs `command`, until the processes that are `working` for it have been idle for the `limit`. A detached worker continues after that.
-fn run(mut command: Command, mut working: impl FnMut(i32) -> Vec<i32>, limit: impl Fn() -> Duration) -> Ended {
+/// Runs `command`, and kills it once the processes that `watched_pids` returns have been idle for `limit`. A detached worker continues
+/// after that.
+fn run(mut command: Command, mut watched_pids: impl FnMut(i32) -> Vec<i32>, limit: impl Fn() -> Duration) -> Outcome {
     let child = match command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn() {
         Ok(child) => child,
-        Err(error) => return Ended::failure(format!("ERROR: cannot run `{PROGRAM}`: {error}"), false),
+        Err(error) => return Outcome::failure(format!("ERROR: cannot run `{PROGRAM}`: {error}"), false),
     };
     let pid = child.id().cast_signed();
     let (sender, receiver) = mpsc::channel();
@@ -147,40 +148,40 @@ fn run(mut command: Command, mut working: impl FnMut(i32) -> Vec<i32>, limit: im
     let mut idle = Duration::ZERO;
     let mut last_traffic = None;
     let output = loop {
-        match receiver.recv_timeout(POLL) {
+        match receiver.recv_timeout(POLL_INTERVAL) {
             Ok(Ok(output)) => break output,
-            Ok(Err(_)) | Err(RecvTimeoutError::Disconnected) => return Ended::failure(format!("ERROR: lost `{PROGRAM}`"), false),
+            Ok(Err(_)) | Err(RecvTimeoutError::Disconnected) => return Outcome::failure(format!("ERROR: lost `{PROGRAM}`"), false),
             Err(RecvTimeoutError::Timeout) => {}
         }
-        let (traffic, needs_processor) = activity(working(pid));
+        let (traffic, is_runnable) = activity(watched_pids(pid));
         if last_traffic.replace(traffic).is_some_and(|last| last != traffic) {
             idle = Duration::ZERO;
-        } else if !needs_processor {
-            idle += POLL;
+        } else if !is_runnable {
+            idle += POLL_INTERVAL;
         }
         if idle >= limit() {
             processes::kill_tree(pid);
-            return Ended::failure(format!("ERROR: {NO_RESPONSE} for {} s", idle.as_secs()), true);
+            return Outcome::failure(format!("ERROR: {NO_RESPONSE} for {} s", idle.as_secs()), true);
         }
     };
     let status = output.status.code().and_then(|code| u8::try_from(code).ok()).filter(|code| *code <= HIGHEST_STATUS);
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    Ended { status: status.unwrap_or(FAILED), output: text, has_timed_out: false }
+    Outcome { status: status.unwrap_or(FAILED), output: text, has_timed_out: false }
 }
 
-/// The bytes that these processes and their descendants have moved, and whether one of them is running.
+/// Returns the bytes that these processes and their descendants have read and written, and whether one of them is runnable.
 fn activity(mut pending: Vec<i32>) -> (u64, bool) {
     let mut traffic = 0_u64;
-    let mut needs_processor = false;
+    let mut is_runnable = false;
     while let Some(pid) = pending.pop() {
         traffic = traffic.wrapping_add(processes::bytes_moved(pid).unwrap_or_default());
-        needs_processor |= processes::state_and_ticks(pid).is_some_and(|(state, _)| state == State::Runnable);
+        is_runnable |= processes::state_and_ticks(pid).is_some_and(|(state, _)| state == State::Runnable);
         pending.extend(processes::child_pids(pid));
     }
-    (traffic, needs_processor)
+    (traffic, is_runnable)
 }
 
-/// A time in the future comes from a clock that was set back.
+/// Whether `file` was modified within `BACKOFF`. A time in the future is not recent: it means that the clock was set back.
 fn is_recent(file: &str) -> bool {
     let written = fs::metadata(file).and_then(|metadata| metadata.modified());
     written.is_ok_and(|time| time.elapsed().is_ok_and(|age| age < BACKOFF))
@@ -198,18 +199,18 @@ mod tests {
     fn run_script(script: &str, limit: Duration) -> (u8, bool) {
         let mut command = Command::new("sh");
         command.args(["-c", script]);
-        let ended = run(command, |client| vec![client], || limit);
-        (ended.status, ended.has_timed_out)
+        let outcome = run(command, |client| vec![client], || limit);
+        (outcome.status, outcome.has_timed_out)
     }
 
     #[test]
-    fn idle_program_times_out_and_slow_one_finishes() {
+    fn idle_program_times_out_but_slow_program_finishes() {
         assert_eq!(run_script("exec sleep 300", PROMOTION_LIMIT), (FAILED, true));
         assert_eq!(run_script("for i in $(seq 40); do sleep 0.1; echo $i; done", GET_LIMIT), (0, false));
     }
 
     #[test]
-    fn segments_behind_a_history_file_are_discarded_and_it_stays() {
+    fn failed_history_file_is_kept_and_later_segments_discarded() {
         const HISTORY: &str = "00000002.history";
         const SEGMENT: &str = "000000020000000000000005";
         let data = tempfile::tempdir().unwrap();
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn no_status_stops_a_standby() {
+    fn exit_status_is_never_fatal_to_standby() {
         for (script, status) in [("exit 1", 1), ("exit 103", 103), ("exit 127", FAILED), ("kill -9 $$", FAILED)] {
             assert_eq!(run_script(script, PUSH_LIMIT), (status, false), "{script}");
         }

@@ -14,7 +14,7 @@ mod passfile;
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct ConnInfo(BTreeMap<String, String>);
 
-/// Keywords in the order in which they are written. `passfile` stands for the password if there is one.
+/// The keywords in the order in which they are written. If `passfile` is set, it replaces `password`.
 const ORDER: [&str; 20] = [
     "dbname",
     "user",
@@ -38,7 +38,7 @@ const ORDER: [&str; 20] = [
     "sslnegotiation",
 ];
 
-/// The first major whose libpq knows `keyword`.
+/// Returns the first major version whose libpq supports `keyword`.
 pub(crate) fn since(keyword: &str) -> u32 {
     match keyword {
         "gssencmode" => 120_000,
@@ -49,7 +49,7 @@ pub(crate) fn since(keyword: &str) -> u32 {
     }
 }
 
-/// What libpq does if these keywords are absent, as far as comparisons need it.
+/// libpq's defaults for the keywords whose defaults matter in comparisons.
 const DEFAULTS: [(&str, &str); 4] =
     [("sslmode", "prefer"), ("gssencmode", "prefer"), ("channel_binding", "prefer"), ("sslnegotiation", "postgres")];
 
@@ -59,7 +59,7 @@ impl ConnInfo {
         parse::parse(text)
     }
 
-    /// A connection to `upstream` with `credentials`; `database` if the upstream names none.
+    /// Builds a connection to `upstream` with `credentials`. Uses `database` if the upstream specifies none.
     pub(crate) fn for_upstream(upstream: &Upstream, credentials: &Credentials, database: &str) -> Self {
         let mut conninfo = Self::default().with("host", &upstream.host);
         if let Some(port) = upstream.port {
@@ -70,7 +70,7 @@ impl ConnInfo {
         conninfo
     }
 
-    /// `primary_conninfo` of the member `name` that streams from `upstream`, with the password.
+    /// Builds the `primary_conninfo`, including the password, for the member `name` that streams from `upstream`.
     pub(crate) fn primary(settings: &PostgresSettings, upstream: &Upstream, name: &str, major: u32) -> Self {
         let replication = &settings.authentication.replication;
         let mut conninfo = Self::for_upstream(upstream, replication, &settings.database);
@@ -83,9 +83,9 @@ impl ConnInfo {
         if let Some(service) = &settings.krbsrvname {
             conninfo.set("krbsrvname", service);
         }
-        // Of several remote hosts the primary is preferred, with or without a slot.
+        // With several remote hosts, connect to the primary, whether or not a slot is used.
         if upstream.remote && upstream.host.contains(',') {
-            // `read-write` also rejects a primary with `default_transaction_read_only`, but older versions know nothing else.
+            // `read-write` also rejects a primary with `default_transaction_read_only`, but older versions have no alternative.
             conninfo.set("target_session_attrs", if major >= 140_000 { "primary" } else { "read-write" });
         }
         conninfo.0.retain(|keyword, _| since(keyword) <= major);
@@ -105,7 +105,7 @@ impl ConnInfo {
         }
     }
 
-    /// The value of `keyword`.
+    /// Returns the value of `keyword`.
     pub(crate) fn get(&self, keyword: &str) -> Option<&str> {
         self.0.get(keyword).map(String::as_str)
     }
@@ -115,13 +115,13 @@ impl ConnInfo {
         self.0.insert(keyword.to_owned(), value.into());
     }
 
-    /// The same with `keyword` set.
+    /// Returns `self` with `keyword` set.
     pub(crate) fn with(mut self, keyword: &str, value: impl Into<String>) -> Self {
         self.set(keyword, value);
         self
     }
 
-    /// The same without `keyword`.
+    /// Returns `self` without `keyword`.
     pub(crate) fn without(mut self, keyword: &str) -> Self {
         self.0.remove(keyword);
         self
@@ -132,18 +132,18 @@ impl ConnInfo {
         self.0.is_empty()
     }
 
-    /// Keywords and values, by keyword.
+    /// Returns the keywords and values, sorted by keyword.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(keyword, value)| (keyword.as_str(), value.as_str()))
     }
 
-    /// The connection string, without what the libpq of `major` does not know.
+    /// Formats the connection string, omitting the keywords that the libpq of `major` does not support.
     pub(crate) fn format(&self, major: u32) -> String {
-        let instead = self.get("passfile").is_some_and(|path| !path.is_empty());
+        let has_passfile = self.get("passfile").is_some_and(|path| !path.is_empty());
         let pairs = ORDER
             .iter()
             .filter(|keyword| since(keyword) <= major)
-            .filter(|keyword| **keyword != if instead { "password" } else { "passfile" })
+            .filter(|keyword| **keyword != if has_passfile { "password" } else { "passfile" })
             .filter_map(|keyword| self.get(keyword).map(|value| format!("{keyword}={}", escape(value))));
         pairs.collect::<Vec<_>>().join(" ")
     }
@@ -156,13 +156,13 @@ impl ConnInfo {
         })
     }
 
-    /// The lines of a password file for this connection; `None` without a password.
+    /// Returns the password file lines for this connection, or `None` without a password.
     pub(crate) fn passfile_lines(&self) -> Option<String> {
         passfile::lines(self)
     }
 }
 
-/// Passwords are not shown.
+/// Masks passwords.
 impl fmt::Debug for ConnInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let secret = |keyword: &str| matches!(keyword, "password" | "sslpassword");
@@ -170,15 +170,16 @@ impl fmt::Debug for ConnInfo {
     }
 }
 
-/// `connstring` for a program that gives up once the server's machine has been silent for `limit`. A busy server still acknowledges packets.
+/// Adds TCP keepalives to `connstring`, so that a program gives up once the server's host has not responded for `limit`. A busy server
+/// still acknowledges packets.
 pub(crate) fn with_keepalives(connstring: &str, limit: std::time::Duration) -> String {
     format!("{connstring} keepalives_idle=5 keepalives_interval=5 tcp_user_timeout={}", limit.as_millis())
 }
 
-/// A value in a connection string.
+/// Escapes a value for a connection string.
 pub(crate) fn escape(value: &str) -> String {
     if value.is_empty() {
-        // Without quotes libpq would take the next keyword for the value.
+        // Without quotes, libpq would read the next keyword as the value.
         return "''".to_owned();
     }
     let mut escaped = String::with_capacity(value.len());

@@ -1,4 +1,4 @@
-//! Passes connection parameters to a libpq program. Every local user can read its arguments, so secrets go into files.
+//! Passes connection parameters to a libpq program. Every local user can read a program's arguments, so secrets go into files.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -7,10 +7,10 @@ use super::conninfo::{self, ConnInfo};
 use crate::postgres::process::runner::Program;
 use crate::postgres::{LocalPostgres, blocking};
 
-/// The one entry of our connection service file.
+/// The name of the only entry in the agent's connection service file.
 const SERVICE: &str = "quorate";
 
-/// A connection for a program. By default there is none.
+/// The connection string and environment variables for a libpq program. The default is empty.
 #[derive(Debug, Default)]
 pub(crate) struct Handover {
     /// The connection string, without any secret.
@@ -26,12 +26,12 @@ impl Handover {
 }
 
 impl LocalPostgres {
-    /// Writes the secrets of `conninfo` where the libpq of `version` finds them.
+    /// Writes the secrets of `conninfo` where the libpq of `version` finds them, and returns the remaining parameters.
     pub(crate) async fn hand_over(&self, conninfo: ConnInfo, version: u32) -> Handover {
         let mut environment = Vec::new();
-        // In a password file `localhost` stands for the default socket too.
+        // In a password file, `localhost` also matches the default socket.
         let entry = conninfo.clone().with("host", conninfo.get("host").unwrap_or("localhost"));
-        // A clone begins by emptying the data directory, which would remove a password file in there.
+        // A clone begins by emptying the data directory, which would remove a password file inside it.
         let is_in_data_dir = self.settings().postgresql.pgpass.starts_with(self.data_dir());
         let passfile = if is_in_data_dir { None } else { self.write_passfile(&entry).await };
         match passfile {
@@ -50,7 +50,7 @@ impl LocalPostgres {
         Handover { connstring: conninfo.without("password").without("sslpassword").format(version), environment }
     }
 
-    /// The same for the local server and the superuser.
+    /// Like `hand_over`, for a superuser connection to the local server.
     pub(crate) async fn superuser_handover(&self) -> Handover {
         let settings = self.settings();
         let addresses = self.cached().addresses.clone();
@@ -64,7 +64,7 @@ impl LocalPostgres {
         self.hand_over(conninfo, self.major().await.unwrap_or_default()).await
     }
 
-    /// libpq has neither a variable for the password of a client's key, nor a place in the password file.
+    /// Writes `sslpassword` to a service file, because libpq reads it from neither an environment variable nor the password file.
     async fn write_service_file(&self, password: &str) -> Option<PathBuf> {
         let mut path = self.settings().postgresql.pgpass.clone();
         path.as_mut_os_string().push(".service");

@@ -20,15 +20,16 @@ use super::wire::{Trouble, Wire};
 use crate::postgres::blocking;
 use crate::settings::Secret;
 
-const UNBOUND: &str = "`channel_binding` is `require`, which needs TLS and `scram-sha-256` in pg_hba.conf";
+const CHANNEL_BINDING_REQUIRED: &str = "`channel_binding` is `require`, which needs TLS and `scram-sha-256` in pg_hba.conf";
 
-/// Connects and authenticates, up to and including `AuthenticationOk`. `parameters` are those of the startup message beside the user.
-pub(super) async fn log_in(target: &Target, way: &Way, parameters: &[(&str, &str)]) -> Result<Wire, Trouble> {
-    let mut wire = Wire::open(&way.place, target, &way.attempt).await?;
+/// Connects and authenticates, up to and including `AuthenticationOk`. The startup message consists of `parameters` and the user.
+pub(super) async fn log_in(target: &Target, candidate: &Way, parameters: &[(&str, &str)]) -> Result<Wire, Trouble> {
+    let mut wire = Wire::open(&candidate.place, target, &candidate.attempt).await?;
     let user = target.user_name();
     wire.say(|output| frontend::startup_message(parameters.iter().copied().chain([("user", user.as_str())]), output)).await?;
     let password = || {
-        way.password
+        candidate
+            .password
             .as_ref()
             .map(Secret::expose)
             .ok_or_else(|| Trouble::unexpected("the server asks for a password, and none is configured"))
@@ -39,8 +40,8 @@ pub(super) async fn log_in(target: &Target, way: &Way, parameters: &[(&str, &str
             let binding = binding(&wire, target.channel_binding(), offered)?;
             scram(&mut wire, Scram::new(password()?, binding)?).await?;
         }
-        // A server that asks for another method, or for none, may be a man in the middle.
-        _ if target.channel_binding() == ChannelBinding::Require => return Err(Trouble::unexpected(UNBOUND)),
+        // A server that requests another method, or none, may be a man in the middle.
+        _ if target.channel_binding() == ChannelBinding::Require => return Err(Trouble::unexpected(CHANNEL_BINDING_REQUIRED)),
         Message::AuthenticationOk => return Ok(wire),
         Message::AuthenticationCleartextPassword => {
             let password = password()?;
@@ -63,7 +64,7 @@ fn binding(wire: &Wire, wanted: ChannelBinding, offered: bool) -> Result<Binding
     let certificate = wire.certificate.as_ref().filter(|certificate| required || has_known_end_point(certificate));
     match certificate.and_then(server_end_point).filter(|_| wanted != ChannelBinding::Disable) {
         Some(end_point) if offered => Ok(Binding::EndPoint(end_point)),
-        _ if required => Err(Trouble::unexpected(UNBOUND)),
+        _ if required => Err(Trouble::unexpected(CHANNEL_BINDING_REQUIRED)),
         Some(_) => Ok(Binding::NotOffered),
         None => Ok(Binding::Unsupported),
     }
@@ -82,7 +83,7 @@ async fn scram(wire: &mut Wire, scram: Scram) -> Result<(), Trouble> {
     Ok(verifier.check(body.data())?)
 }
 
-/// The previous failed attempt. `sslmode` `prefer` and `allow` make two per host, and the first often has the real cause.
+/// The previous failed attempt. `sslmode` `prefer` and `allow` make two attempts per host, and the first often has the real cause.
 #[derive(Debug, Default)]
 pub(super) struct Failures(Option<Failure>);
 
@@ -93,26 +94,26 @@ struct Failure {
     code: Option<String>,
 }
 
-/// `pg_hba.conf` has no rule for this attempt.
-const NO_RULE: &str = "28000";
+/// The SQLSTATE for an attempt that no rule in `pg_hba.conf` matches.
+const NO_HBA_RULE: &str = "28000";
 
 impl Failures {
-    /// `trouble`, with the reason of the other attempt at the same host if that differs.
-    pub(super) fn add(&mut self, way: &Way, trouble: Trouble) -> Trouble {
-        let (reason, code) = match &trouble {
+    /// Records a failed attempt. Returns its error, combined with that of the previous attempt on the same host if their reasons differ.
+    pub(super) fn add(&mut self, candidate: &Way, failure: Trouble) -> Trouble {
+        let (reason, code) = match &failure {
             Trouble::Io(error) => (chain(error).to_string(), None),
             Trouble::Refused { code, message } => (message.clone(), Some(code.clone())),
         };
-        let former = self.0.replace(Failure { place: way.place.clone(), reason: reason.clone(), code });
-        let former = former.filter(|former| former.place == way.place && former.reason != reason);
-        let Some(Failure { reason: former, code: former_code, .. }) = former else { return trouble };
-        let message = match way.attempt {
-            Attempt::Plain => format!("with TLS: {former}; without TLS: {reason}"),
-            Attempt::Tls { .. } => format!("without TLS: {former}; with TLS: {reason}"),
+        let previous = self.0.replace(Failure { place: candidate.place.clone(), reason: reason.clone(), code });
+        let previous = previous.filter(|previous| previous.place == candidate.place && previous.reason != reason);
+        let Some(Failure { reason: previous, code: previous_code, .. }) = previous else { return failure };
+        let message = match candidate.attempt {
+            Attempt::Plain => format!("with TLS: {previous}; without TLS: {reason}"),
+            Attempt::Tls { .. } => format!("without TLS: {previous}; with TLS: {reason}"),
         };
-        match trouble {
+        match failure {
             Trouble::Io(error) => Trouble::Io(io::Error::new(error.kind(), message)),
-            Trouble::Refused { code, .. } if code == NO_RULE => Trouble::Refused { code: former_code.unwrap_or(code), message },
+            Trouble::Refused { code, .. } if code == NO_HBA_RULE => Trouble::Refused { code: previous_code.unwrap_or(code), message },
             Trouble::Refused { code, .. } => Trouble::Refused { code, message },
         }
     }

@@ -1,5 +1,5 @@
-//! A session whose commands and responses are independent, for the router. PgBouncer's console answers a `PAUSE` late or never, and goes on
-//! to the next command meanwhile. Callers set the deadlines.
+//! A session that sends commands and receives responses independently, for the router. PgBouncer's console responds to a `PAUSE` late or
+//! never, and continues with the next command in the meantime. Callers set the deadlines.
 
 use std::net::SocketAddr;
 use std::{fmt, io};
@@ -18,7 +18,7 @@ use crate::settings::Secret;
 /// The TLS keywords of libpq that the SQL library's parser lacks or restricts.
 const TLS_KEYWORDS: [&str; 7] = ["sslmode", "sslrootcert", "sslcert", "sslkey", "sslpassword", "sslcrl", "sslcrldir"];
 
-/// One server, and how to log in there.
+/// A server's address and login parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint(Target);
 
@@ -41,13 +41,13 @@ impl Endpoint {
         }))
     }
 
-    /// The Unix socket; `None` for TCP.
+    /// Returns the path of the Unix socket, or `None` for TCP.
     pub fn socket(&self) -> Option<std::path::PathBuf> {
         let Place::Socket(directory) = self.0.places().pop()? else { return None };
         Some(directory.join(format!(".s.PGSQL.{}", self.0.port)))
     }
 
-    /// What is wrong with the TLS settings or their files. Blocks.
+    /// Returns the error in the TLS settings or their files, if any. Blocks.
     pub fn tls_problem(&self) -> Option<String> {
         super::tls::attempts(&self.0.tls).err().map(|error| error.to_string())
     }
@@ -67,7 +67,7 @@ pub struct Response {
     pub tag: String,
     /// The names of the columns.
     pub columns: Vec<String>,
-    /// The values; NULL is empty.
+    /// The values in text form. NULL is an empty string.
     pub rows: Vec<Vec<String>>,
 }
 
@@ -82,14 +82,14 @@ impl Pipeline {
     /// The server is unreachable, or refuses the login.
     pub async fn open(Endpoint(target): &Endpoint) -> io::Result<Self> {
         let (mut failures, mut last) = (Failures::default(), Trouble::unexpected("no host is configured"));
-        for way in target.ways().await.map_err(io::Error::other)? {
+        for candidate in target.ways().await.map_err(io::Error::other)? {
             let login = async {
-                let mut wire = log_in(target, &way, &[("database", &target.dbname)]).await?;
+                let mut wire = log_in(target, &candidate, &[("database", &target.dbname)]).await?;
                 walsender::last_row(&mut wire).await.map(|_| wire)
             };
             match login.await {
                 Ok(wire) => return Ok(Self(wire)),
-                Err(trouble) => last = failures.add(&way, trouble),
+                Err(failure) => last = failures.add(&candidate, failure),
             }
         }
         Err(into_io(last))
@@ -104,7 +104,7 @@ impl Pipeline {
         self.0.say(|output| commands.iter().try_for_each(|command| frontend::query(command, output))).await.map_err(into_io)
     }
 
-    /// The next result, or the server's error message.
+    /// Returns the next result, or the server's error message.
     ///
     /// # Errors
     ///
@@ -133,7 +133,7 @@ impl fmt::Debug for Pipeline {
     }
 }
 
-/// Whether the PostgreSQL at `address` accepts connections, as `pg_isready` would say.
+/// Whether the PostgreSQL server at `address` accepts connections, as `pg_isready` would report.
 ///
 /// # Errors
 ///
@@ -143,8 +143,8 @@ pub async fn is_ready(address: SocketAddr) -> io::Result<bool> {
     Ok(walsender::probe_address(&Place::Host(address.ip().to_string()), &target).await? == Readiness::Accepting)
 }
 
-fn into_io(trouble: Trouble) -> io::Error {
-    match trouble {
+fn into_io(failure: Trouble) -> io::Error {
+    match failure {
         Trouble::Io(error) => error,
         Trouble::Refused { message, .. } => io::Error::other(message),
     }

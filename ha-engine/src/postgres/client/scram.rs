@@ -1,4 +1,4 @@
-//! The messages of a SCRAM-SHA-256 client (RFC 5802, RFC 7677). The cryptography is that of `aws-lc-rs`.
+//! The messages of a SCRAM-SHA-256 client (RFC 5802, RFC 7677). `aws-lc-rs` provides the cryptography.
 
 use std::io;
 use std::num::NonZeroU32;
@@ -11,14 +11,14 @@ use postgres_protocol::authentication::sasl::{SCRAM_SHA_256, SCRAM_SHA_256_PLUS}
 
 use crate::postgres::locked;
 
-/// The server chooses the count before it has authenticated itself. More would not fit into a connection attempt.
-const MOST_ITERATIONS: u32 = 5_000_000;
+/// The maximum iteration count, which the server chooses before it is authenticated. More iterations would exceed the connect timeout.
+const MAX_ITERATIONS: u32 = 5_000_000;
 
 /// The channel binding of an exchange.
 pub(super) enum Binding {
-    /// The client cannot bind.
+    /// The client does not support channel binding.
     Unsupported,
-    /// The client could bind, but the server did not offer it. A server that did offer it detects the downgrade.
+    /// The client supports channel binding, but the server did not offer it. If the offer was stripped, the server detects the downgrade.
     NotOffered,
     /// `tls-server-end-point`, with the certificate's hash.
     EndPoint(Vec<u8>),
@@ -48,7 +48,7 @@ struct Derivation {
 
 type Salted = [u8; digest::SHA256_OUTPUT_LEN];
 
-/// Keeps the last result, as RFC 5802 allows. The derivation is most of the cost of the login probe.
+/// Derives the salted password and caches the last result, as RFC 5802 allows. The derivation is most of the cost of the login probe.
 fn salted_password(derivation: Derivation) -> Salted {
     static LAST: Mutex<Option<(Derivation, Salted)>> = Mutex::new(None);
     if let Some((_, salted)) = locked(&LAST).as_ref().filter(|(last, _)| *last == derivation) {
@@ -69,9 +69,9 @@ impl Scram {
         let mut random = [0; 18];
         rand::fill(&mut random).map_err(|_| failed("no random numbers are available"))?;
         let nonce = STANDARD.encode(random);
-        // As in PostgreSQL, a password that cannot be normalized is used as it is.
+        // As in PostgreSQL, a password that cannot be normalized is used unchanged.
         let password = stringprep::saslprep(password).map_or_else(|_| password.to_owned(), Into::into);
-        // The user name is that of the startup message.
+        // The user name is empty, because the server takes it from the startup message.
         Ok(Self { password, binding, bare: format!("n=,r={nonce}"), nonce })
     }
 
@@ -91,7 +91,7 @@ impl Scram {
         format!("{}{}", self.header().0, self.bare)
     }
 
-    /// The response to the server's first message. It takes time in proportion to the iteration count.
+    /// Computes the response to the server's first message. The time that this takes is proportional to the iteration count.
     pub(super) fn respond(self, challenge: &[u8]) -> io::Result<(String, Verifier)> {
         let malformed = || failed("the server's challenge is malformed");
         let challenge = std::str::from_utf8(challenge).map_err(|_| malformed())?;
@@ -103,9 +103,9 @@ impl Scram {
         }
         let salt = STANDARD.decode(salt).map_err(|_| malformed())?;
         let iterations: NonZeroU32 = iterations.parse().map_err(|_| malformed())?;
-        if iterations.get() > MOST_ITERATIONS {
+        if iterations.get() > MAX_ITERATIONS {
             let remedy = "lower scram_iterations and set the password again";
-            return Err(failed(&format!("the password has {iterations} iterations, and the limit is {MOST_ITERATIONS}: {remedy}")));
+            return Err(failed(&format!("the password has {iterations} iterations, and the limit is {MAX_ITERATIONS}: {remedy}")));
         }
         let salted = salted_password(Derivation { password: self.password.clone(), salt, iterations });
         let key = |bytes: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, bytes);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn the_exchange_of_rfc_7677_is_reproduced() {
+    fn rfc_7677_example_exchange_is_reproduced() {
         let nonce = format!("{NONCE}%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0");
         let (response, verifier) = example().respond(format!("r={nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096").as_bytes()).unwrap();
         assert_eq!(response, format!("c=biws,r={nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ="));
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_challenge_is_refused_with_its_cause() {
+    fn invalid_challenge_is_rejected_with_its_cause() {
         for (challenge, cause) in [
             ("r=other,s=QQ==,i=1".to_owned(), "nonce"),
             (format!("r={NONCE}x,s=QQ==,i=0"), "malformed"),

@@ -1,7 +1,7 @@
-//! The agent's persistent connections, and what they do for it when the server admits no new one.
+//! The agent's persistent connections, which it also lends out when the server accepts no new connection.
 //!
-//! A server that is out of connections, or whose shared memory files are gone, still serves its open sessions. The agent needs them most
-//! at that moment, for the switchover that moves the primary away.
+//! A server that is out of connections, or whose shared memory files are gone, still serves its open sessions. The agent depends on them
+//! in that situation, for the switchover that moves the primary role to another node.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -13,9 +13,10 @@ use tokio::time::Instant;
 
 use super::connection::{Connection, KEPT_OPTIONS, PATIENT_OPTIONS, Row, SHORT_OPTIONS, SqlError, Target};
 
-/// How long an abandoned statement may keep a lent connection from users that wait for it, and from those that do not.
-const SHORT_STATEMENT: Duration = Duration::from_secs(10);
-const LONG_STATEMENT: Duration = Duration::from_secs(3600);
+/// How long an abandoned statement may occupy a lent connection whose session is waiting for it.
+const ABANDONED_BLOCKING_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same limit for a spare connection, for which no session waits.
+const ABANDONED_SPARE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 type Slot = Arc<Mutex<Option<Connection>>>;
 
@@ -29,24 +30,24 @@ pub(crate) struct Session {
     spare: Option<Slot>,
 }
 
-/// What a caller wants to run on a connection of its own.
+/// The kind of statements that a caller runs on a separate connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Work {
-    /// Statements under the usual timeout.
+    /// Statements under the default statement timeout.
     Short,
-    /// Statements that normally end at once, but may wait for a slow disk.
+    /// Statements that normally finish immediately, but may wait for a slow disk. They have no statement timeout.
     Patient,
     /// A statement that can take minutes. Monitoring must not queue behind it.
     Long,
 }
 
 impl Session {
-    /// A session called `name` in log lines; not connected.
+    /// Creates an unconnected session. `name` identifies it in log messages.
     pub(crate) fn new(name: &'static str) -> Self {
         Self { name, application_name: format!("Patroni {name}"), connection: Slot::default(), spare: None }
     }
 
-    /// The same session, with the connection of `other` as its spare.
+    /// Makes the connection of `other` this session's spare.
     pub(crate) fn with_spare(self, other: &Self) -> Self {
         Self { spare: Some(Arc::clone(&other.connection)), ..self }
     }
@@ -55,12 +56,11 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// [`SqlError`]. A connection that missed the deadline is thrown away: the server may still be busy with the old
-    /// statement.
+    /// [`SqlError`]. A connection that missed the deadline is discarded, because the server may still be running the statement.
     ///
     /// # Cancel safety
     ///
-    /// A dropped call throws the connection away.
+    /// A dropped call discards the connection.
     pub(crate) async fn query(&self, target: &Target, sql: &str, deadline: Deadline) -> Result<(Vec<Row>, u32), SqlError> {
         let mut slot = deadline.bound("the connection", self.connection.lock()).await.map_err(|_| SqlError::Late)?;
         // Take the connection out during the statement, so that a dropped call discards it.
@@ -90,7 +90,7 @@ impl Session {
         spare.take().filter(Connection::is_usable)
     }
 
-    /// Tests whether the server admits a new session. This session keeps the connection if it has none.
+    /// Tests whether the server accepts a new session. If this session has no connection, it keeps the new one.
     ///
     /// # Errors
     ///
@@ -101,7 +101,7 @@ impl Session {
         Ok(())
     }
 
-    /// Opens a connection for `work`, so that this session's users do not wait for it. If the server refuses, lends an open one.
+    /// Opens a separate connection for `work`, so that it does not block this session. If the server refuses, lends an open connection.
     ///
     /// # Errors
     ///
@@ -109,7 +109,7 @@ impl Session {
     pub(crate) async fn separate(&self, target: &Target, work: Work, deadline: Deadline) -> Result<Lent, SqlError> {
         let (options, began) = (if work == Work::Short { SHORT_OPTIONS } else { PATIENT_OPTIONS }, Instant::now());
         let error = match Connection::open(target, "Patroni", options, deadline).await {
-            Ok(connection) => return Ok(Lent { connection: Some(connection), owner: Owner::Nobody, refusal: None }),
+            Ok(connection) => return Ok(Lent { connection: Some(connection), owner: Owner::Unowned, refusal: None }),
             Err(error) if error.leaves_open_sessions(began.elapsed()) => error,
             Err(error) => return Err(error),
         };
@@ -131,13 +131,13 @@ impl Session {
         Some(Lent { connection: Some(slot.take().filter(Connection::is_usable)?), owner: Owner::Waiting(slot), refusal: None })
     }
 
-    /// Closes the connection; true if there was one.
+    /// Closes the connection. Returns whether there was one.
     pub(crate) async fn close(&self) -> bool {
         self.connection.lock().await.take().is_some()
     }
 }
 
-/// A slot that is locked has a connection in use, or is getting one.
+/// Stores `connection` unless the slot has a usable one. A locked slot is skipped: its connection is in use or being opened.
 fn put_if_vacant(slot: &Slot, connection: Connection) {
     if let Ok(mut slot) = slot.try_lock()
         && !slot.as_ref().is_some_and(Connection::is_usable)
@@ -146,7 +146,7 @@ fn put_if_vacant(slot: &Slot, connection: Connection) {
     }
 }
 
-/// The result of [`Session::separate`]. A persistent connection returns to its session when this is dropped.
+/// A connection from [`Session::separate`]. A borrowed persistent connection returns to its session when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Lent {
     /// `None` only during the drop.
@@ -158,10 +158,10 @@ pub(crate) struct Lent {
 
 #[derive(Debug)]
 enum Owner {
-    Nobody,
-    /// Its users do without it meanwhile.
+    Unowned,
+    /// The spare session, which is not blocked while its connection is lent.
     Spare(Slot),
-    /// Its users wait.
+    /// The lending session itself, whose users wait for the connection.
     Waiting(OwnedMutexGuard<Option<Connection>>),
 }
 
@@ -183,30 +183,30 @@ impl Drop for Lent {
     fn drop(&mut self) {
         let Some(mut connection) = self.connection.take() else { return };
         connection.set_patient(false);
-        let owner = std::mem::replace(&mut self.owner, Owner::Nobody);
+        let owner = std::mem::replace(&mut self.owner, Owner::Unowned);
         if connection.is_usable() {
-            return owner.receive(connection);
+            return owner.take_back(connection);
         }
-        // The borrower has timed out or was cancelled. The connection cannot be replaced, so its statement may finish.
+        // The borrower has timed out or was cancelled. The connection cannot be replaced, so give its statement time to finish.
         let limit = match owner {
-            Owner::Nobody => return,
-            Owner::Spare(_) => LONG_STATEMENT,
-            Owner::Waiting(_) => SHORT_STATEMENT,
+            Owner::Unowned => return,
+            Owner::Spare(_) => ABANDONED_SPARE_TIMEOUT,
+            Owner::Waiting(_) => ABANDONED_BLOCKING_TIMEOUT,
         };
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         drop(runtime.spawn(async move {
             // An empty statement queues behind the abandoned one.
             if connection.query("", Deadline::after(limit)).await.is_ok() {
-                owner.receive(connection);
+                owner.take_back(connection);
             }
         }));
     }
 }
 
 impl Owner {
-    fn receive(self, connection: Connection) {
+    fn take_back(self, connection: Connection) {
         match self {
-            Self::Nobody => {}
+            Self::Unowned => {}
             Self::Spare(slot) => put_if_vacant(&slot, connection),
             Self::Waiting(mut slot) => *slot = Some(connection),
         }

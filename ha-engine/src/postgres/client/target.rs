@@ -18,7 +18,7 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Directories in which libpq's builds look for the socket of a local server.
 const SOCKET_DIRECTORIES: [&str; 3] = ["/var/run/postgresql", "/run/postgresql", "/tmp"];
 
-/// A server, and how to log in there.
+/// A server's addresses and login parameters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Target {
     /// Hosts, addresses or socket directories. Empty means the default socket.
@@ -38,7 +38,7 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// The server at `hosts` (comma separated; empty for the default socket), as the user of `credentials`.
+    /// Creates a target for the comma-separated `hosts`, or the default socket if that is empty, with the user of `credentials`.
     pub(crate) fn new(hosts: &str, port: u16, credentials: &Credentials, dbname: &str) -> Self {
         Self {
             hosts: hosts.split(',').map(str::trim).filter(|host| !host.is_empty()).map(str::to_owned).collect(),
@@ -51,20 +51,20 @@ impl Target {
         }
     }
 
-    /// The same, accepting only a server that is not in recovery.
+    /// Restricts the target to servers that are not in recovery.
     pub(crate) fn writable(mut self) -> Self {
         self.writable = true;
         self
     }
 
-    /// The user name that is used.
+    /// Returns the configured user, falling back to `PGUSER` and then to the operating-system user.
     pub(crate) fn user_name(&self) -> String {
         self.user.clone().filter(|user| !user.is_empty()).or_else(|| std::env::var("PGUSER").ok()).unwrap_or_else(|| {
             nix::unistd::User::from_uid(nix::unistd::geteuid()).ok().flatten().map_or_else(|| "postgres".to_owned(), |user| user.name)
         })
     }
 
-    /// The hosts to try; the default socket's directory if none is named.
+    /// Returns the addresses to try, or the default socket directory if no host is configured.
     pub(crate) fn places(&self) -> Vec<Place> {
         if self.hosts.is_empty() {
             let socket = |directory: &&str| PathBuf::from(directory).join(format!(".s.PGSQL.{}", self.port)).exists();
@@ -79,7 +79,7 @@ impl Target {
             .collect()
     }
 
-    /// The connection attempts in order, using the current key and password files.
+    /// Returns the connection attempts in order, using the current key and password files.
     ///
     /// # Errors
     ///
@@ -87,7 +87,7 @@ impl Target {
     pub(crate) async fn ways(&self) -> Result<Vec<Way>, TlsError> {
         let target = self.clone();
         blocking(move || {
-            let mut ways = Vec::new();
+            let mut candidates = Vec::new();
             for place in target.places() {
                 let (attempts, password) = match &place {
                     Place::Host(host) => (tls::attempts(&target.tls)?, target.password_at(host)),
@@ -95,25 +95,26 @@ impl Target {
                         (vec![Attempt::Plain], target.password_at(&directory.to_string_lossy()).or_else(|| target.password_at("localhost")))
                     }
                 };
-                ways.extend(attempts.into_iter().map(|attempt| Way { place: place.clone(), attempt, password: password.clone() }));
+                candidates.extend(attempts.into_iter().map(|attempt| Way { place: place.clone(), attempt, password: password.clone() }));
             }
-            Ok(ways)
+            Ok(candidates)
         })
         .await
     }
 
     /// Finds the password as libpq does: configuration, environment, then password file. Blocks.
     fn password_at(&self, host: &str) -> Option<Secret> {
-        let set = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let in_the_file = || {
-            let file = set("PGPASSFILE").map(PathBuf::from).or_else(|| Some(PathBuf::from(set("HOME")?).join(".pgpass")))?;
+        let non_empty_var = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let from_passfile = || {
+            let file =
+                non_empty_var("PGPASSFILE").map(PathBuf::from).or_else(|| Some(PathBuf::from(non_empty_var("HOME")?).join(".pgpass")))?;
             password_of(&std::fs::read_to_string(file).ok()?, [host, &self.port.to_string(), &self.dbname, &self.user_name()])
         };
         let configured = self.password.clone().filter(|password| !password.expose().is_empty());
-        configured.or_else(|| set("PGPASSWORD").or_else(in_the_file).map(Secret::new))
+        configured.or_else(|| non_empty_var("PGPASSWORD").or_else(from_passfile).map(Secret::new))
     }
 
-    /// libpq's `channel_binding`.
+    /// Returns the value of libpq's `channel_binding`.
     pub(crate) fn channel_binding(&self) -> ChannelBinding {
         match self.tls.get("channel_binding").map(String::as_str) {
             Some("require") => ChannelBinding::Require,
@@ -152,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directories_are_sockets_and_names_are_hosts() {
+    fn absolute_paths_are_sockets_and_others_are_hosts() {
         let target = Target::new("10.0.0.1, /tmp", 5432, &Credentials::default(), "postgres");
         assert_eq!(target.places(), [Place::Host("10.0.0.1".to_owned()), Place::Socket("/tmp".into())]);
     }

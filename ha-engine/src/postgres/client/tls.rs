@@ -15,22 +15,22 @@ use rustls::ClientConfig;
 /// libpq's `sslmode`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// Never.
+    /// Never uses TLS.
     Disable,
-    /// Only if the server requires it.
+    /// Uses TLS only if the server requires it.
     Allow,
-    /// If possible.
+    /// Uses TLS if the server supports it.
     #[default]
     Prefer,
-    /// Always, without verification unless a root certificate file exists.
+    /// Always uses TLS, without verification unless a root certificate file exists.
     Require,
-    /// With a certificate from a trusted CA.
+    /// Requires a certificate from a trusted CA.
     VerifyCa,
-    /// With a certificate from a trusted CA that matches the host name.
+    /// Requires a certificate from a trusted CA that matches the host name.
     VerifyFull,
 }
 
-/// One way of trying to connect.
+/// The TLS mode of one connection attempt.
 #[derive(Clone, Debug)]
 pub(crate) enum Attempt {
     /// Without TLS.
@@ -63,7 +63,7 @@ impl Mode {
     }
 }
 
-/// libpq's variables, and the keywords that they stand for.
+/// libpq's environment variables, and the keywords that they set.
 const VARIABLES: [(&str, &str); 9] = [
     ("PGSSLMODE", "sslmode"),
     ("PGSSLROOTCERT", "sslrootcert"),
@@ -76,7 +76,7 @@ const VARIABLES: [(&str, &str); 9] = [
     ("PGGSSENCMODE", "gssencmode"),
 ];
 
-/// `options`, with absent ones taken from libpq's environment variables.
+/// Returns `options`, with absent ones taken from libpq's environment variables.
 pub(crate) fn with_environment(options: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     let set = VARIABLES.iter().filter_map(|(name, keyword)| Some(((*keyword).to_owned(), std::env::var(name).ok()?)));
     set.filter(|(_, value)| !value.is_empty()).chain(options.clone()).collect()
@@ -84,10 +84,10 @@ pub(crate) fn with_environment(options: &BTreeMap<String, String>) -> BTreeMap<S
 
 /// Whether `keyword` has this `value`.
 pub(crate) fn says(options: &BTreeMap<String, String>, keyword: &str, value: &str) -> bool {
-    options.get(keyword).is_some_and(|said| said == value)
+    options.get(keyword).is_some_and(|actual| actual == value)
 }
 
-/// The connection attempts for libpq's `options`, in order. Blocks.
+/// Returns the connection attempts for libpq's `options`, in order. Blocks.
 ///
 /// # Errors
 ///
@@ -96,10 +96,10 @@ pub(crate) fn attempts(options: &BTreeMap<String, String>) -> Result<Vec<Attempt
     if says(options, "gssencmode", "require") {
         return Err(TlsError("`gssencmode` is `require`, but the agent does not support GSSAPI: use `sslmode` instead".to_owned()));
     }
-    let trusts_the_system = says(options, "sslrootcert", "system");
-    let mode = Mode::parse(options.get("sslmode").map(String::as_str).or(trusts_the_system.then_some("verify-full")))?;
+    let uses_system_cas = says(options, "sslrootcert", "system");
+    let mode = Mode::parse(options.get("sslmode").map(String::as_str).or(uses_system_cas.then_some("verify-full")))?;
     // Anyone can get a certificate for some name from the system CAs.
-    if trusts_the_system && mode != Mode::VerifyFull {
+    if uses_system_cas && mode != Mode::VerifyFull {
         return Err(TlsError("with `sslrootcert: system`, `sslmode` must be `verify-full`".to_owned()));
     }
     let tls = |required| client_config(mode, options).map(|config| Attempt::Tls { config: Arc::new(config), required });
@@ -111,7 +111,7 @@ pub(crate) fn attempts(options: &BTreeMap<String, String>) -> Result<Vec<Attempt
     })
 }
 
-/// A file that libpq looks for in `~/.postgresql` when it is not configured.
+/// Returns the file configured under `key`, or else `~/.postgresql/<default>` if it exists. Also returns whether the file was configured.
 fn file(options: &BTreeMap<String, String>, key: &str, default: &str) -> (Option<PathBuf>, bool) {
     if let Some(path) = options.get(key).filter(|path| !path.is_empty()) {
         return (Some(PathBuf::from(path)), true);
@@ -120,7 +120,7 @@ fn file(options: &BTreeMap<String, String>, key: &str, default: &str) -> (Option
     (path.filter(|path| path.is_file()), false)
 }
 
-/// `sslcrl`, and those files of `sslcrldir` that `openssl rehash` has named as revocation lists: `HASH.r0` and so on.
+/// Returns the revocation lists: `sslcrl`, and the files in `sslcrldir` that `openssl rehash` has named `HASH.r0` and so on.
 fn revocation_lists(options: &BTreeMap<String, String>) -> Result<Vec<PathBuf>, TlsError> {
     let mut lists = Vec::from_iter(file(options, "sslcrl", "root.crl").0);
     let Some(directory) = options.get("sslcrldir").filter(|directory| !directory.is_empty()) else { return Ok(lists) };
@@ -169,21 +169,21 @@ fn client_config(mode: Mode, options: &BTreeMap<String, String>) -> Result<Clien
     Ok(config)
 }
 
-/// How long a previous certificate stands in while the files do not match. After that the failure must show, because the WAL receiver
-/// reads the same files.
+/// How long the previous certificate is used while the certificate and key files do not match. After that the failure must be reported,
+/// because the WAL receiver reads the same files.
 const MISMATCH_LIMIT: Duration = Duration::from_secs(120);
 
 /// The last configuration that could be built from `settings`.
 struct LastUsable {
     settings: ClientTls,
     config: ClientConfig,
-    /// Set by the first mismatch.
+    /// The deadline for using `config`, set at the first mismatch.
     usable_until: Option<Deadline>,
 }
 
 static LAST_USABLE: Mutex<Vec<LastUsable>> = Mutex::new(Vec::new());
 
-/// Builds the configuration from the files. If the certificate has been replaced and its key not yet, the previous pair stands in.
+/// Builds the configuration from the files. If the certificate has been replaced but its key has not yet, uses the previous pair.
 fn config_during_renewal(settings: &ClientTls) -> Result<ClientConfig, dcs_core::tls::TlsError> {
     let built = settings.config_like_libpq();
     if settings.cert.is_none() {
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn prefer_falls_back_to_an_unencrypted_connection_and_require_does_not() {
+    fn prefer_falls_back_to_plain_text_but_require_does_not() {
         let prefer = attempts(&options(&[])).expect("no files are needed");
         assert!(matches!(prefer.as_slice(), [Attempt::Tls { required: false, .. }, Attempt::Plain]));
         let require = attempts(&options(&[("sslmode", "require")])).expect("no files are needed");
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn previous_pair_stands_in_briefly_until_the_key_matches() {
+    async fn previous_key_pair_is_used_briefly_during_renewal() {
         let files = store_servers::certificates::CertificateDir::open().expect("openssl is installed");
         let (old, new) = (files.self_signed("old", "DNS:a"), files.self_signed("new", "DNS:a"));
         let login = options(&[("sslcert", &old.cert.to_string_lossy()), ("sslkey", &old.key.to_string_lossy())]);
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn verification_without_a_root_certificate_is_refused() {
+    fn verification_without_root_certificate_is_refused() {
         let error =
             attempts(&options(&[("sslmode", "verify-full"), ("sslrootcert", "/nonexistent/root.crt")])).expect_err("there is no such file");
         assert!(error.to_string().contains("/nonexistent/root.crt"), "{error}");
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_root_certificate_file_is_used_by_require_and_not_by_prefer() {
+    fn root_certificate_is_used_by_require_but_not_prefer() {
         let with_root = |mode| attempts(&options(&[("sslmode", mode), ("sslrootcert", "/nonexistent/root.crt")]));
         let error = with_root("require").expect_err("there is no such file");
         assert!(error.to_string().contains("/nonexistent/root.crt"), "{error}");
@@ -256,25 +256,25 @@ mod tests {
     }
 
     #[test]
-    fn revocation_lists_are_the_file_and_those_of_the_directory() {
+    fn revocation_lists_combine_sslcrl_and_sslcrldir() {
         let directory = tempfile::tempdir().expect("a directory");
         for name in ["5a3f0ff8.r0", "5a3f0ff8.0", "README"] {
             std::fs::write(directory.path().join(name), "").expect("a file");
         }
         let both = options(&[("sslcrl", "/one.crl"), ("sslcrldir", &directory.path().to_string_lossy())]);
-        assert_eq!(revocation_lists(&both).expect("it is there"), ["/one.crl".into(), directory.path().join("5a3f0ff8.r0")]);
+        assert_eq!(revocation_lists(&both).expect("a readable directory"), ["/one.crl".into(), directory.path().join("5a3f0ff8.r0")]);
     }
 
     #[test]
-    fn a_protection_that_is_demanded_is_never_left_out() {
+    fn required_protection_is_never_downgraded() {
         assert!(attempts(&options(&[("gssencmode", "require")])).is_err());
-        let system = attempts(&options(&[("sslrootcert", "system")])).expect("it is no file");
+        let system = attempts(&options(&[("sslrootcert", "system")])).expect("`system` is not read as a file name");
         assert!(matches!(system.as_slice(), [Attempt::Tls { required: true, .. }]));
         assert!(attempts(&options(&[("sslrootcert", "system"), ("sslmode", "require")])).is_err());
     }
 
     #[test]
-    fn a_certificate_without_a_key_is_refused() {
+    fn certificate_without_key_is_refused() {
         let error = attempts(&options(&[("sslmode", "require"), ("sslcert", "/nonexistent/own.crt")])).expect_err("there is no key");
         assert!(error.to_string().contains("has no matching `sslkey`"), "{error}");
     }

@@ -24,7 +24,7 @@ pub struct Login {
     pub dbname: Option<String>,
 }
 
-/// The result of a statement.
+/// The result set of a statement.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Answer {
     /// The names and types of the columns.
@@ -63,7 +63,7 @@ impl Kind {
     }
 }
 
-/// A failed login or statement.
+/// The error of a failed login or statement.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Refusal {
@@ -83,7 +83,7 @@ impl From<SqlError> for Refusal {
     }
 }
 
-/// A user's session.
+/// A database session that runs a user's statements.
 #[derive(Debug)]
 pub struct Inquiry(Connection);
 
@@ -109,8 +109,8 @@ impl Inquiry {
         options.extend(tls::with_environment(&BTreeMap::new()));
         let credentials = Credentials { username: login.user.clone(), password: login.password.clone(), options };
         let mut target = Target::new(&address.host, address.port, &credentials, "");
-        let usual = || std::env::var("PGDATABASE").ok().filter(|name| !name.is_empty());
-        target.dbname = login.dbname.clone().or_else(usual).unwrap_or_else(|| target.user_name());
+        let from_environment = || std::env::var("PGDATABASE").ok().filter(|name| !name.is_empty());
+        target.dbname = login.dbname.clone().or_else(from_environment).unwrap_or_else(|| target.user_name());
         Ok(Self(Connection::open(&target, "Patroni ctl", "", deadline).await?))
     }
 
@@ -118,7 +118,7 @@ impl Inquiry {
     ///
     /// # Errors
     ///
-    /// The server does not answer before the deadline.
+    /// The server does not respond before the deadline.
     pub async fn is_in_recovery(&mut self, deadline: Deadline) -> Result<bool, Refusal> {
         let rows = self.0.query("SELECT pg_catalog.pg_is_in_recovery()", deadline).await?;
         Ok(rows.first().is_none_or(|row| row.flag(0)))
@@ -128,7 +128,7 @@ impl Inquiry {
     ///
     /// # Errors
     ///
-    /// The server refuses.
+    /// The server returns an error, or the connection is lost.
     ///
     /// # Cancel safety
     ///
@@ -142,24 +142,24 @@ impl Inquiry {
             Ok(prepared) => prepared.columns().iter().map(|column| Kind::of(column.type_())).collect(),
             Err(_) => Vec::new(),
         };
-        let mut answer: Option<Answer> = None;
+        let mut result: Option<Answer> = None;
         for message in client.simple_query(statements).await.map_err(refusal)? {
             match message {
-                SimpleQueryMessage::RowDescription(columns) if answer.is_none() => {
+                SimpleQueryMessage::RowDescription(columns) if result.is_none() => {
                     let kind = |index: usize| kinds.get(index).copied().unwrap_or(Kind::Text);
                     let columns = columns.iter().enumerate().map(|(index, column)| (column.name().to_owned(), kind(index))).collect();
-                    answer = Some(Answer { columns, rows: Vec::new() });
+                    result = Some(Answer { columns, rows: Vec::new() });
                 }
                 SimpleQueryMessage::Row(row) => {
                     let values = (0..row.len()).map(|column| row.try_get(column).ok().flatten().map(str::to_owned));
-                    if let Some(answer) = &mut answer {
-                        answer.rows.push(values.collect());
+                    if let Some(result) = &mut result {
+                        result.rows.push(values.collect());
                     }
                 }
-                SimpleQueryMessage::CommandComplete(_) if answer.is_some() => break,
+                SimpleQueryMessage::CommandComplete(_) if result.is_some() => break,
                 _ => {}
             }
         }
-        Ok(answer)
+        Ok(result)
     }
 }

@@ -23,7 +23,7 @@ const OBJECT_IN_USE: &str = "55006";
 const UNDEFINED_OBJECT: &str = "42704";
 const CONFIGURATION_LIMIT_EXCEEDED: &str = "53400";
 
-/// How a command for a slot has ended.
+/// The outcome of a replication slot command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SlotResult {
     Done,
@@ -45,7 +45,7 @@ pub(crate) enum WalsenderError {
         #[source]
         source: io::Error,
     },
-    /// The server refused.
+    /// The server returned an error.
     #[error("replication connection to {target}: {message}")]
     Refused {
         /// The server.
@@ -69,7 +69,7 @@ pub(crate) struct Identity {
     pub(crate) position: Lsn,
 }
 
-/// Makes a session read-only only if the server is in recovery.
+/// The connection option that ensures that a session is read-only only if the server is in recovery.
 const NOT_READ_ONLY: &str = "-c default_transaction_read_only=off";
 
 /// An open replication connection.
@@ -79,25 +79,25 @@ pub(crate) struct Walsender {
 }
 
 impl Walsender {
-    /// Connects.
+    /// Opens a replication connection, trying each address and TLS mode of `target` in order.
     ///
     /// # Errors
     ///
-    /// [`WalsenderError`] of the last way that was tried.
+    /// The [`WalsenderError`] of the last attempt.
     pub(crate) async fn open(target: &Target, deadline: Deadline) -> Result<Self, WalsenderError> {
         let name = target.to_string();
         let io = |source| WalsenderError::Io { target: name.clone(), source };
         // The password file uses this database name for replication connections.
         let replication = Target { dbname: "replication".to_owned(), ..target.clone() };
-        let ways = deadline.bound("keys and passwords", replication.ways()).await.map_err(|_| WalsenderError::Late(name.clone()))?;
-        let ways = ways.map_err(|error| io(io::Error::other(error.to_string())))?;
+        let candidates = deadline.bound("keys and passwords", replication.ways()).await.map_err(|_| WalsenderError::Late(name.clone()))?;
+        let candidates = candidates.map_err(|error| io(io::Error::other(error.to_string())))?;
         let mut last = io(io::Error::other("no host is configured"));
         let mut failures = Failures::default();
-        for way in &ways {
+        for candidate in &candidates {
             let limit = deadline.at_most(CONNECT_TIMEOUT);
             let opening = async {
                 let parameters = [("replication", "true"), ("application_name", "Patroni"), ("options", NOT_READ_ONLY)];
-                let mut wire = log_in(target, way, &parameters).await?;
+                let mut wire = log_in(target, candidate, &parameters).await?;
                 last_row(&mut wire).await?;
                 if target.writable && is_in_recovery(&mut wire).await? {
                     return Err(Trouble::unexpected("the server is in recovery"));
@@ -106,20 +106,20 @@ impl Walsender {
             };
             match limit.bound("a replication connection", opening).await {
                 Ok(Ok(wire)) => return Ok(Self { wire, target: name }),
-                Ok(Err(trouble)) => last = about(failures.add(way, trouble), &name),
+                Ok(Err(failure)) => last = to_walsender_error(failures.add(candidate, failure), &name),
                 Err(_) => last = WalsenderError::Late(name.clone()),
             }
         }
         Err(last)
     }
 
-    /// Which system this is, and on which timeline.
+    /// Returns the server's system identifier, timeline and WAL position.
     ///
     /// # Errors
     ///
     /// [`WalsenderError`]
     pub(crate) async fn identify(&mut self, deadline: Deadline) -> Result<Identity, WalsenderError> {
-        let row = self.ask("IDENTIFY_SYSTEM", deadline).await?.unwrap_or_default();
+        let row = self.query("IDENTIFY_SYSTEM", deadline).await?.unwrap_or_default();
         let text = |column: usize| row.get(column).and_then(Option::as_ref).map(|value| String::from_utf8_lossy(value));
         let timeline = text(1).and_then(|text| text.parse().ok()).and_then(Timeline::known);
         let position = text(2).and_then(|text| text.parse().ok());
@@ -131,19 +131,19 @@ impl Walsender {
         }
     }
 
-    /// The history file of `timeline`.
+    /// Returns the content of the history file of `timeline`.
     ///
     /// # Errors
     ///
-    /// [`WalsenderError`]; also if the server has no such file.
+    /// [`WalsenderError`], also if the server has no such file.
     pub(crate) async fn history(&mut self, timeline: Timeline, deadline: Deadline) -> Result<Option<String>, WalsenderError> {
-        let row = self.ask(&format!("TIMELINE_HISTORY {timeline}"), deadline).await?;
+        let row = self.query(&format!("TIMELINE_HISTORY {timeline}"), deadline).await?;
         Ok(row
             .and_then(|mut row| (row.len() > 1).then(|| row.swap_remove(1))?)
             .map(|content| String::from_utf8_lossy(&content).into_owned()))
     }
 
-    /// Ends the session in order, so that the server logs no reset connection.
+    /// Closes the session cleanly, so that the server does not log a connection reset.
     pub(crate) async fn close(self, deadline: Deadline) {
         // Dropping the connection closes it too.
         let _ = deadline.bound("the end of a replication connection", self.wire.close()).await;
@@ -154,7 +154,7 @@ impl Walsender {
         bounded(&self.target, deadline, is_in_recovery(&mut self.wire)).await
     }
 
-    /// Whether the server can stream from `lsn` on `timeline`. It starts to, and the connection is closed after the first message.
+    /// Whether the server can stream from `lsn` on `timeline`. Starts streaming, and closes the connection after the first message.
     pub(crate) async fn has_wal(mut self, timeline: u32, lsn: Lsn, deadline: Deadline) -> Result<bool, WalsenderError> {
         let command = format!("START_REPLICATION PHYSICAL {lsn} TIMELINE {timeline}");
         let stream = async {
@@ -189,20 +189,20 @@ impl Walsender {
                 Err(Trouble::Refused { code, .. }) if code == CONFIGURATION_LIMIT_EXCEEDED => SlotResult::NoRoom,
                 Err(other) => return Err(other),
             };
-            // After an error, the server still reports that it is ready.
+            // The server sends `ReadyForQuery` after an error too.
             last_row(&mut self.wire).await.map(|_| result)
         };
         bounded(&self.target, deadline, exchange).await
     }
 
-    async fn ask(&mut self, command: &str, deadline: Deadline) -> Result<Option<RowValues>, WalsenderError> {
+    async fn query(&mut self, command: &str, deadline: Deadline) -> Result<Option<RowValues>, WalsenderError> {
         bounded(&self.target, deadline, run(&mut self.wire, command)).await
     }
 }
 
 async fn bounded<T>(target: &str, deadline: Deadline, exchange: impl Future<Output = Result<T, Trouble>>) -> Result<T, WalsenderError> {
     match deadline.bound("a response from the WAL sender", exchange).await {
-        Ok(answer) => answer.map_err(|trouble| about(trouble, target)),
+        Ok(response) => response.map_err(|failure| to_walsender_error(failure, target)),
         Err(_) => Err(WalsenderError::Late(target.to_owned())),
     }
 }
@@ -210,11 +210,11 @@ async fn bounded<T>(target: &str, deadline: Deadline, exchange: impl Future<Outp
 /// The result of a readiness probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Readiness {
-    /// It accepts connections.
+    /// The server accepts connections.
     Accepting,
-    /// It is running but currently rejects all connections.
+    /// The server is running but currently rejects all connections.
     Rejecting,
-    /// It does not respond.
+    /// The server does not respond.
     Silent,
 }
 
@@ -233,7 +233,7 @@ pub(crate) async fn probe(target: &Target, deadline: Deadline) -> Readiness {
 
 /// Sends a startup message to one address, and reads the response.
 pub(super) async fn probe_address(place: &Place, target: &Target) -> io::Result<Readiness> {
-    // A server that demands TLS logs a FATAL message for a probe without it. An unusable certificate must not hide a running server.
+    // A server that requires TLS logs a FATAL message for a probe without it. An unusable certificate must not hide a running server.
     if matches!(place, Place::Host(_)) && ["require", "verify-ca", "verify-full"].iter().any(|mode| tls::says(&target.tls, "sslmode", mode))
     {
         let options = target.tls.clone();
@@ -265,28 +265,28 @@ async fn probe_with(attempt: &Attempt, place: &Place, target: &Target) -> io::Re
 
 type RowValues = Vec<Option<Vec<u8>>>;
 
-fn about(trouble: Trouble, target: &str) -> WalsenderError {
+fn to_walsender_error(failure: Trouble, target: &str) -> WalsenderError {
     let target = target.to_owned();
-    match trouble {
+    match failure {
         Trouble::Io(source) => WalsenderError::Io { target, source },
         Trouble::Refused { message, .. } => WalsenderError::Refused { target, message },
     }
 }
 
-/// A physical replication connection cannot run SQL, and `in_hot_standby` needs PostgreSQL 14. The login turns
-/// `default_transaction_read_only` off, which leaves recovery as the only cause of a read-only transaction.
+/// Whether the server is in recovery. A physical replication connection cannot run SQL, and `in_hot_standby` needs PostgreSQL 14. The login
+/// turns `default_transaction_read_only` off, which leaves recovery as the only cause of a read-only transaction.
 async fn is_in_recovery(wire: &mut Wire) -> Result<bool, Trouble> {
     let row = run(wire, "SHOW transaction_read_only").await?.unwrap_or_default();
     Ok(row.first().and_then(Option::as_deref) != Some(b"off"))
 }
 
-/// Runs a command; the values of its last row.
+/// Runs a command, and returns the values of its last row.
 async fn run(wire: &mut Wire, command: &str) -> Result<Option<RowValues>, Trouble> {
     wire.say(|output| frontend::query(command, output)).await?;
     last_row(wire).await
 }
 
-/// Reads until the server is ready for a command.
+/// Reads until the server is ready for a command, and returns the last row received.
 pub(super) async fn last_row(wire: &mut Wire) -> Result<Option<RowValues>, Trouble> {
     let mut last = None;
     loop {
@@ -298,7 +298,7 @@ pub(super) async fn last_row(wire: &mut Wire) -> Result<Option<RowValues>, Troub
     }
 }
 
-/// The values of a data row: a length and that many bytes each; length -1 is NULL.
+/// Parses the values of a data row. Each is a length followed by that many bytes, and length -1 is NULL.
 fn values(mut row: &[u8]) -> Option<RowValues> {
     let mut values = Vec::new();
     while !row.is_empty() {
@@ -326,13 +326,13 @@ mod tests {
     use crate::settings::Credentials;
 
     #[test]
-    fn rows_are_taken_apart() {
+    fn data_row_is_split_into_values() {
         assert_eq!(values(b"\0\0\0\x02hi\xff\xff\xff\xff"), Some(vec![Some(b"hi".to_vec()), None]));
         assert_eq!(values(b"\0\0\0\x09hi"), None);
     }
 
     #[tokio::test]
-    async fn nobody_answers_on_an_unused_port() {
+    async fn probe_of_unused_port_gets_no_response() {
         // Bound but not listening, so that no other test takes the port.
         let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
         socket.bind(([127, 0, 0, 1], 0).into()).expect("a port");

@@ -19,9 +19,9 @@ use super::target::{Place, Target};
 use super::tls::{self, Attempt};
 
 /// The maximum size of a response.
-const LIMIT: usize = 16 << 20;
+const MAX_RESPONSE_SIZE: usize = 16 << 20;
 
-/// Detects a vanished server after a minute.
+/// Detects an unreachable server after a minute.
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(30)).with_interval(Duration::from_secs(10)).with_retries(3);
 
@@ -48,39 +48,39 @@ impl From<io::Error> for Trouble {
 }
 
 impl Trouble {
-    pub(super) fn unexpected(what: &str) -> Self {
-        Self::Io(io::Error::other(what.to_owned()))
+    pub(super) fn unexpected(reason: &str) -> Self {
+        Self::Io(io::Error::other(reason.to_owned()))
     }
 }
 
-/// One connection.
+/// A connection that sends and receives protocol messages.
 pub(super) struct Wire {
     stream: Box<dyn Stream>,
     input: BytesMut,
-    /// The server's certificate, with TLS.
+    /// The server's certificate, if TLS is used.
     pub(super) certificate: Option<CertificateDer<'static>>,
 }
 
 impl Wire {
     pub(super) async fn open(place: &Place, target: &Target, attempt: &Attempt) -> Result<Self, Trouble> {
-        let over = |stream: Box<dyn Stream>| Self { stream, input: BytesMut::with_capacity(4096), certificate: None };
+        let from_stream = |stream: Box<dyn Stream>| Self { stream, input: BytesMut::with_capacity(4096), certificate: None };
         let host = match place {
             Place::Socket(directory) => {
-                return Ok(over(Box::new(UnixStream::connect(directory.join(format!(".s.PGSQL.{}", target.port))).await?)));
+                return Ok(from_stream(Box::new(UnixStream::connect(directory.join(format!(".s.PGSQL.{}", target.port))).await?)));
             }
             Place::Host(host) => host,
         };
         let mut stream = dcs_core::names::connect(host, target.port).await?;
         stream.set_nodelay(true)?;
         SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
-        let Attempt::Tls { config, required } = attempt else { return Ok(over(Box::new(stream))) };
+        let Attempt::Tls { config, required } = attempt else { return Ok(from_stream(Box::new(stream))) };
         if !tls::says(&target.tls, "sslnegotiation", "direct") && !offers_tls(&mut stream).await? {
-            return if *required { Err(Trouble::unexpected("the server does not support TLS")) } else { Ok(over(Box::new(stream))) };
+            return if *required { Err(Trouble::unexpected("the server does not support TLS")) } else { Ok(from_stream(Box::new(stream))) };
         }
         let name = ServerName::try_from(host.clone()).map_err(|_| Trouble::unexpected("the host name cannot be used for TLS"))?;
         let stream = tokio_rustls::TlsConnector::from(Arc::clone(config)).connect(name, stream).await.map_err(explain_handshake)?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first().cloned());
-        Ok(Self { certificate, ..over(Box::new(stream)) })
+        Ok(Self { certificate, ..from_stream(Box::new(stream)) })
     }
 
     pub(super) async fn say(&mut self, encode: impl FnOnce(&mut BytesMut) -> io::Result<()>) -> Result<(), Trouble> {
@@ -90,24 +90,24 @@ impl Wire {
         Ok(self.stream.flush().await?)
     }
 
-    /// Ends TLS properly, so that the server logs no reset connection.
+    /// Shuts TLS down cleanly, so that the server does not log a connection reset.
     pub(super) async fn close(mut self) {
-        // The server may have closed it first.
+        // The server may have closed the connection first.
         let _ = self.stream.shutdown().await;
     }
 
-    /// The next message; errors of the server are errors, notices are skipped.
+    /// Returns the next message. An `ErrorResponse` becomes an error, and notices are skipped.
     pub(super) async fn read(&mut self) -> Result<Message, Trouble> {
         loop {
             if self.input.starts_with(COPY_BOTH) {
                 let _ = self.input.split_to(COPY_BOTH.len());
             }
-            // The parser does not know that message, and waits for the rest of a partial one before it looks at the tag.
+            // The parser does not support `CopyBothResponse`, but checks a message's tag only once the message is complete.
             match Message::parse(&mut self.input)? {
                 Some(Message::ErrorResponse(body)) => return Err(refusal(&body)?),
                 Some(Message::NoticeResponse(_) | Message::ParameterStatus(_) | Message::BackendKeyData(_)) => {}
                 Some(message) => return Ok(message),
-                None if self.input.len() > LIMIT => return Err(Trouble::unexpected("response exceeds the size limit")),
+                None if self.input.len() > MAX_RESPONSE_SIZE => return Err(Trouble::unexpected("response exceeds the size limit")),
                 None => {
                     self.input.reserve(4096);
                     if self.stream.read_buf(&mut self.input).await? == 0 {
@@ -133,7 +133,7 @@ async fn offers_tls(stream: &mut TcpStream) -> io::Result<bool> {
     Ok(stream.read_u8().await? == b'S')
 }
 
-/// Names the server settings that OpenSSL supports and rustls does not.
+/// Adds a hint to a handshake error about the server settings that OpenSSL supports and rustls does not.
 fn explain_handshake(error: io::Error) -> io::Error {
     use rustls::{AlertDescription as Alert, Error};
     let hint = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
@@ -157,8 +157,8 @@ fn refusal(body: &ErrorResponseBody) -> io::Result<Trouble> {
     Ok(Trouble::Refused { code: field(b'C')?, message: field(b'M')? })
 }
 
-/// An authenticated connection that looks to the SQL client like a new one to a server that trusts it. The client's startup message, which
-/// is all that it writes before it reads, is discarded.
+/// An authenticated connection that appears to the SQL client as a new connection with `trust` authentication. The client's startup
+/// message, which is all that it writes before its first read, is discarded.
 pub(super) struct Session {
     stream: Box<dyn Stream>,
     unread: BytesMut,
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_response_has_a_code_and_a_message() {
+    fn error_response_yields_code_and_message() {
         let mut input = BytesMut::from(&b"E\0\0\0\x1cSFATAL\0C57P03\0Mgo away\0\0"[..]);
         let Ok(Some(Message::ErrorResponse(body))) = Message::parse(&mut input) else { panic!("no error response") };
         let Ok(Trouble::Refused { code, message }) = refusal(&body) else { panic!("not refused") };

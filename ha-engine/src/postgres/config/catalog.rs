@@ -1,13 +1,13 @@
-//! What is known about PostgreSQL's parameters without a server, for reviewing a configuration. It covers all supported versions.
+//! Parameter metadata that is available without a server, for reviewing a configuration. It covers all supported PostgreSQL versions.
 
 use super::gucs::{self, Checked};
 
-/// The names of the server parameters, in lower case and in no particular order.
+/// Returns the names of the server parameters, in lower case and in no particular order.
 pub fn names() -> impl Iterator<Item = &'static str> {
     gucs::server_names()
 }
 
-/// Whether some version has the parameter `name`.
+/// Whether any supported version has the parameter `name`.
 pub fn is_known(name: &str) -> bool {
     !gucs::definitions(name).is_empty()
 }
@@ -17,7 +17,7 @@ pub fn needs_restart(name: &str) -> bool {
     gucs::definitions(name).last().is_some_and(|guc| guc.postmaster)
 }
 
-/// What the agent does with a `value` that no version accepts. `None` if it is valid, or the parameter is unknown.
+/// Describes how the agent handles a `value` that no version accepts. Returns `None` if the value is valid or the parameter is unknown.
 pub fn effect_of_invalid(name: &str, value: &str) -> Option<String> {
     let effects = gucs::definitions(name).iter().map(|guc| match guc.check(name, value) {
         Checked::Kept => None,

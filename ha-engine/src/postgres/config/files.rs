@@ -18,12 +18,12 @@ use crate::settings::PostgresSettings;
 mod directories;
 mod includes;
 
-/// Where the files are.
+/// The paths of a server's configuration and signal files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Paths {
     /// The data directory.
     pub(crate) data_dir: PathBuf,
-    /// Where configuration files live.
+    /// The directory of the configuration files.
     pub(crate) config_dir: PathBuf,
     /// `postgresql.conf`.
     pub(crate) postgresql_conf: PathBuf,
@@ -43,14 +43,14 @@ pub(crate) struct Paths {
     pub(crate) recovery_signal: PathBuf,
     /// `pg_wal`.
     pub(crate) wal_dir: PathBuf,
-    /// What `postgresql.conf` includes first.
+    /// The file that `postgresql.conf` includes first.
     pub(crate) include: String,
-    /// Whether the operator names a file to include, so that the original configuration is not touched.
+    /// Whether the operator has configured a file to include, in which case the original configuration is not renamed.
     custom_conf: bool,
 }
 
 impl Paths {
-    /// The files of a node with these settings.
+    /// Returns the paths for a node with these settings.
     pub(crate) fn new(settings: &PostgresSettings) -> Self {
         let PostgresSettings { data_dir, config_dir, config_base_name: name, .. } = settings;
         let base_name = format!("{name}.base.conf");
@@ -72,28 +72,28 @@ impl Paths {
         }
     }
 
-    /// The file that `postgresql.conf` includes, or will include after [`keep_original_conf`].
+    /// Returns the file that `postgresql.conf` includes, or will include after [`keep_original_conf`].
     pub(crate) fn first_file(&self) -> PathBuf {
         let is_original = !self.custom_conf && !self.base_conf.exists() && !is_generated(&self.postgresql_conf);
         if is_original { self.postgresql_conf.clone() } else { self.config_dir.join(&self.include) }
     }
 
-    /// Whether an `hba_file` parameter points away from ours.
+    /// Whether the `hba_file` parameter points to a file other than the one that the agent manages.
     pub(crate) fn hba_redirected(&self, hba_file: Option<&str>) -> bool {
         hba_file.is_some_and(|path| Path::new(path) != self.pg_hba)
     }
 
-    /// Whether an `ident_file` parameter points away from ours.
+    /// Whether the `ident_file` parameter points to a file other than the one that the agent manages.
     pub(crate) fn ident_redirected(&self, ident_file: Option<&str>) -> bool {
         ident_file.is_some_and(|path| Path::new(path) != self.pg_ident)
     }
 
-    /// Whether a `hosts_file` parameter points away from ours.
+    /// Whether the `hosts_file` parameter points to a file other than the one that the agent manages.
     pub(crate) fn hosts_redirected(&self, hosts_file: Option<&str>) -> bool {
         hosts_file.is_some_and(|path| Path::new(path) != self.pg_hosts)
     }
 
-    /// The files that are backed up, each with its backup. Redirected files are not ours.
+    /// Returns the files to back up, each with the path of its backup. Redirected files are skipped, as the agent does not manage them.
     fn backups(&self, hba_redirected: bool, ident_redirected: bool) -> Vec<(&Path, PathBuf)> {
         let files = [
             (&self.postgresql_conf, true),
@@ -107,24 +107,24 @@ impl Paths {
             name.push(".backup");
             self.data_dir.join(name)
         };
-        files.into_iter().filter(|(_, ours)| *ours).map(|(path, _)| (path.as_path(), pair(path))).collect()
+        files.into_iter().filter(|(_, is_managed)| *is_managed).map(|(path, _)| (path.as_path(), pair(path))).collect()
     }
 }
 
-/// The modes of files.
+/// The permissions of configuration files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Modes {
-    /// The mode outside the data directory.
+    /// The mode of files outside the data directory.
     outside: u32,
 }
 
 impl Modes {
-    /// The modes for an agent that was started with this umask.
+    /// Returns the modes for an agent that was started with this umask.
     pub(crate) fn from_umask(umask: u32) -> Self {
         Self { outside: 0o666 & !umask }
     }
 
-    /// The same, closed to others if `content` sets a password: `sslpassword` in `primary_conninfo`, or that of a directory or RADIUS
+    /// Removes access for other users if `content` sets a password: `sslpassword` in `primary_conninfo`, or the secret of an LDAP or RADIUS
     /// server in `pg_hba.conf`.
     fn for_content(self, content: &[u8]) -> Self {
         let text = String::from_utf8_lossy(content).to_ascii_lowercase();
@@ -132,7 +132,7 @@ impl Modes {
         if has_secret { Self { outside: self.outside & !0o007 } } else { self }
     }
 
-    /// The mode of the file at `path` (links followed).
+    /// Returns the mode for the file at `path`, following links.
     fn of(self, data_dir: &Path, path: &Path) -> Permissions {
         let real = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
         let parent = path.parent().map_or_else(PathBuf::new, real);
@@ -140,19 +140,19 @@ impl Modes {
     }
 }
 
-/// Replaces the content of `path`. A symbolic link stays, what it points to is replaced. Where a file cannot be replaced (no
-/// right to the directory, a bind mount, another owner) it is overwritten in place.
+/// Replaces the content of `path`. A symbolic link is kept, and its target is replaced. If the file cannot be replaced (no permission on
+/// the directory, a bind mount, another owner), it is overwritten in place.
 ///
 /// # Errors
 ///
-/// The file could not be written; the former content is still there, unless it had to be overwritten in place.
+/// The file could not be written. The previous content is intact, unless the file had to be overwritten in place.
 pub(crate) fn write(paths: &Paths, modes: Modes, path: &Path, content: &[u8]) -> io::Result<()> {
     let target = link_target(path)?;
     let mode = modes.for_content(content).of(&paths.data_dir, &target);
     durable::write(&target, content, &mode).map_err(|error| about(path, &error))
 }
 
-/// The file that `path` stands for: at the end of all links, even if it does not exist yet.
+/// Follows all symbolic links from `path` and returns the final target, even if that does not exist yet.
 fn link_target(path: &Path) -> io::Result<PathBuf> {
     let mut target = path.to_path_buf();
     for _ in 0..40 {
@@ -164,8 +164,8 @@ fn link_target(path: &Path) -> io::Result<PathBuf> {
     Err(io::Error::other(format!("too many symbolic links at {}", path.display())))
 }
 
-/// Keeps the original configuration under its own name, the first time. Does nothing later, and nothing if the operator
-/// names a file to include.
+/// Renames the original `postgresql.conf` to `postgresql.base.conf`. Does nothing if that file exists, or if the operator has configured a
+/// file to include.
 ///
 /// # Errors
 ///
@@ -178,7 +178,7 @@ pub(crate) fn keep_original_conf(paths: &Paths, modes: Modes) -> io::Result<()> 
         let renamed = fs::rename(&paths.postgresql_conf, &paths.base_conf);
         return renamed.map_err(|error| about(&paths.postgresql_conf, &error));
     }
-    // The file was removed. A generated file in its place would include itself recursively.
+    // The base file was removed. Renaming the generated file would make it include itself.
     let backups = paths.backups(true, true);
     let backup = backups.iter().find(|(path, _)| *path == paths.base_conf).map(|(_, backup)| backup);
     let original = backup.and_then(|backup| fs::read(backup).ok());
@@ -194,8 +194,8 @@ fn is_generated(path: &Path) -> bool {
     fs::read(path).is_ok_and(|content| content.starts_with(render::HEADER_MARK.as_bytes()))
 }
 
-/// Removes recovery parameters and the agent-managed `decided` from `postgresql.auto.conf`, where they would take precedence.
-pub(crate) fn clean_auto_conf(paths: &Paths, modes: Modes, decided: Option<&str>) {
+/// Removes recovery parameters, and the agent-managed parameter `managed`, from `postgresql.auto.conf`, where they would take precedence.
+pub(crate) fn clean_auto_conf(paths: &Paths, modes: Modes, managed: Option<&str>) {
     let content = match fs::read(&paths.auto_conf) {
         Ok(content) => content,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return,
@@ -204,7 +204,7 @@ pub(crate) fn clean_auto_conf(paths: &Paths, modes: Modes, decided: Option<&str>
             return;
         }
     };
-    let Some(cleaned) = render::without_our_settings(&content, decided) else { return };
+    let Some(cleaned) = render::without_our_settings(&content, managed) else { return };
     if let Err(error) = write(paths, modes, &paths.auto_conf, &cleaned) {
         tracing::error!("Failed to remove some unwanted parameters from {error}");
     }
@@ -214,7 +214,7 @@ pub(crate) fn clean_auto_conf(paths: &Paths, modes: Modes, decided: Option<&str>
 pub(crate) fn save_backups(paths: &Paths, modes: Modes, hba_redirected: bool, ident_redirected: bool) {
     for (file, backup) in paths.backups(hba_redirected, ident_redirected) {
         let saved = match fs::read(file) {
-            // An unchanged copy is not written again: this runs at every start.
+            // This runs at every start, so skip an unchanged copy.
             Ok(content) if fs::read(&backup).is_ok_and(|saved| saved == content) => Ok(()),
             Ok(content) => write(paths, modes, &backup, &content),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -229,8 +229,7 @@ pub(crate) fn save_backups(paths: &Paths, modes: Modes, hba_redirected: bool, id
     }
 }
 
-/// Puts missing configuration files back from their copies. `pg_ident.conf` is created empty if there is no copy. Failures
-/// are logged.
+/// Restores missing configuration files from their backups. `pg_ident.conf` is created empty if it has no backup. Failures are logged.
 pub(crate) fn restore_backups(paths: &Paths, modes: Modes, hba_redirected: bool, ident_redirected: bool) {
     for (file, backup) in paths.backups(hba_redirected, ident_redirected) {
         if file.is_file() {
@@ -251,8 +250,8 @@ pub(crate) fn restore_backups(paths: &Paths, modes: Modes, hba_redirected: bool,
 
 /// Makes the next start a standby or a targeted recovery.
 ///
-/// Only one signal file may exist. PostgreSQL removes only the one that it followed. The other, left by a backup tool, would send the
-/// promoted server into recovery at its next start, onto a new timeline.
+/// Only one signal file may exist. PostgreSQL removes only the one that it acted on. The other, left by a backup tool, would make the
+/// promoted server enter recovery at its next start and switch to a new timeline.
 ///
 /// # Errors
 ///
@@ -276,22 +275,22 @@ pub(crate) fn remove_recovery_signal(paths: &Paths) -> io::Result<()> {
     remove_file(&paths.recovery_signal)
 }
 
-/// Makes the next start that of a primary.
+/// Removes the signal files and `recovery.conf`, so that the server next starts as a primary.
 ///
 /// # Errors
 ///
 /// A file could not be removed.
 pub(crate) fn remove_recovery_files(paths: &Paths) -> io::Result<()> {
-    // The first is of version 11 and older; later versions refuse to start with it.
+    // `recovery.conf` belongs to version 11 and older. Later versions refuse to start if it exists.
     let old = paths.data_dir.join("recovery.conf");
     [&old, &paths.standby_signal, &paths.recovery_signal].into_iter().try_for_each(|path| remove_file(path))
 }
 
-/// Removes the file whose appearance promotes a standby, so that a copied one does not.
+/// Removes the promotion trigger file, so that a copied one does not promote the standby.
 ///
 /// # Errors
 ///
-/// It is there and could not be removed.
+/// The file exists and could not be removed.
 pub(crate) fn remove_trigger_file(data_dir: &Path, configured: Option<&str>) -> io::Result<()> {
     let name = configured.filter(|name| !name.is_empty()).unwrap_or("promote");
     remove_file(&data_dir.join(name))

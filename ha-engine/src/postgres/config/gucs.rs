@@ -1,8 +1,8 @@
 //! Parameter metadata for every supported PostgreSQL version: type, unit, range, enum values and context.
 //!
 //! An invalid value prevents PostgreSQL from starting, so values are checked before they are written. `scripts/guc-table` builds the tables
-//! from `pg_settings`. `exceptions.tsv` lists what only some minor releases or distributions have. Recovery parameters have a separate
-//! table, because they are written in a separate section.
+//! from `pg_settings`. `exceptions.tsv` lists the parameters of specific minor releases or distributions. Recovery parameters have a
+//! separate table, because they are written in a separate section.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -13,22 +13,22 @@ use crate::settings::value;
 /// One parameter in one range of versions.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Guc {
-    /// Its name as PostgreSQL writes it.
+    /// The parameter's name, in PostgreSQL's spelling.
     pub(crate) name: &'static str,
-    /// The first version (e.g. 150002) that has it.
+    /// The first version (e.g. 150002) with this definition.
     from: u32,
-    /// The first version that removes or changes it.
+    /// The first version that removes the parameter or changes its definition.
     before: u32,
-    /// What values it takes.
+    /// The type and the valid values.
     pub(crate) kind: Kind,
     /// Whether a change needs a restart.
     pub(crate) postmaster: bool,
 }
 
-/// What values a parameter takes.
+/// The type and the valid values of a parameter.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Kind {
-    /// A boolean word.
+    /// A boolean, in any spelling that PostgreSQL accepts.
     Bool,
     /// An integer in a range.
     Integer(Range),
@@ -36,7 +36,7 @@ pub(crate) enum Kind {
     Real(Range),
     /// One of these labels, in lower case.
     Enum(Vec<&'static str>),
-    /// Anything.
+    /// Any string.
     Text,
 }
 
@@ -54,24 +54,24 @@ pub(crate) struct Range {
 /// The result of checking a configured value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Checked {
-    /// It is written as it is.
+    /// The value is valid and is written unchanged.
     Kept,
-    /// It is out of range; the nearest value is written instead.
+    /// The value is out of range, so the nearest valid value is written.
     Clamped {
-        /// What is written.
+        /// The value to write.
         value: String,
         /// The log line.
         line: Line,
     },
-    /// PostgreSQL would refuse it; it is not written.
+    /// PostgreSQL would reject the value, so it is not written.
     Dropped(Line),
 }
 
 impl Guc {
     /// Checks a configured value. `name` is the parameter as the operator wrote it.
     pub(crate) fn check(&self, name: &str, configured: &str) -> Checked {
-        let invalid = |word: &str| {
-            let text = format!("Removing {word} parameter={name} from the config due to the invalid value={configured}");
+        let invalid = |type_name: &str| {
+            let text = format!("Removing {type_name} parameter={name} from the config due to the invalid value={configured}");
             Checked::Dropped(Line::value(text))
         };
         match &self.kind {
@@ -94,11 +94,11 @@ impl Guc {
 
 impl Range {
     fn check(&self, name: &str, configured: &str, number: f64) -> Checked {
-        let clamped = |bound: &str, complaint: &str| {
+        let clamped = |bound: &str, adjustment: &str| {
             let unit = self.unit.unwrap_or_default();
             Checked::Clamped {
                 value: bound.to_owned(),
-                line: Line::value(format!("Value={configured} of parameter={name} is too {complaint} to {bound}{unit}")),
+                line: Line::value(format!("Value={configured} of parameter={name} is too {adjustment} to {bound}{unit}")),
             }
         };
         if self.min.parse().is_ok_and(|min: f64| number < min) {
@@ -111,7 +111,7 @@ impl Range {
     }
 }
 
-/// Labels that include `on` and `off` take every boolean word.
+/// Whether `configured` is one of `labels`. An enum that includes `on` and `off` also accepts every other boolean spelling.
 fn accepts_label(labels: &[&str], configured: &str) -> bool {
     let lower = configured.to_lowercase();
     labels.contains(&lower.as_str()) || (labels.contains(&"on") && value::bool_word(configured).is_some())
@@ -127,12 +127,12 @@ static SERVER: LazyLock<Table> = LazyLock::new(|| {
 
 static RECOVERY: LazyLock<Table> = LazyLock::new(|| parse(include_str!("gucs/recovery.tsv")));
 
-/// The server parameter `name` (in any case) as `version` has it; recovery parameters are not among them.
+/// Returns the definition of the server parameter `name` in `version`, ignoring case. Recovery parameters are excluded.
 pub(crate) fn server(version: u32, name: &str) -> Option<&'static Guc> {
     if is_recovery(name) { None } else { find(&SERVER, version, name) }
 }
 
-/// The recovery parameter `name` (in any case) as `version` has it.
+/// Returns the definition of the recovery parameter `name` in `version`, ignoring case.
 pub(crate) fn recovery(version: u32, name: &str) -> Option<&'static Guc> {
     find(&RECOVERY, version, name)
 }
@@ -142,18 +142,18 @@ pub(crate) fn is_recovery(name: &str) -> bool {
     RECOVERY.contains_key(&name.to_ascii_lowercase())
 }
 
-/// The names of all recovery parameters, of all versions.
+/// Returns the names of the recovery parameters of all versions.
 pub(crate) fn recovery_names() -> impl Iterator<Item = &'static str> {
     RECOVERY.values().filter_map(|gucs| gucs.first()).map(|guc| guc.name)
 }
 
-/// Every definition of the server or recovery parameter `name`, from the oldest version to the newest.
+/// Returns every definition of the server or recovery parameter `name`, from the oldest version to the newest.
 pub(super) fn definitions(name: &str) -> &'static [Guc] {
     let name = name.to_ascii_lowercase();
     RECOVERY.get(&name).or_else(|| SERVER.get(&name)).map_or(&[], Vec::as_slice)
 }
 
-/// The names of all server parameters, of all versions.
+/// Returns the names of the server parameters of all versions.
 pub(super) fn server_names() -> impl Iterator<Item = &'static str> {
     SERVER.keys().map(String::as_str)
 }

@@ -4,13 +4,13 @@ use std::net::IpAddr;
 
 use super::render::HEADER;
 
-/// A file with the operator's lines.
+/// Renders a file with the operator's lines below the header.
 pub(crate) fn render_lines(lines: &[String]) -> String {
     lines.iter().fold(String::from(HEADER), |text, line| text + line + "\n")
 }
 
-/// `pg_hba.conf` during a custom bootstrap: the superuser's password is not known until the new cluster is finished, so
-/// access is trusted through sockets and from `addresses`, those of the agent's own replication connection.
+/// Renders `pg_hba.conf` for a custom bootstrap. The superuser's password is unknown until the new cluster is complete, so the file trusts
+/// Unix sockets and `addresses`, which are those of the agent's own replication connection.
 pub(crate) fn render_trust(replication: &str, superuser: Option<&str>, addresses: &[IpAddr]) -> String {
     let superuser = superuser.map_or_else(|| "all".to_owned(), token);
     let replication = token(replication);
@@ -28,12 +28,12 @@ pub(crate) fn render_trust(replication: &str, superuser: Option<&str>, addresses
     text
 }
 
-/// A file with lines added: an empty one, then `lines`.
+/// Returns `existing` followed by an empty line and `lines`.
 pub(crate) fn appended(existing: &str, lines: &[String]) -> String {
     format!("{existing}\n{}\n", lines.join("\n"))
 }
 
-/// A user name as `pg_hba.conf` takes it literally. Names that mean something there, or would be split, need quotes.
+/// Formats a user name so that `pg_hba.conf` matches it literally. Keywords and names with special characters are quoted.
 fn token(name: &str) -> String {
     let plain = !matches!(name, "" | "all") && name.chars().all(|c| c.is_alphanumeric() || matches!(c, '_' | '-' | '.' | '$'));
     if plain { name.to_owned() } else { format!("\"{}\"", name.replace('"', "\"\"")) }
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_written_below_the_header() {
+    fn lines_are_written_below_header() {
         let lines = ["local all all trust".to_owned(), "# mine".to_owned()];
         assert_eq!(
             render_lines(&lines),
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn a_custom_bootstrap_trusts_sockets_and_the_agents_own_addresses() {
+    fn custom_bootstrap_trusts_sockets_and_agent_addresses() {
         let addresses: Vec<IpAddr> = ["10.0.0.5", "::1"].iter().map(|text| text.parse().expect("an address")).collect();
         let expected = "local\treplication\trep\t\ttrust\n\
                         local\tall\tpostgres\t\ttrust\n\
@@ -65,13 +65,13 @@ mod tests {
     }
 
     #[test]
-    fn without_a_superuser_name_all_users_are_trusted() {
+    fn all_users_are_trusted_without_superuser_name() {
         let expected = "local\treplication\trep\t\ttrust\nlocal\tall\tall\t\ttrust\n";
         assert_eq!(render_trust("rep", None, &[]), format!("{HEADER}{expected}"));
     }
 
     #[test]
-    fn names_with_a_meaning_are_quoted() {
+    fn keywords_and_special_characters_are_quoted() {
         for (name, expected) in [
             ("rep", "rep"),
             ("Rep-1.x$", "Rep-1.x$"),
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn appended_lines_follow_an_empty_one() {
+    fn appended_lines_follow_blank_line() {
         assert_eq!(appended("old\n", &["a".to_owned(), "b".to_owned()]), "old\n\na\nb\n");
     }
 }

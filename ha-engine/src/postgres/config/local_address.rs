@@ -4,29 +4,29 @@ use super::parameters::Parameters;
 use crate::settings::PostgresSettings;
 use crate::settings::value::split_host_port;
 
-/// Where the agent's own connections go.
+/// An address for the agent's own connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LocalAddress {
-    /// A host, or a socket directory; nothing for the library's default socket directory.
+    /// A host or a socket directory. `None` means the library's default socket directory.
     pub(crate) host: Option<String>,
     /// The port.
     pub(crate) port: String,
 }
 
-/// Both kinds of local connections.
+/// The local server's addresses, for the agent itself and for other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LocalAddresses {
-    /// For SQL.
+    /// The address for SQL connections.
     pub(crate) sql: LocalAddress,
-    /// For replication.
+    /// The address for replication connections.
     pub(crate) replication: LocalAddress,
     /// `postgres://HOST:PORT/DATABASE`, as published.
     pub(crate) conn_url: String,
-    /// The same for the pooler, if there is one.
+    /// The published URL of the pooler, if there is one.
     pub(crate) proxy_url: Option<String>,
 }
 
-/// Works out addresses from the parameters that the server runs with.
+/// Derives the addresses from the parameters that the server runs with.
 pub(crate) fn local_addresses(settings: &PostgresSettings, parameters: &Parameters) -> LocalAddresses {
     let port = parameters.get("port").map_or_else(|| settings.listen.port.to_string(), str::to_owned);
     let listen = parameters.get("listen_addresses").unwrap_or(&settings.listen_addresses);
@@ -57,7 +57,7 @@ pub(crate) fn local_addresses(settings: &PostgresSettings, parameters: &Paramete
     }
 }
 
-/// `localhost` if the server listens there, otherwise the first address.
+/// Returns `localhost` if the server listens there, otherwise the first address.
 fn tcp_host(listen: &str) -> String {
     let mut addresses = listen.split(',').map(str::trim);
     let is_local = |address: &str| matches!(address, "*" | "0.0.0.0" | "127.0.0.1") || address.eq_ignore_ascii_case("localhost");
@@ -71,7 +71,7 @@ fn published_url(address: &str, database: &str) -> String {
     match split_host_port(address, 0) {
         Ok((host, 0)) => url(&host, "", database),
         Ok((host, port)) => url(&host, &port.to_string(), database),
-        // The agent has refused such an address; it is passed on as it is.
+        // The agent's validation rejects such an address, so it is just passed on unchanged.
         Err(_) => format!("postgres://{address}/{database}"),
     }
 }
@@ -97,7 +97,7 @@ mod tests {
 
     /// Must hold: C7-1, C7-2
     #[test]
-    fn localhost_is_preferred_if_the_server_listens_there() {
+    fn localhost_is_preferred_if_server_listens_on_it() {
         for (listen, host) in [
             ("10.0.0.5,127.0.0.1", "localhost"),
             ("10.0.0.5", "10.0.0.5"),
@@ -116,7 +116,7 @@ mod tests {
 
     /// Must hold: C7-4
     #[test]
-    fn a_socket_without_configured_directories_has_no_host() {
+    fn socket_without_configured_directories_has_no_host() {
         let settings = PostgresSettings { use_unix_socket: true, ..testing::settings() };
         let found = addresses(settings, &[("port", "5433")]);
         assert_eq!(found.sql, at(None, "5433"));
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_absolute_socket_directory_is_used_and_tcp_otherwise() {
+    fn first_absolute_socket_directory_is_preferred_over_tcp() {
         let settings = PostgresSettings { use_unix_socket_repl: true, ..testing::settings() };
         for (directories, host) in [("., @x, /run/a, /run/b", "/run/a"), ("relative", "localhost"), ("", "localhost")] {
             let found = addresses(settings.clone(), &[("unix_socket_directories", directories)]);
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn others_are_told_the_connect_address_or_the_local_one() {
+    fn published_url_uses_connect_address_or_local_address() {
         let settings = |connect: Option<&str>, proxy: Option<&str>| PostgresSettings {
             connect_address: connect.map(str::to_owned),
             proxy_address: proxy.map(str::to_owned),

@@ -18,12 +18,12 @@ use crate::types::preflight::Rejection;
 use crate::types::server::ControlData;
 use crate::types::sync_names::{PLACEHOLDER, StandbyNames};
 
-/// Parameters by name. Names are compared without regard to case, and kept as they were written.
+/// Parameters by name. Names are compared case-insensitively, and keep their original spelling.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Parameters(BTreeMap<String, (String, String)>);
 
 impl Parameters {
-    /// The value of `name`.
+    /// Returns the value of `name`.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.0.get(&name.to_ascii_lowercase()).map(|(_, value)| value.as_str())
     }
@@ -33,7 +33,7 @@ impl Parameters {
         self.0.contains_key(&name.to_ascii_lowercase())
     }
 
-    /// Sets `name`, in any case it had before.
+    /// Sets `name`, replacing any entry that differs only in case.
     pub(crate) fn insert(&mut self, name: impl Into<String>, value: impl Into<String>) {
         let name = name.into();
         self.0.insert(name.to_ascii_lowercase(), (name, value.into()));
@@ -47,7 +47,7 @@ impl Parameters {
         }
     }
 
-    /// Replaces each rejected value by the last working one. Without one, [`validate`] drops and logs what it can recognize.
+    /// Replaces each rejected value with the last working one. Without one, [`validate`] drops and logs the values that it can detect.
     pub(crate) fn substitute(&mut self, substitutes: &[Substitute]) {
         for Substitute { rejection, rejected, kept } in substitutes {
             if self.get(&rejection.setting) == rejected.as_deref() && (rejection.is_fatal || kept.is_some()) {
@@ -56,12 +56,12 @@ impl Parameters {
         }
     }
 
-    /// Takes `name` out.
+    /// Removes `name`, and returns its value.
     pub(crate) fn remove(&mut self, name: &str) -> Option<String> {
         self.0.remove(&name.to_ascii_lowercase()).map(|(_, value)| value)
     }
 
-    /// Names and values, sorted by name as it is written.
+    /// Returns the names and values, sorted by the names' original spelling.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         let mut all: Vec<_> = self.0.values().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         all.sort_unstable();
@@ -77,25 +77,25 @@ impl<N: Into<String>, V: Into<String>> FromIterator<(N, V)> for Parameters {
     }
 }
 
-/// Who controls `synchronous_standby_names`.
+/// The source of `synchronous_standby_names`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SyncNames {
-    /// The operator: synchronous mode is off.
+    /// Synchronous mode is off, so the operator's value applies.
     Configured,
-    /// The agent, and this is what it decided last.
+    /// The agent manages the parameter, and last chose this value.
     Decided(String),
-    /// The agent, which has not decided yet.
+    /// The agent manages the parameter, but has not chosen a value yet.
     Undecided {
-        /// Strict mode on a primary: commits block until the agent has decided.
+        /// Whether commits block until the agent has chosen a value, as they do on a primary in strict mode.
         wait_for_all: bool,
     },
 }
 
 impl SyncNames {
-    /// The parameter.
+    /// The parameter's name.
     pub(crate) const PARAMETER: &'static str = "synchronous_standby_names";
 
-    /// What holds for a standby.
+    /// Returns the variant that applies to a standby.
     pub(crate) fn of_standby(settings: &EffectiveSettings) -> Self {
         match settings.global.synchronous_mode {
             SyncMode::Off => Self::Configured,
@@ -103,7 +103,7 @@ impl SyncNames {
         }
     }
 
-    /// Puts the parameter into `parameters`, or takes it out.
+    /// Sets the parameter in `parameters`, or removes it.
     pub(crate) fn apply(&self, parameters: &mut Parameters, settings: &PostgresSettings) {
         let configured: Parameters = settings.parameters.iter().collect();
         let value = match self {
@@ -116,7 +116,7 @@ impl SyncNames {
     }
 }
 
-/// A value that the server rejects, and the installed one that stays. `None` means unset.
+/// A value that the server rejects, and the installed value that is kept instead. `None` means unset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Substitute {
     pub(crate) rejection: Rejection,
@@ -124,19 +124,19 @@ pub(crate) struct Substitute {
     pub(crate) kept: Option<String>,
 }
 
-/// What the settings say, in the terms of one major.
+/// The configured parameters, adapted to one major version.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Assembled {
     /// The server parameters.
     pub(crate) parameters: Parameters,
-    /// The recovery settings of replicas; names in lower case.
+    /// The recovery settings of replicas, with names in lower case.
     pub(crate) recovery_conf: BTreeMap<String, String>,
 }
 
 /// The size of the lock table. PostgreSQL 19 needs twice the value for as many locks.
 pub(crate) const MAX_LOCKS: &str = "max_locks_per_transaction";
 
-/// Puts the server parameters together for `major` (150000; nothing if it is not known yet).
+/// Assembles the server parameters for the version `major`, e.g. 150000, which is `None` if it is not known yet.
 pub(crate) fn assemble(settings: &EffectiveSettings, major: Option<u32>, sync: &SyncNames) -> Assembled {
     let mut assembled = assemble_section(&settings.postgresql, major, sync);
     if major >= Some(190_000) && has_default_lock_table(settings) {
@@ -205,7 +205,7 @@ fn convert_wal_keep(parameters: &mut Parameters, major: u32) {
     }
 }
 
-/// Recovery parameters among the server parameters replace the whole `recovery_conf`.
+/// Returns the recovery settings. Recovery parameters in `parameters` are moved out of it, and replace the whole `recovery_conf`.
 fn take_recovery_conf(parameters: &mut Parameters, settings: &PostgresSettings) -> BTreeMap<String, String> {
     let moved: BTreeMap<String, String> =
         gucs::recovery_names().filter_map(|name| parameters.remove(name).map(|value| (name.to_owned(), value))).collect();
@@ -223,9 +223,9 @@ fn take_recovery_conf(parameters: &mut Parameters, settings: &PostgresSettings) 
 /// The valid parameters, and log lines about the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Validated {
-    /// Name and value, sorted by name.
+    /// The names and values, sorted by name.
     pub(crate) kept: Vec<(String, String)>,
-    /// What was changed or left out.
+    /// Log lines about the values that were changed or omitted.
     pub(crate) lines: Vec<Line>,
 }
 
@@ -258,13 +258,12 @@ pub(crate) fn validate(version: u32, parameters: &Parameters, described: &BTreeS
     validated
 }
 
-/// The result for an unknown parameter.
+/// Returns the result for an unknown parameter, which is dropped with a warning.
 pub(crate) fn unexpected(name: &str, value: &str) -> Checked {
     Checked::Dropped(Line::value(format!("Removing unexpected parameter={name} value={value} from the config")))
 }
 
-/// Whether `name` can stand in a configuration file: anything else would be a syntax error there, and the server would not
-/// start.
+/// Whether `name` is valid in a configuration file. Any other name would be a syntax error that prevents the server from starting.
 pub(crate) fn is_identifier(name: &str) -> bool {
     name.split('.').all(|part| {
         part.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_' || !c.is_ascii())
@@ -272,7 +271,7 @@ pub(crate) fn is_identifier(name: &str) -> bool {
     })
 }
 
-/// The parameters that are given on the command line, where `ALTER SYSTEM` does not reach them, in this order.
+/// The parameters that are passed on the command line, in this order, so that `ALTER SYSTEM` cannot override them.
 const ON_COMMAND_LINE: [&str; 13] = [
     "listen_addresses",
     "port",
@@ -289,12 +288,12 @@ const ON_COMMAND_LINE: [&str; 13] = [
     "wal_log_hints",
 ];
 
-/// The postmaster's arguments after `-D` and `--config-file`.
+/// Returns the postmaster's arguments after `-D` and `--config-file`.
 pub(crate) fn command_line(parameters: &Parameters) -> Vec<String> {
     ON_COMMAND_LINE.iter().filter_map(|name| parameters.get(name).map(|value| format!("--{name}={value}"))).collect()
 }
 
-/// A list of `libraries` for a server that runs outside `data_dir`, where the node's own server resolves relative paths.
+/// Resolves the relative paths in `libraries` against `data_dir`, as the node's own server does, for a server that runs elsewhere.
 pub(crate) fn with_absolute_paths(libraries: &str, data_dir: &Path) -> String {
     let absolute = |entry: &str| {
         let path = entry.trim().trim_matches('"');
@@ -304,19 +303,19 @@ pub(crate) fn with_absolute_paths(libraries: &str, data_dir: &Path) -> String {
     libraries.split(',').map(absolute).collect::<Vec<_>>().join(",")
 }
 
-/// Start values of a standby.
+/// A standby's start parameters, raised to the values in the control file.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Raised {
-    /// What the server is started with.
+    /// The parameters that the server starts with.
     pub(crate) parameters: Parameters,
-    /// What waits for a restart with the configured values.
+    /// The raised parameters, whose configured values need a later restart.
     pub(crate) pending: PendingRestarts,
-    /// What was raised, or could not be looked up.
+    /// Log lines about the parameters that were raised or are missing from the control data.
     pub(crate) lines: Vec<Line>,
 }
 
-/// A standby cannot start with lower values than its primary had. The control file's values take precedence until the primary has restarted
-/// with lower ones.
+/// Raises `parameters` to the values in the control file, because a standby cannot start with lower values than its primary had. Those
+/// values take precedence until the primary has restarted with lower ones.
 pub(crate) fn raise_to_control_data(parameters: &Parameters, control: &ControlData) -> Raised {
     let mut raised = Raised { parameters: parameters.clone(), pending: PendingRestarts::new(), lines: Vec::new() };
     for (name, label) in cluster_wide::AT_LEAST_THE_PRIMARYS {
@@ -339,7 +338,7 @@ pub(crate) fn raise_to_control_data(parameters: &Parameters, control: &ControlDa
     raised
 }
 
-/// The version in the output of `postgres --version`, e.g. 150018.
+/// Parses the version from the output of `postgres --version`, e.g. 150018.
 pub(crate) fn parse_version_output(text: &str) -> Option<u32> {
     let word = text.split_whitespace().nth(2)?;
     let mut numbers = word.split(|c: char| !c.is_ascii_digit()).map(str::parse);
@@ -352,13 +351,13 @@ pub(crate) fn parse_version_output(text: &str) -> Option<u32> {
     Some(major * 10_000 + minor.min(9999))
 }
 
-/// The names in the output of `postgres --describe-config`, in lower case.
+/// Parses the parameter names from the output of `postgres --describe-config`, in lower case.
 pub(crate) fn parse_describe_config(text: &str) -> BTreeSet<String> {
     text.lines().filter_map(|line| line.split('\t').next()).map(str::to_ascii_lowercase).filter(|name| !name.is_empty()).collect()
 }
 
-/// The version that parameters are checked against: the running server's; else the program's, if it is of the data
-/// directory's major; else the data directory's major; else the program's. `None` if none is known.
+/// Returns the version that parameters are checked against, or `None` if none is known. In order of preference: the running server's
+/// version, the binary's version if it matches the data directory's major version, that major version, and the binary's version.
 pub(crate) fn effective_version(running: Option<u32>, program: Option<u32>, data_directory: Option<u32>) -> Option<u32> {
     running.or(match (program, data_directory) {
         (Some(program), Some(major)) if program / 10_000 == major / 10_000 => Some(program),

@@ -21,9 +21,9 @@ use crate::types::server::{FollowPlan, RecoveryDiff};
 /// The wanted recovery settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Recovery {
-    /// Whether the server is to stay a standby; otherwise recovery ends by itself.
+    /// Whether the server remains a standby. Otherwise recovery ends on its own.
     pub(crate) standby: bool,
-    /// Where to stream from, with the password.
+    /// The connection to the upstream server, including the password.
     pub(crate) primary_conninfo: Option<ConnInfo>,
     /// All other settings, by name in lower case.
     pub(crate) settings: BTreeMap<String, String>,
@@ -33,12 +33,12 @@ pub(crate) const TARGET_TIMELINE: &str = "recovery_target_timeline";
 pub(crate) const LATEST: &str = "latest";
 const SESSION_ATTRS: &str = "target_session_attrs";
 
-/// Targets are set to nothing, so that a leftover in an included file does not pause or promote a standby.
+/// The recovery targets. They are set to empty values, so that a leftover in an included file does not pause or promote a standby.
 const TARGETS: [&str; 5] =
     ["recovery_target", "recovery_target_name", "recovery_target_time", "recovery_target_xid", "recovery_target_lsn"];
 
 impl Recovery {
-    /// The settings of the member `name` that follows `plan`. `recovery_conf` is what the operator configured
+    /// Returns the settings for the member `name` that follows `plan`. `recovery_conf` holds the operator's settings
     /// (`Assembled::recovery_conf`).
     pub(crate) fn for_plan(
         plan: &FollowPlan,
@@ -47,10 +47,13 @@ impl Recovery {
         name: &str,
         major: u32,
     ) -> Self {
-        let ours =
+        let is_agent_managed =
             |name: &str| name.starts_with("recovery_target") || matches!(name, "primary_conninfo" | "primary_slot_name" | "standby_mode");
-        let mut wanted: BTreeMap<String, String> =
-            recovery_conf.iter().map(|(name, value)| (name.to_ascii_lowercase(), value.clone())).filter(|(name, _)| !ours(name)).collect();
+        let mut wanted: BTreeMap<String, String> = recovery_conf
+            .iter()
+            .map(|(name, value)| (name.to_ascii_lowercase(), value.clone()))
+            .filter(|(name, _)| !is_agent_managed(name))
+            .collect();
         wanted.insert(TARGET_TIMELINE.to_owned(), LATEST.to_owned());
         wanted.extend(TARGETS.map(|name| (name.to_owned(), String::new())));
         let primary_conninfo = plan.upstream.as_ref().map(|upstream| ConnInfo::primary(settings, upstream, name, major));
@@ -66,7 +69,7 @@ impl Recovery {
         self.primary_conninfo = self.primary_conninfo.take().map(|conninfo| conninfo.without(SESSION_ATTRS));
     }
 
-    /// The settings that a custom bootstrap configures for its first start.
+    /// Returns the settings that a custom bootstrap configures for its first start.
     pub(crate) fn from_recovery_conf(recovery_conf: &BTreeMap<String, String>) -> Self {
         let mut settings: BTreeMap<String, String> =
             recovery_conf.iter().map(|(name, value)| (name.to_ascii_lowercase(), value.clone())).collect();
@@ -75,15 +78,15 @@ impl Recovery {
         Self { standby, primary_conninfo, settings }
     }
 
-    /// The settings of an adopted standby, so that the next rewrite of its configuration keeps them. `rows` holds recovery
-    /// parameters that are set in our file, on the command line or in the environment.
+    /// Returns the settings of an adopted standby, so that the next rewrite of its configuration keeps them. `rows` holds the recovery
+    /// parameters that are set in the agent's file, on the command line or in the environment.
     pub(crate) fn adopted<'a>(rows: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let conf = rows.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
         let recovery = Self::from_recovery_conf(&conf);
         Self { standby: true, primary_conninfo: recovery.primary_conninfo.filter(|info| !info.is_empty()), ..recovery }
     }
 
-    /// The same, with the last working commands in place of rejected ones.
+    /// Returns the settings with rejected commands replaced by the last working ones.
     pub(crate) fn substituted(self, substitutes: &[Substitute]) -> Self {
         let own: Vec<Substitute> = substitutes.iter().filter(|it| gucs::is_recovery(&it.rejection.setting)).cloned().collect();
         let mut settings: Parameters = self.settings.iter().collect();
@@ -91,8 +94,8 @@ impl Recovery {
         Self { settings: settings.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect(), ..self }
     }
 
-    /// Whether recovery ends in a promotion. It could not get there as a hot standby if a parameter was raised on the
-    /// former primary meanwhile, so it is started without.
+    /// Whether recovery ends in a promotion. Such a recovery runs without `hot_standby`, because a hot standby could not replay past a
+    /// point at which the former primary raised a parameter.
     pub(crate) fn ends_in_promotion(&self) -> bool {
         let pause = self.settings.get("pause_at_recovery_target").and_then(|word| value::bool_word(word));
         match self.settings.get("recovery_target_action") {
@@ -101,8 +104,7 @@ impl Recovery {
         }
     }
 
-    /// The lines of `postgresql.conf` for `version`, sorted by name. With a password file, it is named instead of the
-    /// password.
+    /// Returns the `postgresql.conf` settings for `version`, sorted by name. If there is a password file, its path replaces the password.
     pub(crate) fn render(&self, version: u32, described: &BTreeSet<String>, passfile: Option<&Path>) -> Validated {
         let mut settings = self.settings.clone();
         if let Some(conninfo) = &self.primary_conninfo {
@@ -133,7 +135,7 @@ fn with_passfile(conninfo: &ConnInfo, passfile: Option<&Path>) -> ConnInfo {
     }
 }
 
-/// The recovery parameters that are compared, for the query of the current values.
+/// Returns the names of the recovery parameters that are compared, for the query of the current values.
 pub(crate) fn compared_names() -> Vec<String> {
     let not_compared = ["pause_at_recovery_target", "recovery_target_inclusive", "recovery_target_action", "standby_mode", "trigger_file"];
     let mut names: Vec<String> = gucs::recovery_names().filter(|name| !not_compared.contains(name)).map(str::to_owned).collect();
@@ -145,13 +147,13 @@ pub(crate) fn compared_names() -> Vec<String> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct CurrentSetting {
     value: String,
-    /// A change needs a restart.
+    /// Whether a change needs a restart.
     restart: bool,
-    /// It comes from `postgresql.conf` or `postgresql.auto.conf`.
-    ours: bool,
+    /// Whether the value comes from `postgresql.conf` or `postgresql.auto.conf`, as opposed to an included file.
+    is_from_own_file: bool,
 }
 
-/// Recovery settings as the server has them.
+/// The server's current recovery settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Current {
     settings: BTreeMap<String, CurrentSetting>,
@@ -163,28 +165,33 @@ pub(crate) struct Current {
 pub(crate) struct Unparsable;
 
 impl Current {
-    /// What `pg_settings` says about the compared parameters.
+    /// Builds the settings from the `pg_settings` rows of the compared parameters.
     ///
     /// # Errors
     ///
-    /// `primary_conninfo` is set to something that cannot be read.
+    /// `primary_conninfo` cannot be parsed.
     pub(crate) fn from_rows(rows: &[SettingRow], paths: &Paths) -> Result<Self, Unparsable> {
         let files = [&paths.postgresql_conf, &paths.auto_conf];
-        let ours = |row: &SettingRow| row.sourcefile.as_ref().is_some_and(|source| files.iter().any(|file| Path::new(source) == *file));
+        let is_from_own_file =
+            |row: &SettingRow| row.sourcefile.as_ref().is_some_and(|source| files.iter().any(|file| Path::new(source) == *file));
         let mut settings: BTreeMap<String, CurrentSetting> = rows
             .iter()
             .map(|row| {
-                let setting = CurrentSetting { value: row.setting.clone(), restart: row.context == "postmaster", ours: ours(row) };
+                let setting = CurrentSetting {
+                    value: row.setting.clone(),
+                    restart: row.context == "postmaster",
+                    is_from_own_file: is_from_own_file(row),
+                };
                 (row.name.to_ascii_lowercase(), setting)
             })
             .collect();
-        // The text may hold a password; only the parsed form is kept, which does not show it.
+        // The text may contain a password, so keep only the parsed form, whose `Debug` output masks it.
         let text = settings.get_mut("primary_conninfo").map(|setting| std::mem::take(&mut setting.value));
         let primary_conninfo = ConnInfo::parse(&text.unwrap_or_default()).ok_or(Unparsable)?;
         Ok(Self { settings, primary_conninfo })
     }
 
-    /// The values that a server of `major` will report after it has read `recovery`.
+    /// Returns the values that a server of version `major` will report after it has read `recovery`.
     pub(crate) fn as_written(recovery: &Recovery, major: u32, passfile: Option<&Path>) -> Self {
         let settings = compared_names().into_iter().map(|name| {
             let written = recovery.settings.get(&name).and_then(|value| effective(major, &name, value));
@@ -194,7 +201,7 @@ impl Current {
                 None => String::new(),
             };
             let restart = gucs::recovery(major, &name).is_some_and(|guc| guc.postmaster);
-            (name, CurrentSetting { value, restart, ours: true })
+            (name, CurrentSetting { value, restart, is_from_own_file: true })
         });
         let conninfo = recovery.primary_conninfo.as_ref();
         Self { settings: settings.collect(), primary_conninfo: conninfo.map(|info| with_passfile(info, passfile)).unwrap_or_default() }
@@ -208,7 +215,7 @@ impl Current {
         self.settings.get(TARGET_TIMELINE).map(|setting| setting.value.as_str())
     }
 
-    /// The password file that the server uses now: a change of it matters as much as one of the configuration.
+    /// Returns the password file that the server currently uses. A change of its content counts as a change of the configuration.
     pub(crate) fn passfile(&self) -> Option<&str> {
         self.primary_conninfo.get("passfile").filter(|path| !path.is_empty())
     }
@@ -217,29 +224,29 @@ impl Current {
 /// The status of the WAL receiver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Receiver {
-    /// Its slot.
+    /// The replication slot in use.
     pub(crate) slot: Option<String>,
-    /// Its connection string, with the password masked.
+    /// The connection string in use, with the password masked.
     pub(crate) conninfo: Option<String>,
 }
 
 /// The inputs of the comparison.
 pub(crate) struct Comparison<'a, F> {
-    /// What is wanted.
+    /// The wanted settings.
     pub(crate) wanted: &'a Recovery,
-    /// What the server has, as last read; nothing if it was never read (it is starting since the agent began).
+    /// The server's settings as last read. `None` if they were never read, because the server has been starting since the agent started.
     pub(crate) current: Option<&'a Current>,
     /// The WAL receiver, if there is one and the server is not starting.
     pub(crate) receiver: Option<&'a Receiver>,
     /// The server's major version.
     pub(crate) major: u32,
-    /// Whether an adopted server runs whose configuration has yet to come under control.
+    /// Whether the server was adopted and the agent does not manage its configuration yet.
     pub(crate) first_look: bool,
     /// Reads a password file.
     pub(crate) read_passfile: F,
 }
 
-/// What it takes to apply the wanted settings. The caller checks for `standby.signal`: without it a restart is always needed.
+/// Returns the action needed to apply the wanted settings. The caller checks for `standby.signal`: without it a restart is always needed.
 pub(crate) fn diff<F: Fn(&str) -> Option<String>>(comparison: &Comparison<'_, F>) -> RecoveryDiff {
     let mut needed = if comparison.first_look { RecoveryDiff::Reload } else { RecoveryDiff::None };
     let Some(current) = comparison.current else { return needed };
@@ -249,7 +256,7 @@ pub(crate) fn diff<F: Fn(&str) -> Option<String>>(comparison: &Comparison<'_, F>
             "primary_conninfo" => same_upstream(comparison, current),
             "primary_slot_name" if comparison.wanted.primary_conninfo.is_none() => true,
             "primary_slot_name" => running_slot(comparison, setting) == wanted.get(name).map_or("", String::as_str),
-            _ if left_to_others(name, setting, wanted) => true,
+            _ if is_set_only_by_include(name, setting, wanted) => true,
             _ => same_setting(name, setting, wanted.get(name), comparison.major),
         };
         if !equal && setting.restart {
@@ -262,13 +269,13 @@ pub(crate) fn diff<F: Fn(&str) -> Option<String>>(comparison: &Comparison<'_, F>
     needed
 }
 
-/// A value that only an included file sets is not a difference.
-fn left_to_others(name: &str, setting: &CurrentSetting, wanted: &BTreeMap<String, String>) -> bool {
-    let may_be = matches!(
+/// Whether only an included file sets the value. That does not count as a difference.
+fn is_set_only_by_include(name: &str, setting: &CurrentSetting, wanted: &BTreeMap<String, String>) -> bool {
+    let may_be_included = matches!(
         name,
         "archive_cleanup_command" | "promote_trigger_file" | "recovery_end_command" | "recovery_min_apply_delay" | "restore_command"
     );
-    may_be && !setting.ours && !wanted.contains_key(name)
+    may_be_included && !setting.is_from_own_file && !wanted.contains_key(name)
 }
 
 fn same_setting(name: &str, setting: &CurrentSetting, wanted: Option<&String>, major: u32) -> bool {
@@ -279,7 +286,7 @@ fn same_setting(name: &str, setting: &CurrentSetting, wanted: Option<&String>, m
     }
 }
 
-/// The value as written. A dropped or clamped value must not count as a permanent difference.
+/// Returns the value that is actually written. A dropped or clamped value must not count as a permanent difference.
 fn effective(major: u32, name: &str, value: &str) -> Option<String> {
     match gucs::recovery(major, name).map(|guc| guc.check(name, value)) {
         Some(Checked::Dropped(_)) => None,
@@ -288,7 +295,7 @@ fn effective(major: u32, name: &str, value: &str) -> Option<String> {
     }
 }
 
-/// The slot that is streamed from: that of the WAL receiver, if there is one.
+/// Returns the slot in use: that of the WAL receiver if there is one, otherwise the configured one.
 fn running_slot<'a, F>(comparison: &Comparison<'a, F>, setting: &'a CurrentSetting) -> &'a str {
     match comparison.receiver {
         Some(Receiver { slot: Some(slot), .. }) if !slot.is_empty() => slot,
@@ -308,7 +315,7 @@ fn same_upstream<F: Fn(&str) -> Option<String>>(comparison: &Comparison<'_, F>, 
     if wanted.get(SESSION_ATTRS).is_none() && !current.accepts_standbys() {
         return false;
     }
-    // Up to 16 the database of a replication connection does not matter.
+    // Up to version 16, the database name of a replication connection is irrelevant.
     let mut wanted = wanted.clone();
     if comparison.major < 170_000 {
         wanted = wanted.without("dbname");
@@ -319,7 +326,7 @@ fn same_upstream<F: Fn(&str) -> Option<String>>(comparison: &Comparison<'_, F>, 
         None => configured.clone(),
     };
     if let (Some(passfile), None, Some(password)) = (running.get("passfile"), running.get("password"), wanted.get("password")) {
-        if !has_lines((comparison.read_passfile)(passfile), &wanted) {
+        if !passfile_matches((comparison.read_passfile)(passfile), &wanted) {
             return false;
         }
         running = running.clone().with("password", password);
@@ -327,7 +334,7 @@ fn same_upstream<F: Fn(&str) -> Option<String>>(comparison: &Comparison<'_, F>, 
     running.satisfies(&wanted)
 }
 
-/// A WAL receiver masks its password, and always says `replication` for its database.
+/// Restores the configured database and password, because a WAL receiver masks its password and reports `replication` as its database.
 fn as_configured(receiver: ConnInfo, configured: &ConnInfo) -> ConnInfo {
     let mut running = receiver.without("dbname").without("password");
     for keyword in ["dbname", "password"] {
@@ -338,7 +345,7 @@ fn as_configured(receiver: ConnInfo, configured: &ConnInfo) -> ConnInfo {
     running
 }
 
-fn has_lines(content: Option<String>, wanted: &ConnInfo) -> bool {
+fn passfile_matches(content: Option<String>, wanted: &ConnInfo) -> bool {
     let Some(content) = content else { return false };
     let wanted = wanted.passfile_lines().unwrap_or_default();
     content.lines().collect::<BTreeSet<_>>() == wanted.lines().collect::<BTreeSet<_>>()
@@ -347,7 +354,7 @@ fn has_lines(content: Option<String>, wanted: &ConnInfo) -> bool {
 #[cfg(test)]
 mod tests;
 
-/// Recovery settings as the server has them.
+/// The server's current recovery settings, and the conditions under which they were read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CurrentRecovery {
     pub(crate) current: Current,

@@ -33,9 +33,9 @@ pub(crate) struct SettingRow {
 }
 
 /// Parameters that the agent's sessions override, so `pg_settings` does not show the server's value.
-const SESSION: [&str; 3] = ["search_path", "statement_timeout", "pg_stat_statements.track"];
+const SESSION_OVERRIDES: [&str; 3] = ["search_path", "statement_timeout", "pg_stat_statements.track"];
 
-/// What the default of `wal_buffers` depends on.
+/// The parameters on which the default of `wal_buffers` depends.
 const WAL_BUFFERS_DEPEND_ON: [&str; 3] = ["shared_buffers", "wal_segment_size", "wal_block_size"];
 
 /// Whether changes of `name` are handled elsewhere: recovery has its own comparison, and the command line sets `hot_standby`.
@@ -43,12 +43,12 @@ pub(crate) fn is_skipped(name: &str) -> bool {
     gucs::is_recovery(name) || name.eq_ignore_ascii_case("hot_standby")
 }
 
-/// The names, in lower case, that the query for rows with `pending_restart` leaves out.
+/// Returns the names, in lower case, that the query for rows with `pending_restart` excludes.
 pub(crate) fn skipped_names() -> Vec<String> {
     gucs::recovery_names().chain(["hot_standby"]).map(str::to_owned).collect()
 }
 
-/// The names, in lower case, whose rows of `pg_settings` [`plan`] needs; none if there is nothing to compare.
+/// Returns the names, in lower case, whose `pg_settings` rows [`plan`] needs. The list is empty if there is nothing to compare.
 pub(crate) fn names_to_query(old: &Parameters, new: &Parameters) -> Vec<String> {
     let mut names: BTreeSet<String> = candidates(old, new).into_keys().collect();
     if names.contains("wal_buffers") {
@@ -57,57 +57,57 @@ pub(crate) fn names_to_query(old: &Parameters, new: &Parameters) -> Vec<String> 
     names.into_iter().collect()
 }
 
-/// New parameters, and former ones that are gone; by name in lower case, with the name as written and the new value.
+/// Returns the new and the removed parameters by lowercase name, each with its original spelling and its new value.
 fn candidates(old: &Parameters, new: &Parameters) -> BTreeMap<String, (String, Option<String>)> {
     let kept = new.iter().map(|(name, value)| (name, Some(value.to_owned())));
-    let gone = old.iter().filter(|(name, _)| !new.contains(name)).map(|(name, _)| (name, None));
-    kept.chain(gone)
+    let removed = old.iter().filter(|(name, _)| !new.contains(name)).map(|(name, _)| (name, None));
+    kept.chain(removed)
         .filter(|(name, _)| !is_skipped(name))
         .map(|(name, value)| (name.to_ascii_lowercase(), (name.to_owned(), value)))
         .collect()
 }
 
-/// Former and new settings of a running server.
+/// The old and new settings of a running server.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Change<'a> {
     /// The parameters that were in effect.
     pub(crate) old: &'a Parameters,
-    /// The parameters that are wanted.
+    /// The wanted parameters.
     pub(crate) new: &'a Parameters,
     /// The rows of [`names_to_query`].
     pub(crate) rows: &'a [SettingRow],
     /// The new `use_unix_socket`.
     pub(crate) use_unix_socket: bool,
-    /// Former and new lines of `pg_hba.conf`.
+    /// The old and new lines of `pg_hba.conf`.
     pub(crate) hba: (Option<&'a [String]>, Option<&'a [String]>),
-    /// Former and new lines of `pg_ident.conf`.
+    /// The old and new lines of `pg_ident.conf`.
     pub(crate) ident: (Option<&'a [String]>, Option<&'a [String]>),
-    /// Where the files are.
+    /// The paths of the configuration files.
     pub(crate) paths: &'a Paths,
 }
 
 /// The steps that a change of settings requires.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ReloadPlan {
-    /// The parameters from now on: the wanted ones without those that the server does not know.
+    /// The new parameters: the wanted ones, except those that the server does not recognize.
     pub(crate) parameters: Parameters,
-    /// `postgresql.conf` has to be written.
+    /// Whether `postgresql.conf` must be written.
     pub(crate) conf_changed: bool,
-    /// `pg_hba.conf` has to be written.
+    /// Whether `pg_hba.conf` must be written.
     pub(crate) hba_changed: bool,
-    /// `pg_ident.conf` has to be written.
+    /// Whether `pg_ident.conf` must be written.
     pub(crate) ident_changed: bool,
-    /// `pg_hosts.conf` has to be written.
+    /// Whether `pg_hosts.conf` must be written.
     pub(crate) hosts_changed: bool,
-    /// The server keeps its previous address until it restarts, so the agent must keep using it.
+    /// Whether an address change needs a restart. Until then, the agent must keep using the previous address.
     pub(crate) address_pending: bool,
-    /// What waits for a restart.
+    /// The changes that need a restart.
     pub(crate) pending: PendingRestarts,
     /// The lines to log.
     pub(crate) lines: Vec<Line>,
 }
 
-/// Compares the wanted parameters with what the running server has.
+/// Compares the wanted parameters with the running server's values.
 pub(crate) fn plan(change: &Change<'_>) -> ReloadPlan {
     let mut plan = ReloadPlan { parameters: change.new.clone(), ..ReloadPlan::default() };
     let mut candidates = candidates(change.old, change.new);
@@ -122,10 +122,10 @@ pub(crate) fn plan(change: &Change<'_>) -> ReloadPlan {
     for (name, new) in candidates.into_values() {
         plan.unknown_to_server(change.old, &name, new.as_deref());
     }
-    let listed =
+    let has_new_lines =
         |lines: (Option<&[String]>, Option<&[String]>)| lines.1.is_some_and(|new| !new.is_empty() && lines.0.unwrap_or_default() != new);
-    plan.hba_changed = listed(change.hba) && !change.paths.hba_redirected(change.new.get("hba_file"));
-    plan.ident_changed = listed(change.ident) && !change.paths.ident_redirected(change.new.get("ident_file"));
+    plan.hba_changed = has_new_lines(change.hba) && !change.paths.hba_redirected(change.new.get("hba_file"));
+    plan.ident_changed = has_new_lines(change.ident) && !change.paths.ident_redirected(change.new.get("ident_file"));
     plan
 }
 
@@ -133,7 +133,7 @@ impl ReloadPlan {
     fn compare(&mut self, change: &Change<'_>, row: &SettingRow, new: Option<&str>) {
         let SettingRow { name, setting, vartype, .. } = row;
         let (unit, old) = (row.unit.as_deref(), change.old.get(name));
-        if SESSION.contains(&name.to_ascii_lowercase().as_str()) {
+        if SESSION_OVERRIDES.contains(&name.to_ascii_lowercase().as_str()) {
             let same = match (old, new) {
                 (Some(old), Some(new)) => configured_equal(vartype, unit, old, new),
                 (old, new) => old == new,
@@ -162,7 +162,7 @@ impl ReloadPlan {
         self.pending.insert(name.clone(), PendingRestart { old_value: running, new_value });
     }
 
-    /// A parameter of an extension may be unknown because the extension is not loaded yet. Any other is a mistake.
+    /// Handles a parameter that `pg_settings` lacks. It is removed, unless it belongs to an extension, which may not be loaded yet.
     fn unknown_to_server(&mut self, old: &Parameters, name: &str, new: Option<&str>) {
         if name.contains('.') {
             let old = old.get(name);
@@ -182,7 +182,7 @@ impl ReloadPlan {
     }
 }
 
-/// A configured value as the server will show it, so that what was planned can be recognised after the reload.
+/// Formats a configured value as the server will show it, so that a planned change can be recognized after the reload.
 fn as_server_shows(configured: &str, vartype: &str, unit: Option<&str>) -> String {
     let shown = match vartype {
         "bool" => bool_word(configured).map(|on| if on { "on" } else { "off" }.to_owned()),
@@ -193,8 +193,8 @@ fn as_server_shows(configured: &str, vartype: &str, unit: Option<&str>) -> Strin
     shown.unwrap_or_else(|| configured.to_owned())
 }
 
-/// Whether `wal_buffers` stays the same number. -1, like nothing, stands for a 32nd of the shared buffers, at least 8 blocks
-/// and at most one WAL segment.
+/// Whether the effective value of `wal_buffers` is unchanged. Both -1 and an unset value mean 1/32 of the shared buffers, but at least
+/// 8 blocks and at most one WAL segment.
 fn same_wal_buffers(rows: &[SettingRow], new: Option<&str>) -> bool {
     let find = |name: &str| rows.iter().find(|row| row.name == name);
     let number = |name: &str| find(name).and_then(|row| parse_int(&row.setting, None));
@@ -225,11 +225,11 @@ pub(crate) struct PendingRow {
     pub(crate) unit: Option<String>,
     /// `vartype`
     pub(crate) vartype: String,
-    /// What the server would start with: the output of `postgres -C`; nothing if that failed.
+    /// The value that the server would start with, from `postgres -C`. `None` if that failed.
     pub(crate) new_value: Option<String>,
 }
 
-/// The parameters that the server reports as pending a restart. Unplanned ones were changed outside the agent.
+/// Returns the parameters that are pending a restart, and a log line about unplanned ones, which were changed outside the agent.
 pub(crate) fn after_reload(found: &[PendingRow], planned: &PendingRestarts) -> (PendingRestarts, Option<Line>) {
     let pending: PendingRestarts = found
         .iter()

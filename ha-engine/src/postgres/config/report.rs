@@ -3,7 +3,7 @@
 /// One line for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Line {
-    /// What it is about.
+    /// The kind, which determines the level and logger.
     pub(crate) kind: Kind,
     /// The message.
     pub(crate) text: String,
@@ -21,17 +21,17 @@ pub(crate) enum Kind {
 }
 
 impl Line {
-    /// An informational line.
+    /// Creates an informational line.
     pub(crate) fn info(text: impl Into<String>) -> Self {
         Self { kind: Kind::Info, text: text.into() }
     }
 
-    /// A warning.
+    /// Creates a warning.
     pub(crate) fn warning(text: impl Into<String>) -> Self {
         Self { kind: Kind::Warning, text: text.into() }
     }
 
-    /// A warning that a configured value was changed or left out.
+    /// Creates a warning that a configured value was changed or omitted.
     pub(crate) fn value(text: impl Into<String>) -> Self {
         Self { kind: Kind::Value, text: text.into() }
     }

@@ -15,11 +15,10 @@ use crate::postgres::locked;
 use crate::postgres::process::runner::Program;
 use crate::types::server::ControlData;
 
-/// A file that changed less than this before it was read may have changed again within the same tick of the file system's
-/// clock.
-const SETTLED: Duration = Duration::from_millis(100);
+/// The minimum age of a control file whose data is cached. A newer file could change again within the same tick of the file system's clock.
+const MIN_AGE_TO_CACHE: Duration = Duration::from_millis(100);
 
-/// The state of a cluster as the control file has it.
+/// The cluster state recorded in the control file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClusterState {
     /// Stopped cleanly as a primary.
@@ -32,7 +31,7 @@ pub(crate) enum ClusterState {
     InArchiveRecovery,
     /// Writable.
     InProduction,
-    /// Anything else.
+    /// Any other state.
     Other,
 }
 
@@ -57,8 +56,8 @@ impl ClusterState {
     }
 
     /// Parses the state as `pg_controldata` prints it.
-    pub(crate) fn from_words(words: &str) -> Self {
-        match words {
+    pub(crate) fn from_words(text: &str) -> Self {
+        match text {
             "shut down" => Self::ShutDown,
             "shut down in recovery" => Self::ShutDownInRecovery,
             "shutting down" => Self::ShuttingDown,
@@ -82,44 +81,44 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// The file that is at `path` now.
+    /// Returns the identity of the file that is currently at `path`.
     pub(crate) fn of(path: &Path) -> Option<Self> {
         let metadata = fs::metadata(path).ok()?;
         Some(Self { device: metadata.dev(), inode: metadata.ino(), modified: metadata.modified().ok()? })
     }
 
-    /// The control file of `data_dir`.
+    /// Returns the identity of the control file of `data_dir`.
     pub(crate) fn of_control_file(data_dir: &Path) -> Option<Self> {
         Self::of(&control_file(data_dir))
     }
 
-    /// Whether both are of one file, whatever was written to it. PostgreSQL writes to its control file in place.
+    /// Whether both identify the same file, regardless of modifications. PostgreSQL writes its control file in place.
     pub(crate) fn is_same_file(self, other: Self) -> bool {
         (self.device, self.inode) == (other.device, other.inode)
     }
 }
 
-/// Why there are no control data.
+/// Why the control data could not be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ReadError {
-    /// `pg_controldata` has read the file and cannot use it, or what it printed cannot be used.
+    /// `pg_controldata` rejected the file, or its output is unusable.
     #[error("pg_controldata: {0}")]
     Rejected(String),
-    /// It did not finish, for example on a busy disk. The file may be intact.
+    /// `pg_controldata` did not finish, for example on a busy disk. The file may be intact.
     #[error("pg_controldata: {0}")]
     Unfinished(String),
 }
 
-/// The last output of `pg_controldata`, with the file it is of.
+/// The last output of `pg_controldata`, with the identity of the file that it describes.
 #[derive(Debug, Default)]
 pub(crate) struct Cache(Mutex<Option<(Identity, ControlData)>>);
 
 impl Cache {
-    /// The control data, from the cache if the file has not changed.
+    /// Returns the control data, from the cache if the file has not changed.
     ///
     /// # Errors
     ///
-    /// `pg_controldata` failed, or what it printed cannot be used.
+    /// `pg_controldata` failed, or its output is unusable.
     pub(crate) async fn read(&self, program: PathBuf, data_dir: &Path, deadline: Deadline) -> Result<ControlData, ReadError> {
         let path = control_file(data_dir);
         let (before, now) = crate::postgres::blocking(move || (Identity::of(&path), SystemTime::now())).await;
@@ -129,7 +128,7 @@ impl Cache {
         {
             return Ok(data);
         }
-        let told = |reason: String| {
+        let log_error = |reason: String| {
             tracing::error!("Error when calling pg_controldata: {reason}");
             reason
         };
@@ -138,16 +137,16 @@ impl Cache {
             .in_english()
             .run(&Cancel::never(), Some(deadline))
             .await
-            .map_err(|error| ReadError::Unfinished(told(chain(&error))))?;
+            .map_err(|error| ReadError::Unfinished(log_error(chain(&error))))?;
         if !output.success() {
-            let reason = told(format!("exit code {}: {}", output.code(), output.stderr.trim()));
+            let reason = log_error(format!("exit code {}: {}", output.code(), output.stderr.trim()));
             // A killed `pg_controldata` has not rejected the file.
             return Err(if output.code() < 0 { ReadError::Unfinished(reason) } else { ReadError::Rejected(reason) });
         }
-        let unusable = || ReadError::Rejected(told(format!("unexpected output: {}", output.stdout.trim())));
+        let unusable = || ReadError::Rejected(log_error(format!("unexpected output: {}", output.stdout.trim())));
         let data = control_data::parse(&output.stdout).ok_or_else(unusable)?;
         if let Some(identity) = before
-            && now.duration_since(identity.modified).is_ok_and(|age| age > SETTLED)
+            && now.duration_since(identity.modified).is_ok_and(|age| age > MIN_AGE_TO_CACHE)
         {
             *locked(&self.0) = Some((identity, data.clone()));
         }
@@ -160,14 +159,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_a_program_that_got_to_its_end_has_rejected_the_file() {
+    async fn only_completed_program_run_counts_as_rejection() {
         let read = |program: &str, data_dir: &str, limit: Duration| {
             let (program, data_dir) = (PathBuf::from(program), PathBuf::from(data_dir));
             async move { Cache::default().read(program, &data_dir, Deadline::after(limit)).await }
         };
-        let (patient, hasty) = (Duration::from_secs(60), Duration::from_millis(50));
-        assert!(matches!(read("false", "/data", patient).await, Err(ReadError::Rejected(_))));
-        assert!(matches!(read("sleep", "60", hasty).await, Err(ReadError::Unfinished(_))), "it takes too long");
-        assert!(matches!(read("/nonexistent/program", "/data", patient).await, Err(ReadError::Unfinished(_))));
+        let (long_timeout, short_timeout) = (Duration::from_secs(60), Duration::from_millis(50));
+        assert!(matches!(read("false", "/data", long_timeout).await, Err(ReadError::Rejected(_))));
+        assert!(matches!(read("sleep", "60", short_timeout).await, Err(ReadError::Unfinished(_))), "the program times out");
+        assert!(matches!(read("/nonexistent/program", "/data", long_timeout).await, Err(ReadError::Unfinished(_))));
     }
 }

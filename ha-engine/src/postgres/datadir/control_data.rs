@@ -4,8 +4,8 @@ use dcs_core::model::{Lsn, SystemId, Timeline};
 
 use crate::types::server::ControlData;
 
-/// Reads the output of `pg_controldata` (in the C locale); `None` if it does not even name the cluster's state. Positions
-/// that cannot be read are 0, timelines that cannot be read are absent.
+/// Parses the output of `pg_controldata` in the C locale. Returns `None` if the cluster state is missing. An unparsable position becomes 0,
+/// and an unparsable timeline becomes `None`.
 pub(crate) fn parse(text: &str) -> Option<ControlData> {
     let lines: Vec<(String, String)> = text
         .lines()
@@ -34,22 +34,22 @@ pub(crate) fn parse(text: &str) -> Option<ControlData> {
 /// The WAL position of a server that cannot be queried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LocalPosition {
-    /// Whether it was a standby.
+    /// Whether the server was a standby.
     pub(crate) in_recovery: bool,
-    /// Its timeline.
+    /// The server's timeline.
     pub(crate) timeline: Timeline,
-    /// The minimum recovery end of a standby, the latest checkpoint of a former primary.
+    /// The minimum recovery end of a standby, or the latest checkpoint of a former primary.
     pub(crate) lsn: Lsn,
 }
 
 impl ControlData {
-    /// The value behind `label`. Some majors write `Current ` before some labels.
+    /// Returns the value for `label`. Some major versions prefix some labels with `Current `.
     pub(crate) fn value(&self, label: &str) -> Option<&str> {
         let found = self.lines.iter().find(|(found, _)| found.strip_prefix("Current ").unwrap_or(found) == label);
         found.map(|(_, value)| value.as_str())
     }
 
-    /// `Database system identifier`.
+    /// Returns the `Database system identifier`.
     pub(crate) fn system_id(&self) -> Option<SystemId> {
         SystemId::parse(self.value("Database system identifier")?)
     }
@@ -59,7 +59,7 @@ impl ControlData {
         self.cluster_state == "shut down"
     }
 
-    /// Where the stopped server stands, for the divergence check; `None` if it was a primary that did not stop cleanly.
+    /// Returns the stopped server's position for the divergence check, or `None` for a primary that did not stop cleanly.
     pub(crate) fn local_position(&self) -> Option<LocalPosition> {
         let standby = matches!(self.cluster_state.as_str(), "shut down in recovery" | "in archive recovery");
         if standby
@@ -112,12 +112,12 @@ Data page checksum version:           0
             Some(_) => format!("{label}: {value}\n"),
             None => format!("{line}\n"),
         });
-        parse(&lines.collect::<String>()).expect("it has a state")
+        parse(&lines.collect::<String>()).expect("a cluster state")
     }
 
     #[test]
-    fn a_cleanly_stopped_primary_is_read() {
-        let data = parse(SHUT_DOWN).expect("it has a state");
+    fn cleanly_stopped_primary_is_parsed() {
+        let data = parse(SHUT_DOWN).expect("a cluster state");
         assert_eq!(data.cluster_state, "shut down");
         assert!(data.is_shut_down() && data.rewindable);
         assert_eq!(data.checkpoint, Lsn(0x300_0028));
@@ -132,20 +132,20 @@ Data page checksum version:           0
     }
 
     #[test]
-    fn labels_of_some_majors_begin_with_current() {
-        let data = parse("Database cluster state: x\nCurrent max_connections setting: 200\n").expect("it has a state");
+    fn current_prefix_of_labels_is_ignored() {
+        let data = parse("Database cluster state: x\nCurrent max_connections setting: 200\n").expect("a cluster state");
         assert_eq!(data.value("max_connections setting"), Some("200"));
     }
 
     #[test]
-    fn checksums_or_hints_make_data_rewindable() {
+    fn checksums_or_wal_log_hints_make_data_rewindable() {
         assert!(with("Data page checksum version", "1").rewindable);
         assert!(with("wal_log_hints setting", "on").rewindable);
         assert!(!with("wal_log_hints setting", "off").rewindable);
     }
 
     #[test]
-    fn a_standby_stands_at_its_minimum_recovery_end() {
+    fn standby_position_is_minimum_recovery_end() {
         let text = SHUT_DOWN
             .replace("shut down", "shut down in recovery")
             .replace("0/0\n", "0/5000060\n")
@@ -155,13 +155,13 @@ Data page checksum version:           0
     }
 
     #[test]
-    fn a_standby_without_minimum_recovery_end_was_a_primary() {
+    fn missing_minimum_recovery_end_means_former_primary() {
         let position = with("Database cluster state", "in archive recovery").local_position();
         assert_eq!(position.map(|position| (position.in_recovery, position.lsn)), Some((false, Lsn(0x300_0028))));
     }
 
     #[test]
-    fn a_crashed_primary_stands_nowhere() {
+    fn crashed_primary_has_no_position() {
         assert_eq!(with("Database cluster state", "in production").local_position(), None);
     }
 

@@ -12,14 +12,14 @@ pub(crate) use super::version::major_version;
 use super::volumes::{self, tablespace_links, wal_link};
 use crate::types::observation::DataDir;
 
-/// Looks at the data directory.
+/// Inspects the data directory and returns its state.
 pub(crate) fn observe(data_dir: &Path) -> DataDir {
-    if let Err(error) = readable(data_dir) {
+    if let Err(error) = check_readable(data_dir) {
         return DataDir::Inaccessible(error.to_string());
     }
     match is_empty(data_dir) {
         Ok(true) => DataDir::Empty,
-        Ok(false) if is_half_copy(data_dir) => DataDir::HalfCopy,
+        Ok(false) if is_incomplete_backup(data_dir) => DataDir::HalfCopy,
         Ok(false) => DataDir::Present {
             recovery_file: has_recovery_file(data_dir),
             backup_label: has_label_of_copy(data_dir),
@@ -29,8 +29,8 @@ pub(crate) fn observe(data_dir: &Path) -> DataDir {
     }
 }
 
-/// A directory that exists has to be readable and searchable; whether it may be written to shows at the first write.
-fn readable(data_dir: &Path) -> io::Result<()> {
+/// Checks that the directory, if it exists, is readable and searchable. Missing write access is detected at the first write.
+fn check_readable(data_dir: &Path) -> io::Result<()> {
     match fs::metadata(data_dir) {
         Ok(_) => fs::read_dir(data_dir).map(drop),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -38,11 +38,11 @@ fn readable(data_dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Whether the directory holds an agent's interrupted base backup, for example after a crash. Other tools' backups have another label.
+/// Whether the directory holds an agent's interrupted base backup, for example after a crash. Other tools use a different backup label.
 ///
 /// `pg_basebackup` writes the label first and the control file last. It then syncs everything and, since PostgreSQL 13, renames the
 /// manifest. Until then a power loss can empty any file.
-fn is_half_copy(data_dir: &Path) -> bool {
+fn is_incomplete_backup(data_dir: &Path) -> bool {
     has_our_label(data_dir) && (lacks_control_file(data_dir) || data_dir.join("backup_manifest.tmp").exists())
 }
 
@@ -69,23 +69,23 @@ pub(crate) fn secure_label(data_dir: &Path) -> io::Result<bool> {
 }
 
 /// Removes the cluster: the contents of the data directory, and its files on other volumes. A symbolic link, a mount point and `lost+found`
-/// stay, so that the next cluster is made in the same place. If the removal fails, the directory is renamed.
+/// are kept, so that the next cluster is created in the same place. If the removal fails, the directory is renamed.
 ///
 /// # Errors
 ///
-/// It could neither be removed nor moved.
+/// The directory could neither be removed nor renamed.
 pub(crate) fn remove(data_dir: &Path) -> io::Result<()> {
     let data_dir = without_trailing_slash(data_dir);
     tracing::info!("Removing data directory: {}", data_dir.display());
     volumes::record(&data_dir);
     volumes::clear(&data_dir, major_version(&data_dir))?;
-    empty(&data_dir).or_else(|error| {
+    remove_contents(&data_dir).or_else(|error| {
         tracing::error!("Could not remove data directory {}: {error}", data_dir.display());
         rename_directory(&data_dir)
     })
 }
 
-fn empty(data_dir: &Path) -> io::Result<()> {
+fn remove_contents(data_dir: &Path) -> io::Result<()> {
     let entries = match fs::read_dir(data_dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries?,
@@ -96,16 +96,16 @@ fn empty(data_dir: &Path) -> io::Result<()> {
             layout::remove(&entry.path())?;
         }
     }
-    // This fails for a link, a mount point, and a directory in another user's.
+    // This fails for a link, a mount point, and a directory whose parent belongs to another user.
     let _ = fs::remove_dir(data_dir);
     Ok(())
 }
 
-/// Renames the data directory and what its links point to: to the same names with `.failed`, which replace earlier ones.
+/// Appends `.failed` to the names of the data directory and of its link targets, replacing earlier directories with those names.
 ///
 /// # Errors
 ///
-/// Something could not be renamed; what was renamed before that stays renamed, with its link adjusted.
+/// A rename failed. Directories that were renamed before that keep their new names, and their links point to them.
 pub(crate) fn move_aside(data_dir: &Path) -> io::Result<()> {
     let data_dir = without_trailing_slash(data_dir);
     if !data_dir.is_dir() {
@@ -119,7 +119,7 @@ pub(crate) fn move_aside(data_dir: &Path) -> io::Result<()> {
 }
 
 fn move_all(data_dir: &Path) -> io::Result<()> {
-    // A directory that holds other files too stays where it is, and so does the link to it.
+    // A directory that also holds unrelated files is not renamed, and its link is left unchanged.
     let is_own = |(_, target): &(PathBuf, PathBuf)| !volumes::is_shared(data_dir, target);
     if let Some((link, target)) = wal_link(data_dir).filter(is_own) {
         tracing::info!("renaming WAL directory and updating symlink: {}", target.display());
@@ -133,7 +133,7 @@ fn move_all(data_dir: &Path) -> io::Result<()> {
     rename_directory(data_dir)
 }
 
-/// A symbolic link stays, and points to a new empty directory afterwards.
+/// Renames the data directory. If it is a symbolic link, the link is kept and points to a new empty directory afterwards.
 fn rename_directory(data_dir: &Path) -> io::Result<()> {
     let is_link = data_dir.is_symlink();
     let directory = if is_link { fs::canonicalize(data_dir)? } else { data_dir.to_owned() };

@@ -7,7 +7,8 @@ use std::path::Path;
 
 use super::layout::sync_directory;
 
-/// Where the file cannot be replaced (no right to the directory, a bind mount, another owner), it is overwritten in place.
+/// Replaces `target` atomically. If it cannot be replaced (no permission on the directory, a bind mount, another owner), it is overwritten
+/// in place.
 pub(crate) fn write(target: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {
     match replace(target, content, mode) {
         Err(error) if may_overwrite(&error) => overwrite(target, content, mode),
@@ -20,7 +21,7 @@ pub(crate) fn about(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("`{}`: {error}", path.display()))
 }
 
-/// Whether a failed replacement says nothing about writing to the file itself.
+/// Whether writing to the file itself may still work after a replacement has failed with `error`.
 fn may_overwrite(error: &io::Error) -> bool {
     use io::ErrorKind::{CrossesDevices, PermissionDenied, ReadOnlyFilesystem, ResourceBusy};
     matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem | ResourceBusy | CrossesDevices)
@@ -30,7 +31,7 @@ fn replace(target: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> 
     let mut name = target.file_name().unwrap_or_default().to_owned();
     name.push(".quorate.tmp");
     let temporary = target.with_file_name(name);
-    let written = write_beside(target, &temporary, content, mode);
+    let written = write_and_rename(target, &temporary, content, mode);
     if written.is_err() {
         // Remove the partial file on a best-effort basis.
         let _ = fs::remove_file(&temporary);
@@ -38,12 +39,12 @@ fn replace(target: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> 
     written
 }
 
-fn write_beside(target: &Path, temporary: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {
+fn write_and_rename(target: &Path, temporary: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(temporary)?;
     file.set_permissions(mode.clone())?;
     let (new, old) = (file.metadata()?, fs::metadata(target).ok());
     if old.is_some_and(|old| (old.uid(), old.gid()) != (new.uid(), new.gid())) {
-        // Replacing it would change its owner.
+        // Replacing the file would change its owner.
         return Err(io::ErrorKind::PermissionDenied.into());
     }
     file.write_all(content)?;
@@ -54,7 +55,7 @@ fn write_beside(target: &Path, temporary: &Path, content: &[u8], mode: &Permissi
 
 fn overwrite(target: &Path, content: &[u8], mode: &Permissions) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode.mode()).open(target)?;
-    // Leave the mode of another user's file alone.
+    // This fails for another user's file, which then keeps its mode.
     let _ = file.set_permissions(mode.clone());
     file.write_all(content)?;
     file.sync_all()
@@ -64,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_cannot_be_replaced_is_overwritten_where_it_is() {
+    fn unreplaceable_file_is_overwritten_in_place() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, "a longer former content").unwrap();
         let before = fs::metadata(&file).unwrap().ino();
@@ -74,6 +75,6 @@ mod tests {
         for kind in [io::ErrorKind::PermissionDenied, io::ErrorKind::ResourceBusy] {
             assert!(may_overwrite(&kind.into()));
         }
-        assert!(!may_overwrite(&io::ErrorKind::StorageFull.into()), "the former content must survive a full disk");
+        assert!(!may_overwrite(&io::ErrorKind::StorageFull.into()), "the previous content must survive a full disk");
     }
 }

@@ -1,4 +1,4 @@
-//! PostgreSQL's files in a data directory, and paths beside it.
+//! PostgreSQL's files in a data directory, and the paths next to it.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -13,12 +13,12 @@ pub(super) const LOST_AND_FOUND: &str = "lost+found";
 /// The label of the agent's base backups. It stays in `backup_label` until the clone first starts.
 pub(crate) const LABEL: &str = "replica made by quorate";
 
-/// Whether the cluster is a base backup that was never started. What `pg_rewind` has left has a label too, which names another method.
+/// Whether the cluster is a base backup that was never started. `pg_rewind` also leaves a label, but with a different backup method.
 pub(crate) fn is_base_backup(data_dir: &Path) -> bool {
     fs::read(data_dir.join("backup_label")).is_ok_and(|label| String::from_utf8_lossy(&label).contains("BACKUP METHOD: streamed"))
 }
 
-/// `path` with `.extension` appended.
+/// Returns `path` with `.extension` appended.
 pub(crate) fn beside(path: &Path, extension: &str) -> PathBuf {
     let mut name = without_trailing_slash(path).into_os_string();
     name.push(".");
@@ -26,7 +26,7 @@ pub(crate) fn beside(path: &Path, extension: &str) -> PathBuf {
     name.into()
 }
 
-/// `/data/` and `/data` are one directory, but `/data/.failed` is not beside it.
+/// Removes a trailing slash, so that appending a suffix to `/data/` yields `/data.failed` and not `/data/.failed`.
 pub(crate) fn without_trailing_slash(path: &Path) -> PathBuf {
     path.components().collect()
 }
@@ -51,24 +51,24 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
     removed.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
 }
 
-/// The mode of files in the data directory.
+/// Returns the mode for files in the data directory.
 pub(crate) fn file_mode(data_dir: &Path) -> Permissions {
     Permissions::from_mode(if is_group_readable(data_dir) { 0o640 } else { 0o600 })
 }
 
-/// Whether the cluster is a copy that was never started: it has the label of its backup. Before PostgreSQL 15 a primary may have one too,
-/// of a backup that is made of itself; that one names its method.
+/// Whether the cluster is a copy that was never started, and so still has its backup label. Before PostgreSQL 15 a primary also has a label
+/// during an exclusive backup, which is recognized by its backup method.
 pub(crate) fn has_label_of_copy(data_dir: &Path) -> bool {
     fs::read(data_dir.join("backup_label")).is_ok_and(|label| !String::from_utf8_lossy(&label).contains("BACKUP METHOD: pg_start_backup"))
 }
 
-/// Whether the next start is a recovery: a signal file exists.
+/// Whether a signal file exists, so that the next start enters recovery.
 pub(crate) fn has_recovery_file(data_dir: &Path) -> bool {
     ["standby.signal", "recovery.signal"].iter().any(|name| data_dir.join(name).exists())
 }
 
-/// Whether there is nothing to lose: the directory is missing, or has only dot-files and `lost+found`. With a control file it
-/// is never empty.
+/// Whether the directory holds no data: it is missing, or has only dot-files and `lost+found`. A directory with a control file is never
+/// empty.
 ///
 /// # Errors
 ///

@@ -1,7 +1,7 @@
 //! Hard links that keep the unarchived WAL of a former primary. All functions block.
 //!
-//! A standby removes old segments whatever their archive status, and so does `pg_rewind`. A link costs no time and no extra space. The server
-//! must run with `wal_recycle` off meanwhile, because recycling overwrites the file.
+//! A standby removes old segments regardless of their archive status, and so does `pg_rewind`. A link costs no time and no extra space. The
+//! server must run with `wal_recycle` off while links exist, because recycling overwrites the file.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
@@ -15,7 +15,7 @@ use super::wal::{self, Segments, Status};
 use super::{durable, layout};
 use crate::types::wal::is_segment;
 
-/// The first survives a rewind, but may be on another file system.
+/// Returns the two directories that can hold the links. The first survives a rewind, but may be on another file system.
 fn directories(data_dir: &Path) -> [PathBuf; 2] {
     [layout::beside(data_dir, "unarchived"), data_dir.join("pg_wal/quorate.unarchived")]
 }
@@ -29,7 +29,7 @@ pub(crate) fn pin(data_dir: &Path, segments: &[String]) -> io::Result<()> {
     if link_all(data_dir, segments, &outside).is_ok() {
         return Ok(());
     }
-    // This fails unless it is empty.
+    // This fails unless the directory is empty.
     let _ = fs::remove_dir(&outside);
     link_all(data_dir, segments, &inside).map_err(|error| durable::about(&inside, &error))
 }
@@ -42,7 +42,7 @@ fn link_all(data_dir: &Path, segments: &[String], directory: &Path) -> io::Resul
             _ => {}
         }
     }
-    // A timeline ID can be used again, after a restore for example.
+    // Save the history files too, because a timeline ID can be reused, for example after a restore.
     for history in segments.iter().filter_map(|name| history_file(name)).collect::<BTreeSet<_>>() {
         if !directory.join(&history).exists()
             && let Ok(content) = fs::read(data_dir.join("pg_wal").join(&history))
@@ -58,21 +58,21 @@ fn history_file(segment: &str) -> Option<String> {
     Some(Timeline(wal::timeline_of(segment)?).history_file())
 }
 
-/// Whether the data have the timeline on which `pinned` was written. The first one has no history file.
+/// Whether the data directory has the timeline on which `pinned` was written. The first timeline has no history file.
 fn is_of_own_history(pinned: &Path, data_dir: &Path, name: &str) -> bool {
     history_file(name)
         .is_some_and(|history| fs::read(pinned.with_file_name(&history)).ok() == fs::read(data_dir.join("pg_wal").join(history)).ok())
 }
 
-/// After a rewind: removes the marks that came from the source, which marks every segment that it receives as done.
+/// Removes the `.done` files of pinned segments after a rewind. They came from the source, which marks every received segment as done.
 pub(crate) fn forget_status(data_dir: &Path) {
     for name in names(data_dir) {
-        // Most have none.
+        // Most segments have no such file.
         let _ = fs::remove_file(wal::status_file(data_dir, &name, Status::Done));
     }
 }
 
-/// Puts a pinned segment back into `pg_wal` and marks it as ready. One with other content is renamed, and must never be archived.
+/// Puts a pinned segment back into `pg_wal` and marks it as ready. A segment with wrong content is renamed, and must never be archived.
 pub(crate) fn restore(data_dir: &Path, name: &str, segments: Segments) -> io::Result<()> {
     let pinned =
         directories(data_dir).into_iter().map(|directory| directory.join(name)).find(|path| path.exists()).ok_or(ErrorKind::NotFound)?;
@@ -80,7 +80,7 @@ pub(crate) fn restore(data_dir: &Path, name: &str, segments: Segments) -> io::Re
         fs::rename(&pinned, pinned.with_extension("invalid"))?;
         return Err(io::Error::other(format!("{} was overwritten, or belongs to another history", pinned.display())));
     }
-    // A primary's checkpoint keeps a file with this status, and its archiver drops a ready mark without a file.
+    // A primary's checkpoint keeps a deferred file, whereas its archiver would delete a `.ready` file whose segment is still missing.
     wal::mark(data_dir, name, Status::Deferred)?;
     match fs::hard_link(&pinned, data_dir.join("pg_wal").join(name)) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(durable::about(&pinned, &error)),
@@ -89,7 +89,8 @@ pub(crate) fn restore(data_dir: &Path, name: &str, segments: Segments) -> io::Re
     wal::mark(data_dir, name, Status::Ready)
 }
 
-/// The first page header has the segment's position and the system identifier, with which the control file begins.
+/// Whether the file has the right size, and its first page header has the segment's position and this cluster's system identifier.
+/// The system identifier is the first field of the control file.
 fn has_own_content(path: &Path, data_dir: &Path, name: &str, segments: Segments) -> io::Result<bool> {
     if fs::metadata(path)?.len() != segments.size() {
         return Ok(false);
@@ -101,7 +102,7 @@ fn has_own_content(path: &Path, data_dir: &Path, name: &str, segments: Segments)
     Ok(has_position && header[24..] == system_id)
 }
 
-/// A link that cannot be removed is dealt with again.
+/// Removes the link of a segment. If that fails, the segment stays pinned and is processed again later.
 pub(crate) fn unpin(data_dir: &Path, name: &str) {
     for directory in directories(data_dir) {
         let was_pinned = fs::remove_file(directory.join(name)).is_ok();
@@ -116,10 +117,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pinned_segment_returns_unless_it_was_overwritten() {
+    fn pinned_segment_is_restored_unless_overwritten() {
         let segments = Segments::of_size(1 << 20).unwrap();
         let name = segments.name(2, 3);
-        for (number, system_id, length, returns) in
+        for (number, system_id, length, is_restored) in
             [(3, 7, 1 << 20, true), (9, 7, 1 << 20, false), (3, 8, 1 << 20, false), (3, 7, 0, false)]
         {
             for parent_is_usable in [true, false] {
@@ -140,8 +141,8 @@ mod tests {
                 pin(&data, std::slice::from_ref(&name)).unwrap();
                 fs::remove_file(&path).unwrap();
 
-                assert_eq!(restore(&data, &name, segments).is_ok(), returns);
-                assert_eq!([path.exists(), wal::ready(&data).unwrap().contains(&name), names(&data).contains(&name)], [returns; 3]);
+                assert_eq!(restore(&data, &name, segments).is_ok(), is_restored);
+                assert_eq!([path.exists(), wal::ready(&data).unwrap().contains(&name), names(&data).contains(&name)], [is_restored; 3]);
                 fs::write(&history, "another").unwrap();
                 assert!(restore(&data, &name, segments).is_err());
                 assert!(names(&data).is_empty());

@@ -1,8 +1,9 @@
-//! What it takes to run `pg_rewind` again after an interruption. All functions block.
+//! Saves and restores the state that is needed to run `pg_rewind` again after an interruption. All functions block.
 //!
-//! `pg_rewind` reads the local WAL to find the changed blocks, and then deletes or overwrites that WAL. It also takes a relation file's length
-//! for the part that needs no copy. The agent therefore saves the WAL and the lengths, and restores both. Everything else that one run
-//! changes, the next one copies again, so no page of the first source remains: it may have had changes that its successor lacks.
+//! `pg_rewind` reads the local WAL to find the changed blocks, and then deletes or overwrites that WAL. It also assumes that a relation
+//! file needs no copying up to its current length, except for those blocks. The agent therefore saves the WAL and the lengths, and restores
+//! both. The next run copies again everything else that the previous run changed, so no page of the first source remains. That matters
+//! because the first source may have had changes that its successor lacks.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, OpenOptions};
@@ -31,7 +32,7 @@ pub(crate) fn remove(data_dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Before the first run: saves at most `budget` bytes of the newest WAL up to `end`, and the lengths.
+/// Saves the relation file lengths, and at most `budget` bytes of the newest WAL up to `end`. Called before the first run.
 pub(crate) fn save(data_dir: &Path, segments: Segments, end: Lsn, budget: u64) -> io::Result<()> {
     remove(data_dir)?;
     let (undo, wal_dir, mode) = (directory(data_dir), data_dir.join("pg_wal"), layout::file_mode(data_dir));
@@ -55,7 +56,7 @@ fn save_lengths(data_dir: &Path) -> io::Result<()> {
     durable::write(&directory(data_dir).join(LENGTHS), &lengths, &layout::file_mode(data_dir))
 }
 
-/// Before another run. Returns `false`, and changes nothing, unless something was saved for these data.
+/// Restores the saved state before another run. Returns `false`, and changes nothing, if nothing was saved for this data.
 pub(crate) fn restore(data_dir: &Path, segments: Segments) -> io::Result<bool> {
     let (undo, wal_dir) = (directory(data_dir), data_dir.join("pg_wal"));
     if fs::read(undo.join(CONTROL)).ok() != Some(fs::read(data_dir.join("global/pg_control"))?) {
@@ -70,7 +71,7 @@ pub(crate) fn restore(data_dir: &Path, segments: Segments) -> io::Result<bool> {
             OpenOptions::new().write(true).open(data_dir.join(path))?.set_len(original)?;
         }
     }
-    // The next run may extend a file that the last one has shortened.
+    // The next run may extend a file that the previous run has truncated.
     save_lengths(data_dir)?;
     for name in wal::list(&undo)? {
         let is_whole_segment = is_segment(&name) && fs::metadata(undo.join(&name))?.len() == segments.size();
@@ -78,7 +79,7 @@ pub(crate) fn restore(data_dir: &Path, segments: Segments) -> io::Result<bool> {
             fs::copy(undo.join(&name), wal_dir.join(&name))?;
         }
     }
-    // A partly copied segment would keep `pg_rewind` from asking the archive.
+    // A partly copied segment would keep `pg_rewind` from fetching that segment from the archive.
     for name in wal::files(data_dir)?.iter().filter(|name| is_segment(name)) {
         if fs::metadata(wal_dir.join(name))?.len() != segments.size() {
             fs::remove_file(wal_dir.join(name))?;
@@ -94,11 +95,11 @@ pub(crate) fn restore(data_dir: &Path, segments: Segments) -> io::Result<bool> {
     Ok(true)
 }
 
-/// The length of each relation file, by its path in the data directory.
+/// Returns the length of each relation file, by its path in the data directory.
 fn relation_files(data_dir: &Path) -> io::Result<BTreeMap<PathBuf, u64>> {
     let mut lengths = BTreeMap::new();
     for database in databases(data_dir)? {
-        for path in numbered(data_dir, &database)? {
+        for path in numbered_entries(data_dir, &database)? {
             let length = fs::metadata(data_dir.join(&path))?.len();
             lengths.insert(path, length);
         }
@@ -106,21 +107,21 @@ fn relation_files(data_dir: &Path) -> io::Result<BTreeMap<PathBuf, u64>> {
     Ok(lengths)
 }
 
-/// The directories that have relation files.
+/// Returns the directories that contain relation files.
 fn databases(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
     // Clusters of other versions may share a tablespace's location.
     let own_version = format!("PG_{}_", fs::read_to_string(data_dir.join("PG_VERSION"))?.trim());
-    let mut databases = numbered(data_dir, Path::new("base"))?;
+    let mut databases = numbered_entries(data_dir, Path::new("base"))?;
     databases.push("global".into());
-    for tablespace in numbered(data_dir, Path::new("pg_tblspc"))? {
+    for tablespace in numbered_entries(data_dir, Path::new("pg_tblspc"))? {
         for version in wal::list(&data_dir.join(&tablespace))?.filter(|name| name.starts_with(&own_version)) {
-            databases.extend(numbered(data_dir, &tablespace.join(version))?);
+            databases.extend(numbered_entries(data_dir, &tablespace.join(version))?);
         }
     }
     Ok(databases)
 }
 
-fn numbered(data_dir: &Path, parent: &Path) -> io::Result<Vec<PathBuf>> {
+fn numbered_entries(data_dir: &Path, parent: &Path) -> io::Result<Vec<PathBuf>> {
     let names = wal::list(&data_dir.join(parent))?.filter(|name| name.starts_with(|first: char| first.is_ascii_digit()));
     Ok(names.map(|name| parent.join(name)).collect())
 }
@@ -130,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_interrupted_rewind_has_appended_is_removed_and_its_wal_returns() {
+    fn restore_truncates_appended_data_and_puts_wal_back() {
         let root = tempfile::tempdir().unwrap();
         let (data, segments) = (root.path().join("data"), Segments::of_size(1 << 20).unwrap());
         let write = |path: &str, content: &str| {

@@ -1,8 +1,8 @@
 //! The cluster's files outside the data directory: a linked WAL directory and tablespaces. All functions block.
 //!
-//! Such a directory may hold other things, so only PostgreSQL's own entries are ever deleted there. They outlive an interrupted base backup,
-//! and the links to them do not. The file `<data_dir>.volumes` therefore lists them. The entries of a complete cluster are deleted only while
-//! the data directory links to them: a missing data directory may have been moved, and still need them.
+//! Such a directory may hold unrelated files, so only PostgreSQL's own entries are ever deleted there. Those entries outlive an interrupted
+//! base backup, but the links to them do not. The file `<data_dir>.volumes` therefore lists the directories. The entries of a complete
+//! cluster are deleted only while the data directory links to them: a missing data directory may have been moved, and may still need them.
 
 use std::ffi::OsStr;
 use std::ops::RangeInclusive;
@@ -15,8 +15,8 @@ use super::layout::{self, LOST_AND_FOUND};
 use super::markers::Marker;
 use crate::types::diagnosis::Space;
 
-/// How many seconds after its start a base backup may create a directory.
-const LONGEST_BACKUP: u64 = 24 * 60 * 60;
+/// The maximum time, in seconds, between the start of a base backup and its creation of a directory.
+const MAX_BACKUP_SECONDS: u64 = 24 * 60 * 60;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -24,11 +24,11 @@ pub(crate) enum Kind {
     Tablespace,
 }
 
-/// A line of the list.
+/// One line of `<data_dir>.volumes`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Volume {
     kind: Kind,
-    /// In nanoseconds since the epoch.
+    /// The range of creation times that identifies this cluster's entries, in nanoseconds since the epoch.
     created: RangeInclusive<u128>,
     /// The device of the data directory.
     device: u64,
@@ -45,23 +45,23 @@ impl Volume {
     }
 
     fn parse(line: &str) -> Option<Self> {
-        let mut words = line.splitn(6, ' ');
-        let kind = match words.next()? {
+        let mut fields = line.splitn(6, ' ');
+        let kind = match fields.next()? {
             "wal" => Kind::Wal,
             "tablespace" => Kind::Tablespace,
             _ => return None,
         };
-        let (created, device) = (words.next()?.parse().ok()?..=words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        let (created, device) = (fields.next()?.parse().ok()?..=fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
         Some(Self {
             kind,
             created,
             device,
-            major: words.next()?.parse().ok()?,
-            path: words.next().map(PathBuf::from).filter(|path| path.is_absolute())?,
+            major: fields.next()?.parse().ok()?,
+            path: fields.next().map(PathBuf::from).filter(|path| path.is_absolute())?,
         })
     }
 
-    /// The entries that this node's cluster has left here.
+    /// Returns the entries that this node's cluster has left on the volume.
     fn leftovers(&self) -> Vec<PathBuf> {
         let is_ours = |path: &Path| created(path).is_some_and(|at| self.created.contains(&at));
         match self.kind {
@@ -79,17 +79,17 @@ fn nanoseconds(time: SystemTime) -> u128 {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos()
 }
 
-/// `None` if the file system does not record it.
+/// Returns the creation time of `path` in nanoseconds since the epoch, or `None` if the file system does not record it.
 pub(crate) fn created(path: &Path) -> Option<u128> {
     fs::symlink_metadata(path).and_then(|metadata| metadata.created()).ok().map(nanoseconds)
 }
 
-/// The device that holds `data_dir`, or would hold it.
+/// Returns the device that holds `data_dir`, or would hold it.
 fn device(data_dir: &Path) -> u64 {
     data_dir.ancestors().find_map(|path| fs::metadata(path).ok()).map_or(0, |metadata| metadata.dev())
 }
 
-/// The volumes of other data directories beside or within this one, such as a copy that an operator has renamed to keep it.
+/// Returns the volumes of other data directories next to or within this one, such as a copy that an operator has renamed to keep it.
 fn used_by_neighbours(data_dir: &Path) -> Vec<PathBuf> {
     let real = fs::canonicalize(data_dir).unwrap_or_else(|_| data_dir.to_owned());
     let places = [data_dir.parent(), real.parent(), Some(data_dir)].into_iter().flatten();
@@ -97,7 +97,7 @@ fn used_by_neighbours(data_dir: &Path) -> Vec<PathBuf> {
     neighbours.flat_map(|path| wal_link(&path).into_iter().chain(tablespace_links(&path))).map(|(_, target)| target).collect()
 }
 
-/// What an interrupted base backup, or the cluster that is still in `data_dir`, has on the listed volumes.
+/// Returns the entries on the listed volumes that belong to an interrupted base backup, or to the cluster that is still in `data_dir`.
 pub(crate) fn leftovers(data_dir: &Path) -> Vec<PathBuf> {
     let mut volumes = listed(data_dir);
     if !volumes.is_empty() {
@@ -121,7 +121,7 @@ fn is_wal(name: &str) -> bool {
     digits == 24 || (digits == 8 && name.contains(".history")) || fixed.contains(&name) || name.starts_with("xlogtemp.")
 }
 
-/// The cluster's subdirectory of a tablespace. Other major versions can share the location.
+/// Returns the cluster's subdirectories of a tablespace. Other major versions can share the location.
 pub(crate) fn version_directories(tablespace: &Path, major: Option<u32>) -> Vec<PathBuf> {
     major.map(|major| entries(tablespace, |name| name.starts_with(&format!("PG_{}_", major / 10_000)))).unwrap_or_default()
 }
@@ -141,11 +141,11 @@ fn write_list(data_dir: &Path, volumes: &[Volume]) {
     }
 }
 
-/// Lists the volumes that the data directory links to.
+/// Records the volumes that the data directory links to in `<data_dir>.volumes`.
 pub(crate) fn record(data_dir: &Path) {
     let Some(major) = super::version::major_version(data_dir) else { return };
     let volume = |kind, path: &Path, anchor: &Path| {
-        // Without a creation time the line only says where the WAL belongs.
+        // Without a creation time, the line only records the location of the WAL directory.
         let at = created(anchor).unwrap_or_default();
         Volume { kind, created: at..=at, device: device(data_dir), major, path: path.to_owned() }
     };
@@ -164,11 +164,11 @@ pub(crate) fn record(data_dir: &Path) {
 pub(crate) struct Claim(Vec<Volume>);
 
 impl Claim {
-    /// Lists those of `targets` that are empty, so that the next agent can remove what an interrupted backup has written there.
+    /// Records the `targets` that are empty, so that the next agent can remove the files that an interrupted backup has written there.
     pub(crate) fn new(data_dir: &Path, targets: &[(Kind, PathBuf)]) -> Self {
         // File times lag the clock by a tick.
         let (now, second) = (nanoseconds(SystemTime::now()), 1_000_000_000);
-        let (created, device) = (now.saturating_sub(second)..=now + u128::from(LONGEST_BACKUP) * second, device(data_dir));
+        let (created, device) = (now.saturating_sub(second)..=now + u128::from(MAX_BACKUP_SECONDS) * second, device(data_dir));
         let empty = targets.iter().filter(|(_, path)| entries(path, |name| name != LOST_AND_FOUND).is_empty());
         let claim = Self(
             empty.map(|(kind, path)| Volume { kind: *kind, created: created.clone(), device, major: 0, path: path.clone() }).collect(),
@@ -182,8 +182,8 @@ impl Claim {
         write_list(data_dir, &others.chain(self.0.iter().cloned()).collect::<Vec<_>>());
     }
 
-    /// After a failed backup: gives up the directories, and removes its tablespace files, which `pg_basebackup` leaves. This needs neither the
-    /// list nor creation times.
+    /// Releases the directories after a failed backup, and removes the tablespace files that `pg_basebackup` leaves behind. This needs
+    /// neither the volume list nor creation times.
     pub(crate) fn undo(mut self, data_dir: &Path) -> io::Result<()> {
         for volume in &mut self.0 {
             volume.created = *volume.created.start()..=nanoseconds(SystemTime::now());
@@ -197,26 +197,26 @@ impl Claim {
     }
 }
 
-/// Removes the list.
+/// Removes the volume list.
 pub(super) fn forget(data_dir: &Path) -> io::Result<()> {
     Marker::Volumes.remove(data_dir)
 }
 
-/// The cluster's entries on its linked and its listed volumes.
+/// Returns the cluster's entries on its linked and its listed volumes.
 pub(crate) fn own_entries(data_dir: &Path, major: Option<u32>) -> Vec<PathBuf> {
     let wal = wal_link(data_dir).into_iter().flat_map(|(_, path)| entries(&path, is_wal));
     let tablespaces = tablespace_links(data_dir).into_iter().flat_map(|(_, path)| version_directories(&path, major));
     wal.chain(tablespaces).chain(leftovers(data_dir)).collect()
 }
 
-/// Deletes the cluster's entries on its volumes. The directories stay.
+/// Deletes the cluster's entries on its volumes, but not the volume directories themselves.
 ///
 /// # Errors
 ///
 /// An entry could not be deleted.
 pub(crate) fn clear(data_dir: &Path, major: Option<u32>) -> io::Result<()> {
     let mut own = own_entries(data_dir, major);
-    // It identifies the rest of a WAL directory after an interruption.
+    // Delete `archive_status` last: after an interruption, it identifies the remaining files of the WAL directory.
     own.sort_by_key(|path| path.file_name() == Some(OsStr::new("archive_status")));
     for directory in own.iter().filter_map(|path| path.parent()).collect::<std::collections::BTreeSet<_>>() {
         tracing::info!("Removing this node's WAL or tablespace files from {}", directory.display());
@@ -224,15 +224,16 @@ pub(crate) fn clear(data_dir: &Path, major: Option<u32>) -> io::Result<()> {
     own.iter().try_for_each(|path| layout::remove(path))
 }
 
-/// An entry in the data directory or in one of the `targets` of a base backup that is not this node's. `pg_basebackup` needs empty directories.
+/// Returns an entry that would block a base backup: a non-empty `lost+found` in the data directory or in `targets`, or an entry in
+/// `targets` that is not this node's. `pg_basebackup` needs empty directories.
 pub(crate) fn obstacle(data_dir: &Path, targets: &[(Kind, PathBuf)]) -> Option<PathBuf> {
-    // Only removing it shows whether an unreadable directory is empty.
+    // The only way to find out whether an unreadable directory is empty is to try to remove it.
     let all: Vec<PathBuf> = targets.iter().map(|(_, path)| path.clone()).chain([data_dir.to_owned()]).collect();
     let removed = remove_empty_lost_and_found(&all);
-    let filled = all.iter().map(|path| path.join(LOST_AND_FOUND)).find(|path| path.exists());
+    let non_empty = all.iter().map(|path| path.join(LOST_AND_FOUND)).find(|path| path.exists());
     restore_lost_and_found(&removed);
-    if filled.is_some() {
-        return filled;
+    if non_empty.is_some() {
+        return non_empty;
     }
     let real =
         |path: PathBuf| path.parent().and_then(|parent| Some(fs::canonicalize(parent).ok()?.join(path.file_name()?))).unwrap_or(path);
@@ -248,19 +249,19 @@ pub(super) fn is_shared(data_dir: &Path, directory: &Path) -> bool {
     entries(directory, |name| name != LOST_AND_FOUND).iter().any(|path| !own.contains(path))
 }
 
-/// The WAL directory of the present or the last cluster, if it was a separate one.
+/// Returns the WAL directory of the current or the previous cluster, if it is outside the data directory.
 pub(crate) fn wal_directory(data_dir: &Path) -> Option<PathBuf> {
     let listed = || listed(data_dir).into_iter().rev().find(|volume| volume.kind == Kind::Wal).map(|volume| volume.path);
     let inside = fs::canonicalize(data_dir).unwrap_or_else(|_| data_dir.to_owned());
     wal_link(data_dir).map(|(_, path)| path).or_else(listed).filter(|path| path.is_dir() && !path.starts_with(&inside))
 }
 
-/// The data directory and the directories that it links to.
+/// Returns the data directory and the directories that it links to.
 pub(crate) fn directories(data_dir: &Path) -> Vec<PathBuf> {
     wal_link(data_dir).into_iter().chain(tablespace_links(data_dir)).map(|(_, path)| path).chain([data_dir.to_owned()]).collect()
 }
 
-/// The size of the file system of `directory`, if it is known. Some network file systems report no blocks at all.
+/// Returns the used and available space on the file system of `directory`, if known. Some network file systems report no blocks at all.
 pub(crate) fn space(directory: &Path) -> Option<Space> {
     let volume = nix::sys::statvfs::statvfs(directory).ok().filter(|volume| volume.blocks() > 0)?;
     let bytes = |blocks| u64::try_from(u128::from(blocks) * u128::from(volume.fragment_size())).unwrap_or(u64::MAX);
@@ -268,26 +269,26 @@ pub(crate) fn space(directory: &Path) -> Option<Space> {
     Some(Space { path: directory.to_owned(), used, available })
 }
 
-/// Takes `lost+found` out of `directories` if it is empty, and returns the paths for [`restore_lost_and_found`]. `initdb` and
+/// Removes `lost+found` from `directories` if it is empty, and returns the paths for [`restore_lost_and_found`]. `initdb` and
 /// `pg_basebackup` refuse a directory that has one, and `pg_rewind` fails if it cannot read it.
 pub(crate) fn remove_empty_lost_and_found(directories: &[PathBuf]) -> Vec<PathBuf> {
     directories.iter().map(|directory| directory.join(LOST_AND_FOUND)).filter(|path| fs::remove_dir(path).is_ok()).collect()
 }
 
-/// Creates the directories again. They are readable now, so this node can be the source of a base backup or a rewind.
+/// Recreates the `lost+found` directories. The new ones are readable, so this node can be the source of a base backup or a rewind.
 pub(crate) fn restore_lost_and_found(paths: &[PathBuf]) {
     for path in paths {
-        // The source may have had one too, and fsck creates a missing one.
+        // Ignore errors: the directory may have been copied from the source, and fsck creates a missing one.
         let _ = fs::DirBuilder::new().mode(0o700).create(path);
     }
 }
 
-/// A linked `pg_wal` and the directory behind it.
+/// Returns the link and its target if `pg_wal` is a symbolic link.
 pub(crate) fn wal_link(data_dir: &Path) -> Option<(PathBuf, PathBuf)> {
     link_target(data_dir.join("pg_wal"))
 }
 
-/// The links of tablespaces and the directories behind them, in order.
+/// Returns the tablespace links and their targets, sorted.
 pub(crate) fn tablespace_links(data_dir: &Path) -> Vec<(PathBuf, PathBuf)> {
     let Ok(entries) = fs::read_dir(data_dir.join("pg_tblspc")) else { return Vec::new() };
     let mut links: Vec<_> = entries
@@ -310,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_in_the_released_format_is_read() {
+    fn volume_list_in_the_released_format_is_read() {
         let root = tempfile::tempdir().unwrap();
         fs::write(root.path().join("data.volumes"), "wal 5 5 2049 150000 /mnt/wal\ntablespace 6 7 2049 0 /mnt/a b\n").unwrap();
         let volume = |kind, created, major, path: &str| Volume { kind, created, device: 2049, major, path: path.into() };

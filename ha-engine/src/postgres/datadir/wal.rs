@@ -1,4 +1,4 @@
-//! The names of the files in `pg_wal`, their archive status, and backup labels. Functions with a path block.
+//! The names of the files in `pg_wal`, their archive status, and backup labels. Functions that take a path block.
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
@@ -32,7 +32,7 @@ impl Segments {
         self.0
     }
 
-    /// The segment that contains `lsn`.
+    /// Returns the number of the segment that contains `lsn`.
     pub(crate) const fn number(self, lsn: Lsn) -> u64 {
         lsn.0 / self.0
     }
@@ -46,25 +46,25 @@ impl Segments {
         format!("{timeline:08X}{:08X}{:08X}", number / per_group, number % per_group)
     }
 
-    /// The timeline and the number of a segment file.
+    /// Parses a segment's file name into its timeline and number.
     pub(crate) fn parse(self, name: &str) -> Option<(u32, u64)> {
         let part = |from: usize| u32::from_str_radix(name.get(from..from + 8)?, 16).ok().filter(|_| is_segment(name));
         Some((part(0)?, u64::from(part(8)?) * ((1 << 32) / self.0) + u64::from(part(16)?)))
     }
 
-    /// The numbers of the segments among `names`, on any timeline.
+    /// Returns the numbers of the segments among `names`, on any timeline.
     pub(crate) fn numbers(self, names: &BTreeSet<String>) -> BTreeSet<u64> {
         names.iter().filter_map(|name| Some(self.parse(name)?.1)).collect()
     }
 }
 
-/// The first of the consecutive segments at the end of `numbers` that are present, or that end if there are none.
+/// Returns the start of the unbroken run of present segments at the end of `numbers`, or `numbers.end` if the last one is absent.
 pub(crate) fn first_consecutive(numbers: std::ops::Range<u64>, is_present: impl FnMut(&u64) -> bool) -> u64 {
     let end = numbers.end;
     numbers.rev().take_while(is_present).last().unwrap_or(end)
 }
 
-/// The timeline with which the name of a segment, history, partial or backup file begins.
+/// Returns the timeline at the start of the name of a segment, history, partial or backup file.
 pub(crate) fn timeline_of(name: &str) -> Option<u32> {
     u32::from_str_radix(name.get(..8)?, 16).ok()
 }
@@ -74,12 +74,12 @@ pub(super) fn list(directory: &Path) -> io::Result<impl Iterator<Item = String> 
     Ok(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()))
 }
 
-/// The files in `pg_wal`.
+/// Returns the names of the files in `pg_wal`.
 pub(crate) fn files(data_dir: &Path) -> io::Result<BTreeSet<String>> {
     Ok(list(&data_dir.join("pg_wal"))?.collect())
 }
 
-/// The files that wait for the archiver, including the deferred ones.
+/// Returns the files that wait for the archiver, including the deferred ones.
 pub(crate) fn ready(data_dir: &Path) -> io::Result<BTreeSet<String>> {
     with_status(data_dir, &[Status::Ready, Status::Deferred])
 }
@@ -92,7 +92,7 @@ pub(crate) fn with_status(data_dir: &Path, wanted: &[Status]) -> io::Result<BTre
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Status {
     Ready,
-    /// Out of the archiver's queue for now. To PostgreSQL the file has no status, so a primary's checkpoint queues it instead of removing it.
+    /// Held out of the archiver's queue. PostgreSQL sees no status, so a primary's checkpoint queues the file instead of removing it.
     Deferred,
     Done,
 }
@@ -127,7 +127,7 @@ pub(crate) fn mark(data_dir: &Path, name: &str, status: Status) -> io::Result<()
     layout::sync_directory(&path).map_err(|error| durable::about(&path, &error))
 }
 
-/// Returns `false` if the status was not `from`: the archiver may have just finished with the file.
+/// Changes the status of the file `name`. Returns `false` if the status was not `from`: the archiver may have just archived the file.
 pub(crate) fn change_status(data_dir: &Path, name: &str, from: Status, to: Status) -> io::Result<bool> {
     let path = status_file(data_dir, name, to);
     match fs::rename(status_file(data_dir, name, from), &path) {
@@ -137,14 +137,14 @@ pub(crate) fn change_status(data_dir: &Path, name: &str, from: Status, to: Statu
     }
 }
 
-/// Puts a file from another server or from the archive into `pg_wal`, so that this server never archives it.
+/// Writes a file from another server or from the archive into `pg_wal`, marked as done so that this server never archives it.
 pub(crate) fn install(data_dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     mark(data_dir, name, Status::Done)?;
     let path = data_dir.join("pg_wal").join(name);
     durable::write(&path, content, &layout::file_mode(data_dir)).map_err(|error| durable::about(&path, &error))
 }
 
-/// The timeline and position in a line of a backup label or backup history file, such as
+/// Parses the timeline and position from a line of a backup label or backup history file, such as
 /// `START WAL LOCATION: 0/2000028 (file 000000010000000000000002)`. `which` is `START` or `STOP`.
 pub(crate) fn backup_position(text: &str, which: &str) -> Option<(u32, Lsn)> {
     let line = text.lines().find_map(|line| line.strip_prefix(which)?.strip_prefix(" WAL LOCATION: "))?;
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn segment_names_depend_on_the_segment_size() {
+    fn segment_names_depend_on_segment_size() {
         for (size, lsn, name) in [
             (16 << 20, 0x1_0500_0010, "0000000A0000000100000005"),
             (1 << 20, 0x1_0500_0010, "0000000A0000000100000050"),
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_has_one_archive_status_at_a_time() {
+    fn new_archive_status_replaces_previous_status() {
         let data = tempfile::tempdir().unwrap();
         fs::create_dir_all(data.path().join("pg_wal/archive_status")).unwrap();
         for (status, expected) in [(Status::Ready, "x.ready"), (Status::Ready, "x.ready"), (Status::Done, "x.done")] {
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_are_read_from_a_backup_history_file() {
+    fn positions_are_parsed_from_backup_history_file() {
         let text =
             "START WAL LOCATION: 0/2000028 (file 000000010000000000000002)\r\nSTOP WAL LOCATION: 0/3000100 (file 000000020000000000000003)";
         assert_eq!(["START", "STOP"].map(|which| backup_position(text, which)), [Some((1, Lsn(0x200_0028))), Some((2, Lsn(0x300_0100)))]);

@@ -1,4 +1,4 @@
-//! Reading connection strings as libpq does.
+//! Parses connection strings as libpq does.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ pub(super) fn parse(text: &str) -> Option<ConnInfo> {
         Some(rest) => url(rest)?,
         None => keywords(text)?,
     };
-    // The old spelling of `sslmode`, which wins over it.
+    // `requiressl` is the deprecated form of `sslmode`. An explicit `sslmode` takes precedence.
     if let Some(required) = values.remove("requiressl") {
         let mode = if required == "1" { "require" } else { "prefer" };
         values.entry("sslmode".to_owned()).or_insert_with(|| mode.to_owned());
@@ -17,7 +17,7 @@ pub(super) fn parse(text: &str) -> Option<ConnInfo> {
     Some(ConnInfo(values))
 }
 
-/// `keyword = value …`: blanks may stand around `=`, values may be quoted, a backslash takes the next character as it is.
+/// Parses `keyword = value …`. Whitespace around `=` is allowed, values may be quoted, and a backslash escapes the next character.
 fn keywords(text: &str) -> Option<BTreeMap<String, String>> {
     let mut values = BTreeMap::new();
     let mut rest = text.trim_start_matches(is_space);
@@ -57,7 +57,7 @@ fn is_space(character: char) -> bool {
     matches!(character, ' ' | '\t' | '\n' | '\r' | '\x0b' | '\x0c')
 }
 
-/// `user:password@host:port,host:port/database?keyword=value&…`
+/// Parses `user:password@host:port,host:port/database?keyword=value&…`.
 fn url(rest: &str) -> Option<BTreeMap<String, String>> {
     let mut values = BTreeMap::new();
     let (rest, query) = rest.split_once('?').map_or((rest, ""), |(rest, query)| (rest, query));
@@ -98,7 +98,7 @@ fn url(rest: &str) -> Option<BTreeMap<String, String>> {
     Some(values)
 }
 
-/// Resolves `%XX`; nothing if an escape is damaged or the result is not text.
+/// Decodes `%XX` escapes. Returns `None` if an escape is invalid or the result is not UTF-8.
 fn decode(text: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.bytes();

@@ -7,14 +7,14 @@ use std::path::Path;
 
 use super::ConnInfo;
 
-/// One line per host. libpq looks for `localhost` when it connects through the default socket directory, so a socket
-/// directory among the hosts brings a line for that too.
+/// Returns one line per host. libpq looks up `localhost` when it connects through the default socket directory, so a `localhost` line is
+/// added if one of the hosts is a socket directory.
 pub(super) fn lines(conninfo: &ConnInfo) -> Option<String> {
     let password = field(Some(conninfo.get("password")?));
     let user = field(conninfo.get("user"));
     let listed = conninfo.get("host").filter(|host| !host.is_empty()).unwrap_or("*");
     let hosts: Vec<String> = listed.split(',').map(str::trim).filter(|host| !host.is_empty()).map(|host| field(Some(host))).collect();
-    // Several hosts may have a port each.
+    // Each host may have its own port.
     let ports: Vec<&str> = conninfo.get("port").unwrap_or_default().split(',').map(str::trim).collect();
     let port = |index: usize| {
         let port = if ports.len() == 1 { ports.first() } else { ports.get(index) };
@@ -54,12 +54,12 @@ pub(crate) fn write_passfile(path: &Path, lines: &str) -> io::Result<()> {
     file.write_all(lines.as_bytes())
 }
 
-/// The password of the first line that matches this host, port, database and user.
+/// Returns the password from the first line that matches the `wanted` host, port, database and user.
 pub(crate) fn password_of(file: &str, wanted: [&str; 4]) -> Option<String> {
     file.lines().filter(|line| !line.starts_with('#')).find_map(|line| {
         let mut fields = fields(line);
-        let fits = wanted.iter().all(|wanted| fields.next().is_some_and(|field| field == "*" || field == *wanted));
-        fits.then(|| fields.next()).flatten().filter(|password| !password.is_empty())
+        let is_match = wanted.iter().all(|wanted| fields.next().is_some_and(|field| field == "*" || field == *wanted));
+        is_match.then(|| fields.next()).flatten().filter(|password| !password.is_empty())
     })
 }
 
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_directory_is_created_private() {
+    fn missing_directory_is_created_with_private_mode() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("new/cluster/pgpass");
         write_passfile(&path, "*:*:*:a:b\n").unwrap();
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_line_that_fits_has_the_password() {
+    fn password_comes_from_first_matching_line() {
         let file = "# host:port:database:user:password\ndb:5432:app:anna:first\n*:*:*:anna:a\\:b\\\\c\n*:*:*:*:last\n";
         let password = |user| password_of(file, ["db", "5433", "app", user]);
         assert_eq!(password_of(file, ["db", "5432", "app", "anna"]).as_deref(), Some("first"));

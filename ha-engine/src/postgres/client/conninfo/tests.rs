@@ -12,7 +12,7 @@ fn conninfo(pairs: &[(&str, &str)]) -> ConnInfo {
 
 /// Must hold: P4-3
 #[test]
-fn primary_conninfo_names_the_member_and_has_its_keywords_in_order() {
+fn primary_conninfo_has_member_name_and_ordered_keywords() {
     let settings = testing::settings();
     let primary = ConnInfo::primary(&settings, &upstream("10.0.0.1"), "pg2", 150_000);
     assert_eq!(
@@ -28,7 +28,7 @@ fn primary_conninfo_names_the_member_and_has_its_keywords_in_order() {
 
 /// Must hold: C7-5
 #[test]
-fn keywords_newer_than_the_server_are_left_out() {
+fn keywords_newer_than_server_are_omitted() {
     let mut settings = testing::settings();
     let options = &mut settings.authentication.replication.options;
     for keyword in ["sslnegotiation", "sslcrldir", "sslpassword", "sslmode"] {
@@ -45,7 +45,7 @@ fn keywords_newer_than_the_server_are_left_out() {
 }
 
 #[test]
-fn a_remote_upstream_is_taken_as_it_is_written() {
+fn remote_host_list_targets_primary_without_default_port() {
     let settings = testing::settings();
     let remote = Upstream { port: None, dbname: None, remote: true, ..upstream("a,b") };
     let primary = ConnInfo::primary(&settings, &remote, "pg2", 150_000);
@@ -57,15 +57,15 @@ fn a_remote_upstream_is_taken_as_it_is_written() {
 }
 
 #[test]
-fn kerberos_is_named_if_configured() {
+fn configured_krbsrvname_is_included() {
     let settings = PostgresSettings { krbsrvname: Some("pg".to_owned()), ..testing::settings() };
     let primary = ConnInfo::primary(&settings, &upstream("h"), "pg2", 150_000);
     assert_eq!(primary.get("krbsrvname"), Some("pg"));
 }
 
-/// P10-2
+/// Covers the connection string of P10-2.
 #[test]
-fn a_connection_string_for_tools_has_no_password() {
+fn connection_string_for_tools_has_no_password() {
     let settings = testing::settings();
     let full = ConnInfo::for_upstream(&upstream("10.0.0.1"), &settings.authentication.replication, "app");
     assert_eq!(full.without("password").format(150_000), "dbname=postgres user=replicator host=10.0.0.1 port=5432");
@@ -73,7 +73,7 @@ fn a_connection_string_for_tools_has_no_password() {
 }
 
 #[test]
-fn values_are_escaped_so_that_libpq_reads_them_back() {
+fn special_characters_in_values_are_escaped() {
     let tricky = conninfo(&[("dbname", ""), ("user", r"o'br ien\x"), ("host", "a\tb")]);
     let text = tricky.format(150_000);
     assert_eq!(text, "dbname='' user=o\\'br\\ ien\\\\x host=a\\\tb");
@@ -81,7 +81,7 @@ fn values_are_escaped_so_that_libpq_reads_them_back() {
 }
 
 #[test]
-fn strings_are_read_as_libpq_reads_them() {
+fn connection_strings_are_parsed_like_libpq() {
     type Pairs = &'static [(&'static str, &'static str)];
     let cases: &[(&str, Option<Pairs>)] = &[
         ("", Some(&[])),
@@ -118,7 +118,7 @@ fn strings_are_read_as_libpq_reads_them() {
 }
 
 #[test]
-fn a_connection_satisfies_what_its_keywords_or_defaults_say() {
+fn satisfies_compares_keywords_with_libpq_defaults() {
     let running = conninfo(&[("host", "a"), ("user", "r"), ("sslcompression", "0")]);
     assert!(running.satisfies(&conninfo(&[("host", "a"), ("sslmode", "prefer"), ("sslnegotiation", "postgres")])));
     assert!(!running.satisfies(&conninfo(&[("host", "b")])));
@@ -128,13 +128,13 @@ fn a_connection_satisfies_what_its_keywords_or_defaults_say() {
 
 /// Must hold: P4-4
 #[test]
-fn passwords_with_colons_and_backslashes_are_escaped_in_the_password_file() {
+fn password_file_escapes_colons_and_backslashes() {
     let one = conninfo(&[("host", "10.0.0.1"), ("port", "5432"), ("user", "rep"), ("password", r"a:b\c")]);
     assert_eq!(one.passfile_lines().as_deref(), Some("10.0.0.1:5432:*:rep:a\\:b\\\\c\n"));
 }
 
 #[test]
-fn the_password_file_has_a_line_for_every_host() {
+fn password_file_has_one_line_per_host() {
     let lines = |pairs: &[(&str, &str)]| conninfo(pairs).passfile_lines();
     assert_eq!(lines(&[("host", "a")]), None);
     assert_eq!(lines(&[("password", "p")]).as_deref(), Some("*:*:*:*:p\n"));
@@ -154,7 +154,7 @@ fn the_password_file_has_a_line_for_every_host() {
 
 /// Must hold: P4-5
 #[test]
-fn the_password_file_is_closed_to_others_whatever_it_was_before() {
+fn password_file_is_private_regardless_of_previous_mode() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("pgpass");
     std::fs::write(&path, "something longer that was there before\n").expect("a file");
@@ -169,10 +169,10 @@ fn the_password_file_is_closed_to_others_whatever_it_was_before() {
 }
 
 #[test]
-fn passwords_are_not_shown() {
+fn debug_output_masks_passwords() {
     let credentials = Credentials { password: Some(Secret::new("hidden")), ..Credentials::default() };
-    let shown = format!("{:?}", ConnInfo::for_upstream(&upstream("a"), &credentials, "x"));
-    assert!(!shown.contains("hidden"), "{shown}");
+    let debug_output = format!("{:?}", ConnInfo::for_upstream(&upstream("a"), &credentials, "x"));
+    assert!(!debug_output.contains("hidden"), "{debug_output}");
 }
 
 proptest! {
@@ -186,7 +186,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_written_is_read_back(values in proptest::collection::vec(any::<String>(), 5)) {
+    fn format_and_parse_round_trip(values in proptest::collection::vec(any::<String>(), 5)) {
         let keywords = ["dbname", "user", "password", "host", "application_name"];
         let pairs: Vec<_> = keywords.into_iter().zip(values.iter().map(String::as_str)).collect();
         let original = conninfo(&pairs);

@@ -1,4 +1,4 @@
-//! Creates the directories that parameters name and that must exist before the server starts.
+//! Creates the directories that parameters refer to and that must exist before the server starts.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -18,12 +18,12 @@ pub(crate) struct DirectoryError {
     problem: &'static str,
 }
 
-/// Makes sure that the directories of sockets, statistics and the password file exist and can be written to. The latter is
-/// left out with Kerberos.
+/// Ensures that the directories for sockets, statistics and the password file exist and are writable. The caller omits the password file
+/// with Kerberos.
 ///
 /// # Errors
 ///
-/// One of them is missing and cannot be created, is not a directory, or is read-only.
+/// A directory is missing and cannot be created, is not a directory, or is read-only.
 pub(crate) fn ensure_directories(data_dir: &Path, parameters: &Parameters, passfile: Option<&Path>) -> Result<(), DirectoryError> {
     let sockets = parameters.get("unix_socket_directories").unwrap_or_default();
     // An abstract socket (`@name`) has no directory.
@@ -43,7 +43,7 @@ fn ensure(data_dir: &Path, directory: &Path, origin: &'static str) -> Result<(),
     let path = data_dir.join(directory);
     let inside = path.starts_with(data_dir);
     if inside && data_dir::is_empty(data_dir).unwrap_or(false) {
-        // initdb or a base backup would fail on it.
+        // initdb and pg_basebackup fail unless the data directory is empty.
         return Ok(());
     }
     let problem = match fs::metadata(&path) {
@@ -61,7 +61,7 @@ fn ensure(data_dir: &Path, directory: &Path, origin: &'static str) -> Result<(),
     problem.map_or(Ok(()), |problem| Err(DirectoryError { path, origin, problem }))
 }
 
-/// Trying is the only test that knows about read-only mounts and quotas.
+/// Whether a file can be created in `directory`. Only an actual attempt accounts for read-only mounts and quotas.
 fn is_writable(directory: &Path) -> bool {
     let probe = directory.join(format!(".quorate-probe-{}", std::process::id()));
     let created = fs::OpenOptions::new().write(true).create(true).truncate(true).open(&probe).is_ok();

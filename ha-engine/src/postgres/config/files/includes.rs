@@ -1,6 +1,6 @@
 //! The operator's configuration files and the files that they include.
 //!
-//! Debian keeps them outside the data directory, and writes the paths of one server into them. A new standby needs their settings
+//! Debian keeps them outside the data directory, and writes server-specific paths into them. A new standby needs their settings
 //! without those paths. All functions block.
 
 use std::ffi::OsStr;
@@ -12,13 +12,13 @@ use super::{Modes, Paths, write};
 use crate::postgres::config::render::parameter_set_by;
 use crate::postgres::datadir::durable::about;
 
-/// The directory, in the data directory, with the copies of included files.
+/// The subdirectory of the data directory that holds the copies of included files.
 const COPIES: &str = "quorate.includes";
 
-/// Bounds the work for files that include each other.
-const MOST_FILES: usize = 1000;
+/// The maximum number of included files, which bounds the work if files include each other.
+const MAX_FILES: usize = 1000;
 
-/// The lowercase name that `line` sets, and its value as a path.
+/// Parses `line` into the parameter's lowercase name and its value as a path.
 fn setting(line: &[u8]) -> Option<(String, PathBuf)> {
     let name = parameter_set_by(line)?;
     let rest = line.trim_ascii()[name.len()..].trim_ascii_start();
@@ -39,27 +39,27 @@ fn lines(content: &[u8]) -> impl Iterator<Item = &[u8]> {
     content.split_inclusive(|byte| *byte == b'\n')
 }
 
-/// What the configuration file `content` sets the lowercase `name` to, unless that is empty.
+/// Returns the last value that the configuration file `content` sets for the lowercase `name`, unless that value is empty.
 pub(crate) fn last_value(content: &[u8], name: &str) -> Option<String> {
     let (_, value) = lines(content).filter_map(setting).filter(|(found, _)| found == name).last()?;
     value.to_str().filter(|text| !text.is_empty()).map(str::to_owned)
 }
 
-/// The readable files that `content`, a file in `directory`, includes at any depth, with their contents.
+/// Returns the readable files that `content`, a file in `directory`, includes at any depth, with their contents.
 fn included_by(directory: &Path, content: &[u8]) -> Vec<(PathBuf, Vec<u8>)> {
-    let (mut pending, mut found) = (named_by(directory, content), Vec::<(PathBuf, _)>::new());
-    while let Some(file) = pending.pop().filter(|_| found.len() < MOST_FILES) {
+    let (mut pending, mut found) = (direct_includes(directory, content), Vec::<(PathBuf, _)>::new());
+    while let Some(file) = pending.pop().filter(|_| found.len() < MAX_FILES) {
         if found.iter().all(|(known, _)| *known != file)
             && let Ok(content) = fs::read(&file)
         {
-            pending.extend(named_by(file.parent().unwrap_or(directory), &content));
+            pending.extend(direct_includes(file.parent().unwrap_or(directory), &content));
             found.push((file, content));
         }
     }
     found
 }
 
-/// `file` and the files that it includes, with their contents.
+/// Returns `file` and the files that it includes, with their contents.
 pub(crate) fn with_includes(file: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let Ok(content) = fs::read(file) else { return Vec::new() };
     let mut found = included_by(&file.with_file_name(""), &content);
@@ -67,23 +67,25 @@ pub(crate) fn with_includes(file: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     found
 }
 
-fn named_by(directory: &Path, content: &[u8]) -> Vec<PathBuf> {
-    let is_read =
+fn direct_includes(directory: &Path, content: &[u8]) -> Vec<PathBuf> {
+    let is_conf_file =
         |entry: &fs::DirEntry| matches!(entry.file_name().as_bytes(), [first, .., b'.', b'c', b'o', b'n', b'f'] if *first != b'.');
     let files = |(name, path): (String, PathBuf)| match name.as_str() {
         "include" | "include_if_exists" => vec![directory.join(path)],
-        "include_dir" => fs::read_dir(directory.join(path)).into_iter().flatten().flatten().filter(is_read).map(|it| it.path()).collect(),
+        "include_dir" => {
+            fs::read_dir(directory.join(path)).into_iter().flatten().flatten().filter(is_conf_file).map(|it| it.path()).collect()
+        }
         _ => Vec::new(),
     };
     lines(content).filter_map(setting).flat_map(files).collect()
 }
 
-/// `path` relative to `directory`, if it lies below it.
+/// Returns `path` relative to `directory`, if it is inside that directory.
 fn below<'a>(directory: &Path, path: &'a Path) -> Option<&'a Path> {
     path.strip_prefix(directory).ok().filter(|rest| rest.components().all(|part| part != Component::ParentDir))
 }
 
-/// Whether a `postgresql.conf` with this content, or a file that it includes, names another data directory than this node's.
+/// Whether a `postgresql.conf` with this content, or a file that it includes, sets a `data_directory` other than this node's.
 pub(crate) fn names_other_data(paths: &Paths, content: &[u8]) -> bool {
     let included = included_by(&paths.config_dir, content);
     let mut settings = included.iter().flat_map(|(_, content)| lines(content)).chain(lines(content)).filter_map(setting);
@@ -114,7 +116,7 @@ fn files_in(directory: &Path) -> Vec<PathBuf> {
     fs::read_dir(directory).into_iter().flatten().flatten().flat_map(files).collect()
 }
 
-/// Writes `file` from another server's `content`, and before it the included files that this node lacks.
+/// Writes the included files that this node lacks, and then `file` from another server's `content`.
 pub(super) fn restore(paths: &Paths, modes: Modes, file: &Path, content: &[u8]) -> io::Result<()> {
     let (copies, mut files) = (paths.data_dir.join(COPIES), Vec::new());
     for copy in files_in(&copies) {
@@ -131,7 +133,7 @@ pub(super) fn restore(paths: &Paths, modes: Modes, file: &Path, content: &[u8]) 
     Ok(())
 }
 
-/// `content` with the lines commented out that cannot apply here. Creates the included directories.
+/// Returns `content` with the lines commented out that do not apply to this node. Creates the included directories.
 fn localized(paths: &Paths, file: &Path, content: &[u8], will_exist: impl Fn(&Path) -> bool) -> Vec<u8> {
     let applies = |(name, value): &(String, PathBuf)| {
         let included = file.with_file_name("").join(value);

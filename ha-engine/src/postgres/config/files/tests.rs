@@ -12,7 +12,7 @@ struct Node {
     modes: Modes,
 }
 
-/// A data directory as `initdb` leaves it, with configuration files in it or beside it.
+/// Creates a data directory as `initdb` leaves it, with the configuration files inside it or in a separate directory.
 fn node(config_outside: bool) -> Node {
     let root = tempfile::tempdir().expect("a directory");
     let data_dir = root.path().join("data");
@@ -43,7 +43,7 @@ fn text(path: &Path) -> String {
 
 /// Must hold: P3-1, P3-2
 #[test]
-fn the_original_configuration_is_renamed_once_and_never_again() {
+fn original_configuration_is_renamed_only_once() {
     let node = node(false);
     let Paths { postgresql_conf, base_conf, .. } = &node.paths;
     keep_original_conf(&node.paths, node.modes).expect("renamed");
@@ -57,7 +57,7 @@ fn the_original_configuration_is_renamed_once_and_never_again() {
 }
 
 #[test]
-fn an_included_file_of_the_operator_leaves_the_original_alone() {
+fn custom_conf_leaves_original_configuration_unchanged() {
     let node = node(false);
     let settings = PostgresSettings {
         data_dir: node.paths.data_dir.clone(),
@@ -71,8 +71,9 @@ fn an_included_file_of_the_operator_leaves_the_original_alone() {
     assert!(!paths.base_conf.exists() && paths.postgresql_conf.exists());
 }
 
+/// Renaming the generated `postgresql.conf` instead would make it include itself.
 #[test]
-fn a_lost_original_comes_back_instead_of_a_file_that_includes_itself() {
+fn missing_base_conf_is_restored_or_created_empty() {
     let node = node(false);
     node.write(&node.paths.postgresql_conf, render::HEADER);
     keep_original_conf(&node.paths, node.modes).expect("created");
@@ -85,7 +86,7 @@ fn a_lost_original_comes_back_instead_of_a_file_that_includes_itself() {
 }
 
 #[test]
-fn without_any_configuration_there_is_nothing_to_keep() {
+fn missing_original_configuration_is_an_error() {
     let node = node(false);
     fs::remove_file(&node.paths.postgresql_conf).expect("removed");
     let error = keep_original_conf(&node.paths, node.modes).expect_err("nothing to rename").to_string();
@@ -94,7 +95,7 @@ fn without_any_configuration_there_is_nothing_to_keep() {
 
 /// Must hold: P3-7
 #[test]
-fn new_files_have_the_mode_of_their_data_directory() {
+fn files_in_data_directory_follow_its_mode() {
     let node = node(false);
     let file = &node.paths.pg_hba;
     node.write(file, "a");
@@ -105,7 +106,7 @@ fn new_files_have_the_mode_of_their_data_directory() {
 }
 
 #[test]
-fn files_elsewhere_have_the_mode_that_the_agent_was_started_with() {
+fn files_outside_data_directory_follow_inherited_umask() {
     let node = node(true);
     node.write(&node.paths.pg_hba, "a");
     assert_eq!(mode(&node.paths.pg_hba), 0o644);
@@ -114,7 +115,7 @@ fn files_elsewhere_have_the_mode_that_the_agent_was_started_with() {
 }
 
 #[test]
-fn a_file_with_a_password_is_not_for_everybody() {
+fn file_with_password_is_not_world_readable() {
     let node = node(true);
     for (content, expected) in [
         ("primary_conninfo = 'host=a sslpassword=x'", 0o640),
@@ -128,7 +129,7 @@ fn a_file_with_a_password_is_not_for_everybody() {
 }
 
 #[test]
-fn a_symbolic_link_stays_and_what_it_points_to_is_replaced() {
+fn write_keeps_symlink_and_replaces_its_target() {
     let node = node(true);
     let link = node.paths.data_dir.join("link.conf");
     let middle = node.paths.data_dir.join("middle.conf");
@@ -138,7 +139,7 @@ fn a_symbolic_link_stays_and_what_it_points_to_is_replaced() {
         node.write(&link, content);
         assert_eq!(text(&node.paths.config_dir.join("real.conf")), content);
     }
-    assert_eq!(mode(&link), 0o644, "the rule is that of the place where the file is");
+    assert_eq!(mode(&link), 0o644, "the mode depends on the location of the link's target");
     assert!(fs::symlink_metadata(&link).expect("a link").is_symlink());
     assert!(fs::symlink_metadata(&middle).expect("a link").is_symlink());
 
@@ -147,7 +148,7 @@ fn a_symbolic_link_stays_and_what_it_points_to_is_replaced() {
 }
 
 #[test]
-fn nothing_is_left_beside_a_written_file() {
+fn write_leaves_no_temporary_file() {
     let node = node(true);
     node.write(&node.paths.pg_hba, "a");
     let names: Vec<_> =
@@ -156,10 +157,10 @@ fn nothing_is_left_beside_a_written_file() {
 }
 
 #[test]
-fn a_failed_write_leaves_the_former_file() {
+fn failed_write_keeps_previous_content() {
     let node = node(true);
     node.write(&node.paths.pg_hba, "former");
-    // A directory in the way of the temporary file stands for everything that can go wrong before the rename.
+    // A directory at the path of the temporary file simulates any failure before the rename.
     fs::create_dir(node.paths.config_dir.join("pg_hba.conf.quorate.tmp")).expect("a directory");
     assert!(write(&node.paths, node.modes, &node.paths.pg_hba, b"new").is_err());
     assert_eq!(text(&node.paths.pg_hba), "former");
@@ -167,7 +168,7 @@ fn a_failed_write_leaves_the_former_file() {
 
 /// Must hold: P3-8
 #[test]
-fn missing_configuration_files_come_back_from_their_copies() {
+fn missing_configuration_files_are_restored_from_backups() {
     let node = node(true);
     let paths = &node.paths;
     node.write(&paths.pg_hba, "hba");
@@ -182,8 +183,8 @@ fn missing_configuration_files_come_back_from_their_copies() {
     node.write(&paths.postgresql_conf, "newer");
     restore_backups(paths, node.modes, false, false);
     assert_eq!((text(&paths.pg_hba), text(&paths.base_conf)), ("hba".to_owned(), "base".to_owned()));
-    assert_eq!(text(&paths.postgresql_conf), "newer", "what is there stays");
-    assert_eq!(text(&paths.pg_ident), "", "created empty");
+    assert_eq!(text(&paths.postgresql_conf), "newer", "an existing file is kept");
+    assert_eq!(text(&paths.pg_ident), "", "pg_ident.conf is created empty");
     assert_eq!(mode(&paths.pg_hba), 0o644);
 }
 
@@ -200,17 +201,16 @@ fn redirected_files_are_neither_saved_nor_restored() {
     assert!(!paths.ident_redirected(paths.pg_ident.to_str()));
 }
 
-/// P3-5 (the file)
 /// Must hold: P3-5
 #[test]
-fn a_standby_has_an_empty_signal_file_and_a_primary_none() {
+fn standby_has_one_signal_file_and_primary_has_none() {
     let node = node(false);
     let paths = &node.paths;
     write_signal(paths, node.modes, true).expect("written");
     assert_eq!((text(&paths.standby_signal).as_str(), mode(&paths.standby_signal)), ("", 0o600));
     write_signal(paths, node.modes, false).expect("written");
     assert!(!paths.standby_signal.exists() && paths.recovery_signal.exists());
-    // As in a copy that a backup tool has restored.
+    // A backup tool can leave `recovery.signal` in a restored copy.
     write_signal(paths, node.modes, true).expect("written");
     assert!(paths.standby_signal.exists() && !paths.recovery_signal.exists());
     fs::write(paths.data_dir.join("recovery.conf"), "").expect("a file");
@@ -219,9 +219,9 @@ fn a_standby_has_an_empty_signal_file_and_a_primary_none() {
     assert!(!data_dir::has_recovery_file(&paths.data_dir) && !paths.data_dir.join("recovery.conf").exists());
 }
 
-/// P3-6 (the file)
+/// Covers the file handling of P3-6.
 #[test]
-fn auto_conf_is_rewritten_only_if_something_had_to_go() {
+fn auto_conf_is_rewritten_only_to_remove_settings() {
     let node = node(false);
     let file = &node.paths.auto_conf;
     clean_auto_conf(&node.paths, node.modes, None);
@@ -235,7 +235,7 @@ fn auto_conf_is_rewritten_only_if_something_had_to_go() {
 }
 
 #[test]
-fn a_trigger_file_is_removed_under_its_configured_name() {
+fn trigger_file_is_removed_by_configured_name() {
     let node = node(false);
     let data_dir = &node.paths.data_dir;
     for (name, configured) in [("promote", None), ("promote", Some("")), ("go", Some("go"))] {
@@ -247,13 +247,13 @@ fn a_trigger_file_is_removed_under_its_configured_name() {
 }
 
 #[test]
-fn directories_of_parameters_are_made_or_refused() {
+fn required_directories_are_created_or_reported_unusable() {
     let node = node(false);
     let (data_dir, root) = (&node.paths.data_dir, node.paths.data_dir.parent().expect("a parent"));
     let sockets = root.join("run/pg");
     let list = format!("{}, relative,@abstract,", sockets.display());
     let parameters: Parameters = [("unix_socket_directories", list.as_str())].into_iter().collect();
-    ensure_directories(data_dir, &parameters, Some(&root.join("home/pgpass"))).expect("made");
+    ensure_directories(data_dir, &parameters, Some(&root.join("home/pgpass"))).expect("created");
     assert!(sockets.is_dir() && root.join("home").is_dir());
     assert_eq!(mode(&data_dir.join("relative")), 0o700);
 
@@ -275,7 +275,7 @@ fn directories_of_parameters_are_made_or_refused() {
 }
 
 #[test]
-fn nothing_is_made_inside_an_empty_data_directory() {
+fn nothing_is_created_in_empty_data_directory() {
     let node = node(false);
     for name in ["PG_VERSION", "postgresql.conf"] {
         fs::remove_file(node.paths.data_dir.join(name)).expect("removed");
@@ -286,7 +286,7 @@ fn nothing_is_made_inside_an_empty_data_directory() {
 }
 
 #[test]
-fn a_standby_gets_the_included_settings_but_not_the_paths_of_its_source() {
+fn standby_gets_included_settings_without_source_paths() {
     let source = node(true);
     let etc = &source.paths.config_dir;
     let data = source.paths.data_dir.display();
@@ -316,7 +316,7 @@ fn a_standby_gets_the_included_settings_but_not_the_paths_of_its_source() {
 }
 
 #[test]
-fn another_data_directory_is_found_at_any_depth() {
+fn foreign_data_directory_is_found_in_nested_includes() {
     let node = node(false);
     node.write(&node.paths.base_conf, "include_if_exists 'more'\ninclude 'postgresql.base.conf'\n");
     for (line, expected) in [("data_directory='/other'\r\n", true), ("#data_directory = '/other'", false), ("data_directory_mode 1", false)]

@@ -5,7 +5,7 @@ use super::*;
 use crate::postgres::config::parameters;
 
 #[test]
-fn every_line_of_the_tables_can_be_read() {
+fn every_table_line_parses() {
     for text in [include_str!("table.tsv"), include_str!("exceptions.tsv"), include_str!("recovery.tsv")] {
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             let guc = parse_line(line).unwrap_or_else(|| panic!("{line:?}"));
@@ -19,7 +19,7 @@ fn every_line_of_the_tables_can_be_read() {
 }
 
 #[test]
-fn no_two_lines_hold_for_the_same_version() {
+fn version_ranges_of_definitions_do_not_overlap() {
     for gucs in SERVER.values().chain(RECOVERY.values()) {
         for pair in gucs.windows(2) {
             assert!(pair[0].before <= pair[1].from, "{pair:?}");
@@ -28,22 +28,22 @@ fn no_two_lines_hold_for_the_same_version() {
 }
 
 #[test]
-fn the_table_is_that_of_postgresql_15() {
+fn lookup_returns_postgresql_15_definitions() {
     let memory = server(150_000, "Work_Mem").expect("every version has it");
     let range = Range { unit: Some("kB"), min: "64", max: "2147483647" };
     assert_eq!(memory.kind, Kind::Integer(range));
     assert!(!memory.postmaster);
     assert!(server(150_000, "shared_buffers").expect("every version has it").postmaster);
-    assert!(matches!(&server(150_000, "archive_mode").expect("it is there").kind, Kind::Enum(l) if l.contains(&"always")));
+    assert!(matches!(&server(150_000, "archive_mode").expect("a known parameter").kind, Kind::Enum(l) if l.contains(&"always")));
     assert!(server(150_000, "DateStyle").is_some() && server(150_000, "datestyle").is_some());
     assert!(server(150_000, "server_version").is_none(), "internal parameters are not settable");
-    assert!(server(150_000, "primary_conninfo").is_none(), "recovery parameters are elsewhere");
+    assert!(server(150_000, "primary_conninfo").is_none(), "recovery parameters have their own table");
     assert!(server(150_000, "no_such_thing").is_none());
 }
 
 #[test]
-fn minor_releases_count() {
-    let accepts_regress = |version| server(version, "compute_query_id").expect("it is there").check("", "regress") == Checked::Kept;
+fn definitions_distinguish_minor_releases() {
+    let accepts_regress = |version| server(version, "compute_query_id").expect("a known parameter").check("", "regress") == Checked::Kept;
     assert!(!accepts_regress(140_002) && accepts_regress(140_003));
     assert!(server(150_018, "output_plugin_libraries").is_none());
     assert!(server(150_019, "output_plugin_libraries").is_some());
@@ -53,7 +53,7 @@ fn minor_releases_count() {
 }
 
 #[test]
-fn recovery_parameters_change_their_context_with_the_version() {
+fn recovery_parameter_context_depends_on_version() {
     let restart = |version, name| recovery(version, name).map(|guc| guc.postmaster);
     assert_eq!(restart(120_000, "primary_conninfo"), Some(true));
     assert_eq!(restart(130_000, "primary_conninfo"), Some(false));
@@ -66,7 +66,7 @@ fn recovery_parameters_change_their_context_with_the_version() {
 
 #[test]
 fn values_are_checked_by_type() {
-    let check = |name: &str, value: &str| server(150_000, name).expect("it is there").check(name, value);
+    let check = |name: &str, value: &str| server(150_000, name).expect("a known parameter").check(name, value);
     for (name, value) in [
         ("autovacuum", "Yes"),
         ("work_mem", "64MB"),
@@ -81,8 +81,8 @@ fn values_are_checked_by_type() {
     ] {
         assert_eq!(check(name, value), Checked::Kept, "{name}={value}");
     }
-    let dropped = |word: &str, name: &str, value: &str| {
-        Checked::Dropped(Line::value(format!("Removing {word} parameter={name} from the config due to the invalid value={value}")))
+    let dropped = |type_name: &str, name: &str, value: &str| {
+        Checked::Dropped(Line::value(format!("Removing {type_name} parameter={name} from the config due to the invalid value={value}")))
     };
     assert_eq!(check("bonjour", "maybe"), dropped("bool", "bonjour", "maybe"));
     assert_eq!(check("log_rotation_age", "bad"), dropped("integer", "log_rotation_age", "bad"));
@@ -93,8 +93,8 @@ fn values_are_checked_by_type() {
 }
 
 #[test]
-fn numbers_out_of_range_become_the_nearest_that_is_allowed() {
-    let check = |name: &str, value: &str| server(150_000, name).expect("it is there").check(name, value);
+fn out_of_range_numbers_are_clamped() {
+    let check = |name: &str, value: &str| server(150_000, name).expect("a known parameter").check(name, value);
     let clamped = |value: &str, text: &str| Checked::Clamped { value: value.to_owned(), line: Line::value(text) };
     assert_eq!(check("work_mem", "1"), clamped("64", "Value=1 of parameter=work_mem is too low, increasing to 64kB"));
     assert_eq!(
@@ -108,7 +108,7 @@ fn numbers_out_of_range_become_the_nearest_that_is_allowed() {
 }
 
 #[test]
-fn parameters_come_and_go_with_the_majors() {
+fn parameter_availability_depends_on_major_version() {
     let facts = [
         ("work_mem", 12, 99),
         ("wal_keep_segments", 12, 13),
@@ -134,8 +134,9 @@ fn parameters_come_and_go_with_the_majors() {
 }
 
 #[test]
-fn definitions_change_with_the_majors() {
-    let kept = |major: u32, name: &str, value: &str| server(major * 10_000, name).expect("it is there").check(name, value) == Checked::Kept;
+fn valid_values_depend_on_major_version() {
+    let kept =
+        |major: u32, name: &str, value: &str| server(major * 10_000, name).expect("a known parameter").check(name, value) == Checked::Kept;
     assert!(!kept(14, "wal_compression", "lz4") && kept(15, "wal_compression", "lz4") && kept(15, "wal_compression", "on"));
     assert!(!kept(17, "log_connections", "receipt") && kept(18, "log_connections", "receipt"));
     assert!(!kept(17, "maintenance_work_mem", "512kB") && kept(18, "maintenance_work_mem", "512kB"));
@@ -147,28 +148,28 @@ fn definitions_change_with_the_majors() {
     assert!(kept(15, "recursive_worktable_factor", "1000000"));
 }
 
-/// The programs of every server that is installed on this machine.
+/// Returns the `postgres` binary of every version that is installed on this machine.
 fn installed_servers() -> Vec<PathBuf> {
     let others = std::env::var_os("QUORATE_SERVERS").map_or_else(|| PathBuf::from("/var/tmp/quorate-servers"), PathBuf::from);
     let directories = ["/usr/lib/postgresql".into(), others].into_iter().filter_map(|directory| std::fs::read_dir(directory).ok());
     directories.flatten().flatten().map(|entry| entry.path().join("bin/postgres")).filter(|program| program.is_file()).collect()
 }
 
-/// A table that was made wrongly, or a new minor release, shows up here. No server is started for that.
+/// Detects errors in the generated table and changes in new minor releases. No server is started.
 #[test]
-fn the_table_agrees_with_the_servers_that_are_installed() {
+fn table_matches_installed_servers() {
     let run = |program: &Path, argument: &str| {
-        let output = Command::new(program).arg(argument).env("LC_ALL", "C").output().expect("it can be run");
-        String::from_utf8(output.stdout).expect("names and numbers")
+        let output = Command::new(program).arg(argument).env("LC_ALL", "C").output().expect("an executable binary");
+        String::from_utf8(output.stdout).expect("UTF-8 output")
     };
     for program in installed_servers() {
         let version = parameters::parse_version_output(&run(&program, "--version")).expect("a version");
         for line in run(&program, "--describe-config").lines() {
             let fields: Vec<&str> = line.split('\t').collect();
             let [name, context, _, vartype, _, min, max, ..] = fields[..] else { panic!("{line:?}") };
-            // Of what a build adds by itself nothing is known here; --describe-config is asked for it.
+            // The table lacks build-specific parameters. The agent gets those from --describe-config.
             let Some(guc) = server(version, name) else { continue };
-            // Some minor release of 17 takes less than the ones before.
+            // A minor release of 17 lowered the minimum of this parameter.
             if name == "maintenance_work_mem" {
                 continue;
             }
@@ -176,14 +177,14 @@ fn the_table_agrees_with_the_servers_that_are_installed() {
                 let [ours, theirs] = [ours, theirs].map(|number| number.parse::<f64>().expect("a number"));
                 (ours - theirs).abs() <= theirs.abs() * 1e-5
             };
-            let fits = match &guc.kind {
+            let is_match = match &guc.kind {
                 Kind::Bool => vartype == "BOOLEAN",
                 Kind::Integer(range) => vartype == "INTEGER" && same(range.min, min) && same(range.max, max),
                 Kind::Real(range) => vartype == "REAL" && same(range.min, min) && same(range.max, max),
                 Kind::Enum(_) => vartype == "ENUM",
                 Kind::Text => vartype == "STRING",
             };
-            assert!(fits && guc.postmaster == (context == "postmaster"), "{version}: {line:?} is {guc:?}");
+            assert!(is_match && guc.postmaster == (context == "postmaster"), "{version}: {line:?} is {guc:?}");
         }
     }
 }

@@ -20,7 +20,7 @@ fn texts(lines: &[Line]) -> Vec<&str> {
 }
 
 #[test]
-fn names_differ_by_more_than_case() {
+fn parameter_names_are_case_insensitive() {
     let mut all = parameters(&[("Work_Mem", "1MB"), ("archive_mode", "on"), ("DateStyle", "iso")]);
     assert_eq!(all.get("work_mem"), Some("1MB"));
     all.insert("WORK_MEM", "2MB");
@@ -31,7 +31,7 @@ fn names_differ_by_more_than_case() {
 
 /// Must hold: C13-2
 #[test]
-fn wal_level_replica_and_hot_standby_give_the_same_server() {
+fn wal_level_hot_standby_becomes_replica() {
     let level = |level: &str| {
         let assembled = assemble_section(&settings(&[("wal_level", level)]), Some(150_000), &SyncNames::Configured);
         assembled.parameters.get("wal_level").map(str::to_owned)
@@ -42,7 +42,7 @@ fn wal_level_replica_and_hot_standby_give_the_same_server() {
 }
 
 #[test]
-fn kept_wal_is_counted_as_the_major_counts_it() {
+fn wal_keep_setting_is_converted_for_major_version() {
     let keep = |major, given: &[(&str, &str)]| {
         let parameters = assemble_section(&settings(given), major, &SyncNames::Configured).parameters;
         ["wal_keep_size", "wal_keep_segments"].map(|name| parameters.get(name).map(str::to_owned))
@@ -59,7 +59,7 @@ fn kept_wal_is_counted_as_the_major_counts_it() {
 }
 
 #[test]
-fn synchronous_standby_names_belong_to_whoever_decides() {
+fn synchronous_standby_names_come_from_operator_or_agent() {
     let names = |sync: SyncNames| {
         let given = settings(&[("synchronous_standby_names", "user")]);
         assemble_section(&given, Some(150_000), &sync).parameters.get("synchronous_standby_names").map(str::to_owned)
@@ -72,7 +72,7 @@ fn synchronous_standby_names_belong_to_whoever_decides() {
 }
 
 #[test]
-fn redirected_access_files_are_relative_to_the_configuration_directory() {
+fn hba_and_ident_paths_are_relative_to_config_dir() {
     let given = PostgresSettings {
         config_dir: PathBuf::from("/etc/pg"),
         ..settings(&[("hba_file", "my_hba.conf"), ("ident_file", "/x/ident.conf")])
@@ -83,7 +83,7 @@ fn redirected_access_files_are_relative_to_the_configuration_directory() {
 }
 
 #[test]
-fn recovery_parameters_replace_the_whole_recovery_conf() {
+fn recovery_parameters_replace_whole_recovery_conf() {
     let mut given = settings(&[("Restore_Command", "cp"), ("work_mem", "1MB")]);
     given.recovery_conf.insert("archive_cleanup_command".to_owned(), "rm".to_owned());
     let assembled = assemble_section(&given, Some(150_000), &SyncNames::Configured);
@@ -93,7 +93,7 @@ fn recovery_parameters_replace_the_whole_recovery_conf() {
 }
 
 #[test]
-fn a_trigger_file_gets_its_present_name() {
+fn trigger_file_becomes_promote_trigger_file() {
     let conf = |pairs: &[(&str, &str)]| {
         let mut given = settings(&[]);
         given.recovery_conf = pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
@@ -106,7 +106,7 @@ fn a_trigger_file_gets_its_present_name() {
 
 /// Must hold: C13-5, C13-6, C13-8, C13-10
 #[test]
-fn only_what_the_server_takes_is_written_and_the_rest_is_reported() {
+fn invalid_parameters_are_dropped_or_clamped_and_reported() {
     let given = parameters(&[
         ("work_mem", "1"),
         ("foo_bar", "12"),
@@ -147,11 +147,11 @@ fn only_what_the_server_takes_is_written_and_the_rest_is_reported() {
     assert!(validated.lines.iter().all(|line| line.kind == Kind::Value));
 }
 
-/// What is on the command line is out of `ALTER SYSTEM`'s reach.
+/// `ALTER SYSTEM` cannot override a parameter on the command line.
 ///
 /// Must hold: C13-7, P6-1
 #[test]
-fn the_command_line_has_the_cluster_wide_parameters_in_a_fixed_order() {
+fn command_line_has_cluster_wide_parameters_in_fixed_order() {
     let given = parameters(&[
         ("wal_log_hints", "on"),
         ("wal_keep_size", "128MB"),
@@ -190,9 +190,11 @@ fn the_command_line_has_the_cluster_wide_parameters_in_a_fixed_order() {
     assert_eq!(command_line(&parameters(&[("port", "1")])), ["--port=1"]);
 }
 
+/// The configured lower value is reported as pending a restart.
+///
 /// Must hold: C13-9
 #[test]
-fn a_standby_starts_with_its_primarys_old_maximum_and_waits_for_a_restart() {
+fn standby_limits_are_raised_to_control_file_values() {
     let control = crate::postgres::datadir::control_data::parse(
         "Database cluster state: in archive recovery\n\
          max_connections setting:              100\n\
@@ -200,7 +202,7 @@ fn a_standby_starts_with_its_primarys_old_maximum_and_waits_for_a_restart() {
          max_wal_senders setting:              x\n\
          max_prepared_xacts setting:           0\n",
     )
-    .expect("it has a state");
+    .expect("a cluster state");
     let given = parameters(&[
         ("max_connections", "50"),
         ("max_worker_processes", "8"),
@@ -224,7 +226,7 @@ fn a_standby_starts_with_its_primarys_old_maximum_and_waits_for_a_restart() {
 }
 
 #[test]
-fn versions_are_read_from_the_program() {
+fn version_output_is_parsed() {
     let cases = [
         ("postgres (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)", Some(150_018)),
         ("postgres (PostgreSQL) 16.0", Some(160_000)),
@@ -240,7 +242,7 @@ fn versions_are_read_from_the_program() {
 }
 
 #[test]
-fn the_running_server_knows_its_version_best() {
+fn running_server_version_takes_precedence() {
     assert_eq!(effective_version(Some(150_002), Some(160_001), Some(150_000)), Some(150_002));
     assert_eq!(effective_version(None, Some(150_018), Some(150_000)), Some(150_018));
     assert_eq!(effective_version(None, Some(160_001), Some(150_000)), Some(150_000));

@@ -23,10 +23,9 @@ fn rendered(recovery: &Recovery, version: u32) -> Vec<String> {
     validated.kept.into_iter().map(|(name, value)| format!("{name}={value}")).collect()
 }
 
-/// P3-5 (the settings)
 /// Must hold: P3-5
 #[test]
-fn a_replica_has_its_upstream_its_slot_and_cleared_targets() {
+fn replica_settings_have_upstream_slot_and_empty_targets() {
     let recovery = wanted(&follow(Some(upstream("10.0.0.1"))), &[]);
     assert!(recovery.standby);
     assert_eq!(
@@ -45,9 +44,9 @@ fn a_replica_has_its_upstream_its_slot_and_cleared_targets() {
     );
 }
 
-/// P14-9 (the settings)
+/// Covers the recovery settings of P14-9.
 #[test]
-fn without_an_upstream_there_is_neither_connection_nor_slot() {
+fn plan_without_upstream_sets_neither_conninfo_nor_slot() {
     let recovery = wanted(&follow(None), &[]);
     assert_eq!(recovery.primary_conninfo, None);
     assert!(!recovery.settings.contains_key("primary_slot_name"));
@@ -56,7 +55,7 @@ fn without_an_upstream_there_is_neither_connection_nor_slot() {
 }
 
 #[test]
-fn operators_settings_stay_except_what_the_agent_decides() {
+fn operator_settings_are_kept_unless_agent_manages_them() {
     let given = [
         ("Restore_Command", "cp"),
         ("recovery_target_time", "2026"),
@@ -77,9 +76,9 @@ fn operators_settings_stay_except_what_the_agent_decides() {
     assert!(!recovery.settings.contains_key("primary_slot_name"));
 }
 
-/// P9-7 (the settings)
+/// Covers the recovery settings of P9-7.
 #[test]
-fn a_custom_bootstrap_may_recover_to_a_point_in_time() {
+fn custom_bootstrap_supports_point_in_time_recovery() {
     let recovery = Recovery::from_recovery_conf(&conf(&[
         ("recovery_target_time", "2026-01-01"),
         ("pause_at_recovery_target", "false"),
@@ -93,7 +92,7 @@ fn a_custom_bootstrap_may_recover_to_a_point_in_time() {
 }
 
 #[test]
-fn whether_recovery_ends_in_a_promotion_is_read_from_both_spellings() {
+fn promotion_is_detected_from_old_and_new_parameter() {
     let ends = |pairs: &[(&str, &str)]| Recovery::from_recovery_conf(&conf(pairs)).ends_in_promotion();
     assert!(ends(&[("recovery_target_action", "promote")]));
     assert!(ends(&[("pause_at_recovery_target", "off")]));
@@ -103,7 +102,7 @@ fn whether_recovery_ends_in_a_promotion_is_read_from_both_spellings() {
 }
 
 #[test]
-fn invalid_recovery_settings_are_dropped_with_a_warning() {
+fn invalid_recovery_settings_are_dropped_with_warning() {
     let recovery = Recovery::from_recovery_conf(&conf(&[
         ("recovery_min_apply_delay", "soon"),
         ("recovery_target_action", "explode"),
@@ -126,7 +125,7 @@ fn invalid_recovery_settings_are_dropped_with_a_warning() {
 }
 
 #[test]
-fn an_adopted_standby_keeps_its_settings() {
+fn adopted_standby_keeps_its_settings() {
     let recovery = Recovery::adopted([("primary_conninfo", "host=a user=b"), ("primary_slot_name", "s")]);
     assert!(recovery.standby);
     assert_eq!(recovery.primary_conninfo, ConnInfo::parse("host=a user=b"));
@@ -135,7 +134,7 @@ fn an_adopted_standby_keeps_its_settings() {
 }
 
 #[test]
-fn the_compared_parameters_are_those_that_decide_what_a_standby_follows() {
+fn compared_recovery_parameters_match_expected_list() {
     assert_eq!(
         compared_names(),
         [
@@ -170,7 +169,7 @@ fn comparison<'a, F>(wanted: &'a Recovery, current: &'a Current, major: u32, rea
     Comparison { wanted, current: Some(current), receiver: None, major, first_look: false, read_passfile }
 }
 
-/// What `pg_settings` of `major` says, with `set` in the file `source` and everything else at its default.
+/// Returns the `pg_settings` rows of version `major`, with the values of `set` from the file `source` and defaults for the rest.
 fn rows(major: u32, set: &[(&str, &str)], source: &str) -> Vec<SettingRow> {
     let names = compared_names().into_iter().filter_map(|name| Some((gucs::recovery(major, &name)?, name)));
     let row = |(guc, name): (&gucs::Guc, String)| {
@@ -199,7 +198,7 @@ const RUNNING: &str = "user=replicator passfile=/home/pgpass host=10.0.0.1 port=
 
 /// Must hold: P4-1
 #[test]
-fn a_new_upstream_needs_a_reload_and_a_restart_only_on_12() {
+fn new_upstream_needs_restart_on_12_and_reload_later() {
     let moved = wanted(&follow(Some(upstream("10.0.0.2"))), &[]);
     let set = [("primary_conninfo", RUNNING), ("primary_slot_name", "pg2")];
     for (major, expected) in [
@@ -214,7 +213,7 @@ fn a_new_upstream_needs_a_reload_and_a_restart_only_on_12() {
 }
 
 #[test]
-fn what_was_written_is_not_different() {
+fn applied_settings_yield_no_difference() {
     let plan = follow(Some(upstream("10.0.0.1")));
     let recovery = wanted(&plan, &[("recovery_min_apply_delay", "5min"), ("restore_command", "cp")]);
     let written = Current::as_written(&recovery, 150_000, Some(Path::new("/home/pgpass")));
@@ -226,9 +225,9 @@ fn what_was_written_is_not_different() {
     assert_eq!(diff(&comparison(&recovery, &current, 150_000, password_file)), RecoveryDiff::None);
 }
 
-/// Nothing else is known of a server that an agent has found starting.
+/// Only the `primary_*` settings are known for a server that was still starting when the agent adopted it.
 #[test]
-fn whom_a_server_follows_is_compared_without_its_other_settings() {
+fn upstream_is_compared_when_other_settings_are_unknown() {
     let recovery = wanted(&follow(Some(upstream("10.0.0.1"))), &[("restore_command", "cp")]);
     for (host, expected) in [("10.0.0.1", RecoveryDiff::None), ("10.0.0.9", RecoveryDiff::Reload)] {
         let running = RUNNING.replace("10.0.0.1", host);
@@ -239,9 +238,9 @@ fn whom_a_server_follows_is_compared_without_its_other_settings() {
     }
 }
 
-/// Must hold: P4-2
+/// Must hold: P4-2, case 61
 #[test]
-fn hard_case_61_another_password_makes_a_reload_because_the_password_file_differs() {
+fn outdated_password_file_triggers_reload() {
     let plan = follow(Some(upstream("10.0.0.1")));
     let current = read(150_000, &[("primary_conninfo", RUNNING), ("primary_slot_name", "pg2")]);
     let mut settings = testing::settings();
@@ -255,7 +254,7 @@ fn hard_case_61_another_password_makes_a_reload_because_the_password_file_differ
 
 /// Must hold: P4-6
 #[test]
-fn a_manually_edited_connection_is_corrected() {
+fn manually_edited_conninfo_triggers_reload() {
     let recovery = wanted(&follow(Some(upstream("10.0.0.1"))), &[]);
     for edited in ["", "host=10.0.0.9 user=replicator password=rep-pass", &RUNNING.replace("pg2", "pg3")] {
         let current = read(150_000, &[("primary_conninfo", edited), ("primary_slot_name", "pg2")]);
@@ -268,20 +267,20 @@ fn a_manually_edited_connection_is_corrected() {
 }
 
 #[test]
-fn passwords_of_the_server_are_not_shown() {
+fn debug_output_masks_current_password() {
     let current = read(150_000, &[("primary_conninfo", "host=a password=hidden")]);
     assert!(!format!("{current:?}").contains("hidden"));
 }
 
 #[test]
-fn an_unreadable_connection_is_reported() {
+fn unparsable_conninfo_is_an_error() {
     let paths = Paths::new(&testing::settings());
     let rows = rows(150_000, &[("primary_conninfo", "host='x")], "/data/postgresql.conf");
     assert_eq!(Current::from_rows(&rows, &paths), Err(Unparsable));
 }
 
 #[test]
-fn extra_keywords_do_not_matter_and_the_database_only_from_17() {
+fn extra_keywords_are_ignored_and_dbname_matters_from_17() {
     let recovery = |major| Recovery::for_plan(&follow(Some(upstream("10.0.0.1"))), &testing::settings(), &BTreeMap::new(), "pg2", major);
     let extra = format!("{RUNNING} keepalives=1 dbname=other");
     let current = |major| read(major, &[("primary_conninfo", &extra), ("primary_slot_name", "pg2")]);
@@ -291,23 +290,23 @@ fn extra_keywords_do_not_matter_and_the_database_only_from_17() {
 }
 
 #[test]
-fn the_wal_receiver_tells_what_really_is_followed() {
+fn wal_receiver_status_overrides_configured_upstream() {
     let recovery = wanted(&follow(Some(upstream("10.0.0.1"))), &[]);
     let current = read(150_000, &[("primary_conninfo", RUNNING), ("primary_slot_name", "pg2")]);
-    let look = |slot: Option<&str>, conninfo: Option<&str>| {
+    let diff_with_receiver = |slot: Option<&str>, conninfo: Option<&str>| {
         let receiver = Receiver { slot: slot.map(str::to_owned), conninfo: conninfo.map(str::to_owned) };
         diff(&Comparison { receiver: Some(&receiver), ..comparison(&recovery, &current, 150_000, password_file) })
     };
     let running = format!("{RUNNING} dbname=replication");
-    assert_eq!(look(Some("pg2"), Some(&running)), RecoveryDiff::None);
-    assert_eq!(look(None, None), RecoveryDiff::None);
-    assert_eq!(look(Some("other"), Some(&running)), RecoveryDiff::Reload);
-    assert_eq!(look(None, Some(&running)), RecoveryDiff::Reload, "a receiver without slot");
-    assert_eq!(look(Some("pg2"), Some(&running.replace("10.0.0.1", "10.0.0.9"))), RecoveryDiff::Reload);
+    assert_eq!(diff_with_receiver(Some("pg2"), Some(&running)), RecoveryDiff::None);
+    assert_eq!(diff_with_receiver(None, None), RecoveryDiff::None);
+    assert_eq!(diff_with_receiver(Some("other"), Some(&running)), RecoveryDiff::Reload);
+    assert_eq!(diff_with_receiver(None, Some(&running)), RecoveryDiff::Reload, "the receiver uses no slot");
+    assert_eq!(diff_with_receiver(Some("pg2"), Some(&running.replace("10.0.0.1", "10.0.0.9"))), RecoveryDiff::Reload);
 }
 
 #[test]
-fn a_password_in_the_configuration_replaces_the_masked_one_of_the_receiver() {
+fn configured_password_replaces_masked_receiver_password() {
     let recovery = wanted(&follow(Some(upstream("10.0.0.1"))), &[]);
     let inline = RUNNING.replace("passfile=/home/pgpass", "password=rep-pass");
     let current = read(150_000, &[("primary_conninfo", &inline), ("primary_slot_name", "pg2")]);
@@ -318,7 +317,7 @@ fn a_password_in_the_configuration_replaces_the_masked_one_of_the_receiver() {
 }
 
 #[test]
-fn targets_need_a_restart_on_every_version() {
+fn recovery_targets_need_restart_on_every_version() {
     let recovery = wanted(&follow(None), &[]);
     for major in [120_000, 150_000, 180_000] {
         let current = read(major, &[("recovery_target_time", "2026-01-01")]);
@@ -327,7 +326,7 @@ fn targets_need_a_restart_on_every_version() {
 }
 
 #[test]
-fn restore_command_needs_a_restart_up_to_13() {
+fn restore_command_needs_restart_up_to_13() {
     let recovery = wanted(&follow(None), &[("restore_command", "cp")]);
     for (major, expected) in [(120_000, RecoveryDiff::Restart), (130_000, RecoveryDiff::Restart), (140_000, RecoveryDiff::Reload)] {
         assert_eq!(diff(&comparison(&recovery, &read(major, &[]), major, no_file)), expected, "{major}");
@@ -335,7 +334,7 @@ fn restore_command_needs_a_restart_up_to_13() {
 }
 
 #[test]
-fn commands_in_included_files_are_left_alone() {
+fn commands_set_only_in_included_files_are_ignored() {
     let paths = Paths::new(&testing::settings());
     let set = [("restore_command", "theirs"), ("recovery_target_timeline", "latest"), ("recovery_min_apply_delay", "5")];
     let current = |source: &str| Current::from_rows(&rows(150_000, &set, source), &paths).expect("readable");
@@ -348,7 +347,7 @@ fn commands_in_included_files_are_left_alone() {
 }
 
 #[test]
-fn what_is_not_written_is_no_difference() {
+fn dropped_or_clamped_values_yield_no_difference() {
     let recovery = wanted(&follow(None), &[("recovery_min_apply_delay", "soon")]);
     assert_eq!(diff(&comparison(&recovery, &read(150_000, &[]), 150_000, no_file)), RecoveryDiff::None);
     let written = Current::as_written(&recovery, 150_000, None);
@@ -358,7 +357,7 @@ fn what_is_not_written_is_no_difference() {
 }
 
 #[test]
-fn a_server_that_was_never_read_is_left_alone_and_an_adopted_one_reloaded() {
+fn adoption_triggers_reload_but_unknown_settings_do_not() {
     let recovery = wanted(&follow(None), &[]);
     let current = read(150_000, &[]);
     let known = comparison(&recovery, &current, 150_000, no_file);
@@ -384,7 +383,7 @@ proptest! {
 }
 
 #[test]
-fn a_reload_lifts_or_restores_the_restriction_to_a_primary() {
+fn changed_target_session_attrs_triggers_reload() {
     let restricted = wanted(&follow(Some(Upstream { remote: true, ..upstream("a,b") })), &[]);
     let mut open = restricted.clone();
     open.accept_standbys();

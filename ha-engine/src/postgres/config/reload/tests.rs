@@ -18,7 +18,7 @@ fn row(name: &str, setting: &str, unit: &str, vartype: &str, context: &str) -> S
     }
 }
 
-/// A server with defaults, as `pg_settings` shows it.
+/// Returns the `pg_settings` rows of a server with default values.
 fn server() -> Vec<SettingRow> {
     vec![
         row("shared_buffers", "2048", "8kB", "integer", "postmaster"),
@@ -57,14 +57,14 @@ fn pending(entries: &[(&str, &str, &str)]) -> PendingRestarts {
 
 /// Must hold: C13-3
 #[test]
-fn the_same_value_in_another_unit_changes_nothing() {
+fn same_value_in_another_unit_changes_nothing() {
     let plan = compare(&[("shared_buffers", "16MB")], &[("shared_buffers", "16384kB")]);
     assert!(!plan.conf_changed && plan.lines.is_empty() && plan.pending.is_empty());
 }
 
 /// Must hold: C13-4
 #[test]
-fn what_needs_a_restart_is_pending_until_it_is_set_back() {
+fn postmaster_change_is_pending_restart_until_reverted() {
     let plan = compare(&[("shared_buffers", "16MB")], &[("shared_buffers", "32MB")]);
     assert!(plan.conf_changed && !plan.address_pending);
     assert_eq!(plan.pending, pending(&[("shared_buffers", "16MB", "32MB")]));
@@ -76,14 +76,14 @@ fn what_needs_a_restart_is_pending_until_it_is_set_back() {
 }
 
 #[test]
-fn other_changes_are_only_told() {
+fn reloadable_changes_are_logged_without_pending_restart() {
     let plan = compare(&[("work_mem", "4MB")], &[("work_mem", "64MB"), ("autovacuum", "off")]);
     assert!(plan.conf_changed && plan.pending.is_empty());
     assert_eq!(texts(&plan), ["Changed work_mem from '4MB' to '64MB'", "Changed autovacuum from 'on' to 'off'"]);
 }
 
 #[test]
-fn a_parameter_that_is_gone_has_changed() {
+fn removed_parameter_counts_as_changed() {
     let plan = compare(&[("work_mem", "4MB"), ("Max_Connections", "100")], &[]);
     assert_eq!(
         texts(&plan),
@@ -102,7 +102,7 @@ fn recovery_parameters_and_hot_standby_are_not_compared() {
 }
 
 #[test]
-fn wal_buffers_are_compared_by_their_effect() {
+fn wal_buffers_is_compared_by_effective_value() {
     let names = names_to_query(&Parameters::default(), &parameters(&[("wal_buffers", "-1")]));
     assert_eq!(names, ["shared_buffers", "wal_block_size", "wal_buffers", "wal_segment_size"]);
     for same in ["-1", "512kB", "64"] {
@@ -115,7 +115,7 @@ fn wal_buffers_are_compared_by_their_effect() {
 }
 
 #[test]
-fn wal_buffers_by_default_are_at_most_a_segment_and_at_least_8_blocks() {
+fn default_wal_buffers_is_between_8_blocks_and_one_segment() {
     let rows = |shared: &str, wal: &str, segment: SettingRow| {
         let mut rows = vec![row("shared_buffers", shared, "8kB", "integer", "postmaster"), segment];
         rows.push(row("wal_buffers", wal, "8kB", "integer", "postmaster"));
@@ -133,7 +133,7 @@ fn wal_buffers_by_default_are_at_most_a_segment_and_at_least_8_blocks() {
 
 /// Must hold: C7-3
 #[test]
-fn the_agent_keeps_its_address_until_the_server_takes_the_new_one() {
+fn address_change_is_pending_until_restart() {
     let plan = compare(&[("port", "5432")], &[("port", "5433")]);
     assert!(plan.address_pending);
     assert_eq!(plan.pending, pending(&[("port", "5432", "5433")]));
@@ -143,7 +143,7 @@ fn the_agent_keeps_its_address_until_the_server_takes_the_new_one() {
 
 /// Must hold: C13-6
 #[test]
-fn what_the_server_does_not_know_is_taken_out_unless_it_belongs_to_an_extension() {
+fn unknown_parameters_are_removed_except_for_extensions() {
     let plan = compare(&[], &[("foo_bar", "12"), ("block_size", "1"), ("my.ext", "abc")]);
     assert_eq!(plan.parameters, parameters(&[("my.ext", "abc")]));
     assert_eq!(
@@ -155,13 +155,13 @@ fn what_the_server_does_not_know_is_taken_out_unless_it_belongs_to_an_extension(
         ]
     );
     assert!(plan.conf_changed);
-    assert!(!compare(&[], &[("foo_bar", "12")]).conf_changed, "it is not written anyway");
+    assert!(!compare(&[], &[("foo_bar", "12")]).conf_changed, "an unknown parameter is never written");
     assert!(!compare(&[("my.ext", "abc")], &[("my.ext", "abc")]).conf_changed);
     assert_eq!(texts(&compare(&[("my.ext", "abc")], &[])), ["Changed my.ext from 'abc' to 'None'"]);
 }
 
 #[test]
-fn what_the_agents_sessions_set_is_not_taken_for_the_servers_value() {
+fn session_overrides_are_not_mistaken_for_server_values() {
     let given = [("search_path", "app"), ("statement_timeout", "1min")];
     assert!(!compare(&given, &[("search_path", "app"), ("statement_timeout", "60s")]).conf_changed);
     let plan = compare(&given, &[("statement_timeout", "2s")]);
@@ -169,7 +169,7 @@ fn what_the_agents_sessions_set_is_not_taken_for_the_servers_value() {
 }
 
 #[test]
-fn access_files_are_written_when_their_lines_differ() {
+fn hba_and_ident_files_are_written_when_lines_change() {
     let (old, new) = (["a".to_owned()], ["b".to_owned()]);
     let paths = Paths::new(&testing::settings());
     let (none, redirected) = (Parameters::default(), parameters(&[("hba_file", "/x"), ("ident_file", "/y")]));
@@ -185,7 +185,7 @@ fn access_files_are_written_when_their_lines_differ() {
     assert_eq!(changed((Some(&old), Some(&new)), &redirected), (false, false));
 }
 
-fn found(name: &str, current: &str, unit: &str, vartype: &str, new: Option<&str>) -> PendingRow {
+fn pending_row(name: &str, current: &str, unit: &str, vartype: &str, new: Option<&str>) -> PendingRow {
     PendingRow {
         name: name.to_owned(),
         current: current.to_owned(),
@@ -196,12 +196,12 @@ fn found(name: &str, current: &str, unit: &str, vartype: &str, new: Option<&str>
 }
 
 #[test]
-fn what_was_planned_is_not_reported_as_bypassing() {
+fn planned_changes_are_not_reported_as_external() {
     let plan = compare(&[], &[("shared_buffers", "32768kB"), ("wal_log_hints", "no"), ("max_connections", "0x100")]);
     let rows = [
-        found("shared_buffers", "16MB", "8kB", "integer", Some("4096")),
-        found("wal_log_hints", "on", "", "bool", Some("off")),
-        found("max_connections", "100", "", "integer", Some("256")),
+        pending_row("shared_buffers", "16MB", "8kB", "integer", Some("4096")),
+        pending_row("wal_log_hints", "on", "", "bool", Some("off")),
+        pending_row("max_connections", "100", "", "integer", Some("256")),
     ];
     let (map, line) = after_reload(&rows, &plan.pending);
     assert_eq!(line, None);
@@ -210,8 +210,9 @@ fn what_was_planned_is_not_reported_as_bypassing() {
 
 /// Must hold: C13-7
 #[test]
-fn a_change_past_the_agent_is_reported_and_pending() {
-    let rows = [found("shared_buffers", "16MB", "8kB", "integer", Some("4096")), found("max_connections", "100", "", "integer", None)];
+fn external_change_is_reported_and_pending_restart() {
+    let rows =
+        [pending_row("shared_buffers", "16MB", "8kB", "integer", Some("4096")), pending_row("max_connections", "100", "", "integer", None)];
     let (map, line) = after_reload(&rows, &pending(&[("max_connections", "100", "200"), ("port", "1", "2")]));
     assert_eq!(map, pending(&[("shared_buffers", "16MB", "32MB"), ("max_connections", "100", "?")]));
     let text = "PostgreSQL configuration parameters requiring restart (max_connections, shared_buffers) seem to be \

@@ -22,7 +22,7 @@ fn present(recovery_file: bool, backup_label: bool) -> DataDir {
     DataDir::Present { recovery_file, backup_label, half_rewound: false }
 }
 
-/// A directory beside the cluster, linked from inside it.
+/// Creates a directory next to the data directory, and a link to it inside the data directory.
 fn linked(root: &Path, data_dir: &Path, link: &str, name: &str) -> PathBuf {
     let target = root.join(name);
     fs::create_dir(&target).expect("a directory");
@@ -45,44 +45,44 @@ fn only_dot_files_and_lost_and_found_count_as_empty() {
 }
 
 #[test]
-fn signal_files_and_a_backup_label_are_seen() {
+fn signal_files_and_backup_label_are_detected() {
     let (_root, data_dir) = cluster();
     assert_eq!(observe(&data_dir), present(false, false));
     fs::write(data_dir.join("recovery.signal"), "").expect("a file");
     fs::write(data_dir.join("backup_label"), "").expect("a file");
     assert_eq!(observe(&data_dir), present(true, true));
     fs::write(data_dir.join("backup_label"), "BACKUP METHOD: pg_start_backup\nBACKUP FROM: primary\n").expect("a file");
-    assert_eq!(observe(&data_dir), present(true, false), "a backup of this very server");
+    assert_eq!(observe(&data_dir), present(true, false), "the label belongs to a running backup of this server");
     fs::rename(data_dir.join("recovery.signal"), data_dir.join("standby.signal")).expect("renamed");
     assert!(has_recovery_file(&data_dir));
 }
 
-/// An incomplete base backup must neither be started nor keep its node out until an operator reinitializes it.
+/// An incomplete base backup must not be started, and must not keep its node down until an operator reinitializes it.
 ///
 /// Must hold: SAF14
 #[test]
-fn half_a_copy_is_told_from_a_whole_one_and_from_what_others_restore() {
+fn only_own_incomplete_backup_counts_as_half_copy() {
     let (_root, data_dir) = cluster();
     let label = |text: &str| fs::write(data_dir.join("backup_label"), format!("START TIMELINE: 1\nLABEL: {text}\n")).expect("a file");
     let (control, manifest) = (data_dir.join("global/pg_control"), data_dir.join("backup_manifest.tmp"));
-    let whole = DataDir::Present { recovery_file: false, backup_label: true, half_rewound: false };
+    let complete = DataDir::Present { recovery_file: false, backup_label: true, half_rewound: false };
     assert!(!secure_label(&data_dir).expect("nothing to do"));
     label(LABEL);
-    assert!(secure_label(&data_dir).expect("on disk"));
-    assert_eq!(observe(&data_dir), whole);
+    assert!(secure_label(&data_dir).expect("synced"));
+    assert_eq!(observe(&data_dir), complete);
     fs::write(&manifest, "").expect("a file");
-    assert_eq!(observe(&data_dir), DataDir::HalfCopy, "not everything is on disk");
+    assert_eq!(observe(&data_dir), DataDir::HalfCopy, "the backup is not fully synced");
     fs::remove_file(&manifest).expect("removed");
     fs::write(&control, "").expect("a file");
-    assert_eq!(observe(&data_dir), DataDir::HalfCopy, "the control file has lost its content");
+    assert_eq!(observe(&data_dir), DataDir::HalfCopy, "the control file is empty");
     fs::remove_file(&control).expect("removed");
     assert_eq!(observe(&data_dir), DataDir::HalfCopy);
     label("pg_basebackup base backup");
-    assert_eq!(observe(&data_dir), whole, "somebody else is at work");
+    assert_eq!(observe(&data_dir), complete, "the backup belongs to another tool");
 }
 
 #[test]
-fn what_is_not_a_directory_is_not_accessible() {
+fn non_directory_path_is_inaccessible() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("file");
     fs::write(&path, "").expect("a file");
@@ -91,7 +91,7 @@ fn what_is_not_a_directory_is_not_accessible() {
 }
 
 #[test]
-fn the_major_version_is_read() {
+fn major_version_is_read_from_pg_version() {
     let (_root, data_dir) = cluster();
     assert_eq!(major_version(&data_dir), Some(150_000));
     fs::remove_file(data_dir.join("PG_VERSION")).expect("removed");
@@ -107,7 +107,7 @@ fn names(directory: &Path) -> String {
     names.join(" ".as_ref()).into_string().expect("text")
 }
 
-/// A WAL directory and a tablespace with the cluster's files, and with a foreign file.
+/// Creates a WAL directory and a tablespace, each with the cluster's files and one unrelated file.
 fn volumes(root: &Path, data_dir: &Path) -> (PathBuf, PathBuf) {
     let (wal, space) = (linked(root, data_dir, "pg_wal", "wal"), linked(root, data_dir, "pg_tblspc/16384", "space"));
     for directory in [wal.join("archive_status"), space.join("PG_15_202209061/5")] {
@@ -121,7 +121,7 @@ fn volumes(root: &Path, data_dir: &Path) -> (PathBuf, PathBuf) {
 
 /// Must hold: P10-6
 #[test]
-fn removing_takes_the_clusters_wal_and_tablespace_files_along_and_nothing_else() {
+fn remove_deletes_only_own_wal_and_tablespace_files() {
     let (root, data_dir) = cluster();
     let (wal, space) = volumes(root.path(), &data_dir);
     let other = linked(root.path(), &data_dir, "pg_tblspc/other", "other");
@@ -137,7 +137,7 @@ fn removing_takes_the_clusters_wal_and_tablespace_files_along_and_nothing_else()
 }
 
 #[test]
-fn a_linked_data_directory_stays_on_its_volume() {
+fn data_directory_symlink_survives_remove_and_move_aside() {
     for aside in [false, true] {
         let (root, data_dir) = cluster();
         let link = root.path().join("link");
@@ -151,7 +151,7 @@ fn a_linked_data_directory_stays_on_its_volume() {
 }
 
 #[test]
-fn a_data_directory_that_was_moved_elsewhere_keeps_its_wal_and_tablespaces() {
+fn moved_data_directory_keeps_wal_and_tablespaces() {
     let (root, data_dir) = cluster();
     let (wal, space) = volumes(root.path(), &data_dir);
     let before = (names(&wal), names(&space));
@@ -163,15 +163,15 @@ fn a_data_directory_that_was_moved_elsewhere_keeps_its_wal_and_tablespaces() {
 }
 
 #[test]
-fn a_failed_base_backup_is_removed_only_from_directories_that_were_empty() {
+fn failed_backup_cleanup_spares_previously_used_directories() {
     let (root, data_dir) = cluster();
     let (empty, used) = (root.path().join("empty"), root.path().join("used"));
-    fs::create_dir_all(used.join("PG_15_1")).expect("another cluster's");
+    fs::create_dir_all(used.join("PG_15_1")).expect("another cluster's directory");
     let targets = [(Kind::Tablespace, empty.clone()), (Kind::Tablespace, used.clone())];
     assert_eq!(volumes::obstacle(&data_dir, &targets), Some(used.join("PG_15_1")));
     for is_interrupted in [true, false] {
         let claim = volumes::Claim::new(&data_dir, &targets);
-        fs::create_dir_all(empty.join("PG_15_1")).expect("half a backup");
+        fs::create_dir_all(empty.join("PG_15_1")).expect("a partial backup");
         assert_eq!(volumes::obstacle(&data_dir, &targets[..1]), None);
         if is_interrupted { volumes::clear(&data_dir, None) } else { claim.undo(&data_dir) }.expect("cleared");
         assert_eq!((names(&empty), names(&used)), (String::new(), "PG_15_1".into()));
@@ -180,8 +180,9 @@ fn a_failed_base_backup_is_removed_only_from_directories_that_were_empty() {
     assert_eq!(volumes::obstacle(&data_dir, &targets[..1]), Some(empty.join("lost+found")));
 }
 
+/// Also covers a data directory whose file system is unmounted, so that its device differs from the recorded one.
 #[test]
-fn the_volumes_of_a_renamed_or_unmounted_data_directory_are_not_leftovers() {
+fn volumes_of_renamed_data_directory_are_not_leftovers() {
     let (root, data_dir) = cluster();
     volumes::Claim::new(&data_dir, &[(Kind::Wal, root.path().join("wal")), (Kind::Tablespace, root.path().join("space"))]);
     volumes(root.path(), &data_dir);
@@ -195,22 +196,22 @@ fn the_volumes_of_a_renamed_or_unmounted_data_directory_are_not_leftovers() {
 }
 
 #[test]
-fn moving_aside_keeps_everything_under_failed_names() {
+fn move_aside_renames_directories_with_failed_suffix() {
     let (root, data_dir) = cluster();
     let (wal, space) = volumes(root.path(), &data_dir);
     fs::remove_file(wal.join("file"))
         .and_then(|()| fs::rename(space.join("file"), space.join("PG_15_202209061/file")))
-        .expect("only its own");
+        .expect("unrelated files removed");
     let shared = linked(root.path(), &data_dir, "pg_tblspc/16385", "shared");
-    fs::create_dir(root.path().join("data.failed")).expect("an earlier one");
-    fs::write(root.path().join("data.failed/old"), "").expect("an earlier one");
+    fs::create_dir(root.path().join("data.failed")).expect("an earlier failed directory");
+    fs::write(root.path().join("data.failed/old"), "").expect("a file");
 
     let with_slash = PathBuf::from(format!("{}/", data_dir.display()));
     move_aside(&with_slash).expect("moved");
 
     let failed = root.path().join("data.failed");
     assert!(!data_dir.exists() && !wal.exists() && !space.exists());
-    assert!(!failed.join("old").exists(), "the earlier one is replaced");
+    assert!(!failed.join("old").exists(), "the earlier failed directory is replaced");
     assert_eq!(fs::read_link(failed.join("pg_wal")).expect("a link"), root.path().join("wal.failed"));
     assert_eq!(fs::read_to_string(failed.join("pg_tblspc/16384/PG_15_202209061/file")).expect("a file"), "x");
     assert_eq!(names(&shared), "file");
@@ -218,7 +219,7 @@ fn moving_aside_keeps_everything_under_failed_names() {
 }
 
 #[test]
-fn modes_follow_the_data_directory() {
+fn file_mode_follows_data_directory_mode() {
     let (_root, data_dir) = cluster();
     for (mode, file) in [(0o700, 0o600), (0o750, 0o640), (0o740, 0o600)] {
         fs::set_permissions(&data_dir, Permissions::from_mode(mode)).expect("a mode");

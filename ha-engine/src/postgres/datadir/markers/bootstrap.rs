@@ -1,5 +1,5 @@
-//! The bootstrap marker, which lets the next agent detect an interrupted bootstrap. Without it, a partial cluster would pass for a complete
-//! one, and the bootstrap claim in the store would stay.
+//! The bootstrap marker, which lets the next agent detect an interrupted bootstrap. Without it, a partial cluster would be mistaken for a
+//! complete one, and the bootstrap claim would remain in the store.
 //!
 //! ```text
 //!   marker ─► claim in the store ─┬─► initdb, start, users ─► remove the marker, store the system identifier
@@ -20,7 +20,7 @@ use crate::postgres::datadir::layout;
 const TEXT: &str = "A new PostgreSQL cluster is being made in the directory of this name. This file goes away when it is complete.\n";
 
 /// Data written this long after the marker is no longer a partial cluster: it is being restored or used, for example by Patroni.
-const IN_USE: Duration = Duration::from_secs(60 * 60);
+const IN_USE_AFTER: Duration = Duration::from_secs(60 * 60);
 
 pub(crate) fn begin(data_dir: &Path) -> io::Result<()> {
     Marker::Bootstrap.write(data_dir, TEXT)
@@ -28,22 +28,22 @@ pub(crate) fn begin(data_dir: &Path) -> io::Result<()> {
 
 /// Whether the marker exists and refers to the cluster in the data directory, if there is one.
 pub(crate) fn is_here(data_dir: &Path, system_id: Option<&SystemId>) -> bool {
-    let Some(begun) = modified(&Marker::Bootstrap.path(data_dir)) else { return false };
+    let Some(marked_at) = modified(&Marker::Bootstrap.path(data_dir)) else { return false };
     if layout::is_empty(data_dir).unwrap_or(false) {
         return true;
     }
     let (is_new, written) = if layout::lacks_control_file(data_dir) {
         (true, modified(data_dir))
     } else {
-        // A cluster that was moved there instead is older than the marker.
-        let made = system_id.and_then(made_at);
-        (made.is_some_and(|made| made + Duration::from_secs(1) > begun), modified(&data_dir.join("global/pg_control")))
+        // A cluster that was moved into the directory is older than the marker.
+        let created = system_id.and_then(creation_time);
+        (created.is_some_and(|created| created + Duration::from_secs(1) > marked_at), modified(&data_dir.join("global/pg_control")))
     };
-    is_new && written.is_some_and(|written| written < begun + IN_USE)
+    is_new && written.is_some_and(|written| written < marked_at + IN_USE_AFTER)
 }
 
-/// The creation time of a cluster, which is the first part of its system identifier.
-fn made_at(system_id: &SystemId) -> Option<SystemTime> {
+/// Returns the creation time of a cluster, which is the upper half of its system identifier.
+fn creation_time(system_id: &SystemId) -> Option<SystemTime> {
     let identifier: u64 = system_id.as_str().parse().ok()?;
     Some(UNIX_EPOCH + Duration::from_secs(identifier >> 32))
 }
@@ -54,30 +54,31 @@ mod tests {
 
     use super::*;
 
-    fn made(at: SystemTime) -> SystemId {
+    fn system_id_at(at: SystemTime) -> SystemId {
         let seconds = at.duration_since(UNIX_EPOCH).expect("a time after the epoch").as_secs();
         SystemId::parse(&(seconds << 32).to_string()).expect("enough digits")
     }
 
+    /// A cluster that predates the marker, or is written to long after it, is not the result of the interrupted bootstrap.
     #[test]
-    fn half_a_cluster_is_told_from_what_was_made_before_or_is_in_use() {
+    fn marker_applies_only_to_new_unused_cluster() {
         let root = tempfile::tempdir().expect("a directory");
         let data_dir = root.path().join("data");
-        assert!(!is_here(&data_dir, None), "nobody has left word");
+        assert!(!is_here(&data_dir, None), "there is no marker");
         begin(&data_dir).expect("written");
-        assert!(is_here(&data_dir, None), "initdb has not come to anything");
+        assert!(is_here(&data_dir, None), "initdb has not written anything yet");
 
         fs::create_dir_all(data_dir.join("global")).expect("a directory");
         let control = fs::File::create(data_dir.join("global/pg_control")).expect("a file");
-        assert!(is_here(&data_dir, None), "a loss of power has left an empty control file");
+        assert!(is_here(&data_dir, None), "a power loss has left an empty control file");
         control.set_len(8192).expect("some content");
         let now = SystemTime::now();
-        let ours = made(now);
+        let ours = system_id_at(now);
         assert!(is_here(&data_dir, Some(&ours)));
-        assert!(!is_here(&data_dir, Some(&made(now - Duration::from_secs(60)))), "somebody has put an older cluster there");
-        assert!(!is_here(&data_dir, None), "nobody knows whose it is");
-        control.set_modified(now + IN_USE + Duration::from_secs(60)).expect("a later checkpoint");
-        assert!(!is_here(&data_dir, Some(&ours)), "somebody works with it");
+        assert!(!is_here(&data_dir, Some(&system_id_at(now - Duration::from_secs(60)))), "an older cluster was moved into the directory");
+        assert!(!is_here(&data_dir, None), "the system identifier is unknown");
+        control.set_modified(now + IN_USE_AFTER + Duration::from_secs(60)).expect("a later checkpoint");
+        assert!(!is_here(&data_dir, Some(&ours)), "the cluster is in use");
 
         fs::remove_dir_all(&data_dir).expect("removed");
         Marker::Bootstrap.remove(&data_dir).expect("removed");

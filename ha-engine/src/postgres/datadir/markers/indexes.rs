@@ -1,6 +1,6 @@
-//! The indexes that were built under rules which a major upgrade has changed.
+//! The list of indexes that were built under rules that a major upgrade has changed.
 //!
-//! The upgrade writes the list once, and every copy of the data inherits it. A rebuild gives an index another file, which ends its entry.
+//! The upgrade writes the list once, and every copy of the data inherits it. A rebuild changes an index's filenode, which voids its entry.
 
 use std::io;
 use std::path::Path;
@@ -10,20 +10,20 @@ use serde::{Deserialize, Serialize};
 use super::Marker;
 use crate::postgres::datadir::durable::about;
 
-/// Its name in the data directory.
+/// The marker's file name in the data directory.
 pub(crate) const FILE: &str = "quorate.indexes";
 
 const FORMAT: u32 = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Entry {
-    /// Where the upgrade has found it. The database may have been renamed or copied since.
+    /// The database in which the upgrade found the index. It may have been renamed or copied since.
     pub(crate) database: String,
-    /// It identifies the index, whose OID changes with `ALTER COLUMN ... TYPE` even if nothing is rebuilt.
+    /// The filenode that identifies the index. Its OID cannot, because `ALTER COLUMN ... TYPE` changes that even without a rebuild.
     pub(crate) filenode: u32,
-    /// The number of a stored column whose values are outdated too, or 0. An index has an entry for each.
+    /// The number of a stored column whose values are also outdated, or 0. An index has one entry per such column.
     pub(crate) column: i16,
-    /// What has changed, as a sentence without its full stop.
+    /// A description of the change, as a sentence without a full stop.
     pub(crate) reason: String,
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn write(data_dir: &Path, indexes: Vec<Entry>) -> io::Result<()> {
     Marker::Indexes.write(data_dir, &serde_json::to_string(&Content { format: FORMAT, indexes })?)
 }
 
-/// Data without the file have no entries.
+/// Reads the list. Returns no entries if the file does not exist.
 pub(crate) fn read(data_dir: &Path) -> io::Result<Vec<Entry>> {
     let parsed = match Marker::Indexes.read(data_dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_list_is_read_back_and_a_damaged_one_is_an_error_with_its_path() {
+    fn list_round_trips_and_damage_is_reported_with_path() {
         let data = tempfile::tempdir().unwrap();
         assert_eq!(read(data.path()).unwrap(), []);
         let entries = vec![Entry { database: "app".to_owned(), filenode: 16500, column: 0, reason: "why".to_owned() }];

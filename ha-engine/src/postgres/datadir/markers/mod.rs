@@ -1,4 +1,4 @@
-//! The marker files, in which an agent tells its successor about the data. All functions block.
+//! The marker files, which preserve the state of the data directory across agent restarts. All functions block.
 //!
 //! Only this module names, writes and removes them. Each submodule decides when its marker is stale.
 
@@ -23,7 +23,7 @@ pub(crate) enum Marker {
     Rewind,
     /// Lists the cluster's directories on other volumes.
     Volumes,
-    /// The data are a clone that may not have caught up. Every copy of the data directory inherits it.
+    /// The data is a clone that may not have caught up. Every copy of the data directory inherits this marker.
     Clone,
     Store,
     Promotion,
@@ -33,8 +33,8 @@ pub(crate) enum Marker {
 }
 
 impl Marker {
-    /// Five lie beside the data directory: `initdb` needs it empty, `pg_rewind` deletes unknown files in it, volumes outlive it, and a
-    /// cutover replaces it.
+    /// Returns the marker's path. Five markers are next to the data directory and not in it: `initdb` needs it empty, `pg_rewind` deletes
+    /// unknown files in it, volumes outlive it, and a cutover replaces it.
     pub(super) fn path(self, data_dir: &Path) -> PathBuf {
         let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
         match self {
@@ -50,7 +50,7 @@ impl Marker {
         }
     }
 
-    /// The promotion marker names a process, so it need not survive a power loss, and a sync would delay the promotion.
+    /// Whether the marker is synced. The promotion marker names a process, so it need not survive a power loss, and a sync would add delay.
     fn is_durable(self) -> bool {
         self != Self::Promotion
     }
@@ -66,7 +66,7 @@ impl Marker {
         written.map_err(|error| about(&path, &error))
     }
 
-    /// Succeeds if there is no marker.
+    /// Removes the marker. Succeeds if it does not exist.
     pub(crate) fn remove(self, data_dir: &Path) -> io::Result<()> {
         let path = self.path(data_dir);
         let removed = match fs::remove_file(&path) {
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn markers_in_the_released_format_are_found_replaced_and_removed() {
+    fn markers_in_the_released_format_are_updated_and_removed() {
         let root = tempfile::tempdir().unwrap();
         let data_dir = root.path().join("data/");
         fs::create_dir(&data_dir).unwrap();

@@ -1,4 +1,4 @@
-//! The file `<data_dir>.cutover`: this node's part in upgrades and restores. It is written before the changes that it lists.
+//! The file `<data_dir>.cutover`, which records this node's state in upgrades and restores. It is written before the changes that it lists.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,16 +14,16 @@ const FORMAT: u32 = 1;
 pub(crate) struct Ledger {
     /// The last cutover that the data directory reflects.
     pub(crate) applied: u64,
-    /// The data predate a cutover. This outlasts a loss of the store.
+    /// Whether the data predates a cutover. This flag survives a loss of the store.
     pub(crate) parked: bool,
     pub(crate) programs: Option<Programs>,
     pub(crate) stage: Option<Stage>,
-    /// Former data that are kept only until this node's clone is complete.
+    /// The previous data directory, which is kept only until this node's clone is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) superseded: Option<PathBuf>,
 }
 
-/// The programs that replace `postgresql.bin_dir` for as long as that is `configured`.
+/// The programs that override `postgresql.bin_dir` for as long as that setting equals `configured`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Programs {
     pub(crate) configured: PathBuf,
@@ -31,19 +31,19 @@ pub(crate) struct Programs {
     pub(crate) directory: PathBuf,
 }
 
-/// What one operation has done to this node's files.
+/// The changes that one operation has made to this node's files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct Stage {
     pub(crate) id: u64,
     pub(crate) outcome: Outcome,
-    /// In order. Any prefix may have been carried out.
+    /// The planned renames, in order. Any prefix of them may have been carried out.
     pub(crate) moves: Vec<Move>,
     /// The WAL directory and the tablespaces, in which the operation may have created directories.
     pub(crate) volumes: Vec<PathBuf>,
     /// The old and the new major version, once the tablespaces may have files of the new one.
     pub(crate) versions: Option<(u32, u32)>,
     pub(crate) hook_ran: bool,
-    /// Where the former data are kept. The remains of a linked upgrade are not.
+    /// The path at which the previous data is kept. The remains of an upgrade in link mode are not kept.
     pub(crate) former: Option<PathBuf>,
 }
 
@@ -97,19 +97,20 @@ impl Ledger {
         self.parked || self.stage.as_ref().is_some_and(|stage| !stage.moves.is_empty())
     }
 
-    /// The programs, unless the operator has since changed `bin_dir` or installed data of another version.
+    /// Returns the override programs, unless the operator has since changed `bin_dir` or installed data of another version.
     pub(crate) fn programs_for(&self, data_dir: &Path, configured: &Path) -> Option<Programs> {
-        let fits = |programs: &Programs| self.stage.is_some() || major_version(data_dir).is_none_or(|own| own / 10_000 == programs.major);
-        self.programs.clone().filter(|programs| programs.configured == configured && fits(programs))
+        let matches_version =
+            |programs: &Programs| self.stage.is_some() || major_version(data_dir).is_none_or(|own| own / 10_000 == programs.major);
+        self.programs.clone().filter(|programs| programs.configured == configured && matches_version(programs))
     }
 }
 
-/// The directory of PostgreSQL's programs on a node whose `postgresql.bin_dir` is `configured`. After a major upgrade it is that of the
-/// new version. Blocks.
+/// Returns the directory of PostgreSQL's programs on a node whose `postgresql.bin_dir` is `configured`. After a major upgrade, this is the
+/// new version's directory. Blocks.
 ///
 /// # Errors
 ///
-/// The file `<data_dir>.cutover` is unreadable or damaged. The message names it.
+/// The file `<data_dir>.cutover` is unreadable or damaged. The message includes its path.
 pub fn bin_dir_in_use(data_dir: &Path, configured: &Path) -> io::Result<PathBuf> {
     let programs = Ledger::read(data_dir).map_err(io::Error::other)?.programs_for(data_dir, configured);
     Ok(programs.map_or_else(|| configured.to_owned(), |programs| programs.directory))

@@ -1,6 +1,6 @@
-//! The file `quorate.promoting`, which tells the next agent that a promotion was requested. All functions block.
+//! The file `quorate.promoting`, which records for the next agent that a promotion was requested. All functions block.
 //!
-//! PostgreSQL removes its own request file when it begins the promotion, and can then take arbitrarily long to finish. The mark names the
+//! PostgreSQL removes its own request file when it begins the promotion, and can then take arbitrarily long to finish. The marker names the
 //! postmaster, so it becomes meaningless when that process exits.
 
 use std::path::Path;
@@ -12,7 +12,7 @@ fn text(postmaster: &Process) -> String {
     format!("{} {}\n", postmaster.pid(), postmaster.start_ticks())
 }
 
-/// A full disk must not prevent the promotion, so a failure is only logged.
+/// Writes the marker. A full disk must not prevent the promotion, so a failure is only logged.
 pub(crate) fn put(data_dir: &Path, postmaster: &Process) {
     if let Err(error) = Marker::Promotion.write(data_dir, &text(postmaster)) {
         tracing::warn!("cannot write {error}; an agent that starts during this promotion will not know of it");
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_in_the_released_format_names_its_postmaster() {
+    fn marker_in_the_released_format_identifies_postmaster() {
         let data_dir = tempfile::tempdir().unwrap();
         let process = Process::of(std::process::id().cast_signed()).unwrap();
         for (ticks, expected) in [(process.start_ticks(), true), (process.start_ticks() + 1, false)] {

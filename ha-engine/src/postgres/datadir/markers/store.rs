@@ -1,4 +1,4 @@
-//! The file `quorate.store` in the data directory, in which the engine notes what it has seen in the store.
+//! The file `quorate.store` in the data directory, in which the engine records the state that it last read from the store.
 
 use std::fs;
 use std::path::Path;
@@ -6,10 +6,10 @@ use std::path::Path;
 use super::{Marker, modified};
 use crate::postgres::datadir::layout;
 
-/// How PostgreSQL's history files describe the recovery targets of a point-in-time recovery.
+/// The prefixes with which PostgreSQL's history files describe the target of a point-in-time recovery.
 const TARGETS: [&str; 4] = ["before ", "after ", "at restore point ", "reached consistency"];
 
-/// The marker, unless it came with a backup or a copy. It then describes another node, or this node's past.
+/// Reads the marker. Returns `None` if it came with a backup or a copy, because it then describes another node or an earlier state.
 pub(crate) fn read(data_dir: &Path) -> Option<String> {
     let written = modified(&Marker::Store.path(data_dir))?;
     // PostgreSQL never replaces the control file, and backup tools create it last or preserve modification times.
@@ -19,7 +19,7 @@ pub(crate) fn read(data_dir: &Path) -> Option<String> {
             && entry.metadata().and_then(|file| file.modified()).is_ok_and(|at| at > written)
             && fs::read_to_string(entry.path()).is_ok_and(|history| ends_at_target(&history))
     };
-    // A file system snapshot keeps all times. On a standby, a new history file may just have come from the archive again.
+    // A file system snapshot preserves all timestamps. On a standby, a newer history file may just have been fetched from the archive.
     let is_recovered =
         !layout::has_recovery_file(data_dir) && fs::read_dir(data_dir.join("pg_wal")).is_ok_and(|wal| wal.flatten().any(is_later_recovery));
     let awaits_recovery = data_dir.join("recovery.signal").exists() && !data_dir.join("standby.signal").exists();
@@ -42,11 +42,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_marker_counts_unless_the_data_was_restored_after_it_was_written() {
+    fn marker_is_ignored_after_later_restore_or_copy() {
         const HISTORY: &str = "pg_wal/00000002.history";
         let (promoted, recovered) = ("1\t0/3000000\tno recovery target specified\n", "1\t0/3000000\tbefore 2030-01-01 00:00:00+00\n\n");
         // The control file is created in minute 1.
-        for (what, marker_minute, other, counts) in [
+        for (case, marker_minute, other, is_valid) in [
             ("a promotion", 2, (HISTORY, promoted, 3), true),
             ("an earlier recovery", 3, (HISTORY, recovered, 2), true),
             ("a later recovery", 2, (HISTORY, recovered, 3), false),
@@ -61,7 +61,7 @@ mod tests {
                 fs::write(&path, content).unwrap();
                 fs::File::open(path).unwrap().set_modified(origin + Duration::from_secs(minute * 60)).unwrap();
             }
-            assert_eq!(read(root.path()).is_some(), counts, "{what}");
+            assert_eq!(read(root.path()).is_some(), is_valid, "{case}");
         }
     }
 }
