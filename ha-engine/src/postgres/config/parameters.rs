@@ -175,7 +175,8 @@ fn assemble_section(settings: &PostgresSettings, major: Option<u32>, sync: &Sync
     Assembled { parameters, recovery_conf }
 }
 
-/// Sets `synchronized_standby_slots` to the slots of the synchronous standbys, so that no subscriber gets ahead of a node that may be promoted.
+/// Sets `synchronized_standby_slots` to the slots of the synchronous standbys, so that no subscriber gets ahead of a node that may be
+/// promoted.
 pub(crate) fn hold_logical_slots_back(parameters: &mut Parameters) {
     const SLOTS: &str = "synchronized_standby_slots";
     let names = StandbyNames::parse(parameters.get(SyncNames::PARAMETER).unwrap_or_default()).unwrap_or_default().names;
