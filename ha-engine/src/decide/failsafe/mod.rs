@@ -2,19 +2,19 @@
 //!
 //! The leader lists all members in `/failsafe`. When it cannot reach the store, it sends a failsafe request to each of them. A
 //! member acknowledges by promising to stay out of elections for `ttl`. If all do, the primary continues for another `ttl`. A node
-//! outside `/failsafe` never takes part in elections, because the leader would not ask it.
+//! outside `/failsafe` never takes part in elections, because the leader would send it no request.
 //!
 //! # Why the lease stays exclusive
 //!
-//! 1. The leader asks every member of the key as last read or written, and of any version that it may have written.
+//! 1. The leader sends the request to every member of the key as last read or written, and of any version that it may have written.
 //! 2. A promise starts when the member receives the request, and the lease starts before the leader sends it, so the promise ends later.
 //! 3. A member refuses if it is a primary, holds or is requesting the lock, or does not know the outcome of its last lock request.
 //! 4. A member that is granted a lock by a delayed request releases it while its promise holds.
 //! 5. All responses must arrive before the current lease ends.
 //!
-//! A member records its promise before it responds, so that its next agent knows it. An agent without a complete record assumes a promise
-//! that begins with its own start. While either is in force, it stands in an election only if every other listed member responds or has
-//! published a stop.
+//! A member records its promise before it responds, so that its next agent can read it. An agent without a complete record assumes a
+//! promise that begins with its own start. While either is in force, the member takes part in an election only if every other listed member
+//! responds or has published a stop.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,13 +43,13 @@ pub(super) fn keeps_out(view: &ClusterView, me: &MemberName) -> bool {
     usable(view.failsafe.as_ref()).is_some_and(|map| !map.is_empty() && !map.contains_key(me.as_str()))
 }
 
-/// Whether a leader may be in failsafe mode without asking `node`.
+/// Whether a leader may be in failsafe mode without sending its requests to `node`.
 pub(super) fn is_unasked(c: &Cycle<'_>, node: &MemberName) -> bool {
     may_be_in_use(c) && keeps_out(&c.view, node)
 }
 
-/// Tracks `failsafe_mode`. A leader that has lost the store cannot see that the mode was turned off. One that holds the lock two
-/// `ttl` later has renewed it twice, and so has read the configuration.
+/// Tracks `failsafe_mode`. A leader that has lost the store cannot see that the mode was turned off. A leader that still holds the lock
+/// two `ttl` later has renewed it twice, and so has read the configuration.
 pub(super) fn note_mode(c: &mut Cycle<'_>) {
     c.state.cluster.failsafe_usage = match c.state.cluster.failsafe_usage {
         Usage::On(ttl) if c.cfg.failsafe_mode => Usage::On(ttl.max(c.cfg.ttl)),
@@ -60,9 +60,9 @@ pub(super) fn note_mode(c: &mut Cycle<'_>) {
     };
 }
 
-/// Whether `/failsafe` restricts the election that has received `answers`.
-pub(super) fn applies(c: &Cycle<'_>, answers: &[PeerReport]) -> bool {
-    c.cfg.failsafe_mode || (may_be_in_use(c) && !silent_members(c, answers).is_empty())
+/// Whether `/failsafe` restricts an election whose poll has returned `reports`.
+pub(super) fn applies(c: &Cycle<'_>, reports: &[PeerReport]) -> bool {
+    c.cfg.failsafe_mode || (may_be_in_use(c) && !silent_members(c, reports).is_empty())
 }
 
 /// Whether a promise of an earlier agent may be in force.
@@ -73,7 +73,8 @@ fn inherits_promise(c: &Cycle<'_>) -> bool {
     }
 }
 
-/// Remembers the stops that the view shows, and returns whether one is new. On Kubernetes a member key disappears soon after its stop.
+/// Records the members that the view shows as stopped, and returns whether one of them is new. On Kubernetes a member key disappears
+/// soon after the member stops.
 pub(super) fn note_stops(c: &mut Cycle<'_>) -> bool {
     // A rollback can restore the key of a member that has started since.
     if c.state.rollback.is_open() || !inherits_promise(c) {
@@ -87,18 +88,18 @@ pub(super) fn note_stops(c: &mut Cycle<'_>) -> bool {
     is_new
 }
 
-/// Whether a promise made before this agent restarted may still be in force. A node that relies on one is a primary listed in
-/// `/failsafe`, so there is none if every listed member has answered or has stopped.
-pub(super) fn may_have_promised(c: &Cycle<'_>, answers: &[PeerReport], except: Option<&MemberName>) -> bool {
+/// Whether a promise made before this agent restarted may still be in force. Only a primary listed in `/failsafe` can rely on such a
+/// promise, so none is in force if every listed member other than `except` has responded or has stopped.
+pub(super) fn may_have_promised(c: &Cycle<'_>, reports: &[PeerReport], except: Option<&MemberName>) -> bool {
     if !may_be_in_use(c) || !inherits_promise(c) {
         return false;
     }
     let is_harmless = |name: &MemberName| except == Some(name) || c.state.cluster.stopped_members.contains(name);
-    !silent_members(c, answers).iter().all(is_harmless)
+    !silent_members(c, reports).iter().all(is_harmless)
 }
 
-/// Whether the leader that got `promise` has since stopped its server and released the lock. To lead again, it needs the lock and, without
-/// the store, a new promise. `view` must have been requested after the promise was made.
+/// Whether the leader that received `promise` has since stopped its server and released the lock. To lead again, that node needs the lock
+/// and, without the store, a new promise. `view` must have been requested after the promise was made.
 pub(crate) fn is_discharged(promise: &Promise, state: &State, view: &ClusterView) -> bool {
     let Some(leader) = state.last_locked_view().and_then(ClusterView::leader_member) else {
         return false;
@@ -109,20 +110,20 @@ pub(crate) fn is_discharged(promise: &Promise, state: &State, view: &ClusterView
     was_seen_leading && has_stopped(view, &leader.name) && !may_resume && !state.rollback.is_open()
 }
 
-/// The other members in `/failsafe` that have not answered.
-fn silent_members(c: &Cycle<'_>, answers: &[PeerReport]) -> Vec<MemberName> {
-    let has_answered = |name: &MemberName| answers.iter().any(|report| report.name == *name && report.status.is_some());
+/// Returns the other members in `/failsafe` that have not responded.
+fn silent_members(c: &Cycle<'_>, reports: &[PeerReport]) -> Vec<MemberName> {
+    let has_responded = |name: &MemberName| reports.iter().any(|report| report.name == *name && report.status.is_some());
     let listed = usable(c.view.failsafe.as_ref()).into_iter().flat_map(Map::keys).map(|name| MemberName::from(name.as_str()));
-    listed.filter(|name| name != c.me() && !has_answered(name)).collect()
+    listed.filter(|name| name != c.me() && !has_responded(name)).collect()
 }
 
-/// The entries of `/failsafe` as members with only a name and a URL.
+/// Returns the entries of `/failsafe` as members with only a name and a URL.
 pub(super) fn bare_members(view: &ClusterView) -> impl Iterator<Item = Member> {
     usable(view.failsafe.as_ref()).into_iter().flatten().filter_map(|(name, url)| Some(bare_member(name, url.as_str()?)))
 }
 
-/// The other members in `/failsafe`, if this agent has seen no leader. The mode may have been turned off while the agent was down, and
-/// a leader without the store then still uses it.
+/// Returns the other members in `/failsafe`, if this agent has seen no leader. The mode may have been turned off while the agent was down,
+/// and a leader without the store then still uses it.
 pub(super) fn members_before_start(c: &Cycle<'_>) -> Vec<Member> {
     if c.state.last_locked_view().is_some_and(|view| !view.is_unlocked()) {
         return Vec::new();
@@ -135,7 +136,7 @@ pub(super) fn bare_member(name: &str, api_url: &str) -> Member {
     Member { name: name.into(), revision: Revision::from(0_i64), handle: None, record }
 }
 
-/// `view` with the positions that the members sent with their acknowledgements.
+/// Returns `view` with the positions that the members sent with their acknowledgements.
 fn with_positions(view: &ClusterView, positions: &BTreeMap<MemberName, Lsn>) -> ClusterView {
     let mut view = view.clone();
     let slots = view.status.slots.get_or_insert_default();
@@ -183,7 +184,8 @@ pub(super) fn may_go_on(c: &mut Cycle<'_>) -> Result<bool, Vec<Ask>> {
     Ok(true)
 }
 
-/// The request with which a leader may extend its lease between two decisions. It applies where the rules for a lost store would send one.
+/// Returns the failsafe request with which a leader may extend its lease between two decisions. Returns `None` unless the rules for a lost
+/// store would send one too.
 pub(crate) fn appeal(state: &State, cfg: &GlobalConfig, me: &MemberName, server: &ServerObservation) -> Option<Appeal> {
     if !cfg.failsafe_mode || cfg.pause || cfg.standby_cluster.is_some() {
         return None;
@@ -194,10 +196,10 @@ pub(crate) fn appeal(state: &State, cfg: &GlobalConfig, me: &MemberName, server:
     Some(Appeal { targets: state.failsafe.targets(me)?, slots: own_slots(me, server) })
 }
 
-/// The positions of the local slots, and this server's position under its own slot name.
+/// Returns the positions of the local slots, and this server's position under its own slot name.
 fn own_slots(me: &MemberName, server: &ServerObservation) -> Option<BTreeMap<String, Lsn>> {
-    let seen = server.slots.as_ref()?;
-    let mut slots: BTreeMap<String, Lsn> = seen
+    let observed = server.slots.as_ref()?;
+    let mut slots: BTreeMap<String, Lsn> = observed
         .iter()
         .filter_map(|slot| Some((slot.name.clone(), if slot.logical { slot.confirmed_flush_lsn } else { slot.restart_lsn }?)))
         .collect();

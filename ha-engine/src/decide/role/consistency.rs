@@ -18,16 +18,16 @@ use crate::decide::state::backoff::Backoff;
 use crate::types::observation::{Monitor, STREAMING};
 
 /// Every WAL segment size is a multiple of this.
-const SMALLEST_SEGMENT: u64 = 1 << 20;
-/// No WAL record is longer.
-const LONGEST_RECORD: u64 = 1 << 30;
+const MIN_SEGMENT_SIZE: u64 = 1 << 20;
+/// The maximum length of a WAL record.
+const MAX_RECORD_SIZE: u64 = 1 << 30;
 
 /// Whether `member` may be waiting for WAL on `timeline`: a starting replica that streams and reports no other timeline.
 fn may_wait(member: &Member, timeline: Timeline) -> bool {
     let record = &member.record;
-    let says = |word: &Option<String>, expected: &str| word.as_deref() == Some(expected);
-    says(&record.state, ServerState::Starting.as_str())
-        && says(&record.role, Role::Replica.as_str())
+    let equals = |field: &Option<String>, expected: &str| field.as_deref() == Some(expected);
+    equals(&record.state, ServerState::Starting.as_str())
+        && equals(&record.role, Role::Replica.as_str())
         && record.timeline.is_none_or(|theirs| theirs == timeline)
         && !record.tags.nostream()
 }
@@ -35,7 +35,7 @@ fn may_wait(member: &Member, timeline: Timeline) -> bool {
 /// Whether `member` requests a WAL segment that the primary, at `position`, has not begun.
 ///
 /// A full disk ends the WAL at a segment boundary, usually within a record. The next timeline begins where that record does. A standby that
-/// has its first part requests the rest, and discards the record only when it receives that segment of the new timeline.
+/// has the first part of the record requests the rest, and discards the record only when it receives that segment of the new timeline.
 fn awaits_segment(member: &Member, history: &[HistoryLine], position: Lsn) -> bool {
     let record = &member.record;
     if !record.is_running() || record.tags.nostream() || record.replication_state.as_deref() == Some(STREAMING) {
@@ -46,11 +46,11 @@ fn awaits_segment(member: &Member, history: &[HistoryLine], position: Lsn) -> bo
     };
     // A standby that has replayed more has diverged, and needs a rewind.
     let is_at_switch_point = history.iter().any(|line| line.lsn == replayed);
-    let may_continue_record = requested.0 % SMALLEST_SEGMENT == 0 && requested.saturating_sub(replayed) <= LONGEST_RECORD;
+    let may_continue_record = requested.0 % MIN_SEGMENT_SIZE == 0 && requested.saturating_sub(replayed) <= MAX_RECORD_SIZE;
     is_at_switch_point && may_continue_record && requested > position
 }
 
-/// Switches one segment per cycle, until the primary has reached the requested one.
+/// Switches one WAL segment per cycle, until the primary has reached the segment that a member requests.
 fn begin_awaited_segment(c: &mut Cycle<'_>, position: Lsn) {
     let Some(history) = &c.view.history else { return };
     let mut others = c.view.members.iter().filter(|member| member.name != *c.me());
@@ -59,7 +59,7 @@ fn begin_awaited_segment(c: &mut Cycle<'_>, position: Lsn) {
     c.push(Command::SwitchWalSegment);
 }
 
-/// Orders a WAL record when a member starts waiting, and repeats with exponential backoff. One record is nearly always enough.
+/// Writes a WAL record when a member starts waiting, and repeats with exponential backoff. One record is nearly always enough.
 ///
 /// Skipped in maintenance mode, where an operator may be comparing the positions of idle servers.
 pub(crate) fn help_waiting_members(c: &mut Cycle<'_>) {
@@ -82,17 +82,17 @@ pub(crate) fn help_waiting_members(c: &mut Cycle<'_>) {
     c.state.replication.helped_members.retain(|name, _| waiting.contains(name));
     let now = c.now.moment;
     for name in waiting {
-        let help = c.state.replication.helped_members.get(&name).copied().unwrap_or(Backoff::at(now));
-        let help = if help.is_due(now) {
+        let backoff = c.state.replication.helped_members.get(&name).copied().unwrap_or(Backoff::at(now));
+        let backoff = if backoff.is_due(now) {
             if !c.commands.contains(&Command::WriteWalRecord) {
                 c.push(Command::WriteWalRecord);
             }
             c.info(format!("Writing a WAL record because {name} may be waiting for one to become consistent"));
-            help.done(now)
+            backoff.done(now)
         } else {
-            help
+            backoff
         };
-        c.wake_at(help.due());
-        c.state.replication.helped_members.insert(name, help);
+        c.wake_at(backoff.due());
+        c.state.replication.helped_members.insert(name, backoff);
     }
 }

@@ -3,8 +3,8 @@
 //! A server is killed only on evidence of a failure, and only in favour of a healthy member. Waiting for an external command, a session or
 //! a standby is no such evidence. `lifecycle::starting` and `lifecycle::busy` cover starts and crash recovery.
 //!
-//! Deadlines are compared with the start of the cycle. A decision runs again after each answer, and must not switch to a
-//! hand-over once the same cycle has written `/sync` for a promotion.
+//! Deadlines are compared with the start of the cycle. A decision runs again after each response, and must not switch to a
+//! handover once the same cycle has written `/sync` for a promotion.
 
 use std::time::Duration;
 
@@ -25,16 +25,16 @@ use crate::types::observation::{Monitor, Postmaster, TaskKind};
 
 /// How long the winner of an election has to get its promotion request accepted, and how long an operator's failover waits
 /// for a leader that does not serve.
-const PROMPTLY: Duration = Duration::from_secs(4);
-/// How soon a rejected promotion is tried again within that time.
-const RETRY: Duration = Duration::from_secs(2);
-/// Each hand-over within this time doubles the wait before the node's next one, up to [`MOST_DOUBLINGS`] times.
-const FLAPPING: Duration = Duration::from_secs(30 * 60);
-const MOST_DOUBLINGS: usize = 4;
+const GRACE_PERIOD: Duration = Duration::from_secs(4);
+/// The retry interval for a rejected promotion within that time, and the interval at which a waiting handover is checked again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Each handover within this time doubles the delay before the node's next one, up to [`MAX_DOUBLINGS`] times.
+const FLAPPING_WINDOW: Duration = Duration::from_secs(30 * 60);
+const MAX_DOUBLINGS: usize = 4;
 
-/// Runs before the other rules. Returns a status line if the cycle ends here.
+/// Hands over the lock if its holder cannot serve. Runs before the other rules, and returns a status line if the cycle ends here.
 pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
-    track(c);
+    update_timers(c);
     if !c.lock_is_mine() || c.state.server.bootstrapping {
         return Ok(None);
     }
@@ -54,12 +54,13 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     if health.stage() == Some(Stage::Stopping) && !health.crash_loop && !health.storage_stalled {
         return Ok(abort_stalled_shutdown(c, &health));
     }
-    let Some((why, patience)) = trouble(c, &health) else {
+    let Some((why, detection_time)) = detect_failure(c, &health) else {
         c.state.fitness.due_since = None;
         return Ok(None);
     };
     let fitness = &mut c.state.fitness;
-    let due = *fitness.due_since.get_or_insert(c.obs.cycle_started) + patience * ((1 << fitness.handovers.len().min(MOST_DOUBLINGS)) - 1);
+    let due =
+        *fitness.due_since.get_or_insert(c.obs.cycle_started) + detection_time * ((1 << fitness.handovers.len().min(MAX_DOUBLINGS)) - 1);
     if c.obs.cycle_started < due {
         c.wake_at(due);
         c.noted(Rule::DemoteNobodyElse, format!("delaying the hand-over because this node has handed over recently: {why}"));
@@ -68,12 +69,12 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     let unpromoted = c.state.fitness.promotion.is_some().then(|| restorable_key(c).unwrap_or_else(|| c.view.sync.record.clone()));
     let eligible = successors::eligible(c, None, unpromoted)?;
     if eligible.is_empty() {
-        c.wake_at(c.now.moment + RETRY);
+        c.wake_at(c.now.moment + RETRY_INTERVAL);
         c.noted(Rule::DemoteNobodyElse, format!("keeping the leader lock because no other node can take over: {why}"));
         return Ok(None);
     }
     if health.is_failed() && !eligible.iter().any(|name| c.state.fitness.peers.is_healthy(name)) {
-        c.wake_at(c.now.moment + RETRY);
+        c.wake_at(c.now.moment + RETRY_INTERVAL);
         c.noted(Rule::DemoteNobodyElse, format!("keeping the leader lock because no eligible node is known to be healthy: {why}"));
         return Ok(None);
     }
@@ -90,11 +91,11 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     Ok(Some(c.noted(if health.crash_loop { Rule::DemoteCrashed } else { Rule::DemoteTooSlow }, line)))
 }
 
-/// Updates the clocks of `Fitness`.
-fn track(c: &mut Cycle<'_>) {
+/// Updates the timers in `Fitness`.
+fn update_timers(c: &mut Cycle<'_>) {
     let (now, server) = (c.obs.cycle_started, &c.obs.server);
     let serves = match c.cfg.standby_cluster {
-        // Its tasks, a reinitialization for example, hold up no writes.
+        // The tasks of a standby leader, such as a reinitialization, block no writes.
         Some(_) => server.state == ServerState::Running || c.obs.task.is_some(),
         None => server.state == ServerState::Running && c.is_primary(),
     };
@@ -102,7 +103,7 @@ fn track(c: &mut Cycle<'_>) {
     let kind = c.obs.task.as_ref().map(|task| task.kind);
     let fitness = &mut c.state.fitness;
     let position = server.monitor.lsn();
-    let is_alive = fitness.health.server.is_some() && (fitness.health.unblocked || fitness.health.idle < PROMPTLY);
+    let is_alive = fitness.health.server.is_some() && (fitness.health.unblocked || fitness.health.idle < GRACE_PERIOD);
     // These tasks wait for hooks, checkpoints and sessions. The health verdict covers a server that hangs meanwhile.
     let may_wait = matches!(kind, Some(TaskKind::Restart | TaskKind::Demote | TaskKind::Promote { pre_promote_pending: true }));
     let has_own_deadline = server.state.is_starting() || matches!(kind, Some(TaskKind::CrashRecovery | TaskKind::Rewind));
@@ -111,31 +112,33 @@ fn track(c: &mut Cycle<'_>) {
     fitness.unserved = unserved.then(|| fitness.unserved.map_or((now, now), |(since, last)| (since, if progress { now } else { last })));
     fitness.promotion.take_if(|promotion| !unserved || paused || promotion.postmaster != server.postmaster);
     fitness.due_since.take_if(|_| c.view.leader_name() != Some(&c.obs.me) || paused);
-    fitness.handovers.retain(|at| now < *at + FLAPPING);
+    fitness.handovers.retain(|at| now < *at + FLAPPING_WINDOW);
 }
 
-/// Why the lock should go to another node, and how long detection took.
-fn trouble(c: &mut Cycle<'_>, health: &Health) -> Option<(String, Duration)> {
+/// Returns the reason why the lock should go to another node, and the time that it takes to detect that failure.
+fn detect_failure(c: &mut Cycle<'_>, health: &Health) -> Option<(String, Duration)> {
     let hang_timeout = c.cfg.health().hang_timeout;
     if health.is_failed() {
-        // A crash loop needs new crashes for each hand-over, which limits flapping already.
-        let patience = if health.crash_loop { Duration::ZERO } else { hang_timeout };
-        return Some((format!("PostgreSQL has failed ({})", health.summary()), patience));
+        // A crash loop needs new crashes for each handover, which limits flapping already.
+        let detection_time = if health.crash_loop { Duration::ZERO } else { hang_timeout };
+        return Some((format!("PostgreSQL has failed ({})", health.summary()), detection_time));
     }
     if is_promotion_overdue(c) && c.state.server.critical != Critical::Done(false) {
-        return Some(("PostgreSQL cannot be promoted".to_owned(), PROMPTLY));
+        return Some(("PostgreSQL cannot be promoted".to_owned(), GRACE_PERIOD));
     }
     let (_, last_progress) = c.state.fitness.unserved?;
     if rejects_sessions_in_recovery(c, health) && c.obs.cycle_started >= last_progress + hang_timeout {
         return Some((format!("PostgreSQL cannot be promoted ({})", health.summary()), hang_timeout));
     }
-    let limit = longest_start(c.cfg).max(c.state.server.start_timeout.unwrap_or_default()).max(c.cfg.ttl);
-    let what = c.obs.task.as_ref().map_or_else(|| "this node".to_owned(), |task| format!("the task `{}`", task.name));
-    (c.obs.cycle_started >= last_progress + limit).then(|| (format!("{what} has made no progress for {} s", limit.as_secs()), hang_timeout))
+    let limit = longest_start_timeout(c.cfg).max(c.state.server.start_timeout.unwrap_or_default()).max(c.cfg.ttl);
+    let subject = c.obs.task.as_ref().map_or_else(|| "this node".to_owned(), |task| format!("the task `{}`", task.name));
+    (c.obs.cycle_started >= last_progress + limit)
+        .then(|| (format!("{subject} has made no progress for {} s", limit.as_secs()), hang_timeout))
 }
 
-/// A `primary_start_timeout` that is low for the sake of crashes does not shorten other work.
-fn longest_start(cfg: &GlobalConfig) -> Duration {
+/// Returns the longer of the start and restart timeouts. A `primary_start_timeout` that is set low for a fast failover after a crash must
+/// not shorten other work.
+fn longest_start_timeout(cfg: &GlobalConfig) -> Duration {
     cfg.primary_start_timeout.max(cfg.restart_timeout())
 }
 
@@ -151,7 +154,7 @@ fn rejects_sessions_in_recovery(c: &Cycle<'_>, health: &Health) -> bool {
 
 /// Escalates a hung shutdown to an immediate one. The restart or switchover that requested it then starts this primary again.
 fn abort_stalled_shutdown(c: &mut Cycle<'_>, health: &Health) -> Option<String> {
-    // The remote cluster of a standby cluster may need everything that the archiver has left.
+    // The remote cluster of a standby cluster may need all WAL that is not archived yet.
     if !health.is_hung() || c.cfg.standby_cluster.is_some() {
         return None;
     }
@@ -160,7 +163,7 @@ fn abort_stalled_shutdown(c: &mut Cycle<'_>, health: &Health) -> Option<String> 
     Some(c.warned(Rule::DemoteTooSlow, "the shutdown of PostgreSQL makes no progress: stopping it immediately"))
 }
 
-/// What an exiting agent does about a shutdown that has not ended.
+/// The action that an exiting agent takes on a shutdown that has not finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SlowExit {
     Wait,
@@ -171,31 +174,32 @@ pub(crate) enum SlowExit {
     Replace,
 }
 
-/// `is_checkpointed`: the shutdown checkpoint is written. Patroni's lock would expire after `ttl`.
+/// Returns the action for a shutdown that has lasted for `waited`. `is_checkpointed` is set once the shutdown checkpoint is written.
+/// Patroni's lock would expire after `ttl`.
 pub(crate) fn slow_exit(health: &Health, is_checkpointed: bool, waited: Duration, ttl: Duration) -> SlowExit {
     match is_checkpointed {
         false if health.is_hung() => SlowExit::Kill,
         false if health.is_failed() && health.storage_stalled => SlowExit::Replace,
-        _ if health.is_hung() || (waited >= ttl && health.idle >= PROMPTLY) => SlowExit::Release,
+        _ if health.is_hung() || (waited >= ttl && health.idle >= GRACE_PERIOD) => SlowExit::Release,
         _ => SlowExit::Wait,
     }
 }
 
-/// How long an exiting primary without sessions waits for its shutdown checkpoint, before it hands over to a successor that has every
-/// commit. Its history can then diverge, so a node that cannot be rewound waits as long as Patroni's lock would last.
+/// Returns how long an exiting primary without sessions waits for its shutdown checkpoint, before it hands over to a successor that has
+/// every commit. The primary's history can then diverge, so a node that cannot be rewound waits as long as Patroni's lock would last.
 pub(crate) fn wait_for_clean_exit(cfg: &GlobalConfig, can_rewind: bool) -> Duration {
     let until_expiry = cfg.ttl.saturating_sub(cfg.loop_wait);
     if can_rewind { until_expiry.min(cfg.ttl / 2) } else { until_expiry }
 }
 
-/// A manual failover that a graceful demotion would not complete.
+/// Returns the request for a manual failover, if a graceful demotion would not complete it.
 fn blocked_failover(c: &mut Cycle<'_>) -> Option<FailoverRequest> {
     let request = c.failover()?.request.clone();
     let names_another = request.candidate.as_ref().is_some_and(|candidate| candidate != c.me());
     if request.leader.is_some() || request.scheduled_at.is_some() || !names_another || c.state.rollback.witness.rolled_back {
         return None;
     }
-    c.wake_at(c.now.moment + RETRY);
+    c.wake_at(c.now.moment + RETRY_INTERVAL);
     let (fitness, now) = (&c.state.fitness, c.obs.cycle_started);
     let stalled = |since: Moment, limit: Duration| now.saturating_since(since).min(fitness.health.idle) >= limit;
     let is_starting = fitness.health.stage() == Some(Stage::Starting);
@@ -203,14 +207,14 @@ fn blocked_failover(c: &mut Cycle<'_>) -> Option<FailoverRequest> {
         Some(task) if task.kind == TaskKind::Rewind => return None,
         // A healthy leader is stepping down already, and waits for a hook or a session.
         Some(task) if task.kind == TaskKind::Demote && fitness.health.unblocked => {
-            now >= task.since + longest_start(c.cfg).max(c.cfg.ttl) && stalled(task.since, PROMPTLY)
+            now >= task.since + longest_start_timeout(c.cfg).max(c.cfg.ttl) && stalled(task.since, GRACE_PERIOD)
         }
         Some(task) if task.kind == TaskKind::Demote || (task.kind == TaskKind::Restart && !is_starting) => {
             stalled(task.since, c.cfg.health().hang_timeout)
         }
-        _ => fitness.unserved.is_some_and(|(since, _)| now >= since + PROMPTLY),
+        _ => fitness.unserved.is_some_and(|(since, _)| now >= since + GRACE_PERIOD),
     };
-    (blocked || fitness.health.is_failed() || fitness.health.stuck >= PROMPTLY).then_some(request)
+    (blocked || fitness.health.is_failed() || fitness.health.stuck >= GRACE_PERIOD).then_some(request)
 }
 
 /// Releases the lock, after killing PostgreSQL unless it is known to accept no writes.
@@ -235,7 +239,7 @@ fn is_idle_standby(c: &Cycle<'_>) -> bool {
     is_standby(c) && c.obs.task.is_none()
 }
 
-/// Counts an attempt to be promoted. Must come before `/sync` is written for it.
+/// Counts a promotion attempt. Must be called before the attempt writes `/sync`.
 pub(crate) fn count_attempt(c: &mut Cycle<'_>) {
     let trusted = c.cfg.synchronous_mode != SyncMode::Off && !c.view.sync.damaged && !rollback::is_suspected(c);
     let elected_by = trusted.then(|| c.view.sync.record.clone());
@@ -243,35 +247,36 @@ pub(crate) fn count_attempt(c: &mut Cycle<'_>) {
         Promotion { since: c.obs.cycle_started, attempts: 0, names_pending: false, postmaster: c.obs.server.postmaster, elected_by };
     let promotion = c.state.fitness.promotion.get_or_insert(first);
     promotion.attempts = promotion.attempts.saturating_add(1);
-    if c.obs.cycle_started < promotion.since + PROMPTLY || promotion.attempts <= 2 {
-        c.wake_at(c.obs.cycle_started + RETRY);
+    if c.obs.cycle_started < promotion.since + GRACE_PERIOD || promotion.attempts <= 2 {
+        c.wake_at(c.obs.cycle_started + RETRY_INTERVAL);
     }
 }
 
-/// Records whether the preparation of this attempt is waiting for the server.
+/// Records whether this attempt is waiting for the server to load its `synchronous_standby_names`.
 pub(crate) fn note_preparation(c: &mut Cycle<'_>, names_pending: bool) {
     c.state.fitness.promotion.iter_mut().for_each(|promotion| promotion.names_pending = names_pending);
 }
 
-/// Whether the server has not taken its `synchronous_standby_names` in time, and the lock is still here.
+/// Whether the server has not loaded its `synchronous_standby_names` in time, while this node still holds the lock.
 pub(crate) fn are_names_overdue(c: &Cycle<'_>) -> bool {
     is_promotion_overdue(c) && c.state.fitness.promotion.as_ref().is_some_and(|promotion| promotion.names_pending)
 }
 
-/// Whether repeated attempts have not even led to a promotion request.
+/// Whether repeated attempts have failed to get a promotion request accepted in time.
 fn is_promotion_overdue(c: &Cycle<'_>) -> bool {
-    let overdue = |promotion: &Promotion| promotion.attempts >= 2 && c.obs.cycle_started >= promotion.since + PROMPTLY;
+    let overdue = |promotion: &Promotion| promotion.attempts >= 2 && c.obs.cycle_started >= promotion.since + GRACE_PERIOD;
     is_idle_standby(c) && c.state.fitness.promotion.as_ref().is_some_and(overdue)
 }
 
-/// The `/sync` that this node was elected by, if it still holds: the server has been in recovery ever since, so it has
+/// Returns the `/sync` record that this node was elected by, if it is still valid: the server has been in recovery ever since, so it has
 /// acknowledged no commit.
 fn restorable_key(c: &Cycle<'_>) -> Option<SyncRecord> {
     let applies = is_idle_standby(c) && c.cfg.synchronous_mode != SyncMode::Off && !rollback::is_suspected(c);
     c.state.fitness.promotion.as_ref().filter(|_| applies)?.elected_by.clone()
 }
 
-/// Undoes what the preparation of a promotion wrote to `/sync`, which may let no other node win. Returns whether the lock may go.
+/// Undoes the write to `/sync` that prepared a promotion, because it may prevent every other node from winning. Returns whether the lock
+/// may be released.
 pub(crate) fn restore_sync_key(c: &mut Cycle<'_>) -> Outcome<bool> {
     match restorable_key(c) {
         Some(record) if record != c.view.sync.record => sync::put_back(c, &record),

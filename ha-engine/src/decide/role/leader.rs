@@ -19,8 +19,8 @@ use crate::decide::sync::electorate::Electorate;
 use crate::decide::sync::{self, Prepared};
 use crate::settings::SyncMode;
 
-/// How soon a node checks whether its timeline ID is reserved.
-const RESERVE_AGAIN: Duration = Duration::from_millis(100);
+/// How often a node checks whether the store shows the reservation of its timeline ID.
+const RESERVATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const POSTPONED: &str = "Postponing promotion because synchronous replication state was updated by somebody else";
 
 /// Releases the lock that a standby has just taken, and starts a new election at once.
@@ -33,13 +33,13 @@ pub(crate) fn race_again(c: &mut Cycle<'_>) -> String {
 
 /// Whether a former agent of this node took the lock but did not write `/sync`. Another leader may have acknowledged
 /// commits between that agent's election and its acquisition.
-fn is_elected_by_another_key(c: &Cycle<'_>) -> bool {
+fn may_have_outdated_election(c: &Cycle<'_>) -> bool {
     let is_promoted = c.is_primary() || matches!(c.role(), Role::Primary | Role::Promoted);
-    let is_anothers = |electorate: Electorate| !(c.state.replication.sync_applies && electorate.is_led_by(c.me()));
-    !is_promoted && !c.state.sync.appointed && Electorate::of(&c.view, c.cfg).is_some_and(is_anothers)
+    let is_led_by_another = |electorate: Electorate| !(c.state.replication.sync_applies && electorate.is_led_by(c.me()));
+    !is_promoted && !c.state.sync.appointed && Electorate::of(&c.view, c.cfg).is_some_and(is_led_by_another)
 }
 
-/// Before a delayed promotion in asynchronous mode: releases the lock if a member with more WAL has become eligible since the
+/// Releases the lock before a delayed promotion in asynchronous mode, if a member with more WAL has become eligible since the
 /// election. Returns a status line if so.
 pub(crate) fn yield_to_more_wal(c: &mut Cycle<'_>) -> Outcome<Option<String>> {
     if !handover::is_standby(c) || c.cfg.synchronous_mode != SyncMode::Off || c.state.sync.appointed {
@@ -62,7 +62,7 @@ pub(super) fn release_before_promotion(c: &mut Cycle<'_>, rule: Rule, why: &str)
     c.noted(rule, line)
 }
 
-/// Runs while the view names this node as the leader.
+/// Renews the lock and acts as the leader, or demotes if the lock is lost. Runs while the view names this node as the leader.
 pub(crate) fn keep(c: &mut Cycle<'_>) -> Outcome {
     let primary = c.is_primary();
     let standby_cluster = c.cfg.standby_cluster.is_some();
@@ -92,7 +92,7 @@ pub(crate) fn keep(c: &mut Cycle<'_>) -> Outcome {
         if standby_cluster {
             return standby::lead(c);
         }
-        if is_elected_by_another_key(c) {
+        if may_have_outdated_election(c) {
             return Ok(race_again(c));
         }
         if c.state.fitness.promotion.is_some()
@@ -108,7 +108,7 @@ pub(crate) fn keep(c: &mut Cycle<'_>) -> Outcome {
         return Ok(line);
     }
     c.error("failed to update leader lock");
-    // A requested promotion counts as done.
+    // A server that has accepted a promotion request counts as a primary.
     if !c.obs.server.is_or_becomes_primary() {
         return Ok(c.noted(Rule::PromoteWithoutLock, "not promoting because failed to update leader lock in DCS"));
     }
@@ -172,7 +172,7 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
     c.state.timelines.own = c.own_timeline()?;
     let history::Skip::Upto(taken) = history::reserve(c) else {
         replica::leave_former_upstream(c)?;
-        c.wake_at(c.now.moment + RESERVE_AGAIN);
+        c.wake_at(c.now.moment + RESERVATION_POLL_INTERVAL);
         return Ok(c.noted(Rule::PromotePostponed, "postponing promotion until the store shows the timeline number that it reserves"));
     };
     stray::adopt_timeline(c);
@@ -187,7 +187,7 @@ pub(crate) fn enforce_primary(c: &mut Cycle<'_>, as_primary: &str, promoting: &s
     Ok(c.noted(Rule::Promote, promoting))
 }
 
-/// Other nodes can rewind from this one only once its control file shows the new timeline.
+/// Requests a checkpoint after a promotion. Other nodes can rewind from this one only once its control file shows the new timeline.
 fn check_checkpoint_after_promotion(c: &mut Cycle<'_>) {
     if c.state.repair.rewind != RewindState::Checkpoint && c.task.is_none() && !sync::first_checkpoint::is_delayed(c) {
         c.push(Command::CheckpointAfterPromotion);

@@ -1,8 +1,8 @@
 //! Switches over from a leader that fails new sessions with an internal error, as it does after systemd's `RemoveIPC` has deleted its
 //! shared memory files.
 //!
-//! The open sessions still commit, so the leader is not killed. It stores the request that an operator would, and the switchover loses no
-//! commit. Its restart as a standby recreates the files.
+//! The open sessions still commit, so the leader is not killed. It writes the same switchover request as an operator would, and the
+//! switchover loses no commit. The leader's restart as a standby recreates the files.
 
 use std::time::Duration;
 
@@ -14,19 +14,19 @@ use crate::decide::journal::Rule;
 use crate::decide::operator::requests;
 use crate::decide::state::action::Ask;
 
-/// The pause after a request that has not led to a switchover.
-const RETRY: Duration = Duration::from_secs(60);
+/// The delay after a request that has not led to a switchover.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Runs on the lock holder, after the renewal.
+/// Requests a switchover if new sessions fail on this server. Runs on the lock holder, after the renewal.
 pub(super) fn request_switchover(c: &mut Cycle<'_>) -> Outcome<()> {
     let fitness = &c.state.fitness;
     if !fitness.health.fails_logins || c.paused() {
         return Ok(());
     }
-    // A scheduled switchover would be void after this one.
+    // A scheduled switchover does not count: this switchover would invalidate it anyway.
     let has_request = c.failover().is_some_and(|key| key.request.scheduled_at.is_none());
-    let has_asked = fitness.switchover_requested_at.is_some_and(|at| c.obs.cycle_started < at + RETRY);
-    if has_request || has_asked {
+    let has_requested_recently = fitness.switchover_requested_at.is_some_and(|at| c.obs.cycle_started < at + RETRY_INTERVAL);
+    if has_request || has_requested_recently {
         return Ok(());
     }
     let why = fitness.health.summary();
@@ -37,7 +37,7 @@ pub(super) fn request_switchover(c: &mut Cycle<'_>) -> Outcome<()> {
         c.noted(Rule::DemoteNobodyElse, format!("keeping the leader lock because no eligible node is known to be healthy: {why}"));
         return Ok(());
     }
-    // With a free choice, the switchover also considers the logical slots.
+    // If the request names no candidate, the switchover also considers the logical slots when it chooses one.
     if healthy.len() < eligible.len() {
         request.candidate = requests::best_candidate(c, &healthy);
     }

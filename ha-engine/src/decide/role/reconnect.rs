@@ -8,8 +8,8 @@
 //! and the startup process starts another.
 //!
 //! ```text
-//!   upstream: running ─► restarting ─► running        member keys wake this node for each
-//!   standby:  streams    does not      does not: nudge, and again with backoff ─► streams
+//!   upstream: running ─► restarting ─► running        each change of the member key wakes this node
+//!   standby:  streaming  disconnected  disconnected: nudge, repeated with backoff ─► streaming
 //! ```
 
 use std::time::Duration;
@@ -25,8 +25,8 @@ use crate::types::observation::Monitor;
 use crate::types::server::FollowPlan;
 
 /// Once the backoff reaches this delay, each nudge also terminates the WAL receiver. That first happens after 3 to 4 s, and each
-/// new receiver gets twice as long.
-const RECEIVER_HANGS: Duration = Duration::from_secs(4);
+/// new receiver has twice as long to connect.
+const RECEIVER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Orders a nudge if the upstream is running and this standby does not stream, and repeats with exponential backoff. The first
 /// nudge is immediate if the upstream was seen down. Otherwise it is delayed, because most standbys connect by themselves.
@@ -51,7 +51,7 @@ pub(crate) fn nudge_if_upstream_is_back(c: &mut Cycle<'_>, plan: &FollowPlan) {
             return nudge;
         }
         c.info(format!("Waking up the startup process of PostgreSQL: {} is running and this node is not streaming from it", upstream.name));
-        if nudge.pause() >= RECEIVER_HANGS {
+        if nudge.pause() >= RECEIVER_TIMEOUT {
             c.push(Command::EndWalReceiver);
             // The upstream may also have abandoned the timeline that it sent, without a change of leader.
             c.arm_rewind_check();

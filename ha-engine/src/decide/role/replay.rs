@@ -1,7 +1,7 @@
 //! Decides when WAL replay takes precedence over the queries on a standby.
 //!
-//! A promotion first replays all WAL, and a query can hold that up for `max_standby_streaming_delay`, which may be unlimited. Such a query
-//! is ended only while the cluster accepts no commits for lack of that replay.
+//! A promotion first replays all WAL, and a query can block replay for `max_standby_streaming_delay`, which may be unlimited. The agent
+//! ends such a query only while the cluster cannot accept commits until that WAL is replayed.
 
 use std::time::Duration;
 
@@ -13,21 +13,21 @@ use crate::decide::sync::electorate::Electorate;
 use crate::settings::SyncMode;
 use crate::types::observation::{Monitor, STREAMING, TaskKind};
 
-/// An election that another member can win is over by then, even if a poll times out.
-const ELECTION: Duration = Duration::from_secs(5);
+/// An election that another member can win ends within this time, even if a poll times out.
+const ELECTION_DURATION: Duration = Duration::from_secs(5);
 
-/// By the time that the nudges of a disconnected standby are so far apart, the other standbys have connected to a new primary.
-const RECONNECTION: Duration = Duration::from_secs(4);
+/// Once the nudges of a disconnected standby are this far apart, the other standbys have had time to connect to a new primary.
+const RECONNECTION_TIME: Duration = Duration::from_secs(4);
 
-/// At the end of every cycle.
+/// Gives replay precedence if a promotion or a new primary's first commit waits for it. Runs at the end of every cycle.
 pub(crate) fn for_promotion(c: &mut Cycle<'_>) {
     if c.is_primary() {
         return;
     }
     let is_requested = c.role() == Role::Promoted;
     let is_prepared = matches!(c.task, Some(Task::Promote { .. }));
-    let is_under_way = c.obs.task.as_ref().is_some_and(|task| matches!(task.kind, TaskKind::Promote { .. }));
-    if is_requested || is_prepared || is_under_way {
+    let is_in_progress = c.obs.task.as_ref().is_some_and(|task| matches!(task.kind, TaskKind::Promote { .. }));
+    if is_requested || is_prepared || is_in_progress {
         c.chores.replay = Some(ReplayPriority::OncePromoting);
     } else if blocks_first_commit(c) {
         c.chores.replay = Some(ReplayPriority::Now);
@@ -37,10 +37,10 @@ pub(crate) fn for_promotion(c: &mut Cycle<'_>) {
     }
 }
 
-/// After an election that this node has not won. Its position may depend on its replay: a restarted standby does not know the end of its
-/// WAL, and none fetches WAL from another before it has replayed its own.
+/// Gives replay precedence after an election that this node has not won. The node's position may depend on its replay: a restarted standby
+/// does not know the end of its WAL, and no standby fetches WAL from another before it has replayed its own.
 pub(super) fn for_election(c: &mut Cycle<'_>) {
-    if !may_promote(c) || c.free_for() < ELECTION + c.cfg.primary_race_backoff() {
+    if !may_promote(c) || c.free_for() < ELECTION_DURATION + c.cfg.primary_race_backoff() {
         return;
     }
     let catches_up = matches!(c.interim_upstream, Some(InterimUpstream::Standby(_)));
@@ -53,22 +53,22 @@ pub(super) fn for_election(c: &mut Cycle<'_>) {
     }
 }
 
-/// Whether a new primary in strict mode has no standby, and this one cannot connect to it before it has replayed its backlog.
+/// Whether a new primary in strict mode has no standby, and this standby cannot connect to it before it has replayed its backlog.
 fn blocks_first_commit(c: &Cycle<'_>) -> bool {
     let is_strict = c.cfg.synchronous_mode != SyncMode::Off && c.cfg.synchronous_mode_strict;
     if !is_strict || !may_promote(c) || c.obs.tags.nosync() {
         return false;
     }
-    let (Some(own), Some(leaders)) = (c.state.timelines.own, c.state.timelines.leader) else {
+    let (Some(own), Some(leader_timeline)) = (c.state.timelines.own, c.state.timelines.leader) else {
         return false;
     };
     let nudge = c.state.replication.upstream.as_ref().and_then(|upstream| upstream.nudge);
-    if own >= leaders || nudge.is_none_or(|nudge| nudge.pause() < RECONNECTION) {
+    if own >= leader_timeline || nudge.is_none_or(|nudge| nudge.pause() < RECONNECTION_TIME) {
         return false;
     }
     let acknowledges = |member: &Member| {
         let record = &member.record;
-        record.timeline == Some(leaders) && record.replication_state.as_deref() == Some(STREAMING) && !record.tags.nosync()
+        record.timeline == Some(leader_timeline) && record.replication_state.as_deref() == Some(STREAMING) && !record.tags.nosync()
     };
     !c.view.members.iter().any(acknowledges)
 }
@@ -96,7 +96,8 @@ mod tests {
         situation
     }
 
-    /// The lock has been free for so long, and `b` has more WAL. `/sync` lists `listed`, if any.
+    /// Returns a standby that loses the election to `b`, which has more WAL. The lock has been free for `seconds`. If `listed` is given,
+    /// `/sync` lists that node and `b`.
     fn loser(seconds: u64, listed: Option<&str>) -> Situation {
         let mut situation = Situation::replica().peer("b", standby_answer(2000));
         situation.state.lock.free_since = Some(situation.now.saturating_sub(Duration::from_secs(seconds)));
@@ -130,13 +131,13 @@ mod tests {
     }
 
     #[test]
-    fn queries_yield_only_to_replay_that_delays_a_new_primary() {
+    fn queries_are_ended_only_if_replay_delays_new_primary() {
         let mut requested = Situation::replica().led_by("a");
         requested.obs.server.role = Role::Promoted;
         let mut inherited = restarted(Situation::replica().led_by("a"));
         inherited.state.lock.is_verified = false;
         let promoting = TaskKind::Promote { pre_promote_pending: true };
-        for (what, mut situation, expected) in [
+        for (label, mut situation, expected) in [
             ("a replica", Situation::replica().led_by("b"), None),
             ("a restarted replica", restarted(Situation::replica().led_by("b")), None),
             ("the candidate of a switchover", Situation::replica().led_by("b").requested(Some("b"), Some("a")), None),
@@ -144,15 +145,15 @@ mod tests {
             ("during pre_promote", Situation::replica().led_by("a").busy(promoting), Some(OncePromoting)),
             ("a promotion that outlasts its task or its agent", requested, Some(OncePromoting)),
             ("an inherited lock", inherited, Some(Now)),
-            ("a loser that knows its position", loser(60, None), None),
+            ("a losing standby that knows its position", loser(60, None), None),
             ("a short election", restarted(loser(1, None)), None),
             ("a long election", restarted(loser(60, None)), Some(Now)),
-            ("a long election with its vote", restarted(loser(60, Some("a"))), Some(Now)),
-            ("a long election without its vote", restarted(loser(60, Some("d"))), None),
+            ("a long election that needs its vote", restarted(loser(60, Some("a"))), Some(Now)),
+            ("a long election that does not need its vote", restarted(loser(60, Some("d"))), None),
             ("nofailover", restarted(loser(60, None)).tagged("nofailover", json!(true)), None),
             ("maintenance mode", restarted(loser(60, None)).paused(), None),
         ] {
-            assert_eq!(situation.decide_after_reservation().chores.replay, expected, "{what}");
+            assert_eq!(situation.decide_after_reservation().chores.replay, expected, "{label}");
         }
     }
 }

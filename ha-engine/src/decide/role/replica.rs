@@ -15,9 +15,9 @@ use crate::types::observation::{DataDir, Monitor, RunningTask, TaskKind};
 use crate::types::server::{CallbackEvent, FollowPlan, RecoveryDiff};
 
 /// A standby that is still starting is compared with the leader once in this many cycles.
-const STARTING: u128 = 6;
+const STARTING_CHECK_CYCLES: u128 = 6;
 
-/// Follows the right upstream. Returns `demoted` as the status line if this node was a primary, otherwise `following`.
+/// Follows the upstream that the view calls for. Returns `demoted` as the status line if this node was a primary, otherwise `following`.
 pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: bool) -> Outcome {
     if reload {
         c.reload(Reload::BeforeFollowing)?;
@@ -27,7 +27,7 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
         }
     }
     let primary = c.is_primary();
-    // An operator has promoted a standby that was waiting for its rewind, so that comparison describes other WAL.
+    // An operator has promoted a standby that was waiting for its rewind, so the result of its divergence check is outdated.
     if primary && c.state.repair.rewind == RewindState::Need {
         c.state.repair.rewind = RewindState::Initial;
     }
@@ -59,7 +59,7 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
             demote_cluster(c, section);
             return Ok(demoted.to_owned());
         }
-        // A requested promotion counts as done.
+        // A server that has accepted a promotion request counts as a primary.
         c.arm_rewind_check();
         c.state.lock.lease = None;
         c.push(Command::Demote(DemoteKind::ImmediateNoLock));
@@ -72,7 +72,7 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
     {
         c.arm_rewind_check();
     }
-    if !c.paused() && is_starting_for_long(c) {
+    if !c.paused() && is_check_due_while_starting(c) {
         c.arm_rewind_check();
     }
     // A standby that waits for WAL of an abandoned timeline would never finish starting.
@@ -121,9 +121,9 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
         }
         RecoveryDiff::None => {
             let leads = |role| role == Role::StandbyLeader;
-            let moves = leads(plan.role) != leads(c.role());
+            let is_role_change = leads(plan.role) != leads(c.role());
             c.set_role(plan.role);
-            if moves {
+            if is_role_change {
                 c.push(Command::Call(CallbackEvent::RoleChange));
             }
             // The leader was promoted again after a crash, or this node followed the archive or its upstream to another timeline.
@@ -145,7 +145,7 @@ pub(crate) fn follow(c: &mut Cycle<'_>, demoted: &str, following: &str, reload: 
     Ok(following.to_owned())
 }
 
-/// Remembers which postmaster is being promoted. In maintenance mode an operator may replace it with an ordinary standby.
+/// Records which postmaster is being promoted. In maintenance mode an operator may replace it with an ordinary standby.
 pub(crate) fn note_promoting_postmaster(c: &mut Cycle<'_>) {
     if c.role() == Role::Promoted {
         c.state.server.promoting.get_or_insert(c.obs.server.postmaster);
@@ -154,7 +154,7 @@ pub(crate) fn note_promoting_postmaster(c: &mut Cycle<'_>) {
     }
 }
 
-/// A standby that can neither follow nor be promoted yet disconnects from its former upstream. That node may be
+/// Disconnects a standby that can neither follow nor be promoted yet from its former upstream. That upstream may be
 /// reinitialized meanwhile, and would then send WAL of an unchecked history.
 pub(super) fn leave_former_upstream(c: &mut Cycle<'_>) -> Outcome<()> {
     let may_leave = !c.paused() && c.obs.rewind_policy.can_act() && !(c.role() == Role::StandbyLeader && c.lock_is_mine());
@@ -164,8 +164,8 @@ pub(super) fn leave_former_upstream(c: &mut Cycle<'_>) -> Outcome<()> {
     Ok(())
 }
 
-/// A task waits for the standby that it has started. That can take `pg_ctl_timeout` if the upstream is gone. A restart would
-/// wait for `primary_start_timeout`, so it ends after `ttl` and lets the standby follow the new upstream.
+/// Runs while `task` waits for the standby that it has started, which can take `pg_ctl_timeout` if the upstream is gone. A restart would
+/// wait for `primary_start_timeout`, so it is cancelled after `ttl` to let the standby follow the new upstream.
 pub(crate) fn while_task_waits_for_start(c: &mut Cycle<'_>, task: &RunningTask) -> Outcome<()> {
     let server = &c.obs.server;
     let waits = server.state == ServerState::Starting && server.postmaster.is_running() && server.since >= task.since;
@@ -184,12 +184,12 @@ pub(crate) fn while_task_waits_for_start(c: &mut Cycle<'_>, task: &RunningTask) 
 
 /// Whether a standby that is still starting is due for a divergence check. Its timeline cannot be queried, so a repeated promotion
 /// of the leader would otherwise go unnoticed.
-fn is_starting_for_long(c: &Cycle<'_>) -> bool {
+fn is_check_due_while_starting(c: &Cycle<'_>) -> bool {
     let periods = c.now.moment.saturating_since(c.obs.server.since).as_millis() / c.cfg.loop_wait.as_millis().max(1);
-    c.obs.server.state.is_starting() && periods > 0 && periods.is_multiple_of(STARTING)
+    c.obs.server.state.is_starting() && periods > 0 && periods.is_multiple_of(STARTING_CHECK_CYCLES)
 }
 
-/// A standby compares before it follows a leader whose timeline is not newer than its own, or whose history may contain
+/// Runs a divergence check before a standby follows a leader whose timeline is not newer than its own, or whose history may contain
 /// [another timeline with the same ID](shared_timeline). Returns a status line if the cycle ends here.
 fn compare_before_following(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Option<String>> {
     if c.cfg.standby_cluster.is_some() || !c.obs.rewind_policy.can_act() {
@@ -206,8 +206,8 @@ fn compare_before_following(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Opt
     let timelines = leader.record.timeline.zip(own);
     let older = timelines.is_some_and(|(theirs, own)| theirs < own);
     let same = leader.record.role() == Some(Role::Primary) && timelines.is_some_and(|(theirs, own)| theirs == own);
-    let in_doubt = plan.upstream.is_some() && shared_timeline::is_in_doubt(c, &leader.name, own);
-    if !older && !same && !in_doubt {
+    let may_collide = plan.upstream.is_some() && shared_timeline::is_in_doubt(c, &leader.name, own);
+    if !older && !same && !may_collide {
         return Ok(None);
     }
     c.arm_rewind_check();
@@ -216,7 +216,7 @@ fn compare_before_following(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Opt
     }
     let reason = match c.state.repair.rewind {
         RewindState::Check if older => "it is on an older timeline, and the timelines cannot be compared now",
-        RewindState::Check if in_doubt && shared_timeline::awaits_comparison(c, &leader, plan)? => {
+        RewindState::Check if may_collide && shared_timeline::awaits_comparison(c, &leader, plan)? => {
             "the timelines must be compared first, and it is not reachable as a primary"
         }
         _ => return Ok(None),
@@ -224,7 +224,8 @@ fn compare_before_following(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Opt
     wait_for_comparison(c, &leader.name, reason)
 }
 
-/// Without a leader nothing can be compared, so a cascading standby does not connect to an upstream whose timeline is in doubt.
+/// Keeps a cascading standby from connecting to an upstream whose timeline ID may collide with its own. Without a leader, the histories
+/// cannot be compared.
 fn wait_for_leader(c: &mut Cycle<'_>, plan: &FollowPlan) -> Outcome<Option<String>> {
     let Some(upstream) = plan.upstream.as_ref().filter(|_| !c.paused()) else { return Ok(None) };
     let upstream = MemberName::from(upstream.name.as_str());
@@ -239,7 +240,7 @@ fn wait_for_comparison(c: &mut Cycle<'_>, leader: &MemberName, reason: &str) -> 
     Ok(Some(c.noted(Rule::FollowWaits, format!("not following {leader} yet: {reason}"))))
 }
 
-/// Runs while another node holds the lock.
+/// Follows the leader. Runs while another node holds the lock.
 pub(crate) fn follow_leader(c: &mut Cycle<'_>) -> Outcome {
     let leader = c.view.leader_name().map(ToString::to_string).unwrap_or_default();
     let line = format!("no action. I am ({}), a secondary, and following a leader ({leader})", c.me());

@@ -17,7 +17,7 @@ use crate::decide::sync;
 /// The status line of a primary whose cluster was made a standby cluster.
 const NO_PRIMARY: &str = "cannot be a real primary in standby cluster";
 
-/// Runs after this node has renewed its lock.
+/// Follows the remote member as the standby leader. Runs after this node has renewed its lock.
 pub(crate) fn lead(c: &mut Cycle<'_>) -> Outcome {
     let following = match c.role() {
         Role::StandbyLeader => {
@@ -30,12 +30,12 @@ pub(crate) fn lead(c: &mut Cycle<'_>) -> Outcome {
     replica::follow(c, NO_PRIMARY, &following, true)
 }
 
-/// Runs after this node has taken the lock.
+/// Makes this node the standby leader. Runs after it has taken the lock.
 pub(crate) fn begin_to_lead(c: &mut Cycle<'_>) -> Outcome {
     replica::follow(c, NO_PRIMARY, "promoted self to a standby leader by acquiring session lock", false)
 }
 
-/// Runs while another node holds the lock.
+/// Follows the standby leader. Runs while another node holds the lock.
 pub(crate) fn follow_leader(c: &mut Cycle<'_>) -> Outcome {
     let leader = c.view.leader_name().map(ToString::to_string).unwrap_or_default();
     let following = format!("no action. I am ({}), a secondary, and following a standby leader ({leader})", c.me());

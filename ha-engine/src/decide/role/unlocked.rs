@@ -19,9 +19,9 @@ use crate::settings::SyncMode;
 use crate::types::observation::Monitor;
 
 /// How long an ineligible node waits for another node to take the lock.
-const WAIT_FOR_LOCK: Duration = Duration::from_secs(2);
+const LOCK_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How soon a node checks again whether its received WAL is flushed.
-const FLUSH: Duration = Duration::from_millis(200);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const FETCHING: &str = "fetching WAL from another standby before taking the leader lock";
 
 pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
@@ -31,10 +31,10 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
     // The winner writes itself into `/sync` and may then win alone, so its received WAL must survive a power loss.
     let appointed = c.failover().is_some_and(|key| key.request.candidate.as_ref() == Some(c.me()));
     let in_memory = matches!(&c.obs.server.monitor, Monitor::Standby(standby) if !standby.is_on_disk());
-    // In maintenance mode no other standby takes the lock, which may be free for hours while a primary goes on writing.
-    let may_take_it = appointed || !c.paused();
-    if c.cfg.synchronous_mode != SyncMode::Off && in_memory && may_take_it {
-        c.wake_at(c.now.moment + FLUSH);
+    // In maintenance mode only a named candidate takes the lock, which may be free for hours while a primary continues to write.
+    let may_take_lock = appointed || !c.paused();
+    if c.cfg.synchronous_mode != SyncMode::Off && in_memory && may_take_lock {
+        c.wake_at(c.now.moment + FLUSH_POLL_INTERVAL);
         c.note(Reason::NotFlushed.record(None));
         return Ok(format!("not taking part in the leader race yet: {}", Reason::NotFlushed.text(None)));
     }
@@ -53,7 +53,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
             let why = "after trying and failing to obtain lock";
             return replica::follow(c, &format!("demoted self {why}"), &format!("following new leader {why}"), true);
         }
-        return acquired(c, appointed);
+        return after_acquisition(c, appointed);
     }
     if matches!(c.state.replication.fetch, Fetch::Running(_)) {
         return replica::follow(c, FETCHING, FETCHING, false);
@@ -66,7 +66,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
     let names_a_candidate = c.failover().is_some_and(|key| key.request.candidate.is_some());
     if names_a_candidate || (nofailover && !c.paused()) {
         c.arm_rewind_check();
-        c.need(Ask::WaitForLock(WAIT_FOR_LOCK))?;
+        c.need(Ask::WaitForLock(LOCK_WAIT_TIMEOUT))?;
     }
     let (demoted, following) = match nofailover {
         true => ("I am not allowed to become primary", "I am not allowed to promote"),
@@ -75,7 +75,7 @@ pub(crate) fn decide(c: &mut Cycle<'_>) -> Outcome {
     replica::follow(c, &format!("demoting self because {demoted}"), &format!("following a different leader because {following}"), true)
 }
 
-/// What an election took from the store, besides `/sync`. Another node may lead between the election and a delayed lock request.
+/// The inputs that an election read from the store, besides `/sync`. Another node may lead between the election and a delayed lock request.
 #[derive(PartialEq)]
 struct Premises {
     timeline: Option<Timeline>,
@@ -93,8 +93,8 @@ impl Premises {
     }
 }
 
-/// Runs after this node has taken the lock.
-fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
+/// Checks that the election result is still valid, and then acts as the leader. Runs after this node has taken the lock.
+fn after_acquisition(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
     let has_lease = c.state.lock.lease.is_some_and(|lease| lease.is_valid(c.now.moment));
     let former_leader = c.failover().and_then(|key| key.request.leader.clone());
     c.state.lock.in_switchover = former_leader.is_some();
@@ -111,8 +111,9 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
             c.clean_failover(false)?;
         }
     }
-    let what = if c.is_primary() { "this primary took the free leader lock" } else { "this node took the free leader lock to be promoted" };
-    c.note(Record::new(Rule::RaceWon, what));
+    let message =
+        if c.is_primary() { "this primary took the free leader lock" } else { "this node took the free leader lock to be promoted" };
+    c.note(Record::new(Rule::RaceWon, message));
     let (elected_by, led_by) = (c.view.sync.revision.clone(), c.view.sync.record.leader.clone());
     let premises = Premises::of(c);
     c.reload(Reload::AfterAcquisition)?;
@@ -122,7 +123,7 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
         let (demoted, following) = ("demoted self because the leader lock is lost", "not promoting because the leader lock is lost");
         return replica::follow(c, demoted, following, false);
     }
-    // A named candidate overrides `/sync`, unless another node was promoted in the meantime. That of a switchover must lose no commit.
+    // A named candidate overrides `/sync`, unless another node was promoted in the meantime. A switchover's candidate must lose no commit.
     let sync_changed = c.cfg.synchronous_mode != SyncMode::Off && c.view.sync.revision != elected_by;
     let may_be_unlisted = sync_changed && c.state.lock.in_switchover && !c.paused();
     let is_superseded = c.view.sync.record.leader != led_by || stated_timeline(&c.view) != premises.timeline;
@@ -137,7 +138,7 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
             let why = "another leader wrote to the store after the election";
             return Ok(if sync_changed { leader::race_again(c) } else { leader::release_before_promotion(c, Rule::PromotePostponed, why) });
         }
-        // Also in maintenance mode: if it only released the lock and that failed, the others would be rewound to it.
+        // Demote in maintenance mode too. If this primary only released the lock and the release failed, the others would be rewound to it.
         if !incumbent::is_current(c)? {
             c.demote(DemoteKind::Immediate);
             return Ok("demoting self because i am not the healthiest node".to_owned());
@@ -151,7 +152,8 @@ fn acquired(c: &mut Cycle<'_>, appointed: bool) -> Outcome {
         // `/sync` may describe another primary until this leader has sampled its standbys.
         c.wake_at(c.now.moment);
     }
-    // `/sync` now names this node as the leader. If it failed before its next cycle, its predecessor's position would bar it.
+    // `/sync` now names this node as the leader. If this node failed before its next cycle, the position that its predecessor published
+    // would make it ineligible.
     if premises.lags
         && c.state.sync.confirmed
         && !c.is_primary()

@@ -19,7 +19,7 @@ fn report(situation: &mut Situation, progress: Value, pending: usize, slot_capac
     decision
 }
 
-/// A standby at 100 MB whose leader has archived up to 10 MB.
+/// Returns a standby at 100 MB whose leader has archived up to 10 MB.
 fn standby(config: Value, has_slot: bool) -> Situation {
     let mut situation = Situation::replica().led_by("b");
     situation.cfg = global(config);
@@ -32,15 +32,16 @@ fn standby(config: Value, has_slot: bool) -> Situation {
 }
 
 #[test]
-fn a_standby_keeps_unarchived_wal_up_to_the_limit() {
+fn standby_keeps_unarchived_wal_up_to_limit() {
     for (config, kept_from) in [(json!({}), 10), (json!({"quorate": {"archive_keep_size": "30MB"}}), 70)] {
         let advance = plan(&report(&mut standby(config, true), Value::Null, 0, 10)).advance;
         assert_eq!(advance, [(ARCHIVE_SLOT.to_owned(), Lsn(kept_from * MEGABYTE))]);
     }
 }
 
+/// The slot is not wanted with `nofailover`, with `archive_keep_size: 0`, or if it would leave too few slots for other uses.
 #[test]
-fn the_slot_exists_only_where_it_is_needed_and_leaves_room_for_others() {
+fn archive_slot_exists_only_if_needed_and_capacity_allows() {
     let off = json!({"quorate": {"archive_keep_size": 0}, "ignore_slots": [{}], "pause": true});
     for (config, nofailover, capacity, is_wanted) in
         [(json!({}), false, 4, true), (json!({}), false, 3, false), (json!({}), true, 10, false), (off, false, 10, false)]
@@ -53,8 +54,9 @@ fn the_slot_exists_only_where_it_is_needed_and_leaves_room_for_others() {
     }
 }
 
+/// The progress expires after `ttl` under a leader that publishes none. It does not expire while the lock is free.
 #[test]
-fn a_standby_forgets_the_progress_under_a_leader_that_publishes_none() {
+fn archive_progress_expires_if_leader_publishes_none() {
     let mut situation = standby(json!({}), true);
     report(&mut situation, Value::Null, 0, 10);
     situation.view.members[1].record.other.clear();
@@ -69,7 +71,7 @@ fn a_standby_forgets_the_progress_under_a_leader_that_publishes_none() {
 }
 
 #[test]
-fn a_standby_cluster_forgets_the_progress_of_its_last_primary() {
+fn archive_progress_expires_under_standby_leader() {
     let mut situation = standby(json!({}), true);
     report(&mut situation, Value::Null, 0, 10);
     let leader = &mut situation.view.members[1].record;
@@ -79,8 +81,9 @@ fn a_standby_cluster_forgets_the_progress_of_its_last_primary() {
     assert_eq!(report(&mut situation, Value::Null, 0, 10).state.archive.progress, None);
 }
 
+/// A new primary waits up to 60 s for a member that is shutting down, and then retries with backoff.
 #[test]
-fn a_new_primary_waits_for_a_member_that_shuts_down_and_retries_with_backoff() {
+fn new_primary_delays_archiving_while_member_shuts_down() {
     let mut situation = Situation::primary().led_by("a");
     situation.obs.server.slots = Some(["b", "c", ARCHIVE_SLOT].map(slot).to_vec());
     situation.view.members[1].record.state = Some(ServerState::Stopping.to_string());
@@ -97,7 +100,7 @@ fn a_new_primary_waits_for_a_member_that_shuts_down_and_retries_with_backoff() {
 }
 
 #[test]
-fn a_server_that_does_not_archive_is_asked_once() {
+fn archive_work_is_not_repeated_if_archiving_is_off() {
     let mut situation = Situation::primary().led_by("a");
     let first = situation.decide();
     (situation.state, situation.input.archive_report) = (first.state, Some(None));
@@ -105,7 +108,7 @@ fn a_server_that_does_not_archive_is_asked_once() {
 }
 
 #[test]
-fn a_gap_is_reported_unless_the_operator_names_a_later_backup() {
+fn archive_gap_is_reported_unless_later_backup_exists() {
     for (backup, is_reported) in [("0/1FF", true), ("0/200", false)] {
         let mut situation = Situation::primary().led_by("a");
         situation.cfg = global(json!({"quorate": {"last_backup_lsn": backup}}));

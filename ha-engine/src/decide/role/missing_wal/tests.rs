@@ -10,7 +10,7 @@ use crate::settings::ReplicaMethod;
 use crate::types::observation::{Monitor, StandbyMonitor};
 use crate::types::wal::MissingSegment;
 
-/// The standby `a` at position 1000, which does not stream from `b`.
+/// Returns the standby `a` at position 1000, which does not stream from `b`.
 fn stalled(reinitializes: bool) -> Situation {
     let mut situation = Situation::replica().led_by("b");
     situation.cfg = global(json!({"quorate": {"reinit_on_missing_wal": reinitializes}}));
@@ -25,8 +25,8 @@ fn change(situation: &mut Situation, change: impl FnOnce(&mut StandbyMonitor)) {
     }
 }
 
-/// The name `outage` stands for an archive that delivers no file.
-fn found(name: &str) -> MissingSegment {
+/// Returns a probe result. The name `outage` stands for an archive that delivers no file.
+fn missing_segment(name: &str) -> MissingSegment {
     MissingSegment { name: name.to_owned(), archive_is_silent: name == "outage" }
 }
 
@@ -37,7 +37,7 @@ fn run(situation: &mut Situation, cycles: usize, segment: Option<&str>) -> Decis
         if decision.task.is_some() {
             break;
         }
-        situation.input.missing_segment = decision.chores.wal_probe.map(|_| segment.map(found));
+        situation.input.missing_segment = decision.chores.wal_probe.map(|_| segment.map(missing_segment));
         (situation.state, situation.now) = (decision.state, situation.now + Duration::from_secs(6));
         situation.view.members[0].record.other =
             situation.state.missing_wal.claims_turn.then(|| (AUTO_REINIT.to_owned(), json!(true))).into_iter().collect();
@@ -47,8 +47,10 @@ fn run(situation: &mut Situation, cycles: usize, segment: Option<&str>) -> Decis
     decision
 }
 
+/// A standby is not probed if it streams, replays its own WAL, or has an upstream that is not running. A probe that finds the WAL has no
+/// effect.
 #[test]
-fn only_a_standby_that_waits_in_vain_for_a_running_upstream_is_probed() {
+fn only_stalled_standby_with_running_upstream_is_probed() {
     type Change = fn(&mut Situation);
     let ordinary: [Change; 3] = [
         |situation| change(situation, |standby| standby.replication_state = Some("streaming".to_owned())),
@@ -62,12 +64,13 @@ fn only_a_standby_that_waits_in_vain_for_a_running_upstream_is_probed() {
         let decision = run(&mut situation, 20, Some("x"));
         assert_eq!((decision.state.missing_wal.segment, decision.task), (None, None));
     }
-    let late = run(&mut stalled(true), 20, None);
-    assert!(late.chores.wal_probe.is_some() && late.state.missing_wal.segment.is_none() && late.task.is_none());
+    let wal_available = run(&mut stalled(true), 20, None);
+    assert!(wal_available.chores.wal_probe.is_some() && wal_available.state.missing_wal.segment.is_none() && wal_available.task.is_none());
 }
 
+/// The report ends when the standby's position advances.
 #[test]
-fn the_state_is_only_reported_without_the_setting_and_ends_with_new_wal() {
+fn missing_wal_is_only_reported_if_reinit_is_off() {
     let mut situation = stalled(false);
     let decision = run(&mut situation, 20, Some("x"));
     assert!(decision.state.missing_wal.segment.is_some() && decision.task.is_none() && !decision.state.missing_wal.claims_turn);
@@ -76,21 +79,21 @@ fn the_state_is_only_reported_without_the_setting_and_ends_with_new_wal() {
 }
 
 #[test]
-fn a_standby_is_reinitialized_after_one_ttl_and_never_in_maintenance_mode() {
+fn standby_is_reinitialized_after_ttl_unless_paused() {
     assert_eq!(run(&mut stalled(true), 8, Some("x")).task, None);
     assert!(matches!(run(&mut stalled(true), 9, Some("x")).task, Some(Task::Reinitialize { .. })));
     assert_eq!(run(&mut stalled(true).paused(), 20, Some("x")).task, None);
 }
 
 #[test]
-fn an_outage_of_the_archive_is_waited_out_for_a_quarter_of_an_hour() {
+fn archive_outage_delays_reinit_by_15_minutes() {
     let mut situation = stalled(true);
     assert_eq!(run(&mut situation, 150, Some("outage")).task, None);
     assert!(matches!(run(&mut situation, 10, Some("outage")).task, Some(Task::Reinitialize { .. })));
 }
 
 #[test]
-fn a_standby_waits_for_a_member_that_has_the_turn_or_is_cloning() {
+fn reinit_waits_while_another_member_claims_or_clones() {
     for is_cloning in [false, true] {
         let mut situation = stalled(true);
         let other = &mut situation.view.members[2].record;
@@ -104,7 +107,7 @@ fn a_standby_waits_for_a_member_that_has_the_turn_or_is_cloning() {
 }
 
 #[test]
-fn of_two_simultaneous_claims_that_of_the_greater_name_is_withdrawn() {
+fn greater_name_withdraws_simultaneous_reinit_claim() {
     for (rival, keeps) in [("c", true), ("A", false)] {
         let mut situation = stalled(true);
         assert!(run(&mut situation, 8, Some("x")).state.missing_wal.claims_turn);
@@ -115,16 +118,17 @@ fn of_two_simultaneous_claims_that_of_the_greater_name_is_withdrawn() {
     }
 }
 
+/// The clone is kept if it has caught up once, or if no further method is configured.
 #[test]
-fn only_a_clone_that_never_caught_up_is_made_again_by_a_later_method() {
+fn clone_that_never_caught_up_is_retried_with_next_method() {
     let methods = |count| Some(vec![ReplicaMethod::BaseBackup(Value::Null); count]);
-    for (count, leader_position, left) in [(3, 9000, Some(2)), (1, 9000, None), (3, 1000, None)] {
+    for (count, leader_position, expected) in [(3, 9000, Some(2)), (1, 9000, None), (3, 1000, None)] {
         let mut situation = stalled(false);
         (situation.state.missing_wal.cloned_with, situation.view.status.last_lsn) = (methods(count), Lsn(leader_position));
-        let found = run(&mut situation, 20, Some("x")).task.map(|task| match task {
+        let method_count = run(&mut situation, 20, Some("x")).task.map(|task| match task {
             Task::Reinitialize { source, .. } => source.methods.len(),
             other => panic!("{other:?}"),
         });
-        assert_eq!(found, left, "{count} {leader_position}");
+        assert_eq!(method_count, expected, "{count} {leader_position}");
     }
 }
